@@ -46,10 +46,7 @@ void merge_adds(const PendingReport& pending, Device& device, Report& report) {
   report.d = pending.adds.front().columns;
   if (!report.buckets.empty()) report.buckets.front().d = report.d;
   for (std::size_t i = 1; i < pending.adds.size(); ++i) {
-    Report add;
-    add.d = pending.adds[i].columns;
-    pending.adds[i].selection.describe(pending.rule, device, add);
-    merge(add, report);
+    merge(pending.adds[i].describe(pending.rule, device), report);
   }
 }
 
@@ -114,6 +111,13 @@ class Record {
 };
 
 }  // namespace
+
+Report PendingReport::OfAdd::describe(const Rule& of_rule, Device& device) const {
+  Report report;
+  report.d = columns;
+  selection.describe(of_rule, device, report);
+  return report;
+}
 
 void PendingReport::read(Device& device, Report& report) const {
   if (device.enqueues()) {

@@ -29,6 +29,8 @@ struct PendingReport {
   struct OfAdd {
     Selection selection;
     std::int64_t columns = 0;
+
+    Report describe(const Rule& of_rule, Device& device) const;
   };
   /// Filled if the rule decided per bucket. `selection` then contributes the distances and norms
   /// over all buckets.

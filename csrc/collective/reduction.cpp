@@ -58,6 +58,11 @@ PendingReport Reduction::pending_report() const {
   return report;
 }
 
+std::optional<Report> Reduction::report_of_add(std::int64_t add) const {
+  if (add >= std::ssize(of_adds_)) return std::nullopt;
+  return of_adds_[static_cast<std::size_t>(add)].describe(call_.rule, tools_.device);
+}
+
 /// Payload is posted before the echoes arrive, so that both overlap. The echoes are awaited first,
 /// because a rank that received a different header sends no payload.
 void Reduction::exchange(Subgroup& group, Checks& checks, const ContentTag& tag,

@@ -8,6 +8,7 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <span>
 #include <utility>
 #include <vector>
@@ -73,6 +74,8 @@ class Reduction {
   virtual void drain() {}
   /// Valid after finish().
   virtual PendingReport pending_report() const;
+  /// Returns the report of one bucket, if that has its own decision. It waits for the device.
+  std::optional<Report> report_of_add(std::int64_t add) const;
   virtual bool defers_results() const { return keeps_vectors() && !decides_per_bucket(); }
   /// Whether add() of this bucket begins by gathering float32 summaries from all ranks of the
   /// communicator. It then accepts them from use_summaries() instead.

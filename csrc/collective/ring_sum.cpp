@@ -325,7 +325,7 @@ void RingSum::run_slices(const Bucket& bucket, void* out,
 }
 
 void RingSum::all_reduce(const Bucket& bucket, const std::function<void()>& between_messages) {
-  if (bucket.d == 0) return;
+  if (bucket.d == 0) return drain();
   void* out = bucket.out;
   if (out == nullptr) {
     unwanted_ = device_.allocate(bytes_of(bucket, bucket.d));

@@ -161,7 +161,7 @@ class Exchange::State {
 
   /// @param usage_error   a usage error that the caller found, or ""
   /// @param finishes  whether finish() is included, in the same message
-  void add(Bucket bucket, std::string usage_error = "", bool finishes = false) {
+  void add(Bucket bucket, std::string usage_error, bool finishes, OnResult on_result = nullptr) {
     check_open();
     if (!row_of(request_->call.rule.kind).needs_previous) bucket.previous = nullptr;
     if (usage_error.empty()) usage_error = find_bucket_error(bucket);
@@ -176,8 +176,14 @@ class Exchange::State {
     dtype_ = bucket.dtype;
     auto ready = executor_->device().record_caller_event(executor_->stream());
     open_ = !finishes;
-    executor_->submit(
-        {request_, MessageKind::kAdd, bucket, {}, finishes, std::move(ready), *capture_});
+    executor_->submit({request_,
+                       MessageKind::kAdd,
+                       bucket,
+                       {},
+                       finishes,
+                       std::move(ready),
+                       *capture_,
+                       std::move(on_result)});
   }
 
   Pending add_and_finish(const Bucket& bucket, std::string usage_error) {
@@ -236,7 +242,11 @@ class Exchange::State {
 
 Exchange::Exchange(std::shared_ptr<State> state) : state_(std::move(state)) {}
 void Exchange::add(void* x, std::int64_t d, DType dtype, const void* previous) {
-  state_->add({x, x, d, dtype, previous});
+  add_with_callback(x, d, dtype, previous, nullptr);
+}
+void Exchange::add_with_callback(void* x, std::int64_t d, DType dtype, const void* previous,
+                                 OnResult on_result) {
+  state_->add({x, x, d, dtype, previous}, "", false, std::move(on_result));
 }
 Pending Exchange::finish() { return state_->finish(); }
 void Exchange::refuse(std::string_view mistake) { state_->refuse(std::string(mistake)); }

@@ -112,11 +112,20 @@ void Executor::carry_out(const Task& task) {
     ++request.adds;  // The next header may be sent during add().
     request.reduction->add(bucket);
     if (device().enqueues()) request.outputs.push_back(output_of(task));
+    announce_previous_result(task);
     if (!task.finishes) return;
     if (!all_finish) agree(task, MessageKind::kFinish, 0);
     if (request.error) return;
   }
   finish(task);
+}
+
+/// A bucket's sum may stay in flight until the next bucket has been added.
+void Executor::announce_previous_result(const Task& task) {
+  Request& request = *task.request;
+  const OnResult on_result = std::exchange(request.on_result, task.on_result);
+  if (!on_result || !path().announces_results) return;
+  if (const auto report = request.reduction->report_of_add(request.adds - 2)) on_result(*report);
 }
 
 Declaration Executor::declare(const Task& task, MessageKind message, std::uint64_t previous) {

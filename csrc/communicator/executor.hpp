@@ -118,6 +118,7 @@ class Executor {
  private:
   bool agree(const Task& task, collective::MessageKind message, std::uint64_t previous);
   void send_next_header(const Request& request);
+  void announce_previous_result(const Task& task);
   void drain(const Request& request);
   void prepare_reduction(const Task& task, bool whole);
   void finish(const Task& task);

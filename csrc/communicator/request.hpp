@@ -27,6 +27,7 @@ struct Request {
   void free_scratch() noexcept {
     reduction.reset();
     scratch.clear();
+    on_result = nullptr;
   }
 
   const collective::Call call;
@@ -48,6 +49,7 @@ struct Request {
   bool planned = true;                          ///< no headers have been exchanged so far
   collective::FusedReduction* fused = nullptr;  ///< `reduction`, while it is fused
   std::shared_ptr<const DeviceEvent> ready;     ///< Task::ready of the latest task
+  OnResult on_result;                           ///< Task::on_result of the latest bucket
   std::vector<std::span<std::byte>> outputs;    ///< the memory of this rank's results
   std::vector<std::shared_ptr<void>> scratch;  ///< device memory that messages or kernels still use
   std::int64_t bytes_sent_before = 0;
@@ -69,6 +71,7 @@ struct Task {
   bool finishes = false;     ///< the add() includes the finish()
   std::shared_ptr<const DeviceEvent> ready = {};  ///< signals that x is ready; null if it is
   std::uint64_t capture = 0;                      ///< Device::capture_of() the caller's stream
+  OnResult on_result = nullptr;
 
   bool adds() const { return message == collective::MessageKind::kAdd; }
   /// Whether this is the request's last task, after which the outcome must be set.

@@ -57,6 +57,8 @@ struct Path {
   /// Whether a header is sent while the bucket before is in flight. Under `sketched` without
   /// integrity checks, the summary travels beside it.
   bool sends_ahead = false;
+  /// Whether the result of a bucket that has its own decision is final before the exchange ends.
+  bool announces_results = false;
   /// Whether `sharded` decides for each bucket under guarded_mean and clipped_mean.
   bool sharded_decides_per_bucket = false;
   /// Whether `sharded` may use the transport's all-gather, in which other ranks relay the result

@@ -11,6 +11,7 @@
 #include <byzccl/vote.hpp>
 #include <chrono>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <string_view>
 #include <vector>
@@ -57,6 +58,9 @@ class Pending {
   std::shared_ptr<State> state_;
 };
 
+/// Receives the report of one bucket, whose x now holds its result and may be read.
+using OnResult = std::function<void(const Report&)>;
+
 /// One reduction over several buckets: add() each bucket as it becomes ready, then finish(). The
 /// rule selects once, over everything that was added. The exceptions are guarded_mean and
 /// clipped_mean with `Algorithm::kSketched`, or with `kSharded` and `planned`. They decide per
@@ -78,6 +82,11 @@ class Exchange {
   ///         may access earlier buckets until a later call on the communicator is done or the
   ///         communicator is destroyed
   void add(void* x, std::int64_t d, DType dtype, const void* previous = nullptr);
+  /// Like add(). If the bucket has its own decision, the communicator's thread calls `on_result`
+  /// while later buckets are in flight. It does not for the last bucket, on a CUDA device, or with
+  /// `integrity` or voters. The function must not block or throw. The exchange can still fail.
+  void add_with_callback(void* x, std::int64_t d, DType dtype, const void* previous,
+                         OnResult on_result);
   /// Signals that all buckets were added. Call it once.
   Pending finish();
   /// Ends the exchange because of a usage error that the caller found, and notifies the other ranks

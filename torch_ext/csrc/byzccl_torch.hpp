@@ -103,6 +103,8 @@ class Exchange {
   /// Starts to exchange the tensor and returns. finish() overwrites it with the result. `previous`
   /// has the same size and dtype, and is for rules that need their previous output.
   void add(at::Tensor tensor, std::optional<at::Tensor> previous = std::nullopt);
+  /// As byzccl::Exchange::add_with_callback.
+  void add_with_callback(at::Tensor tensor, std::optional<at::Tensor> previous, OnResult on_result);
   /// Replaces an add() that a usage error prevents, so that the other ranks fail and do not wait.
   void refuse(const std::string& mistake);
   Pending finish();

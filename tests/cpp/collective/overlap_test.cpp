@@ -140,6 +140,35 @@ TEST_CASE("overlap: results and reports are those of buckets that run one by one
   unsetenv("LOCAL_WORLD_SIZE");
 }
 
+TEST_CASE("overlap: a callback gets the final result of a bucket that has its own decision") {
+  const std::string rule = GENERATE("clipped_mean(f=1)", "mda(f=1)");
+  CommunicatorOptions options = sketched();
+  options.integrity = GENERATE(Integrity::kNone, Integrity::kChecked);
+  CAPTURE(rule, to_text(options.integrity));
+  const test::Simulation simulation(5);
+  test::run(kRanks, options, [&](Communicator& communicator) {
+    std::vector<Bytes> buckets = buckets_of(communicator.rank());
+    buckets.insert(buckets.begin() + 1, Bytes());  // It must end the sum before it, too.
+    std::vector<Bytes> results;
+    std::vector<std::vector<int>> flagged;
+    Exchange exchange = communicator.begin(Rule::parse(rule));
+    for (Bytes& x : buckets) {
+      const auto keep = [&](const Report& report) {
+        results.push_back(x);
+        flagged.push_back(report.flagged);
+      };
+      exchange.add_with_callback(x.data(), x.empty() ? 0 : kColumns, kFloat, nullptr, keep);
+    }
+    exchange.finish().wait();
+    if (rule.starts_with("mda") || options.integrity != Integrity::kNone) {
+      return expect(results.empty(), "no call");
+    }
+    buckets.pop_back();
+    expect(results == buckets, "the results");
+    expect(flagged == std::vector<std::vector<int>>{{}, {}, {1}}, "the reports");
+  });
+}
+
 TEST_CASE("overlap: a mismatch in any bucket raises on all ranks, and the next call works") {
   using Deviation = std::function<void(Exchange&, Bytes&)>;
   const std::vector<std::pair<std::string, Deviation>> deviations{

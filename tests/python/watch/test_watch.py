@@ -118,6 +118,7 @@ def test_every_rank_knows_in_which_parameter_a_suspect_deviates_most(rank):
         "views": ({"gradient_as_bucket_view": True}, {}),
         "late": ({"gradient_as_bucket_view": True}, {}),
         "sketched": ({"gradient_as_bucket_view": True}, {"algorithm": "sketched"}),
+        "a bucket each": ({"bucket_cap_mb": 1e-6}, {"algorithm": "sketched"}),
         "not enforced": ({}, {"enforce": False}),
         "momentum": ({}, {"momentum": 0.5}),
         "survive": ({"broadcast_buffers": False}, {"survive": True, "compress": "bf16"}),

@@ -260,12 +260,29 @@ class ReducerHook::Impl {
     if (!step_.exchange) return;
     const InCallOrder order(keeps_launch_order_);
     step_.attempt([&] {
-      step_.watched.add(bucket);
+      step_.watched.add(bucket, entry.done);
       entry.compress(compress_);
       if (step_.keeps_output) entry.room = outputs_.recall(bucket, entry.sent.scalar_type());
       if (survival_) step_.retain(entry);  // last, so that a retry is ordered after all work so far
-      step_.exchange->add(entry.sent, entry.room ? entry.room->previous() : std::nullopt);
+      step_.exchange->add_with_callback(
+          entry.sent, entry.room ? entry.room->previous() : std::nullopt, early_completion(entry));
     });
+  }
+
+  /// Returns the function that completes a bucket before its step ends, so that the Reducer copies
+  /// the result while later buckets are in flight. That overwrites this rank's own gradient, so it
+  /// is left out where the watch may still search the bucket for a fault. A step's last bucket
+  /// never completes early, and so the Reducer still gets any error.
+  OnResult early_completion(const ReducerStep::PendingBucket& entry) const {
+    if (survival_ || step_.watched.measuring || !entry.sent.is_same(entry.buffer)) return nullptr;
+    return [done = entry.done, buffer = entry.buffer, is_watched = step_.watched.own.has_value(),
+            threshold = step_.watched.threshold, row = voter_](const Report& report) {
+      if (is_watched && is_outlier(report, row, threshold)) return;
+      try {
+        done->markCompleted(buffer);
+      } catch (const c10::Error&) {  // A usage error in a later bucket has already failed the step.
+      }
+    };
   }
 
   /// Ends the current step's exchange. Does nothing if no bucket is pending.
@@ -284,7 +301,7 @@ class ReducerHook::Impl {
     complete(std::move(step));
   }
 
-  /// The error and the report are recorded before any bucket completes.
+  /// The error and the report are recorded before the last bucket completes.
   void complete(ReducerStep step) {
     step.attempt([&] {
       if (step.pending) settle(step);

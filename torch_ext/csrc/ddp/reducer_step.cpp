@@ -73,8 +73,9 @@ void ReducerStep::keep_outputs_unless_nan(PreviousOutputs& outputs) const {
 
 void ReducerStep::end() {
   for (PendingBucket& bucket : buckets) {
+    if (bucket.done->completed()) continue;
     if (failure) {
-      bucket.done->setError(for_torch(failure));
+      bucket.done->setErrorIfNeeded(for_torch(failure));
     } else {
       bucket.done->markCompleted(bucket.buffer);
     }

@@ -71,7 +71,7 @@ struct ReducerStep {
   /// Like keep_outputs(), without the report: the device skips a bucket that is all NaN, as the
   /// result of a failed step is.
   void keep_outputs_unless_nan(PreviousOutputs& outputs) const;
-  /// Completes the buckets' futures with their buffers, or with the failure.
+  /// Completes the remaining futures with their buffers, or with the failure.
   void end();
 };
 

@@ -31,7 +31,7 @@ at::Tensor norms_of(at::TensorList tensors) {
 
 }  // namespace
 
-void OwnGradient::add(const c10d::GradBucket& bucket) {
+void OwnGradient::add(const c10d::GradBucket& bucket, BucketFuture done) {
   const at::NoGradGuard no_grad;
   Bucket entry;
   entry.index = static_cast<int>(bucket.getIndex());
@@ -54,6 +54,7 @@ void OwnGradient::add(const c10d::GradBucket& bucket) {
   } else {
     entry.buffer = bucket.getBuffer();
     entry.parts = std::move(gradients);
+    entry.done = std::move(done);
   }
   buckets_.push_back(std::move(entry));
 }
@@ -78,6 +79,7 @@ std::optional<NotFinite> OwnGradient::find(const PreviousOutputs& names) const {
   const at::NoGradGuard no_grad;
   std::optional<NotFinite> found;
   for (const Bucket& bucket : buckets_) {
+    if (bucket.is_returned()) continue;
     const std::vector<bool> finite = find_finite(bucket);
     for (std::size_t i = 0; i < finite.size(); ++i) {
       if (finite[i]) continue;
@@ -117,6 +119,7 @@ std::string OwnGradient::find_deviating(const PreviousOutputs& names) const {
   const at::Tensor* worst = nullptr;
   double most = 0;
   for (const Bucket& bucket : buckets_) {
+    if (bucket.is_returned()) continue;
     const at::Tensor found = deviations(bucket);
     if (!found.defined()) return {};  // The outlier may lie in this bucket.
     const at::Tensor each = found.to(at::kCPU, at::kDouble);
@@ -155,7 +158,17 @@ bool contains(const std::vector<int>& ranks, int rank) {
   return std::find(ranks.begin(), ranks.end(), rank) != ranks.end();
 }
 
+/// After bucketing, the reaches belong to buckets and not to rows.
+double reach_of(const Report& report, int row) {
+  return std::ssize(report.reach) == report.n ? report.reach.at(row) : 0;
+}
+
 }  // namespace
+
+bool is_outlier(const Report& report, int row, double threshold) {
+  return contains(report.broken, row) || contains(report.flagged, row) ||
+         reach_of(report, row) > threshold * report.typical_reach;
+}
 
 Report with_distances(Report report, Report measured) {
   report.typical_reach = measured.typical_reach;
@@ -167,8 +180,8 @@ Report with_distances(Report report, Report measured) {
   return report;
 }
 
-void WatchedStep::add(const c10d::GradBucket& bucket) {
-  if (own) own->add(bucket);
+void WatchedStep::add(const c10d::GradBucket& bucket, BucketFuture done) {
+  if (own) own->add(bucket, std::move(done));
   if (measuring) copies.push_back(bucket.getBuffer().clone());
 }
 
@@ -188,15 +201,11 @@ StepReport WatchedStep::read(Report report, int row, const PreviousOutputs& name
   if (!own) return step_report;
   const Report& seen = step_report.report;
   if (seen.buckets.size() > 1) step_report.bucket_names = own->name_buckets(names);
-  const bool broken = contains(seen.broken, row);
-  // After bucketing, the reaches belong to buckets and not to rows.
-  const double reach = std::ssize(seen.reach) == seen.n ? seen.reach.at(row) : 0;
-  const double limit = threshold * seen.typical_reach;
-  if (broken) step_report.own = own->find(names);
-  if (broken || reach > limit || contains(seen.flagged, row)) {
-    step_report.deviating_parameter = own->find_deviating(names);
-    *alert = std::max(alert->load(), reach > kHuge * limit ? kLongAlertSteps : kAlertSteps);
-  }
+  if (!is_outlier(seen, row, threshold)) return step_report;
+  if (contains(seen.broken, row)) step_report.own = own->find(names);
+  step_report.deviating_parameter = own->find_deviating(names);
+  const bool is_huge = reach_of(seen, row) > kHuge * threshold * seen.typical_reach;
+  *alert = std::max(alert->load(), is_huge ? kLongAlertSteps : kAlertSteps);
   return step_report;
 }
 

@@ -4,6 +4,8 @@
 
 #pragma once
 
+#include <ATen/core/ivalue.h>
+
 #include <atomic>
 #include <cstdint>
 #include <memory>
@@ -17,6 +19,8 @@
 #include "torch_ext/csrc/ddp/watch_schedule.hpp"
 
 namespace byzccl::torch {
+
+using BucketFuture = c10::intrusive_ptr<c10::ivalue::Future>;
 
 class OwnGradient {
  public:
@@ -33,8 +37,9 @@ class OwnGradient {
 
   explicit OwnGradient(Options options) : options_(options) {}
 
-  /// Call this before the bucket is sent.
-  void add(const c10d::GradBucket& bucket);
+  /// Call this before the bucket is sent. Without `late`, the queries skip the bucket once `done`
+  /// has completed, because the Reducer then overwrites its gradients.
+  void add(const c10d::GradBucket& bucket, BucketFuture done);
   /// Locates non-finite values once the step has ended. Returns nullopt if there are none or they
   /// cannot be found: gradients that are views of their bucket are overwritten, and a late step
   /// knows nothing unless it expected an outlier.
@@ -55,6 +60,9 @@ class OwnGradient {
     std::vector<at::Tensor> parts;       ///< views of `buffer`, one per parameter
     at::Tensor norms;                    ///< [parameters]; only if add() computed them
     bool readable = false;               ///< the parameters keep the gradients that were sent
+    BucketFuture done;                   ///< only without `late`
+
+    bool is_returned() const { return done && done->completed(); }
   };
 
   /// Returns whether each parameter's gradient is finite; empty if nothing was kept.
@@ -65,6 +73,10 @@ class OwnGradient {
   Options options_;
   std::vector<Bucket> buckets_;
 };
+
+/// Whether the row is broken or flagged, or its reach exceeds `threshold` times the typical one.
+/// Reaches add up over the buckets, so an outlier of a step is also one in some bucket.
+bool is_outlier(const Report& report, int row, double threshold);
 
 /// Returns the report of a rule that computes no distances, with those of the reduction `measured`.
 Report with_distances(Report report, Report measured);
@@ -79,14 +91,14 @@ struct WatchedStep {
   /// The number of further steps in which this rank may be an outlier; shared with Watching.
   std::shared_ptr<std::atomic<std::int64_t>> alert;
 
-  /// Call this before the bucket is sent.
-  void add(const c10d::GradBucket& bucket);
+  /// As OwnGradient::add().
+  void add(const c10d::GradBucket& bucket, BucketFuture done);
   /// Starts the measurement. Call it after the step's own exchange, even after a failure, because
   /// the other ranks wait for it. After survive() it keeps the copies and may be called again.
   /// Ranks that stay out of the step are not measured, but ignored ones are.
   void finish(Communicator& communicator, const Ballot& of_step);
   /// Builds the step's report. Unless `own` is late, call it once the buckets hold the aggregate
-  /// and before the Reducer gets them back.
+  /// and before the Reducer gets the last one back.
   StepReport read(Report report, int row, const PreviousOutputs& names);
 };
 

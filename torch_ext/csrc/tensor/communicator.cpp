@@ -167,6 +167,11 @@ void refuse_call(byzccl::Communicator& core, std::string_view mistake) noexcept 
 }  // namespace
 
 void Exchange::add(at::Tensor tensor, std::optional<at::Tensor> previous) {
+  add_with_callback(std::move(tensor), std::move(previous), nullptr);
+}
+
+void Exchange::add_with_callback(at::Tensor tensor, std::optional<at::Tensor> previous,
+                                 OnResult on_result) {
   const std::lock_guard lock(*flight_->turn);
   try {
     check_with_previous(tensor, previous, flight_->device);
@@ -179,7 +184,7 @@ void Exchange::add(at::Tensor tensor, std::optional<at::Tensor> previous) {
   const std::int64_t d = tensor.numel();
   const DType dtype = dtype_of(tensor.scalar_type());
   void* const x = flight_->keep(std::move(tensor));
-  core_.add(x, d, dtype, flight_->keep(std::move(previous)));
+  core_.add_with_callback(x, d, dtype, flight_->keep(std::move(previous)), std::move(on_result));
 }
 
 void Exchange::refuse(const std::string& mistake) {
