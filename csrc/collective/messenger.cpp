@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/collective/messenger.hpp"
 
+#include <algorithm>
 #include <set>
 #include <utility>
 
@@ -27,6 +28,19 @@ void Messenger::wait_through(std::size_t end) {
   for (; waited_ < end; ++waited_) {
     if (!at(waited_).detached) wait(waited_, deadline());
   }
+}
+
+void Messenger::run_beside(const std::function<void()>& other) {
+  const std::size_t waited = waited_;
+  std::vector<std::size_t> in_flight;
+  for (std::size_t number = waited; number < end(); ++number) {
+    if (!std::exchange(at(number).detached, true)) in_flight.push_back(number);
+  }
+  other();
+  for (const std::size_t number : in_flight) {
+    if (number >= first_) at(number).detached = false;
+  }
+  waited_ = std::max(waited, first_);
 }
 
 std::vector<int> Messenger::missing() {

@@ -26,6 +26,11 @@ Reduction::Reduction(const Tools& tools, const Call& call, const Plan& plan, Vot
   if (!call.enforces) mean_ = decide_mean(votes_, tools.device);
 }
 
+void Reduction::add_by_shards(const Bucket& bucket, const WriteShard& write) {
+  for (int owner = 0; owner < votes_.ranks; ++owner) write(owner);
+  add(bucket);
+}
+
 void Reduction::count(const Bucket& bucket) {
   columns_ += bucket.d;
   if (bucket.dtype != DType::kFloat64 || decides_per_bucket()) narrowest_ = bucket.dtype;

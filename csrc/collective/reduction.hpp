@@ -66,6 +66,12 @@ class Reduction {
   Reduction& operator=(const Reduction&) = delete;
 
   virtual void add(const Bucket& bucket) = 0;
+  /// Writes the columns of a bucket's x that rules::Grid assigns to `owner`. It may exchange
+  /// messages with ranks outside Tools::vectors.
+  using WriteShard = std::function<void(int owner)>;
+  /// Like add(), on the host, for a vector that is not written yet. An algorithm may send one shard
+  /// while it has the next one written.
+  virtual void add_by_shards(const Bucket& bucket, const WriteShard& write);
   /// Treats the whole previous output as zeros, because it is not finite in some bucket. Call it
   /// before finish().
   virtual void forget_previous() { forgets_previous_ = true; }

@@ -23,8 +23,6 @@ namespace {
 constexpr std::size_t kHostPieceBytes = std::size_t{1} << 20;
 /// The number of receives in flight at a time.
 constexpr std::int64_t kWindow = 2;
-/// Slices multiply the messages inside a node, so smaller shards are not sliced.
-constexpr std::size_t kMinSlicedBytes = std::size_t{256} << 10;
 /// On NVLink, the sum of an eighth of a vector takes about as long as it takes to weight the rest.
 constexpr int kHeadParts = 8;
 
@@ -42,6 +40,10 @@ Range ring_shard(std::int64_t d, int n, int k) {
   constexpr std::int64_t kAligned = 32;  // columns of a cache line, in the narrowest dtype
   const std::int64_t size = d % n == 0 ? d / n : (d / n + kAligned) / kAligned * kAligned;
   return {std::min(d, k * size), std::min(d, (k + 1) * size)};
+}
+
+bool is_worth_slicing(std::size_t shard_bytes, const Path& path) {
+  return shard_bytes >= std::min(std::size_t{256} << 10, path.chunk_bytes);
 }
 
 /// Runs a range of ring steps for one bucket. Message m is piece m % pieces of step m / pieces.
@@ -334,8 +336,8 @@ void RingSum::all_reduce(const Bucket& bucket, const std::function<void()>& betw
   if (group_.size() == 1) return add_term(own_share(), bucket, {0, bucket.d}, nullptr, out);
   if (group_.has_sum()) return sum_by_transport(bucket, out);
   const bool is_sliced =
-      ranks_per_node_ > 1 && bytes_of(bucket, bucket.d / group_.size()) >=
-                                 std::min(kMinSlicedBytes, group_.path().chunk_bytes);
+      ranks_per_node_ > 1 &&
+      is_worth_slicing(bytes_of(bucket, bucket.d / group_.size()), group_.path());
   starting_ = ranks_per_node_ > 1
                   ? start_across_nodes(bucket, out, is_sliced)
                   : std::make_unique<Pass>(*this, group_, Steps::kBoth, own_share(), bucket, out);
@@ -398,15 +400,16 @@ void RingSum::scatter_in_place(const Bucket& bucket) {
   partial_.reset();
 }
 
-void RingSum::scatter_in_place(const Bucket& bucket, const Step& step) {
+void RingSum::scatter_in_place(const Bucket& bucket,
+                               const std::function<Range(int rank)>& columns_of, const Step& step) {
   if (bucket.d == 0) return;
   const int n = group_.size();
   const auto place = [&](Range columns) { return column_of(bucket, bucket.out, columns.begin); };
   arriving_ = device_.allocate(bytes_of(bucket, ring_shard(bucket.d, n, 0).size()));
-  Range sent = ring_shard(bucket.d, n, group_.peer(-1));
+  Range sent = columns_of(group_.peer(-1));
   add_term(own_share(), bucket, sent, nullptr, place(sent));
   for (int back = 2; back <= n; ++back) {
-    const Range received = ring_shard(bucket.d, n, group_.peer(-back));
+    const Range received = columns_of(group_.peer(-back));
     group_.transport().await_device();
     step({group_.peer(1), place(sent), bytes_of(bucket, sent.size())},
          {group_.peer(-1), arriving_.get(), bytes_of(bucket, received.size())});

@@ -20,6 +20,10 @@ namespace byzccl::collective {
 /// The columns whose sum ends at rank k of n. If n divides d, all shards are equally long.
 Range ring_shard(std::int64_t d, int n, int k);
 
+/// Whether the steps inside a node run in slices, between those that send `shard_bytes` at a time
+/// across the nodes. Slices multiply the messages inside a node, so small shards are not sliced.
+bool is_worth_slicing(std::size_t shard_bytes, const Path& path);
+
 /// Each column is summed once, in an order fixed by d and n, so all ranks get bitwise identical
 /// results. Every partial sum may be rounded to the dtype of the vectors. Each call but
 /// all_reduce() returns when its result is written or enqueued, and leaves no message posted. The
@@ -61,8 +65,9 @@ class RingSum {
   /// Posts the transfer of one whole shard in each direction, and waits for both.
   using Step = std::function<void(const Outgoing& out, const Incoming& in)>;
   /// Like the overload above, with the order of additions that it has on the host, but `step` moves
-  /// the partial sums.
-  void scatter_in_place(const Bucket& bucket, const Step& step);
+  /// the partial sums, and only `columns_of` each rank's ring_shard() are summed.
+  void scatter_in_place(const Bucket& bucket, const std::function<Range(int rank)>& columns_of,
+                        const Step& step);
   /// The second half of all_reduce(): completes out [d], of which each rank has its ring_shard().
   void all_gather(const Bucket& bucket);
 

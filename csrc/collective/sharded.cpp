@@ -47,10 +47,12 @@ class Sharded final : public Reduction {
         audits_(*this),
         measuring_(!tools.device.enqueues()) {}
 
-  void add(const Bucket& bucket) override {
+  void add(const Bucket& bucket) override { add_by_shards(bucket, nullptr); }
+
+  void add_by_shards(const Bucket& bucket, const WriteShard& write) override {
     count(bucket);
     Add& add = adds_.emplace_back(static_cast<int>(adds_.size()), bucket, votes_.ranks);
-    exchange_shards(add);  // 1.
+    exchange_shards(add, write);  // 1.
     if (defers_results()) {
       return measuring_.start([this, &add] { measure(add, first_squares_, {}); });  // 2.
     }
@@ -102,7 +104,7 @@ class Sharded final : public Reduction {
 
   /// Like exchange(), with more work while the messages are in flight. This rank's own columns of
   /// its shard are read in place, unless an audit needs a copy.
-  void exchange_shards(Add& add) {
+  void exchange_shards(Add& add, const WriteShard& write) {
     const Timed timed(tools_.phases.exchange, add.index);
     Subgroup& group = tools_.vectors;
     add.hold(shard(add.grid, group.rank()), group, tools_.device,
@@ -115,7 +117,8 @@ class Sharded final : public Reduction {
     }
     audits_.announce();
     const ContentTag tag{Content::kOwn, add.bucket.dtype};
-    const std::size_t end = group.post(tag, transfers);
+    const std::size_t end =
+        write ? post_as_written(tag, transfers, write) : group.post(tag, transfers);
     checks_.post(tag, transfers, false);
     tools_.echoes.settle();
     audits_.record(add);
@@ -124,6 +127,20 @@ class Sharded final : public Reduction {
     tools_.send_next_header();  // The next task may have been submitted only now.
     checks_.verify();
     group.clear();
+  }
+
+  /// Sends each shard as soon as it is written. This rank's own comes last, because it stays here.
+  std::size_t post_as_written(const ContentTag& tag, const Transfers& transfers,
+                              const WriteShard& write) {
+    Subgroup& group = tools_.vectors;
+    std::size_t end = group.post(tag, {.in = transfers.in});
+    for (int offset = 1; offset <= group.size(); ++offset) {
+      const int owner = group.peer(offset);
+      group.run_beside([&] { write(owner); });
+      const auto out = std::ranges::find(transfers.out, owner, &Outgoing::peer);
+      if (out != transfers.out.end()) end = group.post(tag, {.out = {*out}});
+    }
+    return end;
   }
 
   void measure(Add& add, Squares squares, const rules::Decision& decision) {

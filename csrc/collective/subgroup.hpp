@@ -4,6 +4,7 @@
 #pragma once
 
 #include <cstddef>
+#include <functional>
 #include <memory>
 #include <vector>
 
@@ -98,6 +99,7 @@ class Subgroup {
   void wait(std::size_t posted) { messenger_.wait(posted, deadline()); }
   void wait_through(std::size_t end) { messenger_.wait_through(end); }
   void detach(std::size_t posted) { messenger_.detach(posted); }
+  void run_beside(const std::function<void()>& other) { messenger_.run_beside(other); }
   void clear() { messenger_.clear(); }
   Deadline deadline() const { return messenger_.deadline(); }
 

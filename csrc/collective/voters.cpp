@@ -12,11 +12,13 @@
 //     4. Spread.    An all-gather inside the voter gives each rank all parts of the result.
 //     5. Report.    Every rank gets the norms of all ranks, and the NaN counts of all parts.
 //
-// If the algorithm does not defer its results, 4 follows 3 in each add.
+// If the algorithm does not defer its results, 4 follows 3 in each add. Under `sharded` on
+// the host, 2 runs in slices, each of which is sent while the next one is averaged.
 //
 // With `integrity`, 3 is checked and audited as it is with parts. The ranks of a voter trust each
 // other, so the messages of 2 and 4 only have checksums. 4 then waits until all parts are repaired.
 
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -49,18 +51,23 @@ class Voters final : public Reduction {
     count(bucket);
     tools_.echoes.settle();
     const Range own = ring_shard(bucket.d, members_.size(), members_.rank());
+    const std::size_t offset = static_cast<std::size_t>(own.begin) * size_of(bucket.dtype);
+    std::byte* const mean = static_cast<std::byte*>(bucket.out) + offset;
+    const auto* const previous = static_cast<const std::byte*>(bucket.previous);
+    const Bucket part{mean, mean, own.size(), bucket.dtype, previous ? previous + offset : nullptr};
+    const bool is_sliced = slices(bucket);
     {
       const Timed timed(tools_.phases.exchange, static_cast<int>(adds_.size()));
-      add_norm(bucket);                                         // 1.
-      average({bucket.x, bucket.out, bucket.d, bucket.dtype});  // 2.
+      add_norm(bucket);                 // 1.
+      if (!is_sliced) average(bucket);  // 2.
     }
     adds_.push_back(bucket);
-    const std::size_t offset = static_cast<std::size_t>(own.begin) * size_of(bucket.dtype);
-    std::byte* const part = static_cast<std::byte*>(bucket.out) + offset;
-    const auto* const previous = static_cast<const std::byte*>(bucket.previous);
     members_.transport().await_device();
-    across_->add(
-        {part, part, own.size(), bucket.dtype, previous ? previous + offset : nullptr});  // 3.
+    if (is_sliced) {
+      across_->add_by_shards(part, [&](int owner) { average(bucket, owner); });  // 2. and 3.
+    } else {
+      across_->add(part);  // 3.
+    }
     if (!defers_results()) spread(static_cast<int>(adds_.size()) - 1);
   }
 
@@ -99,9 +106,23 @@ class Voters final : public Reduction {
                       norm_of(tools_.everybody.rank()));
   }
 
-  void average(const Bucket& bucket) {
-    if (!checks_.on()) return inside_.scatter_in_place(bucket);
-    inside_.scatter_in_place(bucket, [&](const Outgoing& out, const Incoming& in) {
+  bool slices(const Bucket& bucket) const {
+    const auto columns = static_cast<std::size_t>(bucket.d / tools_.everybody.size());
+    return call_.algorithm == Algorithm::kSharded && !tools_.device.enqueues() &&
+           is_worth_slicing(columns * size_of(bucket.dtype), members_.path());
+  }
+
+  /// Averages all columns, or in each part those that the voter `owner` owns.
+  void average(Bucket bucket, std::optional<int> owner = std::nullopt) {
+    bucket.previous = nullptr;
+    if (!owner && !checks_.on()) return inside_.scatter_in_place(bucket);
+    const auto columns_of = [&](int member) -> Range {
+      const Range part = ring_shard(bucket.d, members_.size(), member);
+      if (!owner) return part;
+      const Range owned = shard(rules::grid(part.size(), votes_.ranks), *owner);
+      return {part.begin + owned.begin, part.begin + owned.end};
+    };
+    inside_.scatter_in_place(bucket, columns_of, [&](const Outgoing& out, const Incoming& in) {
       Transfers step;
       step.send(out.peer, out.data, out.bytes);
       step.receive(in.peer, in.data, in.bytes);

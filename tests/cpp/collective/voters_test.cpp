@@ -86,6 +86,34 @@ TEST_CASE("a fault in one part costs the voter its whole vote, and the norms nam
   }
 }
 
+TEST_CASE("a shard is sent while the voter averages the next, and the bits stay as they are") {
+  constexpr int kSize = 3;
+  constexpr int kRanks = 3 * kSize;
+  const Integrity integrity = GENERATE(Integrity::kNone, Integrity::kAudited);
+  const std::int64_t d = GENERATE(1000, 30'001);  // With the first, some shards are empty.
+  CAPTURE(to_text(integrity), d);
+  const auto reduce = [&](std::size_t chunk_bytes, const std::string& order) {
+    std::string
+        sent;  // i is a message inside the voter, and a one across; repetitions are left out.
+    const auto record = [&](test::Message& m) {
+      const char letter = m.peer < kSize ? 'i' : 'a';
+      if (m.from == 0 && m.holds(Content::kOwn) && !sent.ends_with(letter)) sent += letter;
+    };
+    std::vector<Bytes> x = test::random_vectors(kRanks, d, kFloat);
+    test::run(test::scripted_group(kRanks, [&](int) { return test::Script{record}; }),
+              {.integrity = integrity, .chunk_bytes = chunk_bytes, .ranks_per_voter = kSize},
+              [&](Communicator& communicator) {
+                communicator
+                    .all_reduce(x[communicator.rank()].data(), d, kFloat, Rule::parse("mda(f=1)"))
+                    .wait();
+              });
+    if (d > 1000) CHECK(sent == order);
+    return x;
+  };
+  const std::vector<Bytes> whole = reduce(0, "ia");
+  CHECK(reduce(400, "iaiai") == whole);
+}
+
 TEST_CASE("NaN columns are counted over all parts") {
   std::vector<Bytes> x = test::random_vectors(6, 5000, kFloat);
   for (const int rank : {0, 3}) {
