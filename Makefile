@@ -29,9 +29,10 @@ CONFIGURE_DEFAULT = $(CONFIGURE) --preset default -DBYZCCL_CUDA=$(or $(BYZCCL_CU
 CONFIGURE_TEST = $(CONFIGURE) --preset test -DBYZCCL_CUDA=$(or $(BYZCCL_CUDA),$(if $(GPU),AUTO,OFF))
 BUILD := $(BIN)/cmake --build build --target
 TORCH_CUDA_TARGET := $(if $(GPU),byzccl_python,torch_on_cpu)
-# $(call while_building,TARGET,COMMAND) gives the build the time in which COMMAND leaves a core idle.
-while_building = nice $(BUILD) $(1) >build/background.log 2>&1 & build=$$!; \
-	trap 'pkill -P $$build' EXIT; $(2); \
+# $(call while_building,BUILD,COMMAND) gives BUILD the time in which COMMAND leaves a core idle. The
+# build has a process group of its own, so that a failure of COMMAND ends all of it.
+while_building = set -m; nice $(1) </dev/null >build/background.log 2>&1 & build=$$!; set +m; \
+	trap 'kill -- -$$build 2>/dev/null || true' EXIT; $(2); \
 	echo 'Waiting for the build; build/background.log shows its progress.'; \
 	wait $$build || { cat build/background.log; exit 1; }; trap - EXIT
 # Tests wait a lot, for timeouts and for each other's ranks, so there is one more job than cores.
@@ -52,9 +53,10 @@ TIDY = $(BIN)/clang-tidy --quiet --extra-arg=-fbracket-depth=1024 \
 NO_ASLR := $(shell setarch $$(uname -m) -R true 2>/dev/null && echo setarch $$(uname -m) -R)
 # Each stage of a run is also a line (start of the run, now, its name), for the table at the end.
 STAGES := build/stages.tsv
-stage = @mkdir -p $(dir $(STAGES)); now=$$(date +%s); \
+begin_stage = mkdir -p $(dir $(STAGES)); now=$$(date +%s); \
 	printf '%s\t%s\t%s\n' $(BYZCCL_START) $$now '$(1)' >>$(STAGES); \
 	printf '\n=== %s  [%d s]\n' '$(1)' $$((now - $(BYZCCL_START)))
+stage = @$(begin_stage)
 STAGE_TABLE = awk -F '\t' '$$1 == $(BYZCCL_START) { if (name) printf "%6d s  %s\n", $$2 - at, name; \
 	at = $$2; name = $$3 }' $(STAGES)
 
@@ -78,7 +80,7 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
 .PHONY: help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
         slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
         tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
-        asan-whole tsan tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
+        asan-build asan-whole tsan tsan-build tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
         models bench wheel wheel-aarch64 gpu-build gpu-bundle gpu-suite clean
 
 help:
@@ -134,7 +136,7 @@ test: setup
 	@$(CONFIGURE_TEST)
 	@$(BUILD) byzccl_python
 	$(call stage,Python tests while the C++ tests build)
-	@$(call while_building,all,$(PYTHON_TESTS) -m 'not slow and not nightly')
+	@$(call while_building,$(BUILD) all,$(PYTHON_TESTS) -m 'not slow and not nightly')
 	$(call stage,C++ tests)
 	@$(CTEST) build -LE 'ptx|nightly' -j $$(($(CORES) + 3))
 	$(call stage,Earlier releases)
@@ -145,9 +147,13 @@ test: setup
 style: setup
 	$(call stage,Style and docs)
 	@$(CONFIGURE_TEST)
-	@$(call while_building,$(TORCH_CUDA_TARGET),$(SUBMAKE) stage= lint docs)
+	@$(call while_building,$(BUILD) $(TORCH_CUDA_TARGET),$(SUBMAKE) stage= lint docs)
 
-ci: test style slow-pytest test-torch-cuda whole-build-test install-test tidy-new sanitize
+ci: test style
+	@$(call while_building,$(SUBMAKE) stage= asan-build,\
+	  $(SUBMAKE) slow-pytest test-torch-cuda whole-build-test install-test tidy-new; \
+	  $(call begin_stage,Build with ASan and UBSan))
+	@$(SUBMAKE) -o asan-build sanitize
 	$(call stage,make ci passed)
 	@$(STAGE_TABLE)
 
@@ -299,7 +305,10 @@ wheel-aarch64: package
 	@.ci/wheel-aarch64
 	@ls out/wheel
 
-sanitize: asan tsan
+sanitize: asan-build
+	@$(call while_building,$(SUBMAKE) stage= tsan-build,\
+	  $(SUBMAKE) -o asan-build asan; $(call begin_stage,Build with TSan))
+	@$(SUBMAKE) -o tsan-build tsan
 
 # The quick sets leave out the slow test files of tests/SelectTests.cmake.
 QUICK := ON
@@ -307,17 +316,21 @@ asan-whole tsan-whole: QUICK := OFF
 asan-whole: asan
 tsan-whole: tsan
 
-asan: setup
+asan-build: setup
 	$(call stage,Build with ASan and UBSan)
 	@$(CONFIGURE) --preset asan -DBYZCCL_QUICK_TESTS=$(QUICK)
 	@$(BIN)/cmake --build build-asan
+
+asan: asan-build
 	$(call stage,C++ tests under ASan and UBSan)
 	@$(CTEST) build-asan -j $(CORES)
 
-tsan: setup
+tsan-build: setup
 	$(call stage,Build with TSan)
 	@$(CONFIGURE) --preset tsan -DBYZCCL_QUICK_TESTS=$(QUICK)
 	@$(BIN)/cmake --build build-tsan
+
+tsan: tsan-build
 	$(call stage,C++ tests under TSan)
 	@$(NO_ASLR) $(CTEST) build-tsan -j $(CORES)
 
