@@ -48,6 +48,15 @@ def test_stored_runs_survive_a_new_field_of_the_experiment(path, monkeypatch):
         assert store.of_settings(dataclasses.asdict(later(warm_up=5))) == []
 
 
+def test_a_read_only_store_opens(path, monkeypatch):
+    with Store(path) as store:
+        store.finish(store.claim(SETTINGS, "c1", {}), OUTCOME)
+    read_only = sqlite3.connect(f"file:{path}?mode=ro", uri=True, isolation_level=None)
+    monkeypatch.setattr(sqlite3, "connect", lambda *_, **__: read_only)
+    with Store(path) as store:
+        assert [row.state for row in store.rows()] == ["done"]
+
+
 def test_what_goes_in_comes_out(path):
     with Store(path) as store:
         key = store.claim(SETTINGS, "c1", {"torch": "2"})

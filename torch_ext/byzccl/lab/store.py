@@ -52,10 +52,6 @@ CREATE TABLE IF NOT EXISTS runs (
   outcome TEXT,                  -- JSON, once done
   error TEXT                     -- once failed
 );
-CREATE TABLE IF NOT EXISTS reuses (
-  key TEXT PRIMARY KEY,          -- of a run
-  reused REAL NOT NULL           -- when a sweep last found it done
-);
 CREATE INDEX IF NOT EXISTS runs_by_settings ON runs (settings_key);
 CREATE VIEW IF NOT EXISTS curves AS
   SELECT runs.key AS key, json_extract(point.value, '$[0]') AS step,
@@ -80,6 +76,7 @@ class Row:
     outcome: dict[str, Any] | None
     error: str | None
     reused: float | None = None
+    """When a sweep last found the run done."""
 
 
 def text_of(settings: Mapping[str, Any]) -> str:
@@ -128,7 +125,7 @@ class Store:
             self._base.execute("PRAGMA journal_mode = WAL")
             with self._transaction():
                 (found,) = self._base.execute("PRAGMA user_version").fetchone()
-                if found in (0, FORMAT):  # Earlier releases lack `reuses`, and ignore it.
+                if found == 0:
                     for statement in SCHEMA.split(";\n"):
                         self._base.execute(statement)
                     self._base.execute(f"PRAGMA user_version = {FORMAT}")
@@ -195,6 +192,10 @@ class Store:
     def reuse(self, keys: Iterable[str]) -> None:
         """Lets those of these runs that are done count instead of the runs of other code so far."""
         with self._transaction():
+            # Only a sweep adds this table, so that a read-only file of an earlier release opens.
+            self._base.execute(
+                "CREATE TABLE IF NOT EXISTS reuses (key TEXT PRIMARY KEY, reused REAL)"
+            )
             self._base.executemany(
                 "REPLACE INTO reuses SELECT key, ? FROM runs WHERE key = ? AND state = 'done'",
                 ((time.time(), key) for key in keys),
@@ -254,10 +255,11 @@ class Store:
         return self._rows("", (), BRIEF_OUTCOME if curves else FINAL_VALUES)
 
     def _rows(self, where: str, values: tuple[str, ...], shown: str = BRIEF_OUTCOME) -> list[Row]:
+        has_reuses = self._base.execute("PRAGMA table_info(reuses)").fetchall()
+        reused = "(SELECT reused FROM reuses WHERE reuses.key = runs.key)" if has_reuses else "NULL"
         found = self._base.execute(
             "SELECT id, key, code, settings, environment, state, attempts, begun, ended, "
-            f"{shown} AS outcome, error, reused FROM runs LEFT JOIN reuses USING (key) "
-            f"{where} ORDER BY id",
+            f"{shown} AS outcome, error, {reused} AS reused FROM runs {where} ORDER BY id",
             values,
         )
         later, rows = _later_defaults(), []
