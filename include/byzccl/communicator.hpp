@@ -58,7 +58,8 @@ class Pending {
   std::shared_ptr<State> state_;
 };
 
-/// Receives the report of one bucket, whose x now holds its result and may be read.
+/// Receives the decision for one bucket, whose x now holds its result and may be read. Fields of
+/// the Report that describe the call, such as `step` and `enforced`, are not set.
 using OnResult = std::function<void(const Report&)>;
 
 /// One reduction over several buckets: add() each bucket as it becomes ready, then finish(). The

@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl.attack import inject
-from ranks import on_ranks, run
+from ranks import await_events, mark, on_ranks, run
 from replicas import SMALL_BUCKETS, Net, batch, gradients, model, once, seeded_net, train
 from shards import unreduced
 
@@ -138,6 +138,35 @@ def test_an_error_leaves_backward_and_the_next_step_begins_cleanly(rank):
     ddp.zero_grad()
     torch.testing.assert_close(train(ddp, rank, 1)[0], plain, rtol=1e-5, atol=1e-6)
     assert robust.error is None
+
+
+@pytest.mark.parametrize("finds_unused", [False, True])
+def test_early_buckets_are_copied_and_a_later_failure_is_raised(finds_unused):
+    """With an unused parameter, DDP would wait for the stalled rank before it saw the failure."""
+
+    def body(rank):
+        layers = torch.nn.Sequential(*(torch.nn.Linear(4, 4, bias=False) for _ in range(4)))
+        if finds_unused:
+            layers[3].unused = torch.nn.Parameter(torch.ones(4))
+        ddp = DistributedDataParallel(
+            layers, bucket_cap_mb=1e-6, find_unused_parameters=finds_unused
+        )
+        robust = byzccl.robustify(ddp, "clipped_mean(f=0)", algorithm="sketched", timeout=2)
+        x = torch.full((1, 4), 1 + rank / 10)
+        for _ in range(2):  # Buckets are rebuilt after the first step.
+            ddp.zero_grad()
+            ddp(x).sum().backward()
+        mean = layers[3].weight.grad.clone()
+        ddp.zero_grad()
+        if rank == 1:
+            layers[0].weight.register_hook(lambda _: await_events("failed0", "failed2"))
+        with pytest.raises(RuntimeError):
+            ddp(x).sum().backward()
+        mark(f"failed{rank}")
+        assert isinstance(robust.error, byzccl.TransportError)
+        return torch.equal(layers[3].weight.grad, mean)
+
+    assert run(3, body, fresh=True)[::2] == [not finds_unused] * 2
 
 
 @on_ranks(3)

@@ -134,6 +134,7 @@ class ReducerHook::Impl {
        ReducerHookOptions options)
       : maker_(getpid()),
         managed_(count_managed(reducer)),
+        tracks_unused_(reducer.get_local_used_map_on_device().defined()),
         communicator_(std::move(communicator)),
         may_skip_(options.buckets_may_be_skipped),
         keeps_launch_order_(options.keeps_launch_order),
@@ -274,6 +275,8 @@ class ReducerHook::Impl {
   /// is left out where the watch may still search the bucket for a fault. A step's last bucket
   /// never completes early, and so the Reducer still gets any error.
   OnResult early_completion(const ReducerStep::PendingBucket& entry) const {
+    // For an unused parameter, the Reducer would wait for its own all-reduce without our timeout.
+    if (tracks_unused_) return nullptr;
     if (survival_ || step_.watched.measuring || !entry.sent.is_same(entry.buffer)) return nullptr;
     return [done = entry.done, buffer = entry.buffer, is_watched = step_.watched.own.has_value(),
             threshold = step_.watched.threshold, row = voter_](const Report& report) {
@@ -352,6 +355,7 @@ class ReducerHook::Impl {
 
   const pid_t maker_;
   const std::int64_t managed_;
+  const bool tracks_unused_;  // The Reducer finds unused parameters, or has a static graph.
   const std::weak_ptr<Communicator> communicator_;
   const bool may_skip_;
   const bool keeps_launch_order_;
