@@ -24,17 +24,18 @@ template <class C, std::size_t kParts, class At>
 HWY_INLINE void mean_of_places(const rules::Places& places, const At& at,
                                Vector<C> (&mean)[kParts]) {
   const Lanes<C> tag;
+  Vector<C> sum[kParts];  // Summing in `mean` makes gcc keep a part on the stack.
   HWY_UNROLL(4)
-  for (std::size_t part = 0; part < kParts; ++part) mean[part] = at(places.first, part);
+  for (std::size_t part = 0; part < kParts; ++part) sum[part] = at(places.first, part);
   for (int i = 1; i < places.count; ++i) {
     HWY_UNROLL(4)
     for (std::size_t part = 0; part < kParts; ++part) {
-      mean[part] = hn::Add(mean[part], at(places.first + i, part));
+      sum[part] = hn::Add(sum[part], at(places.first + i, part));
     }
   }
   const auto count = hn::Set(tag, static_cast<C>(places.count));
   HWY_UNROLL(4)
-  for (std::size_t part = 0; part < kParts; ++part) mean[part] = hn::Div(mean[part], count);
+  for (std::size_t part = 0; part < kParts; ++part) mean[part] = hn::Div(sum[part], count);
 }
 
 /// Values that are the same for all columns of a job, computed once.
@@ -96,39 +97,28 @@ HWY_INLINE void mean_of_window(const WindowPlaces& places, const At& at,
   const C room = rules::tie_room<C>(window.kind);
   const auto stretch = hn::Set(tag, 1 + room);
   RowBuffer<hn::Mask<Lanes<C>>, kParts, kRows> lower_leaves(dropped);
+  HWY_UNROLL(4)
+  for (std::size_t part = 0; part < kParts; ++part) mean[part] = hn::Zero(tag);
   for (int i = 0; i < dropped; ++i) {
     HWY_UNROLL(4)
     for (std::size_t part = 0; part < kParts; ++part) {
+      auto value = at(i, part);
       auto above = hn::Sub(at(upper + i, part), centre[part]);
       if (room > 0) {
         const auto further = hn::Mul(hn::Set(tag, room), hn::Abs(centre[part]));
         above = hn::Add(hn::Mul(above, stretch), further);
       }
-      lower_leaves[i][part] = hn::Gt(hn::Sub(centre[part], at(i, part)), above);
+      const auto leaves = hn::Gt(hn::Sub(centre[part], value), above);
+      lower_leaves[i][part] = leaves;
+      if (i >= upper) value = hn::IfThenElseZero(lower_leaves[i - upper][part], value);
+      mean[part] = hn::Add(mean[part], hn::IfThenZeroElse(leaves, value));
     }
   }
-  const int low = std::min(dropped, upper);
-  const int high = std::max(dropped, upper);
-  HWY_UNROLL(4)
-  for (std::size_t part = 0; part < kParts; ++part) mean[part] = hn::Zero(tag);
-  for (int i = 0; i < low; ++i) {
+  for (int i = dropped; i < upper; ++i) {
     HWY_UNROLL(4)
-    for (std::size_t part = 0; part < kParts; ++part) {
-      mean[part] = hn::Add(mean[part], hn::IfThenZeroElse(lower_leaves[i][part], at(i, part)));
-    }
+    for (std::size_t part = 0; part < kParts; ++part) mean[part] = hn::Add(mean[part], at(i, part));
   }
-  for (int i = low; i < high; ++i) {
-    HWY_UNROLL(4)
-    for (std::size_t part = 0; part < kParts; ++part) {
-      auto value = at(i, part);
-      if (dropped > upper) {
-        value = hn::IfThenZeroElse(lower_leaves[i][part], value);
-        value = hn::IfThenElseZero(lower_leaves[i - upper][part], value);
-      }
-      mean[part] = hn::Add(mean[part], value);
-    }
-  }
-  for (int i = high; i < window.rows; ++i) {
+  for (int i = std::max(dropped, upper); i < window.rows; ++i) {
     HWY_UNROLL(4)
     for (std::size_t part = 0; part < kParts; ++part) {
       mean[part] =
