@@ -143,6 +143,18 @@ HWY_INLINE void fetch_to_l2(std::uintptr_t address) {
   __builtin_prefetch(reinterpret_cast<const void*>(address), 0, 2);
 }
 
+/// If `byte` is a multiple of the page size, prefetches the line one page after it in each row,
+/// unless the rows `end` before that. A prefetch that misses the TLB stalls the processor, and in a
+/// burst these stalls overlap. A few rows are faster without it.
+HWY_INLINE void fetch_pages(const void* const* rows, int count, std::size_t byte, std::size_t end) {
+  constexpr std::size_t kPageBytes = 4096;
+  const std::size_t next = byte + kPageBytes;
+  if (next % kPageBytes != 0 || next >= end || count <= 8) return;
+  for (int i = 0; i < count; ++i) {
+    if (rows[i] != nullptr) fetch_to_l2(reinterpret_cast<std::uintptr_t>(rows[i]) + next);
+  }
+}
+
 /// The prefetch distance within a row, in bytes. It is long enough to hide the memory latency, and
 /// short enough that the prefetched data of all rows fits in the L1 cache.
 constexpr std::size_t bytes_ahead(std::size_t rows) {

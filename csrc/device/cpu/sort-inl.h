@@ -80,17 +80,23 @@ HWY_INLINE void sort_step(const RowVectors<K>& rows, int first, Vector<K> (&v)[m
   constexpr rules::Comparator c = kStage<m>[k];
   constexpr std::size_t kApart = n / m * lane_count<K>();
   K* const own = keys + first * lane_count<K>();
-  const auto get = [&](int i) BYZCCL_INLINED {
+  const auto get = [&](int i, Vector<K>& sum) BYZCCL_INLINED {
     if constexpr (m > kMaxAtOnce) return hn::Load(Lanes<K>(), own + i * kApart);
     const int row = first + i * (n / m);
     const bool may_be_padding = (i + 1) * (n / m) > smaller_network(n) + 1;
     if (may_be_padding && HWY_UNLIKELY(row >= rows.count)) return hn::Set(Lanes<K>(), rows.beyond);
     if constexpr (n > m) fetch_ahead(rows.at(row), kLineBytes / sizeof(K));  // from the L2 cache
-    return load_keys(rows.at(row), seen);
+    return load_keys(rows.at(row), sum);
   };
   const auto put = [&](int i) BYZCCL_INLINED { hn::Store(v[i], Lanes<K>(), own + i * kApart); };
-  if constexpr (!touches<m>(0, k, c.low)) v[c.low] = get(c.low);
-  if constexpr (!touches<m>(0, k, c.high)) v[c.high] = get(c.high);
+  constexpr bool kNewLow = !touches<m>(0, k, c.low), kNewHigh = !touches<m>(0, k, c.high);
+  if constexpr (kNewLow || kNewHigh) {
+    // Adding pairs halves the chain of additions to `seen`. The compiler omits additions of -0.
+    auto pair = hn::Set(Lanes<K>(), static_cast<K>(-0.0));
+    if constexpr (kNewLow) v[c.low] = get(c.low, pair);
+    if constexpr (kNewHigh) v[c.high] = get(c.high, pair);
+    seen = hn::Add(seen, pair);
+  }
   constexpr std::size_t kSize = kStage<m>.size(), request = k * kRequests / kSize;
   if constexpr (request != (k + 1) * kRequests / kSize) fetch(request);
   exchange<K>(v[c.low], v[c.high]);
@@ -158,18 +164,19 @@ HWY_INLINE Vector<K> sort_stages(const RowVectors<K>& rows, std::uintptr_t (&ahe
 
 /// Like sort_fixed(), for n > kMaxAtOnce. The network runs in stages, whose loops fit in the cache
 /// of decoded instructions. A processor's prefetcher cannot follow so many rows, so the next block
-/// of n cache lines per row is prefetched kRowsAhead rows at a time.
+/// is prefetched kRowsAhead rows at a time. Blocks are short, so that two stay in the L2 cache.
 template <int n, class K>
 HWY_NOINLINE Vector<K> sort_in_stages(const RowVectors<K>& rows, K* keys) {
-  constexpr std::size_t kBlock = n * kLineBytes, kTurn = kRowsAhead * kLineBytes;
+  constexpr std::size_t kBlock = n / kRowsAhead * kLineBytes;  // bytes per row
   const std::size_t byte = static_cast<std::size_t>(rows.column) * sizeof(K);
-  const std::size_t next = (byte / kBlock + 1) * kBlock + byte % kTurn * (n / kRowsAhead);
-  const auto first_row = static_cast<int>(byte % kBlock / kTurn * kRowsAhead);
+  const std::size_t next = (byte / kBlock + 1) * kBlock + byte % kLineBytes * (n / kRowsAhead);
+  const auto first_row = static_cast<int>(byte % kBlock / kLineBytes * kRowsAhead);
+  const std::size_t end = static_cast<std::size_t>(rows.end) * sizeof(K);
+  fetch_pages(rows.x, rows.count, byte + kBlock, end);
   std::uintptr_t ahead[kRowsAhead];
   for (std::size_t i = 0; i < kRowsAhead; ++i) {
     const int row = first_row + static_cast<int>(i);
-    const bool is_needed =
-        row < rows.count && next < static_cast<std::size_t>(rows.end) * sizeof(K);
+    const bool is_needed = row < rows.count && next < end;
     ahead[i] = is_needed ? reinterpret_cast<std::uintptr_t>(rows.x[row]) + next
                          : reinterpret_cast<std::uintptr_t>(keys);
   }
