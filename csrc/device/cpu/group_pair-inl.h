@@ -112,41 +112,23 @@ HWY_INLINE void add_group_pair(const T* const* a, const T* const* b, std::size_t
   }
 }
 
-/// Transposes [lanes, lanes]. Each round moves the lowest bit of an element's index to the top.
-template <class C>
-HWY_INLINE void transpose(const C* from, C* to) {
-  const Lanes<C> tag;
-  constexpr std::size_t kLanes = lane_count<C>();
-  Vector<C> v[kLanes];
-  for (std::size_t i = 0; i < kLanes; ++i) v[i] = hn::Load(tag, from + i * kLanes);
-#if HWY_TARGET != HWY_SCALAR
-  HWY_UNROLL(4)
-  for (std::size_t round = 1; round < kLanes; round *= 2) {
-    Vector<C> next[kLanes];
-    for (std::size_t i = 0; i < kLanes / 2; ++i) {
-      next[i] = hn::ConcatEven(tag, v[2 * i + 1], v[2 * i]);
-      next[kLanes / 2 + i] = hn::ConcatOdd(tag, v[2 * i + 1], v[2 * i]);
-    }
-    for (std::size_t i = 0; i < kLanes; ++i) v[i] = next[i];
-  }
-#endif
-  for (std::size_t i = 0; i < kLanes; ++i) hn::Store(v[i], tag, to + i * kLanes);
-}
-
 /// totals [kGroup, kGroup] = the sums of the lanes of sums [kGroup, kGroup, lanes]. The lanes are
-/// added in index order, so that the squares of a few columns are added in column order. After a
-/// transposition, that order holds for several pairs in one SIMD vector.
+/// added in index order, so that the squares of a few columns are added in column order. Once
+/// four pairs are interleaved, that order holds for all of them in one SIMD vector.
 template <class C>
 HWY_INLINE void add_lanes(const C* sums, double* HWY_RESTRICT totals) {
+  static_assert(kGroup == 4);
+  const hn::CappedTag<double, kGroup> wide;
   constexpr std::size_t kLanes = lane_count<C>();
-  for (std::size_t first = 0; first < kGroup * kGroup; first += kLanes) {
-    alignas(64) C lanes[kLanes * kLanes];
-    transpose(sums + first * kLanes, lanes);
-    for (std::size_t k = 0; k < kLanes; k += lane_count<double>()) {
-      const Lanes<double> wide;
+  for (std::size_t first = 0; first < kGroup * kGroup; first += kGroup) {
+    const C* const from = sums + first * kLanes;
+    alignas(64) C lanes[kLanes * kGroup];
+    hn::StoreInterleaved4(load(from), load(from + kLanes), load(from + 2 * kLanes),
+                          load(from + 3 * kLanes), Lanes<C>(), lanes);
+    for (std::size_t k = 0; k < kGroup; k += hn::Lanes(wide)) {
       auto total = hn::Zero(wide);
       for (std::size_t lane = 0; lane < kLanes; ++lane) {
-        const auto terms = hn::Load(hn::Rebind<C, Lanes<double>>(), lanes + lane * kLanes + k);
+        const auto terms = hn::Load(hn::Rebind<C, decltype(wide)>(), lanes + lane * kGroup + k);
         if constexpr (std::is_same_v<C, double>) {
           total = hn::Add(total, terms);
         } else {

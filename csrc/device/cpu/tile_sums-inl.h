@@ -79,7 +79,7 @@ class StripSums {
     return std::min(bytes / (as_sent_ ? sizeof(T) : sizeof(C)), kRun * kLanes);
   }
 
-  /// Divides the prefetching of the next block evenly among the pairs of groups.
+  /// Divides the prefetching of the next block evenly among the calls of add_group_pair().
   void plan_prefetches() {
     std::vector<std::uintptr_t> rows;
     rows.reserve(n_);
@@ -88,11 +88,13 @@ class StripSums {
     }
     prefetches_ = !rows.empty();  // Formed rows are prefetched while they are formed.
     if (!prefetches_) rows.push_back(reinterpret_cast<std::uintptr_t>(kZeros));
-    const std::size_t left = split_ / kGroup;
-    const std::size_t pairs = left > 0 ? left * (groups_ - left) : groups_ * (groups_ + 1) / 2;
-    rows_ahead_ = rows.size() <= pairs ? 1 : rows.size() <= 2 * pairs ? 2 : 4;
-    turns_ = std::max<std::size_t>(1, pairs / rows.size());
-    ahead_.assign(pairs * rows_ahead_, rows.back());
+    std::size_t calls = split_ > 0 ? 0 : groups_;
+    for (std::size_t j = std::max(kGroup, split_); j < n_; j += kAtOnce) {
+      calls += (split_ > 0 ? split_ : j) / kGroup;
+    }
+    rows_ahead_ = rows.size() <= calls ? 1 : rows.size() <= 2 * calls ? 2 : 4;
+    turns_ = std::max<std::size_t>(1, calls / rows.size());
+    ahead_.assign(calls * rows_ahead_, rows.back());
     for (std::size_t k = 0; k < std::min(rows.size() * turns_, ahead_.size()); ++k) {
       ahead_[k] = rows[k / turns_] + k % turns_ * block_ * sizeof(T) / turns_;
     }
@@ -172,6 +174,8 @@ class StripSums {
     if (prefetches_ && next < strip_.columns) {
       ahead.offset = static_cast<std::size_t>(strip_.first_column + next) * sizeof(T);
       ahead.stride = (kLineBytes / sizeof(E) * sizeof(T) + turns_ - 1) / turns_;
+      const auto end = static_cast<std::size_t>(strip_.first_column + strip_.columns) * sizeof(T);
+      fetch_pages(strip_.x, strip_.n, ahead.offset, end);
     }
     if (rows_ahead_ == 1) return add_groups<1>(padded.data(), columns, ahead, first, out);
     if (rows_ahead_ == 2) return add_groups<2>(padded.data(), columns, ahead, first, out);
@@ -189,14 +193,13 @@ class StripSums {
         const C* const before = first ? kZeros : sums;
         if (i == j) {
           add_group_pair<true, kAhead>(rows + i, rows + i, columns, ahead, before, sums);
+          ahead.rows += kAhead;
         } else {
-          add_group_pair<false, kAhead>(rows + i, rows + j, columns, ahead, before, sums);
-          if (kAtOnce < kGroup && j + kAtOnce < n) {
-            add_group_pair<false, 0>(rows + i, rows + j + kAtOnce, columns, ahead,
-                                     before + kAtOnce * kLanes, sums + kAtOnce * kLanes);
+          for (std::size_t k = 0; k < kGroup && j + k < n; k += kAtOnce, ahead.rows += kAhead) {
+            add_group_pair<false, kAhead>(rows + i, rows + j + k, columns, ahead,
+                                          before + k * kLanes, sums + k * kLanes);
           }
         }
-        ahead.rows += kAhead;
         if (out != nullptr) add_totals(i, j, sums, out);
       }
     }
@@ -232,9 +235,9 @@ class StripSums {
   hwy::AlignedFreeUniquePtr<C[]> wide_;    ///< [n, block], widened, unless `as_sent_`
   hwy::AlignedFreeUniquePtr<C[]> sums_;    ///< [pairs of groups, kGroup, kGroup, lanes]
   bool prefetches_ = false;
-  std::size_t rows_ahead_ = 0;         ///< the rows that one pair of groups prefetches
-  std::size_t turns_ = 0;              ///< the pairs of groups that share the prefetch of a row
-  std::vector<std::uintptr_t> ahead_;  ///< [pairs of groups, rows_ahead_], at column 0
+  std::size_t rows_ahead_ = 0;         ///< the rows that one call prefetches
+  std::size_t turns_ = 0;              ///< the calls that share the prefetch of a row
+  std::vector<std::uintptr_t> ahead_;  ///< [calls, rows_ahead_], at column 0
 };
 
 }  // namespace byzccl::cpu::HWY_NAMESPACE
