@@ -20,16 +20,19 @@ add_library(fibers STATIC emulators/cuda_on_cpu/fiber.cpp)
 target_include_directories(fibers PUBLIC emulators)
 target_link_libraries(fibers PRIVATE byzccl_flags)
 
+# It has none of the flags that differ between builds, so a compiler cache serves all of them.
+add_library(test_main STATIC cpp/support/main.cpp)
+target_link_libraries(test_main PUBLIC Catch2::Catch2)
+target_compile_options(test_main PRIVATE -O0)
+if(Catch2_VERSION VERSION_GREATER_EQUAL 3)
+  target_compile_definitions(test_main PUBLIC BYZCCL_CATCH2_V3)
+endif()
+
 file(GLOB support_sources CONFIGURE_DEPENDS cpp/support/*.cpp)
+list(FILTER support_sources EXCLUDE REGEX "/main\\.cpp$")
 add_library(test_support STATIC ${support_sources})
 target_include_directories(test_support PUBLIC cpp ${PROJECT_SOURCE_DIR})
-target_link_libraries(test_support PUBLIC byzccl::byzccl byzccl_flags PRIVATE fibers)
-if(Catch2_VERSION VERSION_LESS 3)
-  target_link_libraries(test_support PUBLIC Catch2::Catch2)
-else()
-  target_link_libraries(test_support PUBLIC Catch2::Catch2WithMain)
-  target_compile_definitions(test_support PUBLIC BYZCCL_CATCH2_V3)
-endif()
+target_link_libraries(test_support PUBLIC byzccl::byzccl byzccl_flags test_main PRIVATE fibers)
 # Reading Catch2 takes longer than compiling what most tests say.
 target_precompile_headers(test_support PRIVATE
   <algorithm> <chrono> <cmath> <functional> <memory> <string> <thread> <vector>
@@ -39,10 +42,8 @@ byzccl_unity_build(32 test_support)
 set_source_files_properties(cpp/support/checked_ranks.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 # It changes with the options, unlike the references of the rules in the same folder.
 set_source_files_properties(cpp/support/contracts.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
-set_source_files_properties(cpp/support/main.cpp cpp/support/checkout.cpp PROPERTIES
+set_source_files_properties(cpp/support/checkout.cpp PROPERTIES
   SKIP_PRECOMPILE_HEADERS ON SKIP_UNITY_BUILD_INCLUSION ON)
-set_source_files_properties(cpp/support/main.cpp PROPERTIES  # it holds all of Catch2
-  COMPILE_OPTIONS "-O0;-fno-sanitize=all;-g0")
 # One file alone knows where the checkout is: a compiler cache serves the others in any folder.
 set_source_files_properties(cpp/support/checkout.cpp PROPERTIES
   COMPILE_DEFINITIONS BYZCCL_CHECKOUT="${PROJECT_SOURCE_DIR}")

@@ -1,7 +1,9 @@
 // SPDX-License-Identifier: MIT
-// Catch2 version 2 needs its main compiled once; version 3 brings its own.
+// Holds all of Catch2 version 2, which is compiled once, and the default main() of test programs.
 
-#if !defined(BYZCCL_CATCH2_V3)
-#define CATCH_CONFIG_MAIN
-#include <catch2/catch.hpp>
-#endif
+#define CATCH_CONFIG_RUNNER
+#include "catch.hpp"
+
+int byzccl::test::run_tests(int argc, char** argv) { return Catch::Session().run(argc, argv); }
+
+[[gnu::weak]] int main(int argc, char** argv) { return byzccl::test::run_tests(argc, argv); }

@@ -8,7 +8,7 @@ set(gpu_files ${files} PARENT_SCOPE)
 
 add_library(gpu_test_main OBJECT main.cpp rank_streams.cpp ../support/processes.cpp)
 target_link_libraries(gpu_test_main PRIVATE test_support byzccl_cuda CUDA::cudart)
-target_compile_options(gpu_test_main PRIVATE -O0)  # it holds all of Catch2
+target_compile_options(gpu_test_main PRIVATE -O0)
 add_executable(gpu_tests ${files})
 compile_as_tests(gpu_tests gpu_test_main byzccl_cuda CUDA::cudart)
 # The path is relative, so that the copy of this folder in `make gpu-bundle` runs elsewhere.

@@ -2,18 +2,14 @@
 // main() for the tests that need a GPU. Without one, it prints a notice and exits with kNothingRun,
 // which ctest counts as "not run". With BYZCCL_REQUIRE_GPU in the environment, it fails instead.
 
-#if defined(BYZCCL_CATCH2_V3)
-#include <catch2/catch_session.hpp>
-#else
-#define CATCH_CONFIG_RUNNER
-#include <catch2/catch.hpp>
-#endif
 #include <cuda_runtime_api.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
 #include <cstdio>
 #include <cstdlib>
+
+#include "support/catch.hpp"
 
 namespace {
 
@@ -45,5 +41,5 @@ int main(int argc, char** argv) {
   setenv("CUDA_DEVICE_MAX_CONNECTIONS", "32", 0);
   setenv("CUDA_MODULE_LOADING", "EAGER", 1);
   if (!has_device()) return std::getenv("BYZCCL_REQUIRE_GPU") ? EXIT_FAILURE : kNothingRun;
-  return Catch::Session().run(argc, argv);
+  return byzccl::test::run_tests(argc, argv);
 }
