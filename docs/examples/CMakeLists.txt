@@ -16,10 +16,6 @@ if(TARGET byzccl_torch)
   foreach(example cpp_train cpp_servers cpp_recover)
     add_example(${example} ${example}.cpp LIBRARIES byzccl_torch)
   endforeach()
-  # Reading torch's headers takes longer than compiling all of them.
-  target_precompile_headers(cpp_train PRIVATE <torch/torch.h>)
-  target_precompile_headers(cpp_servers REUSE_FROM cpp_train)
-  target_precompile_headers(cpp_recover REUSE_FROM cpp_train)
 endif()
 
 # The examples for GPUs run among four ranks of the emulator, and on the GPUs that there are. The
