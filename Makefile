@@ -278,7 +278,7 @@ lint: setup
 	@$(BIN)/python -m pytest -q --noconftest tests/python/docs/test_docs_text.py
 
 tidy-setup: setup
-	@$(BIN)/python -m pip install -q --disable-pip-version-check clang-tidy==18.1.8
+	@$(BIN)/python -m pip install -q --disable-pip-version-check clang-tidy==23.1.7
 	@$(CONFIGURE_DEFAULT) -B build-tidy -DBYZCCL_UNITY=OFF >/dev/null
 
 tidy: tidy-setup

@@ -115,6 +115,7 @@ std::vector<bool> Checks::which_fit(const Delivery& delivery) const {
   }
   const std::vector<Digest> came = digests(delivery, messages);
   std::vector<bool> fits;
+  fits.reserve(came.size());
   for (std::size_t i = 0; i < came.size(); ++i)
     fits.push_back(came[i] == delivery.expected[i].digest);
   return fits;

@@ -168,7 +168,7 @@ class Sharded final : public Reduction {
       const Timed timed(tools_.phases.distances);
       for (std::size_t i = 0; i < adds; ++i) {
         const double* const sums =
-            static_cast<const double*>(gathered_.get()) + i * of_add / sizeof(double);
+            static_cast<const double*>(gathered_.get()) + i * votes_.ranks * count;
         audits_.hold_sums(adds_[first + i], sums);
         tools_.device.add_shards(sums, votes_.ranks, count, static_cast<double*>(total.get()));
       }

@@ -274,6 +274,7 @@ class Communicator::Impl {
   const std::shared_ptr<Executor> executor;
 };
 
+// NOLINTNEXTLINE(performance-unnecessary-value-param): the signature is released.
 Communicator::Communicator(std::shared_ptr<Transport> transport, CommunicatorOptions options) {
   BYZCCL_CHECK(transport != nullptr, "a communicator needs a transport");
   impl_ = std::make_shared<Impl>(std::move(transport), options);

@@ -128,7 +128,8 @@ struct Bound {
   std::int64_t most_sets = 0;  ///< upper bound on C(n, f); 0: no bound
   std::int64_t most_f = kMaxVectors;
 
-  constexpr operator std::string_view() const { return text; }  ///< for compatibility with 0.1.0
+  // NOLINTNEXTLINE(google-explicit-constructor): programs of 0.1.0 convert it implicitly.
+  constexpr operator std::string_view() const { return text; }
 };
 
 /// The description of a rule, defined in the rule's header. `byzccl.rules()`, the command line and
