@@ -108,6 +108,10 @@ constexpr Feature kIgnores = declared("ignores_suspects", R"(the watch's `policy
 constexpr Feature kMesh = declared("has_mesh", "`mesh`");
 constexpr Feature kTensorParallel = declared("is_tensor_parallel", "tensor parallelism");
 constexpr Feature kShardedModel = declared("is_sharded", "FSDP2, HSDP, DeepSpeed, Megatron-Core");
+constexpr Feature kReplicate = declared("uses_replicate", "`replicate()`");
+constexpr Feature kOtherWrapper = declared("lacks_ddp", "any wrapper but DDP");
+constexpr Feature kTorchft = declared("is_torchft", "torchft");
+constexpr Feature kOwnVote = declared("sets_vote", "`weights`, `participating=False`");
 constexpr Feature kCoupledRanks = declared("couples_ranks", "`SyncBatchNorm`, tensor parallelism");
 constexpr Feature kFindsUnused = declared("finds_unused", "`find_unused_parameters`");
 constexpr Feature kBroadcastsBuffers = declared("broadcasts_buffers", "DDP's broadcast buffers");
@@ -173,6 +177,14 @@ constexpr Conflict kConflicts[] = {
     {&kReplay, &kCoupledRanks,
      "a rank's step cannot be replayed with SyncBatchNorm or tensor parallelism, because it "
      "depends on other ranks: give probe_every to robustify instead"},
+    {&kReplay, &kReplicate, "Replay cannot reach the buffers of a model under replicate()"},
+    {&kReplay, &kOtherWrapper, "robust must come from byzccl.ddp.robustify"},
+    {&kTorchft, &kProbes,
+     "torchft does not support probes: an extra pass would disturb its reductions, and its replica "
+     "groups can change during one"},
+    {&kTorchft, &kOwnVote,
+     "torchft does not support weights and participating=False: its Manager decides which replica "
+     "groups participate, and they count equally"},
     {&kTensorParallel, &kMesh,
      "mesh cannot be combined with tensor parallelism, because it lacks the tensor-parallel ranks "
      "of each replica: give fully_shard both of its dimensions"},

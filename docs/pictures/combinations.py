@@ -25,8 +25,10 @@ def unsupported_keywords() -> list[tuple[str, list[str]]]:
 
 
 def updated_page() -> str:
-    excluded = [*_C.excluded_combinations(), *unsupported_keywords()]
-    rows = [f"| {feature} | {'; '.join(others)} |" for feature, others in excluded]
+    excluded: dict[str, list[str]] = {}
+    for feature, others in [*_C.excluded_combinations(), *unsupported_keywords()]:
+        excluded.setdefault(feature, []).extend(others)
+    rows = [f"| {feature} | {'; '.join(others)} |" for feature, others in excluded.items()]
     begin, end = "<!-- begin: combinations -->", "<!-- end: combinations -->"
     table = "\n".join([begin, "", "| with | you cannot use |", "|---|---|", *rows, "", end])
     text, count = re.subn(f"{begin}.*?{end}", lambda _: table, PAGE.read_text(), flags=re.DOTALL)

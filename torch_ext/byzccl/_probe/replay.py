@@ -217,14 +217,12 @@ class Replay:
 def _prober_of(robust: Any) -> Prober:
     """Returns the Prober of `robust`. Raises InvalidArgument unless Replay supports its model."""
     if not hasattr(robust, "_replicas") or (model := robust._replicas.model()) is None:
-        raise InvalidArgument(
-            f"robust must come from byzccl.ddp.robustify, got {type_name(robust)}"
-        )
+        reason = _C.describe_refusal(["replays", "lacks_ddp"])
+        raise InvalidArgument(f"{reason}, got {type_name(robust)}")
     if robust.communicator.size < 3:
         raise InvalidArgument(f"Replay needs at least 3 ranks, got {robust.communicator.size}")
     _C.check_training(probes=True, survives=robust.communicator.survives)
-    if isinstance(model.module, torch.nn.ParameterList):
-        raise InvalidArgument("Replay cannot reach the buffers of a model under replicate()")
+    _C.check_training(replays=True, uses_replicate=isinstance(model.module, torch.nn.ParameterList))
     couples_ranks = any(isinstance(m, torch.nn.SyncBatchNorm) for m in model.modules()) or any(
         hasattr(p, "_st_info") or hasattr(p, "device_mesh") for p in model._module_parameters
     )

@@ -130,11 +130,7 @@ class _Selections:
         raise InvalidArgument("torchft does not support a change of the rule: give it to robustify")
 
     def use_vote(self, participates: bool, weight: float | None) -> None:
-        if not participates or weight is not None:
-            raise InvalidArgument(
-                "torchft does not support weights and participating=False: its Manager decides "
-                "which replica groups participate, and they count equally"
-            )
+        _C.check_training(is_torchft=True, sets_vote=not participates or weight is not None)
 
     def watch(self, on: bool) -> None:
         self._kept = [] if on else None
@@ -512,10 +508,7 @@ class Robust(_robust.Robust):
 
     def probe(self, loss: object = None, batch: object = None) -> NoReturn:
         """Raises InvalidArgument, because a probe needs a fixed set of ranks."""
-        raise InvalidArgument(
-            "torchft does not support probes: an extra pass would disturb its reductions, and "
-            "its replica groups can change during one"
-        )
+        raise InvalidArgument(_C.describe_refusal(["is_torchft", "probes"]))
 
     def _follow(self, manager: Manager) -> None:
         """Runs the watch before each quorum, and gives it the selections of each committed step."""

@@ -9,6 +9,7 @@
 #include <span>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "torch_ext/csrc/common/rule_checks.hpp"
 
@@ -94,6 +95,11 @@ void check_training(const Rule* rule, int voters, bool has_voters, bool enforces
   check({.ranks_per_voter = has_voters ? 2 : 1, .voters = voters}, use);
 }
 
+/// The reason why the features with these keywords cannot be combined, or "" if they can.
+std::string describe_refusal(std::vector<std::string> features) {
+  return find_refusal({}, {.declared = std::move(features)});
+}
+
 }  // namespace
 
 void bind_rule(py::module_& m) {
@@ -122,6 +128,7 @@ void bind_rule(py::module_& m) {
   m.def("check_training", &check_training, py::arg("rule") = nullptr, py::arg("voters") = 0,
         py::arg("has_voters") = false, py::arg("enforces") = true, py::arg("has_previous") = false,
         py::arg("survives") = false);
+  m.def("describe_refusal", &describe_refusal, py::arg("features"));
   m.def("describe_host_work", &describe_host_work, py::arg("option"));
   m.def("excluded_combinations", &excluded_combinations);
   m.def("rule_table", [] { return table_of(rule_table()); });
