@@ -1,12 +1,15 @@
 // SPDX-License-Identifier: MIT
 // The PlannedDevice of a communicator's CUDA streams.
 
+#include <algorithm>
 #include <atomic>
 #include <deque>
+#include <memory>
 #include <mutex>
+#include <span>
 #include <utility>
+#include <vector>
 
-#include "csrc/device/cuda/replay_log.hpp"
 #include "csrc/device/cuda/stream_event.hpp"
 #include "csrc/device/cuda/stream_pair.hpp"
 #include "csrc/device/fused.hpp"
@@ -14,6 +17,7 @@
 #include "kernels/decide_bucket.hpp"
 #include "kernels/fill_nan.hpp"
 #include "kernels/launch.hpp"
+#include "kernels/log_replay.hpp"
 #include "kernels/plan_check.hpp"
 #include "kernels/votes.hpp"
 
@@ -60,6 +64,55 @@ class BucketEnds {
 
   std::mutex mutex_;
   std::deque<End> ends_;
+};
+
+/// The ReplayLog of these streams. The object must outlive the replays.
+class CudaReplayLog final : public ReplayLog {
+ public:
+  /// Adds the kernel that writes the log to the capture of the compute stream.
+  CudaReplayLog(std::shared_ptr<StreamPair> streams,
+                std::span<const std::span<const std::byte>> pieces)
+      : streams_(std::move(streams)),
+        count_(take_host_words(), [](unsigned* word) { give_back_host_words(word); }) {
+    for (const std::span<const std::byte> piece : pieces) ring_.record_bytes += piece.size();
+    ring_.slots = kMaxRecords + 1;  // A running replay may be writing one of them.
+    // An allocation on the captured stream would belong to the graph.
+    records_ = allocate_uncached(ring_.slots * ring_.record_bytes, streams_->side());
+    synchronize(streams_->side());
+    ring_.records = static_cast<std::byte*>(records_.get());
+    ring_.count = count_.get();
+    kernels::log_replay(ring_, pieces, streams_->aborted_word(),
+                        streams_->peer_kernels()->fault_word(), streams_->compute());
+  }
+
+  std::vector<Record> take() override {
+    const std::lock_guard lock(mutex_);
+    const std::atomic_ref count(*count_);
+    const unsigned end = count.load();
+    std::vector<Record> records;
+    if (end == taken_) return records;
+    const BesideCaptures beside;
+    const DeviceScope scope(streams_->device());
+    for (unsigned replay = end - std::min(end - taken_, kMaxRecords); replay != end; ++replay) {
+      Record record(ring_.record_bytes);
+      check(cudaMemcpyAsync(record.data(), ring_.records + replay % ring_.slots * record.size(),
+                            record.size(), cudaMemcpyDeviceToHost, streams_->side()),
+            "cudaMemcpyAsync");
+      synchronize(streams_->side());
+      // Later replays may have begun to overwrite the slot during the copy.
+      if (count.load() - replay < ring_.slots) records.push_back(std::move(record));
+    }
+    taken_ = end;
+    return records;
+  }
+
+ private:
+  const std::shared_ptr<StreamPair> streams_;
+  const std::shared_ptr<unsigned> count_;
+  std::shared_ptr<void> records_;
+  kernels::ReplayRing ring_;
+  std::mutex mutex_;  // guards `taken_`
+  unsigned taken_ = 0;
 };
 
 class CudaPlannedDevice final : public PlannedDevice {
