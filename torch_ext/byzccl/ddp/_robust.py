@@ -4,11 +4,14 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
+from torch.distributed._composable.replicate import DDP as Replicated
+from torch.distributed._composable.replicate import replicate
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C, _robust
@@ -16,11 +19,13 @@ from byzccl._distributed import injection, jobs, launch_order
 from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import Replicas
 from byzccl._probe import prober
+from byzccl._probe.survey import Layout
+from byzccl._probe.trial import Model
 from byzccl._training import capture, checkpoints, coverage, robust_state
-from byzccl._training.voters import ranks
+from byzccl._training.voters import MeshCommunicator, ranks
 from byzccl._watch.rank_watch import Watch
 from byzccl.communicator import Communicator
-from byzccl.ddp import _buffers, _probes, _tensor_parallel
+from byzccl.ddp import _buffers, _tensor_parallel
 from byzccl.ddp._copies import Copied, connect
 from byzccl.ddp._managed import managed_parameters
 from byzccl.ddp._survival import check_start
@@ -33,6 +38,40 @@ def _may_join(model: weakref.ref[DistributedDataParallel]) -> bool:
     """Join sets this flag on all ranks, and the end of the context cannot be detected."""
     ddp = model()
     return ddp is None or ddp._join_config.enable
+
+
+def _prober_of(
+    ddp: DistributedDataParallel,
+    holders: Sequence[torch.nn.Module],
+    communicator: Communicator,
+    hook: _C.ReducerHook,
+    settings: prober.Settings,
+) -> prober.Prober:
+    """Describes a DDP model and its ranks to the probe.
+
+    `holders` contain the module to which replicate() was applied, if there is one.
+    """
+    replicated = (m for holder in holders for m in holder.modules() if isinstance(m, Replicated))
+    roots = (m for m in replicated if getattr(replicate.state(m), "_ddp", None) is ddp)
+    root = next(roots, ddp.module)
+    # torch takes tensor-parallel parameters out of their modules in the first forward pass.
+    known = {id(parameter): name for name, parameter in root.named_parameters()}
+    names = [known.get(id(p), f"parameter {i}") for i, p in enumerate(ddp._module_parameters)]
+    weak_root, weak_ddp = weakref.ref(root), weakref.ref(ddp)
+
+    def describe() -> Model:
+        root, ddp = weak_root(), weak_ddp()
+        if root is None or ddp is None:
+            raise Error("the model that was to be probed is gone")
+        return Model(root, dict(zip(names, ddp._module_parameters, strict=True)), ddp)
+
+    if settings.every and communicator._options.parts == 1 and _tensor_parallel.meshes_of(ddp):
+        # With enforce=False the rule sees only DDP's group, but a pass needs the whole mesh.
+        ranks = _tensor_parallel.TensorParallel(ddp).layout.ranks
+        options = replace(communicator._options, parts=ranks.size(1))
+        communicator = MeshCommunicator(ranks, communicator.device, options)
+    parts = communicator._options.parts
+    return prober.Prober(communicator, Layout(parts, parts), describe, hook, settings)
 
 
 class Robust(_robust.Robust):
@@ -202,7 +241,7 @@ class Robust(_robust.Robust):
         holders: list[torch.nn.Module],
         settings: prober.Settings,
     ) -> None:
-        self._prober = _probes.prober_of(model, holders, self.communicator, self._hook, settings)
+        self._prober = _prober_of(model, holders, self.communicator, self._hook, settings)
         self._root = weakref.ref(self._prober.model().root)
 
     def _continue_at(self, step: int) -> None:

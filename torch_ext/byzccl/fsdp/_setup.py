@@ -4,26 +4,30 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+import weakref
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from typing_extensions import Unpack
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
-from byzccl._probe import prober, trial
+from byzccl._probe import prober, sharded, trial
+from byzccl._probe.survey import Layout
 from byzccl._training import capture, checkpoints, coverage, setting
 from byzccl._training.backward_pass import is_in_backward
+from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument
-from byzccl.fsdp import _probes
 from byzccl.fsdp._groups import ParameterGroup, groups_of, outermost, ranks_of
 from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
 from byzccl.fsdp._reduce_scatter import RobustReduceScatter, SplitReduceScatter
 from byzccl.fsdp._robust import Robust, over_groups, over_rows
+from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import TensorParallel
 from byzccl.options import DEFAULT_RULE, FsdpKeywords, shows
 from byzccl.rule import RuleLike
@@ -157,6 +161,35 @@ def _over_replicas(
     return robust, reduction
 
 
+def _check_probes(groups: Sequence[ParameterGroup]) -> None:
+    """Raises InvalidArgument if the ranks that hold the model differ between parameters."""
+    shards = (group.shard_group for group in groups if group.shard_group is not None)
+    if len({tuple(dist.get_process_group_ranks(group)) for group in shards}) > 1:
+        raise InvalidArgument(f"probe_every {prober.NEEDS}")
+
+
+def _prober_of(
+    model: torch.nn.Module,
+    communicator: Communicator,
+    selections: Selections,
+    split: TensorParallel | None,
+    has_replicas: bool,
+    settings: prober.Settings,
+) -> prober.Prober:
+    """Describes a model under FSDP2 or HSDP, and its ranks, to the probe."""
+    reference = weakref.ref(model)
+
+    def describe() -> trial.Model:
+        if (root := reference()) is None:
+            raise Error("the model that was to be probed is gone")
+        return trial.Model(root, sharded.shards(root))
+
+    computing = 1 if split is None else split.layout.peers.size()
+    holding = communicator._options.parts if has_replicas else communicator.size
+    layout = Layout(computing, holding)
+    return prober.Prober(communicator, layout, describe, selections.watched, settings)
+
+
 @shows(FsdpKeywords, unsupported=True)
 def robustify(
     model: torch.nn.Module,
@@ -213,7 +246,7 @@ def robustify(
     if len(replicated) != 1:
         raise InvalidArgument("some parameters have replicas and some have none")
     if probes.every:
-        _probes.check(groups)
+        _check_probes(groups)
     split = None
     if any(group.is_split_further for group in groups):
         _C.check_training(is_tensor_parallel=True, has_mesh=mesh is not None)
@@ -226,7 +259,7 @@ def robustify(
     else:
         robust = _over_shards(groups, arguments)
     if robust._watch is not None:
-        robust._prober = _probes.prober_of(
+        robust._prober = _prober_of(
             model, robust.communicators[0], robust._selections, split, reduction is not None, probes
         )
     _Steps(model, groups, robust, reduction, split)
