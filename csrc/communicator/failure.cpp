@@ -15,9 +15,9 @@ using collective::Stage;
 namespace {
 
 /// Extends `error` to say that the device did not release the vectors in time.
-std::exception_ptr held_up(const std::exception_ptr& error) {
+std::exception_ptr with_unreleased_vectors(const std::exception_ptr& error) {
   const std::string more =
-      "; the device did not let go of the vectors in time: it may still read and write them";
+      "; the device did not release the vectors in time: it may still read and write them";
   try {
     std::rethrow_exception(error);
   } catch (const TransportError& known) {
@@ -102,7 +102,7 @@ void CommunicatorFailure::end(std::exception_ptr error) noexcept {
   in_flights_.mark_all_failing();
   transport_->abort();
   const bool held = !transport_->let_go();
-  if (held) error = held_up(error);
+  if (held) error = with_unreleased_vectors(error);
   in_flights_.fail_all(error, held ? transport_ : nullptr);
   messenger_.drop_all();
   transport_->control().stay_for_others(suspects_in(error, transport_->rank()));

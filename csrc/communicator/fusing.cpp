@@ -26,10 +26,10 @@ void Fusing::declare(const collective::Bucket& bucket, Device& device,
 }
 
 FusedPath Fusing::fastest(const collective::Bucket& bucket) const {
-  const Fused wish = path_.fused;
-  if (wish == Fused::kNever) return FusedPath::kMessages;
+  const Fused fused = path_.fused;
+  if (fused == Fused::kNever) return FusedPath::kMessages;
   const FusedPath path = look_up(table_, bucket);
-  return path == FusedPath::kMessages && wish == Fused::kRequire ? look_up({}, bucket) : path;
+  return path == FusedPath::kMessages && fused == Fused::kRequire ? look_up({}, bucket) : path;
 }
 
 FusedPath Fusing::look_up(const FusedTable& table, const collective::Bucket& bucket) const {

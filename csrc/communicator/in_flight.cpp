@@ -36,11 +36,11 @@ void InFlights::watch(Transport& transport) {
 }
 
 void InFlights::watch_all(Transport& transport) {
-  constexpr int kLooks = 20;  // polls without a pause, as the wait usually takes microseconds
-  int looks = 0;
+  constexpr int kBusyPolls = 20;  // They have no pause, as the wait usually takes microseconds
+  int polls = 0;
   std::chrono::microseconds pause{20};
   for (watch(transport); !empty(); watch(transport)) {
-    if (++looks < kLooks) continue;
+    if (++polls < kBusyPolls) continue;
     pause_for(pause);
     pause = std::min<std::chrono::microseconds>(2 * pause, milliseconds(1));
   }

@@ -40,7 +40,7 @@ void PlanWatch::poll_device() {
   } else {
     return;
   }
-  next_poll_ = Clock::now() + collective::look_pause(path_.timeout);
+  next_poll_ = Clock::now() + collective::poll_interval(path_.timeout);
 }
 
 void PlanWatch::poll_stall() {

@@ -13,8 +13,8 @@ namespace byzccl::collective {
 class FailurePoller {
  public:
   explicit FailurePoller(std::chrono::milliseconds timeout)
-      : pause_(look_pause(timeout)), next_(Clock::now() + pause_) {}
-  /// Does nothing if the last poll was less than look_pause() ago.
+      : pause_(poll_interval(timeout)), next_(Clock::now() + pause_) {}
+  /// Does nothing if the last poll was less than poll_interval() ago.
   /// @throws PeerError if some rank has reported a failure
   void poll(Transport& transport) {
     if (Clock::now() < next_) return;
@@ -22,7 +22,7 @@ class FailurePoller {
       throw PeerError(PeerError::kAny, true, "another rank has given up");
     pause();
   }
-  /// Makes poll() do nothing for the next look_pause().
+  /// Makes poll() do nothing for the next poll_interval().
   void pause() { next_ = Clock::now() + pause_; }
 
  private:

@@ -37,7 +37,7 @@ FailureWatch::FailureWatch(Transport& transport, const Waits& waits, const Path&
     : transport_(transport),
       waits_(waits),
       path_(path),
-      pause_(look_pause(path.timeout)),
+      pause_(poll_interval(path.timeout)),
       thread_([this] { loop(); }) {}
 
 void FailureWatch::stop() noexcept {

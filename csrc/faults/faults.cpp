@@ -254,11 +254,11 @@ void announce(Transport& transport, const std::string& reason) noexcept {
   }
 }
 
-milliseconds look_pause(milliseconds timeout) {
+milliseconds poll_interval(milliseconds timeout) {
   return std::clamp(timeout / 20, milliseconds(10), milliseconds(1000));
 }
 
-milliseconds time_to_answer(milliseconds timeout) { return 3 * look_pause(timeout); }
+milliseconds time_to_answer(milliseconds timeout) { return 3 * poll_interval(timeout); }
 
 milliseconds time_to_be_stuck(milliseconds timeout) {
   return std::max(timeout / 2, 3 * grace(timeout) / 2);

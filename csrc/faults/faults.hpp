@@ -76,7 +76,7 @@ void announce(Transport& transport, const std::string& reason) noexcept;
 
 /// The interval between two polls of the store. It is well below the grace period that ranks give
 /// each other to report.
-std::chrono::milliseconds look_pause(std::chrono::milliseconds timeout);
+std::chrono::milliseconds poll_interval(std::chrono::milliseconds timeout);
 
 /// The longest time that a live rank takes to answer, if it does not fail itself.
 std::chrono::milliseconds time_to_answer(std::chrono::milliseconds timeout);

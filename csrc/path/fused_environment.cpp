@@ -46,11 +46,11 @@ std::string table_in(const std::string& path) {
 }  // namespace
 
 FusedEnvironment read_fused_environment() {
-  const std::string wish = value();
-  if (wish.empty() || wish == "1") return {};
-  if (wish == "0") return {.automatic = Fused::kNever, .table = ""};
-  FusedEnvironment found{Fused::kAuto, table_in(wish)};
-  FusedTable::parse(found.table, wish);
+  const std::string setting = value();
+  if (setting.empty() || setting == "1") return {};
+  if (setting == "0") return {.automatic = Fused::kNever, .table = ""};
+  FusedEnvironment found{Fused::kAuto, table_in(setting)};
+  FusedTable::parse(found.table, setting);
   return found;
 }
 

@@ -40,12 +40,12 @@ std::string quoted(std::string_view word) {
 }
 
 template <class Number>
-Number parse_number(std::string_view word, std::string_view what, Number least, Number most) {
+Number parse_number(std::string_view word, std::string_view what, Number min, Number max) {
   Number number{};
   const auto [end, error] = std::from_chars(word.data(), word.data() + word.size(), number);
   BYZCCL_CHECK(
-      error == std::errc() && end == word.data() + word.size() && number >= least && number <= most,
-      what, " must be a number from ", least, " to ", most, ", got ", quoted(word));
+      error == std::errc() && end == word.data() + word.size() && number >= min && number <= max,
+      what, " must be a number from ", min, " to ", max, ", got ", quoted(word));
   return number;
 }
 

@@ -293,7 +293,7 @@ TEST_CASE("a rank whose device does not let go of the vectors does not go on") {
     while (rank.in_use()) std::this_thread::sleep_for(milliseconds(2));
     if (number == 2) return;  // the others have blamed this rank by then
     expect(said.starts_with("rank 2 "), said);
-    expect(said.find("the device did not let go") != std::string::npos, said);
+    expect(said.find("the device did not release") != std::string::npos, said);
   });
   while (nccl_communicators() > 0) std::this_thread::sleep_for(milliseconds(2));
 }

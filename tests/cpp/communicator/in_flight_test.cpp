@@ -68,7 +68,7 @@ TEST_CASE("after another rank's failure, only a stalled device gets time to name
   collective::announce(*ends[1], "out of memory");
   for (int half = 0; is_stalled && half < 2; ++half) {
     CHECK_NOTHROW(in_flights.watch(*ends[0]));
-    pause_for(collective::look_pause(kTimeout) / 2);
+    pause_for(collective::poll_interval(kTimeout) / 2);
   }
   CHECK_THROWS_WITH(in_flights.watch(*ends[0]), "another rank has given up");
   CHECK((waits.state().saw_stall == Clock::now()) == is_stalled);

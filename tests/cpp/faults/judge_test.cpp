@@ -43,7 +43,7 @@ TEST_CASE(
   };
   test::ScriptedTransport straggler(ends[1], {.before_store_write = reach, .store_get = get});
   CHECK(judge_as(straggler, saw({Kind::kTimedOut, {2}})).what() == first);
-  CHECK(Clock::now() - start < 2 * look_pause(test::kJudgeTimeout));
+  CHECK(Clock::now() - start < 2 * poll_interval(test::kJudgeTimeout));
 }
 
 TEST_CASE("a rank throws the verdict that stands, not its own") {

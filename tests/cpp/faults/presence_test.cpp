@@ -140,7 +140,7 @@ TEST_CASE("a rank answers in every state of its worker, unless that has long hun
   pause_for(for_long ? kTimeout * 6 / 10 : kTimeout * 4 / 10);
   CHECK_FALSE(rank.answer().has_value());
   announce(*rank.ends[2], "out of memory");
-  pause_for(3 * look_pause(kTimeout));  // the time that failed ranks allow for an answer
+  pause_for(3 * poll_interval(kTimeout));  // the time that failed ranks allow for an answer
   const bool is_at_work =
       doing == Doing::kPosts || (doing != Doing::kWaits && stage == Stage::kLeaving);
   CHECK(rank.answer().has_value() == !(for_long && is_at_work));
@@ -242,7 +242,7 @@ TEST_CASE("long waits excuse a rank that computes after them, until it is late b
   get_on(rank, kTimeout, kTimeout * 6 / 10);
   pause_for(is_late ? kTimeout : kTimeout / 10);
   announce(*rank.ends[2], "out of memory");
-  pause_for(3 * look_pause(kTimeout));
+  pause_for(3 * poll_interval(kTimeout));
   CHECK(rank.answer() == Answer{is_late ? Presence::kHere : Presence::kWaits, -1, 0});
   get_on(rank, milliseconds(1), milliseconds(1));  // a wait that fails at once
   CHECK(failure_watch.has_waited_long() == !is_late);
@@ -263,12 +263,12 @@ TEST_CASE("while nobody fails, a rank asks the store once a look at most, and wr
   Rank rank(kTimeout, false);
   FailureWatch failure_watch(rank.transport, rank.waits, rank.path);
   get_on(rank, milliseconds(10), 10 * kTimeout);
-  CHECK(rank.gets <= 10 * kTimeout / look_pause(kTimeout));
+  CHECK(rank.gets <= 10 * kTimeout / poll_interval(kTimeout));
   CHECK(rank.puts == 0);
 }
 
 TEST_CASE("a rank answers in time, however often its worker turns to something else") {
-  const milliseconds look = look_pause(kTimeout);
+  const milliseconds look = poll_interval(kTimeout);
   for (const milliseconds wait : {look / 7, look / 2, look, 4 * look}) {
     for (const int before : {0, 1, 2, 9}) {  // waits that end before another rank fails
       CAPTURE(wait.count(), before);

@@ -15,7 +15,7 @@ namespace {
 constexpr Algorithm kSharded = Algorithm::kSharded;
 constexpr Algorithm kRing = Algorithm::kRing;
 
-TEST_CASE("each size takes the path of the last line that begins at or below it") {
+TEST_CASE("fused table: each size takes the path of the last line that begins at or below it") {
   const FusedTable table = FusedTable::parse(
       "# 8 GPUs\n\n"
       "8 sharded 0 one-shot  # the smallest\n"
@@ -39,7 +39,8 @@ TEST_CASE("each size takes the path of the last line that begins at or below it"
   CHECK(table.ranks() == std::vector<int>{2, 8});
 }
 
-TEST_CASE("new lines replace those for the same ranks and algorithm, and the text is read again") {
+TEST_CASE(
+    "fused table: new lines replace those of the same ranks and algorithm, also in its text") {
   FusedTable table = FusedTable::parse(
       "2 sharded 0 kernel\n2 sharded 9 messages\n2 ring 0 kernel\n4 sharded 0 kernel", "t");
   table.replace({{2, kSharded, 0, FusedPath::kOneShot}, {2, kSharded, 7, FusedPath::kKernel}});
@@ -57,7 +58,7 @@ std::string mistake(const std::string& text) {
   return test::message_of<InvalidArgument>([&] { FusedTable::parse(text, "t"); });
 }
 
-TEST_CASE("a mistake is reported with its line") {
+TEST_CASE("fused table: a syntax error is reported with its line") {
   CHECK(mistake("\n# none\n8 sharded 0") ==
         "t, line 3: a line has ranks, algorithm, bytes and path, got 3 words");
   CHECK(mistake("8 sharded 0 kernel\n257 sharded 0 kernel") ==

@@ -113,7 +113,7 @@ class _InACopy:
         pass
 
 
-def among_ranks(communicator: Communicator, group: dist.ProcessGroup) -> Communicator:
+def per_rank_communicator(communicator: Communicator, group: dist.ProcessGroup) -> Communicator:
     """Returns a communicator of `group` in which each rank votes: this one, or else a new one.
 
     Raises InvalidArgument if there are more ranks than a rule takes, or if voters survive losses.
@@ -163,7 +163,7 @@ class Replicas:
         model = self.model()
         if model is None:
             raise Error("the model whose replicas were to be checked is gone")
-        self.communicator = among_ranks(self.communicator, model.process_group)
+        self.communicator = per_rank_communicator(self.communicator, model.process_group)
         with self.communicator._given():
             steps = None if every is None else count_of(every, "every")
         ignored = model.parameters_to_ignore

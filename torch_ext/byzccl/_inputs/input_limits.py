@@ -25,7 +25,7 @@ MOST_BATCHES = 2_000_000
 """The limit on the images of all workers in one step, which the simulated engine holds at once."""
 MOST_NODES = 1000
 """The limit for workers, and for servers. A complete graph of them has half a million edges."""
-MOST_RANKS = 256
+MAX_RANKS = 256
 """This limits the demo and the resilience matrix, because no rule takes more vectors."""
 MOST_SEED = 2**64 - 1
 """This is the largest seed that torch's generator takes."""

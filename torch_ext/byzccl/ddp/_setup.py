@@ -11,7 +11,7 @@ from typing_extensions import Unpack
 from byzccl import _C
 from byzccl._distributed import injection, jobs
 from byzccl._distributed.injection import Tamper
-from byzccl._elastic.replica_checks import among_ranks
+from byzccl._elastic.replica_checks import per_rank_communicator
 from byzccl._probe import prober
 from byzccl._training import coverage, setting
 from byzccl._training.voters import MeshCommunicator
@@ -104,7 +104,7 @@ def robustify(
     core_rule(rule).check_ranks(communicator.size, communicator._options._core())
     if step.survive:
         jobs.survive(communicator, group)
-    of_buffers = among_ranks(communicator, group) if step.robust_buffers else None
+    of_buffers = per_rank_communicator(communicator, group) if step.robust_buffers else None
     release(ddp)
     _buffers.detach(ddp)
     with injection.inject(**vars(faults)):

@@ -15,7 +15,7 @@ import torch
 from matplotlib.figure import Figure
 
 from byzccl import attack as adversaries
-from byzccl._inputs.input_limits import MOST_RANKS, check_at_most
+from byzccl._inputs.input_limits import MAX_RANKS, check_at_most
 from byzccl._inputs.user_input import error_line, printable
 from byzccl._page import Section, html, picture
 from byzccl.lab import adversary, data, model
@@ -48,7 +48,7 @@ def main(args: argparse.Namespace) -> int:
         console.print("demo: seed, lr and momentum must not be negative", style="red")
         return 2
     try:
-        check_at_most("workers", settings.workers, MOST_RANKS)
+        check_at_most("workers", settings.workers, MAX_RANKS)
         check_sizes(
             Experiment(workers=args.workers, steps=args.steps, batch=args.batch, seed=args.seed)
         )

@@ -21,8 +21,8 @@ STEP, ACCURACY = "training step", "test accuracy (%)"
 
 def _styles(is_plain: dict[str, bool]) -> Styles:
     """The report's line styles, except that the plain mean is black."""
-    look = pictures.styles([line for line, plain in is_plain.items() if not plain])
-    return {line: look.get(line, PLAIN) for line in is_plain}
+    styles = pictures.styles([line for line, plain in is_plain.items() if not plain])
+    return {line: styles.get(line, PLAIN) for line in is_plain}
 
 
 def accuracy_curves(results: list[DemoResult], title: str) -> Figure:
@@ -30,15 +30,15 @@ def accuracy_curves(results: list[DemoResult], title: str) -> Figure:
         attack: {rule_label(rule): [result.curve] for rule, result in rules.items()}
         for attack, rules in by_attack(results).items()
     }
-    look = _styles({rule_label(r.rule): r.rule == BASELINE for r in results})
-    figure = pictures.by_attack(attacks, look, True, STEP, ACCURACY)
+    styles = _styles({rule_label(r.rule): r.rule == BASELINE for r in results})
+    figure = pictures.by_attack(attacks, styles, True, STEP, ACCURACY)
     figure.suptitle(title, fontsize=11, wrap=True)
     return figure
 
 
 def systems(outcomes: dict[str, Outcome]) -> Figure:
     """Accuracy of every system on the left, the spread of ByzSGD's servers on the right."""
-    look = _styles({name: one.experiment.rule == "mean" for name, one in outcomes.items()})
+    styles = _styles({name: one.experiment.rule == "mean" for name, one in outcomes.items()})
     accuracy = {name: [[(s, a) for s, _, a in one.curve]] for name, one in outcomes.items()}
     spread = {
         name: [list(enumerate(one.spread, 1))]
@@ -47,11 +47,11 @@ def systems(outcomes: dict[str, Outcome]) -> Figure:
     }
     figure = Figure(figsize=(9, 3.6), layout="constrained")
     left, right = figure.subplots(1, 2)
-    pictures.chart(left, f"Five systems under {ATTACK}", accuracy, look, percent=True)
-    pictures.chart(right, "Spread of ByzSGD's honest servers", spread, look, percent=False)
+    pictures.chart(left, f"Five systems under {ATTACK}", accuracy, styles, percent=True)
+    pictures.chart(right, "Spread of ByzSGD's honest servers", spread, styles, percent=False)
     left.set(xlabel=STEP, ylabel="test accuracy of honest nodes (%)")
     right.set(xlabel=STEP, ylabel="largest distance of two models", ylim=(0, None))
-    pictures.add_legend(figure, look, 3)
+    pictures.add_legend(figure, styles, 3)
     return figure
 
 

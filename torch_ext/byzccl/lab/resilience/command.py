@@ -8,7 +8,7 @@ import json
 from dataclasses import asdict
 from typing import Any
 
-from byzccl._inputs.input_limits import MOST_RANKS, MOST_SEED, check_at_most
+from byzccl._inputs.input_limits import MAX_RANKS, MOST_SEED, check_at_most
 from byzccl.lab import spelling
 from byzccl.lab.console import Output
 from byzccl.lab.environment import environment
@@ -35,7 +35,7 @@ def sizes(workers: int | None, byzantine: int | None) -> tuple[tuple[int, int], 
         return matrix.SIZES
     if workers is None or byzantine is None:
         raise ValueError("a size needs both --workers and --byzantine")
-    check_at_most("workers", workers, MOST_RANKS)
+    check_at_most("workers", workers, MAX_RANKS)
     if not 1 <= byzantine <= (workers - 1) // 2:
         raise ValueError(
             f"every rule needs 1 <= f and n >= 2 f + 1, got n = {workers}, f = {byzantine}"
