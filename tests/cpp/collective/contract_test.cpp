@@ -1,6 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The contracts of support/contracts.hpp on every path of the host. After a TransportError the
-// vectors are unspecified there, so only devices have the contract that a failure leaves NaN.
+// The contracts of support/contracts.hpp on every path of the host.
 
 #include <chrono>
 #include <optional>
@@ -42,6 +41,13 @@ TEST_CASE("missing rank: every rank names it on every path of the host") {
   for (const CommunicatorOptions& path : paths({})) {
     const test::Simulation simulation(1);
     CHECK_NOTHROW(check_missing_rank({}, path, std::chrono::seconds(30)));
+  }
+}
+
+TEST_CASE("abort: wait() raises it and names the rank on every path of the host") {
+  for (const CommunicatorOptions& path : paths({})) {
+    const test::Simulation simulation(1);
+    CHECK_NOTHROW(check_abort_on_host(path));
   }
 }
 

@@ -191,12 +191,16 @@ Expected run_case(Communicator& communicator, const CommunicatorOptions& path, c
 }
 
 /// Returns the error of a call once its vector is free. @throws std::runtime_error if it has none
+/// @param is_launched  whether a device may have the call before any rank knows of the error.
+///     Otherwise wait() must raise it, because nothing else keeps the caller from using the vector
 template <class Kind>
-Kind error_of(const std::function<Pending()>& make_call, const std::string& name) {
+Kind error_of(const std::function<Pending()>& make_call, const std::string& name,
+              bool is_launched = false) {
   std::optional<Pending> pending;
   try {
     pending = make_call();
-    pending->report();
+    pending->wait();
+    if (is_launched) pending->report();
   } catch (const Kind& error) {
     while (pending && pending->in_use()) pause_for(std::chrono::milliseconds(2));
     return error;
@@ -316,10 +320,10 @@ void check_mismatch(const Testbed& testbed, const CommunicatorOptions& path) {
     testbed.run(ranks_of(path, kVectors), path, [&](Communicator& communicator) {
       Bytes x;
       // Returns whether the vector is intact.
-      const auto differ = [&](const Call& other) {
+      const auto differ = [&](const Call& other, bool is_launched = false) {
         const Call& own = communicator.rank() == culprit ? other : usual;
         const std::string said =
-            error_of<MismatchError>([&] { return own(communicator, x); }, name).what();
+            error_of<MismatchError>([&] { return own(communicator, x); }, name, is_launched).what();
         expect(said.find(concat("from rank ", culprit)) != std::string::npos,
                concat(name, ": ", said));
         return own.is_intact(x);
@@ -330,10 +334,11 @@ void check_mismatch(const Testbed& testbed, const CommunicatorOptions& path) {
       usual(communicator, x).report();
       expect(usual.is_intact(x), name + ": the next call");
       if (has_plan) longer(communicator, x).report();
-      const bool is_intact = differ(longer);
+      const bool is_intact = differ(longer, compares_on_device);
       if (compares_on_device) {
         expect(is_nan(x), name + ": the output is not NaN");
         error_of<MismatchError>([&] { return usual(communicator, x); }, name + ", a later call");
+        expect(is_nan(x), name + ": the output of a later call is not NaN");
       } else {
         expect(is_intact, name + ": a repeated call has changed its vector");
         usual(communicator, x).report();
@@ -347,6 +352,7 @@ void check_missing_rank(const Testbed& testbed, CommunicatorOptions path,
                         const std::function<void()>& is_waiting) {
   const std::string name = name_of(path);
   const int culprit = culprit_of(path);
+  const bool is_launched = testbed.is_device && path.planned;
   std::atomic<int> warnings = 0;
   path.timeout = timeout;
   path.warn = [&](const std::string& text) {
@@ -369,16 +375,45 @@ void check_missing_rank(const Testbed& testbed, CommunicatorOptions path,
       std::unique_lock lock(mutex);
       changed.wait(lock, [&] { return waiting <= 0; });
     }
-    const auto error = error_of<TransportError>(reduce, name);
+    const auto error = error_of<TransportError>(reduce, name, is_launched);
     const std::string said = error.what();
     expect(error.suspects() == std::vector{culprit} && !error.contested(),
            concat(name, ": ", said));
-    expect(is_nan(x) || !testbed.is_device || !path.planned, name + ": the output is not NaN");
+    if (is_launched) expect(is_nan(x), name + ": the output is not NaN");
     expect(error_of<TransportError>(reduce, name).what() == said, name + ": a later call");
+    if (is_launched) expect(is_nan(x), name + ": the output of a later call is not NaN");
   });
   // The ranks of other voters exchange their headers only after those inside each voter.
   expect(warnings >= (path.ranks_per_voter > 1 ? 1 : 2),
          name + ": the ranks that waited have not warned");
+}
+
+void check_abort_on_host(const CommunicatorOptions& path) {
+  const std::string name = name_of(path);
+  const int culprit = culprit_of(path);
+  // The first rule decides after the last bucket. The second has a result for each one.
+  for (const char* rule : {"mda(f=1)", "mean"}) {
+    test::run(ranks_of(path, kVectors), path, [&](Communicator& communicator) {
+      const bool aborts = communicator.rank() == culprit;
+      Bytes first = constant_vector(2, 5000, kFloat);
+      Bytes second = first;
+      Exchange exchange = communicator.begin(Rule::parse(rule));
+      exchange.add(first.data(), 5000, kFloat);
+      if (aborts) {
+        pause_for(std::chrono::milliseconds(100));  // The first bucket travels meanwhile.
+        communicator.abort("it was preempted");
+      }
+      exchange.add(second.data(), 5000, kFloat);
+      Pending pending = exchange.finish();
+      const std::string said = message_of<TransportError>([&] { pending.wait(); });
+      const std::string blamed = aborts ? "" : concat("rank ", culprit, " ");
+      expect(said.starts_with(blamed + "gave up: it was preempted"), concat(name, ": ", said));
+      expect(!pending.in_use(), name + ": the vectors are still in use");
+      Bytes x;
+      const auto later = error_of<TransportError>([&] { return Call()(communicator, x); }, name);
+      expect(later.what() == said, name + ": a later call");
+    });
+  }
 }
 
 }  // namespace byzccl::test::contracts

@@ -1,6 +1,10 @@
 // SPDX-License-Identifier: MIT
 // What every execution path promises, whether the vectors are on the host or on devices. Each check
 // throws std::runtime_error with the path and the case if a rank observes something else.
+//
+// No path lets the caller take a failed call for a result. wait() raises the error, after which the
+// vectors are unspecified, unless it has already returned for a call that a device runs. Such a
+// call leaves NaN. tests/cuda/support/device_contracts.hpp has the check of an abort on devices.
 
 #pragma once
 
@@ -52,11 +56,15 @@ void check_results(const Testbed& testbed, CommunicatorOptions path, int n, int 
 /// ends the communicator.
 void check_mismatch(const Testbed& testbed, const CommunicatorOptions& path);
 
-/// If one rank does not call, every rank blames it alone, and so does every later call. A planned
-/// call on devices leaves NaN.
+/// If one rank does not call, every rank blames it alone, and so does every later call. Planned
+/// calls on devices leave NaN. On all other paths wait() raises the error.
 /// @param is_waiting  is called once the group only waits for its timeout
 void check_missing_rank(
     const Testbed& testbed, CommunicatorOptions path, std::chrono::milliseconds timeout,
     const std::function<void()>& is_waiting = [] {});
+
+/// If a rank aborts between two buckets, wait() names it on every rank and releases the vectors,
+/// and every later call raises the same error.
+void check_abort_on_host(const CommunicatorOptions& path);
 
 }  // namespace byzccl::test::contracts

@@ -95,7 +95,8 @@ void check_abort(const CommunicatorOptions& path, Way way,
     await_release();
     expect(said.starts_with(concat("rank ", ranks - 1, " gave up: it was preempted")),
            name + ": " + said);
-    expect(sees_nan || host_waits, name + ": the output is not NaN");
+    if (!host_waits) expect(sees_nan, name + ": the output is not NaN");
+    expect(message_of<TransportError>([&] { call().wait(); }) == said, name + ": a later call");
   });
 }
 

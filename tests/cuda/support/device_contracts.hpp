@@ -15,7 +15,8 @@ namespace byzccl::test::contracts {
 Testbed on_devices(Way way = Way::kControl);
 
 /// If a rank aborts during a call, every other rank blames it, and the caller's work behind wait()
-/// sees only NaN. With integrity checks, wait() itself raises the error.
+/// sees only NaN. With integrity checks, wait() itself raises the error. So does that of a later
+/// call on every path.
 /// @param is_waiting  is called once the group only waits for the news of the abort
 void check_abort(
     const CommunicatorOptions& path, Way way, const std::function<void()>& is_waiting = [] {});
