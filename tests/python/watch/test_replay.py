@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.distributed._composable.replicate import replicate
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
@@ -354,6 +355,10 @@ def test_mistakes(rank):
     job.ddp.module.append(nn.SyncBatchNorm(1))
     with refused("SyncBatchNorm"):
         byzccl.Replay(job.robust, job.loss)
+    replicated = replicate(nn.Linear(1, 1))
+    robust = byzccl.robustify(replicated, "mean")
+    with refused(r"under replicate\(\)"):
+        byzccl.Replay(robust, job.loss)
     with refused("survive=True"):
         Job(rank, ddp={"broadcast_buffers": False}, robust={"survive": True})
     torch.distributed.barrier()
