@@ -211,3 +211,19 @@ def test_a_group_that_is_made_again(rank, tmp_path):
         byzccl.all_reduce(x, "mean")
         assert torch.equal(x, torch.full((10,), 10.0 * turn + 1))
         dist.destroy_process_group()
+
+
+@pytest.mark.nightly
+def test_control_message_of_several_pieces_arrives_whole():
+    """A witness gets 16 bytes for each bucket, in a receive that was posted in advance."""
+    buckets = 66_000
+
+    def body(rank):
+        x = torch.arange(buckets, dtype=torch.float32) + 2 * rank
+        exchange = byzccl.Communicator(integrity="audited", audit_rate=0.0).begin("mean")
+        for bucket in x.split(1):
+            exchange.add(bucket)
+        exchange.finish().wait()
+        assert torch.equal(x, torch.arange(buckets) + 1.0)
+
+    run(2, body, limit=600)

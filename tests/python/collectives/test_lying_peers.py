@@ -7,9 +7,13 @@ These tests cover the framing over Gloo. tests/cpp/collective/ has the cases of 
 import os
 
 import pytest
+import torch
+import torch.distributed as dist
 
-from liar import ACCOUNTS, ECHOES, HEADERS, PAYLOAD, PIECE, Liar, pack
-from lied_to import BAD, N, check_named, outcomes
+import byzccl
+from liar import ACCOUNTS, ECHOES, HEADER_BYTES, HEADERS, PAYLOAD, PIECE, Liar, pack
+from lied_to import BAD, TIMEOUT, N, check_named, outcomes
+from ranks import run
 
 SIZES = [0, 1, 511, 513, 584, PIECE]
 
@@ -57,9 +61,52 @@ def test_whole_piece_that_comes_short_is_seen(short_by):
         for peer in liar.peers:
             for size in (PIECE, PIECE - short_by, PIECE):
                 liar.send_raw(peer, shard[:size], PAYLOAD)
-            liar.send_closing(peer, shard, PAYLOAD)
+            liar.send_raw(peer, liar.closing(peer, shard, PAYLOAD), PAYLOAD)
 
     check_named(outcomes(lie, columns), "with a piece that is cut short")
+
+
+def call_another_rule(liar):
+    """Causes a mismatch, and returns the header with which it did."""
+    got = liar.headers()
+    mine = got[0] | {"rank": BAD, "rule": b"mean"}
+    liar.tell_all(mine)
+    for peer in liar.peers:
+        liar.give(peer, liar.account(mine, got))
+    liar.take_echoes()
+    for peer in liar.peers:
+        liar.receive(peer, N * HEADER_BYTES, ACCOUNTS)
+    return pack(mine)
+
+
+def test_header_is_received_before_the_call_that_needs_it():
+    """Otherwise Gloo would need a whole round trip for it. The other ranks make no second call."""
+
+    def body(rank):
+        if rank == BAD:
+            liar = Liar(TIMEOUT)
+            header = call_another_rule(liar)
+            for peer in liar.peers:
+                liar.send(peer, header, HEADERS)
+                liar.await_last_send()
+        else:
+            communicator = byzccl.Communicator(timeout=TIMEOUT)
+            with pytest.raises(byzccl.MismatchError):
+                communicator.all_reduce(torch.zeros(8), "median").wait()
+        dist.barrier()
+
+    run(N, body, fresh=True)
+
+
+def test_header_that_is_cut_short_is_not_completed_by_an_earlier_one():
+    def lie(liar):
+        for _ in range(4):  # Then every slot for its headers has held one.
+            header = call_another_rule(liar)
+        liar.headers()
+        for peer in liar.peers:
+            liar.send_raw(peer, liar.closing(peer, header, HEADERS)[:100], HEADERS)
+
+    check_named(outcomes(lie), "it sent a message that is cut short")
 
 
 def test_message_that_is_sent_again_does_not_count_twice():

@@ -76,10 +76,10 @@ class Liar:
         """Sends a whole message. `lies` override its frame's fields: from, to, number, bytes."""
         for at in range(0, len(data) - PIECE + 1, PIECE):
             self.send_raw(peer, data[at : at + PIECE], channel)
-        self.send_closing(peer, data, channel, **lies)
+        self.send_raw(peer, self.closing(peer, data, channel, **lies), channel)
 
-    def send_closing(self, peer: int, data: bytes, channel: int, **lies: int) -> None:
-        """Sends the message's closing piece, regardless of which pieces were sent before."""
+    def closing(self, peer: int, data: bytes, channel: int, **lies: int) -> bytes:
+        """Returns the message's closing piece, regardless of which pieces were sent before."""
         pieces = len(data) // PIECE
         number = self._sent.get((peer, channel), 0)
         said = {"from": self.rank, "to": peer, "number": number, "bytes": len(data)} | lies
@@ -87,7 +87,10 @@ class Liar:
             MAGIC, channel, said["from"], said["to"], said["number"], said["bytes"], bytes(16)
         )
         tails = b"".join(data[(p + 1) * PIECE - 16 : (p + 1) * PIECE] for p in range(pieces))
-        self.send_raw(peer, frame + data[pieces * PIECE :] + tails + SEAL, channel)
+        return frame + data[pieces * PIECE :] + tails + SEAL
+
+    def await_last_send(self) -> None:
+        self._kept[-1][1].wait(timedelta(seconds=10))
 
     def send_all(self, data: bytes, channel: int) -> None:
         for peer in self.peers:

@@ -32,9 +32,13 @@ def outcome_of(call: Callable[[], torch.Tensor]) -> Outcome:
 
 
 def honest(rank: int, columns: int, algorithm: str) -> Outcome:
+    """Repeats its call after a mismatch, which leaves the communicator usable."""
     communicator = byzccl.Communicator(None, algorithm, TIMEOUT)
     x = torch.full((columns,), float(rank))
-    return outcome_of(lambda: communicator.all_reduce(x, "mda(f=1)").wait() and x)
+    while True:
+        outcome = outcome_of(lambda: communicator.all_reduce(x, "mda(f=1)").wait() and x)
+        if outcome["is"] != "mismatch":
+            return outcome
 
 
 def outcomes(

@@ -5,6 +5,7 @@
 
 #include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
+#include "torch_ext/csrc/transport/c10d_transport.hpp"
 
 namespace byzccl::torch {
 
@@ -12,7 +13,7 @@ std::shared_ptr<Transport> transport_of(MeetingResult met,
                                         const c10::intrusive_ptr<c10d::Store>& store,
                                         at::Device device, const CommunicatorOptions& options,
                                         const TransportWrapper& wrap) {
-  auto transport = c10d_transport(std::move(met.backend), store, met.store_host);
+  auto transport = preposting_c10d_transport(std::move(met.backend), store, met.store_host);
   if (wrap) transport = wrap(std::move(transport));
   if (device.is_cpu()) return transport;
   return cuda_transport(std::move(transport), device, options.timeout, options);

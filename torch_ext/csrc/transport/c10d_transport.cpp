@@ -3,7 +3,10 @@
 // are split and framed as in wire.hpp. Piece tracks one c10d operation, Slots provides the buffers
 // for closing pieces, and C10dTransport posts the pieces and implements abort().
 
+#include "torch_ext/csrc/transport/c10d_transport.hpp"
+
 #include <ATen/ops/from_blob.h>
+#include <ATen/record_function.h>
 #include <sys/mman.h>
 
 #include <algorithm>
@@ -13,6 +16,7 @@
 #include <chrono>
 #include <condition_variable>
 #include <cstddef>
+#include <cstring>
 #include <list>
 #include <memory>
 #include <mutex>
@@ -24,7 +28,6 @@
 #include <utility>
 #include <vector>
 
-#include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/store/store_host.hpp"
 #include "torch_ext/csrc/store/timed_store.hpp"
@@ -203,6 +206,7 @@ constexpr milliseconds kStoreLimit{5'000};
 /// A message in flight, as its pieces. An empty message has none.
 struct C10dMessage : Work {
   /// Waits for the last piece first. Pieces complete in order, so the caller wakes up only once.
+  /// Besides, Gloo reports a closed connection only to the pieces that have not begun to arrive.
   void wait(Deadline deadline) override {
     for (auto piece = pieces.rbegin(); piece != pieces.rend(); ++piece) piece->wait(deadline);
   }
@@ -210,7 +214,8 @@ struct C10dMessage : Work {
   bool is_done() override { return std::ranges::all_of(pieces, &Piece::is_done); }
 
   Slots::Slot closing;
-  std::list<Piece> pieces;  // last, so that they are destroyed before their buffer
+  Slots::Slot first;        ///< the first full piece, if it is not received in place
+  std::list<Piece> pieces;  // last, so that they are destroyed before their buffers
 };
 
 class C10dRecv final : public C10dMessage {
@@ -220,6 +225,7 @@ class C10dRecv final : public C10dMessage {
   void wait(Deadline deadline) override {
     C10dMessage::wait(deadline);
     if (!closing) return;  // an earlier wait() has completed the receive
+    if (first) std::memcpy(data_, first.get(), wire::kPiece);
     const std::string fault = wire::open(frame_, data_, closing.get());
     if (!fault.empty()) throw ProtocolError(frame_.from, fault);
     closing.reset();
@@ -233,12 +239,12 @@ class C10dRecv final : public C10dMessage {
 class C10dTransport : public Transport {
  public:
   C10dTransport(c10::intrusive_ptr<c10d::Backend> backend,
-                const c10::intrusive_ptr<c10d::Store>& store, int store_host)
+                const c10::intrusive_ptr<c10d::Store>& store, int store_host, bool preposts)
       : backend_(std::move(backend)),
         store_(store),
         timed_(store, kStoreLimit, store_host),
-        sent_(static_cast<std::size_t>(backend_->getSize())),
-        received_(sent_) {}
+        preposts_(preposts),
+        streams_(static_cast<std::size_t>(backend_->getSize())) {}
 
   int rank() const override { return backend_->getRank(); }
   int size() const override { return backend_->getSize(); }
@@ -248,8 +254,9 @@ class C10dTransport : public Transport {
   std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
                              Channel channel) override {
     if (bytes == 0) return std::make_unique<C10dMessage>();
-    const Way way{peer, channel, number_of(sent_, peer, channel), &c10d::Backend::send};
+    const Way way{peer, channel, stream_of(peer, channel).sent, &c10d::Backend::send};
     const wire::Frame frame = frame_of(rank(), peer, way, bytes);
+    if (preposts_ && channel != Channel::kPayload) prepost(peer, channel);
     auto work = std::make_unique<C10dMessage>();
     work->closing = slot_for(bytes);
     wire::close(frame, static_cast<const std::byte*>(data), work->closing.get());
@@ -259,8 +266,15 @@ class C10dTransport : public Transport {
 
   std::unique_ptr<Work> recv(int peer, void* data, std::size_t bytes, Channel channel) override {
     if (bytes == 0) return std::make_unique<C10dMessage>();
-    const Way way{peer, channel, number_of(received_, peer, channel), &c10d::Backend::recv};
+    Stream& stream = stream_of(peer, channel);
+    const Way way{peer, channel, stream.received, &c10d::Backend::recv};
     auto work = std::make_unique<C10dRecv>(frame_of(peer, rank(), way, bytes), data);
+    if (stream.preposted.closing) {
+      ++stream.received;
+      work->pieces.splice(work->pieces.end(), stream.preposted.pieces);
+      (bytes < wire::kPiece ? work->closing : work->first) = std::move(stream.preposted.closing);
+      if (work->closing) return work;
+    }
     work->closing = slot_for(bytes);
     wire::prepare(bytes, static_cast<std::byte*>(data), work->closing.get(), random_);
     post(way, data, bytes, wire::kSlotBytes, *work);
@@ -318,10 +332,34 @@ class C10dTransport : public Transport {
     return (wire::Layout(bytes).rest <= kShort ? short_slots_ : long_slots_)->take();
   }
 
-  /// The number of pieces so far, by peer and channel.
-  using Numbers = std::vector<std::array<std::uint64_t, kChannels>>;
-  static std::uint64_t& number_of(Numbers& numbers, int peer, Channel channel) {
-    return numbers.at(static_cast<std::size_t>(peer)).at(static_cast<std::size_t>(channel));
+  /// The messages of one channel between this rank and one peer.
+  struct Stream {
+    std::uint64_t sent = 0;      ///< the number of pieces so far
+    std::uint64_t received = 0;  ///< the same, without `preposted`
+    /// A slot cannot be prepared for a message of unknown size. These slots hold only what the peer
+    /// has sent, so it cannot pass off the bytes of another rank as its message.
+    std::shared_ptr<Slots> slots;
+    C10dMessage preposted;  ///< the peer's next piece, if its receive is posted
+  };
+  Stream& stream_of(int peer, Channel channel) {
+    return streams_.at(static_cast<std::size_t>(peer)).at(static_cast<std::size_t>(channel));
+  }
+
+  /// Posts the receive for the peer's next piece. Gloo sends a piece only after a notice that its
+  /// receive is posted, and this saves the wait for it. Payload would make the slots resident.
+  ///
+  /// Only a send may call it. The peer then reads the notice before that message, whereas a notice
+  /// that reaches a closed socket would reset the connection and drop the peer's last message.
+  void prepost(int peer, Channel channel) {
+    Stream& stream = stream_of(peer, channel);
+    if (stream.preposted.closing) return;
+    // The receive may outlive a profiler, whose event it would then write to.
+    const at::DisableRecordFunctionGuard unprofiled;
+    if (!stream.slots) stream.slots = std::make_shared<Slots>();
+    stream.preposted.closing = stream.slots->take();
+    std::uint64_t number = stream.received;
+    const Way way{peer, channel, number, &c10d::Backend::recv};
+    post(way, nullptr, 0, wire::kSlotBytes, stream.preposted);
   }
 
   /// @throws InvalidArgument  there are too many bytes for one message
@@ -335,9 +373,10 @@ class C10dTransport : public Transport {
             .bytes = bytes};
   }
 
+  /// Posts the pieces that `message` does not have yet.
   void post(const Way& way, void* data, std::size_t bytes, std::size_t closing_bytes,
             C10dMessage& message) {
-    for (std::size_t piece = 0; piece < wire::Layout(bytes).pieces; ++piece) {
+    for (std::size_t piece = message.pieces.size(); piece < wire::Layout(bytes).pieces; ++piece) {
       std::byte* const first = static_cast<std::byte*>(data) + piece * wire::kPiece;
       message.pieces.emplace_back(traffic_, start(way, first, wire::kPiece));
     }
@@ -390,8 +429,8 @@ class C10dTransport : public Transport {
   std::shared_ptr<PieceQueue> traffic_ = std::make_shared<PieceQueue>();
   const std::shared_ptr<Slots> short_slots_ = std::make_shared<Slots>();
   const std::shared_ptr<Slots> long_slots_ = std::make_shared<Slots>();
-  Numbers sent_;
-  Numbers received_;
+  const bool preposts_;
+  std::vector<std::array<Stream, kChannels>> streams_;  // by peer
   std::random_device random_;
   std::atomic<bool> closed_{false};
 };
@@ -401,7 +440,15 @@ class C10dTransport : public Transport {
 std::shared_ptr<Transport> c10d_transport(c10::intrusive_ptr<c10d::Backend> backend,
                                           const c10::intrusive_ptr<c10d::Store>& store,
                                           int store_host) {
-  return std::make_shared<C10dTransport>(std::move(backend), store, store_host);
+  return std::make_shared<C10dTransport>(std::move(backend), store, store_host, false);
+}
+
+std::shared_ptr<Transport> preposting_c10d_transport(c10::intrusive_ptr<c10d::Backend> backend,
+                                                     const c10::intrusive_ptr<c10d::Store>& store,
+                                                     int store_host) {
+  // Over several interfaces, a message could overtake the notice that prepost() sends before it.
+  const bool preposts = connection_sets(*backend) == 1;
+  return std::make_shared<C10dTransport>(std::move(backend), store, store_host, preposts);
 }
 
 }  // namespace byzccl::torch

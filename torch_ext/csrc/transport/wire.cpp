@@ -48,7 +48,7 @@ void prepare(std::size_t bytes, std::byte* data, std::byte* closing, std::random
   std::memset(closing + layout.seal_at(), 0, kSealBytes);
 }
 
-std::string open(const Frame& frame, std::byte* data, const std::byte* closing) {
+std::string open(const Frame& frame, std::byte* data, std::byte* closing) {
   const Layout layout(frame.bytes);
   Frame got;
   std::memcpy(&got, closing, sizeof(Frame));
@@ -62,6 +62,7 @@ std::string open(const Frame& frame, std::byte* data, const std::byte* closing) 
     }
   }
   std::memcpy(data + layout.pieces * kPiece, closing + sizeof(Frame), layout.rest);
+  std::memset(closing + layout.seal_at(), 0, kSealBytes);
   return "";
 }
 

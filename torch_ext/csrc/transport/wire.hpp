@@ -62,8 +62,9 @@ void close(const Frame& frame, const std::byte* data, std::byte* closing);
 void prepare(std::size_t bytes, std::byte* data, std::byte* closing, std::random_device& random);
 
 /// Call this after a receive. It returns how the received data fails to match `frame`, or an empty
-/// string. On success it also copies the remaining bytes from the closing piece to `data`.
-std::string open(const Frame& frame, std::byte* data, const std::byte* closing);
+/// string. On success it also copies the remaining bytes from the closing piece to `data`, and
+/// clears the seal, so that the slot can take a message whose size is not known yet.
+std::string open(const Frame& frame, std::byte* data, std::byte* closing);
 
 /// Each piece has its own tag in [0, kLastTag). tag() returns that of a channel's `number`-th
 /// piece.

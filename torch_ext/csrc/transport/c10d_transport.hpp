@@ -1,0 +1,18 @@
+// SPDX-License-Identifier: MIT
+// The transport of a communicator whose backend the library has created.
+
+#pragma once
+
+#include <memory>
+
+#include "torch_ext/csrc/byzccl_torch.hpp"
+
+namespace byzccl::torch {
+
+/// Like c10d_transport(), but it posts receives in advance, so that a control message takes half of
+/// a round trip. Some are still posted when it is destroyed, so nothing else may hold `backend`.
+std::shared_ptr<Transport> preposting_c10d_transport(c10::intrusive_ptr<c10d::Backend> backend,
+                                                     const c10::intrusive_ptr<c10d::Store>& store,
+                                                     int store_host);
+
+}  // namespace byzccl::torch
