@@ -76,6 +76,11 @@ class Reduction {
   /// before finish().
   virtual void forget_previous() { forgets_previous_ = true; }
   virtual void finish() = 0;
+  /// Takes the next bucket's result, which a repair may still change. It may exchange messages with
+  /// ranks outside Tools::vectors.
+  using TakeResult = std::function<void()>;
+  /// Like finish(), on the host. An algorithm may pass on results while later ones are in flight.
+  virtual void finish_by_buckets(const TakeResult& /*take*/) { finish(); }
   /// Completes the messages that add() has left in flight. All ranks call it, or else finish().
   virtual void drain() {}
   /// Valid after finish().

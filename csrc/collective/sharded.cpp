@@ -68,7 +68,9 @@ class Sharded final : public Reduction {
     tools_.vectors.clear();
   }
 
-  void finish() override {
+  void finish() override { finish_by_buckets(nullptr); }
+
+  void finish_by_buckets(const TakeResult& take) override {
     measuring_.wait();
     if (keeps_vectors() && of_adds_.empty()) {
       decide([&](Squares squares, const rules::Decision& decision) -> Sums {  // 4.
@@ -80,7 +82,10 @@ class Sharded final : public Reduction {
       tools_.echoes.settle();
       // 5. One group of results is in flight while the next is combined.
       for (std::size_t next = 0; next < adds_.size();) next = send_results(next);
-      for (Add& add : adds_) await_result(add);
+      for (Add& add : adds_) {
+        await_result(add);
+        if (take && &add != &adds_.back()) tools_.vectors.run_beside(take);
+      }
       tools_.vectors.clear();
     }
     tools_.echoes.settle();

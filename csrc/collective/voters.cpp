@@ -12,12 +12,15 @@
 //     4. Spread.    An all-gather inside the voter gives each rank all parts of the result.
 //     5. Report.    Every rank gets the norms of all ranks, and the NaN counts of all parts.
 //
-// If the algorithm does not defer its results, 4 follows 3 in each add. Under `sharded` on
-// the host, 2 runs in slices, each of which is sent while the next one is averaged.
+// If the algorithm does not defer its results, 4 follows 3 in each add. Under `sharded` on the
+// host, 2 runs in slices, each of which is sent while the next one is averaged, and 4 spreads a
+// deferred result while later ones are in flight.
 //
 // With `integrity`, 3 is checked and audited as it is with parts. The ranks of a voter trust each
-// other, so the messages of 2 and 4 only have checksums. 4 then waits until all parts are repaired.
+// other, so the messages of 2 and 4 only have checksums. A repair in 3 makes them repeat 4.
 
+#include <algorithm>
+#include <cstdint>
 #include <optional>
 #include <utility>
 #include <vector>
@@ -68,15 +71,20 @@ class Voters final : public Reduction {
     } else {
       across_->add(part);  // 3.
     }
-    if (!defers_results()) spread(static_cast<int>(adds_.size()) - 1);
+    if (!defers_results()) spread_next();
   }
 
   void forget_previous() override { across_->forget_previous(); }
   bool defers_results() const override { return checks_.on() || across_->defers_results(); }
 
   void finish() override {
-    across_->finish();
-    for (int add = 0; defers_results() && add < std::ssize(adds_); ++add) spread(add);  // 4.
+    if (tools_.device.enqueues()) {
+      across_->finish();
+    } else {
+      across_->finish_by_buckets([this] { spread_next(); });
+    }
+    if (checks_.on() && spread_ > 0 && any_part_was_repaired()) spread_ = 0;
+    while (spread_ < adds_.size()) spread_next();  // 4.
     const Timed timed(tools_.phases.gather);
     gather_norms();  // 5.
     if (plan_.combiner == Combiner::kColumns) gather_nan_counts();
@@ -130,9 +138,18 @@ class Voters final : public Reduction {
     });
   }
 
-  void spread(int add) {
-    const Timed timed(tools_.phases.gather, add);
-    const Bucket& bucket = adds_[static_cast<std::size_t>(add)];
+  bool any_part_was_repaired() {
+    const Timed timed(tools_.phases.gather);
+    repaired_.assign(static_cast<std::size_t>(members_.size()), 0);
+    repaired_[members_.rank()] = across_->pending_report().healed.empty() ? 0 : 1;
+    exchange(members_, checks_of_parts_, {Content::kHeld},
+             members_.gathering(repaired_.data(), sizeof(std::int32_t)), false);
+    return std::ranges::any_of(repaired_, [](std::int32_t flag) { return flag != 0; });
+  }
+
+  void spread_next() {
+    const Timed timed(tools_.phases.gather, static_cast<int>(spread_));
+    const Bucket& bucket = adds_[spread_++];
     if (!checks_.on()) return inside_.all_gather(bucket);
     const std::size_t size = size_of(bucket.dtype);
     auto* const out = static_cast<std::byte*>(bucket.out);
@@ -191,8 +208,10 @@ class Voters final : public Reduction {
   VoterClaims claims_;
   const bool participates_;
   std::vector<Bucket> adds_;
-  const std::shared_ptr<void> norms_;  // [all ranks] float64, squared
-  std::shared_ptr<void> nan_counts_;   // [members, nan_counts_of_part_] int64
+  std::size_t spread_ = 0;              // the number of buckets whose results have been spread
+  std::vector<std::int32_t> repaired_;  // [members] whether its part has been repaired
+  const std::shared_ptr<void> norms_;   // [all ranks] float64, squared
+  std::shared_ptr<void> nan_counts_;    // [members, nan_counts_of_part_] int64
   std::size_t nan_counts_of_part_ = 0;
 };
 

@@ -47,7 +47,8 @@ CommunicatorOptions options_of(Algorithm algorithm, Integrity integrity) {
 std::vector<Bytes> vectors() { return test::random_vectors(kRanks, kColumns, kFloat); }
 
 /// Rank kBad follows `script`. Ranks reach only their own voter and their counterparts.
-Outcome reduce(const Script& script, const std::string& rule, CommunicatorOptions options) {
+Outcome reduce(const Script& script, const std::string& rule, CommunicatorOptions options,
+               int buckets = 1) {
   const test::Simulation simulation(1);
   Outcome outcome{.fates = std::vector<test::checked::Fate>(kRanks), .warnings = {}};
   options.warn = [&](const std::string& text) { outcome.warnings.insert(text); };
@@ -64,7 +65,14 @@ Outcome reduce(const Script& script, const std::string& rule, CommunicatorOption
     test::checked::Fate& fate = outcome.fates[communicator.rank()];
     fate.x = x[communicator.rank()];
     try {
-      communicator.all_reduce(fate.x.data(), kColumns, kFloat, Rule::parse(rule)).wait();
+      if (buckets == 1) {
+        communicator.all_reduce(fate.x.data(), kColumns, kFloat, Rule::parse(rule)).wait();
+        return;
+      }
+      Exchange exchange = communicator.begin(Rule::parse(rule));
+      const std::int64_t d = kColumns / buckets;
+      for (int i = 0; i < buckets; ++i) exchange.add(&fate.x[i * d * sizeof(float)], d, kFloat);
+      exchange.finish().wait();
     } catch (const TransportError& error) {
       fate.message = error.what();
       fate.suspects = error.suspects();
@@ -73,8 +81,10 @@ Outcome reduce(const Script& script, const std::string& rule, CommunicatorOption
   return outcome;
 }
 
-void check_results(const Outcome& outcome, const std::string& rule, Algorithm algorithm) {
-  const Bytes right = reduce({}, rule, options_of(algorithm, Integrity::kNone)).fates.front().x;
+void check_results(const Outcome& outcome, const std::string& rule, Algorithm algorithm,
+                   int buckets = 1) {
+  const Bytes right =
+      reduce({}, rule, options_of(algorithm, Integrity::kNone), buckets).fates.front().x;
   for (const test::checked::Fate& fate : outcome.fates) {
     CAPTURE(fate.message);
     CHECK(fate.message.empty());
@@ -104,34 +114,54 @@ TEST_CASE("checked voters: the result has the same bits as without checks") {
 }
 
 TEST_CASE("checked voters: each corrupted message inside a voter is sent again") {
-  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing, Algorithm::kSketched);
+  const auto [algorithm, buckets] = GENERATE(table<Algorithm, int>({{Algorithm::kSharded, 1},
+                                                                    {Algorithm::kSharded, 2},
+                                                                    {Algorithm::kRing, 1},
+                                                                    {Algorithm::kSketched, 1}}));
   int altered = 0;
   for (;; ++altered) {
-    CAPTURE(to_text(algorithm), altered);
+    CAPTURE(to_text(algorithm), buckets, altered);
     int sent = 0;
     const auto link = [&](Message& m) {
       if (m.channel == Channel::kPayload && m.peer == kBad + 1 && sent++ == altered) m.flip(2);
     };
-    const Outcome outcome =
-        reduce({.before_send = link}, "mda(f=1)", options_of(algorithm, Integrity::kChecked));
+    const Outcome outcome = reduce({.before_send = link}, "mda(f=1)",
+                                   options_of(algorithm, Integrity::kChecked), buckets);
     if (sent <= altered) break;
-    check_results(outcome, "mda(f=1)", algorithm);
+    check_results(outcome, "mda(f=1)", algorithm, buckets);
     CHECK(outcome.warnings ==
           std::set<std::string>{
               "the link from rank 4 to rank 5 has altered a message; rank 4 sends it again"});
   }
-  CHECK(altered == 5);  // two partial sums, the distances, the result and the norm
+  // A bucket has two partial sums and a result. The others are the distances, the norm, and with
+  // several buckets the flag for repairs.
+  CHECK(altered == (buckets == 1 ? 5 : 9));
 }
 
 TEST_CASE("checked voters: a repaired part reaches all ranks of its voter") {
   const std::string rule = GENERATE("median", "mda(f=1)");
+  const int buckets = GENERATE(1, 2);  // Under mda, the first of two is spread before its repair.
+  const Integrity integrity = GENERATE(Integrity::kChecked, Integrity::kAudited);
+  CAPTURE(rule, buckets, to_text(integrity));
   const auto link = [is_first = true](Message& m) mutable {
     if (m.holds(Content::kCombined) && m.peer == 1 && std::exchange(is_first, false)) m.flip(2);
   };
   const Outcome outcome =
-      reduce({.before_send = link}, rule, options_of(Algorithm::kSharded, Integrity::kChecked));
-  check_results(outcome, rule, Algorithm::kSharded);
+      reduce({.before_send = link}, rule, options_of(Algorithm::kSharded, integrity), buckets);
+  check_results(outcome, rule, Algorithm::kSharded, buckets);
   CHECK(outcome.warnings.size() == 1);
+}
+
+TEST_CASE("checked voters: a bucket is spread before the results are compared, and only once") {
+  std::string order;  // 's' is a part of a result inside the voter, and 'c' a table of checksums.
+  const auto record = [&](Message& m) {
+    if (m.holds(Content::kCombined) && m.peer == kBad + 1) order += 's';
+    if (m.holds(Content::kHeld) && m.peer == 1 && order.ends_with('s')) order += 'c';
+  };
+  const Outcome outcome = reduce({.before_send = record}, "mda(f=1)",
+                                 options_of(Algorithm::kSharded, Integrity::kChecked), 2);
+  check_results(outcome, "mda(f=1)", Algorithm::kSharded, 2);
+  CHECK(order == "scsc");  // The last table is that of the norms.
 }
 
 TEST_CASE("checked voters: the same link is repaired in each bucket") {
