@@ -41,6 +41,7 @@ inline constexpr int kRegisters = 32;
 #endif
 
 inline constexpr std::size_t kLineBytes = 64;  // the size of a cache line
+inline constexpr std::size_t kPageBytes = 4096;
 
 // Vectors of 16-bit elements that widen to a full vector of float32.
 using Half = hn::Rebind<std::uint16_t, Lanes<float>>;
@@ -147,7 +148,6 @@ HWY_INLINE void fetch_to_l2(std::uintptr_t address) {
 /// unless the rows `end` before that. A prefetch that misses the TLB stalls the processor, and in a
 /// burst these stalls overlap. A few rows are faster without it.
 HWY_INLINE void fetch_pages(const void* const* rows, int count, std::size_t byte, std::size_t end) {
-  constexpr std::size_t kPageBytes = 4096;
   const std::size_t next = byte + kPageBytes;
   if (next % kPageBytes != 0 || next >= end || count <= 8) return;
   for (int i = 0; i < count; ++i) {

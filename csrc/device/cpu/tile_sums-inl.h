@@ -51,10 +51,11 @@ class StripSums {
         split_(static_cast<std::size_t>(strip.split)),
         groups_((n_ + kGroup - 1) / kGroup),
         as_sent_(strip.mixes == nullptr && !(std::is_same_v<T, Float16> && groups_ > 2)),
+        copies_(as_sent_ && rows_collide()),
         block_(block_columns()),
         rows_(groups_ * kGroup),
         wide_rows_(groups_ * kGroup),
-        filled_(hwy::AllocateAligned<T>(as_sent_ ? n_ * block_ : 1)),
+        filled_(hwy::AllocateAligned<T>(as_sent_ ? n_ * stride() : 1)),
         wide_(hwy::AllocateAligned<C>(as_sent_ ? 1 : n_ * block_)),
         sums_(hwy::AllocateAligned<C>(groups_ * (groups_ + 1) / 2 * kCells)) {
     if (!filled_ || !wide_ || !sums_) throw std::bad_alloc();
@@ -72,6 +73,16 @@ class StripSums {
   }
 
  private:
+  /// Large allocations start at the same offset within a page, so their columns compete for the
+  /// same cache sets. From about 32 rows on, that costs more than a staggered copy of each block.
+  bool rows_collide() const {
+    const auto offset = [&](std::size_t i) {
+      return reinterpret_cast<std::uintptr_t>(strip_.x[i]) % kPageBytes;
+    };
+    return n_ > 32 && offset(0) == offset(1);
+  }
+  std::size_t stride() const { return block_ + kLineBytes / sizeof(T); }
+
   /// Two groups take at most half of the L1 cache. Where memory limits the speed, shorter blocks
   /// spread the reads more evenly. A norm has too little work for short blocks.
   std::size_t block_columns() const {
@@ -131,13 +142,13 @@ class StripSums {
   /// Row i of a block, padded with zeros to whole cache lines.
   const T* row(std::size_t i, std::int64_t column, std::size_t columns) {
     const std::size_t whole = whole_lines<T>(columns);
-    T* to = filled_.get() + i * block_;
+    T* to = filled_.get() + i * stride();
     if (strip_.x[i] == nullptr) {
       if (column == 0) std::fill_n(to, block_, T{});  // The zeros serve all later blocks.
       return to;
     }
     const T* from = static_cast<const T*>(strip_.x[i]) + strip_.first_column + column;
-    if (whole == columns) return from;
+    if (whole == columns && !copies_) return from;
     std::memcpy(static_cast<void*>(to), static_cast<const void*>(from), columns * sizeof(T));
     std::fill(to + columns, to + whole, T{});
     return to;
@@ -228,10 +239,11 @@ class StripSums {
   const std::size_t split_;
   const std::size_t groups_;
   const bool as_sent_;               ///< rows are compared without forming or widening them first
+  const bool copies_;                ///< they are copied to `filled_` nevertheless
   const std::size_t block_;          ///< columns per block; it divides a run
   std::vector<const T*> rows_;       ///< the current block's rows; the last group is padded
   std::vector<const C*> wide_rows_;  ///< the same, if not `as_sent_`
-  hwy::AlignedFreeUniquePtr<T[]> filled_;  ///< [n, block] if `as_sent_`
+  hwy::AlignedFreeUniquePtr<T[]> filled_;  ///< [n, stride()] if `as_sent_`
   hwy::AlignedFreeUniquePtr<C[]> wide_;    ///< [n, block], widened, unless `as_sent_`
   hwy::AlignedFreeUniquePtr<C[]> sums_;    ///< [pairs of groups, kGroup, kGroup, lanes]
   bool prefetches_ = false;

@@ -7,6 +7,7 @@
 #include <byzccl/aggregate.hpp>
 #include <byzccl/rules/grid.hpp>
 #include <cmath>
+#include <cstring>
 #include <limits>
 #include <vector>
 #if defined(__x86_64__)
@@ -111,6 +112,29 @@ TEST_CASE("the bits of D do not depend on threads, alignment or who owns a shard
     }
   }
   set_threads(before);
+}
+
+TEST_CASE("the bits of D do not depend on whether many rows have the same offset in a page") {
+  constexpr int kRows = 37;
+  constexpr std::int64_t kColumns = 3000;
+  for (const DType dtype : test::kEveryDType) {
+    const auto rows = test::random_stack(kRows, kColumns, dtype);
+    const auto distances_at = [&](std::size_t stride) {
+      std::vector<std::byte> memory(kRows * stride);
+      std::vector<const void*> x;
+      x.reserve(rows.size());
+      for (const Row& row : rows) {
+        x.push_back(std::memcpy(&memory[x.size() * stride], row.data(), kColumns * size_of(dtype)));
+      }
+      x.back() = nullptr;
+      std::vector<double> sums(rules::pair_count(kRows));
+      cpu::pairwise_distances({x, kColumns, dtype}, 1024, std::vector<std::int64_t>{3},
+                              sums.data());
+      return sums;
+    };
+    CAPTURE(to_text(dtype));
+    CHECK(distances_at(32768) == distances_at(32768 + 64));
+  }
 }
 
 TEST_CASE("values that are not finite, or overflow, reach the sums of their row only") {
