@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: MIT
 // A Transport over the send and recv of a c10d backend, with a c10d::Store as its store. Messages
 // are split and framed as in wire.hpp. Piece tracks one c10d operation, Slots provides the buffers
-// for closing pieces, and C10dTransport posts the pieces and implements abort().
+// for closing pieces, ConnectionWatch ends the waits for a dead peer, and C10dTransport posts the
+// pieces and implements abort().
 
 #include "torch_ext/csrc/transport/c10d_transport.hpp"
 
@@ -18,12 +19,15 @@
 #include <cstddef>
 #include <cstring>
 #include <list>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <new>
 #include <random>
 #include <set>
+#include <stop_token>
 #include <string>
+#include <thread>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 #include <utility>
 #include <vector>
@@ -41,6 +45,8 @@ struct PostedPiece {
   int peer;
   c10::intrusive_ptr<c10d::Work> work;  ///< null once done
   std::string failure;                  ///< the error, if posting or waiting has failed
+  bool is_awaited = false;
+  bool may_be_cut = false;  ///< The connection has closed, so a wait ends without an error.
 };
 
 /// The state that a transport and its pieces share.
@@ -54,13 +60,15 @@ struct PieceQueue {
 
 using std::chrono::milliseconds;
 
+constexpr const char* kAborted = "the transport was aborted";
+
 /// Returns the error message, or an empty string on success.
 std::string wait_for(c10d::Work& work, Deadline deadline) {
   // At least 1 ms: 0 would mean the backend's own timeout.
   const auto left =
       std::max(milliseconds(1), std::chrono::ceil<milliseconds>(deadline - Clock::now()));
   try {
-    return work.wait(left) ? "" : "the transport was aborted";
+    return work.wait(left) ? "" : kAborted;
   } catch (const std::exception& error) {
     return message_of(error);
   }
@@ -82,13 +90,14 @@ class Piece {
     c10::intrusive_ptr<c10d::Work> work;
     {
       const std::lock_guard lock(traffic_->mutex);
-      if (traffic_->aborted) throw PeerError(posted_.peer, false, "the transport was aborted");
+      if (traffic_->aborted) throw PeerError(posted_.peer, false, kAborted);
       if (!posted_.failure.empty()) throw PeerError(posted_.peer, false, posted_.failure);
       if (!posted_.work) return;
       work = posted_.work;
       ++traffic_->waiting;
+      posted_.is_awaited = true;
     }
-    const std::string failure = wait_for(*work, deadline);
+    std::string failure = wait_for(*work, deadline);
     const bool late = Clock::now() >= deadline;
     work.reset();
     forget();
@@ -98,12 +107,15 @@ class Piece {
       --traffic_->waiting;
       traffic_->quiet.notify_all();
       aborted = traffic_->aborted;
+      if (posted_.may_be_cut && !aborted && failure == kAborted) failure.clear();
       posted_.failure = failure;
     }
     if (failure.empty()) return;
-    throw PeerError(posted_.peer, late && !aborted,
-                    aborted ? "the transport was aborted" : failure);
+    throw PeerError(posted_.peer, late && !aborted, aborted ? kAborted : failure);
   }
+
+  /// Call it only after wait().
+  bool may_be_cut() const { return posted_.may_be_cut; }
 
   /// Probes with an aborted wait, which returns immediately and throws if the connection is closed.
   bool is_lost() {
@@ -143,6 +155,52 @@ class Piece {
 
   const std::shared_ptr<PieceQueue> traffic_;
   PostedPiece posted_;
+};
+
+/// By peer, a receive on each connection that no message matches. It fails when that closes.
+using Sentinels = std::map<int, std::list<Piece>>;
+
+/// When a connection closes, Gloo fails only the pieces that it has not begun to transfer. A wait
+/// for any other would last until its deadline, so this class ends it. The piece may have completed
+/// at that very moment: a send then counts as done, and a receive is judged by its framing.
+class ConnectionWatch {
+ public:
+  ConnectionWatch(std::shared_ptr<PieceQueue> traffic, Sentinels sentinels)
+      : traffic_(std::move(traffic)),
+        sentinels_(std::move(sentinels)),
+        thread_([this](const std::stop_token& stop) { loop(stop); }) {}
+
+ private:
+  static constexpr milliseconds kPollInterval{200};
+
+  /// A peer that has finished may still have a message on the way over another connection.
+  bool is_disconnected(int peer) {
+    const auto found = sentinels_.find(peer);
+    return found != sentinels_.end() && std::ranges::all_of(found->second, &Piece::is_lost);
+  }
+
+  void loop(const std::stop_token& stop) {
+    std::condition_variable_any timer;
+    std::unique_lock lock(traffic_->mutex);
+    while (!timer.wait_for(lock, stop, kPollInterval, [&] { return stop.stop_requested(); })) {
+      std::set<int> peers;
+      for (const PostedPiece* posted : traffic_->pending) {
+        if (posted->is_awaited) peers.insert(posted->peer);
+      }
+      lock.unlock();
+      std::erase_if(peers, [&](int peer) { return !is_disconnected(peer); });
+      lock.lock();
+      for (PostedPiece* posted : traffic_->pending) {
+        if (!peers.contains(posted->peer)) continue;
+        posted->may_be_cut = true;
+        posted->work->abort();
+      }
+    }
+  }
+
+  const std::shared_ptr<PieceQueue> traffic_;
+  Sentinels sentinels_;
+  std::jthread thread_;  // last, so that it ends before the members that it uses
 };
 
 /// A thread-safe pool of buffers. Each slot fits the longest possible closing piece, whatever size
@@ -206,7 +264,6 @@ constexpr milliseconds kStoreLimit{5'000};
 /// A message in flight, as its pieces. An empty message has none.
 struct C10dMessage : Work {
   /// Waits for the last piece first. Pieces complete in order, so the caller wakes up only once.
-  /// Besides, Gloo reports a closed connection only to the pieces that have not begun to arrive.
   void wait(Deadline deadline) override {
     for (auto piece = pieces.rbegin(); piece != pieces.rend(); ++piece) piece->wait(deadline);
   }
@@ -227,6 +284,9 @@ class C10dRecv final : public C10dMessage {
     if (!closing) return;  // an earlier wait() has completed the receive
     if (first) std::memcpy(data_, first.get(), wire::kPiece);
     const std::string fault = wire::open(frame_, data_, closing.get());
+    if (!fault.empty() && std::ranges::any_of(pieces, &Piece::may_be_cut)) {
+      throw PeerError(frame_.from, false, "the connection closed during a message");
+    }
     if (!fault.empty()) throw ProtocolError(frame_.from, fault);
     closing.reset();
   }
@@ -244,7 +304,8 @@ class C10dTransport : public Transport {
         store_(store),
         timed_(store, kStoreLimit, store_host),
         preposts_(preposts),
-        streams_(static_cast<std::size_t>(backend_->getSize())) {}
+        streams_(static_cast<std::size_t>(backend_->getSize())),
+        watch_(traffic_, post_sentinels()) {}
 
   int rank() const override { return backend_->getRank(); }
   int size() const override { return backend_->getSize(); }
@@ -383,17 +444,35 @@ class C10dTransport : public Transport {
     message.pieces.emplace_back(traffic_, start(way, message.closing.get(), closing_bytes));
   }
 
+  Sentinels post_sentinels() {
+    const at::DisableRecordFunctionGuard unprofiled;  // as in prepost()
+    Sentinels sentinels;
+    if (!is_gloo(*backend_)) return sentinels;  // Another backend may be unable to drop them.
+    for (int peer = 0; peer < backend_->getSize(); ++peer) {
+      if (peer == backend_->getRank() || !torch::reaches(*backend_, peer)) continue;
+      for (std::size_t set = 0; set < connection_sets(*backend_); ++set) {
+        const int tag = wire::kSentinelTag + static_cast<int>(set);
+        sentinels[peer].emplace_back(traffic_, start(&c10d::Backend::recv, peer, tag,
+                                                     sentinel_slot_.get(), wire::kSlotBytes));
+      }
+    }
+    return sentinels;
+  }
+
   /// Posts one piece. Each has its own tag, so pieces between two ranks cannot be confused.
   PostedPiece start(const Way& way, std::byte* data, std::size_t bytes) {
-    PostedPiece posted{way.peer, {}, {}};
+    return start(way.start, way.peer, wire::tag(way.channel, way.number++), data, bytes);
+  }
+
+  PostedPiece start(Start operation, int peer, int tag, std::byte* data, std::size_t bytes) {
+    PostedPiece posted{peer, {}, {}};
     try {
       std::vector<at::Tensor> tensors{
           at::from_blob(data, {static_cast<std::int64_t>(bytes)}, at::kByte)};
-      posted.work = ((*backend_).*way.start)(tensors, way.peer, wire::tag(way.channel, way.number));
+      posted.work = ((*backend_).*operation)(tensors, peer, tag);
     } catch (const std::exception& error) {
       posted.failure = message_of(error);
     }
-    ++way.number;
     return posted;
   }
 
@@ -433,6 +512,8 @@ class C10dTransport : public Transport {
   std::vector<std::array<Stream, kChannels>> streams_;  // by peer
   std::random_device random_;
   std::atomic<bool> closed_{false};
+  const Slots::Slot sentinel_slot_ = short_slots_->take();
+  ConnectionWatch watch_;
 };
 
 }  // namespace

@@ -126,6 +126,11 @@ c10::intrusive_ptr<c10d::Backend> join_for_voters(c10::intrusive_ptr<c10d::Backe
   return c10::make_intrusive<VoterBackend>(std::move(members), std::move(counterparts));
 }
 
+bool is_gloo(const c10d::Backend& backend) {
+  return dynamic_cast<const Gloo*>(&backend) != nullptr ||
+         dynamic_cast<const VoterBackend*>(&backend) != nullptr;
+}
+
 bool reaches(const c10d::Backend& backend, int peer) {
   const auto* const joined = dynamic_cast<const VoterBackend*>(&backend);
   return joined == nullptr || joined->reaches(peer);

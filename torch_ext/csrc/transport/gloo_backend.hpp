@@ -36,6 +36,9 @@ c10::intrusive_ptr<c10d::Backend> eager_gloo(const c10::intrusive_ptr<c10d::Stor
 c10::intrusive_ptr<c10d::Backend> join_for_voters(c10::intrusive_ptr<c10d::Backend> members,
                                                   c10::intrusive_ptr<c10d::Backend> counterparts);
 
+/// Whether `backend` is Gloo's own, or comes from join_for_voters().
+bool is_gloo(const c10d::Backend& backend);
+
 /// Whether `backend` has a connection to `peer`. Only join_for_voters() leaves some out.
 bool reaches(const c10d::Backend& backend, int peer);
 

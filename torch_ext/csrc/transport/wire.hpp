@@ -69,6 +69,7 @@ std::string open(const Frame& frame, std::byte* data, std::byte* closing);
 /// Each piece has its own tag in [0, kLastTag). tag() returns that of a channel's `number`-th
 /// piece.
 inline constexpr std::uint32_t kLastTag = (1u << 31) - 1;
+inline constexpr int kSentinelTag = kChannels << 28;  ///< No piece has it or a higher one.
 inline constexpr std::uint32_t kTagsOfChannel = (1u << 28) - 1;
 inline int tag(Channel channel, std::uint64_t number) {
   return static_cast<int>((static_cast<std::uint32_t>(channel) << 28) +
