@@ -3,31 +3,31 @@
 
 MIB = 1 << 20
 
-MOST_LINE_BYTES = 16 * MIB
+MAX_LINE_BYTES = 16 * MIB
 """The limit for one line of a run log."""
-MOST_TEXT_BYTES = 64 * MIB
+MAX_TEXT_BYTES = 64 * MIB
 """The limit for a text file that is read whole. The edges of the largest complete graph fit."""
-MOST_TOML_BYTES = 4 * MIB
-MOST_PICTURE_BYTES = 1024 * MIB
+MAX_TOML_BYTES = 4 * MIB
+MAX_PICTURE_BYTES = 1024 * MIB
 """The limit for one decompressed file of images. As float32 they take four times as much."""
-MOST_NESTING = 32
+MAX_NESTING = 32
 """This limits lists, tables and dotted keys in TOML. A sweep needs 2."""
-MOST_CHARACTERS = 4096
+MAX_CHARACTERS = 4096
 """The limit for the text of one field, which may be a path."""
 
-MOST_RUNS = 100_000
+MAX_RUNS = 100_000
 """The limit for one sweep. This many runs take years of CPU time."""
-MOST_STEPS = 1_000_000
+MAX_STEPS = 1_000_000
 """This also limits local steps and evaluations. An outcome has an entry for each step."""
-MOST_BATCH = 100_000
+MAX_BATCH = 100_000
 """This exceeds the number of training images in each built-in data set."""
-MOST_BATCHES = 2_000_000
+MAX_BATCHES = 2_000_000
 """The limit on the images of all workers in one step, which the simulated engine holds at once."""
-MOST_NODES = 1000
+MAX_NODES = 1000
 """The limit for workers, and for servers. A complete graph of them has half a million edges."""
 MAX_RANKS = 256
 """This limits the demo and the resilience matrix, because no rule takes more vectors."""
-MOST_SEED = 2**64 - 1
+MAX_SEED = 2**64 - 1
 """This is the largest seed that torch's generator takes."""
 
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, cast
 
-from byzccl._inputs.input_limits import MIB, MOST_TEXT_BYTES
+from byzccl._inputs.input_limits import MAX_TEXT_BYTES, MIB
 
 _MAX_MESSAGE = 1000
 _GZIP = b"\x1f\x8b"
@@ -60,12 +60,12 @@ def open_lines(path: Path) -> Iterator[BinaryIO]:
     """Works like open_bytes(), for text of any length. UTF-16 is converted to UTF-8."""
     with open_bytes(path) as file:
         if cast(io.BufferedReader, file).peek(2).startswith(_UTF16):
-            yield io.BytesIO(_text(file, path, MOST_TEXT_BYTES).encode())
+            yield io.BytesIO(_text(file, path, MAX_TEXT_BYTES).encode())
         else:
             yield file
 
 
-def read_text(path: Path, most: int = MOST_TEXT_BYTES) -> str:
+def read_text(path: Path, most: int = MAX_TEXT_BYTES) -> str:
     """Reads a whole text file, without a byte order mark and with "\\n" for every line end.
 
     Raises OSError, and ValueError if it has more than `most` bytes or is neither UTF-8 nor UTF-16.

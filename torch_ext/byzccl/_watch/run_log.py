@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 
-from byzccl._inputs.input_limits import MIB, MOST_LINE_BYTES
+from byzccl._inputs.input_limits import MAX_LINE_BYTES, MIB
 from byzccl._inputs.user_input import user_path
 from byzccl._watch.suspicion import Limits, Reported, Sight, listed
 from byzccl.machine import Machine
@@ -149,9 +149,9 @@ def entries(file: BinaryIO, damage: Damage | None = None) -> Iterator[Entry]:
     crash cut off, is skipped and recorded in `damage`. An entry that earlier versions appended to
     the same line is still read.
     """
-    while line := file.readline(MOST_LINE_BYTES + 1):
-        if len(line) > MOST_LINE_BYTES:
-            raise ValueError(f"this is no run log: a line exceeds {MOST_LINE_BYTES // MIB} MiB")
+    while line := file.readline(MAX_LINE_BYTES + 1):
+        if len(line) > MAX_LINE_BYTES:
+            raise ValueError(f"this is no run log: a line exceeds {MAX_LINE_BYTES // MIB} MiB")
         pieces = _BEFORE_ENTRY.split(line)
         found, rests = zip(*map(_entry, pieces), strict=True)
         ends_line = line.endswith(b"\n")

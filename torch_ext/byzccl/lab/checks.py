@@ -60,12 +60,12 @@ def checked(e: Experiment) -> Experiment:
 def check_sizes(e: Experiment) -> None:
     """Raises ValueError for a size above its limit, before anything of that size is allocated."""
     for name in ("workers", "servers"):
-        limits.check_at_most(name, getattr(e, name), limits.MOST_NODES)
+        limits.check_at_most(name, getattr(e, name), limits.MAX_NODES)
     for name in ("steps", "local_steps", "evaluations"):
-        limits.check_at_most(name, getattr(e, name), limits.MOST_STEPS)
-    limits.check_at_most("batch", e.batch, limits.MOST_BATCH)
-    limits.check_at_most("workers * batch", e.workers * e.batch, limits.MOST_BATCHES)
-    limits.check_at_most("seed", e.seed, limits.MOST_SEED)
+        limits.check_at_most(name, getattr(e, name), limits.MAX_STEPS)
+    limits.check_at_most("batch", e.batch, limits.MAX_BATCH)
+    limits.check_at_most("workers * batch", e.workers * e.batch, limits.MAX_BATCHES)
+    limits.check_at_most("seed", e.seed, limits.MAX_SEED)
 
 
 def _check_attack(text: str) -> None:

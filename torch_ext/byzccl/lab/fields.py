@@ -14,10 +14,10 @@ from types import NoneType
 from typing import Any, get_args, get_type_hints
 
 from byzccl._inputs.input_limits import (
-    MOST_CHARACTERS,
-    MOST_NESTING,
-    MOST_RUNS,
-    MOST_TOML_BYTES,
+    MAX_CHARACTERS,
+    MAX_NESTING,
+    MAX_RUNS,
+    MAX_TOML_BYTES,
     check_at_most,
 )
 from byzccl._inputs.user_input import read_text
@@ -85,7 +85,7 @@ def value_of(name: str, value: Any) -> Any:
     """Converts text or a TOML value to the type of its field. Raises ValueError."""
     kind, optional = kinds()[name]
     if isinstance(value, str):
-        check_at_most(f"the length of {name}", len(value), MOST_CHARACTERS)
+        check_at_most(f"the length of {name}", len(value), MAX_CHARACTERS)
     if kind is str and isinstance(value, str):
         # "none" stays text: server_attack = "none" differs from an unset server_attack.
         return spelling.of_field(name, value)
@@ -144,9 +144,9 @@ def read_toml(path: Path) -> dict[str, Any]:
             raise ModuleNotFoundError(
                 "reading TOML needs Python 3.11 or the package tomli: pip install tomli"
             ) from None
-    text = read_text(path, MOST_TOML_BYTES)
+    text = read_text(path, MAX_TOML_BYTES)
     if _nests_too_deeply(text):
-        raise ValueError(f"{path}: lists, tables or dotted keys nest more than {MOST_NESTING} deep")
+        raise ValueError(f"{path}: lists, tables or dotted keys nest more than {MAX_NESTING} deep")
     try:
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:
@@ -159,7 +159,7 @@ def _nests_too_deeply(text: str) -> bool:
     for found in re.finditer(r"[][{}.,=\n]", _STRING_OR_COMMENT.sub("", text)):
         depth += (found[0] in "[{") - (found[0] in "]}")
         dots = dots + 1 if found[0] == "." else 0
-        if max(depth, dots) > MOST_NESTING:
+        if max(depth, dots) > MAX_NESTING:
             return True
     return False
 
@@ -190,10 +190,10 @@ def tables(config: Given, flags: Given) -> list[dict[str, Any]]:
         table = {**shared, **_by_field(part), **flags}
         counts = {name: len(value) for name, value in table.items() if isinstance(value, list)}
         runs += math.prod(counts.values())
-        if runs > MOST_RUNS:
+        if runs > MAX_RUNS:
             several = ", ".join(name for name, count in counts.items() if count > 1)
             asking = f"{len(found) + 1} [[runs]] tables" if found else f"the values of {several}"
-            raise ValueError(f"{asking} ask for {runs} runs, at most {MOST_RUNS} fit")
+            raise ValueError(f"{asking} ask for {runs} runs, at most {MAX_RUNS} fit")
         found.append(table)
     return found
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from byzccl._inputs.input_limits import MIB, MOST_PICTURE_BYTES
+from byzccl._inputs.input_limits import MAX_PICTURE_BYTES, MIB
 from byzccl._inputs.user_input import open_bytes, read_at_most
 
 Pixels = NDArray[np.uint8]
@@ -60,8 +60,8 @@ def read_bytes(path: Path) -> Pixels:
 
 
 def check_size(what: str, count: int) -> None:
-    if count > MOST_PICTURE_BYTES:
-        raise ValueError(f"{what}: more than the limit of {MOST_PICTURE_BYTES // MIB} MiB")
+    if count > MAX_PICTURE_BYTES:
+        raise ValueError(f"{what}: more than the limit of {MAX_PICTURE_BYTES // MIB} MiB")
 
 
 def read_cifar(root: Path, names: list[str]) -> tuple[Pixels, Labels]:

@@ -8,7 +8,7 @@ import json
 from dataclasses import asdict
 from typing import Any
 
-from byzccl._inputs.input_limits import MAX_RANKS, MOST_SEED, check_at_most
+from byzccl._inputs.input_limits import MAX_RANKS, MAX_SEED, check_at_most
 from byzccl.lab import spelling
 from byzccl.lab.console import Output
 from byzccl.lab.environment import environment
@@ -50,7 +50,7 @@ def resilience(args: argparse.Namespace) -> Output:
     parsed, or if no rule allows any of the sizes.
     """
     where, seed, out = sizes(args.workers, args.byzantine), args.seed, args.out
-    check_at_most("seed", seed, MOST_SEED // 2)  # the matrix draws with 2 seed + 1
+    check_at_most("seed", seed, MAX_SEED // 2)  # the matrix draws with 2 seed + 1
     names = args.rule or list(matrix.rules())
     cells = matrix.cells(names, where, seed)
     if not cells:
