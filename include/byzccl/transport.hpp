@@ -100,6 +100,7 @@ class Work {
   virtual ~Work() = default;
   /// Returns when the buffer may be reused. On a device it does not block: the buffer may be reused
   /// by work that is enqueued from now on, and Transport::poll() reports failures.
+  /// A send that is done need not have reached its peer.
   /// @throws PeerError if the peer is gone, the transport was aborted, or `deadline` has passed
   virtual void wait(Deadline deadline) = 0;
   /// Whether the work can never complete because the peer is gone. Does not block; false if

@@ -157,24 +157,28 @@ class Piece {
   PostedPiece posted_;
 };
 
-/// By peer, a receive on each connection that no message matches. It fails when that closes.
-using Sentinels = std::map<int, std::list<Piece>>;
-
 /// When a connection closes, Gloo fails only the pieces that it has not begun to transfer. A wait
 /// for any other would last until its deadline, so this class ends it. The piece may have completed
 /// at that very moment: a send then counts as done, and a receive is judged by its framing.
 class ConnectionWatch {
  public:
-  ConnectionWatch(std::shared_ptr<PieceQueue> traffic, Sentinels sentinels)
+  explicit ConnectionWatch(std::shared_ptr<PieceQueue> traffic)
       : traffic_(std::move(traffic)),
-        sentinels_(std::move(sentinels)),
         thread_([this](const std::stop_token& stop) { loop(stop); }) {}
+
+  /// @param sentinels  a receive on each connection to the peer, which no message matches. It fails
+  ///     when the connection closes
+  void add(int peer, std::list<Piece> sentinels) {
+    const std::lock_guard lock(mutex_);
+    sentinels_.emplace(peer, std::move(sentinels));
+  }
 
  private:
   static constexpr milliseconds kPollInterval{200};
 
   /// A peer that has finished may still have a message on the way over another connection.
   bool is_disconnected(int peer) {
+    const std::lock_guard lock(mutex_);
     const auto found = sentinels_.find(peer);
     return found != sentinels_.end() && std::ranges::all_of(found->second, &Piece::is_lost);
   }
@@ -199,7 +203,8 @@ class ConnectionWatch {
   }
 
   const std::shared_ptr<PieceQueue> traffic_;
-  Sentinels sentinels_;
+  std::mutex mutex_;  // guards `sentinels_`
+  std::map<int, std::list<Piece>> sentinels_;
   std::jthread thread_;  // last, so that it ends before the members that it uses
 };
 
@@ -304,8 +309,7 @@ class C10dTransport : public Transport {
         store_(store),
         timed_(store, kStoreLimit, store_host),
         preposts_(preposts),
-        streams_(static_cast<std::size_t>(backend_->getSize())),
-        watch_(traffic_, post_sentinels()) {}
+        streams_(static_cast<std::size_t>(backend_->getSize())) {}
 
   int rank() const override { return backend_->getRank(); }
   int size() const override { return backend_->getSize(); }
@@ -444,23 +448,23 @@ class C10dTransport : public Transport {
     message.pieces.emplace_back(traffic_, start(way, message.closing.get(), closing_bytes));
   }
 
-  Sentinels post_sentinels() {
+  /// Posts a peer's sentinels with the first message, because a backend may connect only then. A
+  /// backend other than Gloo may be unable to drop a receive, and gets none.
+  void watch(int peer) {
+    if (!watched_.insert(peer).second || !is_gloo(*backend_)) return;
     const at::DisableRecordFunctionGuard unprofiled;  // as in prepost()
-    Sentinels sentinels;
-    if (!is_gloo(*backend_)) return sentinels;  // Another backend may be unable to drop them.
-    for (int peer = 0; peer < backend_->getSize(); ++peer) {
-      if (peer == backend_->getRank() || !torch::reaches(*backend_, peer)) continue;
-      for (std::size_t set = 0; set < connection_sets(*backend_); ++set) {
-        const int tag = wire::kSentinelTag + static_cast<int>(set);
-        sentinels[peer].emplace_back(traffic_, start(&c10d::Backend::recv, peer, tag,
-                                                     sentinel_slot_.get(), wire::kSlotBytes));
-      }
+    std::list<Piece> sentinels;
+    for (std::size_t set = 0; set < connection_sets(*backend_); ++set) {
+      const int tag = wire::kSentinelTag + static_cast<int>(set);
+      sentinels.emplace_back(
+          traffic_, start(&c10d::Backend::recv, peer, tag, sentinel_slot_.get(), wire::kSlotBytes));
     }
-    return sentinels;
+    watch_.add(peer, std::move(sentinels));
   }
 
   /// Posts one piece. Each has its own tag, so pieces between two ranks cannot be confused.
   PostedPiece start(const Way& way, std::byte* data, std::size_t bytes) {
+    watch(way.peer);
     return start(way.start, way.peer, wire::tag(way.channel, way.number++), data, bytes);
   }
 
@@ -513,7 +517,8 @@ class C10dTransport : public Transport {
   std::random_device random_;
   std::atomic<bool> closed_{false};
   const Slots::Slot sentinel_slot_ = short_slots_->take();
-  ConnectionWatch watch_;
+  std::set<int> watched_;
+  ConnectionWatch watch_{traffic_};
 };
 
 }  // namespace
