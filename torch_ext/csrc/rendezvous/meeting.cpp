@@ -216,7 +216,9 @@ class Meeting {
     const std::vector<std::string> wanted = keys(stage);
     int next = 0;
     for (Backoff pause; !timed_->has(wanted); pause.sleep()) {
-      if (has_failed()) did_not_meet();
+      // The failure may be about the keys that have just come. This rank must then read them too,
+      // or the rank that reported it would be blamed as the only witness.
+      if (has_failed() && !timed_->has(wanted)) did_not_meet();
       const Deadline now = Clock::now();
       if (now >= end - options_.timeout / 2) {
         while (next < options_.size && timed_->has({key(stage, next)})) ++next;
