@@ -114,7 +114,7 @@ class Piece {
     throw PeerError(posted_.peer, late && !aborted, aborted ? kAborted : failure);
   }
 
-  /// Call it only after wait().
+  /// Whether a closed connection may have ended wait() early. Call it only after wait().
   bool may_be_cut() const { return posted_.may_be_cut; }
 
   /// Probes with an aborted wait, which returns immediately and throws if the connection is closed.
@@ -411,14 +411,15 @@ class C10dTransport : public Transport {
   }
 
   /// Posts the receive for the peer's next piece. Gloo sends a piece only after a notice that its
-  /// receive is posted, and this saves the wait for it. Payload would make the slots resident.
+  /// receive is posted, and this saves the wait for it. The payload channel is left out, because
+  /// its long messages would keep a megabyte resident in every slot.
   ///
   /// Only a send may call it. The peer then reads the notice before that message, whereas a notice
   /// that reaches a closed socket would reset the connection and drop the peer's last message.
   void prepost(int peer, Channel channel) {
     Stream& stream = stream_of(peer, channel);
     if (stream.preposted.closing) return;
-    // The receive may outlive a profiler, whose event it would then write to.
+    // The receive may outlive a profiler, and would then write to its freed event.
     const at::DisableRecordFunctionGuard unprofiled;
     if (!stream.slots) stream.slots = std::make_shared<Slots>();
     stream.preposted.closing = stream.slots->take();
