@@ -4,6 +4,7 @@
 These tests cover the framing over Gloo. tests/cpp/collective/ has the cases of the protocol itself.
 """
 
+import fcntl
 import os
 
 import pytest
@@ -64,6 +65,30 @@ def test_whole_piece_that_comes_short_is_seen(short_by):
             liar.send_raw(peer, liar.closing(peer, shard, PAYLOAD), PAYLOAD)
 
     check_named(outcomes(lie, columns), "with a piece that is cut short")
+
+
+@pytest.mark.parametrize("flaw", ["none", "block", "token", "size", "seals"])
+def test_message_that_is_not_in_shared_memory_is_seen(flaw):
+    """Without a flaw, the ranks read rank 2's summary there, and reject only its next message."""
+
+    def lie(liar):
+        name = f"byzccl-{os.stat('/proc/self/ns/net').st_ino}-{BAD}-7"
+        segment = os.memfd_create(name, os.MFD_ALLOW_SEALING)
+        os.ftruncate(segment, 0 if flaw == "size" else 8 * PIECE + N * 129 * 8)
+        fcntl.fcntl(segment, fcntl.F_ADD_SEALS, 0 if flaw == "seals" else 0x17)
+        liar.tell_all(liar.header())
+        said = {"process": os.getpid(), "descriptor": segment, "token": 7 + (flaw == "token")}
+        said |= {"bytes": 8256, "shared": 1, "block": 127 + (flaw == "block")}
+        for peer in liar.peers:
+            liar.send(peer, b"", PAYLOAD, **said)
+            liar.receive(peer, said["bytes"], PAYLOAD)
+        liar.send_raw_all(b"x", PAYLOAD)
+
+    results = outcomes(lie, algorithm="sketched")
+    if flaw == "none":
+        check_named(results, "it sent bytes that are no message", witness=3)
+    else:
+        check_named(results, "it sent a message that is not in its shared memory")
 
 
 def call_another_rule(liar):

@@ -14,7 +14,7 @@ import byzccl.communicator
 
 PAYLOAD, HEADERS, ECHOES, ACCOUNTS, DIGESTS = range(5)
 PIECE = 1 << 20
-FRAME = struct.Struct("<IB3xiiQQ16s16x")
+FRAME = struct.Struct("<IB3xiiQQiiQQQ")
 MAGIC, SEAL = 0x5246425A, b"ZBCLSEAL"
 LAYOUT = struct.Struct("<IIqqqqQQQQiiiBBBBBB6s32s32s192s144sQ8s")
 # fmt: off
@@ -73,7 +73,7 @@ class Liar:
             self._kept.append((tensor, self.gloo.send([tensor], peer, tag)))
 
     def send(self, peer: int, data: bytes, channel: int, **lies: int) -> None:
-        """Sends a whole message. `lies` override its frame's fields: from, to, number, bytes."""
+        """Sends a whole message. `lies` override its frame's fields, which closing() lists."""
         for at in range(0, len(data) - PIECE + 1, PIECE):
             self.send_raw(peer, data[at : at + PIECE], channel)
         self.send_raw(peer, self.closing(peer, data, channel, **lies), channel)
@@ -82,10 +82,9 @@ class Liar:
         """Returns the message's closing piece, regardless of which pieces were sent before."""
         pieces = len(data) // PIECE
         number = self._sent.get((peer, channel), 0)
-        said = {"from": self.rank, "to": peer, "number": number, "bytes": len(data)} | lies
-        frame = FRAME.pack(
-            MAGIC, channel, said["from"], said["to"], said["number"], said["bytes"], bytes(16)
-        )
+        said = {"from": self.rank, "to": peer, "number": number, "bytes": len(data)}
+        said |= dict.fromkeys(["process", "descriptor", "token", "block", "shared"], 0) | lies
+        frame = FRAME.pack(MAGIC, channel, *said.values())
         tails = b"".join(data[(p + 1) * PIECE - 16 : (p + 1) * PIECE] for p in range(pieces))
         return frame + data[pieces * PIECE :] + tails + SEAL
 

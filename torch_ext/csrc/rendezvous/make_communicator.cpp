@@ -8,12 +8,25 @@
 #include "torch_ext/csrc/transport/c10d_transport.hpp"
 
 namespace byzccl::torch {
+namespace {
+
+/// The ranks that add up their vectors with this one. Elsewhere a rank receives long messages from
+/// all its peers, and would keep all their segments resident.
+RankRange ranks_that_share_memory(const MeetingResult& met, Algorithm algorithm) {
+  if (algorithm == Algorithm::kSketched) return {0, met.backend->getSize()};
+  return {met.backend->getRank() / met.ranks_per_voter * met.ranks_per_voter, met.ranks_per_voter};
+}
+
+}  // namespace
 
 std::shared_ptr<Transport> transport_of(MeetingResult met,
                                         const c10::intrusive_ptr<c10d::Store>& store,
                                         at::Device device, const CommunicatorOptions& options,
                                         const TransportWrapper& wrap) {
-  auto transport = preposting_c10d_transport(std::move(met.backend), store, met.store_host);
+  const RankRange sharing =
+      device.is_cpu() ? ranks_that_share_memory(met, options.algorithm) : RankRange{};
+  auto transport =
+      preposting_c10d_transport(std::move(met.backend), store, met.store_host, sharing);
   if (wrap) transport = wrap(std::move(transport));
   if (device.is_cpu()) return transport;
   return cuda_transport(std::move(transport), device, options.timeout, options);

@@ -2,7 +2,7 @@
 // A Transport over the send and recv of a c10d backend, with a c10d::Store as its store. Messages
 // are split and framed as in wire.hpp. Piece tracks one c10d operation, Slots provides the buffers
 // for closing pieces, ConnectionWatch ends the waits for a dead peer, and C10dTransport posts the
-// pieces and implements abort().
+// pieces and implements abort(). The bytes of a long message may go through SharedMemory instead.
 
 #include "torch_ext/csrc/transport/c10d_transport.hpp"
 
@@ -25,6 +25,7 @@
 #include <new>
 #include <random>
 #include <set>
+#include <span>
 #include <stop_token>
 #include <string>
 #include <thread>
@@ -282,13 +283,17 @@ struct C10dMessage : Work {
 
 class C10dRecv final : public C10dMessage {
  public:
-  C10dRecv(const wire::Frame& frame, void* data)
-      : frame_(frame), data_(static_cast<std::byte*>(data)) {}
+  C10dRecv(const wire::Frame& frame, void* data, std::shared_ptr<SharedMemory> shared)
+      : frame_(frame), data_(static_cast<std::byte*>(data)), shared_(std::move(shared)) {}
   void wait(Deadline deadline) override {
     C10dMessage::wait(deadline);
     if (!closing) return;  // an earlier wait() has completed the receive
     if (first) std::memcpy(data_, first.get(), wire::kPiece);
-    const std::string fault = wire::open(frame_, data_, closing.get());
+    frame_.sharing = wire::sharing_in(closing.get());
+    std::string fault = wire::open(frame_, data_, closing.get());
+    if (fault.empty() && !shared_->read(frame_.from, frame_.sharing, {data_, frame_.bytes})) {
+      fault = "it sent a message that is not in its shared memory";
+    }
     if (!fault.empty() && std::ranges::any_of(pieces, &Piece::may_be_cut)) {
       throw PeerError(frame_.from, false, "the connection closed during a message");
     }
@@ -297,18 +302,21 @@ class C10dRecv final : public C10dMessage {
   }
 
  private:
-  const wire::Frame frame_;
+  wire::Frame frame_;
   std::byte* const data_;
+  const std::shared_ptr<SharedMemory> shared_;
 };
 
 class C10dTransport : public Transport {
  public:
   C10dTransport(c10::intrusive_ptr<c10d::Backend> backend,
-                const c10::intrusive_ptr<c10d::Store>& store, int store_host, bool preposts)
+                const c10::intrusive_ptr<c10d::Store>& store, int store_host, bool preposts,
+                RankRange sharing)
       : backend_(std::move(backend)),
         store_(store),
         timed_(store, kStoreLimit, store_host),
         preposts_(preposts),
+        shared_(std::make_shared<SharedMemory>(backend_->getRank(), sharing)),
         streams_(static_cast<std::size_t>(backend_->getSize())) {}
 
   int rank() const override { return backend_->getRank(); }
@@ -320,12 +328,19 @@ class C10dTransport : public Transport {
                              Channel channel) override {
     if (bytes == 0) return std::make_unique<C10dMessage>();
     const Way way{peer, channel, stream_of(peer, channel).sent, &c10d::Backend::send};
-    const wire::Frame frame = frame_of(rank(), peer, way, bytes);
+    wire::Frame frame = frame_of(rank(), peer, way, bytes);
     if (preposts_ && channel != Channel::kPayload) prepost(peer, channel);
     auto work = std::make_unique<C10dMessage>();
-    work->closing = slot_for(bytes);
-    wire::close(frame, static_cast<const std::byte*>(data), work->closing.get());
-    post(way, const_cast<void*>(data), bytes, wire::Layout(bytes).closing_bytes(), *work);
+    const std::span message(static_cast<const std::byte*>(data), bytes);
+    // Other versions reject a frame that names a segment, so the ranks must have agreed first.
+    has_sent_payload_ = has_sent_payload_ || channel == Channel::kPayload;
+    if (has_sent_payload_) frame.sharing = shared_->write(peer, message);
+    const wire::Layout carried = wire::Layout::carried(frame);
+    work->closing = slot_for(carried.rest);
+    wire::close(frame, message.data(), work->closing.get());
+    // The peer has posted a receive for each full piece, so even a shared message must send them.
+    const std::size_t piece_bytes = frame.sharing.is_shared() ? 1 : wire::kPiece;
+    post(way, const_cast<void*>(data), bytes, {piece_bytes, carried.closing_bytes()}, *work);
     return work;
   }
 
@@ -333,7 +348,7 @@ class C10dTransport : public Transport {
     if (bytes == 0) return std::make_unique<C10dMessage>();
     Stream& stream = stream_of(peer, channel);
     const Way way{peer, channel, stream.received, &c10d::Backend::recv};
-    auto work = std::make_unique<C10dRecv>(frame_of(peer, rank(), way, bytes), data);
+    auto work = std::make_unique<C10dRecv>(frame_of(peer, rank(), way, bytes), data, shared_);
     if (stream.preposted.closing) {
       ++stream.received;
       work->pieces.splice(work->pieces.end(), stream.preposted.pieces);
@@ -342,7 +357,7 @@ class C10dTransport : public Transport {
     }
     work->closing = slot_for(bytes);
     wire::prepare(bytes, static_cast<std::byte*>(data), work->closing.get(), random_);
-    post(way, data, bytes, wire::kSlotBytes, *work);
+    post(way, data, bytes, kReceiveSizes, *work);
     return work;
   }
 
@@ -390,6 +405,13 @@ class C10dTransport : public Transport {
     Start start;
   };
 
+  /// The bytes that are posted for each full piece of a message, and for its closing piece.
+  struct PieceSizes {
+    std::size_t full;
+    std::size_t closing;
+  };
+  static constexpr PieceSizes kReceiveSizes{wire::kPiece, wire::kSlotBytes};
+
   /// The pages of a slot stay resident once they are touched. Long closing pieces therefore use a
   /// separate pool, so that they do not inflate the many slots that headers need.
   Slots::Slot slot_for(std::size_t bytes) {
@@ -425,7 +447,7 @@ class C10dTransport : public Transport {
     stream.preposted.closing = stream.slots->take();
     std::uint64_t number = stream.received;
     const Way way{peer, channel, number, &c10d::Backend::recv};
-    post(way, nullptr, 0, wire::kSlotBytes, stream.preposted);
+    post(way, nullptr, 0, kReceiveSizes, stream.preposted);
   }
 
   /// @throws InvalidArgument  there are too many bytes for one message
@@ -440,13 +462,12 @@ class C10dTransport : public Transport {
   }
 
   /// Posts the pieces that `message` does not have yet.
-  void post(const Way& way, void* data, std::size_t bytes, std::size_t closing_bytes,
-            C10dMessage& message) {
+  void post(const Way& way, void* data, std::size_t bytes, PieceSizes sizes, C10dMessage& message) {
     for (std::size_t piece = message.pieces.size(); piece < wire::Layout(bytes).pieces; ++piece) {
       std::byte* const first = static_cast<std::byte*>(data) + piece * wire::kPiece;
-      message.pieces.emplace_back(traffic_, start(way, first, wire::kPiece));
+      message.pieces.emplace_back(traffic_, start(way, first, sizes.full));
     }
-    message.pieces.emplace_back(traffic_, start(way, message.closing.get(), closing_bytes));
+    message.pieces.emplace_back(traffic_, start(way, message.closing.get(), sizes.closing));
   }
 
   /// Posts a peer's sentinels with the first message, because a backend may connect only then. A
@@ -514,6 +535,8 @@ class C10dTransport : public Transport {
   const std::shared_ptr<Slots> short_slots_ = std::make_shared<Slots>();
   const std::shared_ptr<Slots> long_slots_ = std::make_shared<Slots>();
   const bool preposts_;
+  const std::shared_ptr<SharedMemory> shared_;
+  bool has_sent_payload_ = false;
   std::vector<std::array<Stream, kChannels>> streams_;  // by peer
   std::random_device random_;
   std::atomic<bool> closed_{false};
@@ -527,15 +550,15 @@ class C10dTransport : public Transport {
 std::shared_ptr<Transport> c10d_transport(c10::intrusive_ptr<c10d::Backend> backend,
                                           const c10::intrusive_ptr<c10d::Store>& store,
                                           int store_host) {
-  return std::make_shared<C10dTransport>(std::move(backend), store, store_host, false);
+  return std::make_shared<C10dTransport>(std::move(backend), store, store_host, false, RankRange{});
 }
 
 std::shared_ptr<Transport> preposting_c10d_transport(c10::intrusive_ptr<c10d::Backend> backend,
                                                      const c10::intrusive_ptr<c10d::Store>& store,
-                                                     int store_host) {
+                                                     int store_host, RankRange sharing) {
   // Over several interfaces, a message could overtake the notice that prepost() sends before it.
   const bool preposts = connection_sets(*backend) == 1;
-  return std::make_shared<C10dTransport>(std::move(backend), store, store_host, preposts);
+  return std::make_shared<C10dTransport>(std::move(backend), store, store_host, preposts, sharing);
 }
 
 }  // namespace byzccl::torch

@@ -26,7 +26,7 @@ std::string find_fault(const Frame& got, const Frame& expected) {
 }  // namespace
 
 void close(const Frame& frame, const std::byte* data, std::byte* closing) {
-  const Layout layout(frame.bytes);
+  const Layout layout = Layout::carried(frame);
   std::memcpy(closing, &frame, sizeof(Frame));
   std::memcpy(closing + sizeof(Frame), data + layout.pieces * kPiece, layout.rest);
   for (std::size_t piece = 0; piece < layout.pieces; ++piece) {
@@ -44,12 +44,18 @@ void prepare(std::size_t bytes, std::byte* data, std::byte* closing, std::random
       std::memcpy(tail_of(data, piece), guess, kTail);
     }
   }
-  std::memset(closing, 0, sizeof(Frame));
+  std::memset(closing, 0, Layout(0).closing_bytes());  // the frame, and a shared message's seal
   std::memset(closing + layout.seal_at(), 0, kSealBytes);
 }
 
+Sharing sharing_in(const std::byte* closing) {
+  Frame got;
+  std::memcpy(&got, closing, sizeof(Frame));
+  return got.sharing;
+}
+
 std::string open(const Frame& frame, std::byte* data, std::byte* closing) {
-  const Layout layout(frame.bytes);
+  const Layout layout = Layout::carried(frame);
   Frame got;
   std::memcpy(&got, closing, sizeof(Frame));
   if (std::memcmp(closing + layout.seal_at(), kSeal, kSealBytes) != 0 ||

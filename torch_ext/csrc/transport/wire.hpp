@@ -20,6 +20,22 @@ inline constexpr std::size_t kPiece = std::size_t{1} << 20;
 /// The maximum size of one message.
 inline constexpr std::size_t kMaxBytes = std::size_t{1} << 30;
 
+/// Identifies the shared memory of a rank (shared_memory.hpp).
+struct SegmentId {
+  std::int32_t process = 0;
+  std::int32_t descriptor = 0;
+  std::uint64_t token = 0;  ///< a random number that is part of the segment's name
+};
+
+/// What a frame says about its sender's shared memory. It is all zeros if the sender has none.
+struct Sharing {
+  SegmentId segment = {};
+  std::uint64_t block = 0;   ///< where a shared message begins
+  std::uint64_t number = 0;  ///< counts the sender's shared messages from 1, and is 0 for others
+
+  bool is_shared() const { return number != 0; }
+};
+
 /// The header of the closing piece. It has a fixed size and layout, and is little-endian.
 struct Frame {
   std::uint32_t magic = 0x5246425au;  // "ZBFR" in memory
@@ -27,10 +43,9 @@ struct Frame {
   std::uint8_t zero[3] = {};
   std::int32_t from = 0;
   std::int32_t to = 0;
-  std::uint64_t number = 0;        ///< earlier pieces from `from` to `to` on this channel
-  std::uint64_t bytes = 0;         ///< the size of the message, without framing
-  std::uint8_t digest[16] = {};    ///< reserved for a checksum of the message; zeros
-  std::uint8_t reserved[16] = {};  ///< zeros
+  std::uint64_t number = 0;  ///< earlier pieces from `from` to `to` on this channel
+  std::uint64_t bytes = 0;   ///< the size of the message, without framing
+  Sharing sharing = {};
 };
 static_assert(sizeof(Frame) == 64 && std::has_unique_object_representations_v<Frame>);
 
@@ -43,6 +58,10 @@ inline constexpr std::size_t kSealBytes = sizeof(kSeal) - 1;
 /// The layout of a message of `bytes` bytes.
 struct Layout {
   explicit Layout(std::size_t bytes) : pieces(bytes / kPiece), rest(bytes % kPiece) {}
+  /// The layout of what the backend carries, which is nothing of a shared message.
+  static Layout carried(const Frame& frame) {
+    return Layout(frame.sharing.is_shared() ? 0 : frame.bytes);
+  }
   std::size_t pieces;  ///< the number of full pieces, which come first
   std::size_t rest;    ///< the remaining bytes, which follow the frame in the closing piece
 
@@ -60,6 +79,9 @@ void close(const Frame& frame, const std::byte* data, std::byte* closing);
 /// Call this before a receive. It overwrites the frame, the seal and the ends of the full pieces at
 /// `data`, so that stale bytes cannot pass for received ones. No peer can predict `random`.
 void prepare(std::size_t bytes, std::byte* data, std::byte* closing, std::random_device& random);
+
+/// Returns the part of a received frame that the receiver cannot know in advance.
+Sharing sharing_in(const std::byte* closing);
 
 /// Call this after a receive. It returns how the received data fails to match `frame`, or an empty
 /// string. On success it also copies the remaining bytes from the closing piece to `data`, and
