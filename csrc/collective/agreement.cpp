@@ -79,8 +79,8 @@ void HeaderExchange::post(const Header& own, const rules::SketchedView* summariz
 }
 
 /// A posted message cannot be canceled, so a rank without a summary sends zeros to each rank whose
-/// header has announced one. Summaries use the channel of digests, which is idle without integrity
-/// checks, because their order among the payload of the bucket before would differ between ranks.
+/// header has announced one. Summaries use the channel of digests, which is idle during a sum,
+/// because their order among the payload of the bucket before would differ between ranks.
 void HeaderExchange::post_summary(const rules::SketchedView* summarized) {
   constexpr std::size_t kBytes = rules::kSummaryValues * sizeof(float);
   summaries_ = {allocate_zeros(device_, kBytes * headers_.size()), kBytes, group_.size()};
@@ -112,15 +112,17 @@ Agreement HeaderExchange::agree(std::exception_ptr refusal) {
   group_.wait_sent(posted_headers_, deadline);
   headers_ = arriving_;
   Agreement agreement = outcome_of(group_, headers_, echoes_.compare(headers_), std::move(refusal));
-  const bool trusts = trusts_peers(headers_[group_.rank()]);
-  if (!trusts || agreement.error) {
+  const Header& own = headers_[group_.rank()];
+  if (!trusts_peers(own) || agreement.error) {
     echoes_.post(headers_);
     // If payload follows, the echoes overlap with it. On a device they are settled first, because
     // enqueued work cannot be canceled.
     if (agreement.error || is_on_device(group_)) echoes_.settle();
   }
   // No honest rank sends a summary in such a call, so an announcement of one is ignored.
-  if (!trusts && !agreement.error) return agreement;
+  const bool may_have_summary =
+      trusts_peers(own) || (own.algorithm == Algorithm::kSketched && group_.path().sends_ahead);
+  if (!may_have_summary && !agreement.error) return agreement;
   if (!summaries_.memory && std::any_of(headers_.begin(), headers_.end(), has_summary)) {
     post_summary(nullptr);
   }

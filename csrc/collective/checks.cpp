@@ -28,11 +28,10 @@ Checks::Checks(Subgroup& group, std::int64_t step, const std::vector<Header>& he
 /// A number that is unique among the messages of an exchange, except for copies of the same bytes.
 /// The receipt for a message includes it too, so the sender detects a receipt from another
 /// communicator.
-std::uint64_t Checks::number_of(const Delivery& delivery, int sender) const {
+std::uint64_t Checks::number_of(std::uint64_t delivery, int sender) const {
   const int index = group_.path().has_voters() ? sender : group_.rank_of(sender);
   return headers_[static_cast<std::size_t>(index)].nonce +
-         delivery.number * static_cast<std::uint64_t>(group_.size()) +
-         static_cast<std::uint64_t>(sender);
+         delivery * static_cast<std::uint64_t>(group_.size()) + static_cast<std::uint64_t>(sender);
 }
 
 std::vector<Digest> Checks::digests(const Delivery& delivery,
@@ -67,7 +66,7 @@ void Checks::take_digests(Delivery& delivery) const {
                        transfer.bytes == messages.back().bytes;
     if (!again) {
       messages.push_back(
-          {digest, number_of(delivery, group_.rank()), transfer.data, transfer.bytes});
+          {digest, number_of(delivery.number, group_.rank()), transfer.data, transfer.bytes});
     }
     which.push_back(messages.size() - 1);
   }
@@ -111,7 +110,8 @@ std::vector<bool> Checks::which_fit(const Delivery& delivery) const {
     const Incoming& transfer = delivery.open.in[i];
     const integrity::Digester& digest =
         delivery.secret ? revealed.emplace_back(delivery.expected[i].seed) : *digest_;
-    messages.push_back({digest, number_of(delivery, transfer.peer), transfer.data, transfer.bytes});
+    messages.push_back(
+        {digest, number_of(delivery.number, transfer.peer), transfer.data, transfer.bytes});
   }
   const std::vector<Digest> came = digests(delivery, messages);
   std::vector<bool> fits;
@@ -152,6 +152,29 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
   return satisfied;
 }
 
+std::vector<Checks::Finding> Checks::gather_findings(const Finding& own,
+                                                     const std::function<void()>& meanwhile) {
+  const std::uint64_t delivery = deliveries_before_++;
+  const auto seal_of = [&](int sender, const Finding& finding) {
+    return (*digest_)(number_of(delivery, sender), &finding, sizeof finding);
+  };
+  findings_.resize(static_cast<std::size_t>(group_.size()));
+  findings_[group_.rank()] = {own, seal_of(group_.rank(), own)};
+  const PostedRange posted = group_.post_uncut(
+      Channel::kDigests, group_.gathering(findings_.data(), sizeof(SealedFinding)));
+  meanwhile();
+  group_.wait_for(posted);
+  std::vector<Finding> all;
+  for (int rank = 0; rank < group_.size(); ++rank) {
+    const auto& [finding, seal] = findings_[rank];
+    if (seal != seal_of(rank, finding)) {
+      throw_broken_link(rank, group_.rank(), "the outcome of a check arrived corrupted");
+    }
+    all.push_back(finding);
+  }
+  return all;
+}
+
 /// Returns the segment of each rank's vector, including this rank's. `peer` is that rank.
 std::vector<Outgoing> Checks::by_sender(const Delivery& delivery) const {
   std::vector<Outgoing> vectors;
@@ -186,7 +209,7 @@ void Checks::exchange_receipts(Delivery& delivery, int tries,
   const auto receipt = [&](int sender, Receipt says) {
     const std::uint64_t words[] = {static_cast<std::uint64_t>(tries),
                                    static_cast<std::uint64_t>(says)};
-    return (*digest_)(number_of(delivery, sender), words, sizeof words);
+    return (*digest_)(number_of(delivery.number, sender), words, sizeof words);
   };
   const std::vector<bool> fits = which_fit(delivery);
   Transfers receipts;
@@ -248,8 +271,12 @@ void Checks::warn(const Delivery& delivery, const std::vector<bool>& arrived) co
   if (lost == arrived.end()) return;
   const int to = delivery.open.out[static_cast<std::size_t>(lost - arrived.begin())].peer;
   const int from = delivery.secret ? (to + group_.size() - 1) % group_.size() : group_.rank();
+  warn_of_link(from, to, group_.rank());
+}
+
+void Checks::warn_of_link(int from, int to, int sender) const {
   group_.path().warn(concat(describe_link(from, to), " has altered a message; rank ",
-                            group_.rank_of(group_.rank()), " sends it again"));
+                            group_.rank_of(sender), " sends it again"));
 }
 
 std::string Checks::describe_link(int from, int to) const {

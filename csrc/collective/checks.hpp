@@ -68,6 +68,21 @@ class Checks {
   /// @throws ContradictionError  if every attempt is corrupted; it blames both ends of the link
   /// @throws PeerError
   std::vector<int> verify(const std::function<bool()>& objects = nullptr);
+  /// The digest of bytes in host memory under a seed that all ranks know.
+  integrity::Digest digest(const void* data, std::size_t bytes) const {
+    return (*digest_)(0, data, bytes);
+  }
+  /// What a rank has found out about earlier messages: a digest, or a number.
+  using Finding = integrity::Digest;
+  /// Returns [ranks] the finding of each rank, after a single round. Like a receipt, a finding is
+  /// not sent again.
+  /// @param meanwhile  is called while the messages are in flight
+  /// @throws ContradictionError  if one is corrupted; it blames both ends of the link
+  /// @throws PeerError
+  std::vector<Finding> gather_findings(
+      const Finding& own, const std::function<void()>& meanwhile = [] {});
+  /// Warns that the link between two ranks has corrupted a message of `sender`, which resends it.
+  void warn_of_link(int from, int to, int sender) const;
   /// [ranks] a running SHA-256 of everything that each rank has broadcast, so no rank can find
   /// other data with the same value. Vectors are too long to hash this way: their message digest is
   /// hashed instead.
@@ -100,7 +115,12 @@ class Checks {
     std::vector<Digest> receipts_in;
   };
 
-  std::uint64_t number_of(const Delivery& delivery, int sender) const;
+  struct SealedFinding {
+    Finding finding;
+    Digest seal;
+  };
+
+  std::uint64_t number_of(std::uint64_t delivery, int sender) const;
   std::vector<Digest> digests(const Delivery& delivery,
                               std::span<const MessageReader::Message> messages) const;
   void take_digests(Delivery& delivery) const;
@@ -123,6 +143,7 @@ class Checks {
   std::optional<integrity::Digester> digest_;  // empty with Integrity::kNone
   std::uint64_t deliveries_before_ = 0;
   std::deque<Delivery> deliveries_;  // not yet verified
+  std::vector<SealedFinding> findings_;
   std::vector<Digest> broadcasts_;
   std::vector<Digest> hashes_;
 };

@@ -30,17 +30,19 @@ void Messenger::wait_through(std::size_t end) {
   }
 }
 
-void Messenger::run_beside(const std::function<void()>& other) {
-  const std::size_t waited = waited_;
-  std::vector<std::size_t> in_flight;
-  for (std::size_t number = waited; number < end(); ++number) {
-    if (!std::exchange(at(number).detached, true)) in_flight.push_back(number);
+Messenger::Suspended Messenger::suspend() {
+  Suspended messages{waited_, {}};
+  for (std::size_t number = waited_; number < end(); ++number) {
+    if (!std::exchange(at(number).detached, true)) messages.numbers.push_back(number);
   }
-  other();
-  for (const std::size_t number : in_flight) {
+  return messages;
+}
+
+void Messenger::resume(const Suspended& messages) {
+  for (const std::size_t number : messages.numbers) {
     if (number >= first_) at(number).detached = false;
   }
-  waited_ = std::max(waited, first_);
+  waited_ = std::max(messages.waited, first_);
 }
 
 std::vector<int> Messenger::missing() {

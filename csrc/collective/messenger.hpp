@@ -8,7 +8,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
-#include <functional>
 #include <memory>
 #include <vector>
 
@@ -47,8 +46,14 @@ class Messenger {
   std::size_t end() const { return first_ + posted_.size(); }
   /// Leaves a message in flight while later ones come and go: wait_through() and clear() skip it.
   void detach(std::size_t posted) { at(posted).detached = true; }
-  /// Detaches all messages in flight for as long as `other` runs.
-  void run_beside(const std::function<void()>& other);
+  /// The messages that suspend() has detached.
+  struct Suspended {
+    std::size_t waited = 0;
+    std::vector<std::size_t> numbers;
+  };
+  /// Detaches all messages in flight until resume() is called.
+  Suspended suspend();
+  void resume(const Suspended& messages);
   /// Only a message that is due makes its peer count as missing().
   void set_due(std::size_t posted, bool due) { at(posted).due = due; }
   /// Waits for one message, unless it was already waited for. @throws PeerError

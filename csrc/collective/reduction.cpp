@@ -88,6 +88,19 @@ void Reduction::gather(Subgroup& group, Checks& checks, const ContentTag& tag, v
   exchange(group, checks, tag, group.gathering(table, row_bytes), true);
 }
 
+void Reduction::share_summaries(std::span<const rules::SketchedView> own, void* table, int index) {
+  Subgroup& group = tools_.vectors;
+  const DType dtype = summary_dtype(own.front().dtype);
+  const std::size_t row_bytes = own.size() * summary_bytes(dtype);
+  auto* next = static_cast<std::byte*>(table) + group.rank() * row_bytes;
+  for (const rules::SketchedView& view : own) {
+    const Timed timed(tools_.phases.distances, index);
+    tools_.device.summarize(view, std::exchange(next, next + summary_bytes(dtype)));
+  }
+  const Timed timed(tools_.phases.gather, index);
+  gather(group, checks_, {Content::kSketch, dtype}, table, row_bytes);
+}
+
 Rows Reduction::rows_of(const BucketState& state, Range columns,
                         std::vector<const void*>& x) const {
   Rows rows = state.part(columns, x);
@@ -150,13 +163,16 @@ void Reduction::combine(const BucketState& state, Range columns, void* out) {
 void Reduction::await_other_parts() {
   if (!checks_.on() || tools_.parts.size() == 1) return;
   const Timed timed(tools_.phases.gather);
-  // Voters then gather their norms, which completes the barrier among all ranks.
-  Subgroup& all = tools_.parts.path().has_voters() ? tools_.parts : tools_.everybody;
-  done_.resize(static_cast<std::size_t>(all.size()));
-  const PostedRange posted = all.post_uncut(Channel::kDigests, all.gathering(done_.data(), 1));
+  // Voters end with a barrier among the counterparts, which completes the one among all ranks.
+  barrier(tools_.parts.path().has_voters() ? tools_.parts : tools_.everybody);
+}
+
+void Reduction::barrier(Subgroup& group) {
+  done_.resize(static_cast<std::size_t>(group.size()));
+  const PostedRange posted = group.post_uncut(Channel::kDigests, group.gathering(done_.data(), 1));
   // The timeout is doubled, because the other parts may still be auditing.
-  all.wait_for(posted, all.deadline() + all.path().timeout);
-  all.clear();
+  group.wait_for(posted, group.deadline() + group.path().timeout);
+  group.clear();
 }
 
 void Reduction::gather_nan_columns(const std::function<bool(int rank)>& combines) {

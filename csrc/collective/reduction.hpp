@@ -70,7 +70,8 @@ class Reduction {
   /// messages with ranks outside Tools::vectors.
   using WriteShard = std::function<void(int owner)>;
   /// Like add(), on the host, for a vector that is not written yet. An algorithm may send one shard
-  /// while it has the next one written.
+  /// while it has the next one written. If it defers its results, it may leave the shards in
+  /// flight, so drain() must be the next call.
   virtual void add_by_shards(const Bucket& bucket, const WriteShard& write);
   /// Treats the whole previous output as zeros, because it is not finite in some bucket. Call it
   /// before finish().
@@ -87,6 +88,8 @@ class Reduction {
   virtual PendingReport pending_report() const;
   /// Returns the report of one bucket, if that has its own decision. It waits for the device.
   std::optional<Report> report_of_add(std::int64_t add) const;
+  /// Whether a result that has been written can no longer change, as it may in a repair.
+  virtual bool is_final(std::int64_t /*add*/) const { return !checks_.on(); }
   virtual bool defers_results() const { return keeps_vectors() && !decides_per_bucket(); }
   /// Whether add() of this bucket begins by gathering float32 summaries from all ranks of the
   /// communicator. It then accepts them from use_summaries() instead.
@@ -96,6 +99,8 @@ class Reduction {
   /// Gives the next add() the summaries [ranks] that have traveled with the headers or the plan
   /// check.
   virtual void use_summaries(const CheckTable& /*summaries*/) {}
+  /// What is broadcast with these checks before finish() is compared among the ranks.
+  Checks& checks() { return checks_; }
   /// Takes over the report of the buckets that `other` has decided and reduced one by one.
   void continue_after(const Reduction& other);
 
@@ -124,6 +129,9 @@ class Reduction {
   /// Completes `table` [among.size() rows], in which the device has written this rank's row.
   void gather(Subgroup& group, Checks& checks, const ContentTag& tag, void* table,
               std::size_t row_bytes);
+  /// Gives every rank the summaries of each rank's `own`, in `table` [ranks, own.size()].
+  /// @param index  the first of their buckets
+  void share_summaries(std::span<const rules::SketchedView> own, void* table, int index);
   /// Computes `sums` [sums_count()] over `columns`, which this rank must hold.
   void sum_squares(const BucketState& state, Range columns, Squares squares,
                    const rules::Decision& decision, double* sums);
@@ -151,6 +159,7 @@ class Reduction {
   /// returns before all ranks have compared and repaired their part, so a fault in one part fails
   /// the call on all ranks.
   void await_other_parts();
+  void barrier(Subgroup& group);
   /// Gathers the report's NaN column counts from the ranks that combined any column.
   void gather_nan_columns(const std::function<bool(int rank)>& combines);
 
@@ -168,6 +177,7 @@ class Reduction {
 
  private:
   friend class Audits;  // It repeats the operations that add() and finish() apply to the vectors.
+  friend class SumChecks;
 
   /// Returns `columns` of the voters' vectors, which this rank holds. The result points into `x`.
   Rows rows_of(const BucketState& state, Range columns, std::vector<const void*>& x) const;
@@ -182,6 +192,15 @@ class Reduction {
   std::shared_ptr<void> totals_;    // [parts, sums_count()], if vectors are split into parts
   std::vector<std::uint8_t> done_;  // [ranks of the communicator]
 };
+
+/// The type of the values of a summary.
+inline DType summary_dtype(DType dtype) {
+  return dtype == DType::kFloat64 ? dtype : DType::kFloat32;
+}
+
+inline std::size_t summary_bytes(DType dtype) {
+  return rules::kSummaryValues * size_of(summary_dtype(dtype));
+}
 
 /// Whether the summary of a bucket fits a message that is posted before the ranks agree on the
 /// call.

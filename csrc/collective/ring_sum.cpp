@@ -326,8 +326,12 @@ void RingSum::run_slices(const Bucket& bucket, void* out,
   }
 }
 
-void RingSum::all_reduce(const Bucket& bucket, const std::function<void()>& between_messages) {
-  if (bucket.d == 0) return drain();
+void RingSum::all_reduce(const Bucket& bucket, const std::function<void()>& between_messages,
+                         const std::function<void()>& after_previous) {
+  if (bucket.d == 0) {
+    drain();
+    return after_previous();
+  }
   void* out = bucket.out;
   if (out == nullptr) {
     unwanted_ = device_.allocate(bytes_of(bucket, bucket.d));
@@ -344,6 +348,7 @@ void RingSum::all_reduce(const Bucket& bucket, const std::function<void()>& betw
   starting_->post();  // These messages keep the link busy while the bucket before ends.
   between_messages();
   end_previous();
+  after_previous();
   if (is_sliced) run_slices(bucket, out, between_messages);
   while (starting_->post()) {
     between_messages();

@@ -55,7 +55,10 @@ class RingSum {
   /// once the last messages are posted, and the next all_reduce() or drain() completes the result.
   /// On a device, the event or the kernel that ends the exchange waits for it.
   /// @param between_messages  is called repeatedly while messages are in flight
-  void all_reduce(const Bucket& bucket, const std::function<void()>& between_messages);
+  /// @param after_previous    is called once the previous result is complete, unless there is only
+  ///     one rank or the transport sums
+  void all_reduce(const Bucket& bucket, const std::function<void()>& between_messages,
+                  const std::function<void()>& after_previous);
   void drain();
   /// out = this rank's ring_shard() of the sum. The rest of x does not change.
   void reduce_scatter(const Bucket& bucket);

@@ -22,6 +22,7 @@
 
 #include <algorithm>
 #include <deque>
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -52,10 +53,13 @@ class Sharded final : public Reduction {
   void add_by_shards(const Bucket& bucket, const WriteShard& write) override {
     count(bucket);
     Add& add = adds_.emplace_back(static_cast<int>(adds_.size()), bucket, votes_.ranks);
-    exchange_shards(add, write);  // 1.
-    if (defers_results()) {
-      return measuring_.start([this, &add] { measure(add, first_squares_, {}); });  // 2.
+    const std::size_t end = post_shards(add, write);  // 1.
+    if (write && defers_results()) {
+      in_flight_ = {end, tools_.vectors.suspend()};
+      return;
     }
+    await_shards(add, end);
+    if (defers_results()) return start_measuring(add);  // 2.
     if (decides_per_bucket()) {
       decide([&](Squares squares, const rules::Decision& decision) -> Sums {  // 4.
         measure(add, squares, decision);                                      // 2.
@@ -66,6 +70,14 @@ class Sharded final : public Reduction {
     send_results(adds_.size() - 1);  // 5.
     await_result(add);
     tools_.vectors.clear();
+  }
+
+  void drain() override {
+    if (!in_flight_) return;
+    const auto [end, messages] = *std::exchange(in_flight_, std::nullopt);
+    tools_.vectors.resume(messages);
+    await_shards(adds_.back(), end);
+    start_measuring(adds_.back());  // 2.
   }
 
   void finish() override { finish_by_buckets(nullptr); }
@@ -107,9 +119,15 @@ class Sharded final : public Reduction {
     std::size_t sent = 0;            ///< the argument of wait_through() that awaits the result
   };
 
-  /// Like exchange(), with more work while the messages are in flight. This rank's own columns of
-  /// its shard are read in place, unless an audit needs a copy.
-  void exchange_shards(Add& add, const WriteShard& write) {
+  /// The shards of the latest bucket, which add_by_shards() has not waited for.
+  struct InFlightShards {
+    std::size_t end;  ///< the argument of wait_through()
+    Messenger::Suspended messages;
+  };
+
+  /// With await_shards(), it is like exchange(), but does more work while the messages are in
+  /// flight. This rank's own columns of its shard are read in place, unless an audit needs a copy.
+  std::size_t post_shards(Add& add, const WriteShard& write) {
     const Timed timed(tools_.phases.exchange, add.index);
     Subgroup& group = tools_.vectors;
     add.hold(shard(add.grid, group.rank()), group, tools_.device,
@@ -128,6 +146,12 @@ class Sharded final : public Reduction {
     tools_.echoes.settle();
     audits_.record(add);
     tools_.send_next_header();
+    return end;
+  }
+
+  void await_shards(const Add& add, std::size_t end) {
+    const Timed timed(tools_.phases.exchange, add.index);
+    Subgroup& group = tools_.vectors;
     group.wait_through(end);
     tools_.send_next_header();  // The next task may have been submitted only now.
     checks_.verify();
@@ -146,6 +170,10 @@ class Sharded final : public Reduction {
       if (out != transfers.out.end()) end = group.post(tag, {.out = {*out}});
     }
     return end;
+  }
+
+  void start_measuring(Add& add) {
+    measuring_.start([this, &add] { measure(add, first_squares_, {}); });
   }
 
   void measure(Add& add, Squares squares, const rules::Decision& decision) {
@@ -360,6 +388,7 @@ class Sharded final : public Reduction {
   }
 
   std::deque<Add> adds_;
+  std::optional<InFlightShards> in_flight_;
   Audits audits_;
   // These buffers are members because messages may still arrive in them after a failure.
   std::shared_ptr<void> gathered_;  // sums [buckets of a batch, n, sums_count()] float64

@@ -10,41 +10,32 @@
 //   finish, once:
 //     4. Decide.    Every rank has measured the same bytes, so all make the same decision.
 //     5. Sum.       Each rank applies its own weight, and the vectors are summed (ring_sum.hpp).
-//     6. Check.     With `integrity`, the ranks compare their results by digest. The sketch of the
-//                   result must then be the weighted sum of the sketches.
+//     6. Check.     With `integrity`, the ranks compare their results, and the sketch of the result
+//                   must be the weighted sum of the sketches (sum_checks.hpp).
 //
 // A separable rule decides per bucket, so 4 and 5 follow 3 immediately. If the rule is not
 // enforced, 5 does. The plain mean needs no summary, unless it is checked.
 //
 // On the host, the next bucket's summaries are exchanged during this bucket's sum, and the sum's
-// last messages stay in flight while the next one starts. That hides the latency of the links.
+// last messages stay in flight while the next one starts. The sum is also checked during the next
+// one. That hides the latency of the links.
 
 #include <algorithm>
 #include <byzccl/rules/sketch.hpp>
-#include <cmath>
 #include <cstring>
 #include <deque>
-#include <limits>
 #include <utility>
 #include <vector>
 
 #include "csrc/collective/reduction.hpp"
 #include "csrc/collective/ring_sum.hpp"
+#include "csrc/collective/sum_checks.hpp"
 
 namespace byzccl::collective {
 namespace {
 
 /// The smallest tile size of a grid. A summary spans only a few tiles.
 constexpr std::int64_t kTile = 1024;
-/// The maximum number of buckets whose results are checked in one round of messages.
-constexpr std::size_t kCheckedTogether = 16;
-
-/// The type of the values of a summary.
-DType summary_dtype(DType dtype) { return dtype == DType::kFloat64 ? dtype : DType::kFloat32; }
-
-std::size_t summary_bytes(DType dtype) {
-  return rules::kSummaryValues * size_of(summary_dtype(dtype));
-}
 
 /// Returns the number of consecutive ranks per node by the headers of `sketched`, or 1 if the
 /// layout is not uniform.
@@ -58,70 +49,13 @@ int ranks_per_node(const std::vector<Header>& headers) {
   return static_cast<int>(size);
 }
 
-/// One rounding to a dtype changes a number by at most `relative` times itself, or by `absolute`.
-struct Rounding {
-  double relative;
-  double absolute;
-};
-
-Rounding rounding_of(DType dtype) {
-  switch (dtype) {
-    case DType::kFloat16:
-      return {0x1p-11, 0x1p-25};
-    case DType::kBFloat16:
-      return {0x1p-8, 0x1p-134};
-    case DType::kFloat64:
-      return {0x1p-53, std::numeric_limits<double>::denorm_min()};
-    case DType::kFloat32:
-      break;
-  }
-  return {0x1p-24, 0x1p-150};
-}
-
-/// The values are scaled, so that their squares neither overflow nor underflow.
-double norm_of(std::span<const double> values) {
-  double scale = std::numeric_limits<double>::min();
-  for (const double value : values) scale = std::max(scale, std::fabs(value));
-  double squares = 0;
-  for (const double value : values) squares += (value / scale) * (value / scale);
-  return scale * std::sqrt(squares);
-}
-
-/// Summaries that were read to the host.
-class Summaries {
- public:
-  Summaries(std::vector<std::byte> bytes, DType dtype)
-      : bytes_(std::move(bytes)), dtype_(summary_dtype(dtype)) {}
-
-  double at(std::size_t row, int value) const {
-    const std::size_t index = row * rules::kSummaryValues + static_cast<std::size_t>(value);
-    return dtype_ == DType::kFloat64 ? read<double>(index)
-                                     : static_cast<double>(read<float>(index));
-  }
-
-  /// Adds `weight` times the sketch in `row` to `sum` [rules::kSketchValues].
-  void add_to(std::span<double> sum, std::size_t row, double weight) const {
-    for (int i = 0; i < rules::kSketchValues; ++i) sum[i] += weight * at(row, i);
-  }
-
- private:
-  template <class C>
-  C read(std::size_t index) const {
-    C value;
-    std::memcpy(&value, bytes_.data() + index * sizeof(C), sizeof(C));
-    return value;
-  }
-
-  const std::vector<std::byte> bytes_;
-  const DType dtype_;
-};
-
 class Sketched final : public Reduction {
  public:
   Sketched(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
       : Reduction(tools, call, plan, std::move(votes)),
         of_voters_(byzccl::plan(Rule(), plan.ranks)),
-        sum_(tools.vectors, tools.device) {
+        sum_(tools.vectors, tools.device),
+        sum_checks_(*this, sum_) {
     if (tools.parts.size() == 1) sum_.use_nodes(ranks_per_node(tools.headers));
   }
 
@@ -146,8 +80,11 @@ class Sketched final : public Reduction {
                                sketched_view(bucket, index, tools_.headers, tools_.parts.rank(),
                                              plan_.step, tools_.device_step)});
     add.summaries = std::exchange(given_, {});
-    if (!add.summaries.memory && (keeps_vectors() || checks_.on()))
-      gather_summaries(add);  // 1. and 2.
+    if (!add.summaries.memory) {
+      if (keeps_vectors() || checks_.on()) gather_summaries(add);  // 1. and 2.
+    } else if (checks_.on() && !is_same_on_all_ranks(add.summaries, index)) {
+      replace_summaries(add);
+    }
     if (takes_measures()) {
       decide_on_device(add);  // 3. and 4.
     } else if (decides_per_bucket()) {
@@ -157,6 +94,10 @@ class Sketched final : public Reduction {
     }
     if (!defers_results()) sum(add);  // 5.
     if (!plan_.needs_norms && !plan_.needs_previous && !checks_.on()) add.summaries = {};
+  }
+
+  bool is_final(std::int64_t add) const override {
+    return !checks_.on() || std::cmp_less(add, sum_checks_.verified());
   }
 
   void drain() override { sum_.drain(); }
@@ -180,10 +121,7 @@ class Sketched final : public Reduction {
       const Timed timed(tools_.phases.exchange);
       sum_.drain();
     }
-    if (checks_.on() && votes_.ranks > 1) {  // 6.
-      comparison_.run();
-      for (std::size_t next = 0; next < adds_.size();) next = check_sums(next);
-    }
+    sum_checks_.finish();  // 6.
     await_other_parts();
   }
 
@@ -194,7 +132,6 @@ class Sketched final : public Reduction {
     rules::SketchedView view;
     /// [ranks + 1] the summary of each rank, then that of the previous output if there is one
     CheckTable summaries = {};
-    Selection applied = {};                 ///< the weights of its sum, kept for the check
     std::shared_ptr<void> share = nullptr;  ///< rules::Share, if the decision has included it
   };
 
@@ -202,18 +139,25 @@ class Sketched final : public Reduction {
     return add.bucket.previous != nullptr && !forgets_previous();
   }
 
-  /// Gives every rank the summaries of each rank's `own`, in `table` [ranks, own.size()].
-  void share_summaries(std::span<const rules::SketchedView> own, void* table, int index) {
-    Subgroup& group = tools_.vectors;
-    const DType dtype = summary_dtype(own.front().dtype);
-    const std::size_t row_bytes = own.size() * summary_bytes(dtype);
-    auto* next = static_cast<std::byte*>(table) + group.rank() * row_bytes;
-    for (const rules::SketchedView& view : own) {
-      const Timed timed(tools_.phases.distances, index);
-      tools_.device.summarize(view, std::exchange(next, next + summary_bytes(dtype)));
-    }
+  /// Whether all ranks hold the same summaries, which have traveled without checksums.
+  bool is_same_on_all_ranks(const CheckTable& summaries, int index) {
     const Timed timed(tools_.phases.gather, index);
-    gather(group, checks_, {Content::kSketch, dtype}, table, row_bytes);
+    const Checks::Finding own =
+        checks_.digest(summaries.row_of(0), summaries.row_bytes * summaries.ranks);
+    const std::vector<Checks::Finding> all =
+        checks_.gather_findings(own, [this] { tools_.echoes.settle(); });
+    return std::ranges::count(all, own) == std::ssize(all);
+  }
+
+  /// Gathers the summaries again, with checksums, and warns of those that had been altered.
+  void replace_summaries(Add& add) {
+    const CheckTable first = add.summaries;
+    gather_summaries(add);
+    for (int rank = 0; rank < votes_.ranks; ++rank) {
+      if (std::memcmp(first.row_of(rank), add.summaries.row_of(rank), first.row_bytes) != 0) {
+        checks_.warn_of_link(rank, tools_.vectors.rank(), rank);
+      }
+    }
   }
 
   void gather_summaries(Add& add) {
@@ -367,115 +311,28 @@ class Sketched final : public Reduction {
     tools_.echoes.settle();
     const Timed timed(tools_.phases.exchange, add.index);
     const int rank = tools_.vectors.rank();
-    add.applied = {applied().plan, votes_, applied().memory};
-    sum_.use_weight(add.applied, votes_.place_of(rank), call_.enforces ? add.share : nullptr);
+    const Selection weights{applied().plan, votes_, applied().memory};
+    sum_.use_weight(weights, votes_.place_of(rank), call_.enforces ? add.share : nullptr);
     Bucket bucket = add.bucket;
     if (!has_previous(add)) bucket.previous = nullptr;
-    if (call_.operation == Operation::kReduceScatter) return sum_.reduce_scatter(bucket);
-    if (call_.operation == Operation::kReduce && rank != call_.root) bucket.out = nullptr;
-    sum_.all_reduce(bucket, tools_.send_next_header);
-    if (!tools_.vectors.path().overlaps_sums) sum_.drain();
-    if (call_.operation != Operation::kAllReduce) return;
-    const std::size_t size = size_of(bucket.dtype);
-    if (tools_.vectors.has_sum()) {  // NCCL does not say which rank completes a column.
-      return comparison_.add(Held::kNobody, bucket.out, bucket.d * size, bucket.dtype);
+    const SumChecks::Sum checked{bucket, add.view.seed, add.summaries, weights};
+    if (call_.operation == Operation::kReduceScatter) {
+      sum_.reduce_scatter(bucket);
+    } else {
+      if (call_.operation == Operation::kReduce && rank != call_.root) bucket.out = nullptr;
+      sum_.all_reduce(bucket, tools_.send_next_header, [this] { sum_checks_.post_row(); });
+      if (!tools_.vectors.path().overlaps_sums) sum_.drain();
     }
-    for (int owner = 0; owner < votes_.ranks; ++owner) {
-      const Range columns = sum_.owned_by(bucket.d, owner);
-      comparison_.add(owner, static_cast<std::byte*>(bucket.out) + columns.begin * size,
-                      columns.size() * size, bucket.dtype);
-    }
-  }
-
-  /// The columns of the result that this rank sketches. Across all ranks they partition the result.
-  rules::SketchedView own_result(const Add& add) const {
-    const Bucket& bucket = add.bucket;
-    const int rank = tools_.vectors.rank();
-    const Range held = wanted(call_, rules::grid(bucket.d, votes_.ranks), rank);
-    const Range own =
-        call_.operation == Operation::kAllReduce ? ring_shard(bucket.d, votes_.ranks, rank) : held;
-    const auto* const x = static_cast<const std::byte*>(bucket.out) +
-                          (own.begin - held.begin) * size_of(bucket.dtype);
-    return {x, own.size(), bucket.dtype, add.view.seed, own.begin};
-  }
-
-  /// Checks the results of one or more buckets from `first` on, whose summaries are gathered
-  /// together. Returns the index of the next bucket.
-  std::size_t check_sums(std::size_t first) {
-    const DType dtype = summary_dtype(adds_[first].bucket.dtype);
-    std::vector<rules::SketchedView> own;
-    for (std::size_t i = first; i < adds_.size() && own.size() < kCheckedTogether; ++i) {
-      if (summary_dtype(adds_[i].bucket.dtype) != dtype) break;
-      own.push_back(own_result(adds_[i]));
-    }
-    const std::size_t bytes = votes_.ranks * own.size() * summary_bytes(dtype);
-    of_results_ = tools_.device.allocate(bytes);
-    share_summaries(own, of_results_.get(), adds_[first].index);
-    const Summaries parts(reader_.read(of_results_.get(), bytes), dtype);
-    for (std::size_t i = 0; i < own.size(); ++i) {
-      std::vector<double> sketch(rules::kSketchValues);
-      for (int rank = 0; rank < votes_.ranks; ++rank)
-        parts.add_to(sketch, rank * own.size() + i, 1);
-      check_sum(adds_[first + i], std::move(sketch));
-    }
-    return first + own.size();
-  }
-
-  /// Checks the sketch of a bucket's result. All ranks compare the same numbers, so they agree.
-  /// @throws ContradictionError that blames all ranks, since any of them may have altered a sum
-  void check_sum(const Add& add, std::vector<double> sketch) {
-    const DType dtype = add.bucket.dtype;
-    const auto ranks = static_cast<std::size_t>(votes_.ranks);
-    const std::size_t rows = ranks + (has_previous(add) ? 1 : 0);
-    const Summaries terms(reader_.read(add.summaries.row_of(0), rows * summary_bytes(dtype)),
-                          dtype);
-    Report decided;
-    decided.d = add.bucket.d;
-    add.applied.describe(call_.rule, tools_.device, decided);
-    if (decided.failed || decided.nan_columns > 0) return;  // The result is meant to be NaN.
-    std::vector<double> weights = std::move(decided.weights);
-    weights.push_back(decided.previous_weight);
-
-    double size = 0;  // It bounds the norm of every partial sum.
-    for (std::size_t row = 0; row < rows; ++row) {
-      if (weights[row] == 0) continue;
-      terms.add_to(sketch, row, -weights[row]);
-      std::vector<double> term(rules::kSketchValues);
-      terms.add_to(term, row, 1);
-      // The exact norm is 0 if the squares underflow.
-      size += weights[row] * std::max(norm_of(term), terms.at(row, rules::kNormAt));
-    }
-    if (!std::isfinite(size)) return;  // The plain mean propagates non-finite values.
-    const double error = norm_of(sketch);
-    const double allowed = allowed_error(add.bucket, size);
-    if (error <= allowed) return;
-    std::vector<int> all;
-    all.reserve(static_cast<std::size_t>(votes_.ranks));
-    for (int rank = 0; rank < votes_.ranks; ++rank) all.push_back(tools_.vectors.rank_of(rank));
-    throw ContradictionError(std::move(all), concat("a rank or a link has altered the sum of add ",
-                                                    add.index, ": its sketch is off by ", error,
-                                                    ", and rounding explains ", allowed));
-  }
-
-  /// A column is rounded twice by each rank at most, and a value of a sketch once for each row. The
-  /// random signs make the errors of the rows add up as a random walk. The factors leave room for
-  /// the error of the sketch itself.
-  double allowed_error(const Bucket& bucket, double size) const {
-    const Rounding ring = rounding_of(bucket.dtype);
-    const Rounding sketch = rounding_of(summary_dtype(bucket.dtype));
-    const auto d = static_cast<double>(bucket.d);
-    const double of_ring =
-        (votes_.ranks + 2) * (ring.relative * size + ring.absolute * std::sqrt(d));
-    const double of_sketches = sketch.relative * size * std::sqrt(d / rules::kSketchValues + 1);
-    return 2 * of_ring + 8 * of_sketches;
+    sum_checks_.await_rows();
+    sum_checks_.add(checked);
   }
 
   const Plan of_voters_;  // a plan for the original vectors, without the rule's pre-aggregations
   RingSum sum_;
+  SumChecks sum_checks_;
   std::deque<Add> adds_;
-  CheckTable given_;                  // from use_summaries()
-  std::shared_ptr<void> total_;       // [count_of(first_squares_)] over the buckets so far
-  std::shared_ptr<void> of_results_;  // summaries; messages may arrive after a failure
+  CheckTable given_;             // from use_summaries()
+  std::shared_ptr<void> total_;  // [count_of(first_squares_)] over the buckets so far
 };
 
 }  // namespace

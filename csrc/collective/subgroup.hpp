@@ -99,9 +99,16 @@ class Subgroup {
   void wait(std::size_t posted) { messenger_.wait(posted, deadline()); }
   void wait_through(std::size_t end) { messenger_.wait_through(end); }
   void detach(std::size_t posted) { messenger_.detach(posted); }
-  void run_beside(const std::function<void()>& other) { messenger_.run_beside(other); }
+  Messenger::Suspended suspend() { return messenger_.suspend(); }
+  void resume(const Messenger::Suspended& messages) { messenger_.resume(messages); }
   void clear() { messenger_.clear(); }
   Deadline deadline() const { return messenger_.deadline(); }
+  /// Suspends the messages in flight for as long as `other` runs.
+  void run_beside(const std::function<void()>& other) {
+    const Messenger::Suspended messages = suspend();
+    other();
+    resume(messages);
+  }
 
   /// Posts short control transfers from host to host. They are not split.
   PostedRange post_uncut(Channel channel, const Transfers& transfers);

@@ -9,15 +9,17 @@
 //                   added over the parts, as with CommunicatorOptions::parts, so there is one
 //                   decision.
 //   finish, once:
-//     4. Spread.    An all-gather inside the voter gives each rank all parts of the result.
-//     5. Report.    Every rank gets the norms of all ranks, and the NaN counts of all parts.
+//     4. Norms.     Every rank gets the norms of all ranks.
+//     5. Spread.    An all-gather inside the voter gives each rank all parts of the result.
+//     6. Count.     Every rank gets the NaN counts of all parts.
 //
-// If the algorithm does not defer its results, 4 follows 3 in each add. Under `sharded` on the
-// host, 2 runs in slices, each of which is sent while the next one is averaged, and 4 spreads a
-// deferred result while later ones are in flight.
+// If the algorithm does not defer its results, 5 follows 3 in each add. Under `sharded` on the
+// host, 2 runs in slices, each of which is sent while the next one is averaged. If results are
+// deferred, the slices stay in flight during the next header, and 5 spreads a result while later
+// ones are in flight.
 //
 // With `integrity`, 3 is checked and audited as it is with parts. The ranks of a voter trust each
-// other, so the messages of 2 and 4 only have checksums. A repair in 3 makes them repeat 4.
+// other, so the messages of 2 and 5 only have checksums. A repair in 3 makes them repeat 5.
 
 #include <algorithm>
 #include <cstdint>
@@ -40,8 +42,6 @@ class Voters final : public Reduction {
         members_(tools.parts),
         inside_(tools.parts, tools.device),
         across_(make_reduction(tools, call, plan, votes)),
-        alone_(members_.subgroup(members_.rank(), 1, 1)),
-        of_counterparts_(tools.vectors, checks_, alone_, checks_, reader_),
         claims_(members_),
         participates_(participates),
         norms_(allocate_zeros(tools.device, sizeof(double) * tools.everybody.size())) {
@@ -52,7 +52,6 @@ class Voters final : public Reduction {
 
   void add(const Bucket& bucket) override {
     count(bucket);
-    tools_.echoes.settle();
     const Range own = ring_shard(bucket.d, members_.size(), members_.rank());
     const std::size_t offset = static_cast<std::size_t>(own.begin) * size_of(bucket.dtype);
     std::byte* const mean = static_cast<std::byte*>(bucket.out) + offset;
@@ -61,8 +60,12 @@ class Voters final : public Reduction {
     const bool is_sliced = slices(bucket);
     {
       const Timed timed(tools_.phases.exchange, static_cast<int>(adds_.size()));
-      add_norm(bucket);                 // 1.
-      if (!is_sliced) average(bucket);  // 2.
+      add_norm(bucket);  // 1.
+    }
+    drain();
+    if (!is_sliced) {
+      const Timed timed(tools_.phases.exchange, static_cast<int>(adds_.size()));
+      average(bucket);  // 2.
     }
     adds_.push_back(bucket);
     members_.transport().await_device();
@@ -74,20 +77,29 @@ class Voters final : public Reduction {
     if (!defers_results()) spread_next();
   }
 
+  /// The echoes come first, because ranks whose headers differ send their receipts only after them.
+  void drain() override {
+    tools_.echoes.settle();
+    across_->drain();
+  }
+
   void forget_previous() override { across_->forget_previous(); }
   bool defers_results() const override { return checks_.on() || across_->defers_results(); }
 
   void finish() override {
+    drain();
+    gather_norms();  // 4.
     if (tools_.device.enqueues()) {
       across_->finish();
     } else {
       across_->finish_by_buckets([this] { spread_next(); });
     }
     if (checks_.on() && spread_ > 0 && any_part_was_repaired()) spread_ = 0;
-    while (spread_ < adds_.size()) spread_next();  // 4.
+    while (spread_ < adds_.size()) spread_next();  // 5.
     const Timed timed(tools_.phases.gather);
-    gather_norms();  // 5.
-    if (plan_.combiner == Combiner::kColumns) gather_nan_counts();
+    if (checks_.on()) compare_norms();
+    if (plan_.combiner == Combiner::kColumns) gather_nan_counts();  // 6.
+    if (checks_.on()) barrier(tools_.vectors);  // A fault in one voter fails the call in all.
   }
 
   PendingReport pending_report() const override {
@@ -164,19 +176,20 @@ class Voters final : public Reduction {
     exchange(members_, checks_of_parts_, {Content::kCombined, bucket.dtype}, parts, false);
   }
 
+  /// It uses the algorithm's checks, so that the algorithm's comparison covers the norms too.
   void gather_norms() {
+    const Timed timed(tools_.phases.gather);
     if (!participates_) {
       tools_.device.fill(norm_of(tools_.everybody.rank()), PendingReport::kAbsent, sizeof(double));
     }
     gather(members_, checks_of_parts_, {Content::kSums}, norm_of(members_.rank_of(0)),
            sizeof(double));
-    gather(tools_.vectors, checks_, {Content::kSums}, norm_of(0), sizeof(double) * members_.size());
-    if (checks_.on()) compare_norms();
+    gather(tools_.vectors, across_->checks(), {Content::kSums}, norm_of(0),
+           sizeof(double) * members_.size());
   }
 
   /// The watch acts on the norms, so all ranks must have the same.
   void compare_norms() {
-    of_counterparts_.run();
     const std::size_t row_bytes = sizeof(double) * members_.size();
     const std::vector<std::byte> norms = reader_.read(norms_.get(), row_bytes * votes_.ranks);
     std::vector<integrity::Sha256> rows;
@@ -203,8 +216,6 @@ class Voters final : public Reduction {
   Subgroup& members_;
   RingSum inside_;
   const std::unique_ptr<Reduction> across_;
-  const Subgroup alone_;
-  Comparison of_counterparts_;  // It leaves out the messages inside voters, which differ.
   VoterClaims claims_;
   const bool participates_;
   std::vector<Bucket> adds_;

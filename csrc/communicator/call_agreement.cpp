@@ -144,8 +144,7 @@ collective::Agreement CallAgreement::exchange_headers(const Task& task, const De
   if (group_.path.has_voters()) return exchange_headers_of_voters(mine);
   if (!std::exchange(sent_ahead_, std::nullopt)) post_header(task, mine);
   collective::Agreement agreement = across_.agree(mine.refusal);
-  // A summary that travels beside a header has no checksum.
-  if (group_.path.sends_ahead && !group_.path.is_checked() && !agreement.error &&
+  if (group_.path.sends_ahead && !agreement.error &&
       mine.header.algorithm == Algorithm::kSketched) {
     with_nonces_ = headers();
   }

@@ -124,8 +124,9 @@ void Executor::carry_out(const Task& task) {
 void Executor::announce_previous_result(const Task& task) {
   Request& request = *task.request;
   const OnResult on_result = std::exchange(request.on_result, task.on_result);
-  if (!on_result || !path().announces_results) return;
-  if (const auto report = request.reduction->report_of_add(request.adds - 2)) on_result(*report);
+  const std::int64_t add = request.adds - 2;
+  if (!on_result || !path().announces_results || !request.reduction->is_final(add)) return;
+  if (const auto report = request.reduction->report_of_add(add)) on_result(*report);
 }
 
 Declaration Executor::declare(const Task& task, MessageKind message, std::uint64_t previous) {

@@ -54,10 +54,11 @@ struct Path {
   bool plan_check_has_summaries = false;
   /// Whether the sum of a bucket under `sketched` may still be in flight when the next one begins.
   bool overlaps_sums = false;
-  /// Whether a header is sent while the bucket before is in flight. Under `sketched` without
-  /// integrity checks, the summary travels beside it.
+  /// Whether a header is sent while the bucket before is in flight. Under `sketched`, the summary
+  /// travels beside it.
   bool sends_ahead = false;
-  /// Whether the result of a bucket that has its own decision is final before the exchange ends.
+  /// Whether the result of a bucket that has its own decision may be final before the exchange
+  /// ends.
   bool announces_results = false;
   /// Whether `sharded` decides for each bucket under guarded_mean and clipped_mean.
   bool sharded_decides_per_bucket = false;

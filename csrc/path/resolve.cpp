@@ -91,8 +91,7 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
   // On a device, only a plan check can overtake a sum.
   path.overlaps_sums = is_sketched && (may_overlap || path.plan_check_has_summaries);
   path.sends_ahead = may_overlap && !path.uses_plans;
-  // The comparison at the end of a checked exchange may repair any bucket.
-  path.announces_results = !platform.on_device && !path.has_voters() && !path.is_checked();
+  path.announces_results = !platform.on_device && !path.has_voters();
   path.sharded_decides_per_bucket = options.planned;
   path.trusts_relays = options.planned;
   path.splits_transport = options.planned || is_sketched;

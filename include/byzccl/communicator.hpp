@@ -84,8 +84,9 @@ class Exchange {
   ///         communicator is destroyed
   void add(void* x, std::int64_t d, DType dtype, const void* previous = nullptr);
   /// Like add(). If the bucket has its own decision, the communicator's thread calls `on_result`
-  /// while later buckets are in flight. It does not for the last bucket, on a CUDA device, or with
-  /// `integrity` or voters. The function must not block or throw. The exchange can still fail.
+  /// while later buckets are in flight. It does not for the last bucket, on a CUDA device, with
+  /// voters, or if `integrity` has yet to verify the result. The function must not block or throw.
+  /// The exchange can still fail.
   void add_with_callback(void* x, std::int64_t d, DType dtype, const void* previous,
                          OnResult on_result);
   /// Signals that all buckets were added. Call it once.

@@ -86,6 +86,56 @@ TEST_CASE("overlap: a header and its summary are sent before the sum of the buck
         "sHsg");
 }
 
+TEST_CASE("overlap: checked sketched verifies a sum during the next, and compares nothing later") {
+  const test::Simulation simulation(1);
+  std::string sent;
+  const auto record = [&](test::Message& m) {
+    if (m.from != 0 || m.size() == 0 || m.channel == Channel::kEchoes) return;
+    const char letter = m.channel == Channel::kHeaders    ? 'H'
+                        : m.channel == Channel::kAccounts ? 'R'
+                        : m.channel == Channel::kDigests  ? (m.size() > 100 ? 'S' : 'f')
+                        : m.holds(Content::kOwn)          ? 's'
+                        : m.holds(Content::kCombined)     ? 'g'
+                                                          : '?';
+    if (!sent.ends_with(letter)) sent += letter;
+  };
+  CommunicatorOptions options = sketched();
+  options.integrity = Integrity::kChecked;
+  const auto script = [&](int) { return test::Script{record}; };
+  test::run(test::scripted_group(kRanks, script), options, [&](Communicator& communicator) {
+    introduce(communicator);
+    if (communicator.rank() == 0) sent.clear();
+    std::vector<Bytes> buckets = buckets_of(communicator.rank());
+    reduce(communicator, buckets, "clipped_mean(f=1)");
+  });
+  // R is the row that verifies a sum, and f a finding about the summaries or about all sums.
+  CHECK(sent ==
+        "HS"
+        "fsHSsg"
+        "fsHSRsg"
+        "fsHRsg"
+        "Rf");
+}
+
+TEST_CASE("overlap: a voter sends the next header before it checks the slices of a bucket") {
+  const test::Simulation simulation(1);
+  std::string sent;
+  const auto record = [&](test::Message& m) {
+    const char letter = m.channel == Channel::kHeaders   ? 'H'
+                        : m.channel == Channel::kDigests ? 'd'
+                                                         : 'c';
+    const bool counts = letter != 'c' || m.holds(Content::kOwn);
+    if (m.from == 6 && m.peer == 4 && counts && !sent.ends_with(letter)) sent += letter;
+  };
+  test::run(test::scripted_group(2 * kRanks, [&](int) { return test::Script{record}; }),
+            {.integrity = Integrity::kChecked, .chunk_bytes = 2000, .ranks_per_voter = 2},
+            [&](Communicator& communicator) {
+              std::vector<Bytes> buckets = buckets_of(communicator.rank());
+              reduce(communicator, buckets, "mda(f=1)");
+            });
+  CHECK(sent == "HcdHdcdHdcdHd");
+}
+
 TEST_CASE("overlap: sharded sends the next header before it checks the columns of a bucket") {
   const test::Simulation simulation(1);
   std::string sent;
@@ -160,9 +210,7 @@ TEST_CASE("overlap: a callback gets the final result of a bucket that has its ow
       exchange.add_with_callback(x.data(), x.empty() ? 0 : kColumns, kFloat, nullptr, keep);
     }
     exchange.finish().wait();
-    if (rule.starts_with("mda") || options.integrity != Integrity::kNone) {
-      return expect(results.empty(), "no call");
-    }
+    if (rule.starts_with("mda")) return expect(results.empty(), "no call");
     buckets.pop_back();
     expect(results == buckets, "the results");
     expect(flagged == std::vector<std::vector<int>>{{}, {}, {1}}, "the reports");
@@ -179,22 +227,25 @@ TEST_CASE("overlap: a mismatch in any bucket raises on all ranks, and the next c
   CommunicatorOptions options = sketched();
   options.algorithm = GENERATE(Algorithm::kSketched, Algorithm::kSharded);
   options.integrity = GENERATE(Integrity::kNone, Integrity::kChecked);
+  options.ranks_per_voter = GENERATE(1, 2);
+  const int ranks = kRanks * options.ranks_per_voter;
   for (const auto& [field, deviation] : deviations) {
-    CAPTURE(field, at, to_text(options.algorithm), to_text(options.integrity));
+    CAPTURE(field, at, to_text(options.algorithm), to_text(options.integrity), ranks);
     const test::Simulation simulation(static_cast<std::uint64_t>(at));
     std::vector<std::string> errors(kRanks);
     const Deviation& deviate = deviation;
-    test::run(kRanks, options, [&](Communicator& communicator) {
-      const int rank = communicator.rank();
+    test::run(ranks, options, [&](Communicator& communicator) {
+      const int voter = communicator.rank() / options.ranks_per_voter;
       introduce(communicator);
-      std::vector<Bytes> buckets = buckets_of(rank);
+      std::vector<Bytes> buckets = buckets_of(voter);
       Exchange exchange = communicator.begin(Rule::parse("clipped_mean(f=1)"));
-      for (int i = 0; i < (rank == 2 ? at : kBuckets); ++i) {
+      for (int i = 0; i < (voter == 2 ? at : kBuckets); ++i) {
         exchange.add(buckets[i].data(), kColumns, kFloat);
       }
-      if (rank == 2) deviate(exchange, buckets[at]);
-      errors[rank] = test::message_of<MismatchError>([&] { exchange.finish().wait(); });
-      buckets = buckets_of(rank);  // A sanitizer notices if a message still uses the old ones.
+      if (voter == 2) deviate(exchange, buckets[at]);
+      const std::string error = test::message_of<MismatchError>([&] { exchange.finish().wait(); });
+      if (communicator.rank() % options.ranks_per_voter == 0) errors[voter] = error;
+      buckets = buckets_of(voter);  // A sanitizer notices if a message still uses the old ones.
       expect(reduce(communicator, buckets, "clipped_mean(f=1)").flagged == std::vector{1},
              "the next call");
     });

@@ -138,6 +138,31 @@ TEST_CASE("checked voters: each corrupted message inside a voter is sent again")
   CHECK(altered == (buckets == 1 ? 5 : 9));
 }
 
+TEST_CASE("checked voters: a link that spoils the last message inside a voter fails all ranks") {
+  const auto link = [](Message& m) {
+    if (m.holds(Content::kCombined) && m.peer == kBad + 1) m.flip(2);
+  };
+  check_failure(reduce({.before_send = link}, "mda(f=1)",
+                       options_of(Algorithm::kSharded, Integrity::kChecked)),
+                {kBad, kBad + 1}, "the link from rank 4 to rank 5 alters messages");
+}
+
+TEST_CASE("checked voters: a corrupted slice is sent again after the next header") {
+  const int altered = GENERATE(0, 1);  // the bucket
+  CommunicatorOptions options = options_of(Algorithm::kSharded, Integrity::kAudited);
+  options.chunk_bytes = 1024;  // Shards of at least this size are sliced.
+  const auto link = [altered, headers = 0](Message& m) mutable {
+    if (m.peer != kBad + kMembers) return;
+    if (m.channel == Channel::kHeaders) ++headers;
+    if (m.holds(Content::kOwn) && headers == altered + 1) m.flip(2);
+  };
+  const Outcome outcome = reduce({.before_send = link}, "mda(f=1)", options, 2);
+  check_results(outcome, "mda(f=1)", Algorithm::kSharded, 2);
+  CHECK(outcome.warnings ==
+        std::set<std::string>{
+            "the link from rank 4 to rank 7 has altered a message; rank 4 sends it again"});
+}
+
 TEST_CASE("checked voters: a repaired part reaches all ranks of its voter") {
   const std::string rule = GENERATE("median", "mda(f=1)");
   const int buckets = GENERATE(1, 2);  // Under mda, the first of two is spread before its repair.
@@ -161,7 +186,7 @@ TEST_CASE("checked voters: a bucket is spread before the results are compared, a
   const Outcome outcome = reduce({.before_send = record}, "mda(f=1)",
                                  options_of(Algorithm::kSharded, Integrity::kChecked), 2);
   check_results(outcome, "mda(f=1)", Algorithm::kSharded, 2);
-  CHECK(order == "scsc");  // The last table is that of the norms.
+  CHECK(order == "scs");
 }
 
 TEST_CASE("checked voters: the same link is repaired in each bucket") {
