@@ -2,6 +2,7 @@
 // byzccl_kernels_bench: measures the CPU kernels and every rule against the machine's peak rates
 // from the same run. A benchmark's time is that of its fastest iteration.
 
+#include <algorithm>
 #include <byzccl/aggregate.hpp>
 #include <byzccl/rules/grid.hpp>
 #include <optional>
@@ -19,28 +20,34 @@
 namespace byzccl::bench {
 namespace {
 
-/// The vectors of one shape, and the rates that bound the work on them with the current threads.
+/// The vectors of one shape, and the rate at which the current threads read them.
 struct Inputs : Vectors {
-  Inputs(const Shape& of, const CpuRates& peak)
-      : Vectors(of),
-        shape(of),
-        rates{.bytes = read_rate(x, of.vector_bytes(), threads()),
-              .subtract_fma = peak.subtract_fma,
-              .fma = peak.fma,
-              .min_max = size_of(of.dtype) == 2 ? peak.min_max_16 : peak.min_max} {}
+  explicit Inputs(const Shape& of)
+      : Vectors(of), shape(of), bytes_per_second(read_rate(x, of.vector_bytes(), threads())) {}
 
   Rows rows() const { return {x, shape.d, shape.dtype}; }
 
-  /// Times the work, and compares it with the floor of the passes.
+  /// Times the work, and compares it with the floor of the passes. The arithmetic rates of a
+  /// virtual machine can halve within seconds, so they are measured before and after the work, and
+  /// the higher ones count.
   void measure(State& state, const std::vector<Need>& passes,
                const std::function<void()>& work) const {
-    add_floor(state, time_best(state, work), passes, rates);
+    const CpuRates before = measure_rates(thread_count, shape.dtype);
+    const double seconds = time_best(state, work);
+    const CpuRates after = measure_rates(thread_count, shape.dtype);
+    const Rates rates{.bytes = bytes_per_second,
+                      .subtract_fma = std::max(before.subtract_fma, after.subtract_fma),
+                      .fma = std::max(before.fma, after.fma),
+                      .min_max = std::max(before.min_max, after.min_max)};
+    add_floor(state, seconds, passes, rates);
     state.counters["read_rate"] = rates.bytes;
+    state.counters["subtract_fma_rate"] = rates.subtract_fma;
+    state.counters["min_max_rate"] = rates.min_max;
   }
 
   const Shape shape;
   const int thread_count = threads();
-  const Rates rates;
+  const double bytes_per_second;
 };
 
 void distances(State& state, const Case& which, const Inputs& in) {
@@ -99,13 +106,12 @@ void digests(State& state, const Case& which, const Inputs& in) {
 
 int run_on_cpu() {
   const int all = threads();
-  const CpuRates peak = measure_rates(all);
   std::optional<Inputs> inputs;  // Consecutive benchmarks of one shape share them.
   const auto add = [&](const Case& added, int count, decltype(&distances) step) {
     add_case(added, [&, count, step](State& state, const Case& which) {
       set_threads(count);
       if (!inputs || inputs->shape != which || inputs->thread_count != count) {
-        inputs.emplace(which, peak);
+        inputs.emplace(which);
       }
       step(state, which, *inputs);
     });
@@ -131,10 +137,7 @@ int run_on_cpu() {
     if (shape.n == 1) add({shape, "digests"}, 1, digests);
   }
   add_selection_cases();
-  return run_cases(machine_facts(), {{"subtract_fma_rate", peak.subtract_fma},
-                                     {"fma_rate", peak.fma},
-                                     {"min_max_rate", peak.min_max},
-                                     {"min_max_16_rate", peak.min_max_16}});
+  return run_cases(machine_facts(), {});
 }
 
 }  // namespace

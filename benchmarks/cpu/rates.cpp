@@ -149,8 +149,8 @@ double fastest_pass(int threads, int passes, const std::function<void(int)>& wor
 }
 
 double operations_per_second(int threads, double (*loop)(std::int64_t, float*)) {
-  constexpr std::int64_t kRounds = 200000;  // a few milliseconds
-  constexpr int kPasses = 40;
+  constexpr std::int64_t kRounds = 200000;  // about a millisecond
+  constexpr int kPasses = 20;
   double operations = 0;
   const auto work = [&](int thread) {
     float start[16];
@@ -165,13 +165,14 @@ double operations_per_second(int threads, double (*loop)(std::int64_t, float*)) 
 
 }  // namespace
 
-CpuRates measure_rates(int threads) {
+CpuRates measure_rates(int threads, DType dtype) {
   // The first dispatch chooses the instruction set, after which the tables give its functions.
   HWY_DYNAMIC_DISPATCH(read_bytes)(nullptr, 0);
   return {.subtract_fma = operations_per_second(threads, HWY_DYNAMIC_DISPATCH(subtract_fma)),
           .fma = operations_per_second(threads, HWY_DYNAMIC_DISPATCH(fused_products)),
-          .min_max = operations_per_second(threads, HWY_DYNAMIC_DISPATCH(min_max)),
-          .min_max_16 = operations_per_second(threads, HWY_DYNAMIC_DISPATCH(min_max_16))};
+          .min_max =
+              operations_per_second(threads, size_of(dtype) == 2 ? HWY_DYNAMIC_DISPATCH(min_max_16)
+                                                                 : HWY_DYNAMIC_DISPATCH(min_max))};
 }
 
 double read_rate(std::span<const void* const> rows, std::size_t bytes, int threads) {

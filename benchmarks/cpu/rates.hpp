@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include <byzccl/dtype.hpp>
 #include <cstddef>
 #include <span>
 
@@ -13,10 +14,10 @@ struct CpuRates {
   double subtract_fma = 0;
   double fma = 0;
   double min_max = 0;
-  double min_max_16 = 0;  ///< on 16-bit integers, as which 16-bit elements are sorted
 };
 
-CpuRates measure_rates(int threads);
+/// For a 16-bit dtype, `min_max` is that of 16-bit integers, as which its elements are sorted.
+CpuRates measure_rates(int threads, DType dtype);
 
 /// Returns the bytes per second at which `threads` threads read rows of `bytes` bytes, in the best
 /// of 5 to 50 passes. For small rows this is the cache bandwidth. Thread startup is not timed.
