@@ -19,6 +19,8 @@ from benchmarks.cases.wire_bytes import received
 from ranks import run
 
 N, RULE = 4, "mean"
+VOTER_OF_TWO = {"algorithm": "ring", "ranks_per_voter": 2, "integrity": "checked"}
+"""Its ranks send each other half of the vector at once, and later half of the result."""
 
 
 def reduce_three_times(rank, columns, **options):
@@ -34,6 +36,15 @@ def reduce_three_times(rank, columns, **options):
     carried = received() - before
     dist.barrier()  # A connection that a peer has closed no longer counts.
     return torch.stack(results), carried / columns
+
+
+def bytes_saved(rank, columns, options):
+    """Returns the bytes that shared memory takes from TCP for each column. The bits must stay."""
+    results, with_it = reduce_three_times(rank, columns, **options)
+    with mock.patch.dict(os.environ, BYZCCL_SHM="0"):
+        expected, without_it = reduce_three_times(rank, columns, **options)
+    assert torch.equal(results, expected)
+    return without_it - with_it
 
 
 def segments():
@@ -53,19 +64,18 @@ def segments():
         (1_500_001, {"algorithm": "sketched", "integrity": "checked"}, 6),
         (1_500_001, {"ranks_per_voter": 2, "integrity": "checked"}, 4),
         (1_500_001, {"algorithm": "sharded"}, 0),
-        # Of the three messages in each half of the vector, only two fit in a segment.
-        (5 << 20, {"algorithm": "ring", "ranks_per_voter": 2, "integrity": "checked"}, 3.2),
+        (5 << 20, VOTER_OF_TWO | {"chunk_bytes": 16 << 20}, 0),  # No message fits in a segment.
     ],
 )
 def test_shared_memory_takes_bytes_from_tcp_and_keeps_the_bits(columns, options, shared_bytes):
-    def body(rank):
-        results, with_it = reduce_three_times(rank, columns, **options)
-        with mock.patch.dict(os.environ, BYZCCL_SHM="0"):
-            expected, without_it = reduce_three_times(rank, columns, **options)
-        assert torch.equal(results, expected)
-        assert without_it - with_it == pytest.approx(shared_bytes, abs=0.1)
+    saved = run(N, lambda rank: bytes_saved(rank, columns, options))
+    assert saved == pytest.approx([shared_bytes] * N, abs=0.1)
 
-    run(N, body)
+
+def test_messages_that_find_the_segment_full_use_tcp():
+    """Two of a half's three messages fit, and the third does only if the peer has read one."""
+    for saved in run(N, lambda rank: bytes_saved(rank, 5 << 20, VOTER_OF_TWO)):
+        assert 3.1 < saved < 4.1
 
 
 def test_a_rank_without_shared_memory_gets_and_sends_its_messages_over_tcp():
