@@ -53,12 +53,15 @@ class Sharded final : public Reduction {
   void add_by_shards(const Bucket& bucket, const WriteShard& write) override {
     count(bucket);
     Add& add = adds_.emplace_back(static_cast<int>(adds_.size()), bucket, votes_.ranks);
-    const std::size_t end = post_shards(add, write);  // 1.
-    if (write && defers_results()) {
-      in_flight_ = {end, tools_.vectors.suspend()};
-      return;
+    {
+      const Timed timed(tools_.phases.exchange, add.index);
+      const std::size_t end = post_shards(add, write);  // 1.
+      if (write && defers_results()) {
+        in_flight_ = {end, tools_.vectors.suspend()};
+        return;
+      }
+      await_shards(end);
     }
-    await_shards(add, end);
     if (defers_results()) return start_measuring(add);  // 2.
     if (decides_per_bucket()) {
       decide([&](Squares squares, const rules::Decision& decision) -> Sums {  // 4.
@@ -76,7 +79,10 @@ class Sharded final : public Reduction {
     if (!in_flight_) return;
     const auto [end, messages] = *std::exchange(in_flight_, std::nullopt);
     tools_.vectors.resume(messages);
-    await_shards(adds_.back(), end);
+    {
+      const Timed timed(tools_.phases.exchange, adds_.back().index);
+      await_shards(end);
+    }
     start_measuring(adds_.back());  // 2.
   }
 
@@ -128,7 +134,6 @@ class Sharded final : public Reduction {
   /// With await_shards(), it is like exchange(), but does more work while the messages are in
   /// flight. This rank's own columns of its shard are read in place, unless an audit needs a copy.
   std::size_t post_shards(Add& add, const WriteShard& write) {
-    const Timed timed(tools_.phases.exchange, add.index);
     Subgroup& group = tools_.vectors;
     add.hold(shard(add.grid, group.rank()), group, tools_.device,
              audits_.on() ? OwnColumns::kHeld : OwnColumns::kStay);
@@ -149,8 +154,7 @@ class Sharded final : public Reduction {
     return end;
   }
 
-  void await_shards(const Add& add, std::size_t end) {
-    const Timed timed(tools_.phases.exchange, add.index);
+  void await_shards(std::size_t end) {
     Subgroup& group = tools_.vectors;
     group.wait_through(end);
     tools_.send_next_header();  // The next task may have been submitted only now.
