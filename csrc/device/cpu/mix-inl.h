@@ -46,7 +46,7 @@ HWY_INLINE void sum_vectors(const Mix& mix, std::size_t first, std::size_t end, 
     for (std::size_t v = 0; v < kSums; ++v) {
       const std::size_t at = v * kLanes;
       if (!whole && at >= count) break;
-      fetch_ahead(row + at, ahead);
+      if (at * sizeof(T) % kLineBytes == 0) fetch_ahead(row + at, ahead);
       const auto x =
           whole || at + kLanes <= count ? load(row + at) : load_first(row + at, count - at);
       sum[v] = plain ? hn::Add(sum[v], x) : fused_multiply_add<C>(weight, x, sum[v]);
