@@ -54,6 +54,23 @@ HWY_INLINE Vector<float> load_part(const BFloat16* elements) {
 }
 #endif
 
+/// Copies `columns` of kAtOnce rows to a panel [columns / lanes, kAtOnce, lanes], in which their
+/// SIMD vectors alternate. They keep the order in which add_group_pair() loads them from the rows,
+/// so the sums have the same bits.
+template <class T>
+HWY_INLINE void pack_panel(const T* const (&rows)[kAtOnce], std::size_t columns,
+                           Compute<T>* panel) {
+  constexpr std::size_t kLanes = lane_count<Compute<T>>();
+  HWY_UNROLL(2)
+  for (std::size_t column = 0; column < columns; column += kParts<T> * kLanes) {
+    for (std::size_t i = 0; i < kAtOnce; ++i) {
+      Compute<T>* const to = panel + column * kAtOnce + i * kLanes;
+      store(load_part<0>(rows[i] + column), to);
+      if constexpr (kParts<T> == 2) store(load_part<1>(rows[i] + column), to + kAtOnce * kLanes);
+    }
+  }
+}
+
 /// Adds part `part` of the squared differences between the rows x and y at `column` to `sum`.
 template <std::size_t part, bool kSame, class T, std::size_t kRight>
 HWY_INLINE void add_part(const T* const (&x)[kGroup], const T* const (&y)[kRight],
@@ -72,8 +89,9 @@ HWY_INLINE void add_part(const T* const (&x)[kGroup], const T* const (&y)[kRight
 
 /// sums [kGroup, kGroup, lanes] = `before` + the squared differences of every row a with the first
 /// kAtOnce rows b, over `columns`, which fill one or more whole cache lines. kSame: a and b are the
-/// same group, and all its pairs i < j are summed. kAhead rows are prefetched.
-template <bool kSame, std::size_t kAhead, class T>
+/// same group, and all its pairs i < j are summed. kAhead rows are prefetched. Each pointer of a
+/// and b is to a row, or to a panel if kPanel is kAtOnce.
+template <bool kSame, std::size_t kAhead, std::size_t kPanel, class T>
 HWY_INLINE void add_group_pair(const T* const* a, const T* const* b, std::size_t columns,
                                Ahead ahead, const Compute<T>* before, Compute<T>* sums) {
   using C = Compute<T>;
@@ -90,16 +108,16 @@ HWY_INLINE void add_group_pair(const T* const* a, const T* const* b, std::size_t
   }
   const T* x[kGroup];
   const T* y[kRight];
-  for (std::size_t i = 0; i < kGroup; ++i) x[i] = a[i];
-  for (std::size_t j = 0; j < kRight; ++j) y[j] = b[j];
+  for (std::size_t i = 0; i < kGroup; ++i) x[i] = a[i / kPanel] + i % kPanel * kLanes;
+  for (std::size_t j = 0; j < kRight; ++j) y[j] = b[j / kPanel] + j % kPanel * kLanes;
   constexpr std::size_t kLine = kLineBytes / sizeof(T);
   std::size_t column = 0;
   do {
     for (std::size_t k = 0; k < kAhead; ++k) fetch_to_l2(ahead.rows[k] + ahead.offset);
     ahead.offset += ahead.stride;
     for (std::size_t at = 0; at < kLine; at += kParts<T> * kLanes) {
-      add_part<0, kSame>(x, y, column + at, sum);
-      if constexpr (kParts<T> == 2) add_part<1, kSame>(x, y, column + at, sum);
+      add_part<0, kSame>(x, y, (column + at) * kPanel, sum);
+      if constexpr (kParts<T> == 2) add_part<1, kSame>(x, y, (column + at) * kPanel, sum);
     }
     column += kLine;
   } while (column < columns);

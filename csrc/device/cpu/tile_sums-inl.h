@@ -2,9 +2,10 @@
 // The sums of squared differences of a strip of tiles, for one instruction set.
 //
 // Columns are processed in blocks whose n rows stay in cache. Within a block, rows are compared in
-// groups, and the sums of a pair of groups stay in registers across the columns. 16-bit rows are
-// widened as they are loaded, except that float16 rows in more than two groups are widened once per
-// block.
+// groups, and the sums of a pair of groups stay in registers across the columns. A few rows are
+// read in place. Many rows are first packed into panels, as in a matrix product (Goto and van de
+// Geijn, "Anatomy of High-Performance Matrix Multiplication", 2008), because the L2 cache serves
+// one sequential read much faster than reads of scattered rows.
 
 #if defined(BYZCCL_TILE_SUMS_INL_H_) == defined(HWY_TARGET_TOGGLE)
 #ifdef BYZCCL_TILE_SUMS_INL_H_
@@ -50,22 +51,26 @@ class StripSums {
         n_(static_cast<std::size_t>(strip.n)),
         split_(static_cast<std::size_t>(strip.split)),
         groups_((n_ + kGroup - 1) / kGroup),
-        as_sent_(strip.mixes == nullptr && !(std::is_same_v<T, Float16> && groups_ > 2)),
-        copies_(as_sent_ && rows_collide()),
+        as_sent_(strip.mixes == nullptr),
+        packs_(as_sent_ && is_worth_packing()),
         block_(block_columns()),
         rows_(groups_ * kGroup),
         wide_rows_(groups_ * kGroup),
-        filled_(hwy::AllocateAligned<T>(as_sent_ ? n_ * stride() : 1)),
-        wide_(hwy::AllocateAligned<C>(as_sent_ ? 1 : n_ * block_)),
+        filled_(hwy::AllocateAligned<T>(as_sent_ ? n_ * block_ : 1)),
+        wide_(hwy::AllocateAligned<C>(as_sent_ && !packs_ ? 1 : groups_ * kGroup * block_)),
         sums_(hwy::AllocateAligned<C>(groups_ * (groups_ + 1) / 2 * kCells)) {
     if (!filled_ || !wide_ || !sums_) throw std::bad_alloc();
     std::fill_n(sums_.get(), groups_ * (groups_ + 1) / 2 * kCells, C(0));  // Some are in no pair.
+    for (std::size_t i = 0; packs_ && i < groups_ * kGroup / kAtOnce; ++i) {
+      wide_rows_[i] = wide_.get() + i * kAtOnce * block_;
+    }
     plan_prefetches();
   }
 
   /// Adds to out [tiles, pairs].
   void run(double* out) {
     const std::size_t pairs = static_cast<std::size_t>(rules::pair_count(strip_.n));
+    if (packs_) pack(0, n_, 0);
     for (std::int64_t first = 0; first < strip_.columns; first += strip_.tile, out += pairs) {
       const std::int64_t end = std::min(first + strip_.tile, strip_.columns);
       for (std::int64_t column = first; column < end;) column = add_run(column, end, out);
@@ -73,21 +78,16 @@ class StripSums {
   }
 
  private:
-  /// Large allocations start at the same offset within a page, so their columns compete for the
-  /// same cache sets. From about 32 rows on, that costs more than a staggered copy of each block.
-  bool rows_collide() const {
-    const auto offset = [&](std::size_t i) {
-      return reinterpret_cast<std::uintptr_t>(strip_.x[i]) % kPageBytes;
-    };
-    return n_ > 32 && offset(0) == offset(1);
-  }
-  std::size_t stride() const { return block_ + kLineBytes / sizeof(T); }
+  /// Packing costs a copy of each row, and it widens 16-bit elements once instead of for each pair
+  /// of groups. That saves the most for float16.
+  bool is_worth_packing() const { return n_ > (std::is_same_v<T, Float16> ? 8 : 32); }
 
   /// Two groups take at most half of the L1 cache. Where memory limits the speed, shorter blocks
   /// spread the reads more evenly. A norm has too little work for short blocks.
   std::size_t block_columns() const {
-    const std::size_t bytes = n_ <= 2 ? 4096 : as_sent_ && n_ <= 16 ? 1024 : 2048;
-    return std::min(bytes / (as_sent_ ? sizeof(T) : sizeof(C)), kRun * kLanes);
+    const bool is_in_place = as_sent_ && !packs_;
+    const std::size_t bytes = n_ <= 2 ? 4096 : is_in_place && n_ <= 16 ? 1024 : 2048;
+    return std::min(bytes / (is_in_place ? sizeof(T) : sizeof(C)), kRun * kLanes);
   }
 
   /// Divides the prefetching of the next block evenly among the calls of add_group_pair().
@@ -123,12 +123,36 @@ class StripSums {
 
   /// `first` is set in the first block of a run, and `out` [pairs] in the last.
   void add_block(std::int64_t column, std::size_t columns, bool first, double* out) {
-    if (as_sent_) {
+    const std::int64_t next = column + static_cast<std::int64_t>(columns);
+    if (packs_) {
+      add_pairs<kAtOnce>(wide_rows_.data(), next, whole_lines<T>(columns), first, out);
+    } else if (as_sent_) {
       for (std::size_t i = 0; i < n_; ++i) rows_[i] = row(i, column, columns);
-      add_pairs(rows_, column, whole_lines<T>(columns), first, out);
+      add_pairs<1>(padded(rows_), next, whole_lines<T>(columns), first, out);
     } else {
       for (std::size_t i = 0; i < n_; ++i) wide_rows_[i] = wide_row(i, column, columns);
-      add_pairs(wide_rows_, column, whole_lines<C>(columns), first, out);
+      add_pairs<1>(padded(wide_rows_), next, whole_lines<C>(columns), first, out);
+    }
+  }
+
+  /// Fills the last group with copies of the last row.
+  template <class E>
+  const E* const* padded(std::vector<const E*>& rows) const {
+    for (std::size_t i = n_; i < rows.size(); ++i) rows[i] = rows[n_ - 1];
+    return rows.data();
+  }
+
+  /// Fills the panels of the groups of rows [begin, end) from the block that starts at `column`.
+  HWY_NOINLINE void pack(std::size_t begin, std::size_t end, std::int64_t column) {
+    if (column == strip_.columns) return;
+    const std::int64_t left = std::min(strip_.tile - column % strip_.tile, strip_.columns - column);
+    const std::size_t columns = std::min(block_, static_cast<std::size_t>(left));
+    for (std::size_t i = begin; i < end || i % kGroup != 0; i += kAtOnce) {
+      const T* rows[kAtOnce];
+      for (std::size_t k = 0; k < kAtOnce; ++k) {
+        rows[k] = row(std::min(i + k, n_ - 1), column, columns);
+      }
+      pack_panel(rows, whole_lines<T>(columns), wide_.get() + i * block_);
     }
   }
 
@@ -142,23 +166,23 @@ class StripSums {
   /// Row i of a block, padded with zeros to whole cache lines.
   const T* row(std::size_t i, std::int64_t column, std::size_t columns) {
     const std::size_t whole = whole_lines<T>(columns);
-    T* to = filled_.get() + i * stride();
+    T* to = filled_.get() + i * block_;
     if (strip_.x[i] == nullptr) {
       if (column == 0) std::fill_n(to, block_, T{});  // The zeros serve all later blocks.
       return to;
     }
     const T* from = static_cast<const T*>(strip_.x[i]) + strip_.first_column + column;
-    if (whole == columns && !copies_) return from;
+    if (whole == columns) return from;
     std::memcpy(static_cast<void*>(to), static_cast<const void*>(from), columns * sizeof(T));
     std::fill(to + columns, to + whole, T{});
     return to;
   }
 
-  /// Like row(), for a row that must be formed or widened first.
+  /// Like row(), for a strip with rows that must be formed first.
   const C* wide_row(std::size_t i, std::int64_t column, std::size_t columns) {
     const std::size_t whole = whole_lines<C>(columns);
     C* to = wide_.get() + i * block_;
-    if (strip_.mixes != nullptr && !strip_.mixes[i].copies()) {
+    if (!strip_.mixes[i].copies()) {
       form_mix<T>(strip_.mixes[i], strip_.first_column + column, columns, to);
     } else if (strip_.x[i] == nullptr) {
       std::fill_n(to, columns, C(0));
@@ -175,12 +199,11 @@ class StripSums {
     return to;
   }
 
-  /// E is T or C, and `columns` fill whole cache lines of that type.
-  template <class E>
-  void add_pairs(std::vector<const E*>& padded, std::int64_t column, std::size_t columns,
-                 bool first, double* out) {
-    for (std::size_t i = n_; i < padded.size(); ++i) padded[i] = padded[n_ - 1];
-    const std::int64_t next = column + static_cast<std::int64_t>(block_);
+  /// E is T or C, and `columns` fill whole cache lines of that type. `next` is the first column of
+  /// the next block.
+  template <std::size_t kPanel, class E>
+  void add_pairs(const E* const* rows, std::int64_t next, std::size_t columns, bool first,
+                 double* out) {
     Ahead ahead{ahead_.data(), 0, 0};  // Without a next block, the prefetches repeat a few lines.
     if (prefetches_ && next < strip_.columns) {
       ahead.offset = static_cast<std::size_t>(strip_.first_column + next) * sizeof(T);
@@ -188,32 +211,36 @@ class StripSums {
       const auto end = static_cast<std::size_t>(strip_.first_column + strip_.columns) * sizeof(T);
       fetch_pages(strip_.x, strip_.n, ahead.offset, end);
     }
-    if (rows_ahead_ == 1) return add_groups<1>(padded.data(), columns, ahead, first, out);
-    if (rows_ahead_ == 2) return add_groups<2>(padded.data(), columns, ahead, first, out);
-    add_groups<4>(padded.data(), columns, ahead, first, out);
+    if (rows_ahead_ == 1) return add_groups<1, kPanel>(rows, next, columns, ahead, first, out);
+    if (rows_ahead_ == 2) return add_groups<2, kPanel>(rows, next, columns, ahead, first, out);
+    add_groups<4, kPanel>(rows, next, columns, ahead, first, out);
   }
 
   /// kAhead is rows_ahead_, which the innermost loop has no time to test.
-  template <std::size_t kAhead, class E>
-  HWY_NOINLINE void add_groups(const E* const* rows, std::size_t columns, Ahead ahead, bool first,
-                               double* out) {
+  template <std::size_t kAhead, std::size_t kPanel, class E>
+  HWY_NOINLINE void add_groups(const E* const* rows, std::int64_t next, std::size_t columns,
+                               Ahead ahead, bool first, double* out) {
     C* sums = sums_.get();
     const std::size_t n = n_, split = split_;
     for (std::size_t i = 0; i < (split > 0 ? split : n); i += kGroup) {
       for (std::size_t j = std::max(i, split); j < n; j += kGroup, sums += kCells) {
         const C* const before = first ? kZeros : sums;
+        const E* const* const left = rows + i / kPanel;
         if (i == j) {
-          add_group_pair<true, kAhead>(rows + i, rows + i, columns, ahead, before, sums);
+          add_group_pair<true, kAhead, kPanel>(left, left, columns, ahead, before, sums);
           ahead.rows += kAhead;
         } else {
           for (std::size_t k = 0; k < kGroup && j + k < n; k += kAtOnce, ahead.rows += kAhead) {
-            add_group_pair<false, kAhead>(rows + i, rows + j + k, columns, ahead,
-                                          before + k * kLanes, sums + k * kLanes);
+            add_group_pair<false, kAhead, kPanel>(left, rows + (j + k) / kPanel, columns, ahead,
+                                                  before + k * kLanes, sums + k * kLanes);
           }
         }
         if (out != nullptr) add_totals(i, j, sums, out);
       }
+      // This block is done with the group, whose panels are still in the L1 cache.
+      if (kPanel > 1) pack(i, i + kGroup, next);
     }
+    if (kPanel > 1 && split > 0) pack(split, n, next);
   }
 
   /// Adds a run's sums of the groups that begin with rows i <= j to out [pairs].
@@ -238,13 +265,13 @@ class StripSums {
   const std::size_t n_;
   const std::size_t split_;
   const std::size_t groups_;
-  const bool as_sent_;               ///< rows are compared without forming or widening them first
-  const bool copies_;                ///< they are copied to `filled_` nevertheless
+  const bool as_sent_;               ///< no row must be formed first
+  const bool packs_;                 ///< the rows are packed into panels
   const std::size_t block_;          ///< columns per block; it divides a run
   std::vector<const T*> rows_;       ///< the current block's rows; the last group is padded
-  std::vector<const C*> wide_rows_;  ///< the same, if not `as_sent_`
-  hwy::AlignedFreeUniquePtr<T[]> filled_;  ///< [n, stride()] if `as_sent_`
-  hwy::AlignedFreeUniquePtr<C[]> wide_;    ///< [n, block], widened, unless `as_sent_`
+  std::vector<const C*> wide_rows_;  ///< the same if not `as_sent_`, or the panels if `packs_`
+  hwy::AlignedFreeUniquePtr<T[]> filled_;  ///< [n, block] if `as_sent_`
+  hwy::AlignedFreeUniquePtr<C[]> wide_;    ///< [padded n, block], formed rows or panels
   hwy::AlignedFreeUniquePtr<C[]> sums_;    ///< [pairs of groups, kGroup, kGroup, lanes]
   bool prefetches_ = false;
   std::size_t rows_ahead_ = 0;         ///< the rows that one call prefetches

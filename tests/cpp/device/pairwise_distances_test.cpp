@@ -114,26 +114,31 @@ TEST_CASE("the bits of D do not depend on threads, alignment or who owns a shard
   set_threads(before);
 }
 
-TEST_CASE("the bits of D do not depend on whether many rows have the same offset in a page") {
+TEST_CASE("a pair among many rows, which are packed, has the bits of that pair alone") {
   constexpr int kRows = 37;
-  constexpr std::int64_t kColumns = 3000;
+  constexpr std::int64_t kTile = 2600;  // It ends within a block, and within a cache line.
+  constexpr std::int64_t kColumns = kTile + 700;
+  const int split = GENERATE(0, 8);
   for (const DType dtype : test::kEveryDType) {
+    CAPTURE(to_text(dtype), split);
     const auto rows = test::random_stack(kRows, kColumns, dtype);
-    const auto distances_at = [&](std::size_t stride) {
-      std::vector<std::byte> memory(kRows * stride);
-      std::vector<const void*> x;
-      x.reserve(rows.size());
-      for (const Row& row : rows) {
-        x.push_back(std::memcpy(&memory[x.size() * stride], row.data(), kColumns * size_of(dtype)));
+    std::vector<const void*> x = test::pointers(rows);
+    x[20] = nullptr;
+    constexpr int kPairs = rules::pair_count(kRows);
+    std::vector<double> together(std::size_t{2} * kPairs);
+    cpu::add_distances({nullptr, x.data(), kRows, 0, kColumns, kTile, split}, dtype,
+                       together.data());
+    std::vector<double> alone(together.size());
+    for (int i = 0; i < (split > 0 ? split : kRows); ++i) {
+      for (int j = std::max(i + 1, split); j < kRows; ++j) {
+        const void* const pair[] = {x[i], x[j]};
+        double of_tiles[2] = {};
+        cpu::add_distances({nullptr, pair, 2, 0, kColumns, kTile}, dtype, of_tiles);
+        alone[rules::pair_index(i, j, kRows)] = of_tiles[0];
+        alone[kPairs + rules::pair_index(i, j, kRows)] = of_tiles[1];
       }
-      x.back() = nullptr;
-      std::vector<double> sums(rules::pair_count(kRows));
-      cpu::pairwise_distances({x, kColumns, dtype}, 1024, std::vector<std::int64_t>{3},
-                              sums.data());
-      return sums;
-    };
-    CAPTURE(to_text(dtype));
-    CHECK(distances_at(32768) == distances_at(32768 + 64));
+    }
+    CHECK(together == alone);
   }
 }
 
