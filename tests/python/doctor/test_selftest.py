@@ -8,6 +8,7 @@ import os
 import re
 import time
 from datetime import timedelta
+from multiprocessing import Pipe
 from types import SimpleNamespace
 
 import pytest
@@ -16,7 +17,7 @@ import torch
 from byzccl import _C, aggregate
 from byzccl._doctor import doctor, paths, selftest, timing
 from byzccl._doctor.selftest import Job, first_host, job_of
-from ranks import free_port, run
+from ranks import free_port, listen, run
 
 
 def printed(as_json: bool = False, file=None) -> tuple[int, str]:
@@ -263,32 +264,33 @@ def test_the_other_ranks_speak_for_themselves_without_rank_0(monkeypatch, port):
         assert status == 1 and f"BROKEN: rank {rank}" in said and "rank 0" in said
 
 
-class Forked:
-    """Replaces subprocess.Popen with a fork, which avoids starting Python and importing torch."""
-
-    def __init__(self, command: list[str], env: dict[str, str]) -> None:
-        assert command[1:] == ["-m", "byzccl", "doctor", "--selftest"]
-        self.pid = os.fork()
-        if self.pid == 0:
-            os.environ.update(env)
-            os._exit(doctor.main(selftest=True))
-
-    def wait(self, timeout: float) -> None:
-        assert os.waitpid(self.pid, 0)[1] == 0
-
-    def kill(self) -> None:
-        pass
-
-
 def test_alone_it_starts_a_few_processes(monkeypatch):
-    monkeypatch.setattr(selftest.subprocess, "Popen", Forked)
+    """Ranks 1 to 3 stand in for the new processes, which would each have to import torch.
 
-    def body(_):
+    They are forked before rank 0 hosts the store, whose thread could hold a lock during a fork.
+    """
+    ours, theirs = zip(*(Pipe() for _ in range(4)), strict=True)
+
+    def popen(command, env):
+        assert command[1:] == ["-m", "byzccl", "doctor", "--selftest"]
+        pipe = ours[int(env["RANK"])]
+        pipe.send(env)
+        return SimpleNamespace(wait=lambda timeout: pipe.recv(), kill=lambda: None)
+
+    def body(rank):
+        warnings = listen()
+        if rank > 0:
+            os.environ.update(theirs[rank].recv())
         status, said = printed()
-        assert status == 0 and said.count("108 reductions") == selftest.LOCAL_RANKS == 4
-        assert re.search(r"sharded, voters of 2 +0.001 MB in", said)
+        theirs[rank].send(status)
+        # On a busy machine a rank may really be late.
+        return status, said, [line for line in warnings if " late" not in line]
 
-    run(1, body, init=False)
+    monkeypatch.setattr(selftest.subprocess, "Popen", popen)
+    (status, said, warnings), *others = run(4, body, init=False)
+    assert (status, warnings) == (0, []) and others == [(0, "", [])] * 3
+    assert said.count("108 reductions") == selftest.LOCAL_RANKS == 4
+    assert re.search(r"sharded, voters of 2 +0.001 MB in", said)
 
 
 def test_jobs_are_known_by_their_launcher():

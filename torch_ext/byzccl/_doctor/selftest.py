@@ -139,8 +139,11 @@ class Case(NamedTuple):
 
 
 def _cases(path: Path, n: int, device: torch.device) -> list[Case]:
-    if path.ranks_per_voter > 1:  # Two voters cannot outvote the outlier, and none can scatter.
-        return [Case(rule, d, dtype) for d, dtype, rule in product(SIZES, DTYPES, RULES[:2])]
+    # Two voters cannot outvote the outlier, and none can scatter. Without an explicit f, the median
+    # would warn that it tolerates no bad rank.
+    if path.ranks_per_voter > 1:
+        combinations = product(SIZES, DTYPES, ("mean", "median(f=0)"))
+        return [Case(rule, d, dtype) for d, dtype, rule in combinations]
     # "sketched" takes no median, and its mean is rounded after each addition.
     rules = ("medoid",) if path.algorithm == "sketched" else RULES
     cases = [Case(rule, d, dtype) for d, dtype, rule in product(SIZES, DTYPES, rules)]
