@@ -20,7 +20,7 @@ struct Strip {
   std::int64_t first_column = 0;
   std::int64_t columns = 0;
   std::int64_t tile = 0;  ///< columns of a tile; the last one of the strip may have fewer
-  /// If above 0, only the pairs i < split <= j are summed. It is a multiple of 4.
+  /// If above 0, only the pairs i < split <= j are summed. It is a multiple of 4 below n.
   int split = 0;
 };
 

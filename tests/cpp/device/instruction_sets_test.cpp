@@ -137,7 +137,7 @@ TEST_CASE("D has the bits of its kind in every pair, for each way to group and p
   const std::int64_t d = 512 + 37;  // more than one block, and a tail
   const std::vector<std::int64_t> ends{1};
   for (const DType dtype : test::kEveryDType) {
-    for (const int n : {3, 4, 5, 14, 31}) {
+    for (const int n : {3, 4, 5, 14, 31, 37}) {
       const auto rows = test::random_stack(n, d, dtype, 8, 1);
       on_every_target([&](std::string_view name) {
         CAPTURE(to_text(dtype), n);
