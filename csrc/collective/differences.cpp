@@ -111,6 +111,8 @@ const Field kFields[] = {
     {"weight_cap", [](const Header& h) { return value_text(weight_cap_of(h)); }, Agree::kIfFilled},
     {"lowers_f", [](const Header& h) { return true_or_false(h.lowers_f != 0); }, Agree::kIfFilled},
     {"ignored ranks", describe_ignored, Agree::kIfFilled},
+    {"history", [](const Header& h) { return true_or_false(h.has_history != 0); },
+     Agree::kIfFilled},
     {"vote", describe_vote, Agree::kNever},
     {"refusal", describe_refusal, Agree::kNever},
     {"vector", [](const Header& h) { return std::string(h.zero != 0 ? "zero" : "not zero"); },

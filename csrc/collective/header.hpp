@@ -19,7 +19,7 @@ namespace byzccl::collective {
 enum class MessageKind : std::uint8_t { kAdd, kFinish };
 
 inline constexpr std::uint32_t kMagic = 0x4c43425au;  // "ZBCL" in memory
-inline constexpr std::uint32_t kVersion = 15;
+inline constexpr std::uint32_t kVersion = 16;
 
 /// Far below the value at which incrementing a step would overflow.
 inline constexpr std::int64_t kMaxStep = std::int64_t{1} << 53;
@@ -55,7 +55,8 @@ struct Header {
   std::uint8_t ignored[32] = {};          ///< Ballot::ignored as one bit per rank, lowest first
   char kind[32] = {};                     ///< Device::kind
   char rule[192] = {};                    ///< canonical text
-  char reason[137] = {};                  ///< truncated to fit
+  char reason[136] = {};                  ///< truncated to fit
+  std::uint8_t has_history = 0;           ///< 1: Ballot::history is set
   std::uint8_t has_summary = 0;           ///< 1: the bucket's summary travels beside this header
   std::uint8_t lowers_f = 0;              ///< Ballot::lowers_f
   std::uint8_t planned = 0;               ///< CommunicatorOptions::planned

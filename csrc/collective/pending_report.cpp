@@ -134,6 +134,7 @@ void PendingReport::read(Device& device, Report& report) const {
   report.ranks_per_voter = ranks_per_voter;
   const std::vector<int> declared_zeros = report.zeros;
   selection.describe(rule, device, report);
+  if (filtered) filtered->describe(report);
   if (!adds.empty()) merge_adds(*this, device, report);
   if (norms_of_ranks) read_norms_of_ranks(*this, device, report);
   unite(report.zeros, declared_zeros);

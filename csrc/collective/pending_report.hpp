@@ -13,6 +13,7 @@
 #include "csrc/device/device.hpp"
 #include "csrc/device/planned.hpp"
 #include "csrc/pipeline/decide.hpp"
+#include "csrc/pipeline/history_step.hpp"
 
 namespace byzccl::collective {
 
@@ -46,6 +47,8 @@ struct PendingReport {
   /// The step as an int64, if the device counts it. It is negative until a graph is replayed.
   std::shared_ptr<void> step = nullptr;
   std::shared_ptr<ReplayLog> replays = nullptr;  ///< set by log_replays()
+  /// If it is set, `selection` covers only the voters that the history filter has kept.
+  std::shared_ptr<const Filtered> filtered = nullptr;
 
   /// Waits for the device and fills in `report` from the decision. An impossible NaN count does not
   /// throw here, because ranks read reports independently and one would fail alone.

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/collective/reduction.hpp"
 
+#include <algorithm>
 #include <mutex>
 #include <utility>
 
@@ -17,11 +18,17 @@ Reduction::Reduction(const Tools& tools, const Call& call, const Plan& plan, Vot
       call_(call),
       plan_(plan),
       votes_(std::move(votes)),
-      first_squares_(plan.needs_norms ? Squares::kNorms : Squares::kDistances),
+      first_squares_(tools.history != nullptr ? Squares::kUnfiltered
+                     : plan.needs_norms       ? Squares::kNorms
+                                              : Squares::kDistances),
       reader_(tools.device, tools.drain),
       checks_(tools.vectors, plan.step, tools.headers, reader_),
       checks_of_parts_(tools.parts, plan.step, tools.headers_of_parts, reader_),
       comparison_(tools.vectors, checks_, tools.parts, checks_of_parts_, reader_) {
+  if (tools.history != nullptr) {
+    const auto ignored = static_cast<int>(ignored_by(tools.headers.front()).size());
+    history_.emplace(*tools.history, call.rule, plan, votes_, ignored);
+  }
   if (!keeps_vectors()) decide(nullptr);
   if (!call.enforces) mean_ = decide_mean(votes_, tools.device);
 }
@@ -56,6 +63,7 @@ void Reduction::continue_after(const Reduction& other) {
 PendingReport Reduction::pending_report() const {
   PendingReport report{call_.rule,   selection_,           columns_,
                        nan_columns_, comparison_.healed(), of_adds_};
+  report.filtered = filtered_;
   if (all_distances_) {
     report.selection = of_adds_.front().selection;
     report.selection.distances = all_distances_;
@@ -101,19 +109,24 @@ void Reduction::share_summaries(std::span<const rules::SketchedView> own, void* 
   gather(group, checks_, {Content::kSketch, dtype}, table, row_bytes);
 }
 
-Rows Reduction::rows_of(const BucketState& state, Range columns,
+Rows Reduction::rows_of(const Votes& votes, const BucketState& state, Range columns,
                         std::vector<const void*>& x) const {
   Rows rows = state.part(columns, x);
-  x = votes_.pick(x);
+  x = votes.pick(x);
   rows.x = x;
-  if (forgets_previous_) rows.x = rows.x.first(static_cast<std::size_t>(plan_.ranks));
+  if (forgets_previous_) rows.x = rows.x.first(votes.voters.size());
   return rows;
 }
 
 void Reduction::sum_squares(const BucketState& state, Range columns, Squares squares,
                             const rules::Decision& decision, double* sums) {
   std::vector<const void*> x;
-  Rows rows = rows_of(state, columns, x);
+  if (squares == Squares::kUnfiltered) {
+    Rows rows = rows_of(history_->votes(), state, columns, x);
+    rows.x = rows.x.first(history_->votes().voters.size());  // without a previous output
+    return tools_.device.pairwise_distances(history_->measuring(), {}, rows, state.grid.tile, sums);
+  }
+  Rows rows = rows_of(votes_, state, columns, x);
   if (squares == Squares::kNorms) return tools_.device.norms(plan_, rows, state.grid.tile, sums);
   std::shared_ptr<void> centre;
   if (plan_.needs_centre && votes_.on_device) {
@@ -124,7 +137,70 @@ void Reduction::sum_squares(const BucketState& state, Range columns, Squares squ
   tools_.device.pairwise_distances(plan_, decision, rows, state.grid.tile, sums);
 }
 
+void Reduction::sketch_for_history(const BucketState& state) {
+  if (!history_) return;
+  const Timed timed(tools_.phases.distances, state.index);
+  std::vector<const void*> x;
+  history_->sketch(tools_.device, rows_of(votes_, state, state.held, x), state.index,
+                   state.held.begin);
+}
+
+/// The filter decides on the host, because the voters that remain determine the later messages.
+void Reduction::filter_by_history(const SourceOfSums& sums) {
+  using enum HistoryStep::Columns;
+  Subgroup& group = tools_.vectors;
+  std::vector<double> pairs =
+      read_sums(sums(Squares::kUnfiltered, {}), sums_count(plan_, Squares::kUnfiltered));
+  const bool has_owners = call_.algorithm == Algorithm::kSharded;
+  std::vector<double> record =
+      history_->record((has_owners ? group.size() : 1) * tools_.parts.size());
+  records_.resize(record.size() * group.size());
+  std::ranges::copy(record, records_.begin() + std::ssize(record) * group.rank());
+  {
+    const Timed timed(tools_.phases.gather);
+    exchange({Content::kHeld}, group.gathering(records_.data(), record.size() * sizeof(double)),
+             true);
+  }
+  record = history_->merge(records_, has_owners ? kDisjoint : kSame);
+  if (tools_.parts.size() > 1) add_other_parts(pairs, record);
+  {
+    // Ranks that were told different things would expect different messages, and blame each other.
+    const Timed timed(tools_.phases.gather);
+    comparison_.run();
+  }
+  const Timed timed(tools_.phases.select);
+  filtered_ = history_->decide(pairs, narrowest_, std::move(record), tools_.device);
+  if (!filtered_) return;
+  plan_ = filtered_->plan;
+  votes_ = filtered_->votes;
+}
+
+/// Extends the distances and the merged record from this rank's part to the whole vectors.
+void Reduction::add_other_parts(std::vector<double>& pairs, std::vector<double>& record) {
+  std::vector<double> own = pairs;
+  own.insert(own.end(), record.begin(), record.end());
+  const Sums on_device{tools_.device.allocate(own.size() * sizeof(double))};
+  tools_.device.write(on_device.memory.get(), own.data(), own.size() * sizeof(double));
+  const std::vector<double> all = read_sums(gather_parts(on_device, own.size()), own.size());
+  std::ranges::fill(pairs, 0);
+  std::vector<double> records;
+  for (auto next = all.begin(); next != all.end(); next += std::ssize(record)) {
+    for (double& pair : pairs) pair += *next++;
+    records.insert(records.end(), next, next + std::ssize(record));
+  }
+  record = history_->merge(records, HistoryStep::Columns::kDisjoint);
+}
+
+/// Returns [sums.shards, count] on the host.
+std::vector<double> Reduction::read_sums(const Sums& sums, std::size_t count) const {
+  reader_.await_vectors();  // Unlike the read, this has a timeout.
+  std::vector<double> values(count * sums.shards);
+  tools_.device.read(values.data(), sums.memory.get(), values.size() * sizeof(double));
+  return values;
+}
+
 void Reduction::decide(const SourceOfSums& sums) {
+  if (history_) filter_by_history(sums);
   const SourceOfSums over_all_parts = [&](Squares squares, const rules::Decision& decision) {
     return gather_parts(sums(squares, decision), sums_count(plan_, squares));
   };
@@ -156,7 +232,7 @@ void Reduction::combine(const BucketState& state, Range columns, void* out) {
   if (columns.size() == 0) return;
   const Timed timed(tools_.phases.combine, state.index);
   std::vector<const void*> x;
-  const Rows rows = rows_of(state, columns, x);
+  const Rows rows = rows_of(call_.enforces ? votes_ : mean_.votes, state, columns, x);
   tools_.device.combine(applied().plan, applied().decision(), rows, out);
 }
 

@@ -24,6 +24,7 @@
 #include "csrc/collective/subgroup.hpp"
 #include "csrc/device/device.hpp"
 #include "csrc/pipeline/decide.hpp"
+#include "csrc/pipeline/history_step.hpp"
 #include "csrc/pipeline/phases.hpp"
 
 namespace byzccl::collective {
@@ -45,6 +46,7 @@ struct Tools {
   /// Sends the header of the exchange's next task, if the path allows it and the task is waiting.
   std::function<void()> send_next_header;
   const std::int64_t* device_step = nullptr;  ///< PlannedDevice::step(), if there is one
+  HistoryFilter* history = nullptr;           ///< Ballot::history
 };
 
 /// Whether each bucket of an exchange has its own decision, so that its result need not wait.
@@ -108,8 +110,8 @@ class Reduction {
   /// @param plan  the rule's plan for the participating voters
   Reduction(const Tools& tools, const Call& call, const Plan& plan, Votes votes);
 
-  /// Whether the rule needs norms or distances, so that the vectors are kept until finish().
-  bool keeps_vectors() const { return plan_.needs_norms || plan_.needs_distances; }
+  /// Whether norms or distances are needed, so that the vectors are kept until finish().
+  bool keeps_vectors() const { return history_ || plan_.needs_norms || plan_.needs_distances; }
   bool decides_per_bucket() const {
     return collective::decides_per_bucket(plan_, call_.algorithm, tools_.vectors.path());
   }
@@ -135,6 +137,8 @@ class Reduction {
   /// Computes `sums` [sums_count()] over `columns`, which this rank must hold.
   void sum_squares(const BucketState& state, Range columns, Squares squares,
                    const rules::Decision& decision, double* sums);
+  /// Gives the history filter, if there is one, the columns that this rank holds of a bucket.
+  void sketch_for_history(const BucketState& state);
   /// Whether add() has already measured sums of this kind, and they are still valid.
   bool is_measured(Squares squares) const {
     return squares == first_squares_ && !forgets_previous_;
@@ -165,8 +169,8 @@ class Reduction {
 
   const Tools tools_;
   const Call& call_;
-  const Plan plan_;
-  const Votes votes_;
+  Plan plan_;  ///< In decide(), the history filter may replace it and the voters.
+  Votes votes_;
   /// The kind of sums that add() measures, which is the kind that decide() asks for first.
   const Squares first_squares_;
   const MessageReader reader_;
@@ -180,8 +184,15 @@ class Reduction {
   friend class SumChecks;
 
   /// Returns `columns` of the voters' vectors, which this rank holds. The result points into `x`.
-  Rows rows_of(const BucketState& state, Range columns, std::vector<const void*>& x) const;
+  Rows rows_of(const Votes& votes, const BucketState& state, Range columns,
+               std::vector<const void*>& x) const;
+  void filter_by_history(const SourceOfSums& sums);
+  void add_other_parts(std::vector<double>& pairs, std::vector<double>& record);
+  std::vector<double> read_sums(const Sums& sums, std::size_t count) const;
 
+  std::optional<HistoryStep> history_;
+  std::vector<double> records_;  // [ranks] HistoryStep::record(), which may arrive after a failure
+  std::shared_ptr<const Filtered> filtered_;
   Selection selection_;
   std::shared_ptr<void> all_distances_;        // D, summed by keep_bucket_decision()
   Selection mean_;                             // only if the rule is not enforced

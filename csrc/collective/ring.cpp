@@ -17,6 +17,7 @@
 //     6. Compare.   With the option `integrity`, the ranks compare vectors and results by digest.
 //
 // A rule without norms or distances decides before the first bucket; 4 then follows 1 in each add.
+// A history filter runs 2 and 3 for itself first, and may leave the rule fewer vectors.
 
 #include <algorithm>
 #include <deque>
@@ -50,7 +51,10 @@ class Ring final : public Reduction {
       }
     }
     if (keeps_vectors()) {
-      measuring_.start([this, &add] { measure(add, {}); });  // 2.
+      measuring_.start([this, &add] {
+        measure(add, {});  // 2.
+        sketch_for_history(add);
+      });
     } else {
       combine_wanted(add);  // 4.
     }

@@ -19,6 +19,7 @@
 //
 // A rule without norms or distances decides before the first bucket; 5 then follows 1 in each add.
 // If the rule decides per bucket, 2 to 5 do.
+// A history filter runs 2 to 4 for itself first, and may leave the rule fewer vectors.
 
 #include <algorithm>
 #include <deque>
@@ -177,7 +178,10 @@ class Sharded final : public Reduction {
   }
 
   void start_measuring(Add& add) {
-    measuring_.start([this, &add] { measure(add, first_squares_, {}); });
+    measuring_.start([this, &add] {
+      measure(add, first_squares_, {});
+      sketch_for_history(add);
+    });
   }
 
   void measure(Add& add, Squares squares, const rules::Decision& decision) {

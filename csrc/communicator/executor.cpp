@@ -276,7 +276,8 @@ collective::Tools Executor::tools_for(Request& request) {
       .budget = request.budget,
       .drain = [this, &request] { drain_device(request); },
       .send_next_header = [this, &request] { send_next_header(request); },
-      .device_step = agreement_.plan_check().device_step()};
+      .device_step = agreement_.plan_check().device_step(),
+      .history = request.ballot.history.get()};
 }
 
 Report Executor::report_of(const Request& request) {

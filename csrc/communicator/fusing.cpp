@@ -85,6 +85,7 @@ std::string Fusing::why_not_fusable(const collective::Tools& tools, const Asked&
   std::string reason = why_not_fused(path_, {.operation = asked.call.operation,
                                              .algorithm = asked.call.algorithm,
                                              .enforces = asked.call.enforces,
+                                             .has_history = tools.history != nullptr,
                                              .has_unequal_votes = !asked.votes.are_plain()});
   if (reason.empty()) reason = self_test(tools);
   return reason;

@@ -47,7 +47,9 @@ Declaration declare(const Task& task, MessageKind message, const Path& path) {
                  sizeof(header.rule) - 1, " characters, this one has ",
                  request.call.rule_text.size());
     if (!request.reduction) {
-      check(path, {.rule = &request.call.rule, .algorithm = request.call.algorithm});
+      check(path, {.rule = &request.call.rule,
+                   .algorithm = request.call.algorithm,
+                   .has_history = request.ballot.history != nullptr});
       check_ballot(request.ballot, request.call.rule, path.voters);
       collective::write_ballot(request.ballot, header);
     }

@@ -80,6 +80,8 @@ constexpr Feature kOtherOperation{"`reduce`, `reduce_scatter`",
     [](const Query& q) { return q.use.operation != Operation::kAllReduce; }, operation_of};
 constexpr Feature kNotEnforced{"`enforce=False`",
     [](const Query& q) { return !q.use.enforces; }};
+constexpr Feature kHistory{"`history`",
+    [](const Query& q) { return q.use.has_history; }};
 constexpr Feature kPrevious{"`previous`",
     [](const Query& q) { return q.use.has_previous; }};
 constexpr Feature kUnequalVotes{"unequal `weights`, absent ranks",
@@ -132,6 +134,9 @@ constexpr Conflict kConflicts[] = {
     {&kSketched, &kAudited,
      "the algorithm sketched cannot be audited, because no rank holds the vectors of others: use "
      "integrity \"checked\", or the algorithm sharded"},
+    {&kHistory, &kSketched,
+     "history needs the algorithm sharded or ring, in which ranks receive each other's vectors"},
+    {&kHistory, &kPlanned, "history cannot be combined with planned: the hosts run the filter"},
     {&kAnyPath, &kNeedsOwn, "{} gives every rank another result: it is for aggregate() alone"},
     {&kPlanned, &kIntegrity,
      "planned cannot be combined with integrity \"{}\": the hosts compare checksums in every call"},
@@ -201,6 +206,7 @@ constexpr Conflict kConflicts[] = {
     {&kFused, &kReduce, "only all_reduce and reduce_scatter can"},
     {&kFused, &kSketched, "the algorithm is sketched"},
     {&kFused, &kNotEnforced, "the rule is not enforced"},
+    {&kFused, &kHistory, "the hosts run the history filter"},
     {&kFused, &kVoters, "several ranks vote as one"},
     {&kFused, &kParts, "vectors lie in parts"},
     {&kFused, &kUnequalVotes, "not all vectors count alike"},

@@ -24,6 +24,7 @@ struct Use {
   int root = 0;
   std::optional<Algorithm> algorithm = std::nullopt;  ///< It replaces that of the path.
   bool enforces = true;                               ///< as Ballot::enforce
+  bool has_history = false;                           ///< Ballot::history is set.
   bool has_previous = false;                          ///< The caller passes a previous output.
   bool has_unequal_votes = false;     ///< Weights differ, or some vector does not participate.
   bool abstains_unannounced = false;  ///< This rank stays out, and no device would learn of it.

@@ -9,6 +9,7 @@
 #include "csrc/device/cpu/convert.hpp"
 #include "csrc/device/cpu/digest.hpp"
 #include "csrc/device/cpu/loops.hpp"
+#include "csrc/pipeline/history_step.hpp"
 #include "csrc/pipeline/local_plan.hpp"
 #include "csrc/pipeline/local_selection.hpp"
 
@@ -73,27 +74,49 @@ void combine_segments(const Plan& plan, const rules::Decision& decision, const S
   decision.outcome->nan_columns = nan_columns;
 }
 
-}  // namespace
+/// Runs the filter as a rank of `ring` does.
+std::shared_ptr<const Filtered> filter_locally(const Segment& whole, HistoryStep step) {
+  const auto device = make_cpu_device();
+  const Votes& votes = step.votes();
+  step.sketch(*device, {votes.pick(whole.x), whole.d, whole.dtype}, 0, 0);
+  Phases unreported;
+  const Selection measured = decide_locally(step.measuring(), votes, Segments({&whole, 1}),
+                                            votes.voters, *device, unreported);
+  const auto* const D = static_cast<const double*>(measured.distances.get());
+  const int n = measured.plan.n;
+  std::vector<double> pairs(rules::pair_count(n));
+  for (int i = 0; i < n; ++i) {
+    for (int j = i + 1; j < n; ++j) pairs[rules::pair_index(i, j, n)] = D[i * n + j];
+  }
+  return step.decide(pairs, whole.dtype, step.record(1), *device);
+}
 
-void aggregate_segments(std::span<const Segment> segments, const Rule& rule, const Caller& caller,
-                        Report* report) {
+/// @param history  may be null; otherwise there is one segment
+void aggregate_behind(HistoryFilter* history, std::span<const Segment> segments, const Rule& rule,
+                      const Caller& caller, Report* report) {
   BYZCCL_CHECK(!segments.empty(), "aggregate needs at least one segment");
   const Segment& first = segments.front();
-  const Votes votes = local_votes(first.x.size(), caller);
-  const Plan plan = local_plan(first.x, first.d, rule, votes, caller, cpu_plan);
+  Votes votes = local_votes(first.x.size(), caller);
+  Plan plan = local_plan(first.x, first.d, rule, votes, caller, cpu_plan);
   for (const Segment& segment : segments.subspan(1)) {
     BYZCCL_CHECK(segment.x.size() == first.x.size(), "every segment must have n = ", first.x.size(),
                  " vectors, got ", segment.x.size());
     check_vectors("aggregate", segment.x, segment.d);
   }
-  std::vector<int> rows = votes.voters;
-  if (plan.needs_previous && std::ranges::all_of(segments, has_finite_previous)) {
-    rows.push_back(SegmentReader::kPrevious);
-  }
   std::vector<int> zeros;  // found first, because `out` may be one of the vectors
   for (const int voter : votes.voters) {
     const auto zero = [&](const Segment& s) { return is_zero(s.x[voter], s.d, s.dtype); };
     if (report != nullptr && std::ranges::all_of(segments, zero)) zeros.push_back(voter);
+  }
+  std::shared_ptr<const Filtered> filtered;
+  if (history != nullptr) filtered = filter_locally(first, {*history, rule, plan, votes, 0});
+  if (filtered) {
+    plan = filtered->plan;
+    votes = filtered->votes;
+  }
+  std::vector<int> rows = votes.voters;
+  if (plan.needs_previous && std::ranges::all_of(segments, has_finite_previous)) {
+    rows.push_back(SegmentReader::kPrevious);
   }
   // An origin cancels in the distance between two vectors, so those are measured without a copy.
   const Segments all(segments, plan.lines == plan.n && !plan.has_pre_aggregations());
@@ -113,7 +136,28 @@ void aggregate_segments(std::span<const Segment> segments, const Rule& rule, con
   report->d = all.columns();
   phases.describe_local(*report);
   selection.describe(rule, *device, *report);
+  if (filtered) filtered->describe(*report);
   report->zeros = std::move(zeros);
+}
+
+}  // namespace
+
+void aggregate_segments(std::span<const Segment> segments, const Rule& rule, const Caller& caller,
+                        Report* report) {
+  aggregate_behind(nullptr, segments, rule, caller, report);
+}
+
+Report aggregate_with_history(std::span<const void* const> x, std::int64_t d, DType dtype,
+                              const Rule& rule, HistoryFilter& history, void* out,
+                              const Caller& caller) {
+  BYZCCL_CHECK(std::ssize(x) <= kMaxVectors, "a history filter takes at most ", kMaxVectors,
+               " vectors, got ", x.size());
+  BYZCCL_CHECK(!row_of(rule.kind).needs_own, to_text(rule),
+               " needs the caller's own vector, which a history filter may leave out");
+  const Segment whole[] = {{x, d, dtype, out, caller.previous}};
+  Report report;
+  aggregate_behind(&history, whole, rule, caller, &report);
+  return report;
 }
 
 Report explain(std::span<const void* const> x, std::int64_t d, DType dtype, const Rule& rule,

@@ -25,8 +25,9 @@ namespace byzccl {
 
 /// Which squares are summed over the columns of the pre-aggregated rows.
 enum class Squares : std::uint8_t {
-  kNorms,      ///< squares of each row, before it is scaled
-  kDistances,  ///< squared differences of each pair of rows
+  kNorms,       ///< squares of each row, before it is scaled
+  kDistances,   ///< squared differences of each pair of rows
+  kUnfiltered,  ///< the same for the voters' own vectors, which only a HistoryStep asks for
 };
 
 /// The number of sums of that kind.

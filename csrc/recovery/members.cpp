@@ -48,6 +48,7 @@ void Members::spread(std::vector<double>& values, double lost) const {
 
 Ballot Members::for_core(Ballot ballot) const {
   if (ballot.budget && !are_all()) ballot.budget->forget_loaded_ranks();
+  if (ballot.history && !are_all()) ballot.history->renumber(voters().size, voters().ranks);
   if (ballot.ignored.empty()) return ballot;
   const std::vector<int> left = voters().ranks;
   std::vector<int> ignored;
@@ -73,6 +74,7 @@ Report Members::for_callers(Report report) const {
   const std::vector<int>& left = rows.ranks;
   rows.spread(report.weights, 0);
   report.zeros = rows.named(std::move(report.zeros));
+  report.filtered = rows.named(std::move(report.filtered));
   report.n = rows.size;
   report.participating = rows.named(std::move(report.participating));
   // After `bucketing`, these fields are indexed by bucket and not by voter.

@@ -7,7 +7,6 @@ namespace byzccl {
 namespace {
 
 constexpr int kLeastVoters = 3;
-constexpr double kMomentumAgainstAttackers = 0.5;
 
 /// Prefers whole nodes, because ranks of one node fail together and exchange data cheaply.
 int fewest_ranks_per_voter(const Cluster& cluster) {
@@ -43,8 +42,19 @@ Rule rule_against(Threat threat, int voters) {
   }
   BYZCCL_CHECK(voters >= kLeastVoters, R"(against="attackers" needs at least )", kLeastVoters,
                " ranks or voters, so that the honest ones are a majority, got ", voters);
-  // docs/results/accuracy.md has the comparison from which this rule and its momentum are taken.
+  // docs/results/accuracy.md has the comparison from which this rule is taken.
   return Rule::parse(concat("arc+nnm+geometric_median(f=", f, ")"));
+}
+
+bool is_rule_against_attackers(const Rule& rule) {
+  Rule with_same_f = rule_against(Threat::kAttackers, kLeastVoters);
+  with_same_f.f = rule.f;
+  return rule == with_same_f;
+}
+
+bool keeps_history(const CommunicatorOptions& options, double momentum) {
+  return momentum == 0 && options.algorithm != Algorithm::kSketched && !options.planned &&
+         options.fused != Fused::kRequire;
 }
 
 Setting setting_against(Threat threat, const Cluster& cluster) {
@@ -58,7 +68,7 @@ Setting setting_against(Threat threat, const Cluster& cluster) {
     options.algorithm = Algorithm::kSharded;
     options.integrity = Integrity::kAudited;
     options.fused = Fused::kNever;  // Fused kernels let ranks write to each other's memory.
-    setting.momentum = kMomentumAgainstAttackers;
+    setting.history = true;
   }
   options.ranks_per_voter =
       cluster.ranks_per_voter != 0 ? cluster.ranks_per_voter : fewest_ranks_per_voter(cluster);

@@ -42,6 +42,12 @@ void aggregate(std::span<const void* const> x, std::int64_t d, DType dtype, cons
 Report explain(std::span<const void* const> x, std::int64_t d, DType dtype, const Rule& rule,
                void* out = nullptr, const Caller& caller = {});
 
+/// Like explain(), behind a filter whose history it advances. Vector i must come from the same rank
+/// in every call, and n is at most kMaxVectors.
+Report aggregate_with_history(std::span<const void* const> x, std::int64_t d, DType dtype,
+                              const Rule& rule, HistoryFilter& history, void* out,
+                              const Caller& caller = {});
+
 /// Applies only the pre-aggregations to the vectors x [n, d], on the CPU, and writes the resulting
 /// rows to out [m, d]. m = plan(before, n).n, which is n or the number of buckets.
 ///

@@ -12,6 +12,7 @@
 #include <byzccl/digest.hpp>
 #include <byzccl/dtype.hpp>
 #include <byzccl/error.hpp>
+#include <byzccl/history_filter.hpp>
 #include <byzccl/limits.hpp>
 #include <byzccl/local_transport.hpp>
 #include <byzccl/meeting_failure.hpp>

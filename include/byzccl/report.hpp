@@ -92,6 +92,9 @@ struct Report {
   std::vector<BucketReport> buckets;  ///< one for each decision
   std::vector<double> step_reach;     ///< [n] what each vector has spent in this step so far
   double typical_step_reach = 0;      ///< the budget is the rule's threshold times this
+
+  /// The vectors that a HistoryFilter has left out, ascending. They participate, and are flagged.
+  std::vector<int> filtered;
 };
 
 }  // namespace byzccl

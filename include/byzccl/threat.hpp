@@ -32,14 +32,23 @@ struct Cluster {
 struct Setting {
   Rule rule;
   CommunicatorOptions options;
-  double momentum = 0;    ///< the momentum of each rank's gradient, where the caller can keep it
+  double momentum = 0;    ///< the momentum of each rank's gradient; no threat needs one
   bool lowers_f = false;  ///< as in Ballot
+  bool history = false;   ///< whether a training loop should pass a Ballot::history
 };
 
 /// Returns the rule against `threat` for so many voters, with f = max(1, voters / 4). One or two
 /// voters have no majority, and get the plain mean against faults.
 /// @throws InvalidArgument for fewer than three voters against attackers
 Rule rule_against(Threat threat, int voters);
+
+/// Whether this is the rule against attackers, with any f. Behind a HistoryFilter, the plain mean
+/// takes its place for as long as the data look IID.
+bool is_rule_against_attackers(const Rule& rule);
+
+/// Whether Setting::history still applies after the caller has changed these parts of the setting.
+/// Momentum replaces the filter, and some options exclude it.
+bool keeps_history(const CommunicatorOptions& options, double momentum);
 
 /// Returns the whole setting against `threat`. The caller may change any part of it.
 /// @throws InvalidArgument as rule_against(), or if the ranks cannot be divided into voters

@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include <byzccl/history_filter.hpp>
 #include <byzccl/step_budget.hpp>
 #include <memory>
 #include <optional>
@@ -50,6 +51,9 @@ struct Ballot {
   /// The budget of the training step to which this reduction belongs. If it is null, an Exchange
   /// that decides per bucket is one step, with a budget that the communicator keeps.
   std::shared_ptr<StepBudget> budget = nullptr;
+  /// The filter in front of the rule, on all ranks or on none. It needs `Algorithm::kSharded` or
+  /// `kRing` without plans, and keeps the reduction from being fused.
+  std::shared_ptr<HistoryFilter> history = nullptr;
 };
 
 }  // namespace byzccl

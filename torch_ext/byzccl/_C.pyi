@@ -76,6 +76,7 @@ class Report:
     ranks_per_voter: Final[int]
     norms: Final[list[float]]
     zeros: Final[list[int]]
+    filtered: Final[list[int]]
     nan_columns: Final[int]
     healed: Final[list[tuple[int, list[int]]]]
     bytes_sent: Final[int]
@@ -103,6 +104,15 @@ class Exchange:
     def refuse(self, mistake: str) -> None: ...
     def finish(self) -> Pending: ...
 
+class HistoryFilter:
+    def __init__(self, seed: int | None) -> None: ...
+    def aggregate(self, stack: Tensor, rule: Rule, step: int) -> tuple[Tensor, Report]: ...
+    def state(self) -> list[float]: ...
+    def load(self, state: Sequence[float]) -> None: ...
+
+def keeps_history(options: CommunicatorOptions, momentum: float) -> bool: ...
+def check_history(options: CommunicatorOptions) -> None: ...
+
 class StepBudget:
     def __init__(self) -> None: ...
     def begin_step(self) -> None: ...
@@ -123,6 +133,7 @@ class Ballot:
         ignored: Sequence[int] = (),
         lowers_f: bool = False,
         budget: StepBudget | None = None,
+        history: HistoryFilter | None = None,
     ) -> None: ...
 
 class Wire:
@@ -328,6 +339,7 @@ class ReducerHook:
         enforce: bool = True,
         keeps_launch_order: bool = False,
         lowers_f: bool = False,
+        history: HistoryFilter | None = None,
     ) -> None: ...
     budget: Final[StepBudget]
     begun: Final[int]

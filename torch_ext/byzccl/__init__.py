@@ -60,6 +60,7 @@ from byzccl.errors import (
     SuspectError,
     TransportError,
 )
+from byzccl.history import HistoryFilter
 from byzccl.local import aggregate, explain, pre_aggregate
 from byzccl.models import robustify
 from byzccl.node import Collected, Node
@@ -79,6 +80,7 @@ __all__ = [
     "DriftError",
     "Error",
     "Exchange",
+    "HistoryFilter",
     "InvalidArgument",
     "MismatchError",
     "NcclError",

@@ -25,10 +25,12 @@ from byzccl._inputs.arguments import (
     integer_of,
     optional_tensor_of,
     tensor_of,
+    type_name,
     words_of,
 )
 from byzccl._inputs.timeouts import Timeout, resolve
 from byzccl.errors import Error, InvalidArgument, TransportError
+from byzccl.history import HistoryFilter
 from byzccl.machine import Machine, this_machine, with_index
 from byzccl.options import (
     CommunicatorKeywords,
@@ -143,15 +145,18 @@ class Communicator:
         tensor: torch.Tensor,
         rule: RuleLike,
         previous: torch.Tensor | None = None,
+        *,
+        history: HistoryFilter | None = None,
         **vote: Unpack[VoteKeywords],
     ) -> Pending:
         """Replaces `tensor` by the aggregate over all ranks, bitwise identical on every rank.
 
         `previous` is for centered_clipping only: the rule's output of the previous step. It must be
         the same on all ranks and must not overlap `tensor`. Do not change it until the reduction is
-        done. byzccl.options.StepOptions describes the keywords.
+        done. `history` puts that filter in front of the rule, on all ranks or on none.
+        byzccl.options.StepOptions describes the other keywords.
         """
-        return self._all_reduce(tensor, rule, previous, self._ballot("all_reduce", vote))
+        return self._all_reduce(tensor, rule, previous, self._ballot("all_reduce", vote, history))
 
     def _all_reduce(
         self, tensor: torch.Tensor, rule: RuleLike, previous: torch.Tensor | None, ballot: _C.Ballot
@@ -180,13 +185,17 @@ class Communicator:
         output: torch.Tensor,
         input: torch.Tensor,
         rule: RuleLike,
+        *,
+        history: HistoryFilter | None = None,
         **vote: Unpack[VoteKeywords],
     ) -> Pending:
         """Writes this rank's part of the aggregate of the inputs [d] to `output` [d / n].
 
         The keywords are those of all_reduce().
         """
-        return self._reduce_scatter(output, input, rule, self._ballot("reduce_scatter", vote))
+        return self._reduce_scatter(
+            output, input, rule, self._ballot("reduce_scatter", vote, history)
+        )
 
     def _reduce_scatter(
         self, output: torch.Tensor, input: torch.Tensor, rule: RuleLike, ballot: _C.Ballot
@@ -200,13 +209,15 @@ class Communicator:
         return Pending(self._open().reduce_scatter(flat, source, core, ballot), self, target, flat)
 
     @shows(VoteKeywords)
-    def begin(self, rule: RuleLike, **vote: Unpack[VoteKeywords]) -> Exchange:
+    def begin(
+        self, rule: RuleLike, *, history: HistoryFilter | None = None, **vote: Unpack[VoteKeywords]
+    ) -> Exchange:
         """Begins an exchange: add() each bucket, a contiguous tensor, then call finish().
 
         The rule selects once, over everything that was added. Finish one exchange before you begin
         the next. The keywords are those of all_reduce(), and apply to all buckets.
         """
-        return self._begin(rule, self._ballot("begin", vote))
+        return self._begin(rule, self._ballot("begin", vote, history))
 
     def _begin(self, rule: RuleLike, ballot: _C.Ballot) -> Exchange:
         with self._given():
@@ -271,9 +282,13 @@ class Communicator:
         """Reports an error to the other ranks in place of a call that this rank cannot make."""
         self._open().refuse(mistake)
 
-    def _ballot(self, method: str, vote: VoteKeywords) -> _C.Ballot:
+    def _ballot(self, method: str, vote: VoteKeywords, history: HistoryFilter | None) -> _C.Ballot:
         with self._given():
-            return StepOptions(**complete(method, VoteKeywords, vote))._ballot()
+            if not isinstance(history, HistoryFilter | None):
+                got = type_name(history)
+                raise InvalidArgument(f"history must be a byzccl.HistoryFilter or None, got {got}")
+            step = StepOptions(**complete(method, VoteKeywords, vote))
+            return step._ballot(history=None if history is None else history._core)
 
     def _fail(self, error: TransportError) -> None:
         """Stores a copy without the traceback, which would keep the caller's locals alive."""

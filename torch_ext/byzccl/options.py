@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 
 from byzccl import _C
-from byzccl._inputs.arguments import integer_of, shortened, text_of
+from byzccl._inputs.arguments import count_of, integer_of, shortened, text_of
 from byzccl._inputs.timeouts import Timeout, in_milliseconds, resolve
 from byzccl._inputs.votes import WEIGHT_CAP, flag_of, number_of
 from byzccl.errors import InvalidArgument
@@ -244,8 +244,8 @@ class StepOptions:
 
     momentum: float = _DefaultNumber(0)
     """Under DDP, each rank sends `m = momentum * m + (1 - momentum) * gradient` instead of its
-    gradient, so that honest ranks are closer to each other. The optimizer then needs no momentum of
-    its own (docs/guide/ddp.md)."""
+    gradient, so that honest ranks are closer to each other. It comes on top of the optimizer's
+    momentum, so turn that off (docs/guide/ddp.md). Against attackers it replaces `history`."""
 
     compress: str | None = None
     """Under DDP, "bf16" or "fp16": wider gradients are sent and compared in that dtype, as under
@@ -264,6 +264,15 @@ class StepOptions:
     code (docs/guide/choosing.md). Against faults, a step with too few participants for the rule
     lowers its f, down to their plain mean."""
 
+    history: bool = cast(bool, _DefaultFalse())
+    """Puts a filter in front of the rule that leaves out up to f ranks whose gradients deviate
+    steadily (docs/rules.md, section 11). It needs the algorithm "sharded" or "ring", without
+    `planned`. On a CUDA device each reduction then waits for the device."""
+
+    history_seed: int | None = None
+    """For `history`: the seed of its sketches, from 0 to 2^63 - 1, which makes a run repeatable.
+    With None each rank draws a secret seed, so that no bias can be fitted to the sketches."""
+
     @property
     def _lowers_f(self) -> bool:
         return self.against is not None and _lowers_f(self.against)
@@ -279,13 +288,22 @@ class StepOptions:
             enforce=flag_of(self.enforce, "enforce"),
             survive=flag_of(self.survive, "survive"),
             momentum=number_of(self.momentum, "momentum"),
+            history=not is_default(self.history) and flag_of(self.history, "history"),
         )
+        if self.history_seed is not None:
+            vars(self)["history_seed"] = count_of(self.history_seed, "history_seed")
+            if not self.history:
+                raise InvalidArgument("history_seed needs history=True")
+
+    def _new_history(self) -> _C.HistoryFilter | None:
+        return _C.HistoryFilter(self.history_seed) if self.history else None
 
     def _ballot(
         self,
         finds_zeros: bool = False,
         ignored: Sequence[int] = (),
         budget: _C.StepBudget | None = None,
+        history: _C.HistoryFilter | None = None,
     ) -> _C.Ballot:
         return _C.Ballot(
             self.participating,
@@ -296,6 +314,7 @@ class StepOptions:
             ignored=ignored,
             lowers_f=self._lowers_f,
             budget=budget,
+            history=history,
         )
 
 
@@ -351,6 +370,8 @@ class TrainingKeywords(_ProtocolKeywords, VoteKeywords, total=False):
     algorithm: str
     timeout: Timeout
     fused: str
+    history: bool
+    history_seed: int | None
 
 
 class FsdpKeywords(TrainingKeywords, total=False):
@@ -398,7 +419,16 @@ _UNSUPPORTED: dict[type, dict[str, str]] = {
         "enforce": "needs reports, and the calls of a process group give none",
         "survive": "cannot apply: the inner backend needs all ranks",
         **dict.fromkeys(
-            ("weights", "participating", "weight_cap", "momentum", "compress", "robust_buffers"),
+            (
+                "weights",
+                "participating",
+                "weight_cap",
+                "momentum",
+                "compress",
+                "robust_buffers",
+                "history",
+                "history_seed",
+            ),
             "is for robustify: a process group cannot tell gradients from other sums",
         ),
     },

@@ -130,6 +130,8 @@ class Report:
     """[n] how much of that budget each vector has spent in this step; empty without a budget."""
     typical_step_reach: float = 0.0
     """The budget is the rule's threshold times this."""
+    filtered: tuple[int, ...] = ()
+    """The rows that the history filter has left out, ascending. They are also in `flagged`."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(_compatibility.report_fields(state))
@@ -170,6 +172,7 @@ def read(raw: _C.Report) -> Report:
         distances=distances.reshape(rows, rows),
         broken=tuple(raw.broken),
         flagged=tuple(raw.flagged),
+        filtered=tuple(raw.filtered),
         nan_columns=raw.nan_columns,
         healed=tuple(Healed(owner, tuple(ranks)) for owner, ranks in raw.healed),
         bytes_sent=raw.bytes_sent,

@@ -37,6 +37,9 @@ struct DataParallelOptions {
   std::optional<at::ScalarType> compress = std::nullopt;
   bool enforce = true;
   bool lowers_f = false;  ///< as Ballot::lowers_f
+  /// Whether a HistoryFilter precedes the rule. With nullopt, keeps_history() decides.
+  std::optional<bool> history = false;
+  std::optional<std::uint64_t> history_seed = std::nullopt;  ///< that filter's seed
 
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
@@ -49,7 +52,8 @@ struct DataParallelOptions {
     return {.rule = setting.rule,
             .communicator = std::move(setting.options),
             .momentum = setting.momentum,
-            .lowers_f = setting.lowers_f};
+            .lowers_f = setting.lowers_f,
+            .history = setting.history ? std::nullopt : std::optional(false)};
   }
 };
 

@@ -51,7 +51,8 @@ struct ReducerHookOptions {
   /// Makes the hook wait until each bucket's work is enqueued on the device. Set it if the backward
   /// pass also launches NCCL collectives, because NCCL needs one launch order on all ranks.
   bool keeps_launch_order = false;
-  bool lowers_f = false;  ///< as Ballot::lowers_f
+  bool lowers_f = false;                             ///< as Ballot::lowers_f
+  std::shared_ptr<HistoryFilter> history = nullptr;  ///< as Ballot::history
 };
 
 /// Statistics over all steps of a hook.
@@ -152,6 +153,8 @@ class ReducerHook {
   NamedTensors momentum() const;
   /// The budget of this hook's steps, for a checkpoint. Call counts() before you read its history.
   StepBudget& budget();
+  /// The history filter, for a checkpoint; null if there is none.
+  std::shared_ptr<HistoryFilter> history() const;
   /// Restores saved state. Its tensors are in the order in which the parameters lie in memory.
   /// @throws InvalidArgument if a name or shape does not match the model
   void load(StepCounts counts, const NamedTensors& previous_outputs,

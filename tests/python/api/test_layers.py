@@ -14,7 +14,7 @@ LAYERS = [  # from the bottom up
     "_C errors machine _compiler",
     "_compatibility _inputs",
     "rule report options _page",
-    "catalog column_rules distance_rules pre_aggregations local",
+    "catalog column_rules distance_rules pre_aggregations local history",
     "_distributed communicator pending",
     "attack backend collectives functional node _doctor _training",
     "_watch",

@@ -290,3 +290,24 @@ def test_a_rank_that_dies_is_reported():
         assert 2 in caught.value.suspects
 
     on_gpus(3, body, lost=(2,))
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "integrity", "rule"),
+    [("sharded", "audited", "arc+nnm+geometric_median(f=1)"), ("ring", "none", "mda(f=1)")],
+)
+def test_the_history_filter_decides_as_on_the_cpu(algorithm, integrity, rule):
+    def body(rank):
+        communicator = byzccl.Communicator(algorithm=algorithm, integrity=integrity, device="cuda")
+        history, on_cpu = byzccl.HistoryFilter(), byzccl.HistoryFilter()
+        for step in range(6):
+            rows = torch.randn(3, 600, generator=torch.Generator().manual_seed(step)).bfloat16()
+            rows[1] = 2
+            x = rows[rank].cuda()
+            pending = communicator.all_reduce(x, rule, history=history)
+            pending.wait()
+            assert torch.equal(x.cpu(), on_cpu.aggregate(rows, rule))
+            assert pending.report().filtered == on_cpu.report.filtered
+        return on_cpu.report.filtered
+
+    assert on_gpus(3, body) == [(1,)] * 3

@@ -212,13 +212,18 @@ def test_against_leaves_every_given_keyword_as_it_is():
         model = model or replicas.model(broadcast_buffers=False)
         robust = byzccl.robustify(model, *rule, **options)
         communicator = getattr(robust, "communicator", None) or robust.communicators[0]
-        has_momentum = "momentum_by_rank" in robust.state_dict()
-        return robust.rule, communicator.algorithm, communicator._options.integrity, has_momentum
+        assert "momentum_by_rank" not in robust.state_dict()
+        return (
+            robust.rule,
+            communicator.algorithm,
+            communicator._options.integrity,
+            robust._step.history,
+        )
 
     rule = "arc+nnm+geometric_median(f=1)"
     assert chosen(against="attackers") == (rule, "sharded", "audited", True)
-    assert chosen(shards.sharded(), against="attackers") == (rule, "sharded", "audited", False)
-    given = {"integrity": "none", "momentum": 0.0}
+    assert chosen(shards.sharded(), against="attackers") == (rule, "sharded", "audited", True)
+    given = {"integrity": "none", "history": False}
     assert chosen(against="attackers", **given) == (rule, "sharded", "none", False)
     released = ("guarded_mean(f=1)", "sharded", "none", False)
     assert chosen() == chosen(None, released[0], against="faults", algorithm="sharded") == released

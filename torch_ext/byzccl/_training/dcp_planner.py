@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 _ALWAYS_SAVED = ("version", "rule", "steps", "excluded", "broken")
-_SAVED_LATER = ("altered", "unguarded", "passes", "budgets", "strides")
+_SAVED_LATER = ("altered", "unguarded", "passes", "budgets", "histories", "strides")
 
 
 def allow_missing_state() -> None:

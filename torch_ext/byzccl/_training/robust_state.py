@@ -37,6 +37,8 @@ class State(NamedTuple):
     momentum: Outputs
     budgets: Sequence[Budget] = ()
     """StepBudget.history() for each communicator."""
+    histories: Sequence[tuple[str, Sequence[float]]] = ()
+    """HistoryFilter.state() by the name of the selection, which is "" for a whole model."""
 
 
 def write(rule: str, state: State) -> dict[str, Any]:
@@ -55,6 +57,7 @@ def write(rule: str, state: State) -> dict[str, Any]:
         "budgets": tuple(
             (tuple(reach), tuple(ranks), norm) for reach, ranks, norm in state.budgets
         ),
+        "histories": tuple((name, tuple(values)) for name, values in state.histories),
         "parameters": {name: {"previous": output} for name, output in state.outputs},
         "momentum": dict(state.momentum),
     }
@@ -88,6 +91,7 @@ def read(state: object, size: int) -> State:
         outputs,
         _momentum(entries.get("momentum", {})),
         _budgets(entries.get("budgets", ())),
+        _histories(entries.get("histories", ())),
     )
 
 
@@ -200,6 +204,18 @@ def _budgets(value: Any) -> list[Budget]:
     except (TypeError, ValueError) as error:
         raise InvalidArgument("budgets must hold triples of reaches, ranks and a norm") from error
     return budgets
+
+
+def _histories(value: Any) -> list[tuple[str, Sequence[float]]]:
+    try:
+        histories = dict(value)
+        for values in histories.values():
+            _C.HistoryFilter(0).load(values)
+    except InvalidArgument:
+        raise
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument("histories must hold pairs of a name and numbers") from error
+    return list(histories.items())
 
 
 def _momentum(value: object) -> Outputs:

@@ -12,6 +12,7 @@ import torch
 
 from byzccl import _C
 from byzccl._inputs.arguments import text_of
+from byzccl._inputs.votes import number_of
 from byzccl._training.voters import Voters
 from byzccl.options import (
     LEAST_MAJORITY,
@@ -54,12 +55,14 @@ def choose(
 ) -> Setting:
     """Returns the setting for the result of arguments_of().
 
-    A function without the keyword `momentum` or `ranks_per_voter` gets a setting without it.
+    A function without the keyword `ranks_per_voter` gets a setting without it.
     Without `ranks` the result serves only to check the arguments. Raises InvalidArgument.
     """
     if arguments.get("against") is not None:
         arguments = {**arguments, **_chosen(arguments, ranks, device)}
     options, step = collect(CommunicatorOptions, arguments), collect(StepOptions, arguments)
+    if step.history:
+        _C.check_history(options._core())
     return Setting(arguments["rule"], options, step)
 
 
@@ -79,10 +82,12 @@ def _chosen(
         ranks_per_node=int(per_node[:9]) if per_node.isdecimal() else 1,
         ranks_per_voter=ranks_per_voter,
     )
-    if "momentum" not in arguments:
-        del chosen["momentum"]
     if given.get("survive") or given.get("integrity", "none") != "none":
         del chosen["planned"]  # Plans only save time, and work with neither of these.
+    if chosen["history"]:
+        options = collect(CommunicatorOptions, chosen | given)._core()
+        momentum = number_of(given.get("momentum", 0), "momentum")
+        chosen["history"] = _C.keeps_history(options, momentum)
     return {name: value for name, value in chosen.items() if name not in given}
 
 
@@ -102,7 +107,7 @@ def announce(setting: Setting, voters: Voters) -> None:
         return
     values = vars(options) | vars(step)
     defaults = vars(CommunicatorOptions("sharded")) | vars(StepOptions())
-    shown = ("integrity", "planned", "ranks_per_voter", "momentum", "enforce")
+    shown = ("integrity", "planned", "ranks_per_voter", "history", "momentum", "enforce")
     more = "".join(f", {k}={values[k]!r}" for k in shown if values[k] != defaults[k])
     more = more.replace("'", '"')
     _logger.info('%s uses %s, algorithm="%s"%s', said, rule, options.algorithm, more)

@@ -117,6 +117,8 @@ class Robust(_robust.Robust):
         momentum: float = StepOptions.momentum,
         enforce: bool = StepOptions.enforce,
         against: str | None = StepOptions.against,
+        history: bool = StepOptions.history,
+        history_seed: int | None = StepOptions.history_seed,
     ) -> None:
         step = collect(StepOptions, locals() | {"compress": None})  # `compress` is a dtype here
         self.communicator = communicator
@@ -127,6 +129,7 @@ class Robust(_robust.Robust):
         self._tampers = tamper is not None
         self._split: _tensor_parallel.TensorParallel | None = None
         self._has_momentum = step.momentum > 0
+        self._history = step._new_history()
         self._global_rank = jobs.own_rank()
         parameters, managed = list(model.module.named_parameters()), managed_parameters(model)
         self._shapes = {name: parameter.shape for name, parameter in parameters}
@@ -150,6 +153,7 @@ class Robust(_robust.Robust):
             enforce=step.enforce,
             keeps_launch_order=on_cuda and order_matters,
             lowers_f=step._lowers_f,
+            history=self._history,
         )
         n = communicator.size // communicator.ranks_per_voter // communicator._options.parts
         super().__init__(self._hook, [communicator], rule, step, n)
@@ -305,7 +309,8 @@ class Robust(_robust.Robust):
         reach, exceeded, norm = self._hook.budget.history()
         # After a loss, the budget numbers the ranks that are left, unlike the job that loads it.
         budget = reach, [] if self.lost else exceeded, norm
-        state = robust_state.State(counts, outputs, momentum, [budget])
+        histories = [] if self._history is None else [("", self._history.state())]
+        state = robust_state.State(counts, outputs, momentum, [budget], histories)
         return robust_state.write(self.rule, state) | own | {"strides": self._strides}
 
     def _or_zeros(self, tensors: robust_state.Outputs) -> robust_state.Outputs:
@@ -318,7 +323,7 @@ class Robust(_robust.Robust):
 
     def _load(self, state: Mapping[str, Any]) -> None:
         loaded = robust_state.read(state, self._voters)
-        counts, outputs, shown, _ = loaded
+        counts, outputs, shown, *_ = loaded
         if error := robust_state.misfit(outputs, self._shapes):
             if self._rule.needs_previous(self._voters):
                 raise error
@@ -331,3 +336,5 @@ class Robust(_robust.Robust):
         outputs = robust_state.reordered(outputs, state, self._strides)
         self._hook.load(counts, outputs, robust_state.reordered(momentum, state, self._strides))
         robust_state.load_budgets([self._hook.budget], loaded)
+        if self._history is not None:
+            self._history.load(dict(loaded.histories).get("", ()))

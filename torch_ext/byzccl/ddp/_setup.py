@@ -53,9 +53,9 @@ def robustify(
     Parameters may differ in dtype: each bucket is measured and combined in its own dtype, and the
     rule selects once over all of them. On a CUDA device gradients are sent over byzccl's own NCCL
     communicator, whatever the backend of the model's group is. No step waits for the device, except
-    with `survive`, with `integrity`, in the first step with `momentum`, and without `planned` for a
-    rule that keeps its previous output (centered_clipping). With `planned`, a CUDA graph can
-    capture a whole step.
+    with `survive`, `integrity` or `history`, in the first step with `momentum`, and without
+    `planned` for a rule that keeps its previous output (centered_clipping). With `planned`, a CUDA
+    graph can capture a whole step.
 
     Raises InvalidArgument if
 
@@ -119,6 +119,8 @@ def robustify(
             momentum=step.momentum,
             enforce=step.enforce,
             against=step.against,
+            history=step.history,
+            history_seed=step.history_seed,
         )
     setting.announce(chosen, robust.watch.voters)
     if split is not None:

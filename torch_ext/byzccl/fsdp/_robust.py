@@ -76,15 +76,20 @@ class Robust(_robust.Robust):
             self._watch.look()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the counts and the budget, for a checkpoint. They are the same on every rank."""
+        """Returns the counts, budgets and histories, for a checkpoint. All ranks have the same."""
         counts = self._selections.counts()  # It waits for the selections.
         budgets = [budget.history() for budget in self._selections.budgets]
-        return robust_state.write(self.rule, robust_state.State(counts, [], [], budgets))
+        histories = [(name, each.state()) for name, each in self._selections.histories.items()]
+        return robust_state.write(self.rule, robust_state.State(counts, [], [], budgets, histories))
 
     def _load(self, state: Mapping[str, Any]) -> None:
         loaded = robust_state.read(state, self._voters)
         self._selections.tally.load(loaded.counts)
         robust_state.load_budgets(self._selections.budgets, loaded)
+        self._selections.histories.clear()
+        for name, values in loaded.histories:
+            if history := self._selections.history(name):
+                history.load(values)
         self._selections.begin_step()
 
 

@@ -56,6 +56,8 @@ class Selections:
         self.watched = WatchedSelections(self.tally)
         self.budgets = [_C.StepBudget()]
         """The step's budget for each communicator."""
+        self.histories: dict[str, _C.HistoryFilter] = {}
+        """The history filter of each selection that has one, by name."""
         self._voter = voter
         self.error: Exception | None = None
         self._tamper = injection.current().tamper
@@ -106,9 +108,16 @@ class Selections:
         self.tally.follow_replays(communicators[0]._open())
         self._is_captured = True
 
-    def ballot(self, communicator: int = 0) -> _C.Ballot:
+    def ballot(self, communicator: int = 0, name: str = "") -> _C.Ballot:
         """Returns this rank's ballot for the next selection on the communicator of that index."""
-        return self.step._ballot(True, self.watched.ignored, self.budgets[communicator])
+        budget = self.budgets[communicator]
+        return self.step._ballot(True, self.watched.ignored, budget, self.history(name))
+
+    def history(self, name: str) -> _C.HistoryFilter | None:
+        """Returns the filter of the selection `name`, or None without the option `history`."""
+        if name not in self.histories and (history := self.step._new_history()):
+            self.histories[name] = history
+        return self.histories.get(name)
 
     def measuring_ballot(self) -> _C.Ballot:
         """Ranks that stay out of the step are not measured, but ignored ones are."""
@@ -190,7 +199,7 @@ class Selections:
         try:
             if capture.is_capturing(self._device):
                 self.before_capture()
-            started.set_result(reduce(self.rule, self.ballot(index)))
+            started.set_result(reduce(self.rule, self.ballot(index, name)))
         except Error as error:  # The other ranks learn of it when they wait, so raise it there too.
             started.set_exception(error)
 

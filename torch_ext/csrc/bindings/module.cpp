@@ -195,19 +195,22 @@ void bind_communicator(py::module_& m) {
   py::class_<Ballot>(m, "Ballot")
       .def(py::init([](bool participates, std::optional<double> weight, double weight_cap,
                        bool enforce, bool exact, bool finds_zeros, std::vector<int> ignored,
-                       bool lowers_f, std::shared_ptr<StepBudget> budget) {
+                       bool lowers_f, std::shared_ptr<StepBudget> budget,
+                       std::shared_ptr<HistoryFilter> history) {
              Ballot ballot{{participates, weight}, weight_cap, std::move(ignored)};
              ballot.enforce = enforce;
              ballot.exact = exact;
              ballot.finds_zeros = finds_zeros;
              ballot.lowers_f = lowers_f;
              ballot.budget = std::move(budget);
+             ballot.history = std::move(history);
              return ballot;
            }),
            py::arg("participates") = true, py::arg("weight") = std::nullopt,
            py::arg("weight_cap") = kWeightCap, py::arg("enforce") = true, py::arg("exact") = false,
            py::arg("finds_zeros") = false, py::arg("ignored") = std::vector<int>(),
-           py::arg("lowers_f") = false, py::arg("budget") = py::none());
+           py::arg("lowers_f") = false, py::arg("budget") = py::none(),
+           py::arg("history") = py::none());
 
   py::class_<Job>(m, "Job").def_readonly("ranks", &Job::ranks);
   py::class_<JobGroup, std::shared_ptr<JobGroup>>(m, "JobGroup")

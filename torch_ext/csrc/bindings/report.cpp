@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: MIT
-// Python bindings for Report, explain() and the order test.
+// Python bindings for Report, explain(), the history filter and the order test.
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
+#include <ATen/ops/empty.h>
 #include <ATen/ops/tensor.h>
 
 #include <byzccl/aggregate.hpp>
@@ -52,6 +53,16 @@ Report explain_entries(const std::vector<at::Tensor>& rows, std::int64_t n, cons
   return report;
 }
 
+std::pair<at::Tensor, Report> aggregate_filtered(HistoryFilter& history, const at::Tensor& stack,
+                                                 const Rule& rule, std::int64_t step) {
+  check_device(stack, "stack", at::kCPU);
+  const LocalCall call(stack, rule, {.step = step});
+  follow_torch_threads();
+  const auto& [owner, x, d, dtype] = call.rows;
+  const at::Tensor out = at::empty(stack.sizes().slice(1), stack.options());
+  return {out, aggregate_with_history(x, d, dtype, rule, history, out.data_ptr(), call.caller)};
+}
+
 }  // namespace
 
 void bind_report(py::module_& m) {
@@ -87,6 +98,7 @@ void bind_report(py::module_& m) {
           [](const Report& report) { return at::tensor(report.distances, at::kDouble); })
       .def_readonly("broken", &Report::broken)
       .def_readonly("flagged", &Report::flagged)
+      .def_readonly("filtered", &Report::filtered)
       .def_readonly("nan_columns", &Report::nan_columns)
       .def_property_readonly("healed",
                              [](const Report& report) {
@@ -118,6 +130,13 @@ void bind_report(py::module_& m) {
         }
         return spans;
       });
+
+  py::class_<HistoryFilter, std::shared_ptr<HistoryFilter>>(m, "HistoryFilter")
+      .def(py::init<std::optional<std::uint64_t>>(), py::arg("seed"))
+      .def("aggregate", &aggregate_filtered, py::arg("stack"), py::arg("rule"), py::arg("step"),
+           NoGil())
+      .def("state", &HistoryFilter::state)
+      .def("load", &HistoryFilter::load, py::arg("state"));
 
   py::class_<OrderTest>(m, "OrderTest")
       .def(py::init<int, double>(), py::arg("ranks"), py::arg("threshold"))

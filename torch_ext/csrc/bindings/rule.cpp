@@ -79,6 +79,7 @@ py::dict setting_of(const std::string& threat, int ranks, bool has_gpus, int ran
   keywords["fused"] = to_text(setting.options.fused);
   keywords["planned"] = setting.options.planned;
   keywords["ranks_per_voter"] = setting.options.ranks_per_voter;
+  keywords["history"] = setting.history;
   keywords["momentum"] = setting.momentum;
   keywords["lowers_f"] = setting.lowers_f;
   return keywords;
@@ -125,6 +126,8 @@ void bind_rule(py::module_& m) {
         return to_text(rule_against(parse_threat(threat), voters));
       },
       py::arg("threat"), py::arg("voters"));
+  m.def("keeps_history", &keeps_history, py::arg("options"), py::arg("momentum"));
+  m.def("check_history", &check_history, py::arg("options"));
   m.def("check_training", &check_training, py::arg("rule") = nullptr, py::arg("voters") = 0,
         py::arg("has_voters") = false, py::arg("enforces") = true, py::arg("has_previous") = false,
         py::arg("survives") = false);

@@ -40,4 +40,9 @@ inline std::string describe_host_work(std::string_view option) {
   return find_refusal({}, {.is_captured = true, .host_work = option});
 }
 
+/// @throws InvalidArgument if these options exclude a history filter
+inline void check_history(const CommunicatorOptions& options) {
+  check({.algorithm = options.algorithm, .planned = options.planned}, {.has_history = true});
+}
+
 }  // namespace byzccl::torch

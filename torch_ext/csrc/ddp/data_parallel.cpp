@@ -105,6 +105,12 @@ std::unique_ptr<c10d::Reducer> begin_replica(const NamedTensors& parameters,
                          : make_reducer(tensors, group, options);
 }
 
+std::shared_ptr<HistoryFilter> history_for(const DataParallelOptions& options) {
+  const bool is_on =
+      options.history.value_or(keeps_history(options.communicator, options.momentum));
+  return is_on ? std::make_shared<HistoryFilter>(options.history_seed) : nullptr;
+}
+
 }  // namespace
 
 RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
@@ -124,7 +130,8 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
                                                              .tamper = std::move(options.tamper),
                                                              .compress = options.compress,
                                                              .enforce = options.enforce,
-                                                             .lowers_f = options.lowers_f})) {
+                                                             .lowers_f = options.lowers_f,
+                                                             .history = history_for(options)})) {
   attach(hook_, *reducer_);
 }
 

@@ -51,6 +51,8 @@ class StepChoices {
     ballot_.finds_zeros = true;
     ballot_.lowers_f = options.lowers_f;
     ballot_.budget = budget_;
+    ballot_.history = options.history;
+    if (options.history) check_history(options_);
     use_rule(options.rule);
   }
 
@@ -429,6 +431,10 @@ NamedTensors ReducerHook::previous_outputs() const { return impl_->outputs_.stat
 NamedTensors ReducerHook::momentum() const { return impl_->momentum_.state(); }
 
 StepBudget& ReducerHook::budget() { return impl_->choices_.budget(); }
+
+std::shared_ptr<HistoryFilter> ReducerHook::history() const {
+  return impl_->choices_.now().second.history;
+}
 
 void ReducerHook::load(StepCounts counts, const NamedTensors& previous_outputs,
                        const NamedTensors& momentum) {

@@ -1,0 +1,83 @@
+// SPDX-License-Identifier: MIT
+// Connects one reduction to a HistoryFilter. docs/rules.md, section 11, defines the filter.
+
+#pragma once
+
+#include <byzccl/history_filter.hpp>
+#include <byzccl/report.hpp>
+#include <cstdint>
+#include <memory>
+#include <span>
+#include <vector>
+
+#include "csrc/device/device.hpp"
+#include "csrc/pipeline/votes.hpp"
+
+namespace byzccl {
+
+/// What the filter has decided, if that is not just to run the rule on all voters.
+struct Filtered {
+  Plan plan;      ///< for the remaining voters
+  Votes votes;    ///< the remaining voters
+  Report before;  ///< the distances and reaches of all voters, and Report::filtered
+
+  /// Completes a report that describes only the remaining voters.
+  void describe(Report& report) const;
+};
+
+/// A reduction sketches the columns that this rank holds, measures the voters' exact distances,
+/// merges the ranks' records, and then decides. A record is what one rank knows of earlier steps.
+/// The decision depends only on the distances and the merged record, so all ranks make the same one
+/// even if their filters differ, as they may after a loss.
+class HistoryStep {
+ public:
+  /// @param plan     that of `rule` for `votes`
+  /// @param ignored  as in byzccl::plan()
+  HistoryStep(HistoryFilter& filter, const Rule& rule, const Plan& plan, Votes votes, int ignored);
+
+  const Votes& votes() const { return votes_; }
+  /// The plan by which to measure the distances that decide() takes.
+  const Plan& measuring() const { return measuring_; }
+
+  /// Sketches some columns of one bucket, from `first` on. @param rows  those of the voters
+  void sketch(Device& device, const Rows& rows, int bucket, std::int64_t first);
+  /// Returns this rank's record. @param shards  among how many ranks the columns are divided
+  std::vector<double> record(int shards) const;
+
+  enum class Columns : std::uint8_t { kSame, kDisjoint };
+  /// Merges the untrusted `records` of several ranks, which follow each other, into one.
+  std::vector<double> merge(std::span<const double> records, Columns columns) const;
+
+  /// Decides, and adds this step to the history. The device must have finished the sketches.
+  /// @param pairs  the voters' squared distances in the order of rules::pair_index
+  /// @param dtype  as in byzccl::decide()
+  /// @return null if the rule is to run on all voters
+  std::shared_ptr<const Filtered> decide(std::span<const double> pairs, DType dtype,
+                                         std::vector<double> merged, Device& device);
+
+ private:
+  class Record;
+  struct Sketches {
+    std::shared_ptr<void> memory;  ///< [voters] summaries on the device
+    bool is_double;
+  };
+
+  Report measure(std::span<const double> pairs, DType dtype) const;
+  double share(int place) const;
+  double typical(std::span<const double> values) const;
+  bool judge(Report& present, Record& record) const;
+  std::vector<double> read_sketches(Device& device) const;
+  void advance(const Report& present, Record& record, Device& device);
+
+  HistoryFilter::State& state_;
+  const Rule rule_;
+  const Votes votes_;
+  const int ignored_;
+  const std::int64_t step_;
+  const Plan measuring_;
+  int size_ = 0;           // the number of histories, including those of absent and lost voters
+  std::vector<int> rows_;  // [voters] the history of each
+  std::vector<Sketches> sketches_;
+};
+
+}  // namespace byzccl

@@ -1,0 +1,141 @@
+// SPDX-License-Identifier: MIT
+// The history filter in collectives (docs/rules.md, section 11).
+
+#include <algorithm>
+#include <byzccl/byzccl.hpp>
+#include <cstring>
+#include <limits>
+#include <memory>
+#include <random>
+#include <string>
+#include <vector>
+
+#include "support/catch.hpp"
+#include "support/ranks.hpp"
+#include "support/scripted_transport.hpp"
+
+namespace byzccl::history_filter_test {
+namespace {
+
+using test::expect;
+using Ranks = std::vector<int>;
+using Floats = std::vector<float>;
+
+constexpr int kWidth = 1024;  // A sketch of so few columns is exact.
+constexpr int kSteps = 8;
+constexpr int kBad = 1;
+constexpr const char* kRecipe = "arc+nnm+geometric_median(f=1)";
+
+/// Sums of these small integers are exact. The bad voter's bias is no outlier in a single step.
+Floats gradient_of(int voter, int step) {
+  std::mt19937 random(100 * step + voter);
+  Floats x(kWidth, 4);
+  if (voter == kBad) return x;
+  for (float& value : x) value = static_cast<float>(random() % 7) - 3;
+  return x;
+}
+
+Report reduce(Communicator& communicator, Floats& x, const Rule& rule, const Ballot& ballot) {
+  return communicator.all_reduce(x.data(), std::ssize(x), DType::kFloat32, rule, nullptr, ballot)
+      .report();
+}
+
+/// Checks that every step gives the local result, and that the bad voter is out in the end.
+void train(const Rule& rule, const CommunicatorOptions& options, const std::vector<Vote>& votes,
+           bool enforce = true) {
+  const int together = options.parts * options.ranks_per_voter;
+  const auto n = static_cast<int>(votes.size());
+  test::run(n * together, options, [&](Communicator& communicator) {
+    const int voter = communicator.rank() / together;
+    const auto own_part = [&](const Floats& x) {
+      const std::ptrdiff_t size = kWidth / options.parts;
+      const auto begin = x.begin() + communicator.rank() % options.parts * size;
+      return Floats(begin, begin + size);
+    };
+    const Ballot ballot{
+        .vote = votes[voter], .enforce = enforce, .history = std::make_shared<HistoryFilter>()};
+    HistoryFilter local;
+    Report report;
+    for (int step = 0; step < kSteps; ++step) {
+      std::vector<Floats> all(n);
+      std::vector<const void*> rows(n);
+      for (int i = 0; i < n; ++i) rows[i] = (all[i] = gradient_of(i, step)).data();
+      Floats out(kWidth);
+      const Caller caller{.step = step, .votes = votes};
+      const Report expected =
+          aggregate_with_history(rows, kWidth, DType::kFloat32, rule, local, out.data(), caller);
+      if (!enforce) aggregate(rows, kWidth, DType::kFloat32, Rule(), out.data(), caller);
+      Floats x = own_part(all[voter]);
+      report = reduce(communicator, x, rule, ballot);
+      expect(x == own_part(out) && report.filtered == expected.filtered, concat("step ", step));
+    }
+    expect(report.filtered == Ranks{kBad}, "the bad voter is not left out");
+  });
+}
+
+/// A group of four in which the bad rank fills its record with `claim`.
+test::Transports with_false_records(double claim) {
+  constexpr std::size_t kRecordBytes = (2 + 3 * 4 + 6) * sizeof(double);
+  return test::scripted_group(4, [=](int rank) -> test::Script {
+    if (rank != kBad) return {};
+    return {.before_send = [=](test::Message& message) {
+      if (!message.holds(Content::kHeld) || message.size() != kRecordBytes) return;
+      for (std::size_t at = 0; at < kRecordBytes; at += sizeof claim)
+        std::memcpy(&message.source[at], &claim, sizeof claim);
+    }};
+  });
+}
+
+}  // namespace
+
+TEST_CASE("Behind a history filter, collectives give the local result and pass every audit") {
+  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
+  const char* const rule = GENERATE(kRecipe, "krum(f=1)", "mda(f=1)", "bulyan(f=1)",
+                                    "trimmed_mean(f=1)", "bucketing(s=2)+geometric_median(f=1)");
+  CAPTURE(to_text(algorithm), rule);
+  CHECK_NOTHROW(train(Rule::parse(rule),
+                      {.algorithm = algorithm, .integrity = Integrity::kAudited, .audit_rate = 1},
+                      std::vector<Vote>(7)));
+}
+
+TEST_CASE("The history filter works with parts, voters, weights, absent ranks and no enforcement") {
+  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
+  const Integrity integrity = GENERATE(Integrity::kNone, Integrity::kAudited);
+  CAPTURE(to_text(algorithm), to_text(integrity));
+  const CommunicatorOptions options{
+      .algorithm = algorithm, .integrity = integrity, .audit_rate = 1};
+  CommunicatorOptions parts = options;
+  CommunicatorOptions voters = options;
+  parts.parts = voters.ranks_per_voter = 2;
+  const Rule rule = Rule::parse(kRecipe);
+  CHECK_NOTHROW(train(rule, parts, std::vector<Vote>(4)));
+  CHECK_NOTHROW(train(rule, voters, std::vector<Vote>(4)));
+  CHECK_NOTHROW(train(rule, options, {{false}, {true, 2}, {true, 1}, {true, 2}, {true, 4}}));
+  CHECK_NOTHROW(train(rule, options, std::vector<Vote>(4), false));
+}
+
+TEST_CASE("A false record cannot hide a bias in a ring, nor let an outlier pass among owners") {
+  const double claim = GENERATE(0.0, -1e300, 1e300, std::numeric_limits<double>::quiet_NaN());
+  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
+  CAPTURE(claim, to_text(algorithm));
+  const auto body = [&](Communicator& communicator) {
+    const Ballot ballot{.history = std::make_shared<HistoryFilter>()};
+    const Rule rule = Rule::parse(kRecipe);
+    Report report;
+    for (int step = 0; step < kSteps; ++step) {
+      Floats x = gradient_of(communicator.rank(), step);
+      report = reduce(communicator, x, rule, ballot);
+    }
+    // An owner can make the data look skewed, and the rule then runs on all vectors.
+    const bool looks_skewed = algorithm == Algorithm::kSharded && claim > 0;
+    expect(report.filtered == (looks_skewed ? Ranks{} : Ranks{kBad}), "who is left out");
+    Floats x = gradient_of(communicator.rank(), kSteps);
+    if (communicator.rank() == kBad) std::ranges::fill(x, 1e6F);
+    reduce(communicator, x, rule, ballot);
+    expect(std::ranges::max(x) < 4, "the outlier has passed");
+    HistoryFilter().load(ballot.history->state());
+  };
+  CHECK_NOTHROW(test::run(with_false_records(claim), {.algorithm = algorithm}, body));
+}
+
+}  // namespace byzccl::history_filter_test

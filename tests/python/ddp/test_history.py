@@ -1,0 +1,117 @@
+# SPDX-License-Identifier: MIT
+"""The history filter under robustify."""
+
+import io
+
+import pytest
+import torch
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+import shards
+from ranks import die, on_ranks
+
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+
+BAD = 2
+RULE = "arc+nnm+geometric_median(f=1)"
+
+
+class Echo(torch.nn.Module):
+    """Its gradient is its input."""
+
+    def __init__(self):
+        super().__init__()
+        self.parts = torch.nn.ParameterList(torch.zeros(1200) for _ in range(3))
+
+    def forward(self, x):
+        return torch.cat(list(self.parts)) @ x
+
+
+def ddp():
+    """DDP rebuilds its one bucket into several after the first step."""
+    return DistributedDataParallel(Echo(), bucket_cap_mb=0.004)
+
+
+def rows(step, n=4):
+    """The bad rank sends the same vector in every step, which is no outlier in any of them."""
+    x = torch.randn(n, 3600, generator=torch.Generator().manual_seed(step))
+    x[BAD] = 1
+    return x
+
+
+def reduce(model, x):
+    model.zero_grad()
+    model(x).backward()
+    return shards.gradients(model)
+
+
+@pytest.mark.parametrize(
+    ("is_sharded", "options"), [(False, {}), (False, {"algorithm": "ring"}), (True, {})], ids=str
+)
+@on_ranks(4)
+def test_a_steady_bias_is_left_out_also_after_a_restart(rank, is_sharded, options):
+    def start():
+        model = fully_shard(Echo()) if is_sharded else ddp()
+        return model, byzccl.robustify(model, against="attackers", **options)
+
+    model, robust = start()
+    for step in range(16):
+        gradient = reduce(model, rows(step)[rank])
+        if step < 3:
+            torch.testing.assert_close(gradient, rows(step).mean(0))
+    assert [bool(count) for count in robust.excluded] == [False, False, True, False]
+    torch.save(robust.state_dict(), file := io.BytesIO())
+    model, robust = start()
+    robust.load_state_dict(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
+    for step in range(16, 30):
+        torch.testing.assert_close(reduce(model, rows(step)[rank]), rows(step)[[0, 1, 3]].mean(0))
+    robust.watch.look()
+    assert [suspect.rank for suspect in robust.suspects()] == [BAD]
+    return robust.state_dict()["histories"]
+
+
+@on_ranks(5, lost=[1])
+def test_the_survivors_keep_their_histories(rank):
+    robust = byzccl.robustify(model := ddp(), against="attackers", survive=True, timeout=10)
+    for step in range(22):
+        if (rank, step) == (1, 18):
+            die()
+        reduce(model, rows(step, 5)[rank])
+        assert step < 14 or robust.report().filtered == (BAD,)
+    assert robust.lost == (1,)
+
+
+@on_ranks(4)
+def test_accumulated_passes_add_up_as_under_plain_ddp(rank):
+    byzccl.robustify(model := ddp(), against="attackers")
+    for step in range(4):
+        model(rows(step)[rank]).backward()
+    torch.testing.assert_close(shards.gradients(model), sum(rows(k).mean(0) for k in range(4)))
+
+
+@on_ranks(4)
+def test_momentum_replaces_the_filter(rank):
+    byzccl.robustify(recipe := ddp(), against="attackers", momentum=0.5)
+    byzccl.robustify(named := ddp(), RULE, momentum=0.5)
+    for step in range(12):
+        assert torch.equal(reduce(recipe, rows(step)[rank]), reduce(named, rows(step)[rank]))
+
+
+@on_ranks(4)
+def test_options_that_exclude_the_filter_are_refused_only_if_it_was_asked_for(rank):
+    for options in ({"algorithm": "sketched"}, {"planned": True}):
+        with pytest.raises(byzccl.InvalidArgument, match=r"history (needs|cannot)"):
+            byzccl.robustify(ddp(), history=True, **options)
+        robust = byzccl.robustify(model := ddp(), against="attackers", integrity="none", **options)
+        reduce(model, rows(0)[rank])
+        assert robust.state_dict()["histories"] == ()
+    with pytest.raises(byzccl.InvalidArgument, match="history_seed needs history"):
+        byzccl.robustify(ddp(), history_seed=1)
+    communicator = byzccl.Communicator()
+    with pytest.raises(byzccl.InvalidArgument, match=r"must be a byzccl\.HistoryFilter"):
+        communicator.all_reduce(torch.ones(4), RULE, history=True)
+    history = byzccl.HistoryFilter() if rank == 0 else None
+    with pytest.raises(byzccl.MismatchError, match="history"):
+        communicator.all_reduce(torch.ones(4), RULE, history=history).wait()
