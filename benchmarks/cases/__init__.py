@@ -133,6 +133,11 @@ CASES = {
          "rule": ["none", "default"], "faults": ("all",)},
         {"steps": 8},
     ),
+    "gpt_attacks": Case(
+        "gpt_attacks", "that GPT's loss beside an attacker, with and without the history filter",
+        {"attack": ["none", "steady", "adaptive"], "steps": 600, "seed": 0},
+        {"steps": 3},
+    ),
     "false_alarms": Case(
         "gpt_faults", "the healthy ranks that are named or altered while a small GPT trains",
         {"ranks": 8, "steps": 5000, "batch": 8, "probe_every": 100},
@@ -170,6 +175,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "seconds": {"help": "the time after which no new turn begins", "type": float},
     "calls": {"help": "the consecutive calls in a turn"},
     "cpu": {"help": "whether the layers compute or sleep", "choices": ["busy", "idle"]},
+    "attack": {"help": "what the bad rank does", "choices": ["none", "steady", "adaptive"]},
     "rule": {"help": "the rule of a setting", "type": str},
     "rules": {"help": "the rules that a setting compares", "type": str},
     "algorithm": {"help": "the algorithm of the all-reduce", "choices": ["sharded", "ring"]},

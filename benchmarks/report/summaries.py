@@ -140,6 +140,14 @@ def descriptions(rows: list[Row]) -> dict[str, str]:
     return {row["variant"]: row["label"] for row in rows}
 
 
+def gpt_attacks(rows: list[Row]) -> str:
+    lines = []
+    for recipe in where(rows, variant="recipe"):
+        losses = (f"{row['loss']:.2f}" for row in where(rows, attack=recipe["attack"]))
+        lines.append([f"`{recipe['attack']}`", *losses, str(recipe["left_out"])])
+    return table(["attack", "mean", "the rule alone", "the recipe", "gradients left out"], lines)
+
+
 def gpt_faults(rows: list[Row]) -> str:
     """Tabulates the validation loss, and when and on what evidence the faulty rank was named."""
     lines = []

@@ -4,6 +4,7 @@
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike --rule none
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault device
+    torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault sign-flip --against attackers
 
 The second command is plain DDP. On several hosts, add torchrun's --nnodes and --rdzv-endpoint.
 The script trains on GPUs if the host has one for each of its ranks, and otherwise on the CPU.
@@ -131,18 +132,31 @@ def read_text(path: Path | None) -> tuple[Tensor, Tensor]:
     return rows[held_out:], rows[:held_out].long()
 
 
+def optimizer_of(model: nn.Module) -> torch.optim.Optimizer:
+    return torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), fused=True)
+
+
+def update(model: nn.Module, optimizer: torch.optim.Optimizer, step: int, steps: int) -> None:
+    warm_up = min(1, 10 * (step + 1) / steps)
+    decay = 0.55 + 0.45 * math.cos(math.pi * step / steps)
+    optimizer.param_groups[0]["lr"] = LEARNING_RATE * warm_up * decay
+    # The usual defenses stay in place: clip the gradient, and skip a step that is not finite.
+    if nn.utils.clip_grad_norm_(model.parameters(), 1.0).isfinite():
+        optimizer.step()
+
+
 def build(
     args: argparse.Namespace, device: torch.device
 ) -> tuple[DistributedDataParallel, torch.optim.Optimizer, byzccl.ddp.Robust | None]:
     torch.manual_seed(args.seed)
     model = DistributedDataParallel(GPT().to(device))
-    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), fused=True)
+    optimizer = optimizer_of(model)
     if args.rule == "none":
         return model, optimizer, None
     names = ("rule", "algorithm", "ranks_per_voter", "enforce")
     given = {name: value for name in names if (value := getattr(args, name)) is not None}
     # This call is all that byzccl adds to the training.
-    robust = byzccl.robustify(model, against="faults", probe_every=args.probe_every, **given)
+    robust = byzccl.robustify(model, against=args.against, probe_every=args.probe_every, **given)
     return model, optimizer, robust
 
 
@@ -170,12 +184,7 @@ def train(
         optimizer.zero_grad()
         loss = model(tokens.to(model.device))
         loss.backward()
-        warm_up = min(1, 10 * (step + 1) / args.steps)
-        decay = 0.55 + 0.45 * math.cos(math.pi * step / args.steps)
-        optimizer.param_groups[0]["lr"] = LEARNING_RATE * warm_up * decay
-        # The usual defenses stay in place: clip the gradient, and skip a step that is not finite.
-        if nn.utils.clip_grad_norm_(model.parameters(), 1.0).isfinite():
-            optimizer.step()
+        update(model, optimizer, step, args.steps)
         yield step, loss.detach()
 
 
@@ -200,8 +209,9 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
+    add("--against", default="faults", choices=("faults", "attackers"), help="default: %(default)s")
     add("--rule", help='replaces the rule that byzccl chooses; "none" is plain DDP')
-    add("--algorithm", help="sketched (the default), sharded or ring")
+    add("--algorithm", help="sketched, sharded or ring; default: that of the recipe")
     add("--ranks-per-voter", type=lambda text: text if text == "node" else int(text),
         metavar="N", help='how many consecutive ranks vote as one, or "node"')  # fmt: skip
     add("--probe-every", default=100, type=int, metavar="STEPS", help="default: %(default)s")
