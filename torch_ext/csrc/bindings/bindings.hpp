@@ -112,6 +112,8 @@ void bind_attack(py::module_& m);
 /// Adds the c10d backend and its options.
 void bind_backend(py::module_& m);
 
+void bind_connections(py::module_& m);
+
 /// Adds Node.
 void bind_node(py::module_& m);
 

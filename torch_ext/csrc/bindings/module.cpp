@@ -323,6 +323,8 @@ void bind_module(py::module_& m) {
            }),
            py::arg("store"), py::arg("limit_ms"))
       .def("put", &TimedStore::put, py::arg("key"), py::arg("value"), NoGil())
+      .def("put_first", &TimedStore::put_first, py::arg("key"), py::arg("value"), NoGil())
+      .def("has", &TimedStore::has, py::arg("keys"), NoGil())
       .def("remove", &TimedStore::remove, py::arg("keys"), NoGil())
       .def(
           "get",
@@ -336,6 +338,7 @@ void bind_module(py::module_& m) {
           },
           py::arg("key"));
   bind_replicas(m);
+  bind_connections(m);
   bind_node(m);
   bind_reducer(m);
   bind_backend(m);
