@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import weakref
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta
@@ -12,12 +13,13 @@ from typing import NoReturn
 
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore
 from torch.distributed import distributed_c10d as c10d
 from typing_extensions import Unpack
 
 from byzccl import _C
 from byzccl._distributed import injection, jobs, launch_order
-from byzccl._distributed.lifetime import check_process, close_at_exit
+from byzccl._distributed.lifetime import Closable, check_process, close_at_exit
 from byzccl._distributed.store_host import store_host_of
 from byzccl._inputs.arguments import (
     contiguous,
@@ -96,13 +98,15 @@ class Communicator:
         self.device = with_index(torch.device(device))
         if self.device.type == "cuda" and not options.planned:
             launch_order.warn()
+        self._timeout_ms = timeout // timedelta(milliseconds=1)
+        self._store_host = members.index(host) if host in members else -1
         met = _C.meet(
             store,
             rank,
             size,
-            timeout // timedelta(milliseconds=1),
+            self._timeout_ms,
             self.device,
-            store_host=members.index(host) if host in members else -1,
+            store_host=self._store_host,
             machine=this_machine(self.device).text,
             ranks_per_voter=core_ranks_per_voter(options.ranks_per_voter),
             global_rank=dist.get_rank(),
@@ -133,7 +137,24 @@ class Communicator:
         self.failure: TransportError | None = None
         """The TransportError that made the communicator unusable, once a wait() has raised it."""
         self._maker = os.getpid()
+        self._dependents: weakref.WeakSet[Closable] = weakref.WeakSet()
+        """close() also closes these."""
+        self._meetings = 0
         close_at_exit(self)
+
+    def _connect_again(self, what: str) -> _C.Connections:
+        """Connects the same pairs of ranks once more, for messages beside the reductions.
+
+        This is a collective operation. Its TransportError leaves the communicator usable.
+        """
+        self._open()
+        self._meetings += 1
+        store = PrefixStore(f"connections/{self._meetings}", self.store)
+        met = _C.meet(
+            store, self.rank, self.size, self._timeout_ms, self.device, what, self._store_host,
+            ranks_per_voter=self.ranks_per_voter,
+        )  # fmt: skip
+        return _C.Connections(met, store, self._timeout_ms)
 
     def _members(self, group: dist.ProcessGroup) -> tuple[str, list[int]]:
         """Returns a name for the store's keys, and the rank in `group` of each of its own ranks."""
@@ -275,7 +296,9 @@ class Communicator:
         raise Error("a communicator cannot be copied or pickled: make one in each process")
 
     def close(self) -> None:
-        """Closes the communicator. Closing it again does nothing."""
+        """Closes the communicator and its probes' connections. Closing it again does nothing."""
+        for dependent in list(self._dependents):
+            dependent.close()
         self._core = None
 
     def refuse(self, mistake: str) -> None:

@@ -65,6 +65,20 @@ def test_imports_form_no_cycle():
     assert set(TopologicalSorter(IMPORTS).static_order()) == {*MODULES, "byzccl._C"}
 
 
+def test_only_the_rendezvous_connects_byzccl():
+    """A group of torch has none of the safeguards of _C.meet."""
+    makers = ("ProcessGroupGloo", "ProcessGroupNCCL", "new_group", "init_process_group")
+    found = {
+        name
+        for name, path in MODULES.items()
+        if not name.startswith("byzccl.lab")  # It launches jobs, as a user's program does.
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(makers)
+    }
+    # These create the program's own process group, and the self-test's baseline.
+    assert found == {"byzccl.backend", "byzccl._elastic.rendezvous", "byzccl._doctor.timing"}
+
+
 @pytest.mark.parametrize("package", ["ddp", "fsdp", "integrations"])
 def test_init_only_exports(package):
     _docstring, *statements = ast.parse(MODULES[f"byzccl.{package}"].read_text()).body

@@ -71,6 +71,21 @@ def model_with_robust_buffers():
     model(robust_buffers=True)
 
 
+def model_with_probes():
+    ddp = DistributedDataParallel(torch.nn.Linear(2, 2))
+    robust = byzccl.robustify(ddp, "median", probe_every=1)
+    for _ in range(2):
+        ddp(torch.ones(4, 2)).sum().backward()
+    return ddp, robust
+
+
+def closed_model_with_probes():
+    _ddp, robust = model_with_probes()
+    robust.communicator.close()
+    descriptors, threads = before[0]
+    assert settles_at((descriptors, threads + 1))  # The model's hook keeps its thread.
+
+
 def all_reduce_and_forget():
     byzccl.all_reduce(torch.ones(3), "median")
     byzccl.functional.all_reduce(torch.ones(3), "median", timeout=7)
@@ -92,6 +107,8 @@ USES = [
     failed_communicator,
     model,
     model_with_robust_buffers,
+    model_with_probes,
+    closed_model_with_probes,
     all_reduce_and_forget,
     group_that_is_destroyed,
 ]

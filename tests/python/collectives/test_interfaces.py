@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The network interface on which a communicator's Gloo connections are made."""
+"""The network interface on which the Gloo connections of a communicator and a probe are made."""
 
 import contextlib
 import fcntl
@@ -10,6 +10,7 @@ import struct
 import pytest
 import torch
 import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from ranks import on_ranks
@@ -44,11 +45,13 @@ def addresses_with(**variables):
     os.environ.pop("NCCL_SOCKET_IFNAME", None)
     os.environ.update({f"{name}_SOCKET_IFNAME": value for name, value in variables.items()})
     before = sockets()
-    communicator = byzccl.Communicator(timeout=30)
-    communicator.all_reduce(torch.ones(3), "mean").wait()
+    ddp = DistributedDataParallel(torch.nn.Linear(2, 2))
+    robust = byzccl.robustify(ddp, "mean", timeout=30)
+    ddp(torch.ones(2)).sum().backward()
+    assert robust.probe()[0].outcome == "healthy"
     opened = {address for address, _ in sockets() - before}
     dist.barrier()
-    communicator.close()
+    robust.communicator.close()
     return opened
 
 

@@ -312,3 +312,14 @@ def test_a_signal_ends_the_wait_and_the_others_get_an_error():
         return (1,)
 
     assert run(3, body) == [(1,)] * 3
+
+
+@on_ranks(4, tcp=True)
+def test_robustify_refuses_probes_for_which_a_rank_has_no_descriptors(rank):
+    ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+    with (
+        few_descriptors(13) if rank == 1 else contextlib.nullcontext(),
+        pytest.raises(byzccl.TransportError, match="a probe of 4 ranks takes 10 file") as caught,
+    ):
+        byzccl.robustify(ddp, against="faults", probe_every=100)
+    assert caught.value.suspects == (1,)

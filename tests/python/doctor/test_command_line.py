@@ -92,10 +92,11 @@ def test_doctor_finds_nothing_broken():
 
 @in_a_fork
 def test_doctor_counts_descriptors_and_times_names():
-    free = len(os.listdir("/proc/self/fd")) + 20
+    free = len(os.listdir("/proc/self/fd")) + 100
     resource.setrlimit(resource.RLIMIT_NOFILE, (free, free))
     (found,) = doctor._descriptors()
     assert "ulimit" in found.remedy and "64 ranks takes 70" in found.problem
+    assert "up to 140 with probes" in found.problem
     assert not found.broken
     doctor.SLOW = -1.0
     (slow,) = doctor._names()

@@ -11,14 +11,14 @@ from typing import Protocol
 from byzccl.errors import Error
 
 
-class _Closable(Protocol):
+class Closable(Protocol):
     def close(self) -> None: ...
 
 
-_alive: weakref.WeakSet[_Closable] = weakref.WeakSet()
+_alive: weakref.WeakSet[Closable] = weakref.WeakSet()
 
 
-def close_at_exit(owner: _Closable) -> None:
+def close_at_exit(owner: Closable) -> None:
     """Closes `owner` at exit if it still exists, so that its threads end before the interpreter."""
     _alive.add(owner)
 

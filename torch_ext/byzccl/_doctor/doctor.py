@@ -50,13 +50,15 @@ def _descriptors() -> Iterator[Finding]:
         return
     needed, free, limit = told
     broken = free < least[0]
+    with_probes = 2 * needed  # They connect the ranks a second time.
+    takes = f"{MANY_RANKS} ranks takes {needed}, or up to {with_probes} with probes"
+    lacking = f"2 ranks takes {least[0]}" if broken else takes
     yield Finding(
         "network",
         "file descriptors",
-        f"{free} of {limit} are free; a communicator of {MANY_RANKS} ranks takes {needed}",
-        f"this process may open {free} more file descriptors, and a communicator of "
-        f"{2 if broken else MANY_RANKS} ranks takes {least[0] if broken else needed}"
-        if free < needed
+        f"{free} of {limit} are free; a communicator of {takes}",
+        f"this process may open {free} more file descriptors, and a communicator of {lacking}"
+        if free < with_probes
         else "",
         "raise the limit: ulimit -n",
         broken=broken,

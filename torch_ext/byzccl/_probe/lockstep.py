@@ -9,6 +9,7 @@ that differs, all of them abandon the pass, so every collective that has begun h
 from __future__ import annotations
 
 import threading
+import weakref
 import zlib
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -49,10 +50,12 @@ class Lockstep:
 
     @contextmanager
     def guarding(self) -> Iterator[None]:
+        # torch keeps an operator's last kernel for good, which must not keep the connections open.
+        call = partial(Lockstep._call, weakref.proxy(self))
         try:
             with torch.library._scoped_library("c10d", "IMPL") as library:
                 for name, operator in _collectives().items():
-                    kernel = partial(self._call, zlib.crc32(name.encode()), operator)
+                    kernel = partial(call, zlib.crc32(name.encode()), operator)
                     library.impl(name, kernel, "BackendSelect", with_keyset=True)
                 yield
         except Exception:

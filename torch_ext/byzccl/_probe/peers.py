@@ -1,28 +1,30 @@
 # SPDX-License-Identifier: MIT
-"""The connection between the ranks of a probe.
+"""The messages between the ranks of a probe.
 
-It is a Gloo backend of its own, on the hosts. So it needs no place in the order of the job's
-collectives, also in the middle of a backward pass, and the rule's traffic does not include it.
+They travel between the hosts, over a second set of the communicator's connections. So they need no
+place in the order of the job's collectives, also in the middle of a backward pass, and their
+failure leaves the reductions intact.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo
+from torch._C._distributed_c10d import PrefixStore
 
+from byzccl import _C
 from byzccl._inputs.input_limits import MIB
-from byzccl._inputs.timeouts import in_milliseconds
-from byzccl._inputs.user_input import error_line
 from byzccl.communicator import Communicator
 from byzccl.errors import Error
 
 PATIENCE = 5.0
 """The seconds for which a rank waits for the others before a probe is postponed."""
+_STORE_LIMIT_MS = 30_000
 _MAX_JSON = 16 * MIB
 
 
@@ -35,11 +37,24 @@ class Peers:
 
     def __init__(self, communicator: Communicator) -> None:
         self.rank, self.size = communicator.rank, communicator.size
-        self._store = PrefixStore("probe", communicator.store)
-        assert communicator._options.timeout is not None
-        self._timeout = in_milliseconds(communicator._options.timeout)
-        self._gloo: Any = None
+        self._communicator = communicator
+        # A rank that waits for the store must be back before the others' reduction times out.
+        limit = min(_STORE_LIMIT_MS, (communicator._timeout_ms + 1) // 2)
+        self._store = _C.TimedStore(PrefixStore("probe", communicator.store), limit)
+        # A rank is connected only to the members of its voter and to its counterparts.
+        voter, member = divmod(self.rank, width := communicator.ranks_per_voter)
+        self._members = range(voter * width, (voter + 1) * width)
+        self._counterparts = range(member, self.size, width)
+        self._connections: _C.Connections | None = None
         self._failure = ""
+        communicator._dependents.add(self)
+
+    def connect(self) -> _C.Connections:
+        """Connects, unless that is done. Raises TransportError, as a new communicator does."""
+        self._communicator._open()
+        if self._connections is None:
+            self._connections = self._communicator._connect_again("probe")
+        return self._connections
 
     def meet(self, key: str) -> bool:
         """Returns whether all ranks have called this with `key` in time. All get the same answer.
@@ -47,41 +62,46 @@ class Peers:
         No rank can know that the others are about to run the same forward pass: it may be
         evaluating alone, while they wait for it in a barrier.
         """
-        store, answer, is_last = self._store, f"{key}/answer", False
+        store, answer, is_complete = self._store, f"{key}/answer", False
+        arrivals = [f"{key}/{rank}" for rank in range(self.size)]
         deadline, pause = time.monotonic() + PATIENCE, 1e-4
-        try:
-            is_last = store.add(key, 1) == self.size
-            while not (is_last or store.check([answer]) or time.monotonic() > deadline):
-                time.sleep(pause)
-                pause = min(1.3 * pause, 0.05)
-        finally:  # A rank that a signal handler interrupts withdraws.
-            has_met = store.compare_set(answer, "", "yes" if is_last else "no") == b"yes"
-        if not has_met:
-            return False
-        self.agree(0)  # All ranks have read the answer.
-        if is_last:
-            store.delete_key(key)
-            store.delete_key(answer)
-        return True
+        with self._closing_on_error("the store has failed"):
+            try:
+                store.put(arrivals[self.rank], "here")
+                while not store.has([answer]):
+                    is_complete = self.rank == 0 and store.has(arrivals)
+                    if is_complete or time.monotonic() > deadline:
+                        break
+                    time.sleep(pause)
+                    pause = min(1.3 * pause, 0.05)
+            finally:  # A rank that a signal handler interrupts withdraws.
+                has_met = store.put_first(answer, "yes" if is_complete else "no") == "yes"
+            store.remove([arrivals[self.rank]])
+            if has_met:
+                self.agree(0)  # All ranks have read the answer.
+                if self.rank == 0:
+                    store.remove([answer])
+        return has_met
 
     def agree(self, number: int) -> bool:
-        """Returns whether all ranks give the same number, after log2(n) messages."""
-        extremes = torch.tensor([number, -number], device="cpu")
-        for round in range((self.size - 1).bit_length()):
-            theirs = torch.empty_like(extremes)
-            to, source = ((self.rank + sign * 2**round) % self.size for sign in (1, -1))
-            self._wait(
-                lambda gloo: gloo.recv([theirs], source, 0),  # noqa: B023
-                lambda gloo: gloo.send([extremes], to, 0),  # noqa: B023
-            )
-            extremes = torch.maximum(extremes, theirs)
-        return bool(extremes[0] == -extremes[1])
+        """Returns whether all ranks give the same number."""
+        return bool((self.gather(torch.tensor(number, device="cpu")) == number).all())
 
     def gather(self, own: torch.Tensor) -> torch.Tensor:
         """Returns `own` [...] of all ranks, as [n, ...] on the CPU."""
-        table = torch.empty(self.size, *own.shape, dtype=own.dtype, device="cpu")
-        self._wait(lambda gloo: gloo.allgather(list(table), own.cpu().contiguous()))
-        return table
+        of_voter = self._gather_among(self._members, own)
+        return self._gather_among(self._counterparts, of_voter).flatten(0, 1)
+
+    def _gather_among(self, ranks: range, own: torch.Tensor) -> torch.Tensor:
+        """Bruck's all-gather: each round doubles the rows that a rank has, starting at its own."""
+        n, place = len(ranks), ranks.index(self.rank)
+        table = torch.empty(n, *own.shape, dtype=own.dtype, device="cpu")
+        table[0] = own.detach()
+        for known in _powers_of_two(n):
+            new = table[known : 2 * known]
+            to, source = ranks[place - known], ranks[(place + known) % n]
+            self._exchange({to: table[: len(new)]}, {source: new})
+        return table.roll(place, 0)
 
     def gather_json(self, own: object) -> list[Any]:
         """Returns each rank's value, which consists of the types of JSON."""
@@ -97,20 +117,40 @@ class Peers:
         return sizes
 
     def broadcast(self, message: torch.Tensor, source: int) -> None:
-        self._wait(lambda gloo: gloo.broadcast(message, source))
+        """Overwrites `message`, a contiguous tensor on the CPU, with that of `source`."""
+        voter, member = divmod(source, len(self._members))
+        if source in self._counterparts:
+            self._broadcast_among(self._counterparts, message, voter)
+        self._broadcast_among(self._members, message, member)
 
-    def close(self, reason: str) -> None:
+    def _broadcast_among(self, ranks: range, message: torch.Tensor, root: int) -> None:
+        """Sends along a binomial tree from `ranks[root]`."""
+        order = [*ranks[root:], *ranks[:root]]
+        place = order.index(self.rank)
+        for reached in _powers_of_two(len(order)):
+            if place < min(reached, len(order) - reached):
+                self._exchange({order[place + reached]: message}, {})
+            elif reached <= place < 2 * reached:
+                self._exchange({}, {order[place - reached]: message})
+
+    def close(self, reason: str = "the communicator is closed") -> None:
         """Closes the connections, so that no other rank waits for this one."""
-        self._gloo, self._failure = None, reason
+        self._connections, self._failure = None, self._failure or reason
 
-    def _wait(self, *starts: Callable[[Any], Any]) -> None:
+    def _exchange(self, sends: dict[int, torch.Tensor], receives: dict[int, torch.Tensor]) -> None:
+        with self._closing_on_error("the ranks cannot reach each other"):
+            self.connect().exchange(sends, receives)
+
+    @contextmanager
+    def _closing_on_error(self, what: str) -> Iterator[None]:
         if self._failure:
             raise Impossible(self._failure)
         try:
-            if self._gloo is None:
-                self._gloo = ProcessGroupGloo(self._store, self.rank, self.size, self._timeout)
-            for work in [start(self._gloo) for start in starts]:
-                work.wait()
-        except RuntimeError as error:  # The next reduction names a rank that is lost.
-            self.close(f"a rank did not answer: {error_line(error)}")
+            yield
+        except Error as error:  # The next reduction names a rank that is lost.
+            self.close(f"{what}: {error}")
             raise Impossible(self._failure) from None
+
+
+def _powers_of_two(end: int) -> list[int]:
+    return [2**exponent for exponent in range((end - 1).bit_length())]

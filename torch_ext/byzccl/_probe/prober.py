@@ -132,6 +132,8 @@ class Prober:
             self.settings = settings._replace(every=0)
             if communicator.rank == 0 and not settings.ignores:  # against="faults" has warned.
                 _logger.warning("probe_every has no effect with fewer than three replicas")
+        if self.settings.every:  # A job that cannot connect must fail now, and not hours later.
+            self.site.peers.connect()
 
     def before_forward(
         self, watch: Watch, module: torch.nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]

@@ -1,0 +1,94 @@
+# SPDX-License-Identifier: MIT
+"""The messages of a probe, and what becomes of a job if its store, a rank or a fork interferes."""
+
+import gc
+import os
+import signal
+import weakref
+
+import pytest
+import torch
+import torch.distributed as dist
+from probed import logged, mlp, only, outcomes, train
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+from byzccl._probe import peers
+from ranks import die, hosted_store, on_ranks, same_on_all
+
+
+@on_ranks(6, limit=150, tcp=True)
+def test_messages_reach_all_ranks_over_the_pairs_of_the_communicator(rank, monkeypatch):
+    monkeypatch.setattr(peers, "PATIENCE", 60)
+    for ranks_per_voter in (1, 2, 3):
+        communicator = byzccl.Communicator(ranks_per_voter=ranks_per_voter)
+        group = peers.Peers(communicator)
+        assert group.gather(torch.tensor([rank, -rank])).tolist() == [[r, -r] for r in range(6)]
+        assert group.gather(torch.empty(0)).shape == (6, 0)
+        assert group.agree(7) and not group.agree(int(rank == 4))
+        for source in range(6):
+            group.broadcast(message := torch.arange(200_000) + rank, source)
+            assert torch.equal(message, torch.arange(200_000) + source)
+        keys = communicator.store.num_keys()
+        dist.barrier()
+        assert group.meet("step")
+        dist.barrier()
+        assert communicator.store.num_keys() == keys
+        dist.barrier()
+
+
+def test_a_frozen_store_ends_the_probes_and_not_the_training():
+    def host(port):
+        store = dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+        store.set("pid", str(os.getpid()))
+        return store
+
+    def body(rank):
+        peers._STORE_LIMIT_MS = 200
+        store = dist.TCPStore("127.0.0.1", port)
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=3)
+        ddp = DistributedDataParallel(mlp())
+        robust = byzccl.robustify(ddp, against="faults", probe_every=2)
+        dist.barrier()
+        if rank == 0:
+            os.kill(int(store.get("pid")), signal.SIGSTOP)
+        with logged() as said:
+            train(ddp, 5)
+        dist.barrier()
+        return said, robust.state_dict()["steps"]
+
+    with hosted_store(host) as port:
+        (warning,), steps = same_on_all(3, body, init=False, limit=150)
+    assert warning.startswith("no more probes run, because the store has failed") and steps == 5
+
+
+@on_ranks(4, limit=150, lost=[2])
+def test_a_rank_that_dies_in_a_probe_is_named_by_the_next_reduction(rank):
+    ddp = DistributedDataParallel(mlp())
+    robust = byzccl.robustify(ddp, timeout=1000)
+    train(ddp, 2)
+    with ddp.module.register_forward_hook(lambda *_: die() if rank == 2 else None):
+        assert outcomes(robust.probe()) == ["inconclusive"] * 4
+    with pytest.raises(RuntimeError, match="TransportError"):
+        train(ddp, 1)
+    assert robust.error.suspects == (2,)
+
+
+@on_ranks(3, limit=150)
+def test_a_forked_child_may_collect_or_close_the_connections():
+    gc.freeze()  # This keeps the collection short.
+    ddp = DistributedDataParallel(mlp())
+    robust = byzccl.robustify(ddp, probe_every=1)
+    train(ddp, 2)
+    connections = weakref.ref(robust._prober.site.peers.connect())
+    for closes in (False, True):
+        if (child := os.fork()) == 0:
+            signal.alarm(60)
+            if closes:
+                robust.communicator.close()
+            else:
+                ddp = robust = None
+                gc.collect()
+            os._exit(connections() is not None)
+        assert os.waitpid(child, 0)[1] == 0
+    assert outcomes(robust.probe()) == only("healthy", n=3)
