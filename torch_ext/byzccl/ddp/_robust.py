@@ -69,7 +69,9 @@ def _prober_of(
         # With enforce=False the rule sees only DDP's group, but a pass needs the whole mesh.
         ranks = _tensor_parallel.TensorParallel(ddp).layout.ranks
         options = replace(communicator._options, parts=ranks.size(1))
-        communicator = MeshCommunicator(ranks, communicator.device, options)
+        of_mesh = MeshCommunicator(ranks, communicator.device, options)
+        communicator._dependents.add(of_mesh)
+        communicator = of_mesh
     parts = communicator._options.parts
     return prober.Prober(communicator, Layout(parts, parts), describe, hook, settings)
 
