@@ -124,6 +124,8 @@ class Prober:
         self._period = 0
         """The last period of `every` steps that has had its probe, or needs none."""
         self._tried = -1
+        self._forwarded = -1
+        """The last step in which the training has run a forward pass."""
         self._said: dict[int, str] = {}
         """The outcome in the last warning about each rank."""
         self._why_stopped = ""
@@ -158,6 +160,7 @@ class Prober:
             self._call, self._has_compiled_caller = call, is_in_compiled_call()
         if may_probe:
             self._probe_if_due(watch, call, step)
+        self._forwarded = step
 
     def expect_forward(self) -> None:
         """Called in each backward pass of a model whose forward passes may bypass its hooks."""
@@ -288,6 +291,10 @@ class Prober:
             if self._why_stopped:
                 raise Impossible(self._why_stopped)
             model = self.model()._replace(has_compiled_caller=self._has_compiled_caller)
+            if model.ddp is not None:  # It learns a static graph from the hooks' first calls.
+                step = self._steps.begun
+                awaits = self._forwarded == step or (model.ddp.static_graph and step == 0)
+                model = model._replace(awaits_backward=awaits)
             examination = Examination(site, model, work, evidence.confirmed, max_bytes)
             return self._run_batches(examination, sources)
         stopped = Finding("inconclusive", self._why_stopped, is_quiet=True)

@@ -89,6 +89,8 @@ class SavedState:
         self._free = MAX_BYTES
         self._containers: list[tuple[Any, Any]] = []
         self._attributes: list[object] = []
+        self.trainable: list[torch.Tensor] = []
+        """The dense leaves that require a gradient."""
 
     @property
     def checksum(self) -> int:
@@ -105,6 +107,7 @@ class SavedState:
         self._stack.callback(_refill, self._containers)
         self._containers = []
         dense = [(name, t, values) for name, t in found if (values := values_of(t)) is not None]
+        self.trainable += [tensor for _, tensor, _ in dense if tensor.requires_grad]
         # A pass is least likely to change a trainable parameter.
         dense.sort(key=lambda entry: (entry[1].requires_grad, entry[2].nbytes))
         saved = []

@@ -78,6 +78,17 @@ def silence(stack: ExitStack, module: Any) -> None:
         stack.callback(_reshard, group)
         _keep(stack, group, "_training_state", "_post_forward_indices", "post_backward")
         group.post_backward = partial(_post_backward, group)
+        # The next reduction takes whatever a pass has left in a gathered parameter's gradient.
+        for parameter in group.fsdp_params:
+            stack.callback(_swap_gradient, parameter, _swap_gradient(parameter, None))
+
+
+def _swap_gradient(parameter: Any, gradient: torch.Tensor | None) -> torch.Tensor | None:
+    whole: torch.Tensor | None = getattr(parameter, "_unsharded_param", None)
+    if whole is None:
+        return None
+    previous, whole.grad = whole.grad, gradient
+    return previous
 
 
 def _post_backward(group: Any, *unused: object) -> None:

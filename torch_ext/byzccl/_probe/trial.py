@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import torch
+from torch.autograd.graph import get_gradient_edge
 from torch.distributed.utils import _to_kwargs
 from torch.jit._fuser import optimized_execution
 from torch.nn.modules import module as modules
@@ -44,6 +45,8 @@ class Model(NamedTuple):
     ddp: DistributedDataParallel | None = None
     has_compiled_caller: bool = False
     """Whether the training calls `root` from within torch.compile."""
+    awaits_backward: bool = False
+    """Whether DDP would take a call of its hooks for a part of the training's backward pass."""
 
 
 class Pass(NamedTuple):
@@ -177,16 +180,34 @@ class Trial:
                 if node := getattr(vars(owner).get(name), "grad_fn", None):
                     hooks.callback(node._set_sequence_nr, node._sequence_nr())
                     node._set_sequence_nr(2**62)
+            # An autograd Function may call backward() itself, as custom checkpointing does.
+            others = [tensor for tensor in self.state.trainable if id(tensor) not in gathered]
+            for leaf in (*others, *gathered.values()):
+                if leaf is not None and leaf.requires_grad and not leaf.is_inference():
+                    hooks.enter_context(self._without_accumulation(leaf))
             # Unlike backward(), this runs neither DDP's hooks nor anything else that follows the
             # accumulation of a gradient. An attribute of a module may share the training's graph.
             torch.autograd.grad(outputs, leaves, gradients, retain_graph=True, allow_unused=True)
 
+    @contextmanager
+    def _without_accumulation(self, leaf: torch.Tensor) -> Iterator[None]:
+        """Also suspends the hooks that follow an accumulation, which may run an optimizer."""
+        node = get_gradient_edge(leaf).node  # The leaf does not keep it alive.
+        followers = leaf._post_accumulate_grad_hooks or {}
+        with node.register_prehook(self._discard), patch.dict(followers, clear=True):
+            yield
+
+    def _discard(self, gradients: object) -> tuple[None]:
+        if self._model.awaits_backward:
+            raise InvalidArgument("it has a nested backward(), and DDP is waiting for gradients")
+        return (None,)
+
     def _take(self, row: int, gradient: torch.Tensor | None) -> torch.Tensor | None:
-        """Returns a placeholder without memory, because under FSDP the gradients would not fit."""
+        """Returns zeros without memory, because under FSDP the gradients would not fit."""
         if gradient is None or gradient.layout != torch.strided:
             return None
         self.summary.add(row, gradient)
-        return torch.empty((), dtype=gradient.dtype, device=gradient.device).expand(gradient.shape)
+        return torch.zeros((), dtype=gradient.dtype, device=gradient.device).expand(gradient.shape)
 
 
 @contextmanager
