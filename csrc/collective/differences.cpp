@@ -110,6 +110,7 @@ const Field kFields[] = {
      Agree::kIfFilled},
     {"weight_cap", [](const Header& h) { return value_text(weight_cap_of(h)); }, Agree::kIfFilled},
     {"lowers_f", [](const Header& h) { return true_or_false(h.lowers_f != 0); }, Agree::kIfFilled},
+    {"widens", [](const Header& h) { return true_or_false(h.widens != 0); }, Agree::kIfFilled},
     {"ignored ranks", describe_ignored, Agree::kIfFilled},
     {"vote", describe_vote, Agree::kNever},
     {"refusal", describe_refusal, Agree::kNever},

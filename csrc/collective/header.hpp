@@ -55,7 +55,8 @@ struct Header {
   std::uint8_t ignored[32] = {};          ///< Ballot::ignored as one bit per rank, lowest first
   char kind[32] = {};                     ///< Device::kind
   char rule[192] = {};                    ///< canonical text
-  char reason[137] = {};                  ///< truncated to fit
+  char reason[136] = {};                  ///< truncated to fit
+  std::uint8_t widens = 0;                ///< Ballot::widens
   std::uint8_t has_summary = 0;           ///< 1: the bucket's summary travels beside this header
   std::uint8_t lowers_f = 0;              ///< Ballot::lowers_f
   std::uint8_t planned = 0;               ///< CommunicatorOptions::planned

@@ -34,6 +34,7 @@ void merge(const Report& add, Report& all) {
   all.buckets.insert(all.buckets.end(), add.buckets.begin(), add.buckets.end());
   all.step_reach = add.step_reach;
   all.typical_step_reach = add.typical_step_reach;
+  all.widening = add.widening;
   unite(all.broken, add.broken);
   unite(all.flagged, add.flagged);
   if (add.failed) all.failure = add.failure;

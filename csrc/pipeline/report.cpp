@@ -107,14 +107,16 @@ void describe_decision(const Plan& plan, const Votes& votes, const std::vector<d
   report.flagged = marked(rows, decision.flagged);
 }
 
-/// Fills buckets, step_reach and typical_step_reach from a rules::BudgetCall::record. Call it last.
+/// Fills the budget's fields from a rules::BudgetCall::record. Call it last.
 void describe_budget(const double* record, Report& report) {
   const auto n = static_cast<std::size_t>(report.n);
   report.typical_step_reach = record[0];
+  report.widening = 0;
   report.step_reach.assign(n, kNotMeasured);
   std::vector<double> norms;
   for (const int i : report.participating) {
     report.step_reach[i] = record[1 + i];
+    report.widening = std::max(report.widening, record[1 + 2 * n + i]);
     const double square = record[1 + n + i];
     if (!(square >= 0)) continue;
     norms.resize(n, kNotMeasured);

@@ -53,7 +53,9 @@ Setting setting_against(Threat threat, const Cluster& cluster) {
   if (threat == Threat::kFaults) {
     options.algorithm = Algorithm::kSketched;
     options.planned = cluster.has_gpus;
+    options.sketch_seed = 0;  // No fault adapts to the sketches, and a seeded job must repeat.
     setting.lowers_f = true;
+    setting.widens = true;
   } else {
     options.algorithm = Algorithm::kSharded;
     options.integrity = Integrity::kAudited;

@@ -87,11 +87,14 @@ struct Report {
   std::vector<int> zeros;
   bool planned = false;  ///< ran without headers between the hosts (CommunicatorOptions::planned)
 
-  // The next three are filled only if a StepBudget applied.
+  // The next four are filled only if a StepBudget applied.
 
   std::vector<BucketReport> buckets;  ///< one for each decision
   std::vector<double> step_reach;     ///< [n] what each vector has spent in this step so far
   double typical_step_reach = 0;      ///< the budget is the rule's threshold times this
+  /// The largest factor on that budget by which an outlier has passed in this step so far. It is 1
+  /// if none has needed one, and 0 without Ballot::widens.
+  double widening = 0;
 };
 
 }  // namespace byzccl

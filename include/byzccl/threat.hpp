@@ -34,6 +34,7 @@ struct Setting {
   CommunicatorOptions options;
   double momentum = 0;    ///< the momentum of each rank's gradient, where the caller can keep it
   bool lowers_f = false;  ///< as in Ballot
+  bool widens = false;    ///< as in Ballot
 };
 
 /// Returns the rule against `threat` for so many voters, with f = max(1, voters / 4). One or two

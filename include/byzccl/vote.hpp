@@ -50,6 +50,9 @@ struct Ballot {
   /// The budget of the training step to which this reduction belongs. If it is null, an Exchange
   /// that decides per bucket is one step, with a budget that the communicator keeps.
   std::shared_ptr<StepBudget> budget = nullptr;
+  /// If true, that budget widens for outliers that several ranks show, as they do with rare
+  /// samples. It is the same on all ranks.
+  bool widens = false;
 };
 
 }  // namespace byzccl

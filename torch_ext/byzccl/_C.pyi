@@ -53,6 +53,7 @@ class Report:
     buckets: Final[list[BucketReport]]
     step_reach: Final[list[float]]
     typical_step_reach: Final[float]
+    widening: Final[float]
     rule: Final[str]
     algorithm: Final[str]
     fused: Final[bool]
@@ -106,9 +107,16 @@ class Exchange:
 class StepBudget:
     def __init__(self) -> None: ...
     def begin_step(self) -> None: ...
-    def history(self) -> tuple[list[float], list[int], float]: ...
+    def history(self) -> tuple[list[float], list[int], float, list[int], list[int], int, float]: ...
     def load(
-        self, typical_reach: Sequence[float], exceeded: Sequence[int], squared_norm: float
+        self,
+        typical_reach: Sequence[float],
+        exceeded: Sequence[int],
+        squared_norm: float,
+        peaks: Sequence[int] = (),
+        counts: Sequence[int] = (),
+        steps: int = 0,
+        collapsed_reach: float = 0.0,
     ) -> None: ...
 
 class Ballot:
@@ -123,6 +131,7 @@ class Ballot:
         ignored: Sequence[int] = (),
         lowers_f: bool = False,
         budget: StepBudget | None = None,
+        widens: bool = False,
     ) -> None: ...
 
 class Wire:
@@ -328,6 +337,7 @@ class ReducerHook:
         enforce: bool = True,
         keeps_launch_order: bool = False,
         lowers_f: bool = False,
+        widens: bool = False,
     ) -> None: ...
     budget: Final[StepBudget]
     begun: Final[int]

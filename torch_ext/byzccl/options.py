@@ -52,6 +52,11 @@ def is_default(value: object) -> bool:
     return isinstance(value, _Default)
 
 
+def chosen_rule(text: str) -> str:
+    """Marks a rule that `against` has chosen, unlike an equal one that the user has named."""
+    return _DefaultText(text)
+
+
 DEFAULT_RULE: str = _DefaultText("guarded_mean(f=1)")
 
 LEAST_MAJORITY = 3
@@ -131,7 +136,7 @@ class CommunicatorOptions:
     sketch_seed: int | None = None
     """For algorithm="sketched": the seed of the sketches, from 0 to 2^63 - 1, which makes a run
     repeatable. With None the ranks draw a random seed, so that no input can be fitted to the
-    sketches."""
+    sketches, but `against="faults"` uses 0."""
 
     ranks_per_voter: RanksPerVoter = _DefaultCount(1)  # noqa: RUF009
     """This many consecutive ranks average their vectors and vote as one; n and f of the rule then
@@ -268,6 +273,12 @@ class StepOptions:
     def _lowers_f(self) -> bool:
         return self.against is not None and _lowers_f(self.against)
 
+    def _widens(self, rule: object) -> bool:
+        """Returns whether the step's budget widens. That of a rule that the user names does not."""
+        if self.against is None or not is_default(rule):
+            return False
+        return bool(_C.setting_against(self.against, LEAST_MAJORITY)["widens"])
+
     def __post_init__(self) -> None:
         if self.against is not None:
             _lowers_f(text_of(self.against, "against"))  # It rejects unknown threats.
@@ -286,6 +297,7 @@ class StepOptions:
         finds_zeros: bool = False,
         ignored: Sequence[int] = (),
         budget: _C.StepBudget | None = None,
+        widens: bool = False,
     ) -> _C.Ballot:
         return _C.Ballot(
             self.participating,
@@ -296,6 +308,7 @@ class StepOptions:
             ignored=ignored,
             lowers_f=self._lowers_f,
             budget=budget,
+            widens=widens,
         )
 
 

@@ -130,6 +130,9 @@ class Report:
     """[n] how much of that budget each vector has spent in this step; empty without a budget."""
     typical_step_reach: float = 0.0
     """The budget is the rule's threshold times this."""
+    widening: float = 0.0
+    """The largest factor on that budget by which an outlier has passed in this step. It is 1 if
+    none has needed one, and 0 unless `against="faults"` has chosen the rule."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(_compatibility.report_fields(state))
@@ -187,6 +190,7 @@ def read(raw: _C.Report) -> Report:
         ),
         step_reach=vector(raw.step_reach),
         typical_step_reach=raw.typical_step_reach,
+        widening=raw.widening,
     )
 
 

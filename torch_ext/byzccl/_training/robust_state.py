@@ -26,8 +26,23 @@ _BY_RANK = "momentum_by_rank"
 
 _logger = logging.getLogger("byzccl")
 
-Budget = tuple[Sequence[float], Sequence[int], float]
 Outputs = list[tuple[str, torch.Tensor]]
+
+
+class Budget(NamedTuple):
+    """StepBudget.history(). Only a budget that widens has the fields from `peaks` on."""
+
+    typical_reach: Sequence[float]
+    exceeded: Sequence[int]
+    squared_norm: float
+    peaks: Sequence[int] = ()
+    counts: Sequence[int] = ()
+    steps: int = 0
+    collapsed_reach: float = 0.0
+
+    def saved(self) -> tuple[object, ...]:
+        fields = tuple(tuple(each) if isinstance(each, Sequence) else each for each in self)
+        return fields if any(fields[3:]) else fields[:3]
 
 
 class State(NamedTuple):
@@ -36,7 +51,7 @@ class State(NamedTuple):
     """The previous output of the rule, by the name of the parameter."""
     momentum: Outputs
     budgets: Sequence[Budget] = ()
-    """StepBudget.history() for each communicator."""
+    """One for each communicator."""
 
 
 def write(rule: str, state: State) -> dict[str, Any]:
@@ -52,9 +67,7 @@ def write(rule: str, state: State) -> dict[str, Any]:
         "altered": counts.altered,
         "unguarded": counts.unguarded,
         "passes": counts.passes,
-        "budgets": tuple(
-            (tuple(reach), tuple(ranks), norm) for reach, ranks, norm in state.budgets
-        ),
+        "budgets": tuple(budget.saved() for budget in state.budgets),
         "parameters": {name: {"previous": output} for name, output in state.outputs},
         "momentum": dict(state.momentum),
     }
@@ -94,7 +107,7 @@ def read(state: object, size: int) -> State:
 def load_budgets(budgets: Sequence[_C.StepBudget], state: State) -> None:
     """Gives each budget its saved history. One that the state lacks begins without a history."""
     for index, budget in enumerate(budgets):
-        budget.load(*(state.budgets[index] if index < len(state.budgets) else ((), (), 0.0)))
+        budget.load(*(state.budgets[index] if index < len(state.budgets) else Budget((), (), 0.0)))
 
 
 def owned_by(rank: int, momentum: Outputs) -> dict[str, Any]:
@@ -192,13 +205,13 @@ def misfit(tensors: Outputs, shapes: Mapping[str, torch.Size]) -> InvalidArgumen
 
 def _budgets(value: Any) -> list[Budget]:
     try:
-        budgets: list[Budget] = [(list(reach), list(ranks), norm) for reach, ranks, norm in value]
+        budgets = [Budget(list(reach), list(ranks), *rest) for reach, ranks, *rest in value]
         for budget in budgets:
             _C.StepBudget().load(*budget)
     except InvalidArgument:
         raise
     except (TypeError, ValueError) as error:
-        raise InvalidArgument("budgets must hold triples of reaches, ranks and a norm") from error
+        raise InvalidArgument("budgets must hold the tuples that state_dict() gives") from error
     return budgets
 
 

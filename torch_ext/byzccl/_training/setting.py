@@ -17,6 +17,7 @@ from byzccl.options import (
     LEAST_MAJORITY,
     CommunicatorOptions,
     StepOptions,
+    chosen_rule,
     collect,
     complete,
     core_ranks_per_voter,
@@ -79,6 +80,11 @@ def _chosen(
         ranks_per_node=int(per_node[:9]) if per_node.isdecimal() else 1,
         ranks_per_voter=ranks_per_voter,
     )
+    chosen["rule"] = chosen_rule(chosen["rule"])
+    if given.get("sketch_seed") is None and given.get("algorithm", "sketched") == "sketched":
+        given.pop("sketch_seed", None)  # None is the default, but cannot carry the mark of one.
+    else:
+        del chosen["sketch_seed"]
     if "momentum" not in arguments:
         del chosen["momentum"]
     if given.get("survive") or given.get("integrity", "none") != "none":

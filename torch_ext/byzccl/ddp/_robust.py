@@ -150,6 +150,7 @@ class Robust(_robust.Robust):
             enforce=step.enforce,
             keeps_launch_order=on_cuda and order_matters,
             lowers_f=step._lowers_f,
+            widens=step._widens(rule),
         )
         n = communicator.size // communicator.ranks_per_voter // communicator._options.parts
         super().__init__(self._hook, [communicator], rule, step, n)
@@ -302,9 +303,10 @@ class Robust(_robust.Robust):
             own = robust_state.owned_by(self._global_rank, momentum)
             if self._hook.begun == 0:
                 momentum = self._or_zeros(momentum)
-        reach, exceeded, norm = self._hook.budget.history()
+        budget = robust_state.Budget(*self._hook.budget.history())
         # After a loss, the budget numbers the ranks that are left, unlike the job that loads it.
-        budget = reach, [] if self.lost else exceeded, norm
+        if self.lost:
+            budget = budget._replace(exceeded=(), peaks=(), counts=())
         state = robust_state.State(counts, outputs, momentum, [budget])
         return robust_state.write(self.rule, state) | own | {"strides": self._strides}
 

@@ -78,7 +78,7 @@ class Robust(_robust.Robust):
     def state_dict(self) -> dict[str, Any]:
         """Returns the counts and the budget, for a checkpoint. They are the same on every rank."""
         counts = self._selections.counts()  # It waits for the selections.
-        budgets = [budget.history() for budget in self._selections.budgets]
+        budgets = [robust_state.Budget(*budget.history()) for budget in self._selections.budgets]
         return robust_state.write(self.rule, robust_state.State(counts, [], [], budgets))
 
     def _load(self, state: Mapping[str, Any]) -> None:

@@ -180,34 +180,42 @@ void bind_communicator(py::module_& m) {
           "history",
           [](const StepBudget& budget) {
             StepBudget::History history = budget.history();
+            const auto& [peaks, counts, steps, collapsed_reach] = history.outliers;
             return std::tuple(std::move(history.typical_reach), std::move(history.exceeded),
-                              history.squared_norm);
+                              history.squared_norm, peaks, counts, steps, collapsed_reach);
           },
           NoGil())
       .def(
           "load",
           [](StepBudget& budget, std::vector<double> typical_reach, std::vector<int> exceeded,
-             double squared_norm) {
-            budget.load({std::move(typical_reach), std::move(exceeded), squared_norm});
+             double squared_norm, std::vector<int> peaks, std::vector<int> counts, int steps,
+             double collapsed_reach) {
+            budget.load({std::move(typical_reach),
+                         std::move(exceeded),
+                         squared_norm,
+                         {std::move(peaks), std::move(counts), steps, collapsed_reach}});
           },
-          py::arg("typical_reach"), py::arg("exceeded"), py::arg("squared_norm"), NoGil());
+          py::arg("typical_reach"), py::arg("exceeded"), py::arg("squared_norm"),
+          py::arg("peaks") = std::vector<int>(), py::arg("counts") = std::vector<int>(),
+          py::arg("steps") = 0, py::arg("collapsed_reach") = 0.0, NoGil());
 
   py::class_<Ballot>(m, "Ballot")
       .def(py::init([](bool participates, std::optional<double> weight, double weight_cap,
                        bool enforce, bool exact, bool finds_zeros, std::vector<int> ignored,
-                       bool lowers_f, std::shared_ptr<StepBudget> budget) {
+                       bool lowers_f, std::shared_ptr<StepBudget> budget, bool widens) {
              Ballot ballot{{participates, weight}, weight_cap, std::move(ignored)};
              ballot.enforce = enforce;
              ballot.exact = exact;
              ballot.finds_zeros = finds_zeros;
              ballot.lowers_f = lowers_f;
              ballot.budget = std::move(budget);
+             ballot.widens = widens;
              return ballot;
            }),
            py::arg("participates") = true, py::arg("weight") = std::nullopt,
            py::arg("weight_cap") = kWeightCap, py::arg("enforce") = true, py::arg("exact") = false,
            py::arg("finds_zeros") = false, py::arg("ignored") = std::vector<int>(),
-           py::arg("lowers_f") = false, py::arg("budget") = py::none());
+           py::arg("lowers_f") = false, py::arg("budget") = py::none(), py::arg("widens") = false);
 
   py::class_<Job>(m, "Job").def_readonly("ranks", &Job::ranks);
   py::class_<JobGroup, std::shared_ptr<JobGroup>>(m, "JobGroup")

@@ -89,7 +89,7 @@ std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
                                        bool buckets_may_be_skipped, py::object tamper,
                                        std::optional<at::ScalarType> compress, double weight_cap,
                                        double momentum, bool enforce, bool keeps_launch_order,
-                                       bool lowers_f) {
+                                       bool lowers_f, bool widens) {
   ReducerHookOptions options{rule,
                              weight_cap,
                              momentum,
@@ -99,7 +99,8 @@ std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
                              compress,
                              enforce,
                              keeps_launch_order,
-                             lowers_f};
+                             lowers_f,
+                             widens};
   const py::gil_scoped_release release;
   std::shared_ptr<ReducerHook> hook(new ReducerHook(reducer, communicator, std::move(options)),
                                     WithoutGil<ReducerHook>());
@@ -146,7 +147,8 @@ void bind_reducer(py::module_& m) {
            py::arg("parameters"), py::arg("buckets_may_be_skipped") = false,
            py::arg("tamper") = py::none(), py::arg("compress") = py::none(),
            py::arg("weight_cap") = kWeightCap, py::arg("momentum") = 0.0, py::arg("enforce") = true,
-           py::arg("keeps_launch_order") = false, py::arg("lowers_f") = false)
+           py::arg("keeps_launch_order") = false, py::arg("lowers_f") = false,
+           py::arg("widens") = false)
       .def("use_rule", &ReducerHook::use_rule, py::arg("rule"))
       .def(
           "use_vote",

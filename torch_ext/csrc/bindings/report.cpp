@@ -66,6 +66,7 @@ void bind_report(py::module_& m) {
       .def_readonly("buckets", &Report::buckets)
       .def_readonly("step_reach", &Report::step_reach)
       .def_readonly("typical_step_reach", &Report::typical_step_reach)
+      .def_readonly("widening", &Report::widening)
       .def_readonly("rule", &Report::rule)
       .def_readonly("algorithm", &Report::algorithm)
       .def_readonly("fused", &Report::fused)

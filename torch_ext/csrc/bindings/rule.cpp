@@ -81,6 +81,8 @@ py::dict setting_of(const std::string& threat, int ranks, bool has_gpus, int ran
   keywords["ranks_per_voter"] = setting.options.ranks_per_voter;
   keywords["momentum"] = setting.momentum;
   keywords["lowers_f"] = setting.lowers_f;
+  keywords["widens"] = setting.widens;
+  keywords["sketch_seed"] = setting.options.sketch_seed;
   return keywords;
 }
 

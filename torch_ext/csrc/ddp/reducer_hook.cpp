@@ -45,7 +45,8 @@ class StepChoices {
   StepChoices(const ReducerHookOptions& options, const Communicator& communicator)
       : survives_(communicator.survival() != nullptr),
         ranks_(communicator.size()),
-        options_(communicator.options()) {
+        options_(communicator.options()),
+        widened_rule_(options.widens ? std::optional(options.rule) : std::nullopt) {
     ballot_.weight_cap = options.weight_cap;
     ballot_.enforce = options.enforce;
     ballot_.finds_zeros = true;
@@ -61,6 +62,7 @@ class StepChoices {
     if (options_.algorithm == Algorithm::kSketched) check_ranks(rule, ranks_, options_);
     const std::lock_guard lock(mutex_);
     if (rule != rule_) check_changeable("the rule");
+    ballot_.widens = rule == widened_rule_;
     rule_ = std::move(rule);
   }
   void use_vote(Vote vote) {
@@ -92,6 +94,7 @@ class StepChoices {
   const bool survives_;
   const int ranks_;
   const CommunicatorOptions options_;
+  const std::optional<Rule> widened_rule_;
   const std::shared_ptr<StepBudget> budget_ = std::make_shared<StepBudget>();
   mutable std::mutex mutex_;
   Rule rule_;
