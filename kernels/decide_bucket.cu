@@ -99,6 +99,9 @@ __global__ void __launch_bounds__(kMeasureThreads)
 
 constexpr int kDecideThreads = 512;  // as in select.cu
 
+static_assert(sizeof(rules::BucketDecision) + sizeof(rules::BudgetCall) + sizeof(double*) <= 4096,
+              "the arguments exceed the size that every CUDA version allows a kernel");
+
 /// Writes D [n + 1, n] of the voters, whose last line has the squared norms.
 __device__ void spread_measures(const rules::BucketDecision& job, const rules::BudgetCall& call,
                                 double* D) {

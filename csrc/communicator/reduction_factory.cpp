@@ -78,7 +78,7 @@ void ReductionFactory::prepare_budget(const Task& task, const Plan& plan, bool w
     const auto budget = found != budgets_.end() ? found->second : std::make_shared<StepBudget>();
     if (budgets_.size() < kMaxBudgets) budgets_.emplace(key, budget);
     budget->begin_step();
-    request.budget = BudgetUse(budget);
+    request.budget = BudgetUse(budget, request.ballot.widens);
   }
   request.budget.use_device(group_.device, task.capture != 0);
   if (task.capture != 0) captured_budgets_.insert(request.budget.budget());

@@ -31,7 +31,7 @@ Request::Request(const Path& path, collective::Call made, Ballot cast)
     : call(std::move(made)),
       ballot(std::move(cast)),
       always_votes(devices_always_vote(path, call, ballot)),
-      budget(ballot.budget) {}
+      budget(ballot.budget, ballot.widens) {}
 
 std::string Request::context() const {
   return concat("step ", step, ", ", to_text(call.operation, call.root), " ", call.rule_text);

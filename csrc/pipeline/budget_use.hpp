@@ -20,7 +20,8 @@ class BudgetUse {
  public:
   /// Create it on the caller's thread, because it takes over a preceding StepBudget::begin_step().
   /// @param budget  may be null
-  explicit BudgetUse(std::shared_ptr<StepBudget> budget = nullptr);
+  /// @param widens  as in Ballot
+  explicit BudgetUse(std::shared_ptr<StepBudget> budget = nullptr, bool widens = false);
 
   const std::shared_ptr<StepBudget>& budget() const { return budget_; }
 
@@ -39,6 +40,7 @@ class BudgetUse {
  private:
   std::shared_ptr<StepBudget> budget_;
   std::shared_ptr<Device> device_;
+  bool widens_;
   bool begins_step_ = false;
   bool is_captured_ = false;
   int zeros_ = 0;

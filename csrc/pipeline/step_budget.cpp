@@ -6,11 +6,46 @@
 #include <cmath>
 #include <iterator>
 #include <mutex>
+#include <span>
 #include <utility>
+#include <vector>
 
 #include "csrc/pipeline/budget_use.hpp"
 
 namespace byzccl {
+namespace {
+
+std::vector<int> without_last_zeros(std::span<const std::uint8_t> bytes) {
+  std::vector<int> values(bytes.begin(), bytes.end());
+  while (!values.empty() && values.back() == 0) values.pop_back();
+  return values;
+}
+
+void load_bytes(const std::vector<int>& values, const char* name, std::span<std::uint8_t> bytes) {
+  BYZCCL_CHECK(values.size() <= bytes.size(), "a budget has at most ", bytes.size(), " ", name,
+               ", got ", values.size());
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    BYZCCL_CHECK(values[i] >= 0 && values[i] <= rules::kMaxByte, "a budget's ", name,
+                 " must be from 0 to ", rules::kMaxByte, ", got ", values[i]);
+    bytes[i] = static_cast<std::uint8_t>(values[i]);
+  }
+}
+
+rules::OutlierHistory load_outliers(const StepBudget::Outliers& outliers) {
+  constexpr int kLongestHalfLife = rules::kPeakHalfLifePerVector * kMaxVectors;
+  BYZCCL_CHECK(outliers.steps >= 0 && outliers.steps < kLongestHalfLife,
+               "a budget's steps must be from 0 to ", kLongestHalfLife - 1, ", got ",
+               outliers.steps);
+  BYZCCL_CHECK(std::isfinite(outliers.collapsed_reach) && outliers.collapsed_reach >= 0,
+               "a collapsed reach must be finite and not negative, got ", outliers.collapsed_reach);
+  rules::OutlierHistory loaded{.steps = outliers.steps,
+                               .collapsed_reach = outliers.collapsed_reach};
+  load_bytes(outliers.peaks, "peaks", loaded.peaks);
+  load_bytes(outliers.counts, "counts", loaded.counts);
+  return loaded;
+}
+
+}  // namespace
 
 struct StepBudget::State {
   std::mutex mutex;
@@ -62,6 +97,9 @@ StepBudget::History StepBudget::history() const {
   for (int i = 0; i < kMaxVectors; ++i) {
     if (copy.history.exceeded[i] != 0) history.exceeded.push_back(i);
   }
+  const rules::OutlierHistory& outliers = copy.history.outliers;
+  history.outliers = {without_last_zeros(outliers.peaks), without_last_zeros(outliers.counts),
+                      outliers.steps, outliers.collapsed_reach};
   return history;
 }
 
@@ -81,6 +119,7 @@ void StepBudget::load(const History& history) {
   BYZCCL_CHECK(std::isfinite(history.squared_norm) && history.squared_norm >= 0,
                "a squared norm must be finite and not negative, got ", history.squared_norm);
   loaded.squared_norm = history.squared_norm;
+  loaded.outliers = load_outliers(history.outliers);
   const std::lock_guard lock(state_->mutex);
   state_->loaded = loaded;
   state_->load_for_replays();
@@ -89,7 +128,9 @@ void StepBudget::load(const History& history) {
 void StepBudget::forget_loaded_ranks() {
   const std::lock_guard lock(state_->mutex);
   for (auto* const history : {&state_->loaded, &state_->began_with}) {
-    if (*history) std::ranges::fill((*history)->exceeded, 0);
+    if (!*history) continue;
+    std::ranges::fill((*history)->exceeded, 0);
+    (*history)->outliers = {};
   }
 }
 
@@ -102,7 +143,8 @@ rules::BudgetCall list_voters(const Votes& votes) {
   return call;
 }
 
-BudgetUse::BudgetUse(std::shared_ptr<StepBudget> budget) : budget_(std::move(budget)) {
+BudgetUse::BudgetUse(std::shared_ptr<StepBudget> budget, bool widens)
+    : budget_(std::move(budget)), widens_(widens) {
   if (!budget_) return;
   const std::lock_guard lock(budget_->state_->mutex);
   begins_step_ = std::exchange(budget_->state_->begins_step, false);
@@ -149,6 +191,7 @@ std::optional<rules::BudgetCall> BudgetUse::next(const Plan& plan, const Votes& 
   call.state = static_cast<rules::BudgetState*>(state.memory.get());
   call.record = static_cast<double*>(record.get());
   call.zeros = zeros_;
+  call.widens = widens_;
   call.begins_step = std::exchange(begins_step_, false);
   return call;
 }

@@ -19,11 +19,22 @@ namespace byzccl {
 /// and loses its history if it is given to another. The class is thread-safe.
 class StepBudget {
  public:
+  /// What Ballot::widens remembers. The lists are by vector, and omit zeros at their end.
+  struct Outliers {
+    std::vector<int> peaks = {};   ///< binary logarithms, from 0 to 255
+    std::vector<int> counts = {};  ///< from 0 to 255
+    int steps = 0;                 ///< since the peaks were last halved
+    double collapsed_reach = 0;    ///< the typical reach before its last sudden fall
+
+    friend bool operator==(const Outliers&, const Outliers&) = default;
+  };
+
   /// What a checkpoint needs. It is equal on all ranks.
   struct History {
     std::vector<double> typical_reach;  ///< of up to 5 recent steps, oldest first
     std::vector<int> exceeded;  ///< the vectors that exceeded the last step's budget, ascending
     double squared_norm = 0;    ///< that of a typical gradient in the last step; 0 if it is unknown
+    Outliers outliers = {};
 
     friend bool operator==(const History&, const History&) = default;
   };
@@ -42,7 +53,7 @@ class StepBudget {
   /// has captured the budget, or will capture that reduction, all earlier ones must have finished.
   /// @throws InvalidArgument if history() cannot have returned it
   void load(const History& history);
-  /// Drops History::exceeded from what load() was given. Call it if the ranks were renumbered.
+  /// Drops what load() was given about single vectors. Call it if the ranks were renumbered.
   void forget_loaded_ranks();
 
  private:

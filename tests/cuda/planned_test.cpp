@@ -423,6 +423,39 @@ TEST_CASE("the step's budget lives on the device, and advances in replays as on 
   });
 }
 
+TEST_CASE("the step's budget widens on the device from loaded peaks, also in replays") {
+  const std::string path = GENERATE("sketched", "fused sharded");
+  CAPTURE(path);
+  run_ranks(options_of(path), [&](const Rank& rank) {
+    const Ballot ballot{.budget = std::make_shared<StepBudget>(), .widens = true};
+    ballot.budget->load({{}, {}, 0, {.peaks = {20}}});
+    Bytes x(800);
+    std::optional<Pending> pending;
+    const auto call = [&] {
+      ballot.budget->begin_step();
+      pending = rank.reduce(x, "clipped_mean(f=1,centered=1)", 2, ballot);
+    };
+    std::optional<Graph> graph;
+    // Rank 1 is above the ceiling in step 2, and a frequent outlier in step 5.
+    for (int step = 0; step < 6; ++step) {
+      const double outlier = step == 2 ? 1e6 : 100;
+      std::ranges::copy(
+          test::constant_vector(rank.number == 1 ? outlier : 1 + rank.number, 200, kFloat),
+          x.begin());
+      if (step == 0) call();
+      if (step == 1) graph.emplace(rank.stream, call);
+      if (graph) graph->launch(rank.stream);
+      cuda::synchronize(rank.stream);
+      const Report report = pending->report();
+      const bool passes = step != 2 && step != 5;
+      expect(report.flagged.empty() == passes && (report.widening > 1) == passes,
+             concat("step ", step));
+    }
+    expect(ballot.budget->history().outliers == StepBudget::Outliers{{20}, {0, 6}, 6},
+           "the history");
+  });
+}
+
 TEST_CASE("the reports of the latest 16 replays are read while the next is stalled") {
   run_ranks(options_of("sharded"), [](const Rank& rank) {
     Bytes x(40);

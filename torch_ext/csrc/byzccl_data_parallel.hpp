@@ -37,6 +37,7 @@ struct DataParallelOptions {
   std::optional<at::ScalarType> compress = std::nullopt;
   bool enforce = true;
   bool lowers_f = false;  ///< as Ballot::lowers_f
+  bool widens = false;    ///< as Ballot::widens, if `rule` is the one against faults
 
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
@@ -49,7 +50,8 @@ struct DataParallelOptions {
     return {.rule = setting.rule,
             .communicator = std::move(setting.options),
             .momentum = setting.momentum,
-            .lowers_f = setting.lowers_f};
+            .lowers_f = setting.lowers_f,
+            .widens = setting.widens};
   }
 };
 

@@ -52,6 +52,7 @@ struct ReducerHookOptions {
   /// pass also launches NCCL collectives, because NCCL needs one launch order on all ranks.
   bool keeps_launch_order = false;
   bool lowers_f = false;  ///< as Ballot::lowers_f
+  bool widens = false;    ///< as Ballot::widens, in the steps that use `rule`
 };
 
 /// Statistics over all steps of a hook.

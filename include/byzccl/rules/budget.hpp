@@ -8,6 +8,7 @@
 #include <byzccl/rules/grid.hpp>
 #include <byzccl/rules/guarded_mean.hpp>
 #include <byzccl/rules/reach.hpp>
+#include <byzccl/rules/widening.hpp>
 #include <cstddef>
 #include <cstdint>
 
@@ -21,6 +22,7 @@ struct BudgetHistory {
   int steps = 0;
   double squared_norm = 0;  ///< BudgetState::squared_norm at the end of the last of those steps
   std::uint8_t exceeded[kMaxVectors] = {};  ///< 1: the vector exceeded the budget of the last step
+  OutlierHistory outliers = {};
 };
 
 /// It lives in memory of the device that decides, and is equal on all ranks.
@@ -30,6 +32,8 @@ struct BudgetState {
   double squared_norm;        ///< the sum of the rows' lower median squared norm over those buckets
   double threshold;           ///< that of the latest bucket; 0 if the step has had none
   double spent[kMaxVectors];  ///< the sum of each vector's reaches over the same buckets
+  bool widens;                ///< as in the latest bucket; false if the step has had none
+  StepOutlier outliers[kMaxVectors];
 };
 
 /// The budget's part in the decision for one bucket. It is passed to a kernel by value. A "voter"
@@ -45,31 +49,40 @@ struct BudgetCall {
   BudgetHistory history = {};
   std::uint8_t vector[kMaxVectors] = {};  ///< [voters] each voter's index among all vectors
   double weight[kMaxVectors] = {};        ///< [voters] as Votes::weights, or 1
+  bool widens = false;                    ///< Ballot::widens
 };
 
-/// A record holds the typical reach of the step, then BudgetState::spent of each vector, and then
-/// its squared norm in the bucket. A norm that was not measured is negative.
+/// A record holds the typical reach of the step, then BudgetState::spent of each vector, its
+/// squared norm in the bucket, and the factor on its budget as in Report::widening. A norm that was
+/// not measured is negative.
 BYZCCL_HD constexpr std::size_t budget_record_size(int vectors) {
-  return 1 + 2 * static_cast<std::size_t>(vectors);
+  return 1 + 3 * static_cast<std::size_t>(vectors);
 }
 
-/// The lower median of the recent steps, or this step's sum so far if that is larger.
-BYZCCL_HD inline double typical_step_reach(const BudgetState& state) {
-  const BudgetHistory& history = state.history;
+/// The lower median of the recent steps, or 0.
+BYZCCL_HD inline double recent_reach(const BudgetHistory& history) {
   for (int i = 0; i < history.steps; ++i) {
     const double value = history.recent[i];
     int before = 0;
     for (int j = 0; j < history.steps; ++j)
       before += history.recent[j] < value || (history.recent[j] == value && j < i);
-    if (before == (history.steps - 1) / 2 && value > state.typical) return value;
+    if (before == (history.steps - 1) / 2) return value;
   }
-  return state.typical;
+  return 0;
+}
+
+/// That median, or this step's sum so far if that is larger.
+BYZCCL_HD inline double typical_step_reach(const BudgetState& state) {
+  const double recent = recent_reach(state.history);
+  return recent > state.typical ? recent : state.typical;
 }
 
 /// Moves the current step into the history. A step without any spread tells nothing about scale.
 template <class Team>
 BYZCCL_HD void end_step(Team team, int vectors, BudgetState& state) {
   BudgetHistory& history = state.history;
+  if (state.widens)
+    remember_outliers(team, vectors, state.threshold, state.outliers, history.outliers);
   team.for_each(vectors, [&](int i) {
     // The history lags behind a spike, and must not return the budget to a lasting outlier.
     const bool is_strict = history.exceeded[i] && state.typical > 0;
@@ -77,8 +90,10 @@ BYZCCL_HD void end_step(Team team, int vectors, BudgetState& state) {
     const double budget = exact_mul(state.threshold, typical);
     if (state.threshold > 0) history.exceeded[i] = budget > 0 && state.spent[i] > budget;
     state.spent[i] = 0;
+    state.outliers[i] = {};
   });
   team.once([&] {
+    const double before = recent_reach(history);
     if (state.typical > 0 && state.typical < kInfinity) {
       if (history.steps == kRecentSteps) {
         for (int i = 1; i < kRecentSteps; ++i) history.recent[i - 1] = history.recent[i];
@@ -87,7 +102,9 @@ BYZCCL_HD void end_step(Team team, int vectors, BudgetState& state) {
       history.recent[history.steps++] = state.typical;
       history.squared_norm = state.squared_norm < kInfinity ? state.squared_norm : 0;
     }
+    if (state.widens) remember_collapse(before, recent_reach(history), history.outliers);
     state.typical = state.squared_norm = state.threshold = 0;
+    state.widens = false;
   });
 }
 
@@ -118,9 +135,13 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
                             const Decision& decision, const int* voter, const double* weight) {
   BudgetState& state = *call.state;
   if (call.restarts) {
-    team.for_each(call.vectors, [&](int i) { state.spent[i] = 0; });
+    team.for_each(call.vectors, [&](int i) {
+      state.spent[i] = 0;
+      state.outliers[i] = {};
+    });
     team.once([&] {
       state.history = call.history;
+      state.widens = false;
       state.typical = state.squared_norm = state.threshold = 0;
     });
   } else if (call.begins_step) {
@@ -129,12 +150,14 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
 
   double* const spent = call.record + 1;
   double* const norms = spent + call.vectors;
+  double* const widening = norms + call.vectors;
   team.for_each(call.vectors, [&](int i) { norms[i] = -1; });
   if (plan.ranks > 0 && decision.outcome->failure == Failure::kNone) {
     const auto voter_of = [&](int row) { return voter == nullptr ? row : voter[row]; };
+    const auto vector_of = [&](int row) { return call.vector[voter_of(row)]; };
     const auto norm_of = [&](int row) { return finite_sum_or_infinity(call.norms[voter_of(row)]); };
     team.for_each(call.norms != nullptr ? plan.n : 0, [&](int row) {
-      const double norm = norms[call.vector[voter_of(row)]] = norm_of(row);
+      const double norm = norms[vector_of(row)] = norm_of(row);
       int before = 0;
       for (int j = 0; j < plan.n; ++j)
         before += norm_of(j) < norm || (norm_of(j) == norm && j < row);
@@ -143,6 +166,7 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
     team.once([&] {
       state.typical = exact_add(state.typical, decision.outcome->typical_reach);
       state.threshold = plan.threshold;
+      state.widens = call.widens;
     });
     int zeros = 0;
     for (int row = 0; row < plan.n && call.norms != nullptr; ++row) zeros += norm_of(row) == 0;
@@ -150,20 +174,30 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
     const double budget = step_budget(plan, state, is_sparse);
     const double price = is_sparse ? sparse_price(state) : 1;
     team.for_each(plan.n, [&](int row) {
-      const int i = call.vector[voter_of(row)];
+      const int i = vector_of(row);
       const double reach = decision.reach[row];
       // A mean of fewer samples deviates more, and counts less in the result.
       const double share = weight[row] < 1 ? weight[row] : 1;
       const double cost = reach == kInfinity ? reach : exact_mul(share, exact_mul(price, reach));
       state.spent[i] = exact_add(state.spent[i], cost);
-      if (reach == kInfinity || state.history.exceeded[i] || state.spent[i] > budget) return;
+      if (reach == kInfinity) return;
+      const bool passes =
+          (!state.history.exceeded[i] && state.spent[i] <= budget) ||
+          (call.widens && decision.flagged[row] &&
+           passes_widened(plan, state.history.outliers, row, vector_of, state.spent[i],
+                          typical_step_reach(state), state.outliers[i]));
+      if (!passes) return;
       decision.flagged[row] = decision.broken[row] = 0;
       decision.scores[row] = reach;
     });
     GuardedMean::leave_out_flagged(team, plan.n, decision);
     if (plan.kind == RuleKind::kClippedMean) ClippedMean::clip_flagged(team, plan, D, decision);
   }
-  team.for_each(call.vectors, [&](int i) { spent[i] = state.spent[i]; });
+  team.for_each(call.vectors, [&](int i) {
+    spent[i] = state.spent[i];
+    const double factor = state.outliers[i].widening;
+    widening[i] = call.widens && factor < 1 ? 1 : factor;
+  });
   team.once([&] { call.record[0] = typical_step_reach(state); });
 }
 

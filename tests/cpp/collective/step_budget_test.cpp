@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "support/catch.hpp"
+#include "support/errors.hpp"
 #include "support/ranks.hpp"
 #include "support/reduced.hpp"
 
@@ -236,6 +237,31 @@ TEST_CASE("Exchanges that decide per bucket have a budget for each layout, singl
     Floats x = gradient_of(communicator.rank(), with(20)[communicator.rank()]);
     const Report alone = communicator.all_reduce(x.data(), kWidth, DType::kFloat32, rule).report();
     expect(alone.flagged == Ranks{1} && alone.buckets.empty(), "a single call");
+  }));
+}
+
+TEST_CASE("A budget widens to 16 times the peak of a peer, but not for a frequent outlier") {
+  train([](Trainer& t) {
+    t.ballot.widens = true;
+    const auto is_altered = [&](const Ranks& peaks, const Ranks& counts, float size) {
+      t.ballot.budget->load({.typical_reach = {2}, .exceeded = {}, .outliers = {peaks, counts}});
+      return !t.step({with(size)}).empty();
+    };
+    expect(is_altered({0, 5}, {}, 10) && t.last.widening == 1, "its own peak");
+    expect(!is_altered({5}, {}, 31) && t.last.widening == 512.0 / 9, "a ratio of 481");
+    expect(t.ballot.budget->history().outliers == StepBudget::Outliers{{5, 9}, {0, 1}, 1}, "kept");
+    expect(is_altered({5}, {}, 32), "a ratio of 512.5");
+    expect(!is_altered({5}, {1, 7}, 10) && is_altered({5}, {1, 8}, 10), "the counts");
+    expect(!is_altered({30}, {}, 707) && is_altered({30}, {}, 708), "the ceiling");
+  });
+}
+
+TEST_CASE("Ranks must agree on whether the budget widens") {
+  REQUIRE_NOTHROW(test::run(kRanks, {}, [](Communicator& communicator) {
+    Trainer trainer{communicator, rule_against(Threat::kFaults, kRanks)};
+    trainer.ballot.widens = communicator.rank() != 2;
+    const std::string said = test::message_of<MismatchError>([&] { trainer.step({usual()}); });
+    expect(said.find("widens") != std::string::npos, said);
   }));
 }
 

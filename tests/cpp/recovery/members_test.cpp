@@ -31,9 +31,9 @@ TEST_CASE("Members: a ballot ignores voters, and a report has waits by rank") {
 
 TEST_CASE("Members: a loaded budget does not hold its old rank numbers against survivors") {
   const auto budget = std::make_shared<StepBudget>();
-  budget->load({{200}, {3}});
+  budget->load({{200}, {3}, 0, {.peaks = {5}}});
   recovery::Members::all(6).for_core({.budget = budget});
-  CHECK(budget->history() == StepBudget::History{{200}, {3}});
+  CHECK(budget->history() == StepBudget::History{{200}, {3}, 0, {.peaks = {5}}});
   recovery::Members{.size = 6, .ranks = {0, 2, 3, 4, 5}}.for_core({.budget = budget});
   CHECK(budget->history() == StepBudget::History{{200}, {}});
 }

@@ -52,6 +52,7 @@ class Selections:
         self.rule = ""
         """The rule's canonical text."""
         self.use_rule(core_rule(rule))
+        self._widened_rule = self.rule if step._widens(rule) else None
         self.tally = _C.StepStatistics(n)
         self.watched = WatchedSelections(self.tally)
         self.budgets = [_C.StepBudget()]
@@ -108,7 +109,8 @@ class Selections:
 
     def ballot(self, communicator: int = 0) -> _C.Ballot:
         """Returns this rank's ballot for the next selection on the communicator of that index."""
-        return self.step._ballot(True, self.watched.ignored, self.budgets[communicator])
+        widens = self.rule == self._widened_rule
+        return self.step._ballot(True, self.watched.ignored, self.budgets[communicator], widens)
 
     def measuring_ballot(self) -> _C.Ballot:
         """Ranks that stay out of the step are not measured, but ignored ones are."""

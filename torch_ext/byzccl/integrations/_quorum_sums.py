@@ -197,12 +197,17 @@ class SketchedSums(Sums):
     """
 
     def __init__(
-        self, rules: Rules, options: CommunicatorOptions, device: torch.device, lowers_f: bool
+        self,
+        rules: Rules,
+        options: CommunicatorOptions,
+        device: torch.device,
+        lowers_f: bool,
+        widens: bool,
     ) -> None:
         self._rules = rules
         self.options = options
         self._device = with_index(device)
-        self._lowers_f = lowers_f
+        self._lowers_f, self._widens = lowers_f, widens
         self._communicator: _C.Communicator | None = None
         self._budget = _C.StepBudget()
         """It restarts with each quorum, so it is equal in all groups."""
@@ -260,7 +265,13 @@ class SketchedSums(Sums):
         assert self._communicator is not None
         # Fragments differ in scale, so none is judged by the history of the others.
         budget = self._budget if self.content == "gradients" else _C.StepBudget()
-        ballot = _C.Ballot(self._votes, finds_zeros=True, lowers_f=self._lowers_f, budget=budget)
+        ballot = _C.Ballot(
+            self._votes,
+            finds_zeros=True,
+            lowers_f=self._lowers_f,
+            budget=budget,
+            widens=self._widens,
+        )
         return self._communicator.begin(core_rule(rule), ballot)
 
     def begin_step(self) -> None:

@@ -210,10 +210,12 @@ class RobustProcessGroup(ProcessGroupWrapper):
         self._step = StepOptions(against=against)
         self._given_rule = None if against and is_default(rule) else core_rule(rule).text
         """None if `against` chooses a rule for each quorum."""
-        if against is not None and algorithm is None:
-            # Gathering trusts no other group, so it stands in for every other algorithm.
-            chosen = _C.setting_against(against, LEAST_MAJORITY)["algorithm"]
-            algorithm = chosen if chosen == "sketched" else None
+        self._widens = self._step._widens(rule)
+        chosen = {} if against is None else _C.setting_against(against, LEAST_MAJORITY)
+        # Gathering trusts no other group, so it stands in for every other algorithm.
+        if chosen.get("algorithm") == "sketched":
+            algorithm = "sketched" if algorithm is None else algorithm
+            sketch_seed = chosen["sketch_seed"] if sketch_seed is None else sketch_seed
         self._local_steps = 0
         """The steps between two outer steps; 0 before the first one."""
         self._rule_for("gradients", manager._min_replica_size)  # The threat may need more groups.
@@ -407,7 +409,7 @@ def _sums_for(
             "use a rule whose result is one weighted sum, such as clipped_mean(f=1)"
         ) from error
     device = torch.device("cuda" if "nccl" in manager._pg.getBackendName() else "cpu")
-    return SketchedSums(group._rule_for, options, device, group._step._lowers_f)
+    return SketchedSums(group._rule_for, options, device, group._step._lowers_f, group._widens)
 
 
 @functools.cache

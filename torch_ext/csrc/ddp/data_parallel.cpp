@@ -19,6 +19,12 @@ constexpr std::int64_t kFirstBucketBytes = c10d::kDefaultFirstBucketBytes;
 /// The size up to which the initial broadcast coalesces tensors.
 constexpr std::size_t kBroadcastBytes = std::size_t{250} << 20;
 
+/// A program that replaces the rule of against() gets that rule as it is defined.
+bool widens(const DataParallelOptions& options, const Communicator& communicator) {
+  const int voters = communicator.size() / communicator.options().ranks_per_voter;
+  return options.widens && options.rule == rule_against(Threat::kFaults, voters);
+}
+
 NamedTensors trained(const NamedTensors& parameters) {
   NamedTensors those;
   for (const auto& parameter : parameters) {
@@ -116,15 +122,17 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
       // The communicator is created first, because it identifies a rank that does not arrive.
       communicator_(communicator_for(group, options, trained(parameters).front().second.device())),
       reducer_(begin_replica(parameters, std::move(buffers), group, options)),
-      hook_(std::make_shared<ReducerHook>(*reducer_, communicator_,
-                                          ReducerHookOptions{.rule = std::move(options.rule),
-                                                             .weight_cap = options.weight_cap,
-                                                             .momentum = options.momentum,
-                                                             .parameters = trained(parameters),
-                                                             .tamper = std::move(options.tamper),
-                                                             .compress = options.compress,
-                                                             .enforce = options.enforce,
-                                                             .lowers_f = options.lowers_f})) {
+      hook_(std::make_shared<ReducerHook>(
+          *reducer_, communicator_,
+          ReducerHookOptions{.rule = options.rule,
+                             .weight_cap = options.weight_cap,
+                             .momentum = options.momentum,
+                             .parameters = trained(parameters),
+                             .tamper = std::move(options.tamper),
+                             .compress = options.compress,
+                             .enforce = options.enforce,
+                             .lowers_f = options.lowers_f,
+                             .widens = widens(options, *communicator_)})) {
   attach(hook_, *reducer_);
 }
 
