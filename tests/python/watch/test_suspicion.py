@@ -3,6 +3,7 @@
 
 import math
 import pickle
+import random
 
 import pytest
 import torch
@@ -193,6 +194,59 @@ def test_a_report_that_was_pickled_without_the_newer_fields_can_be_observed():
     assert suspicion.suspects() == [5]
 
 
+def named_among_peers(steps):
+    """Returns the first step at which each rank is a suspect under a recipe."""
+    suspicion, named = Suspicion(N, Limits(), is_relative=True), {}
+    for step, bad in enumerate(steps):
+        suspicion.observe(step, [byzccl.explain(vectors(step, bad), "krum(f=2)")])
+        named = dict.fromkeys(suspicion.firm_suspects(), step) | named
+    return named
+
+
+def on_all_ranks(factor, rates):
+    draw = random.Random(0)
+    return [{rank: factor for rank in range(N) if draw.random() < rate} for rate in rates]
+
+
+@pytest.mark.parametrize(("factor", "rate"), [(10.0, 0.15), (100.0, 0.05), (0.0, 0.3)])
+def test_what_all_ranks_show_makes_a_suspect_only_of_one_that_shows_it_far_more_often(factor, rate):
+    steps = on_all_ranks(factor, [rate] * 230)
+    assert after(*steps[:100]).suspects()
+    named = named_among_peers(steps[:200] + [bad | {5: factor} for bad in steps[200:]])
+    assert list(named) == [5] and named[5] >= 200
+
+
+def test_zeros_that_become_common_make_no_suspect():
+    assert named_among_peers(on_all_ranks(0.0, [0.01] * 300 + [0.45] * 100)) == {}
+
+
+def test_a_fault_beside_outliers_of_its_peers_is_named_at_its_third_step():
+    assert named_among_peers([{0: 10.0}, {1: 10.0}, *[None] * 298, *[{5: 10.0}] * 3]) == {5: 302}
+    steps = on_all_ranks(20.0, [0.05] * 51)
+    for step in (30, 40, 50):
+        steps[step] = {5: 1e6}
+    assert named_among_peers(steps) == {5: 50}
+
+
+@pytest.mark.parametrize("factor", [40.0, 0.0])
+def test_faulty_ranks_do_not_excuse_each_other(factor):
+    assert named_among_peers([{1: factor, 5: factor}] * 3) == {1: 2, 5: 2}
+    for pause in (0, 25):
+        steps = [{1: factor}] * 5 + [None] * pause + [{5: factor}] * 3
+        assert named_among_peers(steps) == {1: 2, 5: 7 + pause}
+
+
+def test_after_all_ranks_have_overflowed_one_more_overflow_makes_no_suspect():
+    search = [dict.fromkeys(range(N), math.inf)] * 4
+    assert named_among_peers([None, {3: math.inf, 4: math.inf}]) == {3: 1, 4: 1}
+    assert named_among_peers([*search, {3: math.inf}, None, {4: math.inf}]) == {}
+    assert list(named_among_peers([*search, *[None] * 50, *[{3: math.inf}] * 10])) == [3]
+
+
+def test_among_scaled_gradients_only_repeated_overflows_make_a_suspect():
+    assert named_among_peers([dict.fromkeys(range(N), 1024.0) | {3: math.inf}] * 7) == {3: 5}
+
+
 def equal_in(*steps: torch.Tensor, k: int = 3, rule: str = "mda(f=1)") -> list[list[tuple]]:
     """Returns the groups of ranks with equal vectors that each step reports."""
     equal = EqualGradients(k)
@@ -217,7 +271,15 @@ def test_ranks_that_send_the_same_gradient_are_reported_once():
     assert equal_in(both[0], with_equal(1, (2, 4, 5)), k=1) == [[(2, 5)], [(2, 4, 5)]]
 
 
+def test_ranks_that_have_differed_before_may_have_to_be_equal_for_longer():
+    equal = EqualGradients(2, later=4)
+    steps = [with_equal(0, (0, 1)), *[with_equal(1, (0, 1), (2, 3))] * 4]
+    found = [equal.observe([byzccl.explain(stack, "mda(f=1)")]) for stack in steps]
+    assert found == [[], [(0, 1)], [], [], [(2, 3)]] and equal.streak((2, 3)) == 4
+
+
 def test_only_equal_gradients_count():
+    assert equal_in(vectors(0, {1: 0.0, 2: 0.0}), k=1) == [[]]
     stack = torch.zeros(N, 50)
     stack[:, 3] = torch.arange(N) * 1e-15
     assert equal_in(stack, k=1) == [[]]

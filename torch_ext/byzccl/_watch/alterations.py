@@ -3,8 +3,10 @@
 
 from __future__ import annotations
 
+import logging
+import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from byzccl._watch.rule_traits import alters_only_outliers, scales_toward_zero
 from byzccl._watch.suspicion import Reported, Sight
@@ -12,15 +14,23 @@ from byzccl._watch.suspicion import Reported, Sight
 _FEWEST_STEPS = 5
 """A rate of altered steps means nothing below this count."""
 
+_SETTLING_STEPS = 100
+"""A budget that widens alters the first rare samples, before several ranks have shown them."""
+
+_BEYOND_DATA = 1e6
+"""Such a budget warns of a single outlier only from 1,000 times the usual distance on."""
+
 
 class Alterations:
-    """Gives one message for the first altered gradient, and one if alterations are frequent."""
+    """Gives one message each for the first altered gradient, frequent ones and a wider limit."""
 
     def __init__(self, n: int) -> None:
         self._usual_rate = 0.01 if n < 8 else 0.001
         """Healthy ranks of most models are altered in fewer than this share of the steps."""
-        self._has_told_first = self._has_told_rate = False
-        self._steps = self._altered_steps = 0
+        self._first_level = logging.NOTSET
+        """The highest level at which a single altered gradient has been logged."""
+        self._has_told_rate = self._has_told_widening = False
+        self._steps = self._altered_steps = self._expected_steps = 0
         self._ranks: set[int] = set()
         self._buckets: Counter[str] = Counter()
 
@@ -31,21 +41,33 @@ class Alterations:
         buckets: Sequence[str],
         suspects: Collection[int],
         names: Callable[[Iterable[int]], str],
-    ) -> str:
-        """Takes one step, and returns the message that is due, or "".
+    ) -> Iterator[tuple[str, int, str]]:
+        """Takes one step, and yields the event, the log level and the text of each due message.
 
         Suspects are left out, because they have their own warning. `buckets` names the buckets of
         all `reports`, and `names` describes ranks.
         """
         self._steps += 1
-        rule = reports[0].rule
+        rule, widening = reports[0].rule, max(report.widening for report in reports)
+        if widening > 1 and not self._has_told_widening:
+            self._has_told_widening = True
+            said = (
+                f"the limit of {rule} has widened {math.sqrt(widening):.1f}-fold, because several "
+                "ranks have been outliers in turn, which points to rare samples and not to a fault"
+            )
+            yield "widened", logging.INFO, said
         flagged = [rank for rank, sight in enumerate(sights) if sight.flagged]
         if not flagged or not reports[0].enforced or not alters_only_outliers(rule):
-            return ""
-        is_first, self._has_told_first = not self._has_told_first, True
+            return
+        is_large = any(_BEYOND_DATA < sights[rank].ratio < math.inf for rank in flagged)
+        may_be_data = widening > 0 and not is_large
+        level = logging.INFO if may_be_data else logging.WARNING
+        is_first, self._first_level = level > self._first_level, max(level, self._first_level)
         ranks = {rank for rank in flagged if rank not in suspects}
+        if widening:  # An overflow that makes no suspect is that of a GradScaler.
+            ranks = {rank for rank in ranks if sights[rank].finite}
         if not ranks:
-            return ""
+            return
         flags: list[Sequence[int]] = []
         for report in reports:
             flags += [bucket.flagged for bucket in report.buckets] or [report.flagged]
@@ -56,20 +78,26 @@ class Alterations:
         if is_first:
             done = "left out" if rule.startswith("guarded") else "limited"
             place = f" in {where[0]}" if len(buckets) > 1 else ""
-            return (
+            said = (
                 f"{rule} has {done} the gradient of {names(ranks)}{place} as an outlier; "
                 f"robust.altered counts such steps from now on{_caution(rule)}"
             )
-        is_frequent = self._altered_steps >= max(_FEWEST_STEPS, self._usual_rate * self._steps)
-        if self._has_told_rate or not is_frequent:
-            return ""
+            yield "altered", level, said
+        if may_be_data and self._steps <= _SETTLING_STEPS:
+            self._expected_steps = min(self._expected_steps + 1, 10 + len(sights))
+        usual = max(_FEWEST_STEPS, self._usual_rate * self._steps)
+        if may_be_data:  # Heavy tails keep exceeding their own peaks.
+            usual = self._expected_steps + _FEWEST_STEPS + 0.01 * self._steps
+        if self._has_told_rate or self._altered_steps < usual:
+            return
         self._has_told_rate = True
         place = f", most often in {self._buckets.most_common(1)[0][0]}" if len(buckets) > 1 else ""
-        return (
+        said = (
             f"{rule} has altered {self._altered_steps} of {self._steps} steps{place}, for outliers "
             f"of {names(self._ranks)}. If these ranks are healthy, set robust.weights to each "
             "rank's number of tokens, use larger batches, or raise the rule's threshold"
         )
+        yield "altered", logging.WARNING, said
 
 
 def _caution(rule: str) -> str:

@@ -13,9 +13,13 @@ Pair = tuple[int, int]
 class EqualGradients:
     """Counts the consecutive steps in which the distance between two ranks is exactly 0."""
 
-    def __init__(self, k: int) -> None:
-        """Ranks are reported after `k` such steps."""
-        self._k = k
+    def __init__(self, k: int, later: int | None = None) -> None:
+        """Ranks are reported after `k` such steps, or after `later` if they have differed before.
+
+        Ranks that accumulate gradients are equal by chance in the passes in which they add zeros.
+        """
+        self._k, self._later = k, later or k
+        self._steps = 0
         self._streaks: dict[Pair, int] = {}
         self._reported: set[Pair] = set()
 
@@ -33,8 +37,13 @@ class EqualGradients:
                 break  # usually after the first report
         if equal is None:
             return []
+        if equal:  # Batches without a loss give zeros, whatever their data.
+            zeros = set(reports[0].zeros).intersection(*(report.zeros for report in reports))
+            equal = {pair for pair in equal if pair[0] not in zeros}
         self._streaks = {pair: self._streaks.get(pair, 0) + 1 for pair in equal}
-        new = {pair for pair, streak in self._streaks.items() if streak == self._k} - self._reported
+        self._steps += 1
+        needed = self._k if self._steps == self._k else self._later
+        new = {pair for pair, streak in self._streaks.items() if streak == needed} - self._reported
         self._reported |= new
         first: dict[int, int] = {}  # the lowest rank that each rank equals
         for rank, other in sorted(equal):
@@ -43,6 +52,10 @@ class EqualGradients:
         for rank, other in sorted(new):
             groups.setdefault(first.get(rank, rank), set()).update((rank, other))
         return [tuple(sorted(group)) for group in groups.values()]
+
+    def streak(self, ranks: Sequence[int]) -> int:
+        """Returns for how many steps the first two ranks of a group have been equal."""
+        return self._streaks.get((ranks[0], ranks[1]), self._k)
 
 
 def _equal_pairs(report: Reported) -> set[Pair] | None:

@@ -190,6 +190,8 @@ class Watch:
         self.limits = limits
         self._lock: AbstractContextManager[object] = nullcontext()
         """It becomes a real lock when a second thread starts to follow replays."""
+        self._is_relative = getattr(owner, "against", None) is not None
+        """Under a recipe, what happens to all ranks is no evidence against one."""
         self.begin_anew()
         self._alterations = Alterations(len(voters.machines))
         witness = voters.own if voters.member is None else voters.member
@@ -225,8 +227,9 @@ class Watch:
         """Forgets all steps, as after a checkpoint was loaded. Ignored ranks stay ignored."""
         n, limits = len(self.voters.machines), self.limits
         with self._lock:
-            self._suspicion = Suspicion(n, limits, self.voters.kind)
-            self._equal_gradients = EqualGradients(limits.k)
+            self._suspicion = Suspicion(n, limits, self.voters.kind, self._is_relative)
+            later = limits.settled if self._is_relative else limits.k
+            self._equal_gradients = EqualGradients(limits.k, later)
             self._order_test = OrderTest(n, limits.threshold, self.voters.momentum)
             self._first_step = 0
             """The job's number of the step that the source numbers 0."""
@@ -407,8 +410,9 @@ class Watch:
                     self._log.write("healed", step=step, owner=owner, ranks=ranks)
             self._rule = reports[0].rule
             suspects = self._suspicion.suspects()
-            if said := self._alterations.observe(sights, reports, buckets, suspects, self._names):
-                self._announce("altered", step, said)
+            due = self._alterations.observe(sights, reports, buckets, suspects, self._names)
+            for event, level, said in due:
+                self._announce(event, step, said, "", level)
             self._tell(step)
             self._count_lasting()
             for equal in self._equal_gradients.observe(reports):
@@ -474,16 +478,26 @@ class Watch:
             if self._on_suspect:
                 self._call_back(self._on_suspect, record)
 
-    def _announce(self, event: str, step: int, said: str, advice: str = "", /, **more: Any) -> None:
-        """Logs a warning on one rank, and writes it to the run log without `advice`."""
+    def _announce(
+        self,
+        event: str,
+        step: int,
+        said: str,
+        advice: str = "",
+        level: int = logging.WARNING,
+        /,
+        **more: Any,
+    ) -> None:
+        """Logs a message on one rank, and writes it to the run log without `advice`."""
         if self.voters.speaks():
-            _logger.warning("step %d: %s", step, said + advice)
+            _logger.log(level, "step %d: %s", step, said + advice)
         if self._log:
             self._log.write(event, step=step, said=said, **more)
 
     def _report_equal(self, step: int, ranks: Sequence[int]) -> None:
         """Reports ranks with equal gradients, which usually indicate equal data, not a fault."""
-        said = f"{self._names(ranks)} have sent the same gradient {self.limits.k} times in a row"
+        times = self._equal_gradients.streak(ranks)
+        said = f"{self._names(ranks)} have sent the same gradient {times} times in a row"
         self._announce("equal", step, said, ": do they read the same data?", ranks=ranks)
 
     def _count_lasting(self) -> None:

@@ -30,8 +30,9 @@ _PADDING = "\ufeff \t\r\n[,]"
 Entry = dict[str, Any]
 """One line of the log. `event` is its type: "start", "step", "suspect", "well" (no longer a
 suspect), "released", "exceeded" (too many suspects), "equal" (ranks that send the same gradient),
-"altered" (the first altered gradient, or frequent ones), "healed" or "verdict" (of a probe).
-`time` is Unix time in seconds. NaN and infinity, which JSON lacks, are written as null."""
+"altered" (the first altered gradient, or frequent ones), "widened" (the limit), "healed" or
+"verdict" (of a probe). `time` is Unix time in seconds. NaN and infinity, which JSON lacks, are
+written as null."""
 
 
 def _plain(value: Any) -> Any:

@@ -6,12 +6,14 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from statistics import median_low
 from typing import Literal, NamedTuple, TypeAlias
 
 import torch
 
 from byzccl import _C
+from byzccl._watch.peers import Events, Peers
 from byzccl.machine import Machine
 from byzccl.options import LEAST_MAJORITY
 from byzccl.report import Report
@@ -44,6 +46,11 @@ class Limits(NamedTuple):
     def huge(self) -> float:
         """The threshold of a huge outlier, which is ten times as far away as an ordinary one."""
         return 100 * self.threshold
+
+    @property
+    def settled(self) -> int:
+        """After this many steps, the ranks have shown what is common in their data."""
+        return 5 * self.m
 
     @property
     def long(self) -> int:
@@ -168,14 +175,17 @@ class _Evidence(NamedTuple):
     history: int = 0
     """One bit for each step, with the newest in the lowest place."""
     holds: bool = False
-    """Set once enough bits of `history` are set, and cleared when the window is empty."""
+    """Set once enough bits of `history` are set, and cleared when `unusual` is empty."""
+    unusual: int = 0
+    """Those bits of `history` at which the rank stood out from its peers."""
 
-    def after(self, bad: bool, needed: int, window: int) -> _Evidence:
+    def after(self, bad: bool, needed: int, window: int, stands_out: bool = True) -> _Evidence:
         if not (bad or self.history):
             return self
-        history = (self.history << 1 | bad) & ((1 << window) - 1)
-        enough = bad and history.bit_count() >= needed
-        return _Evidence(history, history != 0 and (self.holds or enough))
+        mask, counts = (1 << window) - 1, bad and stands_out
+        history, unusual = (self.history << 1 | bad) & mask, (self.unusual << 1 | counts) & mask
+        enough = counts and history.bit_count() >= needed
+        return _Evidence(history, unusual != 0 and (self.holds or enough), unusual)
 
 
 _NO_EVIDENCE = _Evidence()
@@ -214,7 +224,9 @@ class _State(NamedTuple):
         """Whether it is a suspect on evidence on which a policy may act."""
         return self.frequent.holds or self.rare.holds or self.zeros.holds
 
-    def after(self, step: int, sight: Sight, limits: Limits, finding: str) -> _State:
+    def after(
+        self, step: int, sight: Sight, limits: Limits, finding: str, stands_out: bool
+    ) -> _State:
         # This runs for every rank in every step, so it builds one tuple and avoids _replace().
         bad = sight.is_outlier(limits)
         streak, last, far, lasted = self.streak, self.last, self.far, self.lasted
@@ -223,7 +235,7 @@ class _State(NamedTuple):
             streak, last = streak + 1 if bad else 0, sight
             # While a GradScaler searches for its scale, healthy ranks overflow until steps fail.
             at_once = not sight.finite and not sight.failed
-            frequent = frequent.after(bad, 1 if at_once else limits.k, limits.m)
+            frequent = frequent.after(bad, 1 if at_once else limits.k, limits.m, stands_out)
             # Healthy ranks can have infinite ratios: they overflow under a GradScaler, and under
             # Join they differ from the zeros of those that have run out of data.
             finite_outlier = bad and math.isfinite(sight.ratio)
@@ -236,9 +248,9 @@ class _State(NamedTuple):
                 rare = _Evidence()  # A single burst must not keep it a suspect for the long window.
             elif finite_outlier or rare.history:
                 huge = finite_outlier and sight.ratio > limits.huge
-                rare = rare.after(huge, limits.k, limits.long)
+                rare = rare.after(huge, limits.k, limits.long, stands_out)
         if sight.zero is not None:
-            zeros = zeros.after(sight.zero, limits.k, limits.m)
+            zeros = zeros.after(sight.zero, limits.k, limits.m, stands_out)
         since, altered = None, _NO_EVIDENCE
         if frequent.holds or rare.holds or zeros.holds:
             # Firm evidence makes it a new suspect, even if weaker evidence has named it before.
@@ -256,6 +268,83 @@ class _State(NamedTuple):
         )  # fmt: skip
 
 
+# The kinds of events. From _OUTLIER on, each is ten times as far away as the one before.
+_ZERO, _NOT_FINITE, _OUTLIER, _HUGE, _KINDS = 0, 1, 2, 3, 6
+
+_Past: TypeAlias = tuple[Events, ...]
+"""A rank's events of each kind."""
+
+_NO_PAST: _Past = (Events(),) * _KINDS
+
+
+def _size(sight: Sight, limits: Limits) -> int | None:
+    """Returns how many kinds of outlier the rank is; None if it has no finite distance."""
+    if math.isnan(sight.ratio) or not sight.finite:
+        return None
+    if sight.ratio <= limits.threshold:
+        return 0
+    if math.isinf(sight.ratio):  # Most ranks are equal, and the difference may be tiny.
+        return 1
+    return sum(sight.ratio > limits.threshold * 100**size for size in range(_KINDS - _OUTLIER))
+
+
+@lru_cache(maxsize=16)  # Ranks without events have equal pasts.
+def _past_after(
+    past: _Past, is_zero: bool, overflows: bool, size: int | None, window: int
+) -> _Past:
+    """Unlike in a Sight, `is_zero` and `overflows` also hold if they do for most ranks."""
+    first = past[_ZERO].after(is_zero, window), past[_NOT_FINITE].after(overflows, window)
+    if size is None:
+        return first + past[_OUTLIER:]
+    return first + tuple(each.after(i < size, window) for i, each in enumerate(past[_OUTLIER:]))
+
+
+def _may_be_scaled(reports: Sequence[Reported]) -> bool:
+    """Returns whether most gradients are as large as a GradScaler makes them.
+
+    It raises its scale until float16 overflows, and some healthy rank is then the first.
+    """
+    reaches = (each.typical_step_reach or each.typical_reach for each in reports)
+    return any(1e6 < reach < math.inf for reach in reaches)
+
+
+def _cleared(past: _Past) -> _Past:
+    """The events of a former suspect must not excuse the next faulty rank."""
+    return tuple(Events(0, events.steps) for events in past)
+
+
+def _standing_out(
+    pasts: Sequence[_Past], bad: Collection[int], trusted: Collection[int], limits: Limits
+) -> set[int]:
+    """Returns those of the `bad` ranks of the newest step whose peers are so far less often."""
+    k, settled = limits.k, limits.settled
+    compared: dict[int, Peers] = {}
+
+    def peers(kind: int) -> Peers:
+        if kind not in compared:
+            events = [past[kind] for past in pasts]
+            compared[kind] = Peers(events, trusted, k, (limits.m, settled, limits.long))
+        return compared[kind]
+
+    def stands_out(rank: int, kind: int, own: Events) -> bool:
+        if kind == _NOT_FINITE and (peers(kind).is_first(rank) or peers(kind).is_alone(rank)):
+            return True
+        if own.bits.bit_count() < k:
+            return False
+        # Early in a job, the peers may just not have drawn a rare sample yet.
+        is_clear = own.streak >= k or own.steps >= settled or kind > _HUGE
+        # Heavy tails give the peers somewhat smaller outliers first.
+        similar = kind - 1 if kind > _OUTLIER else kind
+        return (is_clear and peers(similar).is_alone(rank)) or peers(kind).is_far_ahead(rank)
+
+    return {
+        rank
+        for rank in bad
+        for kind, own in enumerate(pasts[rank])
+        if own.bits & 1 and stands_out(rank, kind, own)
+    }
+
+
 class _Books(NamedTuple):
     next_step: int
     steps: int
@@ -263,18 +352,22 @@ class _Books(NamedTuple):
     sights: Sequence[Sight] = ()
     """The observations of the last step."""
     enforced: bool = True
+    pasts: Sequence[_Past] = ()
+    """Empty unless ranks are compared with their peers."""
 
 
 class Suspicion:
     """Tracks the evidence against each of n ranks."""
 
-    def __init__(self, n: int, limits: Limits, kind: str = "rank") -> None:
-        """`kind` is as in RankRecord."""
+    def __init__(
+        self, n: int, limits: Limits, kind: str = "rank", is_relative: bool = False
+    ) -> None:
+        """`kind` is as in RankRecord. With `is_relative`, only what the peers lack is evidence."""
         self.limits = limits
         self._kind = kind
         # This is replaced as a whole, so an exception from a signal handler leaves a consistent
         # state.
-        self._books = _Books(0, 0, [_State()] * n)
+        self._books = _Books(0, 0, [_State()] * n, pasts=[_NO_PAST] * n if is_relative else ())
 
     @property
     def next_step(self) -> int:
@@ -309,12 +402,39 @@ class Suspicion:
                     sights[voter] = sight._replace(member=_member(reports[0], voter, sight))
         for rank in ignored:
             sights[rank] = UNSEEN
+        pasts, unusual = self._compare(reports, sights, participating.difference(ignored), zeros)
         after = [
-            state.after(step, sight, self.limits, findings.get(rank, ""))
+            state.after(step, sight, self.limits, findings.get(rank, ""), rank in unusual)
             for rank, (state, sight) in enumerate(zip(books.ranks, sights, strict=True))
         ]
-        self._books = _Books(step + 1, books.steps + 1, after, sights, reports[0].enforced)
+        for rank in range(len(pasts)):
+            if books.ranks[rank].is_firm and not after[rank].is_firm:
+                pasts[rank] = _cleared(pasts[rank])
+        self._books = _Books(step + 1, books.steps + 1, after, sights, reports[0].enforced, pasts)
         return sights
+
+    def _compare(
+        self, reports: Sequence[Reported], sights: Sequence[Sight], seen: set[int], zeros: set[int]
+    ) -> tuple[list[_Past], Collection[int]]:
+        """Returns the pasts after a step, and the ranks against which it can be evidence."""
+        pasts, window, bad = list(self._books.pasts), self.limits.long, []
+        if not pasts:
+            return pasts, range(len(sights))
+        # A step in which all ranks overflow blames none of them.
+        all_overflow = any(each.failed for each in reports) and all(each.finite for each in sights)
+        for rank in seen:
+            sight = sights[rank]
+            size, overflows = _size(sight, self.limits), all_overflow or not sight.finite
+            pasts[rank] = _past_after(pasts[rank], rank in zeros, overflows, size, window)
+            if size or sight.zero or not sight.finite:
+                bad.append(rank)
+        if bad and _may_be_scaled(reports):
+            often = 2 * self.limits.k
+            counts = {rank: pasts[rank][_NOT_FINITE].bits.bit_count() for rank in bad}
+            bad = [rank for rank in bad if sights[rank].finite or counts[rank] >= often]
+        if not bad:
+            return pasts, ()
+        return pasts, _standing_out(pasts, bad, seen.difference(self.firm_suspects()), self.limits)
 
     def suspects(self) -> list[int]:
         return [rank for rank, state in enumerate(self._books.ranks) if state.since is not None]
@@ -367,7 +487,8 @@ class Suspicion:
     def forgive(self, rank: int) -> None:
         """Clears the rank's state."""
         ranks = [_State() if r == rank else s for r, s in enumerate(self._books.ranks)]
-        self._books = self._books._replace(ranks=ranks)
+        pasts = [_cleared(p) if r == rank else p for r, p in enumerate(self._books.pasts)]
+        self._books = self._books._replace(ranks=ranks, pasts=pasts)
 
     def record(self, rank: int, machine: Machine, ignored: bool) -> RankRecord:
         books = self._books
