@@ -10,7 +10,7 @@
 namespace byzccl::kernels {
 namespace {
 
-__global__ void __launch_bounds__(kMaxVectors)
+__global__ void __launch_bounds__(kMaxVectors, 1)
     budget_kernel(Plan plan, const __grid_constant__ rules::BudgetCall call, const double* D,
                   rules::Decision decision, const Plan* chosen, const double* counted) {
   const int* voter = nullptr;
