@@ -34,6 +34,7 @@ struct Setting {
   CommunicatorOptions options;
   double momentum = 0;    ///< the momentum of each rank's gradient; no threat needs one
   bool lowers_f = false;  ///< as in Ballot
+  bool widens = false;    ///< as in Ballot
   bool history = false;   ///< whether a training loop should pass a Ballot::history
 };
 

@@ -53,6 +53,7 @@ class Report:
     buckets: Final[list[BucketReport]]
     step_reach: Final[list[float]]
     typical_step_reach: Final[float]
+    widening: Final[float]
     rule: Final[str]
     algorithm: Final[str]
     fused: Final[bool]
@@ -116,9 +117,16 @@ def check_history(options: CommunicatorOptions) -> None: ...
 class StepBudget:
     def __init__(self) -> None: ...
     def begin_step(self) -> None: ...
-    def history(self) -> tuple[list[float], list[int], float]: ...
+    def history(self) -> tuple[list[float], list[int], float, list[int], list[int], int, float]: ...
     def load(
-        self, typical_reach: Sequence[float], exceeded: Sequence[int], squared_norm: float
+        self,
+        typical_reach: Sequence[float],
+        exceeded: Sequence[int],
+        squared_norm: float,
+        peaks: Sequence[int] = (),
+        counts: Sequence[int] = (),
+        steps: int = 0,
+        collapsed_reach: float = 0.0,
     ) -> None: ...
 
 class Ballot:
@@ -133,6 +141,7 @@ class Ballot:
         ignored: Sequence[int] = (),
         lowers_f: bool = False,
         budget: StepBudget | None = None,
+        widens: bool = False,
         history: HistoryFilter | None = None,
     ) -> None: ...
 
@@ -345,6 +354,7 @@ class ReducerHook:
         enforce: bool = True,
         keeps_launch_order: bool = False,
         lowers_f: bool = False,
+        widens: bool = False,
         history: HistoryFilter | None = None,
     ) -> None: ...
     budget: Final[StepBudget]

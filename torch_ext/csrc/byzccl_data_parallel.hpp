@@ -37,6 +37,7 @@ struct DataParallelOptions {
   std::optional<at::ScalarType> compress = std::nullopt;
   bool enforce = true;
   bool lowers_f = false;  ///< as Ballot::lowers_f
+  bool widens = false;    ///< as Ballot::widens, if `rule` is the one against faults
   /// Whether a HistoryFilter precedes the rule. With nullopt, keeps_history() decides.
   std::optional<bool> history = false;
   std::optional<std::uint64_t> history_seed = std::nullopt;  ///< that filter's seed
@@ -53,6 +54,7 @@ struct DataParallelOptions {
             .communicator = std::move(setting.options),
             .momentum = setting.momentum,
             .lowers_f = setting.lowers_f,
+            .widens = setting.widens,
             .history = setting.history ? std::nullopt : std::optional(false)};
   }
 };

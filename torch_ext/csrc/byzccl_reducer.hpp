@@ -51,7 +51,8 @@ struct ReducerHookOptions {
   /// Makes the hook wait until each bucket's work is enqueued on the device. Set it if the backward
   /// pass also launches NCCL collectives, because NCCL needs one launch order on all ranks.
   bool keeps_launch_order = false;
-  bool lowers_f = false;                             ///< as Ballot::lowers_f
+  bool lowers_f = false;  ///< as Ballot::lowers_f
+  bool widens = false;    ///< as Ballot::widens, in the steps that use `rule`
   std::shared_ptr<HistoryFilter> history = nullptr;  ///< as Ballot::history
 };
 

@@ -78,7 +78,7 @@ class Robust(_robust.Robust):
     def state_dict(self) -> dict[str, Any]:
         """Returns the counts, budgets and histories, for a checkpoint. All ranks have the same."""
         counts = self._selections.counts()  # It waits for the selections.
-        budgets = [budget.history() for budget in self._selections.budgets]
+        budgets = [robust_state.Budget(*budget.history()) for budget in self._selections.budgets]
         histories = [(name, each.state()) for name, each in self._selections.histories.items()]
         return robust_state.write(self.rule, robust_state.State(counts, [], [], budgets, histories))
 

@@ -52,6 +52,7 @@ class Selections:
         self.rule = ""
         """The rule's canonical text."""
         self.use_rule(core_rule(rule))
+        self._widened_rule = self.rule if step._widens(rule) else None
         self.tally = _C.StepStatistics(n)
         self.watched = WatchedSelections(self.tally)
         self.budgets = [_C.StepBudget()]
@@ -110,8 +111,9 @@ class Selections:
 
     def ballot(self, communicator: int = 0, name: str = "") -> _C.Ballot:
         """Returns this rank's ballot for the next selection on the communicator of that index."""
+        widens = self.rule == self._widened_rule
         budget = self.budgets[communicator]
-        return self.step._ballot(True, self.watched.ignored, budget, self.history(name))
+        return self.step._ballot(True, self.watched.ignored, budget, widens, self.history(name))
 
     def history(self, name: str) -> _C.HistoryFilter | None:
         """Returns the filter of the selection `name`, or None without the option `history`."""

@@ -83,13 +83,11 @@ void add_selection(StepStatistics& statistics, Pending pending, std::optional<Pe
   statistics.add(selection.record_of(selection.pending.report()));
 }
 
-std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
-                                       const std::shared_ptr<Communicator>& communicator,
-                                       const Rule& rule, NamedTensors parameters,
-                                       bool buckets_may_be_skipped, py::object tamper,
-                                       std::optional<at::ScalarType> compress, double weight_cap,
-                                       double momentum, bool enforce, bool keeps_launch_order,
-                                       bool lowers_f, std::shared_ptr<HistoryFilter> history) {
+std::shared_ptr<ReducerHook> attach_to(
+    c10d::Reducer& reducer, const std::shared_ptr<Communicator>& communicator, const Rule& rule,
+    NamedTensors parameters, bool buckets_may_be_skipped, py::object tamper,
+    std::optional<at::ScalarType> compress, double weight_cap, double momentum, bool enforce,
+    bool keeps_launch_order, bool lowers_f, bool widens, std::shared_ptr<HistoryFilter> history) {
   ReducerHookOptions options{rule,
                              weight_cap,
                              momentum,
@@ -100,6 +98,7 @@ std::shared_ptr<ReducerHook> attach_to(c10d::Reducer& reducer,
                              enforce,
                              keeps_launch_order,
                              lowers_f,
+                             widens,
                              std::move(history)};
   const py::gil_scoped_release release;
   std::shared_ptr<ReducerHook> hook(new ReducerHook(reducer, communicator, std::move(options)),
@@ -148,7 +147,7 @@ void bind_reducer(py::module_& m) {
            py::arg("tamper") = py::none(), py::arg("compress") = py::none(),
            py::arg("weight_cap") = kWeightCap, py::arg("momentum") = 0.0, py::arg("enforce") = true,
            py::arg("keeps_launch_order") = false, py::arg("lowers_f") = false,
-           py::arg("history") = py::none())
+           py::arg("widens") = false, py::arg("history") = py::none())
       .def("use_rule", &ReducerHook::use_rule, py::arg("rule"))
       .def(
           "use_vote",
