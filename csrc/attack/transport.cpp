@@ -42,8 +42,12 @@ void multiply(double factor, DType dtype, Bytes& message) {
 
 class DeceivingTransport final : public Transport {
  public:
-  DeceivingTransport(std::shared_ptr<Transport> inner, const Attack& attack)
-      : inner_(std::move(inner)), kind_(attack.kind), factor_(-*attack.scale) {}
+  DeceivingTransport(std::shared_ptr<Transport> inner, const Attack& attack,
+                     std::function<bool()> is_active)
+      : inner_(std::move(inner)),
+        kind_(attack.kind),
+        factor_(-*attack.scale),
+        is_active_(std::move(is_active)) {}
 
   int rank() const override { return inner_->rank(); }
   int size() const override { return inner_->size(); }
@@ -63,7 +67,9 @@ class DeceivingTransport final : public Transport {
 
   std::unique_ptr<Work> send_tagged(int peer, const void* data, std::size_t bytes,
                                     const ContentTag& tag) override {
-    if (!alters(tag.content, peer)) return inner_->send(peer, data, bytes);
+    if (!alters(tag.content, peer) || (is_active_ && !is_active_())) {
+      return inner_->send(peer, data, bytes);
+    }
     const auto* const begin = static_cast<const std::byte*>(data);
     Bytes message(begin, begin + bytes);
     multiply(factor_, tag.dtype, message);
@@ -82,19 +88,27 @@ class DeceivingTransport final : public Transport {
   const std::shared_ptr<Transport> inner_;
   const AttackKind kind_;
   const double factor_;
+  const std::function<bool()> is_active_;
 };
 
 }  // namespace
 
 std::shared_ptr<Transport> deceiving_transport(std::shared_ptr<Transport> inner,
                                                const Attack& attack) {
+  return deceiving_transport(std::move(inner), attack, nullptr);
+}
+
+std::shared_ptr<Transport> deceiving_transport(std::shared_ptr<Transport> inner,
+                                               const Attack& attack,
+                                               std::function<bool()> is_active) {
   BYZCCL_CHECK(inner != nullptr, "a deceiving transport needs a transport");
   BYZCCL_CHECK(&inner->control() == inner.get(),
                "a deceiving transport alters messages in host memory, not on a device");
   const attacks::Row& row = attacks::row_of(attack.kind);
   BYZCCL_CHECK(row.on_messages, row.name,
                " does not act on messages: it is a function of the honest vectors");
-  return std::make_shared<DeceivingTransport>(std::move(inner), attacks::complete(attack));
+  return std::make_shared<DeceivingTransport>(std::move(inner), attacks::complete(attack),
+                                              std::move(is_active));
 }
 
 }  // namespace byzccl

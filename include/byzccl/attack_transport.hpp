@@ -5,6 +5,7 @@
 
 #include <byzccl/attack.hpp>
 #include <byzccl/transport.hpp>
+#include <functional>
 #include <memory>
 
 namespace byzccl {
@@ -28,5 +29,11 @@ namespace byzccl {
 /// @throws InvalidArgument if the attack does not act on messages
 std::shared_ptr<Transport> deceiving_transport(std::shared_ptr<Transport> inner,
                                                const Attack& attack);
+
+/// Like the overload above, but alters a message only if `is_active` is null or returns true, so
+/// that an attack can begin at a later step. The communicator's thread calls it.
+std::shared_ptr<Transport> deceiving_transport(std::shared_ptr<Transport> inner,
+                                               const Attack& attack,
+                                               std::function<bool()> is_active);
 
 }  // namespace byzccl
