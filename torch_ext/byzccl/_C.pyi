@@ -131,6 +131,7 @@ class Wire:
         delay_ms: int = 0,
         deceit: str = "none",
         before_message: Callable[[int], object] | None = None,
+        deceit_if: Callable[[], bool] | None = None,
     ) -> None: ...
 
 class Adversary:

@@ -123,7 +123,7 @@ class Communicator:
             met,
             store,
             self._options._core(),
-            _C.Wire(faults.delay_ms, faults.deceit, faults.before_message),
+            _C.Wire(faults.delay_ms, faults.deceit, faults.before_message, faults.deceit_if),
             self.device,
         )
         self._left = tuple(range(size))

@@ -27,6 +27,7 @@ class Injection:
     deceit: str = "none"
     delay_ms: int = 0
     before_message: Watcher | None = None
+    deceit_if: Callable[[], bool] | None = None
 
 
 _NOTHING = Injection()
@@ -45,6 +46,7 @@ def inject(
     deceit: str = "none",
     delay_ms: int = 0,
     before_message: Watcher | None = None,
+    deceit_if: Callable[[], bool] | None = None,
 ) -> Iterator[None]:
     """Makes this rank misbehave in the communicators and robustified models created in the block.
 
@@ -54,7 +56,7 @@ def inject(
     These objects keep misbehaving after the block. Objects that are created outside it, or by other
     threads, are not affected. byzccl.all_reduce caches its communicators: if the group has used it
     before, call byzccl.forget(group) on every rank first. If blocks are nested, only the innermost
-    applies.
+    applies. Faults in messages end when the ranks reconnect under `survive=True`.
 
     Args:
         tamper: called with each gradient bucket of DDP before it is sent; it may change the bucket.
@@ -64,15 +66,22 @@ def inject(
         before_message: called before each message is sent, with the number of messages that this
             rank has sent over the communicator. It may end the process, to test a crash at that
             moment. It runs on a thread of the communicator. On the CPU only.
+        deceit_if: `deceit` alters a message only if this returns True, as `lambda: step >= 100`
+            does from step 100 on. It runs on a thread of the communicator.
 
-    Raises InvalidArgument if `tamper` or `before_message` is not callable or a value has the wrong
-    type. An unknown attack raises an error when a communicator is created in the block.
+    Raises InvalidArgument if a function is not callable or a value has the wrong type.
+    An unknown attack raises an error when a communicator is created in the block.
     """
-    for function, name in ((tamper, "tamper"), (before_message, "before_message")):
+    functions = {"tamper": tamper, "before_message": before_message, "deceit_if": deceit_if}
+    for name, function in functions.items():
         if function is not None and not callable(function):
             raise InvalidArgument(f"{name} must be callable or None, got {type_name(function)}")
     faults = Injection(
-        tamper, text_of(deceit, "deceit"), integer_of(delay_ms, "delay_ms"), before_message
+        tamper,
+        text_of(deceit, "deceit"),
+        integer_of(delay_ms, "delay_ms"),
+        before_message,
+        deceit_if,
     )
     token = _current.set(faults)
     try:

@@ -13,6 +13,7 @@
 #include <optional>
 #include <stdexcept>
 #include <string>
+#include <type_traits>
 #include <utility>
 #include <vector>
 
@@ -23,12 +24,14 @@ namespace byzccl::torch {
 namespace {
 
 /// Wraps a Python function for threads that do not hold the GIL. Returns null for None.
-std::function<void(std::int64_t)> caller_of(py::object function) {
+template <class Result, class... Arguments>
+std::function<Result(Arguments...)> caller_of(py::object function) {
   if (function.is_none()) return nullptr;
-  return [shared = share(std::move(function))](std::int64_t sent) {
+  return [shared = share(std::move(function))](Arguments... arguments) -> Result {
     const py::gil_scoped_acquire gil;
     try {
-      (*shared)(sent);
+      const py::object result = (*shared)(arguments...);
+      if constexpr (std::is_same_v<Result, bool>) return py::bool_(result);
     } catch (const py::error_already_set& error) {  // must be destroyed with the GIL held
       throw std::runtime_error(error.what());
     }
@@ -47,15 +50,18 @@ std::shared_ptr<Transport> over(const Wire& wire, std::shared_ptr<Transport> tra
   }
   const Attack attack = Attack::parse(wire.deceit);
   if (attack.kind == AttackKind::kNone) return transport;
-  return deceiving_transport(std::move(transport), attack);
+  return deceiving_transport(std::move(transport), attack, wire.deceit_if);
 }
 
 void bind_wire(py::module_& m) {
   py::class_<Wire>(m, "Wire").def(
-      py::init([](std::int64_t delay_ms, const std::string& deceit, py::object function) {
-        return Wire{delay_ms, deceit, caller_of(std::move(function))};
+      py::init([](std::int64_t delay_ms, const std::string& deceit, py::object function,
+                  py::object deceit_if) {
+        return Wire{delay_ms, deceit, caller_of<void, std::int64_t>(std::move(function)),
+                    caller_of<bool>(std::move(deceit_if))};
       }),
-      py::arg("delay_ms") = 0, py::arg("deceit") = "none", py::arg("before_message") = py::none());
+      py::arg("delay_ms") = 0, py::arg("deceit") = "none", py::arg("before_message") = py::none(),
+      py::arg("deceit_if") = py::none());
 }
 
 namespace {

@@ -98,6 +98,7 @@ struct Wire {
   std::string deceit = "none";  ///< an attack on messages
   /// Called before each send with the number of messages sent so far; may be null.
   std::function<void(std::int64_t sent)> before_message = nullptr;
+  std::function<bool()> deceit_if = nullptr;  ///< whether `deceit` applies now; null: always
 };
 
 /// Wraps `transport` so that it has the faults in `wire`.
