@@ -64,15 +64,21 @@ def test_a_model_stays_in_step_with_a_rank_that_refused_one(rank, measured):
 
 @pytest.mark.parametrize("static_graph", [False, True])
 @on_ranks(4, lost={1})
-def test_a_loss_before_ddp_has_agreed_on_its_buckets_is_refused_with_the_reason(rank, static_graph):
+def test_a_loss_before_ddp_has_agreed_on_its_buckets_is_survived(rank, static_graph):
     ddp = DistributedDataParallel(model(), broadcast_buffers=False, static_graph=static_graph)
-    byzccl.robustify(ddp, RULE, timeout=TIMEOUT, survive=True)
+    robust = byzccl.robustify(ddp, RULE, timeout=TIMEOUT, survive=True)
     if static_graph:
         loss_of(ddp, rank, 0).backward()
     loss = loss_of(ddp, rank, 0)
     if rank == 1:
         die()
     loss.backward()
-    with pytest.raises(byzccl.TransportError, match="lost in the first steps") as caught:
-        loss_of(ddp, rank, 1)
-    assert caught.value.suspects == (1,)
+    for step in range(1, 4):
+        ddp.zero_grad()
+        loss = loss_of(ddp, rank, step)
+        with ddp.no_sync():  # A second forward pass must not cancel the reduction.
+            loss_of(ddp, rank, step)
+        loss.backward()
+    assert robust.lost == (1,)
+    last = unreduced(4, model, lambda net, rank, _: loss_of(net, rank, 3).backward())
+    torch.testing.assert_close(gradients(ddp), byzccl.aggregate(last[[0, 2, 3]], RULE))

@@ -28,7 +28,7 @@ from byzccl.communicator import Communicator
 from byzccl.ddp import _buffers, _tensor_parallel
 from byzccl.ddp._copies import Copied, connect
 from byzccl.ddp._managed import managed_parameters
-from byzccl.ddp._survival import check_start
+from byzccl.ddp._survival import FirstBuckets
 from byzccl.errors import Drift, Error, QuorumLostError, TransportError
 from byzccl.options import StepOptions, collect
 from byzccl.rule import RuleLike, core_rule
@@ -156,6 +156,7 @@ class Robust(_robust.Robust):
         if on_cuda:
             checkpoints.guard(model.module, self)
         self._torch_reducer = weakref.ref(model.reducer)
+        self._first_buckets = FirstBuckets()
         self._coverage = coverage.Coverage([model.module])
         self._replicas = Replicas(model, communicator, self._hook)
         self._use_vote(step)
@@ -256,8 +257,6 @@ class Robust(_robust.Robust):
                 "DDP has rebuilt its Reducer since robustify, so no rule would guard the "
                 "gradients: build a new DistributedDataParallel, and call robustify on that"
             )
-        if self.communicator.survives:
-            check_start(self.lost, self._hook.begun, model)
         if torch.is_grad_enabled():
             self._coverage.check()
             is_reduced = model.require_backward_grad_sync
@@ -267,6 +266,8 @@ class Robust(_robust.Robust):
             self._replicas.check_if_due(model)
         elif torch.is_grad_enabled():
             self._before_capture(model)
+        if self.communicator.survives and self.lost:
+            self._first_buckets.keep(model, self._hook.begun)
         if self._prober is not None and (root := self._root()) is not None:
             self._prober.before_forward(self.watch, root, args, kwargs)
         if self._split is not None:

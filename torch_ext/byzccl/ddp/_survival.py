@@ -1,31 +1,33 @@
 # SPDX-License-Identifier: MIT
-"""Checks whether a DDP model can continue training after ranks are lost."""
+"""What a DDP model needs to continue training after ranks are lost."""
 
 from __future__ import annotations
-
-from collections.abc import Sequence
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
 from byzccl.ddp import _buffers
-from byzccl.errors import TransportError
 
 
-def check_start(lost: Sequence[int], begun: int, ddp: DistributedDataParallel) -> None:
-    """Raises TransportError if ranks were lost before DDP has agreed with them on its buckets.
+class FirstBuckets:
+    """Keeps DDP's initial buckets if ranks are lost before it has rebuilt them.
 
-    DDP does that before its second step, or the third with a static graph, and would wait for the
-    lost ranks.
+    DDP rebuilds them before its second step, or the third with a static graph. It broadcasts their
+    order over its own group, and would wait there for the lost ranks.
     """
-    if not lost or begun > 1 + ddp.static_graph or not torch.is_grad_enabled():
-        return
-    raise TransportError(
-        f"ranks {', '.join(map(str, lost))} were lost in the first steps, in which DDP itself "
-        "needs every rank: create a new DDP model on the surviving ranks",
-        lost,
-    )
+
+    def __init__(self) -> None:
+        self._begun = 0
+
+    def keep(self, ddp: DistributedDataParallel, begun: int) -> None:
+        """Call it before each forward pass after a loss, with the number of reductions so far."""
+        # A second reset before the next reduction would disarm a pending backward pass.
+        if ddp._has_rebuilt_buckets or begun == self._begun or not torch.is_grad_enabled():
+            return
+        ddp.reducer._check_reducer_finalized()  # The reset would hide unused parameters.
+        ddp.reducer._reset_state()  # Without a recorded order of gradients, DDP rebuilds nothing.
+        self._begun = begun
 
 
 def check_survival(ddp: DistributedDataParallel, rule: _C.Rule, robust_buffers: bool) -> None:
