@@ -120,8 +120,9 @@ void bind_drift(py::module_& m) {
 
 /// A Python error that may mean a lost rank. If the ranks give up, the caller gets the original.
 struct PythonLoss : TransportError {
-  explicit PythonLoss(const py::error_already_set& error)
-      : TransportError(py::str(error.value()).cast<std::string>()), original(error) {}
+  PythonLoss(const py::error_already_set& error, std::vector<int> suspects)
+      : TransportError(py::str(error.value()).cast<std::string>(), std::move(suspects)),
+        original(error) {}
   py::error_already_set original;
 };
 
@@ -133,7 +134,8 @@ std::int64_t enter_group(const py::function& enter, const Membership::Group& gro
   } catch (const py::error_already_set& error) {
     const py::module_ errors = py::module_::import("byzccl.errors");
     if (!error.matches(PyExc_RuntimeError) || error.matches(errors.attr("DriftError"))) throw;
-    throw PythonLoss(error);
+    if (!error.matches(errors.attr("TransportError"))) throw PythonLoss(error, {});
+    throw PythonLoss(error, error.value().attr("suspects").cast<std::vector<int>>());
   }
 }
 
