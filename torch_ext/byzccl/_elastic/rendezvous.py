@@ -138,6 +138,8 @@ class Rendezvous:
         - DriftError if replicas differ after a rejoin, and no majority agrees
         - any exception of the callbacks that is not a communication failure, unchanged
         - the last communication failure, if ten groups in a row fail without completing a step
+        - TransportError, with `integrity`, on a process that two groups blame without a step in
+          between; the others continue without it
         - the errors of join() and robustify
         """
         if "survive" in options:
@@ -209,6 +211,7 @@ class Rendezvous:
         - InvalidArgument for state that holds anything else
         - TransportError if no such group can be formed: no process arrived for six timeouts, or
           for two before the first group
+        - TransportError if two groups in a row blame this process while they compare their state
         - DriftError if no majority holds the same state or too few processes hold the latest step,
           and the other errors of check_replicas
         """

@@ -70,10 +70,24 @@ class Progress:
 
 
 class _GroupFailed(Exception):
-    """Wraps the communication failure `error`. `suspects` are ranks of the group."""
+    """Wraps the communication failure `error`. `suspects` are ranks of the group.
 
-    def __init__(self, error: RuntimeError, suspects: Sequence[int]) -> None:
-        self.error, self.suspects = error, suspects
+    `blame` is the error of a communicator with integrity checks, if it blames this process.
+    """
+
+    def __init__(
+        self, error: RuntimeError, suspects: Sequence[int], blame: TransportError | None = None
+    ) -> None:
+        self.error, self.suspects, self.blame = error, suspects, blame
+
+
+def _blame_in(robust: Robust | None) -> TransportError | None:
+    if robust is None or robust.communicator._options.integrity == "none":
+        return None
+    error = robust.error or robust.communicator.failure  # The latter covers the buffers.
+    if isinstance(error, TransportError) and robust.communicator.rank in error.suspects:
+        return error
+    return None
 
 
 class _Members(Protocol):
@@ -104,7 +118,7 @@ class Loop:
 
     def run(self, join: Callable[[int, Sequence[int]], int], step: int, steps: int) -> None:
         """`join(step, expected)` forms a group, and returns its step."""
-        failures = 0
+        failures, was_blamed = 0, False
         began = join(step, ())
         while True:
             self.progress.move_to(began)
@@ -113,11 +127,19 @@ class Loop:
                 returned = self._train_in_group(steps)
                 if not returned:
                     return
-                failures, expected = 0, [*ranks, *returned]
+                failures, was_blamed, expected = 0, False, [*ranks, *returned]
             except _GroupFailed as failed:
                 failures = failures + 1 if self.progress.step == began else 0
                 if failures == _MAX_FAILURES:
                     raise failed.error from None
+                # A process that alters its messages would make every further group fail too.
+                if failed.blame is not None and was_blamed and self.progress.step == began:
+                    raise TransportError(
+                        "this process leaves the job, because two groups in a row have blamed it: "
+                        f"{failed.blame}",
+                        failed.blame.suspects,
+                    ) from None
+                was_blamed = failed.blame is not None
                 _logger.warning("rejoining at step %d: %s", self.progress.step, failed.error)
                 lost = {ranks[suspect] for suspect in failed.suspects}
                 expected = [rank for rank in ranks if rank not in lost] if lost else []
@@ -148,13 +170,14 @@ class Loop:
             cause = error if robust is None or isinstance(error, TransportError) else robust.error
             if not isinstance(cause, TransportError) and not is_connection_error(error):
                 raise
+            blame = _blame_in(robust)
             if robust is not None:
                 robust.communicator.abort("it has left the group after a failure")
             # The suspects of another TransportError may be ranks of another group.
             named = (
                 cause.suspects if isinstance(cause, TransportError) and cause is not error else ()
             )
-            raise _GroupFailed(error, named) from error
+            raise _GroupFailed(error, named, blame) from error
         finally:
             if ddp is not None:  # the program may still refer to it
                 ddp._remove_autograd_hooks()

@@ -126,18 +126,24 @@ std::int64_t Membership::join(const std::vector<int>& left, const std::vector<in
   std::set<int> wanted(waiting.begin(), waiting.end());
   for (const int rank : left) wanted.insert(ranks_.at(static_cast<std::size_t>(rank)));
   if (waiting.empty()) wanted.insert(all.begin(), all.end());
+  bool was_blamed = false;
   for (int losses = 1;; ++losses) {
     process.leave();
     const std::string name = heartbeat_name({step, is_survivor_});
     const Formation formation = gather(whole_voters(wanted), name, process);
+    int place = -1;
     try {
       const Group group = form(formation, process);
+      place = group.rank;
       is_survivor_ = group.votes;  // a non-voter's state is incomplete until it has entered
       const std::int64_t agreed = process.enter(group);
       is_survivor_ = true;
       return agreed;
     } catch (const TransportError& loss) {
-      if (losses == size_) throw;
+      // A process that makes every group fail must stay out, so that the others can continue.
+      const bool is_blamed = std::ranges::count(loss.suspects(), place) > 0;
+      if (losses == size_ || (is_blamed && was_blamed)) throw;
+      was_blamed = is_blamed;
       if (process.warn) process.warn(concat("the ranks of the job meet again: ", loss.what()));
       wanted.insert(all.begin(), all.end());
     }

@@ -64,7 +64,8 @@ class Membership {
   /// Returns those of `processes` whose whole voter is among them.
   std::set<int> whole_voters(std::set<int> processes) const;
 
-  /// Leaves the current group and enters the next one. Retries if a rank is lost meanwhile.
+  /// Leaves the current group and enters the next one. Retries if a rank is lost meanwhile, unless
+  /// Process::enter has blamed this process twice in a row.
   /// @param left     the surviving ranks of the current group
   /// @param waiting  the processes whose heartbeats those ranks have seen
   /// @param step     the step that this process holds
