@@ -139,7 +139,9 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
       if (delivery.open.in.empty()) {
         throw_broken_link(group_.rank(), delivery.open.out.front().peer, what);
       }
-      throw_broken_link(delivery.open.in.front().peer, group_.rank(), what);
+      // The victims of several senders name the same one, so that their accusations add up.
+      const int sender = std::ranges::min(delivery.open.in, {}, &Incoming::peer).peer;
+      throw_broken_link(sender, group_.rank(), what);
     }
     const std::size_t end = group_.post(delivery.tag, delivery.open);
     take_digests(delivery);

@@ -183,7 +183,7 @@ std::string Comparison::describe(int owner) const {
 }
 
 std::optional<Split> Comparison::split_of(const std::vector<Held>& all) const {
-  return find_split(all, [this](int rank) { return group_.rank_of(rank); });
+  return find_split(all, group_.f(), [this](int rank) { return group_.rank_of(rank); });
 }
 
 /// Returns whether all ranks have the same table. Only then do they plan the same repairs.

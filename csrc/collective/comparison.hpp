@@ -51,7 +51,8 @@ class Comparison {
   void add(int owner, void* part, std::size_t bytes, DType dtype);
   /// Compares and repairs. A later call also covers what was broadcast and added in between.
   /// @throws ContradictionError  if the ranks hold different data
-  /// @throws ProtocolError       if a single rank differs from all others
+  /// @throws ProtocolError       if a single rank differs from all others, or a sender from more
+  /// than f
   /// @throws PeerError
   void run() { run(false); }
   /// Like run(), and then draws random numbers. @throws as run() and Beacon::reveal()

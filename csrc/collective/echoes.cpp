@@ -118,6 +118,12 @@ void Echoes::check() const {
       if (!same(claims.at(witness), (*headers_)[about])) involved.push_back(witness);
     }
     if (involved.size() == 1) continue;
+    // Of more than f witnesses one is honest. Only with checks does f follow the rule.
+    const bool is_proven = group_.path().is_checked() && std::ssize(involved) - 1 > group_.f();
+    if (is_proven && about != group_.rank()) {
+      throw ProtocolError(group_.rank_of(about),
+                          concat("it told others something else: ", describe_claims(claims)));
+    }
     if (!suspects.empty() && suspects.size() <= involved.size()) continue;
     std::sort(involved.begin(), involved.end());
     suspects = std::move(involved);

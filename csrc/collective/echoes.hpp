@@ -47,7 +47,8 @@ class Echoes {
 
   /// Waits for the echoes of all ranks, with one timeout for all of them. It does nothing if they
   /// are already settled. Messages posted in the meantime stay in flight.
-  /// @throws ProtocolError  if a rank contradicts itself or forwards an invalid header
+  /// @throws ProtocolError  if a rank contradicts itself or forwards an invalid header, or if,
+  ///     with integrity checks, more than f ranks got another header from it than this one
   /// @throws ContradictionError  if ranks contradict each other. This rank may be among them, as
   ///     its headers may have been corrupted on their way out
   /// @throws PeerError

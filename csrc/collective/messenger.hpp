@@ -13,6 +13,7 @@
 
 #include "csrc/faults/waits.hpp"
 #include "csrc/path/path.hpp"
+#include "csrc/path/tolerance.hpp"
 
 namespace byzccl::collective {
 
@@ -35,6 +36,9 @@ class Messenger {
   const Path& path() const { return path_; }
   Traffic& traffic() { return traffic_; }
   Waits& waits() { return waits_; }
+  Tolerance& tolerance() { return tolerance_; }
+  /// How many ranks may lie together about a peer.
+  int f() const { return tolerance_.f(path_, size()); }
 
   /// The deadline of a wait that begins now.
   Deadline deadline() const { return Clock::now() + path_.timeout; }
@@ -89,6 +93,7 @@ class Messenger {
   const Path& path_;
   Traffic& traffic_;
   Waits waits_;
+  Tolerance tolerance_;
   std::deque<Posted> posted_;
   std::size_t first_ = 0;   // the number of the first message in `posted_`
   std::size_t waited_ = 0;  // wait_through() has passed all messages before this number

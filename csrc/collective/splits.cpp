@@ -58,6 +58,13 @@ std::vector<int> suspects_among(const std::vector<Camp>& camps, int n, int sende
   return suspects;
 }
 
+/// Whether more than f ranks contradict the sender, so that one of them is honest.
+bool refutes_sender(const Held& held, int f) {
+  if (held.sender == Held::kNobody) return false;
+  const Digest& claimed = held.by_rank[static_cast<std::size_t>(held.sender)];
+  return std::ssize(held.by_rank) - std::ranges::count(held.by_rank, claimed) > f;
+}
+
 using Number = std::function<int(int rank)>;
 
 std::vector<int> in_communicator(std::vector<int> ranks, const Number& number) {
@@ -87,17 +94,22 @@ std::vector<int> with_senders(const std::vector<int>& ranks, const Held& held,
 
 }  // namespace
 
-std::optional<Split> find_split(std::span<const Held> all, const Number& number) {
+std::optional<Split> find_split(std::span<const Held> all, int f, const Number& number) {
   std::optional<Split> split;
   for (const Held& held : all) {
     const std::vector<Camp> camps = camps_of(held.by_rank);
     if (camps.size() < 2) continue;
     const int n = static_cast<int>(held.by_rank.size());
-    std::vector<int> suspects = with_senders(suspects_among(camps, n, held.sender), held, number);
+    const bool is_refuted = refutes_sender(held, f);
+    std::vector<int> suspects =
+        is_refuted ? std::vector{number(held.sender)}
+                   : with_senders(suspects_among(camps, n, held.sender), held, number);
     if (split && split->suspects.size() <= suspects.size()) continue;
-    std::string text = concat(held.name, " is not the same on all ranks: digest ",
-                              describe(camps, number), "; ", list_ranks(suspects),
-                              suspects.size() > 1 ? " contradict each other" : " is alone with it");
+    const char* const alone =
+        is_refuted ? " has sent other data than it holds" : " is alone with it";
+    std::string text =
+        concat(held.name, " is not the same on all ranks: digest ", describe(camps, number), "; ",
+               list_ranks(suspects), suspects.size() > 1 ? " contradict each other" : alone);
     split = Split{std::move(suspects), std::move(text)};
   }
   return split;

@@ -33,8 +33,9 @@ struct Split {
 ///
 /// A rank cannot make another rank a suspect without becoming one itself.
 ///
+/// @param f       a sender is the only suspect if more than f ranks hold other data than it does
 /// @param number  maps a rank to its rank in the communicator
-std::optional<Split> find_split(std::span<const Held> all,
+std::optional<Split> find_split(std::span<const Held> all, int f,
                                 const std::function<int(int rank)>& number);
 
 }  // namespace byzccl::collective

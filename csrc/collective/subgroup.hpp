@@ -63,6 +63,7 @@ class Subgroup {
   int size() const { return size_; }
   Transport& transport() { return messenger_.transport(); }
   const Path& path() const { return messenger_.path(); }
+  int f() const { return messenger_.f(); }
 
   /// Converts a subgroup rank to its rank in the communicator.
   int rank_of(int peer) const { return first_ + stride_ * peer; }

@@ -93,6 +93,7 @@ void Executor::carry_out(const Task& task) {
   if (request.step < 0) {
     request.step = agreement_.step();
     request.bytes_sent_before = group_.traffic.sent;
+    group_.messenger.tolerance().add(request.call.rule);
     waits.begin(request.context());
     waits.enter(Stage::kRendezvous);
   }

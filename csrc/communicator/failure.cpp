@@ -113,6 +113,7 @@ std::exception_ptr CommunicatorFailure::judge(const PeerError& error, const std:
   if (const std::exception_ptr reason = given_up()) return reason;
   collective::Witness seen = witness(error);
   seen.ranks_per_voter = messenger_.path().ranks_per_voter;
+  seen.f = messenger_.f();
   if (misses_ranks(seen.seen)) {  // A protocol violation must be reported in any case.
     if (const auto verdict = watch_.verdict_while_stopped())
       return std::make_exception_ptr(*verdict);

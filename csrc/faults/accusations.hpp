@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Accusations of protocol violations. A single rank could accuse anybody, so if there is only one
-// accuser, either it or the accused is to blame. All functions are pure.
+// Accusations of protocol violations. Up to f ranks could accuse anybody, so unless there are
+// more, an accuser is blamed with the accused. All functions are pure.
 
 #pragma once
 
@@ -16,7 +16,7 @@ struct Accusation {
   std::vector<int> peers;   ///< ascending
   std::vector<int> by;      ///< the accusers, ascending
   std::string explanation;  ///< the first accuser's description
-  /// Whether the accusers belong to several voters. The ranks of one voter trust each other, so
+  /// Whether the accusers belong to more than f voters. The ranks of one voter trust each other, so
   /// they count as a single accuser.
   bool is_confirmed = false;
 
@@ -28,6 +28,13 @@ struct Accusation {
 };
 
 /// The accusations in the reports, sorted by fewest suspects and then by most accusers.
+///
+/// A rank that reports a contradiction between itself and one peer accuses that peer. If more than
+/// f voters accuse a rank, one of them is honest, so there is a confirmed accusation of it alone.
 std::vector<Accusation> accusations_in(const Statements& words);
+
+/// Whether no accused rank has enough accusers to be blamed alone, but one may still get them from
+/// the ranks among n that have not reported.
+bool may_single_out(const Statements& words, int n);
 
 }  // namespace byzccl::collective

@@ -38,7 +38,7 @@ constexpr std::string_view kStuckOn = ", stuck on ";
 constexpr std::string_view kBehind = ", behind";
 
 /// Whether other ranks are still waiting for `rank`, which has written no report. If `rank` has
-/// answered, the claim of a single other rank that it disconnected or was late is not enough.
+/// answered, the claim of f other ranks that it disconnected or was late is not enough.
 bool is_missed(int rank, const Statements& words, int n) {
   if (!words.present.contains(rank)) {
     return words.any_report([&](const FaultReport& report) {
@@ -46,8 +46,8 @@ bool is_missed(int rank, const Statements& words, int n) {
     });
   }
   if (words.answered(rank, Presence::kWaits)) return false;
-  return lost_by(rank, words) >= enough_of(n) ||
-         std::ssize(kept_waiting_by(rank, words)) >= enough_of(n);
+  return lost_by(rank, words) >= enough_of(n, words) ||
+         std::ssize(kept_waiting_by(rank, words)) >= enough_of(n, words);
 }
 
 /// The ranks that woke up late: enough others timed out on them, but their own report is not a
@@ -59,7 +59,7 @@ std::set<int> woken_late(const Statements& words, int n) {
     const int first = fault_report.peers.front();
     const FaultReport* const its = words.report_of(first);
     if (its != nullptr && its->kind != Kind::kTimedOut &&
-        std::ssize(kept_waiting_by(first, words)) >= enough_of(n)) {
+        std::ssize(kept_waiting_by(first, words)) >= enough_of(n, words)) {
       suspects.insert(first);
     }
   }
@@ -214,7 +214,8 @@ std::string explain_suspects(const std::vector<int>& suspects, const Statements&
     if (accusation.peers == suspects) return accusation.explanation;
     if (accusation.suspects() != suspects) continue;
     return concat(accusation.explanation, "; or rank ", accusation.by.front(),
-                  ", which alone says so, is wrong");
+                  accusation.by.size() == 1 ? ", which alone says so" : ", which too few confirm",
+                  ", is wrong");
   }
   if (accusations.empty()) {
     for (const LatenessDispute& dispute : lateness_disputes_in(words)) {

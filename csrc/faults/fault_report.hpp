@@ -85,6 +85,7 @@ struct Statements {
   std::map<int, int> stuck_on = {};  ///< from each rank's last answer; -1: not stuck
   std::set<int> behind = {};         ///< the ranks with Answer::is_behind
   int ranks_per_voter = 1;           ///< as in Path
+  int f = 1;                         ///< how many ranks may lie together; see Tolerance
 
   /// Records the answer of a rank that has not failed.
   void add(int rank, const Answer& answer);
@@ -108,15 +109,15 @@ struct Statements {
 /// The ranks among n to blame, ascending; empty if none can be identified. The first of these cases
 /// that applies decides:
 ///
-/// 1. Ranks that gave up, or that two others accuse of breaking the protocol.
+/// 1. Ranks that gave up, or that more than f others contradict or accuse of a violation.
 /// 2. The smallest group that must contain a malicious rank (accusations.hpp).
 /// 3. Awaited ranks that wrote no report and, if some report says that all ranks were required,
 ///    every silent rank. A rank that wrote a report or is waiting itself is only a victim.
 /// 4. Awaited ranks that did not time out themselves: a rank that wakes up late finds the
 ///    connections closed.
 /// 5. Ranks that admit that their device is behind, and that another rank has timed out on.
-/// 6. A rank that has answered and that only one other calls late, together with that accuser
-///    (missed_ranks.hpp). In cases 3 and 4, blaming a rank that is not silent takes two accusers.
+/// 6. A rank that has answered and that at most f others call late, together with one accuser
+///    (missed_ranks.hpp). In cases 3 and 4, blaming a rank that is not silent takes f + 1 accusers.
 /// 7. Ranks that wait for each other in a cycle (circles.hpp).
 std::vector<int> suspects_of(const Statements& words, int n);
 

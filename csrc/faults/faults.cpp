@@ -38,14 +38,17 @@ constexpr milliseconds kStorePause{5};
 /// are silent, one may be a victim that is about to write. Ranks that time out together write one
 /// after the other, so the same holds for the last silent rank, unless all others saw it close its
 /// connections or it has had time to answer. If no rank would be blamed yet, a rank that is still
-/// waiting is about to report for whom.
+/// waiting is about to report for whom. The victims of one culprit also write one after the other,
+/// so the first is not blamed with it before the others have had time to answer.
 bool all_explained(const Statements& words, int n) {
   const bool gave_up =
       words.any_report([](const FaultReport& report) { return report.kind == Kind::kGaveUp; });
   const std::vector<Accusation> accusations = accusations_in(words);
   const bool proven = !accusations.empty() && accusations.front().is_confirmed &&
                       accusations.front().peers.size() < 3;
-  if (gave_up || proven) return true;
+  if (gave_up) return true;
+  if (words.early && may_single_out(words, n)) return false;
+  if (proven) return true;
   const int silent = words.silent(n);
   const std::vector<int> suspects = suspects_of(words, n);
   if (silent == 0) {
@@ -121,6 +124,7 @@ Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseco
   seen.after_verdict = standing.has_value();
   Statements words{{{me, seen}}, {}};
   words.ranks_per_voter = witness.ranks_per_voter;
+  words.f = witness.f;
   try {
     write(store, me, seen);
   } catch (const std::exception&) {

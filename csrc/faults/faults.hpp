@@ -37,6 +37,7 @@ struct Witness {
   /// checks would otherwise add up.
   std::function<void()> close = nullptr;
   int ranks_per_voter = 1;  ///< as in Path
+  int f = 1;                ///< as in Statements
 };
 
 /// Turns this rank's observation into the error that all ranks of the group throw. It writes the

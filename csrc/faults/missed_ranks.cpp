@@ -90,8 +90,9 @@ std::vector<LatenessDispute> lateness_disputes_in(const Statements& words) {
   std::vector<LatenessDispute> disputes;
   for (const auto& [by, report] : words.fault_reports) {
     for (const int peer : report.peers) {
-      const bool is_alone = calls_late(report, peer) && kept_waiting_by(peer, words).size() == 1;
-      if (is_alone && contradicts(report, peer, words)) disputes.push_back({peer, by});
+      if (!calls_late(report, peer) || !contradicts(report, peer, words)) continue;
+      const auto accusers = std::ssize(kept_waiting_by(peer, words));
+      if (accusers > 0 && accusers <= words.f) disputes.push_back({peer, by});
     }
   }
   return disputes;

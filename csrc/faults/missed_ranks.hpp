@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
-// Handles ranks that others report as late or disconnected although they have answered. A single
-// rank could claim that about anybody, so if there is only one accuser, either it or the accused is
-// to blame. All functions are pure.
+// Handles ranks that others report as late or disconnected although they have answered. Up to f
+// ranks could claim that about anybody, so unless there are more, an accuser is blamed with the
+// accused. All functions are pure.
 
 #pragma once
 
@@ -15,7 +15,7 @@ namespace byzccl::collective {
 
 /// How many of n ranks must make the same claim about a rank that has answered for it to be
 /// believed. With two ranks, there is no third to confirm a claim.
-inline int enough_of(int n) { return n > 2 ? 2 : 1; }
+inline int enough_of(int n, const Statements& words) { return n > 2 ? words.f + 1 : 1; }
 
 /// The ranks that report that `rank` kept them waiting before any verdict: those that timed out on
 /// it and, if there are any, those that waited for half of the timeout. Empty if `rank` was waiting
@@ -33,7 +33,7 @@ bool is_late_by_admission(int rank, const Statements& words);
 /// How many other ranks report that `rank` closed its connections before any verdict.
 int lost_by(int rank, const Statements& words);
 
-/// A single rank, `by`, claims that the rank `late` timed out, but `late` has answered.
+/// At most f ranks, among them `by`, claim that the rank `late` timed out, but `late` has answered.
 struct LatenessDispute {
   int late = 0;
   int by = 0;

@@ -33,6 +33,7 @@ void ReportReader::read(Statements& words) {
 bool ReportReader::read_again(Statements& words) {
   Statements fresh{{{me_, words.fault_reports.at(me_)}}, {}};
   fresh.ranks_per_voter = words.ranks_per_voter;
+  fresh.f = words.f;
   try {
     read(fresh);
   } catch (const std::exception&) {

@@ -33,12 +33,12 @@ bool may_lie(int rank, const std::vector<int>& named, const Statements& words) {
 /// Whether a verdict that blames `named` may blame `rank`, which has answered, for being late.
 bool may_be_late(int rank, const std::vector<int>& named, const Statements& words, int n) {
   const std::vector<int> waiting = kept_waiting_by(rank, words);
-  return std::ssize(waiting) >= enough_of(n) ||
-         (!waiting.empty() && contains(named, waiting.front()));
+  return std::ssize(waiting) >= enough_of(n, words) ||
+         std::ranges::any_of(waiting, [&](int by) { return contains(named, by); });
 }
 
-/// Whether a verdict that blames `named` may blame `rank` as the only rank to call one of them
-/// late.
+/// Whether a verdict that blames `named` may blame `rank` as one of too few ranks that call one of
+/// them late.
 bool may_slander(int rank, const std::vector<int>& named, const Statements& words) {
   return std::ranges::any_of(lateness_disputes_in(words), [&](const LatenessDispute& dispute) {
     return dispute.by == rank && contains(named, dispute.late);
@@ -57,7 +57,7 @@ bool may_be_silent(int rank, const Statements& words, int me, int n) {
     if (is_gone) ++lost;
     is_missed |= is_gone || report.everybody || (is_listed && report.kind == Kind::kTimedOut);
   }
-  return lost >= enough_of(n) || (!words.early && is_missed);
+  return lost >= enough_of(n, words) || (!words.early && is_missed);
 }
 
 /// Whether there is a reason to blame `rank` together with `named`. The report of `me` is trusted.
@@ -66,13 +66,23 @@ bool is_accused(int rank, const std::vector<int>& named, const Statements& words
   if (is_late_by_admission(rank, words)) return true;
   if (!words.has(rank)) return may_be_silent(rank, words, me, n);
   if (words.answered(rank, Presence::kWaits)) return false;
-  return lost_by(rank, words) >= enough_of(n) || may_be_late(rank, named, words, n) ||
+  return lost_by(rank, words) >= enough_of(n, words) || may_be_late(rank, named, words, n) ||
          contains(kept_waiting_by(rank, words), me) || may_slander(rank, named, words);
 }
 
 /// Whether exactly the ranks in `named` form a wait-for cycle.
 bool is_circle(const std::vector<int>& named, const Statements& words) {
   return !named.empty() && std::ranges::count(circles_in(words), named, &Circle::suspects) > 0;
+}
+
+/// Whether a verdict that blames `named` wrongly spares a violator that `own` reports. Where
+/// several ranks may be malicious, a verdict may deal with another one first.
+bool spares_violator(const FaultReport& own, const std::vector<int>& named,
+                     const Statements& words) {
+  if (own.kind != Kind::kLied || contains(named, own.peers.front())) return false;
+  return words.f == 1 || std::ranges::none_of(named, [&](int rank) {
+           return gave_up(rank, words) || may_lie(rank, named, words);
+         });
 }
 
 }  // namespace
@@ -99,22 +109,21 @@ std::optional<Verdict> parse_verdict(const std::string& text, int n) {
 bool agrees(const Verdict& verdict, const Statements& words, int me, int n) {
   const FaultReport& own = words.fault_reports.at(me);
   const std::vector<int>& named = verdict.suspects;
-  if (is_circle(named, words)) return own.kind != Kind::kLied || contains(named, own.peers.front());
+  if (spares_violator(own, named, words)) return false;
+  if (is_circle(named, words)) return true;
   for (const int suspect : named) {
     if (suspect != me && !is_accused(suspect, named, words, me, n)) return false;
   }
   if (contains(named, me)) {
     if (own.kind == Kind::kGaveUp) return true;
     // This rank's messages may have been altered in transit.
-    if (may_lie(me, named, words)) {
-      return own.kind != Kind::kLied || contains(named, own.peers.front());
-    }
+    if (may_lie(me, named, words)) return true;
     if (own.kind != Kind::kLied && is_late_by_admission(me, words)) return true;
     if (own.kind == Kind::kTimedOut) return may_slander(me, named, words);
     return own.kind != Kind::kLied && may_be_late(me, named, words, n);
   }
   if (own.kind == Kind::kContradicted) return true;  // a verdict may blame fewer ranks
-  if (own.kind == Kind::kLied) return contains(named, own.peers.front());
+  if (own.kind == Kind::kLied) return true;
   // The verdict's author may have missed a second loss. The survivors find it when they reconnect.
   return !named.empty() ||
          std::all_of(own.peers.begin(), own.peers.end(), [&](int peer) { return words.has(peer); });

@@ -26,9 +26,9 @@ std::optional<Verdict> parse_verdict(const std::string& text, int n);
 /// `words`. It does not agree if it
 /// - blames a rank that nobody accuses or that is waiting as a victim, unless it blames exactly the
 ///   ranks of a wait-for cycle;
-/// - blames a rank on the claim of a single accuser (a protocol violation, or the lateness of a
-///   rank that has answered and does not admit it) without blaming that accuser too;
-/// - spares a rank that `me` saw break the protocol;
+/// - blames a rank on the claim of at most f accusers (a protocol violation, or the lateness of a
+///   rank that has answered and does not admit it) without blaming one of them too;
+/// - spares a rank that `me` saw break the protocol, unless f > 1 and it blames another violation;
 /// - blames no rank, although `me` misses a rank that is silent;
 /// - blames `me`, unless `me` gave up, admits that it is late, or is accused as above and did not
 ///   time out itself.

@@ -124,6 +124,7 @@ void Survival::refuse_again(std::int64_t calls) {
 /// committed like a result, so that all ranks throw the same error even after a further loss.
 void Survival::settle(const Rule& rule, int begun,
                       const std::function<void(bool again)>& exchange) {
+  tolerance_.add(rule);
   const std::size_t before = left().size();
   std::exception_ptr too_few;
   const auto unless_too_few = [&](bool again) {
@@ -205,8 +206,9 @@ bool Survival::meet(const std::vector<int>& left, const std::vector<int>& droppe
   };
   try {
     const auto me = static_cast<int>(std::find(left.begin(), left.end(), rank_) - left.begin());
+    const auto size = static_cast<int>(left.size());
     std::shared_ptr<Transport> transport =
-        survivors_->connect({meeting_of(left), me, static_cast<int>(left.size()), look});
+        survivors_->connect({meeting_of(left), me, size, look, tolerance_.f(path_, size)});
     std::vector<Progress> of_all = ends_after(*store, dropped, mine);
     for (const int peer : left) {
       of_all.push_back(progress_of(*store, left, peer).value_or(Progress{}));

@@ -16,6 +16,7 @@
 #include "byzccl/error.hpp"
 #include "byzccl/rule.hpp"
 #include "csrc/path/path.hpp"
+#include "csrc/path/tolerance.hpp"
 #include "csrc/recovery/survivors.hpp"
 
 namespace byzccl::recovery {
@@ -95,6 +96,7 @@ class Survival {
   const int size_;
   const int job_size_;
   const Path path_;
+  Tolerance tolerance_;
   std::atomic<std::int64_t> settled_ = 0;
   std::atomic<std::int64_t> calls_settled_ = 0;  ///< Survivors::calls() that need no repeat
   std::atomic<bool> has_ended_ = false;

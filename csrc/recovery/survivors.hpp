@@ -25,6 +25,7 @@ class Survivors {
     int rank;
     int size;
     std::function<void()> interrupt;  ///< called often; it throws to abort the rendezvous
+    int f = 1;                        ///< as in MeetingFailure
   };
 
   virtual ~Survivors() = default;

@@ -26,6 +26,7 @@ struct MeetingFailure {
   int peer = 0;
   std::string detail = {};
   std::vector<int> missed = {};  ///< the ranks that this rank waited for; empty if unknown
+  int f = 1;  ///< a rank that answers is blamed alone only if more than f others accuse it
 };
 
 /// Returns the error that all ranks of the group throw. It writes this rank's observation to the

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Tests false accusations: one rank's report alone does not get another rank blamed alone.
+// Tests false accusations: the reports of f ranks do not get another rank blamed alone.
 
 #include <chrono>
 #include <cstddef>
@@ -41,6 +41,49 @@ TEST_CASE("one rank alone cannot have an honest one named") {
       test::expect(std::string(error.what()).find(both) != std::string::npos, error.what());
     });
   }
+}
+
+TEST_CASE("a rank that answers is named alone only if more than f others accuse it") {
+  constexpr int kRanks = 9;
+  constexpr int kAccused = 1;
+  const Kind kind = GENERATE(Kind::kLied, Kind::kContradicted, Kind::kTimedOut, Kind::kGone);
+  const bool plants_verdict = GENERATE(false, true);
+  for (int f = 1; f <= 3; ++f) {
+    for (int accusers = 1; accusers <= f + 1; ++accusers) {
+      const test::Simulation simulation(1);
+      const auto ends = local_transports(kRanks);
+      const int first = kRanks - accusers;
+      Store& store = ends[0]->store();
+      for (int rank = first; rank < kRanks; ++rank) {
+        const Ranks peers = kind == Kind::kContradicted ? Ranks{kAccused, rank} : Ranks{kAccused};
+        store.put(concat("byzccl/fault_report/", rank), to_text(FaultReport{kind, peers, "noise"}));
+      }
+      if (plants_verdict) store.put_first(kVerdictKey, "1 \nrank 1 is bad");
+      answer(*ends[kAccused], {Presence::kHere});
+      const Ranks right = accusers > f          ? Ranks{kAccused}
+                          : kind == Kind::kGone ? Ranks{}
+                                                : Ranks{kAccused, first};
+      CAPTURE(kind, plants_verdict, f, accusers);
+      test::run(first, [&](int rank) {
+        if (rank == kAccused) return;
+        const TransportError error = judge_as(*ends[static_cast<std::size_t>(rank)],
+                                              {.seen = {Kind::kGone, {first}}, .f = f});
+        test::expect(error.suspects() == right, error.what());
+        test::expect(error.contested() == (plants_verdict && accusers <= f), error.what());
+      });
+    }
+  }
+}
+
+TEST_CASE("ranks that saw different violators accept one verdict if f allows for both") {
+  const test::Simulation simulation(1);
+  const auto ends = local_transports(5);
+  test::run(3, [&](int rank) {
+    const FaultReport seen{Kind::kLied, {rank == 2 ? 4 : 3}, "noise"};
+    const TransportError error =
+        judge_as(*ends[static_cast<std::size_t>(rank)], {.seen = seen, .f = 2});
+    test::expect(error.suspects() == Ranks{0, 3} && !error.contested(), error.what());
+  });
 }
 
 TEST_CASE("a rank that calls another late before anybody can have waited for it is named itself") {

@@ -59,6 +59,18 @@ TEST_CASE("a rank that tells one rank another nonce is named with that rank") {
   check_failure(reduce_over(only_rank(1, {.before_send = tell}), algorithm, "mean"), {1, 3});
 }
 
+TEST_CASE("a rank that tells each rank another header is named alone") {
+  const auto tell = [](Message& m) {
+    if (m.channel != Channel::kHeaders) return;
+    auto header = m.read<collective::Header>();
+    header.count += m.peer;
+    m.write(header);
+  };
+  const Outcome outcome =
+      reduce_over(only_rank(1, {.before_send = tell}), Algorithm::kSharded, "mda(f=1)");
+  for (const std::size_t rank : {0, 2, 3}) CHECK(outcome.fates[rank].suspects == std::vector{1});
+}
+
 TEST_CASE("a rank that tells one rank another sum is named with that rank") {
   const auto tell = [](Message& m) {
     if (m.holds(Content::kSums) && m.peer == 0) m.flip(0);

@@ -88,8 +88,10 @@ TEST_CASE("what cannot be repaired in one part fails the call for all parts") {
   const auto lie = [](Message& m) {
     if (m.holds(Content::kCombined) && m.peer < 6) m.flip(2);
   };
-  check_failure(reduce_parts(liar(7, lie), Algorithm::kSharded, "mean"), {7, 10},
-                "shard 7, which rank 7 combines, is not the same on all ranks: digest ");
+  const Outcome outcome = reduce_parts(liar(7, lie), Algorithm::kSharded, "mean");
+  check_failure(outcome, {7});
+  CHECK(outcome.fates.front().message.find("shard 7, which rank 7 combines, is not the same") !=
+        std::string::npos);
 }
 
 TEST_CASE("an owner of a part that gives all the same wrong result is named alone by all") {
@@ -103,7 +105,7 @@ TEST_CASE("an owner of a part that gives all the same wrong result is named alon
   }
 }
 
-TEST_CASE("a rank that tells others of its vector false sums is named with one of them") {
+TEST_CASE("a rank that tells others of its vector false sums is named, alone if it tells two") {
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
   const Integrity integrity = GENERATE(Integrity::kChecked, Integrity::kAudited);
   const bool tells_both = GENERATE(false, true);
@@ -115,11 +117,12 @@ TEST_CASE("a rank that tells others of its vector false sums is named with one o
   };
   const Outcome outcome = reduce_parts(liar(4, lie), algorithm, "mda(f=1)", integrity);
   const Fate& first = outcome.fates.front();
-  const std::vector<int> with_3{3, 4};
-  const std::vector<int> with_5{4, 5};
-  CHECK((first.suspects == with_5 || (tells_both && first.suspects == with_3)));
-  check_failure(outcome, first.suspects,
-                "the sum over part 1 is not the same on all ranks: digest ");
+  const std::string says = "the sum over part 1 is not the same on all ranks: digest ";
+  if (tells_both) {
+    check_failure(outcome, {4}, "ranks 3, 5 contradict rank 4: " + says);
+  } else {
+    check_failure(outcome, {4, 5}, says);
+  }
   for (const Fate& fate : outcome.fates) CHECK(fate.message == first.message);
 }
 

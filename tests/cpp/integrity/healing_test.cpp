@@ -125,8 +125,10 @@ TEST_CASE("several shards are healed at once, each on the ranks that need it") {
 }
 
 TEST_CASE("if half of the ranks got another shard, all fail and name its owner") {
-  check_failure(reduce_over(lying_owner(2, 100), Algorithm::kSharded, "mean"), {kLiar, 3},
-                "shard 2, which rank 2 combines, is not the same on all ranks: digest ");
+  const Outcome outcome = reduce_over(lying_owner(2, 100), Algorithm::kSharded, "mean");
+  check_failure(outcome, {kLiar});
+  CHECK(outcome.fates.front().message.find("shard 2, which rank 2 combines, is not the same") !=
+        std::string::npos);
 }
 
 TEST_CASE("an owner that contradicts all others is named alone") {

@@ -16,14 +16,14 @@ using collective::Held;
 
 /// held[by][about] is a small number that stands for a checksum. The first columns are for what
 /// each rank broadcast, and any further column is for a result that each rank computed itself.
-std::vector<int> suspects(const std::vector<std::vector<std::uint64_t>>& held) {
+std::vector<int> suspects(const std::vector<std::vector<std::uint64_t>>& held, int f = 2) {
   std::vector<Held> all;
   for (std::size_t about = 0; about < held.front().size(); ++about) {
     const int sender = about < held.size() ? static_cast<int>(about) : Held::kNobody;
     Held& one = all.emplace_back(Held{"thing " + std::to_string(about), sender, {}});
     for (const auto& row : held) one.by_rank.push_back({{row[about], 0}});
   }
-  const auto split = find_split(all, [](int rank) { return rank; });
+  const auto split = find_split(all, f, [](int rank) { return rank; });
   return split ? split->suspects : std::vector<int>{};
 }
 
@@ -48,6 +48,11 @@ TEST_CASE("a sender and the one rank that got something else are both suspects")
 TEST_CASE("a sender that contradicts all others is alone, unless there is but one") {
   CHECK(suspects({{1, 2, 3, 0}, {1, 7, 3, 0}, {1, 2, 3, 0}}) == Ranks{1});
   CHECK(suspects({{1, 2, 0}, {1, 7, 0}}) == Ranks{0, 1});
+}
+
+TEST_CASE("a sender that more than f ranks contradict is alone") {
+  CHECK(suspects({{1}, {1}, {1}, {7}, {8}}, 1) == Ranks{0});
+  CHECK(suspects({{1}, {1}, {1}, {7}, {8}}, 2) == Ranks{0, 3, 4});
 }
 
 TEST_CASE("a rank with another result is alone where the others are more") {

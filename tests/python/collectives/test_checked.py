@@ -53,7 +53,7 @@ def test_the_bits_are_those_without_checks(rank, algorithm):
         assert reduced(rank, rule, algorithm, chunk_bytes=5000)["bits"] == bits(expected), rule
 
 
-def test_results_that_are_altered_on_their_way_name_the_link():
+def test_results_that_are_altered_on_their_way_to_all_ranks_name_the_sender():
     def body(rank):
         with inject(deceit="tamper" if rank == BAD else "none"):
             return reduced(rank, "mean", "sharded")
@@ -61,8 +61,7 @@ def test_results_that_are_altered_on_their_way_name_the_link():
     results = run(N, body)
     for found in results:
         assert found["is"] == "lost", results
-        assert BAD in found["suspects"], results
-        assert len(found["suspects"]) == 2, results
+        assert list(found["suspects"]) == [BAD], results
         assert f"the link from rank {BAD} to rank " in found["says"], results
         assert "alters messages: in 3 tries no digest fitted" in found["says"], results
 

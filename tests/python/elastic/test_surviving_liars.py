@@ -1,11 +1,13 @@
 # SPDX-License-Identifier: MIT
 """With survive=True, ranks evict a malicious rank, repeat the step and continue training."""
 
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
@@ -14,7 +16,7 @@ from ranks import run
 
 TIMEOUT = timedelta(seconds=8)
 N, BAD = 6, 2
-STEPS, FIRST_LIE = 6, 3  # DDP itself needs all ranks before FIRST_LIE.
+STEPS, FIRST_LIE = 6, 3
 SHARD = 1024  # columns
 
 
@@ -65,21 +67,22 @@ def train(rank: int, rule: str) -> dict[str, Any]:
     return {"weight": net.weight.detach(), "lost": robust.lost}
 
 
-def expected(rule: str) -> torch.Tensor:
-    """Returns the final weight when the malicious rank is excluded from step FIRST_LIE on."""
-    net = model()
+def expected(rule, n=N, lost=(BAD,), first=FIRST_LIE, make=model):
+    """Returns the final weight when the ranks `lost` are excluded from step `first` on."""
+    net = make()
+    (weight,) = net.parameters()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
     for step in range(STEPS):
         gradients = []
-        for rank in range(N):
-            if rank == BAD and step >= FIRST_LIE:
+        for rank in range(n):
+            if rank in lost and step >= first:
                 continue
             net.zero_grad()
             loss_of(net, rank, step).backward()
-            gradients.append(net.weight.grad.flatten())
-        net.weight.grad = byzccl.aggregate(torch.stack(gradients), rule).view_as(net.weight)
+            gradients.append(weight.grad.flatten())
+        weight.grad = byzccl.aggregate(torch.stack(gradients), rule).view_as(weight)
         optimizer.step()
-    return net.weight.detach()
+    return weight.detach()
 
 
 @pytest.mark.parametrize("rule", ["mda(f=1)", "krum(f=1)"])
@@ -95,32 +98,88 @@ def test_an_owner_that_alters_its_shard_is_left_behind(rule):
         torch.testing.assert_close(result["weight"], right)
 
 
-def test_a_rank_that_alters_its_messages_takes_one_honest_rank_along():
-    """The other ranks cannot determine which end of the link is at fault."""
+class Deceived:
+    """One rank of a job against attackers, in which rank BAD alters messages from step `first`."""
 
-    def vector(rank: int, call: int) -> torch.Tensor:
-        return torch.randn(N * SHARD, generator=torch.Generator().manual_seed(10 * call + rank))
+    def __init__(self, rank, deceit, first, net):
+        self.rank, self.step, self.net = rank, 0, net
+        self.optimizer = torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
+        self.faults = inject(
+            deceit=deceit if rank == BAD else "none", deceit_if=lambda: self.step >= first
+        )
 
-    def body(rank: int) -> Any:
-        results = []
-        with inject(deceit="tamper" if rank == BAD else "none"):
-            for call in range(3):
-                x = vector(rank, call)
-                try:
-                    byzccl.all_reduce(
-                        x, "mda(f=1)", timeout=TIMEOUT, integrity="checked", survive=True
-                    )
-                except byzccl.TransportError as error:
-                    return error.suspects, str(error)
-                results.append(x)
-        return results
+    def take_step(self, ddp, optimizer, step):
+        self.step = step
+        optimizer.zero_grad()
+        loss_of(ddp, self.rank, step).backward()
+        optimizer.step()
 
-    ends = run(N, body, limit=60)
-    suspects, says = ends[BAD]
-    assert BAD in suspects and len(suspects) == 2, ends
-    assert says.startswith(f"the others go on without this rank: the link from rank {BAD} to rank ")
-    left = [rank for rank in range(N) if rank not in suspects]
-    assert all(ends[rank] == ends[BAD] for rank in suspects)
-    for call in range(3):
-        right = byzccl.aggregate(torch.stack([vector(rank, call) for rank in left]), "mda(f=1)")
-        assert all(torch.equal(ends[rank][call], right) for rank in left)
+    def weight(self):
+        return next(self.net.parameters()).detach()
+
+
+def check_weights(weights, lost, first, make=model):
+    n = len(weights)
+    left = [weight for rank, weight in enumerate(weights) if rank not in lost]
+    assert all(torch.equal(weight, left[0]) for weight in left)
+    rule = f"arc+nnm+geometric_median(f={n // 4})"
+    torch.testing.assert_close(left[0], expected(rule, n, lost, first, make))
+
+
+def with_one_owner():
+    torch.manual_seed(0)
+    return torch.nn.Sequential(torch.nn.AvgPool1d(16), torch.nn.Linear(SHARD // 16, 1, bias=False))
+
+
+@pytest.mark.parametrize(
+    ("n", "algorithm", "deceit", "first", "make", "lost"),
+    [
+        (4, "sharded", "tamper", 0, model, (BAD,)),
+        (4, "sharded", "equivocate", FIRST_LIE, model, (BAD,)),
+        (4, "ring", "tamper", FIRST_LIE, model, ()),
+        (4, "ring", "equivocate", 0, model, (BAD,)),
+        (8, "sharded", "tamper", FIRST_LIE, model, (BAD,)),
+        (6, "sharded", "equivocate", 0, with_one_owner, (BAD, 5)),
+    ],
+)
+def test_the_others_finish_beside_a_rank_that_alters_messages(
+    n, algorithm, deceit, first, make, lost
+):
+    def body(rank):
+        job = Deceived(rank, deceit, first, make())
+        ddp = DistributedDataParallel(job.net)
+        with job.faults:
+            robust = byzccl.robustify(
+                ddp,
+                against="attackers",
+                momentum=0,
+                algorithm=algorithm,
+                survive=True,
+                timeout=TIMEOUT,
+                robust_buffers=True,
+            )
+        evicted = pytest.raises(RuntimeError, match="the others go on without this rank")
+        with evicted if rank in lost else nullcontext():
+            for step in range(STEPS):
+                job.take_step(ddp, job.optimizer, step)
+            assert robust.lost == lost
+        assert job.step == (first if rank in lost else STEPS - 1)
+        return job.weight()
+
+    check_weights(run(n, body, limit=90), lost, first, make)
+
+
+@pytest.mark.parametrize(("deceit", "first"), [("tamper", FIRST_LIE), ("equivocate", 0)])
+def test_a_process_that_is_blamed_in_every_group_leaves_the_job(deceit, first, port):
+    def body(rank):
+        job = Deceived(rank, deceit, first, model())
+        rendezvous = byzccl.Rendezvous(dist.TCPStore("127.0.0.1", port), rank, 4, TIMEOUT)
+        # The others may also finish before it is back, so the reason varies.
+        with job.faults, pytest.raises(byzccl.TransportError) if rank == BAD else nullcontext():
+            rendezvous.train(
+                job.net, job.optimizer, job.take_step, STEPS, against="attackers", momentum=0
+            )
+            assert rendezvous.ranks == (0, 1, 3)
+        return job.weight()
+
+    check_weights(run(4, body, init=False, limit=120), (BAD,), first)

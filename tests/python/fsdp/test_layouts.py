@@ -79,4 +79,4 @@ def test_a_rank_that_alters_results_is_named_on_all_ranks(replicated):
         return caught.value.suspects, str(caught.value)
 
     suspects, says = same_on_all(n, body, limit=60)
-    assert n - 1 in suspects and len(suspects) == 2 and "no digest fitted" in says
+    assert suspects == (n - 1,) and "no digest fitted" in says

@@ -187,7 +187,7 @@ std::set<Deed> deeds(const Scenario& scenario, const Play& play, int step) {
       if (fault->forges) found.insert(Deed::kForgedWords);
       if (fault->delays) found.insert(Deed::kDelayed);
       const bool accuses = fault->of == Fault::Of::kStore || fault->of == Fault::Of::kEchoes;
-      if (accuses && ++accusers > 1) found.insert(Deed::kColluded);
+      if (accuses && ++accusers > scenario.tolerated_accusers()) found.insert(Deed::kColluded);
     }
     for (int peer = 0; peer < scenario.n; ++peer) {
       for (const Delivery& delivery : culprit->deliveries(peer)) {
@@ -215,7 +215,7 @@ const Weakness kWeaknesses[] = {
     {Deed::kAlteredCount, Promise::kRightResult, "a report has a wrong count of NaN columns"},
     {Deed::kMiscalculated, Promise::kRightResult, "an owner miscalculates, and nobody audits it"},
     {Deed::kForgedWords, Promise::kFairBlame, "words in the name of others are believed"},
-    {Deed::kColluded, Promise::kFairBlame, "two that accuse an honest rank are believed"},
+    {Deed::kColluded, Promise::kFairBlame, "more than f that accuse an honest rank are believed"},
     {Deed::kDelayed, Promise::kInTime, "a call takes as many time limits as it has messages"},
 };
 

@@ -32,7 +32,7 @@ enum class Deed : std::uint8_t {
   kAlteredCount,   ///< a rank sent a false count of NaN columns for the report
   kMiscalculated,  ///< an owner sent everyone the same wrong data, possibly without an audit
   kForgedWords,    ///< a rank wrote to the store in the name of another rank
-  kColluded,       ///< at least two bad ranks accused honest ones
+  kColluded,       ///< more than f bad ranks accused honest ones
   kDelayed,        ///< a rank delayed each message, but by less than the timeout
 };
 

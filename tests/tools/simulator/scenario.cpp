@@ -181,6 +181,16 @@ void repeat_with_plans(Scenario& scenario) {
 
 std::span<const Whim> all_whims() { return kWhims; }
 
+int Scenario::tolerated_accusers(int lost) const {
+  if (options.integrity == Integrity::kNone) return 1;
+  int f = ((n - lost) / options.parts / options.ranks_per_voter - 1) / 2;
+  for (const Call& call : calls) {
+    const std::size_t at = call.rule.find("f=");
+    if (at != std::string::npos) f = std::min(f, std::stoi(call.rule.substr(at + 2)));
+  }
+  return std::max(1, f);
+}
+
 const Villain* Scenario::villain(int rank) const {
   const auto found = std::find_if(villains.begin(), villains.end(),
                                   [&](const Villain& villain) { return villain.rank == rank; });

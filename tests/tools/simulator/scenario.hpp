@@ -80,6 +80,8 @@ struct Scenario {
   bool virtual_time = true;
 
   const Villain* villain(int rank) const;
+  /// How many false accusers all calls withstand together, if `lost` ranks have left.
+  int tolerated_accusers(int lost = 0) const;
 };
 
 /// Draws 3 to 13 vectors with 0 to (n - 1) / 2 bad ranks. Some scenarios split the vectors into 2

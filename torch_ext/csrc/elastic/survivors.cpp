@@ -55,6 +55,7 @@ class MetSurvivors final : public recovery::Survivors {
                            c10::DeviceTypeName(device_.type(), true),
                            place.interrupt};
     meeting.ranks_per_voter = options_.ranks_per_voter;
+    meeting.f = place.f;
     return transport_of(meet(meeting), store, device_, options_);
   }
 

@@ -353,7 +353,8 @@ class Meeting {
     return std::min(end, Clock::now() + next);
   }
 
-  [[noreturn]] void fail(const MeetingFailure& seen, const std::string& context) {
+  [[noreturn]] void fail(MeetingFailure seen, const std::string& context) {
+    seen.f = options_.f;
     // A rank signs off only once, so its key can only come from an earlier run. The request throws
     // if the store is unreachable, as no agreement is possible then.
     const bool failed_before = timed_->has({key(kLeft, options_.rank)});

@@ -33,6 +33,7 @@ struct MeetingOptions {
   /// its voter and to its counterpart in each other voter.
   int ranks_per_voter = 1;
   int global_rank = -1;  ///< the rank in the whole job, to find its node; -1: `rank`
+  int f = 1;             ///< as in MeetingFailure
 };
 
 struct MeetingResult {

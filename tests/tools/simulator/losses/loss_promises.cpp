@@ -152,7 +152,7 @@ class LossJudge {
     }
     if (std::ssize(left_behind) > 2 * bad) {
       found("no liar has more than two honest ranks left behind", recovery::listed(left_behind),
-            weakness());
+            weakness(scenario_.group.n - static_cast<int>(last->among.size())));
     }
   }
 
@@ -193,7 +193,7 @@ class LossJudge {
   }
 
   /// The known weakness by which an honest rank may have been evicted; empty if there is none.
-  std::string_view weakness() const {
+  std::string_view weakness(int lost) const {
     int accusers = 0;
     for (const Villain& villain : scenario_.group.villains) {
       const auto rank = static_cast<std::size_t>(villain.rank);
@@ -205,7 +205,9 @@ class LossJudge {
       if (fault->forges) return "words in the name of others";
       ++accusers;
     }
-    return accusers > 1 ? "two that accuse an honest rank" : "";
+    return accusers > scenario_.group.tolerated_accusers(lost)
+               ? "more than f that accuse an honest rank"
+               : "";
   }
 
   const LossScenario& scenario_;

@@ -88,6 +88,7 @@ const Mistake* LossScenario::mistake_of(int rank, std::size_t call) const {
 bool LossScenario::only_stops(int rank) const {
   const Villain& villain = *group.villain(rank);
   if (villain.halt) return true;
+  if (deceits.contains(rank)) return false;
   if (villain.fault == nullptr) return lies.at(rank).lie->stops;
   return villain.fault->name == "stops" || villain.fault->name == "dies";
 }
@@ -134,6 +135,10 @@ std::string to_text(const LossScenario& scenario) {
   std::string text = to_text(scenario.group);
   for (const auto& [rank, lying] : scenario.lies) {
     text += concat("rank ", rank, " ", lying.lie->name, ", after ", lying.spared, "\n");
+  }
+  for (const auto& [rank, deceit] : scenario.deceits) {
+    text += concat("rank ", rank, " runs ", to_text(deceit.attack), " from call ",
+                   deceit.first_call, "\n");
   }
   for (const Mistake& mistake : scenario.mistakes) {
     constexpr const char* kDoes[] = {"refuses", "has another rule in", "has another rule after"};

@@ -4,6 +4,7 @@
 
 #pragma once
 
+#include <byzccl/attack.hpp>
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
@@ -36,11 +37,17 @@ struct LossScenario {
     int spared = 0;  ///< the number of matching writes that are correct first
   };
 
+  struct Deceit {
+    Attack attack;  ///< an attack on messages
+    std::size_t first_call = 0;
+  };
+
   Scenario group;                  ///< each call is an all_reduce of one vector
   std::map<int, Lying> lies = {};  ///< by rank; each is one of the group's villains
   /// The time from which an initially missing process of the job wants to join.
   std::optional<std::chrono::milliseconds> newcomer = {};
   std::vector<Mistake> mistakes = {};  ///< at most one per call
+  std::map<int, Deceit> deceits = {};  ///< by rank; each is a villain without another fault
 
   /// Returns null if the rank makes that call correctly.
   const Mistake* mistake_of(int rank, std::size_t call) const;

@@ -7,6 +7,7 @@
 #include <string_view>
 #include <utility>
 
+#include "byzccl/attack_transport.hpp"
 #include "byzccl/recovery_errors.hpp"
 #include "c10d_on_threads/c10d.hpp"
 #include "csrc/path/resolve.hpp"
@@ -39,9 +40,11 @@ class Survivor::Others final : public recovery::Survivors {
 
   std::shared_ptr<Transport> connect(const Place& place) override {
     const std::shared_ptr<RankStore> store = self_.store_->within(place.prefix);
-    const torch::MeetingResult met =
-        torch::meet({store_over(store), place.rank, place.size,
-                     self_.scenario_.group.options.timeout, "cpu", place.interrupt});
+    torch::MeetingOptions meeting{
+        store_over(store), place.rank, place.size, self_.scenario_.group.options.timeout, "cpu",
+        place.interrupt};
+    meeting.f = place.f;
+    const torch::MeetingResult met = torch::meet(meeting);
     // Fault reports go to the rendezvous store, as with the extension's transports.
     return self_.with_faults(scripted(take_end(*met.backend), {.store = store}));
   }
@@ -107,6 +110,11 @@ Survivor::~Survivor() = default;
 
 std::shared_ptr<Transport> Survivor::with_faults(std::shared_ptr<Transport> transport) {
   if (villain_ == nullptr) return transport;
+  if (scenario_.deceits.contains(rank_)) {
+    const LossScenario::Deceit& deceit = scenario_.deceits.at(rank_);
+    return deceiving_transport(std::move(transport), deceit.attack,
+                               [this, &deceit] { return endings_.size() > deceit.first_call; });
+  }
   connections_.push_back(transport);
   auto faulty = std::make_shared<FaultyTransport>(
       std::move(transport), FaultPlan{.strike = [this](FaultyTransport& rank, Letter letter) {
