@@ -6,6 +6,9 @@
 #include <cstddef>
 #include <limits>
 
+#include "csrc/communicator/mixed_weights.hpp"
+#include "csrc/rank_lists.hpp"
+
 namespace byzccl {
 namespace {
 
@@ -20,6 +23,14 @@ std::vector<double> weigh_by_ranks(const Votes& votes,
     counts.push_back({.weight = std::clamp<double>(ranks, 1, max)});
   }
   return count_votes(counts, max).weights;
+}
+
+/// "rank 1 gave a weight, unlike the others", where the first header is that of number `first`.
+std::string describe_minority(const MixedWeights& weights, const char* kind, int first = 0) {
+  std::vector<int> few = weights.minority();
+  for (int& number : few) number += first;
+  return concat(kind, few.size() == 1 ? " " : "s ", listed(few), " gave ",
+                weights.most_have_weights() ? "no" : "a", " weight, unlike the others");
 }
 
 }  // namespace
@@ -51,8 +62,7 @@ std::unique_ptr<collective::Reduction> ReductionFactory::make(const collective::
 
 Votes ReductionFactory::count_votes_of(Request& request, const std::vector<int>& ignored) {
   const std::vector<collective::Header>& headers = agreement_.headers();
-  Votes votes =
-      count_votes(collective::votes_of(headers), collective::weight_cap_of(headers.front()));
+  Votes votes = count_declared_votes(ignored);
   votes.lowers_f = request.ballot.lowers_f;
   const Rule& rule = request.call.rule;
   if (!voting_ || !(request.always_votes || collective::can_vote_on_device(headers))) return votes;
@@ -65,6 +75,38 @@ Votes ReductionFactory::count_votes_of(Request& request, const std::vector<int>&
     ballot.weight_cap = group_.path.ranks_per_voter;
   }
   return voting_->exchange(rule, ballot, agreement_.plan_check().weights());
+}
+
+/// Among ranks that trust each other, mixed weights are a bug. With integrity checks the majority
+/// decides instead, because one rank could otherwise fail every step.
+Votes ReductionFactory::count_declared_votes(const std::vector<int>& ignored) {
+  const std::vector<collective::Header>& headers = agreement_.headers();
+  const double cap = collective::weight_cap_of(headers.front());
+  const auto weighs = [](const collective::Header& header) { return header.weighs != 0; };
+  if (std::ranges::none_of(headers, weighs)) return count_votes(collective::votes_of(headers), cap);
+  const MixedWeights weights(headers, ignored);
+  if (!weights.are_mixed()) return count_votes(collective::votes_of(headers), cap);
+  const std::string who = describe_minority(weights, group_.path.has_voters() ? "voter" : "rank");
+  if (group_.path.is_checked() && weights.have_majority()) {
+    if (group_.messenger.rank() == 0) {
+      warn_of_weights(who + (weights.most_have_weights() ? ", so the median weight is used instead"
+                                                         : ", so weights are ignored"));
+    }
+    return count_votes(collective::votes_of(weights.follow_majority(headers)), cap);
+  }
+  try {
+    return count_votes(collective::votes_of(headers), cap);
+  } catch (const InvalidArgument& error) {
+    throw InvalidArgument(concat(who, ": ", error.what()));
+  }
+}
+
+/// Each text is logged once, and ranks that take turns cannot flood the log.
+void ReductionFactory::warn_of_weights(const std::string& text) {
+  constexpr std::size_t kMaxWarnings = 16;
+  if (warnings_of_weights_.size() < kMaxWarnings && warnings_of_weights_.insert(text).second) {
+    group_.path.warn(text);
+  }
 }
 
 /// Exchanges of other tensors must not share a history, so each layout has its own budget.
@@ -91,12 +133,17 @@ std::unique_ptr<collective::Reduction> ReductionFactory::make_for_voters(
     votes.weights = weigh_by_ranks(votes, agreement_.headers(), group_.path.ranks_per_voter);
   }
   warn_if_unprotected(request.call, plan);
+  if (group_.path.is_checked() && group_.parts.rank() == 0) {
+    if (const MixedWeights weights(agreement_.member_headers()); weights.are_mixed()) {
+      warn_of_weights(describe_minority(weights, "rank", group_.messenger.rank()) +
+                      " in the same voter");
+    }
+  }
   // A false weight can only corrupt the rank's own voter, whose weight is capped like any other.
   constexpr double kNoCap = std::numeric_limits<double>::max();
-  const Votes members =
-      voting_ && votes.on_device
-          ? voting_->of_members(kNoCap)
-          : count_votes(collective::own_votes_of(agreement_.member_headers()), kNoCap);
+  const Votes members = voting_ && votes.on_device
+                            ? voting_->of_members(kNoCap)
+                            : count_votes(votes_of_members(agreement_.member_headers()), kNoCap);
   return collective::make_voters(tools, request.call, plan, votes, members,
                                  request.ballot.vote.counts());
 }

@@ -33,6 +33,8 @@ class ReductionFactory {
 
  private:
   Votes count_votes_of(Request& request, const std::vector<int>& ignored);
+  Votes count_declared_votes(const std::vector<int>& ignored);
+  void warn_of_weights(const std::string& text);
   void prepare_budget(const Task& task, const Plan& plan, bool whole);
   std::unique_ptr<collective::Reduction> make_for_voters(const collective::Tools& tools,
                                                          const Request& request, const Plan& plan,
@@ -47,6 +49,7 @@ class ReductionFactory {
   std::map<std::pair<std::string, std::int64_t>, std::shared_ptr<StepBudget>> budgets_;
   std::set<std::shared_ptr<StepBudget>> captured_budgets_;  // Replays still use their memory.
   bool has_warned_ = false;
+  std::set<std::string> warnings_of_weights_;
 };
 
 }  // namespace byzccl

@@ -4,6 +4,7 @@
 #include <bit>
 #include <cmath>
 
+#include "csrc/communicator/mixed_weights.hpp"
 #include "csrc/path/combinations.hpp"
 
 namespace byzccl {
@@ -85,7 +86,7 @@ Declaration declare_for_voter(Declaration mine, const std::vector<collective::He
   header.last = inside.last ? 1 : 0;
   try {
     if (inside.error) std::rethrow_exception(inside.error);
-    const std::vector<Vote> votes = collective::own_votes_of(members);
+    const std::vector<Vote> votes = votes_of_members(members);
     const Votes counted = count_votes(votes, kWeightCap);  // It throws if only some have a weight.
     double weight = 0;
     for (const int member : counted.voters) weight += votes[member].weight.value_or(1);

@@ -7,7 +7,7 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import on_ranks
+from ranks import listen, on_ranks
 from replicas import SMALL_BUCKETS, WIDTH, Net, gradients, model, once
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
@@ -41,6 +41,49 @@ def test_weighted_gradients_are_those_of_all_samples_together(rank):
         torch.testing.assert_close(gradients(ddp), expected, rtol=1e-4, atol=1e-6)
     weights = torch.tensor(TOKENS).double() / sum(TOKENS)
     torch.testing.assert_close(robust.report().weights, weights)
+
+
+@pytest.mark.parametrize("algorithm", ["sharded", "ring"])
+@on_ranks(4)
+def test_against_attackers_most_ranks_decide_whether_there_are_weights(rank, algorithm):
+    def trained(weights):
+        ddp, lines = DistributedDataParallel(linear(), **SMALL_BUCKETS), listen()
+        options = {"algorithm": algorithm, "audit_rate": 1, "weights": weights[rank]}
+        byzccl.robustify(ddp, against="attackers", **options)
+        for _ in range(2):
+            ddp.zero_grad()
+            ddp(samples(rank)).square().mean().backward()
+        return gradients(ddp).tolist(), [line.split(",")[0] for line in lines]
+
+    unweighted, weighted = trained([None] * 4)[0], trained([9, 14, 12, 12])[0]
+    assert unweighted != weighted
+    assert trained([None, 8, None, None]) == (unweighted, ["rank 1 gave a weight"] * (rank == 0))
+    assert trained([9, 14, None, 12]) == (weighted, ["rank 2 gave no weight"] * (rank == 0))
+    with pytest.raises(RuntimeError, match="ranks 0, 3 gave a weight, unlike the others: either"):
+        trained([9, None, None, 12])
+
+
+@pytest.mark.parametrize("shared", ["ranks_per_voter", "parts"])
+@on_ranks(6)
+def test_one_rank_of_a_shared_vote_cannot_fail_a_checked_reduction_by_its_weight(rank, shared):
+    communicator, lines = byzccl.Communicator(integrity="checked", **{shared: 2}), listen()
+
+    def mean(weights):
+        x = torch.full((8,), float(rank // 2))
+        communicator.all_reduce(x, "mean", weights=weights[rank]).wait()
+        return x[0].item()
+
+    assert mean([None, None, None, None, None, 50]) == pytest.approx(1)
+    if rank == (0 if shared == "parts" else 4):
+        assert [line.split(",")[0] for line in lines] == ["rank 5 gave a weight"]
+    last = 4 if shared == "parts" else 2  # It is the other part's weight, or the lower median.
+    assert mean([2, 2, 3, 3, None, 4]) == pytest.approx((3 + 2 * last) / (5 + last))
+
+
+@on_ranks(3)
+def test_without_integrity_checks_a_missing_weight_is_an_error_that_names_the_rank(rank):
+    with pytest.raises(byzccl.InvalidArgument, match="rank 2 gave no weight, unlike the others"):
+        byzccl.all_reduce(torch.ones(4), "mean", weights=None if rank == 2 else 5)
 
 
 @on_ranks(4)
