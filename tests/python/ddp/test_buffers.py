@@ -4,6 +4,7 @@
 import copy
 import io
 import warnings
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import on_ranks, run
+from ranks import listen, on_ranks, run
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
@@ -99,10 +100,11 @@ def test_one_nan_batch_on_rank_0_leaves_every_replica_finite(rank, mode, bad_ste
 def test_rank_0_is_trusted_without_robust_buffers(rank):
     """Negative control: without robust_buffers, rank 0's NaN reaches every replica."""
     ddp = net()
+    byzccl.ddp.robustify(ddp, RULE)
+    once(ddp, rank, 0, 1)
     with pytest.warns(UserWarning, match=r"1\.running_mean and 1 more.*robust_buffers=True"):
-        byzccl.ddp.robustify(ddp, RULE)
-    for step in range(3):
-        once(ddp, rank, step, 1)
+        once(ddp, rank, 1, 1)
+    once(ddp, rank, 2, 1)
     assert not ddp.module.eval()(torch.ones(2, 6)).isfinite().all()
 
 
@@ -130,10 +132,13 @@ def test_a_rank_that_alters_its_buffers_changes_little(by):
         assert (after >= honest.amin(0)).all() and (after <= honest.amax(0)).all()
 
 
+@pytest.mark.parametrize(
+    "options", [{"rule": RULE, "robust_buffers": True}, {"against": "attackers"}], ids=str
+)
 @on_ranks(N)
-def test_join_with_uneven_inputs(rank):
+def test_join_with_uneven_inputs(rank, options):
     ddp = net()
-    byzccl.ddp.robustify(ddp, RULE, robust_buffers=True)
+    byzccl.ddp.robustify(ddp, **options)
     optimizer = torch.optim.SGD(ddp.parameters(), 0.05)
     with Join([ddp]):
         for step in range(2 + rank):
@@ -180,27 +185,121 @@ def test_copies_leave_their_buffers_alone_until_they_are_robustified(rank):
     once(ddp, rank, 1, 1)
     assert ddp.module.eval()(torch.ones(2, 6)).isfinite().all()
     plain = copy.deepcopy(ddp)
+    byzccl.ddp.robustify(plain.train(), RULE)
     with pytest.warns(UserWarning, match="robust_buffers=True"):
-        byzccl.ddp.robustify(plain, RULE)
+        two_passes(plain, rank, 2, -1)
     assert not hasattr(plain, "buffer_hook") and not plain._forward_hooks
 
 
+def with_buffer(table, update=lambda table: None, **options):
+    """Returns a DDP whose forward pass calls `update` on its only buffer."""
+    layer = torch.nn.Linear(6, 1)
+    layer.register_buffer("table", table)
+
+    @layer.register_forward_pre_hook
+    def before_forward(layer, inputs):
+        update(layer.table)
+
+    return DistributedDataParallel(layer, **options)
+
+
 @on_ranks(1)
-def test_who_is_warned():
+def test_only_broadcast_buffers_that_change_cause_a_warning():
     def warned(ddp, **options):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             byzccl.ddp.robustify(ddp, "mean", **options)
-        assert all(w.filename == __file__ for w in caught)
+            for step in range(34):
+                once(ddp, 0, step, -1)
         return len(caught)
 
     assert warned(net()) == 1
+    assert warned(net().eval()) == 0
     assert warned(net(), robust_buffers=True) == 0
     assert warned(net(broadcast_buffers=False)) == 0
-    assert warned(DistributedDataParallel(torch.nn.Linear(2, 2))) == 0
-    whole = torch.nn.Linear(2, 2)
-    whole.register_buffer("count", torch.zeros(1, dtype=torch.int64))
-    assert warned(DistributedDataParallel(whole)) == 0
+    assert warned(DistributedDataParallel(torch.nn.Linear(6, 2))) == 0
+    for constant in (torch.tensor([1, -torch.inf, torch.nan]), torch.eye(3).t(), torch.empty(0)):
+        assert warned(with_buffer(constant)) == 0
+    assert warned(with_buffer(torch.tensor(0), lambda table: table.add_(1))) == 0
+    assert warned(with_buffer(torch.tensor(0.0), lambda table: table.data.add_(1))) == 1
+    steps = iter(range(34))
+    assert warned(with_buffer(torch.zeros(2), lambda table: table.add_(next(steps) > 9))) == 1
+
+
+@pytest.mark.parametrize(
+    ("n", "options"), [(4, {}), (4, {"survive": True}), (6, {"ranks_per_voter": 2})], ids=str
+)
+def test_against_attackers_rank_0_cannot_ruin_the_statistics(n, options):
+    def body(rank):
+        warnings.simplefilter("error")
+        ddp = net()
+        byzccl.robustify(ddp, against="attackers", **options)
+        for step in range(STEPS):
+            ddp.zero_grad()
+            ddp(batch(rank, step, 1) * (255 if rank == BAD else 1)).square().mean().backward()
+            assert statistics(ddp).isfinite().all()
+        ddp.eval()(torch.ones(2, 6))
+        assert ddp.module[1].running_var.max() < 1
+
+    run(n, body)
+
+
+@on_ranks(N)
+def test_against_attackers_the_median_replaces_only_a_broadcast_and_only_where_it_can(rank):
+    def outcome(ddp, **options):
+        """Returns the rank whose value this rank gets, and the number of warnings."""
+        ddp.module.table.fill_(rank)
+        lines = listen()
+        byzccl.robustify(ddp, against="attackers", **options)
+        once(ddp, rank, 0, -1)
+        assert all("trusts rank 0 with the buffers" in line for line in lines)
+        return ddp.module.table.item(), len(lines)
+
+    class Subclass(torch.Tensor):
+        pass
+
+    table, warns = torch.zeros(1), int(rank == 0)
+    assert outcome(with_buffer(table)) == (1, 0)
+    assert outcome(with_buffer(table), robust_buffers=False) == (0, 0)
+    assert outcome(with_buffer(table), enforce=False) == (0, 0)
+    assert outcome(with_buffer(table, broadcast_buffers=False)) == (rank, 0)
+    hooked = with_buffer(table)
+    hooked._register_buffer_comm_hook(None, lambda state, named: None)
+    assert outcome(hooked) == (rank, 0)
+    assert outcome(with_buffer(table), integrity="none", planned=True) == (0, warns)
+    assert outcome(with_buffer(table.as_subclass(Subclass))) == (0, warns)
+    with patch.object(byzccl._C, "most_vectors", N - 1):
+        assert outcome(with_buffer(table)) == (0, warns)
+
+
+@on_ranks(6)
+def test_against_attackers_voters_can_survive_without_a_broadcast(rank):
+    for ddp in (net(broadcast_buffers=False), DistributedDataParallel(torch.nn.Linear(6, 1))):
+        robust = byzccl.robustify(ddp, against="attackers", survive=True, ranks_per_voter=2)
+        two_passes(ddp, rank, 0, -1)
+        assert robust.report().participating == (0, 1, 2)
+
+
+@on_ranks(4)
+def test_against_attackers_buffers_that_all_ranks_update_alike_end_as_under_plain_ddp(rank):
+    for table, update in (
+        (torch.empty(0), torch.Tensor.zero_),
+        (torch.zeros(2), lambda table: table.fill_(-torch.inf)),
+        (torch.tensor([torch.nan, 1e-40, 1]), lambda table: table.mul_(2)),
+        (torch.tensor(2**62), lambda table: table.add_(1)),
+        (torch.empty(0), lambda table: table.resize_(len(table) + 1).fill_(1)),
+    ):
+        plain, guarded = (with_buffer(table.clone(), update) for _ in range(2))
+        lines = listen()
+        byzccl.robustify(guarded, against="attackers", audit_rate=1)
+        for ddp in (plain, guarded):
+            two_passes(ddp, rank, 0, -1)
+            with torch.inference_mode():
+                ddp(torch.ones(2, 6))
+            two_passes(ddp, rank, 1, -1)
+        exactly = {"rtol": 0, "atol": 0, "equal_nan": True}
+        torch.testing.assert_close(guarded.module.table, plain.module.table, **exactly)
+        assert lines == []
 
 
 @on_ranks(1)

@@ -17,8 +17,10 @@ from torch.nn.parallel.distributed import _BufferCommHookLocation
 
 from byzccl import _C
 from byzccl._compiler import outside_compiler
+from byzccl._probe.saved_state import digests, values_of
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument, TransportError
+from byzccl.options import CommunicatorOptions, StepOptions, is_default
 from byzccl.rule import core_rule
 
 
@@ -82,6 +84,7 @@ class _Medians:
         return values
 
 
+_RUNNING_STATISTICS = ("running_mean", "running_var")
 _AS_THEY_ARE = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 _INTEGERS = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
 
@@ -165,8 +168,12 @@ class RobustBuffers:
     """The buffer hook of one DDP. A copy of the hook has no communicator, and does nothing."""
 
     def __init__(
-        self, communicator: Communicator | None = None, hook: _C.ReducerHook | None = None
+        self,
+        communicator: Communicator | None = None,
+        hook: _C.ReducerHook | None = None,
+        resets_all: bool = True,
     ) -> None:
+        self._resets_all = resets_all
         self._communicator = communicator
         self._hook = hook
         self._medians: _Medians | None = None
@@ -195,6 +202,8 @@ class RobustBuffers:
             communicator._fail(error)
             raise
         values = medians.land(buffers)
+        if not self._resets_all:  # A forward pass may write -inf to any other buffer on purpose.
+            values = {n: v for n, v in values.items() if n.endswith(_RUNNING_STATISTICS)}
         self._agreed = {n: v for n, v in values.items() if v.is_floating_point() or v.is_complex()}
 
     @outside_compiler
@@ -242,11 +251,61 @@ def check_buffers(model: DistributedDataParallel) -> None:
             )
 
 
+def _are_broadcast(model: DistributedDataParallel) -> bool:
+    """Returns whether DDP itself synchronises buffers, or will once a copy's hook is detached."""
+    has_other_hook = hasattr(model, "buffer_hook") and not are_robust(model)
+    return bool(model.broadcast_buffers and model.modules_buffers) and not has_other_hook
+
+
+def _obstacle(model: DistributedDataParallel, options: CommunicatorOptions) -> str | None:
+    """Returns why a job that works with DDP's broadcast could fail with the median."""
+    if options.planned:
+        return "a CUDA graph of a planned step could not capture their median"
+    if model.process_group.size() > _C.most_vectors:
+        return f"their median takes at most {_C.most_vectors} ranks"
+    for name, buffer in named(model).items():
+        if not _is_plain(buffer) or exchanged_dtype(buffer.dtype) is None:
+            return f"the type of {name} has no median"
+    return None
+
+
+def _is_plain(buffer: torch.Tensor) -> bool:
+    is_dense = buffer.layout == torch.strided and not buffer.is_nested and not buffer.is_meta
+    return is_dense and type(buffer) in (torch.Tensor, torch.nn.Parameter)
+
+
+def are_robust_by_default(
+    model: DistributedDataParallel, options: CommunicatorOptions, step: StepOptions
+) -> bool:
+    """Returns whether the recipe replaces DDP's broadcast. Logs a warning if it should but cannot.
+
+    Without a broadcast each rank keeps its own buffers, which no other rank can alter.
+    """
+    is_wanted = step.against == "attackers" and step.enforce and is_default(step.robust_buffers)
+    if not is_wanted or not _are_broadcast(model):
+        return False
+    obstacle = _obstacle(model, options)
+    if obstacle and model.process_group.rank() == 0:
+        logging.getLogger("byzccl").warning(
+            'against="attackers" trusts rank 0 with the buffers, because %s. Build DDP with '
+            "broadcast_buffers=False, or pass robust_buffers=False to accept that",
+            obstacle,
+        )
+    return obstacle is None
+
+
 def attach(
-    model: DistributedDataParallel, communicator: Communicator, hook: _C.ReducerHook
+    model: DistributedDataParallel,
+    communicator: Communicator,
+    hook: _C.ReducerHook,
+    *,
+    resets_all: bool,
 ) -> None:
-    """Registers the hooks that exchange the model's buffers, regardless of broadcast_buffers."""
-    ours = RobustBuffers(communicator, hook)
+    """Registers the hooks that exchange the model's buffers, regardless of broadcast_buffers.
+
+    Without `resets_all`, only running statistics are kept finite between two exchanges.
+    """
+    ours = RobustBuffers(communicator, hook, resets_all)
     model._register_buffer_comm_hook(None, ours.exchange, _BufferCommHookLocation.PRE_FORWARD)
     model.register_forward_hook(ours.keep_finite)
     model.broadcast_buffers = True  # DDP also checks this flag before it calls a buffer hook
@@ -274,15 +333,37 @@ def warn_of_unreached(model: DistributedDataParallel, holders: list[torch.nn.Mod
         )
 
 
-def warn_of_broadcasts(model: DistributedDataParallel) -> None:
-    """Warns, at the caller's call site, if DDP broadcasts floating-point buffers."""
-    floating = [name for name, b in named(model).items() if b.is_floating_point()]
-    if model.broadcast_buffers and floating and not hasattr(model, "buffer_hook"):
-        more = f" and {len(floating) - 1} more" if len(floating) > 1 else ""
-        warnings.warn(
-            f"DDP broadcasts rank 0's buffers before a forward pass ({floating[0]}{more}), and no "
-            "rule guards them: one NaN there reaches every replica. Call robustify with "
-            "robust_buffers=True, or build DDP with broadcast_buffers=False",
-            UserWarning,
-            stacklevel=3,
-        )
+class BroadcastWarning:
+    """Warns once if a floating-point buffer that DDP broadcasts changes in a step.
+
+    A constant, such as a mask or rotary frequencies, cannot pass on a bad batch. Version counters
+    miss BatchNorm's updates and those through `.data`, so checksums are compared. They wait for the
+    device, and are therefore taken only around steps 0, 32, 1,024 and so on.
+    """
+
+    _GROWTH = 32
+
+    def __init__(self) -> None:
+        self._due: int | None = 0
+        self._before: dict[str, int] | None = None
+
+    def before_forward(self, model: DistributedDataParallel, step: int) -> None:
+        """`step` is the number of reductions so far."""
+        if self._due is None or step < self._due or are_robust(model) or not _are_broadcast(model):
+            return
+        floating = {n: b for n, b in named(model).items() if _is_plain(b) and b.is_floating_point()}
+        now = dict(zip(floating, digests([values_of(b) for b in floating.values()]), strict=True))
+        if self._before is None:
+            self._before, self._due = now, step + 1
+            return
+        changed = [name for name, digest in now.items() if self._before.get(name, digest) != digest]
+        self._before, self._due = None, None if changed else self._GROWTH * max(1, step - 1)
+        if changed:
+            more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
+            warnings.warn(
+                f"DDP broadcasts rank 0's buffers before a forward pass ({changed[0]}{more}), and "
+                "no rule guards them: one NaN there reaches every replica. Call robustify with "
+                "robust_buffers=True, or build DDP with broadcast_buffers=False",
+                UserWarning,
+                stacklevel=1,
+            )

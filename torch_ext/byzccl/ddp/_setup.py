@@ -55,7 +55,8 @@ def robustify(
     communicator, whatever the backend of the model's group is. No step waits for the device, except
     with `survive`, with `integrity`, in the first step with `momentum`, and without `planned` for a
     rule that keeps its previous output (centered_clipping). With `planned`, a CUDA graph can
-    capture a whole step.
+    capture a whole step. If DDP broadcasts buffers, the first two steps and very few later ones
+    wait to see whether those change.
 
     Raises InvalidArgument if
 
@@ -89,8 +90,9 @@ def robustify(
         split = _tensor_parallel.TensorParallel(ddp)
     if step.robust_buffers:
         _buffers.check_buffers(ddp)
+    robust_buffers = bool(step.robust_buffers) or _buffers.are_robust_by_default(ddp, options, step)
     if step.survive:
-        check_survival(ddp, core_rule(rule), step.robust_buffers)
+        check_survival(ddp, core_rule(rule), robust_buffers)
     with injection.with_deprecated(tamper=tamper, delay_ms=delay_ms, deceit=deceit):
         faults = injection.current()
         if split is None:
@@ -104,7 +106,7 @@ def robustify(
     core_rule(rule).check_ranks(communicator.size, communicator._options._core())
     if step.survive:
         jobs.survive(communicator, group)
-    of_buffers = per_rank_communicator(communicator, group) if step.robust_buffers else None
+    of_buffers = per_rank_communicator(communicator, group) if robust_buffers else None
     release(ddp)
     _buffers.detach(ddp)
     with injection.inject(**vars(faults)):
@@ -129,8 +131,6 @@ def robustify(
     robust._coverage = coverage.Coverage([ddp.module, *holders])
     if of_buffers is not None:
         robust._replicas.communicator = of_buffers
-        _buffers.attach(ddp, of_buffers, robust._hook)
+        _buffers.attach(ddp, of_buffers, robust._hook, resets_all=bool(step.robust_buffers))
         _buffers.warn_of_unreached(ddp, holders)
-    else:
-        _buffers.warn_of_broadcasts(ddp)
     return robust
