@@ -221,8 +221,8 @@ class StepOptions:
     weights: float | None = None
     """The number of samples or tokens that this rank's vector averages. The rule selects without
     weights, and the result is the weighted mean of the selected vectors. With 0 the vector does not
-    participate. Either all ranks give a weight, or none does. Coordinate-wise rules and some others
-    take no weights (docs/rules.md, section 6)."""
+    participate. Either all ranks give a weight, or none does; with `integrity`, the majority
+    decides. Coordinate-wise rules and some others take no weights (docs/rules.md, section 6)."""
 
     participating: bool = True
     """False if the rule must ignore this rank's vector, whatever it contains. The rank still makes
@@ -252,11 +252,11 @@ class StepOptions:
     torch's bf16_compress_hook and fp16_compress_hook. The aggregate is converted back to the
     gradient's dtype."""
 
-    robust_buffers: bool = False
+    robust_buffers: bool = cast(bool, _DefaultFalse())
     """Under DDP, the model's buffers, such as BatchNorm's running statistics, become the
     coordinate-wise median of all ranks' whenever DDP would broadcast those of rank 0
-    (docs/guide/ddp.md). Without it, a UserWarning says so if DDP broadcasts floating-point
-    buffers."""
+    (docs/guide/ddp.md). It is the default against attackers, if DDP broadcasts buffers. Without it,
+    a UserWarning says so once a floating-point buffer that DDP broadcasts has changed."""
 
     against: str | None = None
     """The threat, for which robustify chooses the rule and every keyword that is not given:

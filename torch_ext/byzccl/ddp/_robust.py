@@ -157,6 +157,7 @@ class Robust(_robust.Robust):
             checkpoints.guard(model.module, self)
         self._torch_reducer = weakref.ref(model.reducer)
         self._coverage = coverage.Coverage([model.module])
+        self._broadcasts = _buffers.BroadcastWarning()
         self._replicas = Replicas(model, communicator, self._hook)
         self._use_vote(step)
         if model.logger is not None:  # DDP's constructor makes it
@@ -265,6 +266,7 @@ class Robust(_robust.Robust):
         self.watch.look()
         if not capture.is_capturing(self.communicator.device):
             self._replicas.check_if_due(model)
+            self._broadcasts.before_forward(model, self._hook.begun)
         elif torch.is_grad_enabled():
             self._before_capture(model)
         if self._prober is not None and (root := self._root()) is not None:
