@@ -47,6 +47,11 @@ def test_ddp():
     assert loss < 0.01 and altered == [0, 0, 0, 0, 3]
 
 
+def test_the_training_starts_from_the_majority_and_not_from_rank_0():
+    healed, accuracy = output_of("untrusted_rank_0.py", n=4).splitlines()
+    assert healed == "healed ranks: [0]" and float(accuracy.split()[-1]) > 0.85
+
+
 def test_backend():
     assert float(output_of("backend.py").removeprefix("loss ")) < 0.01
 

@@ -263,4 +263,11 @@ def robustify(
             model, robust.communicators[0], robust._selections, split, reduction is not None, probes
         )
     _Steps(model, groups, robust, reduction, split)
+    shards = [group.shard_group.size() for group in groups if group.shard_group is not None]
+    is_first = robust.communicators[0].rank == 0
+    if robust.against == "attackers" and max(shards, default=1) > 1 and is_first:
+        logging.getLogger("byzccl").warning(
+            'against="attackers" guards only the gradients under FSDP: any rank can rewrite its '
+            "shard of the parameters, which other ranks gather unchecked. DDP has no such shards"
+        )
     return robust
