@@ -165,6 +165,7 @@ class Robust(_robust.Robust):
         self._torch_reducer = weakref.ref(model.reducer)
         self._first_buckets = FirstBuckets()
         self._coverage = coverage.Coverage([model.module])
+        self._broadcasts = _buffers.BroadcastWarning()
         self._replicas = Replicas(model, communicator, self._hook)
         self._use_vote(step)
         if model.logger is not None:  # DDP's constructor makes it
@@ -271,6 +272,7 @@ class Robust(_robust.Robust):
         self.watch.look()
         if not capture.is_capturing(self.communicator.device):
             self._replicas.check_if_due(model)
+            self._broadcasts.before_forward(model, self._hook.begun)
         elif torch.is_grad_enabled():
             self._before_capture(model)
         if self.communicator.survives and self.lost:
