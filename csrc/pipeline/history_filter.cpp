@@ -25,7 +25,7 @@ namespace {
 constexpr double kHistoryDecay = 0.98;
 constexpr double kSquaredDecay = kHistoryDecay * kHistoryDecay;
 constexpr double kScaleDecay = 0.9;
-constexpr double kOutlierDecay = 0.998;  ///< of a rank's peak
+constexpr double kOutlierDecay = 0.998;  ///< of a rank's peak and spending
 constexpr double kOutlying = 9;          ///< a present reach, in typical ones
 constexpr double kAbovePeak = 4;         ///< a present reach, in typical peaks
 constexpr double kHighestPeak = 1e6;     ///< Corrupt batches visit all ranks too.
@@ -41,7 +41,7 @@ constexpr double kFarthestHistories =
 constexpr std::size_t kSketchSize = rules::kSketchValues;
 
 /// The values of a record that precede its distances.
-std::size_t count_scalars(int size) { return 2 + 3 * static_cast<std::size_t>(size); }
+std::size_t count_scalars(int size) { return 2 + 4 * static_cast<std::size_t>(size); }
 std::size_t count_values(int size) { return count_scalars(size) + rules::pair_count(size); }
 
 std::uint64_t draw_history_seed() {
@@ -111,6 +111,7 @@ void HistoryFilter::load(const std::vector<double>& state) {
   const std::lock_guard lock(state_->mutex);
   state_->restart(size);
   state_->record = state;
+  state_->left.clear();
   state_->loaded.assign(state.end() - rules::pair_count(size), state.end());
 }
 
@@ -133,7 +134,8 @@ class HistoryStep::Record {
         scale(all[1]),
         noise(all.subspan(2, size)),
         peaks(noise.end(), size),
-        biased(peaks.end(), size),
+        spent(peaks.end(), size),
+        biased(spent.end(), size),
         distances(biased.end(), all.end()) {}
 
   const std::span<double> values;
@@ -141,6 +143,7 @@ class HistoryStep::Record {
   double& scale;                      ///< T, the moving average of the typical reach
   const std::span<double> noise;      ///< e
   const std::span<double> peaks;      ///< p
+  const std::span<double> spent;      ///< q
   const std::span<double> biased;     ///< 1 if the history was an outlier in the rank's last step
   const std::span<double> distances;  ///< [pairs] between the histories, squared
 };
@@ -149,6 +152,7 @@ HistoryStep::HistoryStep(HistoryFilter& filter, const Rule& rule, const Plan& pl
                          int ignored)
     : state_(*filter.state_),
       rule_(rule),
+      averages_(is_rule_against_attackers(rule)),
       votes_(std::move(votes)),
       ignored_(ignored),
       step_(plan.step),
@@ -225,9 +229,10 @@ Report HistoryStep::measure(std::span<const double> pairs, DType dtype) const {
   return report;
 }
 
-/// A mean of fewer samples deviates more, and counts less in the result.
+/// A mean of fewer samples deviates more, and counts less in a mean. Another rule may give a
+/// vector the whole result, however small a weight its rank claims.
 double HistoryStep::share(int place) const {
-  return votes_.weights.empty() ? 1 : std::min(1.0, votes_.weights[place]);
+  return !averages_ || votes_.weights.empty() ? 1 : std::min(1.0, votes_.weights[place]);
 }
 
 /// Returns the (f+1)-th largest of the voters' `values`, which f ranks cannot raise beyond that of
@@ -237,6 +242,20 @@ double HistoryStep::typical(std::span<const double> values) const {
   std::ranges::transform(rows_, of_voters.begin(), [&](int row) { return values[row]; });
   std::ranges::nth_element(of_voters, of_voters.begin() + measuring_.f, std::greater());
   return of_voters[measuring_.f];
+}
+
+/// Returns whether a present vector may count. An outlier passes only as a rare sample, and
+/// is charged for that, so that a single honest outlier does not excuse many of an attacker.
+/// @param peak, spent  the typical values before this step
+bool HistoryStep::admit(int place, const Report& present, Record& record, double peak,
+                        double spent) const {
+  const double reach = share(place) * present.reach[votes_.voters[place]];
+  const double scale = std::max(present.typical_reach, record.scale);
+  if (reach <= kOutlying * scale) return true;
+  double& own = record.spent[rows_[place]];
+  if (reach / scale > kAbovePeak * peak || own > kAbovePeak * (spent + peak)) return false;
+  own += reach / scale;
+  return true;
 }
 
 /// Lists the outliers in present.filtered, and returns whether the others' data look IID.
@@ -257,8 +276,8 @@ bool HistoryStep::judge(Report& present, Record& record) const {
   const double unevenness = record.steps > 0 ? noise / record.steps : 1;
   const double explained = record.steps * (unevenness * unevenness) * (unevenness * unevenness);
   const double usual = std::max(past.typical_reach, explained);
-  const double limit = std::max(present.typical_reach, record.scale) *
-                       std::max(kOutlying, kAbovePeak * typical(record.peaks));
+  const double peak = typical(record.peaks);
+  const double spent = typical(record.spent);
   for (int i = 0; i < n; ++i) {
     const int voter = votes_.voters[i];
     const int row = rows_[i];
@@ -267,9 +286,7 @@ bool HistoryStep::judge(Report& present, Record& record) const {
     const bool is_biased = past.reach[voter] > factor * usual + kBiasMargin ||
                            record.noise[row] > kNoisy * noise + 2 * kOutlying;
     record.biased[row] = is_biased ? 1 : 0;
-    const double reach = present.reach[voter];
-    if (is_biased || std::isinf(reach) || share(i) * reach > limit)
-      present.filtered.push_back(voter);
+    if (is_biased || !admit(i, present, record, peak, spent)) present.filtered.push_back(voter);
   }
   return past.typical_reach <= kBiased * explained;
 }
@@ -303,8 +320,13 @@ void HistoryStep::advance(const Report& present, Record& record, Device& device)
   for (double& distance : state_.loaded) distance *= kSquaredDecay;
   for (double& noise : record.noise) noise = kSquaredDecay * noise + 1;
   for (double& peak : record.peaks) peak *= kOutlierDecay;
+  for (double& spent : record.spent) spent *= kOutlierDecay;
   record.steps = kSquaredDecay * record.steps + 1;
-  if (M > 0) record.scale = record.scale > 0 ? std::lerp(M, record.scale, kScaleDecay) : M;
+  if (record.scale == 0) {
+    record.scale = M;
+  } else if (M > 0) {  // One wild step must not widen the limit for long.
+    record.scale = std::lerp(std::min(M, kOutlying * record.scale), record.scale, kScaleDecay);
+  }
 
   for (int i = 0; i < measuring_.n; ++i) {
     const int row = rows_[i];
@@ -335,8 +357,7 @@ std::shared_ptr<const Filtered> HistoryStep::decide(std::span<const double> pair
   advance(present, record, device);
 
   const auto outliers = static_cast<int>(present.filtered.size());
-  const bool averages = is_rule_against_attackers(rule_);
-  if (!is_iid || outliers > measuring_.f || (outliers == 0 && !averages)) return nullptr;
+  if (!is_iid || outliers > measuring_.f || (outliers == 0 && !averages_)) return nullptr;
   Votes rest = votes_;
   for (const int voter : present.filtered) {
     const int place = rest.place_of(voter);
@@ -344,7 +365,10 @@ std::shared_ptr<const Filtered> HistoryStep::decide(std::span<const double> pair
     if (!rest.weights.empty()) rest.weights.erase(rest.weights.begin() + place);
   }
   try {
-    Plan for_rest = plan(averages ? Rule() : rule_, rest, ignored_ + outliers);
+    // Voters have weights for the mean of a call that is not enforced, even if its rule takes none.
+    Votes unweighted = rest;
+    unweighted.weights.clear();
+    Plan for_rest = plan(averages_ ? Rule() : rule_, unweighted, ignored_ + outliers);
     for_rest.step = step_;
     return std::make_shared<Filtered>(Filtered{for_rest, std::move(rest), std::move(present)});
   } catch (const InvalidArgument&) {  // A parameter such as `neighbors` needs all voters.
@@ -358,6 +382,8 @@ void Filtered::describe(Report& report) const {
   report.reach = before.reach;
   report.distances = before.distances;
   report.filtered = before.filtered;
+  report.buckets.clear();  // A step's budget has seen only the remaining voters.
+  report.step_reach.clear();
   if (!plan.needs_distances || plan.bucket > 0) {  // The rule has no scores of single voters.
     report.scores = before.reach;
     report.broken = report.flagged = {};

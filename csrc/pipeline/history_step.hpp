@@ -65,12 +65,14 @@ class HistoryStep {
   Report measure(std::span<const double> pairs, DType dtype) const;
   double share(int place) const;
   double typical(std::span<const double> values) const;
+  bool admit(int place, const Report& present, Record& record, double peak, double spent) const;
   bool judge(Report& present, Record& record) const;
   std::vector<double> read_sketches(Device& device) const;
   void advance(const Report& present, Record& record, Device& device);
 
   HistoryFilter::State& state_;
   const Rule rule_;
+  const bool averages_;  // On IID data, the plain mean replaces the rule.
   const Votes votes_;
   const int ignored_;
   const std::int64_t step_;

@@ -72,6 +72,15 @@ def test_a_steady_bias_is_left_out_also_after_a_restart(rank, is_sharded, option
     return robust.state_dict()["histories"]
 
 
+@on_ranks(4)
+def test_the_watch_names_a_rank_that_a_budget_never_sees(rank):
+    robust = byzccl.robustify(model := shards.sharded(), "guarded_mean(f=1)", history=True)
+    for step in range(4):
+        model(shards.batch(rank, step)).square().mean().mul(1000 if rank == BAD else 1).backward()
+    robust.watch.look()
+    assert [(each.rank, each.only_warns) for each in robust.suspects()] == [(BAD, False)]
+
+
 @on_ranks(5, lost=[1])
 def test_the_survivors_keep_their_histories(rank):
     robust = byzccl.robustify(model := ddp(), against="attackers", survive=True, timeout=10)

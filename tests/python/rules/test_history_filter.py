@@ -16,7 +16,7 @@ class Reference:
 
     def __init__(self, n, f):
         self.n, self.f, self.h, self.S, self.T = n, f, torch.zeros(n, 1).double(), 0.0, 0.0
-        self.e, self.p = torch.zeros(2, n).double()
+        self.e, self.p, self.q = torch.zeros(3, n).double()
         self.biased = torch.zeros(n, dtype=torch.bool)
 
     def typical(self, values):
@@ -35,7 +35,9 @@ class Reference:
         A, U = self.S * (E / self.S) ** 4 if self.S else 0, max(M, self.T)
         factor = torch.where(self.biased, 1.5, 3)
         self.biased = (factor * max(H, A) + 7 < R) | (self.e > 2.5 * E + 18)
-        out = self.biased | (r > U * max(9, 4 * self.typical(self.p)))
+        P, Q = self.typical(self.p), self.typical(self.q)
+        is_rare = (r > 9 * U) & (r <= 4 * P * U) & (self.q <= 4 * (Q + P)) & ~self.biased
+        out = self.biased | (r > 9 * U) & ~is_rare
 
         u = (r / 9).clamp(min=M)
         counts = (u > 0) & u.isfinite()
@@ -43,9 +45,10 @@ class Reference:
         self.h = 0.98 * self.h + deviations.where(counts[:, None], 0)
         self.e = 0.98**2 * self.e + (r / u).clamp(min=1).where(counts, 1)
         self.p = (0.998 * self.p).maximum((r / U).where(r / U <= 1e6, 0))
+        self.q = 0.998 * (self.q + (r / U).where(is_rare, 0))
         self.S = 0.98**2 * self.S + 1
         if M > 0:
-            self.T = 0.9 * self.T + 0.1 * M if self.T else M
+            self.T = 0.9 * self.T + 0.1 * min(M, 9 * self.T) if self.T else M
         return tuple(out.nonzero()[:, 0].tolist()) if H <= 3 * A and out.sum() <= self.f else None
 
 
@@ -104,7 +107,11 @@ def test_every_step_follows_the_definition(kind, name, n, f):
         rule = "mean" if name == RECIPE and out is not None else f"{name}(f={f - n + sum(kept)})"
         expected = byzccl.aggregate(x, rule, participating=kept)
         torch.testing.assert_close(result, expected, rtol=0, atol=0, equal_nan=True)
-    scalars = [reference.S, reference.T, *reference.e.tolist(), *reference.p.tolist()]
+    scalars = [
+        reference.S,
+        reference.T,
+        *torch.cat([reference.e, reference.p, reference.q]).tolist(),
+    ]
     assert history.state_dict()["history"][: len(scalars)] == pytest.approx(scalars)
 
 
@@ -132,6 +139,15 @@ def test_rare_samples_pass_but_huge_spikes_in_turn_do_not():
     assert left_out(gradients("spikes in turn")) == [(step % 4,) for step in range(120)]
 
 
+@pytest.mark.parametrize("wild", [[0], [0, 1, 2, 3]])
+def test_one_wild_step_of_honest_rows_excuses_few_outliers_of_an_attacker(wild):
+    steps = list(gradients("healthy", steps=300))
+    steps[10][wild] *= 100
+    for x in steps[12::8]:
+        x[1] *= 140
+    assert left_out(steps)[12::8].count(()) <= 4
+
+
 def test_a_changing_loss_scale_changes_no_decision():
     scaled = (x * 2.0 ** (16 - step // 5 % 4) for step, x in enumerate(gradients("bias")))
     assert left_out(scaled) == left_out(gradients("bias"))
@@ -147,7 +163,7 @@ def test_a_loaded_filter_leaves_the_same_row_out_at_once():
     assert (report.participating, report.excluded, report.flagged) == ((0, 1, 2, 3), (1,), (1,))
 
 
-@pytest.mark.parametrize("state", [None, {}, *({"history": x} for x in ("a", [1.0], [-1.0] * 5))])
+@pytest.mark.parametrize("state", [None, {}, *({"history": x} for x in ("a", [1.0], [-1.0] * 6))])
 def test_a_malformed_state_is_refused(state):
     with pytest.raises(byzccl.InvalidArgument, match="state"):
         byzccl.HistoryFilter().load_state_dict(state)

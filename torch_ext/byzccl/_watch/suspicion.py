@@ -528,7 +528,8 @@ def _see_step(reports: Sequence[Reported]) -> list[Sight]:
     if len(reports) == 1 and not spent:
         return see(last)
     seen = list(zip(*map(see, reports), strict=True))
-    has_budget = bool(spent)
+    # A budget has not seen the gradients that the history filter has left out.
+    has_budget = bool(spent) and not any(report.filtered for report in reports)
     if not has_budget:
         spent = [sum(s.reach for s in own if not math.isnan(s.reach)) for own in seen]
         typical = sum(report.typical_reach for report in reports if not report.failed)
