@@ -92,13 +92,14 @@ _INTEGERS = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torc
 def exchanged_dtype(dtype: torch.dtype) -> torch.dtype | None:
     """Returns the dtype in which values of `dtype` are sent, or None if they cannot be sent.
 
-    Integers and booleans are sent as float64, which is exact up to 2^53. Quantized dtypes and wide
-    unsigned integers give None, because torch has no arithmetic for them.
+    Integers are sent as float64, which is exact up to 2^53. Masks can be large, and float16 is
+    exact for their single bytes. Quantized dtypes and wide unsigned integers give None, because
+    torch has no arithmetic for them.
     """
     if dtype in _AS_THEY_ARE:
         return dtype
     if dtype in _INTEGERS:
-        return torch.float64
+        return torch.float16 if dtype.itemsize == 1 else torch.float64
     if dtype.is_complex:
         return dtype.to_real()
     return torch.float32 if dtype.is_floating_point else None  # float8
