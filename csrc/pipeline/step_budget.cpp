@@ -32,14 +32,13 @@ void load_bytes(const std::vector<int>& values, const char* name, std::span<std:
 }
 
 rules::OutlierHistory load_outliers(const StepBudget::Outliers& outliers) {
-  constexpr int kLongestHalfLife = rules::kPeakHalfLifePerVector * kMaxVectors;
+  constexpr int kLongestHalfLife = rules::kHalfLifePerVector * kMaxVectors;
   BYZCCL_CHECK(outliers.steps >= 0 && outliers.steps < kLongestHalfLife,
                "a budget's steps must be from 0 to ", kLongestHalfLife - 1, ", got ",
                outliers.steps);
-  BYZCCL_CHECK(std::isfinite(outliers.collapsed_reach) && outliers.collapsed_reach >= 0,
-               "a collapsed reach must be finite and not negative, got ", outliers.collapsed_reach);
-  rules::OutlierHistory loaded{.steps = outliers.steps,
-                               .collapsed_reach = outliers.collapsed_reach};
+  BYZCCL_CHECK(std::isfinite(outliers.lasting_reach) && outliers.lasting_reach >= 0,
+               "a lasting reach must be finite and not negative, got ", outliers.lasting_reach);
+  rules::OutlierHistory loaded{.steps = outliers.steps, .lasting_reach = outliers.lasting_reach};
   load_bytes(outliers.peaks, "peaks", loaded.peaks);
   load_bytes(outliers.counts, "counts", loaded.counts);
   return loaded;
@@ -99,7 +98,7 @@ StepBudget::History StepBudget::history() const {
   }
   const rules::OutlierHistory& outliers = copy.history.outliers;
   history.outliers = {without_last_zeros(outliers.peaks), without_last_zeros(outliers.counts),
-                      outliers.steps, outliers.collapsed_reach};
+                      outliers.steps, outliers.lasting_reach};
   return history;
 }
 

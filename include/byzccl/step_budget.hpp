@@ -24,7 +24,7 @@ class StepBudget {
     std::vector<int> peaks = {};   ///< binary logarithms, from 0 to 255
     std::vector<int> counts = {};  ///< from 0 to 255
     int steps = 0;                 ///< since the peaks were last halved
-    double collapsed_reach = 0;    ///< the typical reach before its last sudden fall
+    double lasting_reach = 0;      ///< follows the typical reach slowly
 
     friend bool operator==(const Outliers&, const Outliers&) = default;
   };

@@ -451,7 +451,8 @@ TEST_CASE("the step's budget widens on the device from loaded peaks, also in rep
       expect(report.flagged.empty() == passes && (report.widening > 1) == passes,
              concat("step ", step));
     }
-    expect(ballot.budget->history().outliers == StepBudget::Outliers{{20}, {0, 6}, 6},
+    const StepBudget::History history = ballot.budget->history();
+    expect(history.outliers == StepBudget::Outliers{{20}, {0, 6}, 6, history.typical_reach.back()},
            "the history");
   });
 }

@@ -116,7 +116,7 @@ class StepBudget:
         peaks: Sequence[int] = (),
         counts: Sequence[int] = (),
         steps: int = 0,
-        collapsed_reach: float = 0.0,
+        lasting_reach: float = 0.0,
     ) -> None: ...
 
 class Ballot:

@@ -93,7 +93,6 @@ BYZCCL_HD void end_step(Team team, int vectors, BudgetState& state) {
     state.outliers[i] = {};
   });
   team.once([&] {
-    const double before = recent_reach(history);
     if (state.typical > 0 && state.typical < kInfinity) {
       if (history.steps == kRecentSteps) {
         for (int i = 1; i < kRecentSteps; ++i) history.recent[i - 1] = history.recent[i];
@@ -101,8 +100,9 @@ BYZCCL_HD void end_step(Team team, int vectors, BudgetState& state) {
       }
       history.recent[history.steps++] = state.typical;
       history.squared_norm = state.squared_norm < kInfinity ? state.squared_norm : 0;
+      if (state.widens && history.steps == kRecentSteps)
+        update_lasting_reach(history.recent, kRecentSteps, history.outliers.lasting_reach);
     }
-    if (state.widens) remember_collapse(before, recent_reach(history), history.outliers);
     state.typical = state.squared_norm = state.threshold = 0;
     state.widens = false;
   });

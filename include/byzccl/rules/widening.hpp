@@ -9,18 +9,20 @@
 
 namespace byzccl::rules {
 
-// Like reaches, these four are ratios of squared distances.
+// Like reaches, these three are ratios of squared distances.
 inline constexpr double kPeakFactor = 16;
 /// Corrupt batches also visit all ranks, so no peak excuses 500 times the usual distance.
 inline constexpr double kCeiling = 250000;
-/// After so sudden a fall of the typical reach, most gradients are zero but for rounding errors.
-inline constexpr double kCollapse = 1e4;
-inline constexpr double kCeilingAfterCollapse = 100;
+/// The typical reach is no measure while most gradients are zero but for rounding errors.
+inline constexpr double kLastingCeiling = 100;
 
-inline constexpr double kCollapseDecay = 0.999;
-inline constexpr int kCountHalfLife = 32;
+/// Five large steps do not lift the ceiling: kLastingCeiling * kLastingGrowth^5 < kCeiling.
+inline constexpr double kLastingGrowth = 4;
+inline constexpr double kLastingDecay = 0.999;
+/// Small counts let a new fault overtake the rare samples of its peers soon.
+inline constexpr int kMaxCount = 32;
 /// More ranks need more witnesses, and so a longer memory.
-inline constexpr int kPeakHalfLifePerVector = 64;
+inline constexpr int kHalfLifePerVector = 64;
 inline constexpr int kMaxByte = 255;
 
 /// It has bytes, because a loaded history must fit into the arguments of a kernel.
@@ -28,7 +30,7 @@ struct OutlierHistory {
   std::uint8_t peaks[kMaxVectors] = {};   ///< binary logarithms of ratios; 0: no peak
   std::uint8_t counts[kMaxVectors] = {};  ///< of the steps in which the vector was an outlier
   int steps = 0;                          ///< since the peaks were last halved
-  double collapsed_reach = 0;             ///< the typical reach before its last collapse
+  double lasting_reach = 0;               ///< follows the typical reach slowly
 };
 
 /// What one vector has shown in the buckets of this step in which the budget did not cover it.
@@ -59,7 +61,7 @@ BYZCCL_HD bool passes_widened(const Plan& plan, const OutlierHistory& history, i
                               VectorOf vector_of, double spent, double typical, StepOutlier& own) {
   if (typical == 0 || typical == kInfinity) return false;
   double ratio = exact_div(spent, typical);
-  if (ratio > kCeiling && spent > exact_mul(kCeilingAfterCollapse, history.collapsed_reach))
+  if (ratio > kCeiling && spent > exact_mul(kLastingCeiling, history.lasting_reach))
     ratio = kInfinity;
   if (ratio > own.ratio) own.ratio = ratio;
   own.is_frequent = history.counts[vector_of(row)] >
@@ -76,13 +78,13 @@ BYZCCL_HD bool passes_widened(const Plan& plan, const OutlierHistory& history, i
 template <class Team>
 BYZCCL_HD void remember_outliers(Team team, int vectors, double threshold,
                                  const StepOutlier* outliers, OutlierHistory& history) {
-  const auto halves_peaks = [&] { return history.steps + 1 >= kPeakHalfLifePerVector * vectors; };
+  const auto halves_peaks = [&] { return history.steps + 1 >= kHalfLifePerVector * vectors; };
   team.for_each(vectors, [&](int i) {
     const double ratio = outliers[i].ratio;
     int peak = 0;
     int count = history.counts[i];
     if (ratio > threshold) {
-      count += count < kMaxByte;
+      count += count < kMaxCount;
       double power = 1;
       for (; power < ratio && ratio < kInfinity && peak < kMaxByte; ++peak)
         power = exact_add(power, power);
@@ -90,18 +92,35 @@ BYZCCL_HD void remember_outliers(Team team, int vectors, double threshold,
     if (history.peaks[i] > peak) peak = history.peaks[i];
     if (outliers[i].is_frequent) peak = 0;  // One faulty rank must not excuse the next.
     if (halves_peaks() && peak > 0) --peak;
-    if ((history.steps + 1) % kCountHalfLife == 0) count /= 2;
     history.peaks[i] = static_cast<std::uint8_t>(peak);
     history.counts[i] = static_cast<std::uint8_t>(count);
   });
-  team.once([&] { history.steps = halves_peaks() ? 0 : history.steps + 1; });
+  team.once([&] {
+    bool halves_counts = halves_peaks();
+    // A frequent outlier must not erase the count of a second faulty rank.
+    for (int i = 0; i < vectors; ++i) {
+      if (outliers[i].ratio > threshold && !outliers[i].is_frequent &&
+          history.counts[i] >= kMaxCount)
+        halves_counts = true;
+    }
+    for (int i = 0; i < vectors && halves_counts; ++i) history.counts[i] /= 2;
+    history.steps = halves_peaks() ? 0 : history.steps + 1;
+  });
 }
 
-/// Takes the median of the recent typical reaches before and after a step.
-BYZCCL_HD inline void remember_collapse(double before, double after, OutlierHistory& history) {
-  history.collapsed_reach = before > exact_mul(kCollapse, after)
-                                ? before
-                                : exact_mul(kCollapseDecay, history.collapsed_reach);
+/// Moves the lasting reach towards the last of the typical reaches `recent` [steps]. It begins at
+/// their minimum, because a job's first gradients can be far larger than the later ones.
+BYZCCL_HD inline void update_lasting_reach(const double* recent, int steps, double& lasting) {
+  double reach = recent[steps - 1];
+  if (lasting == 0) {
+    for (int i = 0; i < steps; ++i) reach = recent[i] < reach ? recent[i] : reach;
+    lasting = reach;
+    return;
+  }
+  const double lowest = exact_mul(kLastingDecay, lasting);
+  const double highest = exact_mul(kLastingGrowth, lasting);
+  if (reach > highest) reach = highest;
+  lasting = reach < lowest ? lowest : reach;
 }
 
 }  // namespace byzccl::rules

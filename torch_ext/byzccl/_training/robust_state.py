@@ -38,7 +38,7 @@ class Budget(NamedTuple):
     peaks: Sequence[int] = ()
     counts: Sequence[int] = ()
     steps: int = 0
-    collapsed_reach: float = 0.0
+    lasting_reach: float = 0.0
 
     def saved(self) -> tuple[object, ...]:
         fields = tuple(tuple(each) if isinstance(each, Sequence) else each for each in self)

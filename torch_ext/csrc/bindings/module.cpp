@@ -180,24 +180,24 @@ void bind_communicator(py::module_& m) {
           "history",
           [](const StepBudget& budget) {
             StepBudget::History history = budget.history();
-            const auto& [peaks, counts, steps, collapsed_reach] = history.outliers;
+            const auto& [peaks, counts, steps, lasting_reach] = history.outliers;
             return std::tuple(std::move(history.typical_reach), std::move(history.exceeded),
-                              history.squared_norm, peaks, counts, steps, collapsed_reach);
+                              history.squared_norm, peaks, counts, steps, lasting_reach);
           },
           NoGil())
       .def(
           "load",
           [](StepBudget& budget, std::vector<double> typical_reach, std::vector<int> exceeded,
              double squared_norm, std::vector<int> peaks, std::vector<int> counts, int steps,
-             double collapsed_reach) {
+             double lasting_reach) {
             budget.load({std::move(typical_reach),
                          std::move(exceeded),
                          squared_norm,
-                         {std::move(peaks), std::move(counts), steps, collapsed_reach}});
+                         {std::move(peaks), std::move(counts), steps, lasting_reach}});
           },
           py::arg("typical_reach"), py::arg("exceeded"), py::arg("squared_norm"),
           py::arg("peaks") = std::vector<int>(), py::arg("counts") = std::vector<int>(),
-          py::arg("steps") = 0, py::arg("collapsed_reach") = 0.0, NoGil());
+          py::arg("steps") = 0, py::arg("lasting_reach") = 0.0, NoGil());
 
   py::class_<Ballot>(m, "Ballot")
       .def(py::init([](bool participates, std::optional<double> weight, double weight_cap,
