@@ -126,6 +126,10 @@ def check_weights(weights, lost, first, make=model):
     torch.testing.assert_close(left[0], expected(rule, n, lost, first, make))
 
 
+def with_buffers():
+    return torch.nn.Sequential(model(), torch.nn.BatchNorm1d(N, eps=1, affine=False))
+
+
 def with_one_owner():
     torch.manual_seed(0)
     return torch.nn.Sequential(torch.nn.AvgPool1d(16), torch.nn.Linear(SHARD // 16, 1, bias=False))
@@ -135,7 +139,7 @@ def with_one_owner():
     ("n", "algorithm", "deceit", "first", "make", "lost"),
     [
         (4, "sharded", "tamper", 0, model, (BAD,)),
-        (4, "sharded", "equivocate", FIRST_LIE, model, (BAD,)),
+        (4, "sharded", "equivocate", FIRST_LIE, with_buffers, (BAD,)),
         (4, "ring", "tamper", FIRST_LIE, model, ()),
         (4, "ring", "equivocate", 0, model, (BAD,)),
         (8, "sharded", "tamper", FIRST_LIE, model, (BAD,)),

@@ -22,6 +22,19 @@ from byzccl.errors import InvalidArgument, TransportError
 from byzccl.rule import core_rule
 
 
+def _padding(communicator: Communicator) -> list[torch.Tensor]:
+    """Returns a bucket of which every rank owns a shard, if integrity checks can evict ranks.
+
+    Small buffers have one owner. As the only witness of a sender that corrupts all its vectors, it
+    would be evicted with that sender.
+    """
+    options, n = communicator._options, communicator.size
+    if not communicator.survives or options.integrity == "none" or options.algorithm != "sharded":
+        return []
+    tile = 1024 * ((n + 31) // 32)  # the smallest shard of rules::grid()
+    return [torch.zeros(n * tile, dtype=torch.float16, device=communicator.device)]
+
+
 class _Medians:
     """One exchange of a model's buffers: it sends them, takes the medians and copies them back.
 
@@ -45,7 +58,10 @@ class _Medians:
             torch.cat([self._sent[name] for name in names]) for names in self._alike.values()
         ]
         self._exchange = _C.BlockingReduction(
-            communicator._open(), core_rule("median"), self._flats, _C.Ballot(exact=True)
+            communicator._open(),
+            core_rule("median"),
+            _padding(communicator) + self._flats,
+            _C.Ballot(exact=True),
         )
         self._values: dict[str, torch.Tensor] | None = None
         self._landed = False
