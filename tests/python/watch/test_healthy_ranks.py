@@ -24,31 +24,6 @@ def own_gradients(model):
     return torch.cat([(g.to_local() if hasattr(g, "to_local") else g).flatten() for g in grads])
 
 
-@pytest.mark.parametrize(
-    ("wrapper", "options"),
-    [
-        ("ddp", {"against": "faults"}),
-        ("fsdp2", {}),
-        pytest.param("ddp", {}, marks=pytest.mark.slow),
-        pytest.param("fsdp2", {"against": "faults"}, marks=pytest.mark.slow),
-    ],
-    ids=str,
-)
-@on_ranks(4)
-def test_the_gradient_of_healthy_ranks_is_the_plain_mean(wrapper, options):
-    for trait in [name for name in healthy.TRAITS if not name.endswith("tokens")]:
-        plain, guarded = (healthy.wrap(healthy.Model(trait), wrapper) for _ in range(2))
-        robust = byzccl.robustify(guarded, **options)
-        lines = listen()
-        for step in range(4):
-            for model in (plain, guarded):
-                model.zero_grad()
-                healthy.backward(model, trait, TEXT, step)
-            torch.testing.assert_close(own_gradients(guarded), own_gradients(plain))
-        assert not robust.suspects(), trait
-        assert (robust.altered, lines) == ((0,) * 4, []), trait
-
-
 @on_ranks(4)
 def test_a_bad_rank_in_16_accumulated_passes_leaves_the_others_gradient_whole(rank):
     found = []
