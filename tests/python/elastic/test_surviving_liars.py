@@ -177,13 +177,23 @@ def test_the_others_finish_beside_a_rank_that_alters_messages(
 def test_a_process_that_is_blamed_in_every_group_leaves_the_job(deceit, first, port):
     def body(rank):
         job = Deceived(rank, deceit, first, model())
-        rendezvous = byzccl.Rendezvous(dist.TCPStore("127.0.0.1", port), rank, 4, TIMEOUT)
-        # The others may also finish before it is back, so the reason varies.
-        with job.faults, pytest.raises(byzccl.TransportError) if rank == BAD else nullcontext():
+        store = dist.TCPStore("127.0.0.1", port)
+        rendezvous = byzccl.Rendezvous(store, rank, 4, TIMEOUT)
+
+        def take_step(ddp, optimizer, step):
+            job.take_step(ddp, optimizer, step)
+            # The job must not end before the process has used its second chance.
+            has_left = torch.zeros(1)
+            while BAD not in rendezvous.ranks and not has_left and not rendezvous._returned():
+                dist.all_reduce(has_left.fill_(store.check(["left"])))
+
+        blamed = pytest.raises(byzccl.TransportError, match=f"contradict rank {BAD}")
+        with job.faults, blamed if rank == BAD else nullcontext():
             rendezvous.train(
-                job.net, job.optimizer, job.take_step, STEPS, against="attackers", momentum=0
+                job.net, job.optimizer, take_step, STEPS, against="attackers", momentum=0
             )
             assert rendezvous.ranks == (0, 1, 3)
+        store.set("left", "")
         return job.weight()
 
     check_weights(run(4, body, init=False, limit=120), (BAD,), first)
