@@ -243,6 +243,31 @@ def test_after_all_ranks_have_overflowed_one_more_overflow_makes_no_suspect():
     assert list(named_among_peers([*search, *[None] * 50, *[{3: math.inf}] * 10])) == [3]
 
 
+@pytest.mark.parametrize(("scale", "named"), [(1.0, 90), (1024.0, 180)])
+@pytest.mark.parametrize("overflowing", [4, N])
+def test_a_failed_step_does_not_excuse_scattered_nans(overflowing, scale, named):
+    usual = dict.fromkeys(range(N), scale)
+    steps = [usual] * 29 + [usual | {5: math.nan}]
+    failed = dict.fromkeys(range(overflowing), math.inf)
+    assert named_among_peers([failed, *steps * 6]) == {5: named}
+
+
+def test_scaled_gradients_that_overflow_on_all_ranks_make_no_suspect():
+    usual = dict.fromkeys(range(N), 1024.0)
+    assert named_among_peers([usual | bad for bad in on_all_ranks(math.inf, [0.04] * 300)]) == {}
+
+
+def test_up_to_f_ranks_with_occasional_spikes_do_not_excuse_each_other():
+    def named(*groups):
+        spikes = [dict.fromkeys(group, 1e6) for group in groups]
+        return named_among_peers([step for bad in spikes for step in [bad, *[None] * 29]])
+
+    assert named(*[(1, 5)] * 3) == {1: 60, 5: 60}
+    assert named(*[(1,), (5,)] * 4) == {5: 150, 1: 180}
+    assert named(*[(1,), (3,), (5,)] * 4) == {}
+    assert named((1,), *[(5,)] * 3) == {}
+
+
 def test_among_scaled_gradients_only_repeated_overflows_make_a_suspect():
     assert named_among_peers([dict.fromkeys(range(N), 1024.0) | {3: math.inf}] * 7) == {3: 5}
 

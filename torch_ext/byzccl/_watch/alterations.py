@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from byzccl._watch.rule_traits import alters_only_outliers, scales_toward_zero
-from byzccl._watch.suspicion import Reported, Sight
+from byzccl._watch.suspicion import Reported, Sight, may_be_scaled
 
 _FEWEST_STEPS = 5
 """A rate of altered steps means nothing below this count."""
@@ -30,6 +30,7 @@ class Alterations:
         self._first_level = logging.NOTSET
         """The highest level at which a single altered gradient has been logged."""
         self._has_told_rate = self._has_told_widening = False
+        self._not_finite_level = logging.NOTSET
         self._steps = self._altered_steps = self._expected_steps = 0
         self._ranks: set[int] = set()
         self._buckets: Counter[str] = Counter()
@@ -59,13 +60,21 @@ class Alterations:
         flagged = [rank for rank, sight in enumerate(sights) if sight.flagged]
         if not flagged or not reports[0].enforced or not alters_only_outliers(rule):
             return
+        if widening:  # A GradScaler makes healthy ranks overflow, so these do not count below.
+            broken = [rank for rank in flagged if not sights[rank].finite and rank not in suspects]
+            level = logging.INFO if may_be_scaled(reports) else logging.WARNING
+            if broken and level > self._not_finite_level:
+                self._not_finite_level = level
+                said = f"{rule} has left out the gradient of {names(broken)}, which is not finite"
+                yield "altered", level, said
+            flagged = [rank for rank in flagged if rank not in broken]
+            if not flagged:
+                return
         is_large = any(_BEYOND_DATA < sights[rank].ratio < math.inf for rank in flagged)
         may_be_data = widening > 0 and not is_large
         level = logging.INFO if may_be_data else logging.WARNING
         is_first, self._first_level = level > self._first_level, max(level, self._first_level)
         ranks = {rank for rank in flagged if rank not in suspects}
-        if widening:  # An overflow that makes no suspect is that of a GradScaler.
-            ranks = {rank for rank in ranks if sights[rank].finite}
         if not ranks:
             return
         flags: list[Sequence[int]] = []

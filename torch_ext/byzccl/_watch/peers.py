@@ -45,7 +45,12 @@ class Peers:
     """Compares the ranks' events of one kind in one step."""
 
     def __init__(
-        self, events: Sequence[Events], trusted: Collection[int], k: int, windows: Sequence[int]
+        self,
+        events: Sequence[Events],
+        trusted: Collection[int],
+        k: int,
+        f: int,
+        windows: Sequence[int],
     ) -> None:
         """Only `trusted` ranks serve as peers. `windows` are numbers of steps, ascending."""
         self._events, self._windows = events, windows
@@ -53,6 +58,11 @@ class Peers:
         self._peers = {rank for rank in trusted if events[rank].streak < k}
         counts = ([events[rank].within(window) for rank in self._peers] for window in windows)
         self._totals = [(sum(c for c, _ in each), sum(s for _, s in each)) for each in counts]
+        # Nor must up to f ranks that fail now and then. Leaving out peers with fewer than k events
+        # would make a suspect of the first healthy rank that draws k rare samples.
+        repeated = (rank for rank in sorted(self._peers) if events[rank].bits.bit_count() >= k)
+        self._repeated = sorted(repeated, key=lambda rank: -events[rank].bits.bit_count())
+        self._fewest_peers = len(events) - f
 
     def is_alone(self, rank: int) -> bool:
         """Returns whether the rank has peers, and none of them has had an event."""
@@ -76,9 +86,14 @@ class Peers:
         )
 
     def _of_peers(self, rank: int) -> list[tuple[int, int]]:
-        own = self._events[rank] if rank in self._peers else Events()
-        pairs = zip(self._totals, map(own.within, self._windows), strict=True)
-        return [(total[0] - part[0], total[1] - part[1]) for total, part in pairs]
+        left_out = [rank] if rank in self._peers else []
+        spare = max(0, len(self._peers) - len(left_out) - self._fewest_peers)
+        left_out += [each for each in self._repeated if each != rank][:spare]
+        totals = self._totals
+        for each in left_out:
+            pairs = zip(totals, map(self._events[each].within, self._windows), strict=True)
+            totals = [(total[0] - part[0], total[1] - part[1]) for total, part in pairs]
+        return totals
 
 
 def _chance(count: int, steps: int, peer_count: int, peer_steps: int) -> float:

@@ -14,6 +14,7 @@ import torch
 
 from byzccl import _C
 from byzccl._watch.peers import Events, Peers
+from byzccl._watch.rule_traits import tolerated
 from byzccl.machine import Machine
 from byzccl.options import LEAST_MAJORITY
 from byzccl.report import Report
@@ -268,8 +269,9 @@ class _State(NamedTuple):
         )  # fmt: skip
 
 
-# The kinds of events. From _OUTLIER on, each is ten times as far away as the one before.
-_ZERO, _NOT_FINITE, _OUTLIER, _HUGE, _KINDS = 0, 1, 2, 3, 6
+# The kinds of events. _LEFT_OUT is _NOT_FINITE in a step that did not fail. From _OUTLIER on, each
+# is ten times as far away as the one before.
+_ZERO, _NOT_FINITE, _LEFT_OUT, _OUTLIER, _HUGE, _KINDS = 0, 1, 2, 3, 4, 7
 
 _Past: TypeAlias = tuple[Events, ...]
 """A rank's events of each kind."""
@@ -290,16 +292,17 @@ def _size(sight: Sight, limits: Limits) -> int | None:
 
 @lru_cache(maxsize=16)  # Ranks without events have equal pasts.
 def _past_after(
-    past: _Past, is_zero: bool, overflows: bool, size: int | None, window: int
+    past: _Past, is_zero: bool, overflows: bool, failed: bool, size: int | None, window: int
 ) -> _Past:
     """Unlike in a Sight, `is_zero` and `overflows` also hold if they do for most ranks."""
-    first = past[_ZERO].after(is_zero, window), past[_NOT_FINITE].after(overflows, window)
+    happened = is_zero, overflows, overflows and not failed
+    first = tuple(past[kind].after(each, window) for kind, each in enumerate(happened))
     if size is None:
         return first + past[_OUTLIER:]
     return first + tuple(each.after(i < size, window) for i, each in enumerate(past[_OUTLIER:]))
 
 
-def _may_be_scaled(reports: Sequence[Reported]) -> bool:
+def may_be_scaled(reports: Sequence[Reported]) -> bool:
     """Returns whether most gradients are as large as a GradScaler makes them.
 
     It raises its scale until float16 overflows, and some healthy rank is then the first.
@@ -314,7 +317,7 @@ def _cleared(past: _Past) -> _Past:
 
 
 def _standing_out(
-    pasts: Sequence[_Past], bad: Collection[int], trusted: Collection[int], limits: Limits
+    pasts: Sequence[_Past], bad: Collection[int], trusted: Collection[int], f: int, limits: Limits
 ) -> set[int]:
     """Returns those of the `bad` ranks of the newest step whose peers are so far less often."""
     k, settled = limits.k, limits.settled
@@ -323,7 +326,7 @@ def _standing_out(
     def peers(kind: int) -> Peers:
         if kind not in compared:
             events = [past[kind] for past in pasts]
-            compared[kind] = Peers(events, trusted, k, (limits.m, settled, limits.long))
+            compared[kind] = Peers(events, trusted, k, f, (limits.m, settled, limits.long))
         return compared[kind]
 
     def stands_out(rank: int, kind: int, own: Events) -> bool:
@@ -332,7 +335,7 @@ def _standing_out(
         if own.bits.bit_count() < k:
             return False
         # Early in a job, the peers may just not have drawn a rare sample yet.
-        is_clear = own.streak >= k or own.steps >= settled or kind > _HUGE
+        is_clear = own.streak >= k or own.steps >= settled or kind > _HUGE or kind == _LEFT_OUT
         # Heavy tails give the peers somewhat smaller outliers first.
         similar = kind - 1 if kind > _OUTLIER else kind
         return (is_clear and peers(similar).is_alone(rank)) or peers(kind).is_far_ahead(rank)
@@ -420,21 +423,23 @@ class Suspicion:
         pasts, window, bad = list(self._books.pasts), self.limits.long, []
         if not pasts:
             return pasts, range(len(sights))
+        failed = any(each.failed for each in reports)
         # A step in which all ranks overflow blames none of them.
-        all_overflow = any(each.failed for each in reports) and all(each.finite for each in sights)
+        all_overflow = failed and all(each.finite for each in sights)
         for rank in seen:
             sight = sights[rank]
             size, overflows = _size(sight, self.limits), all_overflow or not sight.finite
-            pasts[rank] = _past_after(pasts[rank], rank in zeros, overflows, size, window)
+            pasts[rank] = _past_after(pasts[rank], rank in zeros, overflows, failed, size, window)
             if size or sight.zero or not sight.finite:
                 bad.append(rank)
-        if bad and _may_be_scaled(reports):
-            often = 2 * self.limits.k
-            counts = {rank: pasts[rank][_NOT_FINITE].bits.bit_count() for rank in bad}
+        if bad and may_be_scaled(reports):
+            often, kind = 2 * self.limits.k, _NOT_FINITE if failed else _LEFT_OUT
+            counts = {rank: pasts[rank][kind].bits.bit_count() for rank in bad}
             bad = [rank for rank in bad if sights[rank].finite or counts[rank] >= often]
         if not bad:
             return pasts, ()
-        return pasts, _standing_out(pasts, bad, seen.difference(self.firm_suspects()), self.limits)
+        trusted, f = seen.difference(self.firm_suspects()), tolerated(reports[0].rule, len(pasts))
+        return pasts, _standing_out(pasts, bad, trusted, f, self.limits)
 
     def suspects(self) -> list[int]:
         return [rank for rank, state in enumerate(self._books.ranks) if state.since is not None]
