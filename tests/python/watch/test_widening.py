@@ -25,7 +25,7 @@ class Reference:
     """docs/rules.md, section 10, for finite gradients without weights or sparse buckets."""
 
     def __init__(self, n, f):
-        self.n, self.f, self.steps, self.collapsed, self.recent = n, f, 0, 0.0, []
+        self.n, self.f, self.steps, self.lasting, self.recent = n, f, 0, 0.0, []
         self.exceeded, self.peaks, self.counts = [False] * n, [0] * n, [0] * n
         self.outcomes = set()
 
@@ -50,7 +50,7 @@ class Reference:
             for i, reach in enumerate(bucket.reach.tolist()):
                 spent[i] += reach
                 if reach > 9 * bucket.typical_reach and (self.exceeded[i] or spent[i] > 9 * T):
-                    is_above = spent[i] > max(250_000 * T, 100 * self.collapsed)
+                    is_above = spent[i] > max(250_000 * T, 100 * self.lasting)
                     ratio = math.inf if is_above else spent[i] / T
                     ratios[i] = max(ratios[i], ratio)
                     self.outcomes.add(outcome := self.judge(i, ratio))
@@ -58,17 +58,21 @@ class Reference:
                     rows += [] if outcome == "passes" else [i]
             flagged.append(tuple(rows))
         self.steps += 1
+        is_halved = self.steps % (64 * self.n) == 0
         for i, ratio in enumerate(ratios):
             self.exceeded[i] = spent[i] > 9 * (S if self.exceeded[i] else T)
-            self.counts[i] = (self.counts[i] + (ratio > 9)) // (1 if self.steps % 32 else 2)
+            self.counts[i] = min(32, self.counts[i] + (ratio > 9))
             if 9 < ratio < math.inf:
                 self.peaks[i] = max(self.peaks[i], math.ceil(math.log2(ratio)))
-            is_halved = self.steps % (64 * self.n) == 0
             self.peaks[i] = 0 if i in frequent else max(0, self.peaks[i] - is_halved)
+        full = {i for i, ratio in enumerate(ratios) if ratio > 9 and self.counts[i] == 32}
+        if is_halved or full - frequent:
+            self.counts = [count // 2 for count in self.counts]
         self.recent = [*self.recent[-4:], S]
-        self.collapsed = (
-            before if before > 1e4 * median_low(self.recent) else 0.999 * self.collapsed
-        )
+        if self.lasting:
+            self.lasting = max(0.999 * self.lasting, min(S, 4 * self.lasting))
+        elif len(self.recent) == 5:
+            self.lasting = min(self.recent)
         return flagged
 
 
@@ -123,10 +127,10 @@ def test_the_decisions_and_the_state_are_those_of_the_definition(n, steps):
             job.step({rank: factors[rank]})
             buckets = job.robust.report().buckets
             assert [bucket.flagged for bucket in buckets] == reference.step(buckets), step
-        *_, peaks, counts, age, collapsed = job.robust.state_dict()["budgets"][0]
+        *_, peaks, counts, age, lasting = job.robust.state_dict()["budgets"][0]
         assert [*peaks, *[0] * n][:n] == reference.peaks
         assert [*counts, *[0] * n][:n] == reference.counts
-        assert age == steps % (64 * n) and collapsed == reference.collapsed > 0
+        assert age == steps % (64 * n) and lasting == reference.lasting > 0
         assert reference.outcomes == {"frequent", "ceiling", "far", "passes"}
 
     run(n, body)
@@ -172,6 +176,51 @@ def test_a_fault_of_one_rank_is_treated_as_under_the_named_rule(factor, period, 
         for own, other in zip(widening.model.parameters(), fixed.model.parameters(), strict=True):
             assert torch.equal(own.grad, other.grad)
         assert [each.rank for each in widening.robust.suspects()] == [1] * (step >= named)
+
+
+@pytest.mark.parametrize(
+    ("levels", "passes"),
+    [([1e4], False), ([1e4] * 3, False), ([1] * 6 + [1e4] * 4, False), ([1e4] * 6, True)],
+)
+@on_ranks(4)
+def test_only_a_level_that_has_lasted_lifts_the_ceiling(levels, passes):
+    job = Job()
+    for level in levels + [1] * 5:
+        job.step(dict.fromkeys(range(4), level))
+    assert job.in_turn(3000) == ([[0], [], []] if passes else [[0], [1], [2]])
+
+
+@on_ranks(4)
+def test_one_outlier_of_a_peer_does_not_excuse_a_periodic_fault_for_long():
+    job = Job()
+    job.step({0: 10})
+    altered = [step for step in range(1, 121) if job.step({} if step % 12 else {1: 20})]
+    assert altered == [108, 120]
+
+
+@on_ranks(4)
+def test_a_lasting_fault_overtakes_many_rare_samples():
+    job = Job()
+    assert [job.in_turn(30) for _ in range(31)][1:] == [[[], [], []]] * 30
+    assert [job.step({1: 30}) for _ in range(50)] == [[]] * 27 + [[1]] * 23
+    assert job.robust.state_dict()["budgets"][0][4] == (7, 32, 7)
+
+
+@pytest.mark.parametrize("scale", [1, 1024])
+def test_the_first_nan_that_makes_no_suspect_is_logged(scale):
+    def body(rank):
+        job, usual = Job(), dict.fromkeys(range(4), scale)
+        job.step(dict.fromkeys(range(4), math.inf))
+        lines, warnings = listen(logging.INFO), listen()
+        for bad in ({}, {1: math.nan}, {}, {1: math.nan}, {2: 30 * scale}):
+            job.step(usual | bad)
+        assert not job.robust.suspects()
+        return lines, warnings
+
+    (nan, outlier), warnings = run(4, body)[0]
+    assert nan.startswith(f"step 2: {RULE} has left out the gradient of rank 1")
+    assert outlier.startswith(f"step 5: {RULE} has limited the gradient of rank 2")
+    assert warnings == ([nan] if scale == 1 else [])
 
 
 @pytest.mark.parametrize("wrapper", ["ddp", "fsdp2"])
