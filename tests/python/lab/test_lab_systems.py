@@ -12,6 +12,7 @@ import torch
 import byzccl
 import ranks
 from byzccl.lab.checks import checked
+from byzccl.lab.demo.runs import fit
 from byzccl.lab.engines.setup import Setup
 from byzccl.lab.engines.simulated import Simulation
 from byzccl.lab.experiment import Experiment
@@ -253,3 +254,12 @@ def test_a_worker_has_the_momentum_of_robustify() -> None:
                 close(sent, layer.weight.grad)
 
     ranks.run(2, body)
+
+
+@pytest.mark.parametrize(("alias", "rule"), [("brute", "mda"), ("nnm+Brute", "nnm+mda")])
+def test_an_alias_gets_the_declared_f(alias, rule):
+    assert torch.equal(run(rule=alias)[0][-1][0], run(rule=rule)[0][-1][0])
+
+
+def test_the_demo_fits_f_to_an_alias():
+    assert fit("brute", 4, 2) == ("brute(f=1)", 1)

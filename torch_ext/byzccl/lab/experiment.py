@@ -10,6 +10,8 @@ from functools import cache
 from typing import Any
 
 from byzccl import catalog
+from byzccl.errors import InvalidArgument
+from byzccl.rule import core_rule
 
 ALL_REDUCES = ("ring", "sharded", "sketched")
 """The systems that are algorithms of byzccl.Communicator."""
@@ -24,9 +26,19 @@ CHOICES = {
 
 
 @cache
+def name_of_rule(text: str) -> str:
+    """The catalogue's name for an alias such as brute. Other text is returned as it is."""
+    try:
+        return core_rule(f"{text}(f=1)").terms[0][0] if text.isidentifier() else text
+    except InvalidArgument:
+        return text
+
+
+@cache
 def _takes_f(rule: str) -> bool:
+    name = name_of_rule(rule)
     return any(
-        p.name == "f" for info in catalog.rules() if info.name == rule for p in info.parameters
+        p.name == "f" for info in catalog.rules() if info.name == name for p in info.parameters
     )
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from byzccl import catalog
 from byzccl.errors import InvalidArgument
+from byzccl.lab.experiment import name_of_rule
 from byzccl.rule import core_rule
 
 # Plain DistributedDataParallel: torch's own all-reduce, no byzccl in the path.
@@ -86,7 +87,7 @@ def fit(name: str, workers: int, byzantine: int) -> tuple[str, int]:
     if name == BASELINE or "(" in name:
         return name, byzantine
     known = [rule.name for rule in catalog.rules()]
-    if name not in known:
+    if name_of_rule(name) not in known:
         raise ValueError(f'unknown rule "{name}"; known: {", ".join(known)}')
     for f in range(byzantine, 0, -1):
         with suppress(InvalidArgument):
