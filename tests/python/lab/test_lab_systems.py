@@ -263,3 +263,27 @@ def test_an_alias_gets_the_declared_f(alias, rule):
 
 def test_the_demo_fits_f_to_an_alias():
     assert fit("brute", 4, 2) == ("brute(f=1)", 1)
+
+
+@pytest.mark.parametrize("exact", [False, True])
+def test_frozen_layers_are_neither_trained_nor_sent(exact):
+    models, outcome, setup = run(
+        model="lab_functions:partly_frozen", rule="mean", workers=2, byzantine=0, momentum=0.0,
+        exact=exact,
+    )  # fmt: skip
+    module = setup.task.module
+    optimizer = torch.optim.SGD(module.parameters(), setup.e.lr)
+    for step in range(setup.e.steps):
+        optimizer.zero_grad()
+        for node in setup.nodes.workers:
+            images, labels = setup.learner(node).batch(step, 0)
+            (torch.nn.functional.cross_entropy(module(images), labels) / 2).backward()
+        optimizer.step()
+    head = torch.nn.utils.parameters_to_vector(module[-1].parameters())
+    close(models[-1][0], head)
+    assert outcome.bytes_sent == outcome.messages * head.nbytes
+
+
+def test_a_model_with_nothing_to_train_is_refused():
+    with pytest.raises(ValueError, match="no parameter has requires_grad=True"):
+        run(model="lab_functions:frozen")

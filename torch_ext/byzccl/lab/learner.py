@@ -17,17 +17,21 @@ from byzccl.lab.systems.requests import Gradient
 
 
 class Task:
-    """A model architecture, which interprets a flat vector [d] as its parameters."""
+    """A model architecture, which interprets a flat vector [d] as its trainable parameters.
+
+    Frozen parameters stay in the module, where no rule, attack or weight decay reaches them.
+    """
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
-        self.names = [name for name, _ in module.named_parameters()]
-        self.shapes = [p.shape for p in module.parameters()]
-        self.sizes = [p.numel() for p in module.parameters()]
+        trainable = {name: p for name, p in module.named_parameters() if p.requires_grad}
+        self.names = list(trainable)
+        self.shapes = [p.shape for p in trainable.values()]
+        self.sizes = [p.numel() for p in trainable.values()]
 
     def start(self) -> torch.Tensor:
-        """The parameters [d] that the module was made with."""
-        return torch.cat([p.detach().reshape(-1) for p in self.module.parameters()])
+        """The trainable parameters [d] that the module was made with."""
+        return torch.cat([self.module.get_parameter(n).detach().reshape(-1) for n in self.names])
 
     def outputs(self, model: torch.Tensor, inputs: torch.Tensor) -> torch.Tensor:
         parts = zip(self.names, model.split(self.sizes), self.shapes, strict=True)

@@ -18,9 +18,9 @@ def build(name: str, side: int, seed: int, channels: int = 1, classes: int = CLA
 
     The same seed gives the same parameters. `name` is one of MODELS or "module:function". The
     function is called with side=, channels= and classes= after torch's generator is seeded, and
-    returns the nn.Module. Raises ValueError for an unknown name, images too small for the model, or
-    a model with running statistics (BatchNorm): those are not gradients, so no rule would protect
-    them.
+    returns the nn.Module. Raises ValueError for an unknown name, images too small for the model, a
+    model without trainable parameters, or one with running statistics (BatchNorm): those are not
+    gradients, so no rule would protect them.
     """
     torch.manual_seed(seed)
     if named.is_function(name):
@@ -55,6 +55,8 @@ def of_user(text: str, side: int, channels: int, classes: int) -> nn.Module:
     model = named.function(text)(side=side, channels=channels, classes=classes)
     if not isinstance(model, nn.Module):
         raise ValueError(f'"{text}" must return an nn.Module, got {type(model).__name__}')
+    if not any(p.requires_grad for p in model.parameters()):
+        raise ValueError(f'"{text}" has nothing to train: no parameter has requires_grad=True')
     for name, module in model.named_modules():
         if getattr(module, "running_mean", None) is not None:
             raise ValueError(
