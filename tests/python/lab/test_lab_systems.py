@@ -287,3 +287,44 @@ def test_frozen_layers_are_neither_trained_nor_sent(exact):
 def test_a_model_with_nothing_to_train_is_refused():
     with pytest.raises(ValueError, match="no parameter has requires_grad=True"):
         run(model="lab_functions:frozen")
+
+
+OPTIMIZERS = [
+    ({"optimizer_momentum": 0.9}, torch.optim.SGD, {"momentum": 0.9}),
+    ({"optimizer": "adamw"}, torch.optim.AdamW, {}),
+    ({"optimizer": "adamw", "optimizer_momentum": 0.0}, torch.optim.AdamW, {"betas": (0.0, 0.999)}),
+]
+ONE_UPDATE = [
+    {"system": "parameter_server"},
+    {"system": "ring"},
+    {"system": "byzsgd", "servers": 2, "gather_every": 2},
+    {"system": "gossip", "learn": True},
+]
+
+
+@pytest.mark.parametrize(("fields", "kind", "options"), OPTIMIZERS)
+@pytest.mark.parametrize("system", ONE_UPDATE, ids=lambda fields: fields["system"])
+def test_optimizers_equal_those_of_torch(system, fields, kind, options):
+    models, _, setup = run(**system, **fields, rule="krum", weight_decay=0.1, schedule="cosine")
+    workers, model = Workers(setup), setup.start.clone()
+    optimizer = kind([model], weight_decay=0.1, **options)
+    for step in range(setup.e.steps):
+        model.grad = byzccl.aggregate(workers.rows([models[step][0]] * 5, step), "krum(f=2)")
+        optimizer.param_groups[0]["lr"] = setup.e.lr_at(step)
+        optimizer.step()
+        for seen in models[step + 1].values():
+            close(seen, model)
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"optimizer": "lion"}, "known: sgd, adamw"),
+        ({"optimizer_momentum": 1.0}, "optimizer_momentum must lie in"),
+        ({"weight_decay": -1.0}, "weight_decay must be at least 0"),
+        ({"system": "byzsgd", "servers": 2, "filters": True, "optimizer": "adamw"}, "plain SGD"),
+    ],
+)
+def test_a_bad_optimizer_is_refused(fields, message):
+    with pytest.raises(ValueError, match=message):
+        run(**fields)

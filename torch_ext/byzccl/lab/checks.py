@@ -35,8 +35,10 @@ def checked(e: Experiment) -> Experiment:
         _at_least(name, getattr(e, name), 0)
     if not e.timeout > 0:
         raise ValueError(f"timeout must be above 0 seconds, got {e.timeout}")
-    if not 0 <= e.momentum < 1:
-        raise ValueError(f"momentum must lie in [0, 1), got {e.momentum}")
+    _at_least("weight_decay", e.weight_decay, 0)
+    for name in ("momentum", "optimizer_momentum"):
+        if not 0 <= (getattr(e, name) or 0) < 1:
+            raise ValueError(f"{name} must lie in [0, 1), got {getattr(e, name)}")
     if e.byzantine >= e.workers:
         raise ValueError(f"of {e.workers} workers {e.byzantine} cannot be Byzantine")
     if e.byzantine_servers >= e.servers:

@@ -21,6 +21,7 @@ CHOICES = {
     "engine": ("simulated", "processes"),
     "schedule": ("constant", "linear", "cosine"),
     "integrity": ("none", "checked", "audited"),
+    "optimizer": ("sgd", "adamw"),
 }
 """The fields whose value is one of a few names."""
 
@@ -86,6 +87,9 @@ class Experiment:
     exact: bool = False  # simulated: compute node by node, bitwise identical to processes
     delays: float = 0.0  # simulated: mean random delay of a message or gradient, in seconds
     timeout: float = 30.0  # seconds that a node waits for others
+    optimizer: str = "sgd"  # of each node that holds a model
+    optimizer_momentum: float | None = None  # SGD's momentum (default 0) or AdamW's beta1 (0.9)
+    weight_decay: float = 0.0
 
     @property
     def declared_f(self) -> int:

@@ -49,7 +49,7 @@ HELP = {
     "batch": "pictures for each worker and step",
     "lr": "learning rate",
     "schedule": "the learning rate's schedule: " + " | ".join(CHOICES["schedule"]),
-    "momentum": "momentum of each worker, below 1",
+    "momentum": "momentum of each worker before the rule, below 1",
     "local_steps": "steps of SGD before a worker answers (FedAvg)",
     "quorum": "workers' answers to wait for (default: all)",
     "server_quorum": "servers' models to wait for (default: all)",
@@ -62,6 +62,9 @@ HELP = {
     "exact": "simulated: node by node, with the same bits as processes",
     "delays": "simulated: mean seconds of a message and of a gradient",
     "timeout": "seconds to wait for other nodes",
+    "optimizer": " | ".join(CHOICES["optimizer"]) + ", as in torch.optim",
+    "optimizer_momentum": "SGD's momentum (default: 0) or AdamW's beta1 (default: 0.9), below 1",
+    "weight_decay": "the optimizer's weight decay",
 }
 
 _STRING_OR_COMMENT = re.compile(r""""(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?|#.*""")

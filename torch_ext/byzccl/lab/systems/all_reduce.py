@@ -13,6 +13,7 @@ from byzccl.lab.systems.aggregator import check_rule
 from byzccl.lab.systems.byzantine import Liar
 from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.nodes import System
+from byzccl.lab.systems.optimizer import Optimizer
 from byzccl.lab.systems.requests import AllReduce, Kind, Record, Role
 from byzccl.options import CommunicatorOptions
 from byzccl.rule import core_rule
@@ -52,7 +53,7 @@ class RobustAllReduce(System):
         e, nodes = self.e, self.nodes
         lies = nodes.lies(number) and not adversary.on_messages(e.attack)
         liar = Liar(nodes, number, Kind.GRADIENT, (), len(nodes.honest_workers)) if lies else None
-        momentum, model = Momentum(e.momentum), start.clone()
+        momentum, optimizer, model = Momentum(e.momentum), Optimizer(e), start.clone()
         previous: torch.Tensor | None = None
         for step in range(e.steps):
             if liar is None:
@@ -64,5 +65,5 @@ class RobustAllReduce(System):
             result = yield AllReduce(sent, step, previous)
             if result is not None:
                 previous = result
-                model = model - e.lr_at(step) * result
+                model = optimizer.step(model, result, step)
             yield Record(step + 1, model)

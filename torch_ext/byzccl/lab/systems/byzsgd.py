@@ -3,7 +3,7 @@
 
     server   model of step t                    -> every worker
     worker   gradient at the median of models   -> every server
-    server   model - lr * rule(the first q gradients)
+    server   the optimizer's step along rule(the first q gradients)
     server   every T steps: model -> every server; the median of the first q models
 
 El-Mhamdi, Guerraoui, Guirguis, Hoang, Rouault, "Genuinely Distributed Byzantine Machine Learning",
@@ -23,6 +23,7 @@ from byzccl.lab.systems.byzantine import lying_server, lying_worker
 from byzccl.lab.systems.filters import Filters, is_gather
 from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.nodes import Nodes, System
+from byzccl.lab.systems.optimizer import Optimizer
 from byzccl.lab.systems.parameter_server import check_quorum, update, work
 from byzccl.lab.systems.requests import (
     Collect,
@@ -62,6 +63,11 @@ class ByzSgd(System):
             raise ValueError(
                 "filters belong to the synchronous variant: leave out quorum and server_quorum"
             )
+        if e.filters and (e.optimizer != "sgd" or e.optimizer_momentum or e.weight_decay):
+            raise ValueError(
+                "filters predict the steps of plain SGD: leave out optimizer, optimizer_momentum "
+                "and weight_decay"
+            )
         check_rule(e.rule_text, e.quorum or e.workers)
 
     def node(self, number: int, start: torch.Tensor) -> Role:
@@ -82,12 +88,12 @@ def serve(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
     to theirs.
     """
     e = nodes.experiment
-    aggregator, model = Aggregator(e.rule_text), start.clone()
+    aggregator, optimizer, model = Aggregator(e.rule_text), Optimizer(e), start.clone()
 
     def take(step: int) -> Part:
         nonlocal model
         yield from nodes.tell(number, Kind.MODEL, step, model, readers(nodes, number, step))
-        model = yield from update(nodes, aggregator, model, step)
+        model = yield from update(nodes, aggregator, optimizer, model, step)
         if is_gather(e, step + 1):
             yield from nodes.tell(number, Kind.CONTRACTION, step, model, nodes.servers)
             with suppress(Overtaken):  # This server then catches up at the next contraction.

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Gossip: every node has its own model and communicates only with its neighbours in a graph.
 
-    every node   half = model - lr * its own gradient
+    every node   half = the optimizer's step along its own gradient
     every node   half -> every neighbour
     every node   model = a robust mix of its own half and those of its neighbours
 
@@ -26,6 +26,7 @@ from byzccl.lab.systems.byzantine import LiarAmongNeighbours
 from byzccl.lab.systems.mixing import Mixer, check_mixing, is_of_gossip
 from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.nodes import Nodes, System
+from byzccl.lab.systems.optimizer import Optimizer
 from byzccl.lab.systems.parameter_server import check_quorum
 from byzccl.lab.systems.requests import (
     Collect,
@@ -89,12 +90,13 @@ class Peer:
         self.neighbours = found.neighbours[number]
         self.mixer = Mixer(self.e, found, number)
         self.momentum, self.model = Momentum(self.e.momentum), start.clone()
+        self.optimizer = Optimizer(self.e)
 
     def take(self, step: int) -> Part:
         gradient = yield from self.nodes.gradient(self.momentum, self.model, step)
         if self.e.learn:
             gradient = yield from self.agree(gradient, step)
-        half = self.model - self.e.lr_at(step) * gradient
+        half = self.optimizer.step(self.model, gradient, step)
         heard = yield from self.exchange(Kind.MODEL, step, half)
         self.model, left_out = self.mixer.mix(heard, step)
         yield Excluded(left_out)

@@ -3,7 +3,7 @@
 
 server   model of step t      -> every worker
 worker   gradient of step t   -> server
-server   model - lr * rule(the first q gradients)
+server   the optimizer's step along rule(the first q gradients)
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from byzccl.lab.systems.aggregator import Aggregator, check_rule
 from byzccl.lab.systems.byzantine import lying_worker
 from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.nodes import Nodes, System
+from byzccl.lab.systems.optimizer import Optimizer
 from byzccl.lab.systems.requests import Collect, Excluded, Heard, Kind, Part, Record, Role, follow
 
 
@@ -42,10 +43,10 @@ class ParameterServer(System):
         return work(self.nodes, number, self.read_model)
 
     def serve(self, model: torch.Tensor) -> Role:
-        aggregator = Aggregator(self.e.rule_text)
+        aggregator, optimizer = Aggregator(self.e.rule_text), Optimizer(self.e)
         for step in range(self.e.steps):
             yield from self.nodes.tell(0, Kind.MODEL, step, model, self.nodes.workers)
-            model = yield from update(self.nodes, aggregator, model, step)
+            model = yield from update(self.nodes, aggregator, optimizer, model, step)
             yield Record(step + 1, model)
 
     def read_model(self, step: int) -> Part:
@@ -53,7 +54,9 @@ class ParameterServer(System):
         return heard.rows[0]
 
 
-def update(nodes: Nodes, aggregator: Aggregator, model: torch.Tensor, step: int) -> Part:
+def update(
+    nodes: Nodes, aggregator: Aggregator, optimizer: Optimizer, model: torch.Tensor, step: int
+) -> Part:
     """A server's model after a step along the aggregate of the first gradients."""
     e = nodes.experiment
     q = e.quorum or e.workers
@@ -61,7 +64,7 @@ def update(nodes: Nodes, aggregator: Aggregator, model: torch.Tensor, step: int)
     heard: Heard = yield Collect(Kind.GRADIENT, step, nodes.workers, q, least)
     gradient, left_out = aggregator.combine(heard, step)
     yield Excluded(left_out)
-    return model if gradient is None else model - e.lr_at(step) * gradient
+    return model if gradient is None else optimizer.step(model, gradient, step)
 
 
 def work(nodes: Nodes, number: int, read_model: Callable[[int], Part]) -> Role:
