@@ -37,7 +37,11 @@ SYSTEMS = {
     "dissensus": replace(SMALL, system="gossip", rule="self_clip", attack="dissensus(scale=1)"),
     "sharded": replace(SMALL, system="sharded"),
     "ring, tamper": replace(SMALL, system="ring", rule="median", attack="tamper"),
-}
+    "a user's functions": replace(
+        SMALL, system="gossip", rule="lab_functions:noisy", attack="lab_functions:noisy",
+        optimizer="adamw", graph="ring",
+    ),
+}  # fmt: skip
 
 
 def run(e: Experiment) -> Outcome:

@@ -328,3 +328,51 @@ def test_optimizers_equal_those_of_torch(system, fields, kind, options):
 def test_a_bad_optimizer_is_refused(fields, message):
     with pytest.raises(ValueError, match=message):
         run(**fields)
+
+
+@pytest.mark.parametrize(
+    ("field", "function", "built_in"),
+    [
+        ("rule", "trimmed_mean", "trimmed_mean"),
+        ("rule", "centered_clipping", "centered_clipping(tau=1)"),
+        ("attack", "flip_in_place", "sign_flip(scale=2)"),
+        ("attack", "stale", "stale"),
+        ("attack", "optimal_alie", "optimal_alie"),
+    ],
+)
+@pytest.mark.parametrize("system", ONE_UPDATE, ids=lambda fields: fields["system"])
+def test_a_users_function_trains_as_the_equal_built_in_one(system, field, function, built_in):
+    fields = system | {"rule": "trimmed_mean"}
+    ours, theirs = (run(**fields | {field: t})[0] for t in (built_in, f"lab_functions:{function}"))
+    close(theirs[-1], ours[-1])
+
+
+def test_a_users_rule_knows_its_own_row_in_gossip():
+    ours, theirs = (run(system="gossip", rule=rule)[0] for rule in ("monna", "lab_functions:monna"))
+    close(theirs[-1], ours[-1])
+
+
+@pytest.mark.parametrize("field", ["rule", "attack"])
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        ("missing", "has no attribute 'missing'"),
+        ("needs_more", "may take .*f, .*'tau'"),
+        ("scalar", r"must return a tensor \[650\], got \[\]"),
+        ("values_and_indices", "must return a tensor .* got median"),
+        ("raises", "raised InvalidArgument"),
+        ("noisy(scale=2)", "module:function"),
+    ],
+)
+def test_a_users_mistake_is_an_error_and_no_result(field, function, message):
+    with pytest.raises(ValueError, match=message):
+        run(**{field: f"lab_functions:{function}"})
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"system": "sketched"}, {"system": "ring", "engine": "processes"}, {"attack": "optimal_ipm"}],
+)
+def test_a_users_rule_is_refused_where_the_core_would_call_it(fields):
+    with pytest.raises(ValueError, match="a rule of byzccl"):
+        run(rule="lab_functions:trimmed_mean", **fields)

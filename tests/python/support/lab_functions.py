@@ -1,7 +1,11 @@
 # SPDX-License-Identifier: MIT
 """What a user of the lab might name as module:function."""
 
+import numpy as np
+import torch
 from torch import nn
+
+import byzccl
 
 
 def partly_frozen(side, channels, classes):
@@ -11,3 +15,49 @@ def partly_frozen(side, channels, classes):
 
 def frozen(**sizes):
     return partly_frozen(**sizes).requires_grad_(False)
+
+
+def trimmed_mean(vectors, f):
+    return np.sort(vectors.double().numpy(), 0)[f:-f].mean(0)
+
+
+def monna(vectors, f, own):
+    return byzccl.aggregate(vectors, f"monna(f={f})", own=own)
+
+
+def centered_clipping(vectors, **known):
+    return byzccl.aggregate(vectors, "centered_clipping(tau=1)", previous=known["previous"])
+
+
+def flip_in_place(honest):
+    return honest.mul_(-2).mean(0)
+
+
+def stale(honest, rank, state):
+    own = honest[rank % len(honest)]
+    sent, state["last"] = state.get("last", own), own
+    return sent
+
+
+def optimal_alie(honest, n, f, rank, step, rule):
+    return byzccl.attack.craft(honest, "optimal_alie", n=n, f=f, rank=rank, step=step, rule=rule)
+
+
+def noisy(vectors):
+    return vectors.mean(0) + 0.01 * vectors.max() * torch.randn(vectors.size(1))
+
+
+def scalar(vectors):
+    return vectors.mean()
+
+
+def values_and_indices(vectors):
+    return vectors.median(0)
+
+
+def raises(vectors):
+    return byzccl.aggregate(vectors, "krum(f=100)")
+
+
+def needs_more(vectors, tau):
+    return vectors.clamp(-tau, tau).mean(0)

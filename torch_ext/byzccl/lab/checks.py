@@ -10,12 +10,13 @@ import torch
 from byzccl import attack as adversaries
 from byzccl._inputs import input_limits as limits
 from byzccl.lab import graph, partition
-from byzccl.lab.adversary import LABEL_FLIP
+from byzccl.lab.adversary import LABEL_FLIP, asks_rule
 from byzccl.lab.experiment import ALL_REDUCES, CHOICES, Experiment
-from byzccl.lab.named import form
+from byzccl.lab.named import form, is_function
 from byzccl.lab.systems import fault, system_of
 from byzccl.lab.systems.nodes import System
 from byzccl.lab.systems.requests import Collect, Heard
+from byzccl.lab.systems.user_function import ATTACK_KEYWORDS, RULE_KEYWORDS, UserFunction
 
 
 def checked(e: Experiment) -> Experiment:
@@ -53,6 +54,8 @@ def checked(e: Experiment) -> Experiment:
             raise ValueError(f"attack {text}: {error}") from None
     if e.server_attack == LABEL_FLIP:
         raise ValueError("servers have no labels to flip: give another server_attack")
+    if ":" in e.rule:
+        _check_rule_of_user(e)
     system = system_of(e)
     system.check()
     _try_liars(system)
@@ -70,8 +73,27 @@ def check_sizes(e: Experiment) -> None:
     limits.check_at_most("seed", e.seed, limits.MAX_SEED)
 
 
+def _check_rule_of_user(e: Experiment) -> None:
+    """Raises ValueError if the function is unusable, or if the C++ core would have to call it."""
+    if not is_function(e.rule):
+        raise ValueError(
+            f"rule {e.rule}: write module:function, without parameters or pre-aggregations"
+        )
+    UserFunction(e.rule, RULE_KEYWORDS)
+    if e.system == "sketched" or (e.system in ALL_REDUCES and e.engine == "processes"):
+        raise ValueError(
+            f"{e.system} with engine = {e.engine} needs a rule of byzccl, got {e.rule}: use "
+            "parameter_server, or ring with engine = simulated"
+        )
+    if asks_rule(e.attack):
+        raise ValueError(f"{e.attack} tries its vectors on a rule of byzccl, got {e.rule}")
+
+
 def _check_attack(text: str) -> None:
     """Raises ValueError if `text` is not an attack."""
+    if is_function(text):
+        UserFunction(text, ATTACK_KEYWORDS)
+        return
     if fault.is_fault(text):
         fault.parse(text)
         return
@@ -81,7 +103,7 @@ def _check_attack(text: str) -> None:
         except ValueError as error:
             if text.partition("(")[0] in {info.name for info in adversaries.attacks()}:
                 raise
-            own = ", ".join((LABEL_FLIP, *fault.FAULTS))
+            own = ", ".join((LABEL_FLIP, *fault.FAULTS, "module:function"))
             raise ValueError(f"{error}; the lab also has {own}") from None
 
 
@@ -89,9 +111,12 @@ def _try_liars(system: System) -> None:
     """Lets a lying worker and a lying server craft their first vector. Raises AttackFailed.
 
     The vectors are empty, because the model's size is unknown here and no attack refuses d = 0.
+    A user's attack might, so it is not tried.
     """
     nodes = system.nodes
     for node in filter(nodes.lies, nodes.byzantine_workers[-1:] + nodes.byzantine_servers[-1:]):
+        if is_function(nodes.attack_of(node)):
+            continue
         role = system.node(node, torch.zeros(0))
         if isinstance(wanted := next(role), Collect):
             with suppress(StopIteration):

@@ -34,11 +34,12 @@ HELP = {
     "graph": "gossip: complete, ring, torus, random(degree=4,seed=0), two_cliques, dumbbell, "
     "file:PATH",
     "rule": "text such as krum or nnm+krum(f=2); a rule written without parameters gets the "
-    "declared f; gossip also has metropolis, self_clip and self_clip(tau=1)",
+    "declared f; gossip also has metropolis, self_clip and self_clip(tau=1); or module:function",
     "f": "f as declared to the rule (default: the number of Byzantine workers)",
     "f_servers": "f as declared for servers (default: the number of Byzantine servers)",
     "attack": "what Byzantine workers do: none, label_flip, silent, crash(step=10), "
-    "slow(seconds=1), or text such as alie(z=1.5); python -m byzccl demo --help lists them",
+    "slow(seconds=1), module:function, or text such as alie(z=1.5); "
+    "python -m byzccl demo --help lists them",
     "server_attack": "what Byzantine servers do (default: as --attack)",
     "steps": "training steps",
     "seed": "seeds the model, the partition and everything random",

@@ -6,7 +6,7 @@ from __future__ import annotations
 import torch
 
 from byzccl.lab.adversary import on_messages, scale_of
-from byzccl.lab.experiment import Experiment
+from byzccl.lab.experiment import ALL_REDUCES, Experiment
 from byzccl.lab.systems.aggregator import Aggregator
 from byzccl.lab.systems.nodes import Nodes
 from byzccl.lab.systems.requests import AllReduce, Heard
@@ -21,6 +21,8 @@ class Reduction:
     def __init__(self, e: Experiment, nodes: Nodes) -> None:
         self.e, self.nodes = e, nodes
         self.waiting: dict[int, AllReduce] = {}
+        self.lies = {node: self.lies_told_to(node) for node in nodes.all if e.system in ALL_REDUCES}
+        self.aggregators = {lies: Aggregator(e) for lies in dict.fromkeys(self.lies.values())}
 
     def add(self, node: int, request: AllReduce) -> bool:
         """Adds a node's request. Returns whether all nodes have now made theirs."""
@@ -41,16 +43,11 @@ class Reduction:
         nodes = tuple(sorted(wanted))
         rows = torch.stack([wanted[node].vector for node in nodes])
         step = wanted[nodes[0]].step
-        results, excluded = {}, {}
-        done: dict[object, tuple[torch.Tensor | None, tuple[int, ...]]] = {}
-        for node in nodes:
-            lies, previous = self.lies_told_to(node), wanted[node].previous
-            key = lies, id(previous)  # Nodes that shared the last aggregate hold the same tensor.
-            if key not in done:
-                heard = Heard(nodes, self.altered(rows, lies))
-                done[key] = Aggregator(self.e.rule_text, previous).combine(heard, step)
-            results[node], excluded[node] = done[key]
-        return results, excluded[0]
+        done = {
+            lies: aggregator.combine(Heard(nodes, self.altered(rows, lies)), step)
+            for lies, aggregator in self.aggregators.items()
+        }
+        return {node: done[self.lies[node]][0] for node in nodes}, done[self.lies[0]][1]
 
     def lies_told_to(self, node: int) -> tuple[int, ...]:
         """How often each node's vector is altered before it reaches `node` in the ring.

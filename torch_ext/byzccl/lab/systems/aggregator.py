@@ -6,7 +6,10 @@ from __future__ import annotations
 import torch
 
 from byzccl.errors import InvalidArgument
+from byzccl.lab.experiment import Experiment
+from byzccl.lab.named import is_function
 from byzccl.lab.systems.requests import Heard, QuorumLost
+from byzccl.lab.systems.user_function import RULE_KEYWORDS, UserFunction
 from byzccl.local import aggregate, explain
 from byzccl.rule import core_rule
 
@@ -14,18 +17,26 @@ from byzccl.rule import core_rule
 class Aggregator:
     """One node's rule, over the steps of a run."""
 
-    def __init__(self, rule: str, previous: torch.Tensor | None = None) -> None:
-        self.rule, self.previous = rule, previous
+    def __init__(self, e: Experiment) -> None:
+        self.e, self.rule = e, e.rule_text
+        self.previous: torch.Tensor | None = None
+        self.function = UserFunction(e.rule, RULE_KEYWORDS) if is_function(e.rule) else None
 
     def combine(
         self, heard: Heard, step: int, own: int | None = None
     ) -> tuple[torch.Tensor | None, tuple[int, ...]]:
         """The aggregate [d], or None where the rule fails closed, and the nodes without weight.
 
-        Raises QuorumLost if there are too few rows for the rule.
+        Raises QuorumLost if there are too few rows for the rule, and ValueError if a user's fails.
         """
         rows = heard.rows
         previous = self.previous
+        if self.function is not None:
+            self.previous = self.function(
+                rows, (self.e.seed, step), f=self.e.declared_f, step=step, own=own,
+                previous=previous,
+            )  # fmt: skip
+            return self.previous, ()
         try:
             report = explain(rows, self.rule, own=own, step=step, previous=previous)
         except InvalidArgument as error:
@@ -42,6 +53,8 @@ class Aggregator:
 
 def check_rule(rule: str, rows: int) -> None:
     """Raises InvalidArgument if `rule` cannot take so many rows: its message has the bound."""
+    if is_function(rule):
+        return
     try:
         core_rule(rule).plan(rows)
     except InvalidArgument as error:

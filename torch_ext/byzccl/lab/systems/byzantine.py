@@ -7,16 +7,19 @@ q honest vectors; otherwise it would be last and miss every quorum.
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 
 from byzccl import attack as adversaries
-from byzccl.errors import InvalidArgument
 from byzccl.lab import adversary
 from byzccl.lab.graph import Graph
+from byzccl.lab.named import is_function
 from byzccl.lab.systems.filters import is_gather
 from byzccl.lab.systems.mixing import is_of_gossip
 from byzccl.lab.systems.nodes import Nodes
 from byzccl.lab.systems.requests import Collect, Heard, Kind, Overtaken, Part, Publish, Role, follow
+from byzccl.lab.systems.user_function import ATTACK_KEYWORDS, UserFunction
 
 
 class AttackFailed(ValueError):
@@ -35,25 +38,30 @@ class Liar:
         self.f = len(self.peers) - len(self.honest)
         text = nodes.attack_of(node)
         # The receivers' rule, which some attacks test their vectors against. byzccl does not
-        # have the rules that are specific to gossip.
+        # have the rules that are specific to gossip, nor a user's.
         rule = e.rule_text if worker else f"median(f={e.declared_f_servers})"
-        self.rule = None if is_of_gossip(rule) else rule
+        self.rule = None if is_of_gossip(rule) or is_function(rule) else rule
         # An attack on messages alters an honest vector on its way to some of the receivers.
         self.alters = adversary.on_messages(text)
-        self.text, self.attack = text, adversaries.Adversary("none" if self.alters else text)
+        self.text, self.seed = text, e.seed
+        self.function = UserFunction(text, ATTACK_KEYWORDS) if is_function(text) else None
+        self.attack = adversaries.Adversary("none" if self.alters or self.function else text)
 
     def crafted(self, step: int) -> Part:
         """The attack's vector for the step. Raises Overtaken and AttackFailed."""
         heard: Heard = yield Collect(self.kind.seen, step, self.honest, self.q, 1)
+        known: dict[str, Any] = {
+            "n": len(self.peers), "f": self.f, "rank": self.peers.index(self.node), "step": step,
+            "rule": self.rule,
+        }  # fmt: skip
         try:
-            return self.attack.craft(
-                heard.rows, n=len(self.peers), f=self.f, rank=self.peers.index(self.node),
-                step=step, rule=self.rule,
-            )  # fmt: skip
-        except InvalidArgument as error:
+            if self.function is not None:
+                return self.function(heard.rows, (self.seed, step, self.node, self.kind), **known)
+            return self.attack.craft(heard.rows, **known)
+        except ValueError as error:
             if len(heard.nodes) < self.q:  # The others have left this step, so only it is lost.
                 raise Overtaken(step + 1) from None
-            raise AttackFailed(f"attack {self.text} on {self.q} honest vectors: {error}") from None
+            raise AttackFailed(f"attack {self.text} on {self.q} honest vectors: {error}") from error
 
     def lie(self, step: int) -> Part:
         """Crafts the step's vector and sends it. Raises Overtaken."""
@@ -74,7 +82,7 @@ class LiarAmongNeighbours(Liar):
     def __init__(self, nodes: Nodes, node: int, kind: Kind, found: Graph) -> None:
         e, to = nodes.experiment, found.neighbours[node]
         self.found, self.weights = found, found.weights()
-        self.each = e.attack.startswith("dissensus")
+        self.each = e.attack.startswith("dissensus") and not is_function(e.attack)
         q = len(nodes.honest_workers)
         # It hurries only if a neighbour can go on without it. dissensus needs every vector.
         if e.quorum and not self.each and any(len(found.neighbours[k]) > e.quorum for k in to):

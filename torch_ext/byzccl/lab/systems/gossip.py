@@ -90,7 +90,7 @@ class Peer:
         self.neighbours = found.neighbours[number]
         self.mixer = Mixer(self.e, found, number)
         self.momentum, self.model = Momentum(self.e.momentum), start.clone()
-        self.optimizer = Optimizer(self.e)
+        self.aggregator, self.optimizer = Aggregator(self.e), Optimizer(self.e)
 
     def take(self, step: int) -> Part:
         gradient = yield from self.nodes.gradient(self.momentum, self.model, step)
@@ -114,7 +114,8 @@ class Peer:
 
     def agree(self, gradient: torch.Tensor, step: int) -> Part:
         """LEARN: the aggregate of gradients, then rounds in which neighbours agree on it."""
-        aggregator = Aggregator(self.e.rule_text)
+        aggregator = self.aggregator
+        aggregator.previous = None  # Each step's agreement starts anew.
         heard = yield from self.exchange(Kind.GRADIENT, step, gradient)
         result, _ = aggregator.combine(heard, step, heard.nodes.index(self.number))
         for turn in range(rounds_of(step)):

@@ -28,7 +28,7 @@ class Mixer:
     def __init__(self, e: Experiment, graph: Graph, node: int) -> None:
         self.e, self.node = e, node
         self.weights = graph.weights()[node]
-        self.aggregator = None if is_of_gossip(e.rule) else Aggregator(e.rule_text)
+        self.aggregator = None if is_of_gossip(e.rule) else Aggregator(e)
         self.tau = tau_of(e.rule)
 
     def mix(self, heard: Heard, step: int) -> tuple[torch.Tensor, tuple[int, ...]]:

@@ -55,7 +55,7 @@ class Nodes:
     def steps_of(self, node: int) -> float:
         """The number of steps in which the node does the work of an honest one."""
         text, steps = self.attack_of(node), self.experiment.steps
-        if text.startswith("crash"):
+        if is_fault(text) and text.startswith("crash"):
             return min(steps, parse(text)[1])
         return 0 if self.lies(node) else steps
 
