@@ -10,7 +10,7 @@ from byzccl.lab import named
 from byzccl.lab.data import CLASSES
 from byzccl.lab.resnet import resnet18
 
-MODELS = ("cnn", "mlp", "logistic", "resnet18")
+MODELS = ("cnn", "mlp", "logistic", "resnet18", "strided_cnn")
 
 
 def build(name: str, side: int, seed: int, channels: int = 1, classes: int = CLASSES) -> nn.Module:
@@ -40,6 +40,17 @@ def build(name: str, side: int, seed: int, channels: int = 1, classes: int = CLA
             nn.Linear(16 * pooled * pooled, 64),
             nn.ReLU(),
             nn.Linear(64, classes),
+        )
+    if name == "strided_cnn":
+        return nn.Sequential(
+            nn.Conv2d(channels, 16, 3, stride=2, padding=1, bias=False),
+            nn.BatchNorm2d(16, track_running_stats=False),
+            nn.ReLU(),
+            nn.Conv2d(16, 32, 3, stride=2, padding=1, bias=False),
+            nn.BatchNorm2d(32, track_running_stats=False),
+            nn.ReLU(),
+            nn.Flatten(),
+            nn.Linear(32 * ((side + 3) // 4) ** 2, classes),
         )
     pixels = channels * side * side
     if name == "mlp":
