@@ -37,6 +37,10 @@ SYSTEMS = {
     "dissensus": replace(SMALL, system="gossip", rule="self_clip", attack="dissensus(scale=1)"),
     "sharded": replace(SMALL, system="sharded"),
     "ring, tamper": replace(SMALL, system="ring", rule="median", attack="tamper"),
+    "ring, history": replace(
+        SMALL, system="ring", rule="median", history=True, attack="alie(z=1.5)", steps=20,
+        momentum=0.0, optimizer_momentum=0.9,
+    ),
     "a user's functions": replace(
         SMALL, system="gossip", rule="lab_functions:noisy", attack="lab_functions:noisy",
         optimizer="adamw", graph="ring",
@@ -186,3 +190,9 @@ def test_the_launcher_names_the_rank_that_failed_unless_it_may_fail(capsys) -> N
         call((0, True), needs_all=False)
     seen.clear()
     assert call((1, True), needs_all=False) == 7 and seen == [(3, 0.5)]
+
+
+def test_the_history_of_sharded_leaves_out_only_the_attacker():
+    e = replace(SYSTEMS["ring, history"], system="sharded", steps=30)
+    outcome = run(e)
+    assert outcome.failed is None and set(outcome.excluded) == {3}

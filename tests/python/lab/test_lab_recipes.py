@@ -74,10 +74,10 @@ def test_overheads_are_reported_against_plain_sgd() -> None:
     assert throughput.rows[0][2].text == "+0 %"
 
 
-def test_contraction_has_a_row_for_each_variant_with_the_attackers_setting() -> None:
+def test_contraction_has_a_row_for_each_synchronous_variant_with_the_attackers_setting() -> None:
     convergence, _ = contraction.tables(made_up("contraction"))
-    assert sum(row[0].text.endswith('against="attackers"') for row in convergence.rows) == 4
-    defended = {e.rule for e in contraction.RECIPE.runs if e.momentum}
+    assert sum(row[0].text.endswith('against="attackers"') for row in convergence.rows) == 2
+    defended = {e.rule for e in contraction.RECIPE.runs if e.history}
     assert len(defended) == 1 and defended.pop().endswith("(f=3)")
 
 
@@ -86,10 +86,19 @@ def test_against_runs_the_setting_of_the_core(threat: str) -> None:
     e = against.SETTINGS[f'against="{threat}"']
     setting = _C.setting_against(threat, e.workers)
     assert (e.rule_text, e.momentum) == (setting["rule"], setting["momentum"])
+    assert e.history == (threat == "attackers")
+
+
+def test_resist_has_each_rule_with_and_without_the_history():
+    (table,) = RECIPES["resist"].tables(made_up("resist"))
+    assert [row[0].text for row in table.rows] == [
+        "mean", "krum", "krum with history", "brute", "brute with history", "bulyan",
+        "bulyan with history", 'against="attackers"',
+    ]  # fmt: skip
 
 
 @pytest.mark.parametrize("quick", [False, True])
-def test_against_fills_every_cell_although_its_tables_share_runs(quick: bool) -> None:
+def test_against_fills_every_cell(quick: bool) -> None:
     outcome = {"accuracy": 0.5, "failed": None}
     results = [Result(asdict(e), outcome) for e in against.RECIPE.experiments(quick)]
     iid, skewed, rivals = against.tables(results)

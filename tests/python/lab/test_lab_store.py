@@ -15,7 +15,7 @@ from byzccl.lab.experiment import Experiment
 from byzccl.lab.store import FORMAT, Store, key_of
 
 FORK = multiprocessing.get_context("fork")
-SETTINGS = {"rule": "krum", "f": 2, "server_attack": None, "lr": 0.1}
+SETTINGS = dataclasses.asdict(Experiment(rule="krum", f=2))
 OUTCOME = {"accuracy": 0.5, "curve": [[0, 0.0, 0.1], [10, 1.5, 0.5]], "spread": [0.0]}
 
 

@@ -376,3 +376,37 @@ def test_a_users_mistake_is_an_error_and_no_result(field, function, message):
 def test_a_users_rule_is_refused_where_the_core_would_call_it(fields):
     with pytest.raises(ValueError, match="a rule of byzccl"):
         run(rule="lab_functions:trimmed_mean", **fields)
+
+
+@pytest.mark.parametrize("rule", ["mda", "median"])
+@pytest.mark.parametrize("system", ONE_UPDATE[:3], ids=lambda fields: fields["system"])
+def test_the_history_leaves_out_a_bias_that_passes_the_rule(system, rule):
+    fields = system | {"rule": rule, "attack": "alie(z=0.8)", "momentum": 0.0, "steps": 60}
+    _, plain, setup = run(**fields)
+    _, filtered, _ = run(**fields, history=True)
+    for node in setup.nodes.byzantine_workers:
+        half = setup.system.decisions_on(node) / 2
+        assert plain.excluded.get(node, 0) < half < filtered.excluded[node]
+
+
+def test_a_server_with_the_history_continues_without_crashed_workers():
+    models, outcome, _ = run(history=True, attack="crash(step=0)")
+    close(models[-1], run(rule="mean", attack="crash(step=0)")[0][-1])
+    assert outcome.excluded == {6: 4, 7: 4}
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"system": "gossip"}, "got gossip"),
+        ({"system": "sketched"}, "got sketched"),
+        ({"system": "sharded"}, "leave out exact"),
+        ({"quorum": 5}, "leave out quorum"),
+        ({"rule": "mean"}, "a rule with an f"),
+        ({"rule": "centered_clipping(f=2,tau=1)"}, "previous result"),
+        ({"rule": "lab_functions:trimmed_mean"}, "a rule of byzccl"),
+    ],
+)
+def test_the_history_is_refused_where_it_cannot_work(fields, message):
+    with pytest.raises(ValueError, match=message):
+        run(history=True, **fields)

@@ -17,6 +17,7 @@ from byzccl.lab.systems import fault, system_of
 from byzccl.lab.systems.nodes import System
 from byzccl.lab.systems.requests import Collect, Heard
 from byzccl.lab.systems.user_function import ATTACK_KEYWORDS, RULE_KEYWORDS, UserFunction
+from byzccl.rule import core_rule
 
 
 def checked(e: Experiment) -> Experiment:
@@ -56,6 +57,8 @@ def checked(e: Experiment) -> Experiment:
         raise ValueError("servers have no labels to flip: give another server_attack")
     if ":" in e.rule:
         _check_rule_of_user(e)
+    if e.history:
+        _check_history(e)
     system = system_of(e)
     system.check()
     _try_liars(system)
@@ -87,6 +90,27 @@ def _check_rule_of_user(e: Experiment) -> None:
         )
     if asks_rule(e.attack):
         raise ValueError(f"{e.attack} tries its vectors on a rule of byzccl, got {e.rule}")
+
+
+def _check_history(e: Experiment) -> None:
+    if e.system in ("gossip", "sketched"):
+        raise ValueError(
+            f"history is for parameter_server, byzsgd, ring and sharded, got {e.system}"
+        )
+    if e.quorum is not None:
+        raise ValueError("history compares all workers in every step: leave out quorum")
+    if is_function(e.rule):
+        raise ValueError(f"history needs a rule of byzccl, got {e.rule}")
+    name, parameters = core_rule(e.rule_text).terms[-1]
+    if "f" not in parameters:
+        raise ValueError(f"history needs a rule with an f, got {e.rule}")
+    if name == "centered_clipping":
+        raise ValueError("history does not give centered_clipping its previous result in the lab")
+    if e.exact and e.system == "sharded":
+        raise ValueError(
+            "the simulated engine sketches whole histories, so it cannot give the bits of "
+            "sharded: leave out exact, or use ring"
+        )
 
 
 def _check_attack(text: str) -> None:

@@ -90,6 +90,7 @@ class Experiment:
     optimizer: str = "sgd"  # of each node that holds a model
     optimizer_momentum: float | None = None  # SGD's momentum (default 0) or AdamW's beta1 (0.9)
     weight_decay: float = 0.0
+    history: bool = False  # each receiver puts a byzccl.HistoryFilter in front of the rule
 
     @property
     def declared_f(self) -> int:

@@ -66,6 +66,7 @@ HELP = {
     "optimizer": " | ".join(CHOICES["optimizer"]) + ", as in torch.optim",
     "optimizer_momentum": "SGD's momentum (default: 0) or AdamW's beta1 (default: 0.9), below 1",
     "weight_decay": "the optimizer's weight decay",
+    "history": "leave out the workers whose history of gradients is an outlier, before the rule",
 }
 
 _STRING_OR_COMMENT = re.compile(r""""(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?|#.*""")

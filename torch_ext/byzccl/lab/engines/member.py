@@ -21,6 +21,7 @@ from byzccl.lab.engines.setup import Setup
 from byzccl.lab.engines.snapshots import Snapshots
 from byzccl.lab.experiment import ALL_REDUCES
 from byzccl.lab.outcome import Outcome, Progress
+from byzccl.lab.systems.aggregator import history_filter_of, rows_without_weight
 from byzccl.lab.systems.byzantine import AttackFailed
 from byzccl.lab.systems.requests import (
     AllReduce,
@@ -49,6 +50,7 @@ class Member:
         self.number = dist.get_rank()
         self.node = Node(count=setup.start.numel(), kinds=len(Kind), timeout=self.e.timeout)
         self.communicator = self._communicator()
+        self.history_filter = history_filter_of(self.e)
         workers = setup.nodes.workers
         self.learner = setup.learner(self.number) if self.number in workers else None
         self.history = History(self.e.steps)
@@ -164,7 +166,9 @@ class Member:
         vector = request.vector.detach().clone()
         before = self.communicator.bytes_sent
         try:
-            pending = self.communicator.all_reduce(vector, self.e.rule_text, request.previous)
+            pending = self.communicator.all_reduce(
+                vector, self.e.rule_text, request.previous, history=self.history_filter
+            )
             pending.wait()
             report = pending.report()
         except TransportError as error:
@@ -172,7 +176,7 @@ class Member:
         if self.setup.nodes.is_honest(self.number):
             self.account.bytes_sent += self.communicator.bytes_sent - before
         if self.number == 0:
-            self.account.exclude(node for node, weight in enumerate(report.weights) if weight == 0)
+            self.account.exclude(rows_without_weight(report))
         return None if report.failed else vector
 
     def close(self) -> None:

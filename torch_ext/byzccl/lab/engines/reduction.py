@@ -22,7 +22,9 @@ class Reduction:
         self.e, self.nodes = e, nodes
         self.waiting: dict[int, AllReduce] = {}
         self.lies = {node: self.lies_told_to(node) for node in nodes.all if e.system in ALL_REDUCES}
-        self.aggregators = {lies: Aggregator(e) for lies in dict.fromkeys(self.lies.values())}
+        self.aggregators = {
+            lies: Aggregator(e, nodes.all) for lies in dict.fromkeys(self.lies.values())
+        }
 
     def add(self, node: int, request: AllReduce) -> bool:
         """Adds a node's request. Returns whether all nodes have now made theirs."""

@@ -20,10 +20,12 @@ RIVALS = ["geometric_median", "nnm+geometric_median", "arc+nnm+geometric_median"
 
 
 def with_setting(e: Experiment, threat: str) -> Experiment:
-    """Returns `e` with the rule and the momentum of `against=threat`, for the f of `e`."""
+    """Returns `e` with the rule and the history filter of `against=threat`, for the f of `e`."""
     # The core chooses f = n // 4, so this many ranks give the rule the experiment's f.
     setting = _C.setting_against(threat, 4 * e.declared_f)
-    return replace(e, rule=setting["rule"], momentum=setting["momentum"])
+    return replace(
+        e, rule=setting["rule"], momentum=setting["momentum"], history=setting["history"]
+    )
 
 
 SETTINGS = {"mean": BASE} | {
@@ -42,15 +44,14 @@ RIVAL_RUNS = grid(
 
 def run_of(result: Result) -> Experiment:
     """The run of this recipe that a result repeats, with another seed or under --quick."""
-    varied = ("rule", "momentum", "partition", "attack")
+    varied = ("rule", "momentum", "history", "partition", "attack")
     return replace(BASE, **{name: result.settings[name] for name in varied})
 
 
 def tables(results: list[Result]) -> list[Table]:
     settings = [r for r in results if run_of(r) in SETTING_RUNS]
     rivals = [r for r in results if run_of(r) in RIVAL_RUNS]
-    rivals.sort(key=lambda r: RIVAL_RUNS.index(run_of(r)))
-    note = "Only the rule and the momentum of a setting are simulated, on exact distances."
+    note = "Only the rule and the history filter of a setting are simulated."
     return [
         *(
             pivot(
@@ -70,7 +71,7 @@ RECIPE = Recipe(
     name="against",
     title="The settings of against=",
     question="What does each setting keep under attack, and has another rule a better worst case?",
-    runs=list(dict.fromkeys([*SETTING_RUNS, *RIVAL_RUNS])),
+    runs=[*SETTING_RUNS, *RIVAL_RUNS],
     tables=tables,
     source="The sources of arc, nnm, caf and the geometric median are in the rule catalogue. No "
     "published figure is compared.",

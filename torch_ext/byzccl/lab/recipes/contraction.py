@@ -112,7 +112,8 @@ def _rate(results: list[Result]) -> float:
 def _runs() -> list[Experiment]:
     simulated = variants("simulated", 150, 0.1)
     attacked = [replace(e, **ATTACKED) for e in simulated[1:]]  # type: ignore[arg-type]
-    defended = [with_setting(e, "attackers") for e in attacked]
+    # The history filter compares all workers in every step, so it cannot follow a quorum.
+    defended = [with_setting(e, "attackers") for e in attacked if not e.quorum]
     return [*simulated, *attacked, *defended, *variants("processes", 60, 0.0)]
 
 

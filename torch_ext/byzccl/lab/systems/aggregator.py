@@ -6,21 +6,25 @@ from __future__ import annotations
 import torch
 
 from byzccl.errors import InvalidArgument
+from byzccl.history import HistoryFilter
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.named import is_function
 from byzccl.lab.systems.requests import Heard, QuorumLost
 from byzccl.lab.systems.user_function import RULE_KEYWORDS, UserFunction
 from byzccl.local import aggregate, explain
+from byzccl.report import Report
 from byzccl.rule import core_rule
 
 
 class Aggregator:
     """One node's rule, over the steps of a run."""
 
-    def __init__(self, e: Experiment) -> None:
+    def __init__(self, e: Experiment, senders: tuple[int, ...] = ()) -> None:
+        """`senders` are the nodes whose histories are kept, if the experiment has the filter."""
         self.e, self.rule = e, e.rule_text
         self.previous: torch.Tensor | None = None
         self.function = UserFunction(e.rule, RULE_KEYWORDS) if is_function(e.rule) else None
+        self.senders, self.history_filter = senders, history_filter_of(e)
 
     def combine(
         self, heard: Heard, step: int, own: int | None = None
@@ -29,6 +33,8 @@ class Aggregator:
 
         Raises QuorumLost if there are too few rows for the rule, and ValueError if a user's fails.
         """
+        if self.history_filter is not None:
+            return self._filtered(self.history_filter, heard, step)
         rows = heard.rows
         previous = self.previous
         if self.function is not None:
@@ -45,10 +51,32 @@ class Aggregator:
             return None, ()
         result = aggregate(rows, self.rule, own=own, step=step, previous=previous)
         self.previous = result
-        left_out = tuple(
-            node for node, weight in zip(heard.nodes, report.weights, strict=False) if weight == 0
-        )
-        return result, left_out
+        return result, _without_weight(heard.nodes, report)
+
+    def _filtered(
+        self, history: HistoryFilter, heard: Heard, step: int
+    ) -> tuple[torch.Tensor | None, tuple[int, ...]]:
+        # A history belongs to a row, so a silent sender keeps its row, as one of the f broken ones.
+        rows = heard.rows.new_full((len(self.senders), heard.rows.size(1)), torch.nan)
+        rows[[self.senders.index(node) for node in heard.nodes]] = heard.rows
+        result = history.aggregate(rows, self.rule, step)
+        report = history.report
+        assert report is not None
+        return (None, ()) if report.failed else (result, _without_weight(self.senders, report))
+
+
+def _without_weight(nodes: tuple[int, ...], report: Report) -> tuple[int, ...]:
+    return tuple(nodes[row] for row in rows_without_weight(report))
+
+
+def rows_without_weight(report: Report) -> list[int]:
+    """Rules that decide for each coordinate report no weights, but their filter still counts."""
+    return sorted({*report.filtered, *(k for k, w in enumerate(report.weights) if w == 0)})
+
+
+def history_filter_of(e: Experiment) -> HistoryFilter | None:
+    """A new filter for one receiver, if the experiment has one."""
+    return HistoryFilter(seed=e.seed) if e.history else None
 
 
 def check_rule(rule: str, rows: int) -> None:

@@ -88,7 +88,7 @@ def serve(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
     to theirs.
     """
     e = nodes.experiment
-    aggregator, optimizer, model = Aggregator(e), Optimizer(e), start.clone()
+    aggregator, optimizer, model = Aggregator(e, nodes.workers), Optimizer(e), start.clone()
 
     def take(step: int) -> Part:
         nonlocal model

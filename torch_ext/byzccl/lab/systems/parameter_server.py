@@ -43,7 +43,7 @@ class ParameterServer(System):
         return work(self.nodes, number, self.read_model)
 
     def serve(self, model: torch.Tensor) -> Role:
-        aggregator, optimizer = Aggregator(self.e), Optimizer(self.e)
+        aggregator, optimizer = Aggregator(self.e, self.nodes.workers), Optimizer(self.e)
         for step in range(self.e.steps):
             yield from self.nodes.tell(0, Kind.MODEL, step, model, self.nodes.workers)
             model = yield from update(self.nodes, aggregator, optimizer, model, step)
