@@ -12,7 +12,7 @@ from byzccl.lab.results import done, grouped, mean_of
 from byzccl.lab.store import STORE, Store
 from byzccl.lab.sweep import sweep
 
-_VARIED = ("rule", "momentum", "partition", "attack")
+_VARIED = ("rule", "momentum", "partition", "attack", "history")
 
 
 def accuracy(recipe: str, short: int) -> Iterator[Row]:
@@ -27,4 +27,5 @@ def accuracy(recipe: str, short: int) -> Iterator[Row]:
     for runs in grouped(results, lambda result: result.without(["seed"])).values():
         mean, row = mean_of(runs), {name: runs[0].settings[name] for name in _VARIED}
         variant = "{rule}, momentum {momentum:g}, {partition}, {attack}".format(**row)
+        variant += ", history" if row["history"] else ""
         yield {"variant": variant, **row, "percent": 100 * mean.value, "sd": 100 * mean.deviation}

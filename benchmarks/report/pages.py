@@ -51,3 +51,4 @@ def write() -> None:
     images = ROOT / "docs" / "images"
     pictures.draw_trace(read(STORED / "trace.json").rows, images / "step_trace.png")
     pictures.draw_faults(read(STORED / "gpt_faults.json").rows, images / "gpt_faults.png")
+    pictures.draw_defences(read(STORED / "accuracy.json").rows, images / "defences.png")

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
 from benchmarks.harness.results import Row, where
-from benchmarks.report.summaries import PLAIN, ROBUST, descriptions
+from benchmarks.report.summaries import PLAIN, ROBUST, defences, descriptions
 
 Spans = list[tuple[str, int, float, float]]
 
@@ -115,4 +115,29 @@ def draw_faults(rows: list[Row], path: Path) -> None:
         axes.spines[["top", "right", "left"]].set_visible(False)
         axes.tick_params(left=False)
     figure.suptitle(f"A small GPT in which one of four ranks is faulty after step {steps // 2}")
+    figure.savefig(path, dpi=100)
+
+
+def draw_defences(rows: list[Row], path: Path) -> None:
+    """Draws the accuracy of each defence in the recipe resist, unattacked and at its worst."""
+    rows = defences(rows)
+    labels = list(dict.fromkeys(row["label"] for row in rows))
+    figure = Figure(figsize=(10, 4.2), layout="constrained")
+    healthy, attacked = figure.subplots(1, 2, sharex=True, sharey=True)
+    for line, label in enumerate(labels):
+        clean, *attacks = where(rows, label=label)
+        worst = min(attacks, key=lambda row: row["percent"])
+        colour = "#0072b2" if clean["history"] else "#e69f00"
+        for axes, row in ((healthy, clean), (attacked, worst)):
+            bar = axes.barh(line, row["percent"], 0.7, xerr=row["sd"], color=colour)
+            axes.bar_label(bar, fmt="%.1f", padding=4)
+    healthy.set_yticks(range(len(labels)), [label.strip("`") for label in labels])
+    healthy.invert_yaxis()
+    for axes, title in ((healthy, "Without an attack"), (attacked, "Under its worst attack")):
+        axes.set_title(title, loc="left")
+        axes.set_xlim(0, 100)
+        axes.set_xlabel("test accuracy in percent (± standard deviation)")
+        axes.spines[["top", "right", "left"]].set_visible(False)
+        axes.tick_params(left=False)
+    figure.suptitle("A CNN in a ring of 11 ranks, of which 2 attack. Blue uses the history filter.")
     figure.savefig(path, dpi=100)

@@ -181,28 +181,39 @@ def _accuracy(found: Sequence[Row]) -> str:
 def accuracy_against(rows: list[Row]) -> str:
     """The recipe lists the settings first, and they alone have runs without an attack."""
     rows = where(rows, recipe="against")
-    clean = dict.fromkeys((row["rule"], row["momentum"]) for row in where(rows, attack="none"))
+    clean = dict.fromkeys((row["rule"], row["history"]) for row in where(rows, attack="none"))
     names = dict(zip(clean, ("mean", '`"faults"`', '`"attackers"`'), strict=True))
     shown = [
         row | {"column": f"{data}: {name}"}
         for data, partition in (("IID", "iid"), ("skewed", _SKEWED))
-        for (rule, momentum), name in names.items()
-        for row in where(rows, partition=partition, rule=rule, momentum=momentum)
+        for (rule, history), name in names.items()
+        for row in where(rows, partition=partition, rule=rule, history=history)
     ]
     return pivot(shown, "`{attack}`", "{column}", _accuracy)
 
 
 def accuracy_rivals(rows: list[Row]) -> str:
-    rows = where(rows, recipe="against", partition=_SKEWED)
+    rows = where(rows, recipe="against", partition=_SKEWED, history=False)
     compared = {(row["rule"], row["attack"]) for row in where(rows, momentum=0.9)}
     shown = [row for row in rows if (row["rule"], row["attack"]) in compared]
     shown.sort(key=lambda row: (row["momentum"], row["rule"]))
     return pivot(shown, "`{rule}`", "momentum {momentum:g}", _accuracy)
 
 
-def accuracy_resist(rows: list[Row]) -> str:
+def defences(rows: list[Row]) -> list[Row]:
+    """The rows of the recipe resist, each with a `label`. It lists the attackers' setting last."""
     rows = where(rows, recipe="resist")
-    return pivot(rows, "`{attack}`", "{rule}", lambda found: f"{found[0]['percent']:.1f}")
+
+    def label(row: Row) -> str:
+        if row["rule"] == rows[-1]["rule"]:
+            return '`against="attackers"`'
+        return str(row["rule"]).capitalize() + (" with history" if row["history"] else "")
+
+    return [row | {"label": label(row)} for row in rows]
+
+
+def accuracy_resist(rows: list[Row]) -> str:
+    return pivot(defences(rows), "{label}", "`{attack}`", _accuracy)
 
 
 def accuracy_heterogeneity(rows: list[Row]) -> str:
