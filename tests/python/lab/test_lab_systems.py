@@ -12,6 +12,7 @@ import torch
 import byzccl
 import ranks
 from byzccl.lab.checks import checked
+from byzccl.lab.demo.runs import fit
 from byzccl.lab.engines.setup import Setup
 from byzccl.lab.engines.simulated import Simulation
 from byzccl.lab.experiment import Experiment
@@ -253,3 +254,159 @@ def test_a_worker_has_the_momentum_of_robustify() -> None:
                 close(sent, layer.weight.grad)
 
     ranks.run(2, body)
+
+
+@pytest.mark.parametrize(("alias", "rule"), [("brute", "mda"), ("nnm+Brute", "nnm+mda")])
+def test_an_alias_gets_the_declared_f(alias, rule):
+    assert torch.equal(run(rule=alias)[0][-1][0], run(rule=rule)[0][-1][0])
+
+
+def test_the_demo_fits_f_to_an_alias():
+    assert fit("brute", 4, 2) == ("brute(f=1)", 1)
+
+
+@pytest.mark.parametrize("exact", [False, True])
+def test_frozen_layers_are_neither_trained_nor_sent(exact):
+    models, outcome, setup = run(
+        model="lab_functions:partly_frozen", rule="mean", workers=2, byzantine=0, momentum=0.0,
+        exact=exact,
+    )  # fmt: skip
+    module = setup.task.module
+    optimizer = torch.optim.SGD(module.parameters(), setup.e.lr)
+    for step in range(setup.e.steps):
+        optimizer.zero_grad()
+        for node in setup.nodes.workers:
+            images, labels = setup.learner(node).batch(step, 0)
+            (torch.nn.functional.cross_entropy(module(images), labels) / 2).backward()
+        optimizer.step()
+    head = torch.nn.utils.parameters_to_vector(module[-1].parameters())
+    close(models[-1][0], head)
+    assert outcome.bytes_sent == outcome.messages * head.nbytes
+
+
+def test_a_model_with_nothing_to_train_is_refused():
+    with pytest.raises(ValueError, match="no parameter has requires_grad=True"):
+        run(model="lab_functions:frozen")
+
+
+OPTIMIZERS = [
+    ({"optimizer_momentum": 0.9}, torch.optim.SGD, {"momentum": 0.9}),
+    ({"optimizer": "adamw"}, torch.optim.AdamW, {}),
+    ({"optimizer": "adamw", "optimizer_momentum": 0.0}, torch.optim.AdamW, {"betas": (0.0, 0.999)}),
+]
+ONE_UPDATE = [
+    {"system": "parameter_server"},
+    {"system": "ring"},
+    {"system": "byzsgd", "servers": 2, "gather_every": 2},
+    {"system": "gossip", "learn": True},
+]
+
+
+@pytest.mark.parametrize(("fields", "kind", "options"), OPTIMIZERS)
+@pytest.mark.parametrize("system", ONE_UPDATE, ids=lambda fields: fields["system"])
+def test_optimizers_equal_those_of_torch(system, fields, kind, options):
+    models, _, setup = run(**system, **fields, rule="krum", weight_decay=0.1, schedule="cosine")
+    workers, model = Workers(setup), setup.start.clone()
+    optimizer = kind([model], weight_decay=0.1, **options)
+    for step in range(setup.e.steps):
+        model.grad = byzccl.aggregate(workers.rows([models[step][0]] * 5, step), "krum(f=2)")
+        optimizer.param_groups[0]["lr"] = setup.e.lr_at(step)
+        optimizer.step()
+        for seen in models[step + 1].values():
+            close(seen, model)
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"optimizer": "lion"}, "known: sgd, adamw"),
+        ({"optimizer_momentum": 1.0}, "optimizer_momentum must lie in"),
+        ({"weight_decay": -1.0}, "weight_decay must be at least 0"),
+        ({"system": "byzsgd", "servers": 2, "filters": True, "optimizer": "adamw"}, "plain SGD"),
+    ],
+)
+def test_a_bad_optimizer_is_refused(fields, message):
+    with pytest.raises(ValueError, match=message):
+        run(**fields)
+
+
+@pytest.mark.parametrize(
+    ("field", "function", "built_in"),
+    [
+        ("rule", "trimmed_mean", "trimmed_mean"),
+        ("rule", "centered_clipping", "centered_clipping(tau=1)"),
+        ("attack", "flip_in_place", "sign_flip(scale=2)"),
+        ("attack", "stale", "stale"),
+        ("attack", "optimal_alie", "optimal_alie"),
+    ],
+)
+@pytest.mark.parametrize("system", ONE_UPDATE, ids=lambda fields: fields["system"])
+def test_a_users_function_trains_as_the_equal_built_in_one(system, field, function, built_in):
+    fields = system | {"rule": "trimmed_mean"}
+    ours, theirs = (run(**fields | {field: t})[0] for t in (built_in, f"lab_functions:{function}"))
+    close(theirs[-1], ours[-1])
+
+
+def test_a_users_rule_knows_its_own_row_in_gossip():
+    ours, theirs = (run(system="gossip", rule=rule)[0] for rule in ("monna", "lab_functions:monna"))
+    close(theirs[-1], ours[-1])
+
+
+@pytest.mark.parametrize("field", ["rule", "attack"])
+@pytest.mark.parametrize(
+    ("function", "message"),
+    [
+        ("missing", "has no attribute 'missing'"),
+        ("needs_more", "may take .*f, .*'tau'"),
+        ("scalar", r"must return a tensor \[650\], got \[\]"),
+        ("values_and_indices", "must return a tensor .* got median"),
+        ("raises", "raised InvalidArgument"),
+        ("noisy(scale=2)", "module:function"),
+    ],
+)
+def test_a_users_mistake_is_an_error_and_no_result(field, function, message):
+    with pytest.raises(ValueError, match=message):
+        run(**{field: f"lab_functions:{function}"})
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"system": "sketched"}, {"system": "ring", "engine": "processes"}, {"attack": "optimal_ipm"}],
+)
+def test_a_users_rule_is_refused_where_the_core_would_call_it(fields):
+    with pytest.raises(ValueError, match="a rule of byzccl"):
+        run(rule="lab_functions:trimmed_mean", **fields)
+
+
+@pytest.mark.parametrize("rule", ["mda", "median"])
+@pytest.mark.parametrize("system", ONE_UPDATE[:3], ids=lambda fields: fields["system"])
+def test_the_history_leaves_out_a_bias_that_passes_the_rule(system, rule):
+    fields = system | {"rule": rule, "attack": "alie(z=0.8)", "momentum": 0.0, "steps": 60}
+    _, plain, setup = run(**fields)
+    _, filtered, _ = run(**fields, history=True)
+    for node in setup.nodes.byzantine_workers:
+        half = setup.system.decisions_on(node) / 2
+        assert plain.excluded.get(node, 0) < half < filtered.excluded[node]
+
+
+def test_a_server_with_the_history_continues_without_crashed_workers():
+    models, outcome, _ = run(history=True, attack="crash(step=0)")
+    close(models[-1], run(rule="mean", attack="crash(step=0)")[0][-1])
+    assert outcome.excluded == {6: 4, 7: 4}
+
+
+@pytest.mark.parametrize(
+    ("fields", "message"),
+    [
+        ({"system": "gossip"}, "got gossip"),
+        ({"system": "sketched"}, "got sketched"),
+        ({"system": "sharded"}, "leave out exact"),
+        ({"quorum": 5}, "leave out quorum"),
+        ({"rule": "mean"}, "a rule with an f"),
+        ({"rule": "centered_clipping(f=2,tau=1)"}, "previous result"),
+        ({"rule": "lab_functions:trimmed_mean"}, "a rule of byzccl"),
+    ],
+)
+def test_the_history_is_refused_where_it_cannot_work(fields, message):
+    with pytest.raises(ValueError, match=message):
+        run(history=True, **fields)

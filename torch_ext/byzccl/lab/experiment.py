@@ -10,6 +10,8 @@ from functools import cache
 from typing import Any
 
 from byzccl import catalog
+from byzccl.errors import InvalidArgument
+from byzccl.rule import core_rule
 
 ALL_REDUCES = ("ring", "sharded", "sketched")
 """The systems that are algorithms of byzccl.Communicator."""
@@ -19,14 +21,25 @@ CHOICES = {
     "engine": ("simulated", "processes"),
     "schedule": ("constant", "linear", "cosine"),
     "integrity": ("none", "checked", "audited"),
+    "optimizer": ("sgd", "adamw"),
 }
 """The fields whose value is one of a few names."""
 
 
 @cache
+def name_of_rule(text: str) -> str:
+    """The catalogue's name for an alias such as brute. Other text is returned as it is."""
+    try:
+        return core_rule(f"{text}(f=1)").terms[0][0] if text.isidentifier() else text
+    except InvalidArgument:
+        return text
+
+
+@cache
 def _takes_f(rule: str) -> bool:
+    name = name_of_rule(rule)
     return any(
-        p.name == "f" for info in catalog.rules() if info.name == rule for p in info.parameters
+        p.name == "f" for info in catalog.rules() if info.name == name for p in info.parameters
     )
 
 
@@ -74,6 +87,10 @@ class Experiment:
     exact: bool = False  # simulated: compute node by node, bitwise identical to processes
     delays: float = 0.0  # simulated: mean random delay of a message or gradient, in seconds
     timeout: float = 30.0  # seconds that a node waits for others
+    optimizer: str = "sgd"  # of each node that holds a model
+    optimizer_momentum: float | None = None  # SGD's momentum (default 0) or AdamW's beta1 (0.9)
+    weight_decay: float = 0.0
+    history: bool = False  # each receiver puts a byzccl.HistoryFilter in front of the rule
 
     @property
     def declared_f(self) -> int:

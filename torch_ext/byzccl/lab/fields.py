@@ -34,11 +34,12 @@ HELP = {
     "graph": "gossip: complete, ring, torus, random(degree=4,seed=0), two_cliques, dumbbell, "
     "file:PATH",
     "rule": "text such as krum or nnm+krum(f=2); a rule written without parameters gets the "
-    "declared f; gossip also has metropolis, self_clip and self_clip(tau=1)",
+    "declared f; gossip also has metropolis, self_clip and self_clip(tau=1); or module:function",
     "f": "f as declared to the rule (default: the number of Byzantine workers)",
     "f_servers": "f as declared for servers (default: the number of Byzantine servers)",
     "attack": "what Byzantine workers do: none, label_flip, silent, crash(step=10), "
-    "slow(seconds=1), or text such as alie(z=1.5); python -m byzccl demo --help lists them",
+    "slow(seconds=1), module:function, or text such as alie(z=1.5); "
+    "python -m byzccl demo --help lists them",
     "server_attack": "what Byzantine servers do (default: as --attack)",
     "steps": "training steps",
     "seed": "seeds the model, the partition and everything random",
@@ -49,7 +50,7 @@ HELP = {
     "batch": "pictures for each worker and step",
     "lr": "learning rate",
     "schedule": "the learning rate's schedule: " + " | ".join(CHOICES["schedule"]),
-    "momentum": "momentum of each worker, below 1",
+    "momentum": "momentum of each worker before the rule, below 1",
     "local_steps": "steps of SGD before a worker answers (FedAvg)",
     "quorum": "workers' answers to wait for (default: all)",
     "server_quorum": "servers' models to wait for (default: all)",
@@ -62,6 +63,10 @@ HELP = {
     "exact": "simulated: node by node, with the same bits as processes",
     "delays": "simulated: mean seconds of a message and of a gradient",
     "timeout": "seconds to wait for other nodes",
+    "optimizer": " | ".join(CHOICES["optimizer"]) + ", as in torch.optim",
+    "optimizer_momentum": "SGD's momentum (default: 0) or AdamW's beta1 (default: 0.9), below 1",
+    "weight_decay": "the optimizer's weight decay",
+    "history": "leave out the workers whose history of gradients is an outlier, before the rule",
 }
 
 _STRING_OR_COMMENT = re.compile(r""""(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?|#.*""")

@@ -10,7 +10,7 @@ from byzccl.lab import named
 from byzccl.lab.data import CLASSES
 from byzccl.lab.resnet import resnet18
 
-MODELS = ("cnn", "mlp", "logistic", "resnet18")
+MODELS = ("cnn", "mlp", "logistic", "resnet18", "strided_cnn")
 
 
 def build(name: str, side: int, seed: int, channels: int = 1, classes: int = CLASSES) -> nn.Module:
@@ -18,9 +18,9 @@ def build(name: str, side: int, seed: int, channels: int = 1, classes: int = CLA
 
     The same seed gives the same parameters. `name` is one of MODELS or "module:function". The
     function is called with side=, channels= and classes= after torch's generator is seeded, and
-    returns the nn.Module. Raises ValueError for an unknown name, images too small for the model, or
-    a model with running statistics (BatchNorm): those are not gradients, so no rule would protect
-    them.
+    returns the nn.Module. Raises ValueError for an unknown name, images too small for the model, a
+    model without trainable parameters, or one with running statistics (BatchNorm): those are not
+    gradients, so no rule would protect them.
     """
     torch.manual_seed(seed)
     if named.is_function(name):
@@ -41,6 +41,17 @@ def build(name: str, side: int, seed: int, channels: int = 1, classes: int = CLA
             nn.ReLU(),
             nn.Linear(64, classes),
         )
+    if name == "strided_cnn":
+        return nn.Sequential(
+            nn.Conv2d(channels, 16, 3, stride=2, padding=1, bias=False),
+            nn.BatchNorm2d(16, track_running_stats=False),
+            nn.ReLU(),
+            nn.Conv2d(16, 32, 3, stride=2, padding=1, bias=False),
+            nn.BatchNorm2d(32, track_running_stats=False),
+            nn.ReLU(),
+            nn.Flatten(),
+            nn.Linear(32 * ((side + 3) // 4) ** 2, classes),
+        )
     pixels = channels * side * side
     if name == "mlp":
         return nn.Sequential(nn.Flatten(), nn.Linear(pixels, 64), nn.ReLU(), nn.Linear(64, classes))
@@ -55,6 +66,8 @@ def of_user(text: str, side: int, channels: int, classes: int) -> nn.Module:
     model = named.function(text)(side=side, channels=channels, classes=classes)
     if not isinstance(model, nn.Module):
         raise ValueError(f'"{text}" must return an nn.Module, got {type(model).__name__}')
+    if not any(p.requires_grad for p in model.parameters()):
+        raise ValueError(f'"{text}" has nothing to train: no parameter has requires_grad=True')
     for name, module in model.named_modules():
         if getattr(module, "running_mean", None) is not None:
             raise ValueError(
