@@ -167,17 +167,19 @@ class Communicator:
         rule: RuleLike,
         previous: torch.Tensor | None = None,
         *,
-        history: HistoryFilter | None = None,
+        history_filter: HistoryFilter | None = None,
         **vote: Unpack[VoteKeywords],
     ) -> Pending:
         """Replaces `tensor` by the aggregate over all ranks, bitwise identical on every rank.
 
         `previous` is for centered_clipping only: the rule's output of the previous step. It must be
         the same on all ranks and must not overlap `tensor`. Do not change it until the reduction is
-        done. `history` puts that filter in front of the rule, on all ranks or on none.
+        done. A `history_filter` runs in front of the rule, on all ranks or on none.
         byzccl.options.StepOptions describes the other keywords.
         """
-        return self._all_reduce(tensor, rule, previous, self._ballot("all_reduce", vote, history))
+        return self._all_reduce(
+            tensor, rule, previous, self._ballot("all_reduce", vote, history_filter)
+        )
 
     def _all_reduce(
         self, tensor: torch.Tensor, rule: RuleLike, previous: torch.Tensor | None, ballot: _C.Ballot
@@ -207,7 +209,7 @@ class Communicator:
         input: torch.Tensor,
         rule: RuleLike,
         *,
-        history: HistoryFilter | None = None,
+        history_filter: HistoryFilter | None = None,
         **vote: Unpack[VoteKeywords],
     ) -> Pending:
         """Writes this rank's part of the aggregate of the inputs [d] to `output` [d / n].
@@ -215,7 +217,7 @@ class Communicator:
         The keywords are those of all_reduce().
         """
         return self._reduce_scatter(
-            output, input, rule, self._ballot("reduce_scatter", vote, history)
+            output, input, rule, self._ballot("reduce_scatter", vote, history_filter)
         )
 
     def _reduce_scatter(
@@ -231,14 +233,18 @@ class Communicator:
 
     @shows(VoteKeywords)
     def begin(
-        self, rule: RuleLike, *, history: HistoryFilter | None = None, **vote: Unpack[VoteKeywords]
+        self,
+        rule: RuleLike,
+        *,
+        history_filter: HistoryFilter | None = None,
+        **vote: Unpack[VoteKeywords],
     ) -> Exchange:
         """Begins an exchange: add() each bucket, a contiguous tensor, then call finish().
 
         The rule selects once, over everything that was added. Finish one exchange before you begin
         the next. The keywords are those of all_reduce(), and apply to all buckets.
         """
-        return self._begin(rule, self._ballot("begin", vote, history))
+        return self._begin(rule, self._ballot("begin", vote, history_filter))
 
     def _begin(self, rule: RuleLike, ballot: _C.Ballot) -> Exchange:
         with self._given():
@@ -305,13 +311,17 @@ class Communicator:
         """Reports an error to the other ranks in place of a call that this rank cannot make."""
         self._open().refuse(mistake)
 
-    def _ballot(self, method: str, vote: VoteKeywords, history: HistoryFilter | None) -> _C.Ballot:
+    def _ballot(
+        self, method: str, vote: VoteKeywords, history_filter: HistoryFilter | None
+    ) -> _C.Ballot:
         with self._given():
-            if not isinstance(history, HistoryFilter | None):
-                got = type_name(history)
-                raise InvalidArgument(f"history must be a byzccl.HistoryFilter or None, got {got}")
+            if not isinstance(history_filter, HistoryFilter | None):
+                got = type_name(history_filter)
+                raise InvalidArgument(
+                    f"history_filter must be a byzccl.HistoryFilter or None, got {got}"
+                )
             step = StepOptions(**complete(method, VoteKeywords, vote))
-            return step._ballot(history=None if history is None else history._core)
+            return step._ballot(history=None if history_filter is None else history_filter._core)
 
     def _fail(self, error: TransportError) -> None:
         """Stores a copy without the traceback, which would keep the caller's locals alive."""

@@ -20,7 +20,7 @@ class HistoryFilter:
 
         history = byzccl.HistoryFilter()
         for gradient in ...:
-            communicator.all_reduce(gradient, "krum(f=1)", history=history).wait()
+            communicator.all_reduce(gradient, "krum(f=1)", history_filter=history).wait()
 
     Each rank keeps one object for each gradient that it reduces; robustify does that for
     `history=True`. docs/rules.md, section 11, has the definition and the memory.

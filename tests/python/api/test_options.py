@@ -31,6 +31,7 @@ DEFAULTS = {
 }
 SHARED = {"algorithm", "integrity", "audit_rate", "sketch_seed", "planned"}
 VOTE = {"weights", "participating", "weight_cap"}
+OF_TRAINING = {"timeout", "enforce", "against", "fused", "history", "history_seed"}
 OF_DDP = {"ranks_per_voter", "survive", "momentum", "compress", "robust_buffers"}
 TAKEN = {
     byzccl.Communicator: {field.name for field in dataclasses.fields(CommunicatorOptions)},
@@ -39,9 +40,9 @@ TAKEN = {
     byzccl.Communicator.begin: {*VOTE, "enforce"},
     byzccl.all_reduce: {*SHARED, *VOTE, "timeout", "ranks_per_voter", "survive", "enforce"},
     functional.all_reduce: {*SHARED, *VOTE, "timeout", "ranks_per_voter", "survive"},
-    byzccl.robustify: {*SHARED, *VOTE, *OF_DDP, "timeout", "enforce", "against", "fused"},
-    byzccl.ddp.robustify: {*SHARED, *VOTE, *OF_DDP, "timeout", "enforce", "against", "fused"},
-    byzccl.fsdp.robustify: {*SHARED, *VOTE, "timeout", "enforce", "against", "fused"},
+    byzccl.robustify: {*SHARED, *VOTE, *OF_DDP, *OF_TRAINING},
+    byzccl.ddp.robustify: {*SHARED, *VOTE, *OF_DDP, *OF_TRAINING},
+    byzccl.fsdp.robustify: {*SHARED, *VOTE, *OF_TRAINING},
     byzccl.Options: {*SHARED, "ranks_per_voter"},
 }
 

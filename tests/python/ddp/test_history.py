@@ -120,7 +120,7 @@ def test_options_that_exclude_the_filter_are_refused_only_if_it_was_asked_for(ra
         byzccl.robustify(ddp(), history_seed=1)
     communicator = byzccl.Communicator()
     with pytest.raises(byzccl.InvalidArgument, match=r"must be a byzccl\.HistoryFilter"):
-        communicator.all_reduce(torch.ones(4), RULE, history=True)
+        communicator.all_reduce(torch.ones(4), RULE, history_filter=True)
     history = byzccl.HistoryFilter() if rank == 0 else None
     with pytest.raises(byzccl.MismatchError, match="history"):
-        communicator.all_reduce(torch.ones(4), RULE, history=history).wait()
+        communicator.all_reduce(torch.ones(4), RULE, history_filter=history).wait()

@@ -304,7 +304,7 @@ def test_the_history_filter_decides_as_on_the_cpu(algorithm, integrity, rule):
             rows = torch.randn(3, 600, generator=torch.Generator().manual_seed(step)).bfloat16()
             rows[1] = 2
             x = rows[rank].cuda()
-            pending = communicator.all_reduce(x, rule, history=history)
+            pending = communicator.all_reduce(x, rule, history_filter=history)
             pending.wait()
             assert torch.equal(x.cpu(), on_cpu.aggregate(rows, rule))
             assert pending.report().filtered == on_cpu.report.filtered

@@ -287,7 +287,7 @@ def _size(sight: Sight, limits: Limits) -> int | None:
         return 0
     if math.isinf(sight.ratio):  # Most ranks are equal, and the difference may be tiny.
         return 1
-    return sum(sight.ratio > limits.threshold * 100**size for size in range(_KINDS - _OUTLIER))
+    return sum(sight.ratio > limits.threshold * 100.0**size for size in range(_KINDS - _OUTLIER))
 
 
 @lru_cache(maxsize=16)  # Ranks without events have equal pasts.

@@ -167,7 +167,7 @@ class Member:
         before = self.communicator.bytes_sent
         try:
             pending = self.communicator.all_reduce(
-                vector, self.e.rule_text, request.previous, history=self.history_filter
+                vector, self.e.rule_text, request.previous, history_filter=self.history_filter
             )
             pending.wait()
             report = pending.report()
