@@ -90,8 +90,9 @@ test::Transports with_false_records(double claim) {
 
 TEST_CASE("Behind a history filter, collectives give the local result and pass every audit") {
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
-  const char* const rule = GENERATE(kRecipe, "krum(f=1)", "mda(f=1)", "bulyan(f=1)",
-                                    "trimmed_mean(f=1)", "bucketing(s=2)+geometric_median(f=1)");
+  const std::string rule =
+      GENERATE(as<std::string>{}, kRecipe, "krum(f=1)", "mda(f=1)", "bulyan(f=1)",
+               "trimmed_mean(f=1)", "bucketing(s=2)+geometric_median(f=1)");
   CAPTURE(to_text(algorithm), rule);
   CHECK_NOTHROW(train(Rule::parse(rule),
                       {.algorithm = algorithm, .integrity = Integrity::kAudited, .audit_rate = 1},

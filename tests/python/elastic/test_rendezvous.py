@@ -41,8 +41,9 @@ def store_at(port: int) -> dist.Store:
 
 
 def train(
-    port, rank, size, groups=1, seed=0, *, before_backward=nothing, least=1, timeout=TIMEOUT, **more
-) -> End:
+    port, rank, size, groups=1, seed=0, *, after_join=nothing, before_backward=nothing, least=1,
+    timeout=TIMEOUT, **more,
+) -> End:  # fmt: skip
     """Trains until `groups` groups have formed and the last one has taken STEPS steps."""
     torch.manual_seed(seed)
     model = torch.nn.Sequential(torch.nn.Linear(20, 30), torch.nn.Tanh(), torch.nn.Linear(30, 2))
@@ -57,6 +58,7 @@ def train(
         step = rendezvous.join(model, optimizer, step)
         began.append(step)
         formed.append(rendezvous.ranks)
+        after_join(step)
         try:
             ddp = DistributedDataParallel(model)
             byzccl.robustify(ddp, "mda(f=1)", timeout=timeout, survive=True, **more)
@@ -85,6 +87,18 @@ def kill_at(at: int):
             die()
 
     return before_backward
+
+
+def kill_before_ddp(victim: int, rank: int, size: int):
+    """DDP's constructor needs all ranks, so survive=True cannot go on without the victim."""
+
+    def after_join(step: int) -> None:
+        mark(f"joined{rank}")
+        if rank == victim:
+            await_events(*(f"joined{other}" for other in range(size)))
+            die()
+
+    return after_join
 
 
 def check_alike(ends: list[End]) -> None:
@@ -165,8 +179,7 @@ def test_a_loss_while_ddp_itself_needs_all_ranks(port):
     size = 5
 
     def body(rank):
-        dies = kill_at(0) if rank == 3 else nothing
-        return train(port, rank, size, 2, before_backward=dies)
+        return train(port, rank, size, 2, after_join=kill_before_ddp(3, rank, size))
 
     ends = run(size, body, lost={3}, init=False, limit=60)
     ends = [ends[rank] for rank in (0, 1, 2, 4)]
@@ -179,8 +192,8 @@ def test_where_too_few_are_left_they_wait_for_the_lost_one(port):
 
     def body(process):
         if process < size:
-            dies = kill_at(0) if process == 3 else nothing
-            return train(port, process, size, 2, before_backward=dies, least=size)
+            dies = kill_before_ddp(3, process, size)
+            return train(port, process, size, 2, after_join=dies, least=size)
         time.sleep(3)  # longer than the others would wait without `least`
         return train(port, 3, size, least=size)
 

@@ -122,8 +122,7 @@ def check_weights(weights, lost, first, make=model):
     n = len(weights)
     left = [weight for rank, weight in enumerate(weights) if rank not in lost]
     assert all(torch.equal(weight, left[0]) for weight in left)
-    rule = f"arc+nnm+geometric_median(f={n // 4})"
-    torch.testing.assert_close(left[0], expected(rule, n, lost, first, make))
+    torch.testing.assert_close(left[0], expected("mean", n, lost, first, make))
 
 
 def with_buffers():
@@ -156,11 +155,9 @@ def test_the_others_finish_beside_a_rank_that_alters_messages(
             robust = byzccl.robustify(
                 ddp,
                 against="attackers",
-                momentum=0,
                 algorithm=algorithm,
                 survive=True,
                 timeout=TIMEOUT,
-                robust_buffers=True,
             )
         evicted = pytest.raises(RuntimeError, match="the others go on without this rank")
         with evicted if rank in lost else nullcontext():
@@ -189,9 +186,7 @@ def test_a_process_that_is_blamed_in_every_group_leaves_the_job(deceit, first, p
 
         blamed = pytest.raises(byzccl.TransportError, match=f"contradict rank {BAD}")
         with job.faults, blamed if rank == BAD else nullcontext():
-            rendezvous.train(
-                job.net, job.optimizer, take_step, STEPS, against="attackers", momentum=0
-            )
+            rendezvous.train(job.net, job.optimizer, take_step, STEPS, against="attackers")
             assert rendezvous.ranks == (0, 1, 3)
         store.set("left", "")
         return job.weight()
