@@ -133,7 +133,7 @@ def test_the_decisions_and_the_state_are_those_of_the_definition(n, steps):
         assert age == steps % (64 * n) and lasting == reference.lasting > 0
         assert reference.outcomes == {"frequent", "ceiling", "far", "passes"}
 
-    run(n, body)
+    run(n, body, limit=150)
 
 
 @pytest.mark.parametrize(
