@@ -84,9 +84,9 @@ std::shared_ptr<const Filtered> filter_locally(const Segment& whole, HistoryStep
                                             votes.voters, *device, unreported);
   const auto* const D = static_cast<const double*>(measured.distances.get());
   const int n = measured.plan.n;
-  std::vector<double> pairs(rules::pair_count(n));
+  std::vector<double> pairs(rules::pair_count(n + 1));
   for (int i = 0; i < n; ++i) {
-    for (int j = i + 1; j < n; ++j) pairs[rules::pair_index(i, j, n)] = D[i * n + j];
+    for (int j = i + 1; j <= n; ++j) pairs[rules::pair_index(i, j, n + 1)] = D[j * n + i];
   }
   return step.decide(pairs, whole.dtype, step.record(1), *device);
 }

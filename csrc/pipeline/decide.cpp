@@ -7,7 +7,7 @@
 namespace byzccl {
 
 std::size_t sums_count(const Plan& plan, Squares squares) {
-  if (squares == Squares::kUnfiltered) return rules::pair_count(plan.ranks);
+  if (squares == Squares::kUnfiltered) return rules::pair_count(plan.ranks + 1);  // with norms
   const int count = squares == Squares::kNorms ? plan.n : rules::pair_count(plan.lines);
   return static_cast<std::size_t>(count);
 }

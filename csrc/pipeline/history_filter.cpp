@@ -21,7 +21,7 @@
 namespace byzccl {
 namespace {
 
-// All factors but the first apply to squared lengths.
+// Reaches, noise and peaks are squared lengths.
 constexpr double kHistoryDecay = 0.98;
 constexpr double kSquaredDecay = kHistoryDecay * kHistoryDecay;
 constexpr double kScaleDecay = 0.9;
@@ -30,9 +30,10 @@ constexpr double kOutlying = 9;          ///< a present reach, in typical ones
 constexpr double kAbovePeak = 4;         ///< a present reach, in typical peaks
 constexpr double kHighestPeak = 1e6;     ///< Corrupt batches visit all ranks too.
 constexpr double kBiased = 3;            ///< the reach of a history, in typical ones
-constexpr double kStillBiased = 1.5;     ///< the same for a rank that was left out for its history
+constexpr double kStillBiased = 0.5;     ///< scales the limits for a rank that was biased before
 constexpr double kBiasMargin = 7;
-constexpr double kNoisy = 2.5;  ///< a rank's noise, in typical ones
+constexpr double kNoisy = 2.5;    ///< a rank's noise, in typical ones
+constexpr double kOpposing = 14;  ///< steps against the others, beyond the typical number
 /// The definition keeps an increment below 16. Only rounding or a false distance gives more.
 constexpr double kLongestIncrement = 25;
 constexpr double kFarthestHistories =
@@ -41,7 +42,7 @@ constexpr double kFarthestHistories =
 constexpr std::size_t kSketchSize = rules::kSketchValues;
 
 /// The values of a record that precede its distances.
-std::size_t count_scalars(int size) { return 2 + 4 * static_cast<std::size_t>(size); }
+std::size_t count_scalars(int size) { return 2 + 5 * static_cast<std::size_t>(size); }
 std::size_t count_values(int size) { return count_scalars(size) + rules::pair_count(size); }
 
 std::uint64_t draw_history_seed() {
@@ -49,9 +50,22 @@ std::uint64_t draw_history_seed() {
   return std::uniform_int_distribution<std::uint64_t>()(device);
 }
 
+/// clipped_mean measures one more row, which is zero, so its distances include the norms.
 Plan measuring_plan(const Plan& of_rule) {
   const int f = std::min(std::max(of_rule.f, of_rule.nnm_f), (of_rule.ranks - 1) / 2);
-  return plan(Rule{.kind = RuleKind::kGuardedMean, .f = f}, of_rule.ranks);
+  return plan(Rule{.kind = RuleKind::kClippedMean, .f = f}, of_rule.ranks);
+}
+
+/// Whether the voter's inner product with most honest vectors is negative, whatever f others send.
+/// A wrong sign leaves little history, because the true gradient oscillates.
+bool points_against_most(const Report& report, int voter, int f) {
+  constexpr double kAboveRounding = 1.001;
+  const auto square = [&](int i) { return report.norms[i] * report.norms[i]; };
+  const auto against = std::ranges::count_if(report.participating, [&](int other) {
+    return report.distances[voter * report.n + other] >
+           kAboveRounding * (square(voter) + square(other));
+  });
+  return 2 * against >= std::ssize(report.participating) + f;
 }
 
 /// Adds the sketches among `summaries` to `sums` [rows, kSketchSize].
@@ -135,7 +149,8 @@ class HistoryStep::Record {
         noise(all.subspan(2, size)),
         peaks(noise.end(), size),
         spent(peaks.end(), size),
-        biased(spent.end(), size),
+        opposed(spent.end(), size),
+        biased(opposed.end(), size),
         distances(biased.end(), all.end()) {}
 
   const std::span<double> values;
@@ -144,6 +159,7 @@ class HistoryStep::Record {
   const std::span<double> noise;      ///< e
   const std::span<double> peaks;      ///< p
   const std::span<double> spent;      ///< q
+  const std::span<double> opposed;    ///< o
   const std::span<double> biased;     ///< 1 if the history was an outlier in the rank's last step
   const std::span<double> distances;  ///< [pairs] between the histories, squared
 };
@@ -215,7 +231,7 @@ std::vector<double> HistoryStep::merge(std::span<const double> records, Columns 
   return merged;
 }
 
-/// Returns guarded_mean's report for the voters' distances, which has their reaches.
+/// Returns a report with the reaches and norms, from the sums of measuring().
 Report HistoryStep::measure(std::span<const double> pairs, DType dtype) const {
   const auto host = make_cpu_device();
   const SourceOfSums sums = [&](Squares, const rules::Decision&) -> Sums {
@@ -261,10 +277,10 @@ bool HistoryStep::admit(int place, const Report& present, Record& record, double
 /// Lists the outliers in present.filtered, and returns whether the others' data look IID.
 bool HistoryStep::judge(Report& present, Record& record) const {
   const int n = measuring_.n;
-  std::vector<double> pairs(rules::pair_count(n));
+  std::vector<double> pairs(rules::pair_count(measuring_.lines));
   for (int i = 0; i < n; ++i) {
     for (int j = i + 1; j < n; ++j) {
-      pairs[rules::pair_index(i, j, n)] =
+      pairs[rules::pair_index(i, j, measuring_.lines)] =
           record.distances[rules::pair_index(rows_[i], rows_[j], size_)];
     }
   }
@@ -278,12 +294,14 @@ bool HistoryStep::judge(Report& present, Record& record) const {
   const double usual = std::max(past.typical_reach, explained);
   const double peak = typical(record.peaks);
   const double spent = typical(record.spent);
+  const double opposed = typical(record.opposed);
   for (int i = 0; i < n; ++i) {
     const int voter = votes_.voters[i];
     const int row = rows_[i];
-    const double factor = record.biased[row] > 0 ? kStillBiased : kBiased;
+    const double factor = record.biased[row] > 0 ? kStillBiased : 1;
     // The margins keep an outlier in the first steps from counting as a bias.
-    const bool is_biased = past.reach[voter] > factor * usual + kBiasMargin ||
+    const bool is_biased = past.reach[voter] > factor * kBiased * usual + kBiasMargin ||
+                           record.opposed[row] > opposed + factor * kOpposing ||
                            record.noise[row] > kNoisy * noise + 2 * kOutlying;
     record.biased[row] = is_biased ? 1 : 0;
     if (is_biased || !admit(i, present, record, peak, spent)) present.filtered.push_back(voter);
@@ -319,6 +337,7 @@ void HistoryStep::advance(const Report& present, Record& record, Device& device)
   for (float& value : state_.sketches) value *= static_cast<float>(kHistoryDecay);
   for (double& distance : state_.loaded) distance *= kSquaredDecay;
   for (double& noise : record.noise) noise = kSquaredDecay * noise + 1;
+  for (double& opposed : record.opposed) opposed *= kSquaredDecay;
   for (double& peak : record.peaks) peak *= kOutlierDecay;
   for (double& spent : record.spent) spent *= kOutlierDecay;
   record.steps = kSquaredDecay * record.steps + 1;
@@ -331,6 +350,7 @@ void HistoryStep::advance(const Report& present, Record& record, Device& device)
   for (int i = 0; i < measuring_.n; ++i) {
     const int row = rows_[i];
     const double reach = share(i) * present.reach[votes_.voters[i]];
+    if (points_against_most(present, votes_.voters[i], measuring_.f)) ++record.opposed[row];
     const double unit = std::max(M, reach / kOutlying);
     if (unit == 0 || std::isinf(unit)) continue;
     record.noise[row] += std::max(0.0, reach / unit - 1);

@@ -49,7 +49,7 @@ class HistoryStep {
   std::vector<double> merge(std::span<const double> records, Columns columns) const;
 
   /// Decides, and adds this step to the history. The device must have finished the sketches.
-  /// @param pairs  the voters' squared distances in the order of rules::pair_index
+  /// @param pairs  the squared distances of the voters and of zero, by rules::pair_index
   /// @param dtype  as in byzccl::decide()
   /// @return null if the rule is to run on all voters
   std::shared_ptr<const Filtered> decide(std::span<const double> pairs, DType dtype,

@@ -16,7 +16,7 @@ class Reference:
 
     def __init__(self, n, f):
         self.n, self.f, self.h, self.S, self.T = n, f, torch.zeros(n, 1).double(), 0.0, 0.0
-        self.e, self.p, self.q = torch.zeros(3, n).double()
+        self.e, self.p, self.q, self.o = torch.zeros(4, n).double()
         self.biased = torch.zeros(n, dtype=torch.bool)
 
     def typical(self, values):
@@ -33,8 +33,9 @@ class Reference:
         if math.isinf(M):
             return None
         A, U = self.S * (E / self.S) ** 4 if self.S else 0, max(M, self.T)
-        factor = torch.where(self.biased, 1.5, 3)
-        self.biased = (factor * max(H, A) + 7 < R) | (self.e > 2.5 * E + 18)
+        factor = torch.where(self.biased, 0.5, 1)
+        self.biased = (factor * 3 * max(H, A) + 7 < R) | (self.e > 2.5 * E + 18)
+        self.biased |= self.o > self.typical(self.o) + factor * 14
         P, Q = self.typical(self.p), self.typical(self.q)
         is_rare = (r > 9 * U) & (r <= 4 * P * U) & (self.q <= 4 * (Q + P)) & ~self.biased
         out = self.biased | (r > 9 * U) & ~is_rare
@@ -46,6 +47,9 @@ class Reference:
         self.e = 0.98**2 * self.e + (r / u).clamp(min=1).where(counts, 1)
         self.p = (0.998 * self.p).maximum((r / U).where(r / U <= 1e6, 0))
         self.q = 0.998 * (self.q + (r / U).where(is_rare, 0))
+        squares = x.square().sum(1)
+        against = (x @ x.T < -0.0005 * (squares[:, None] + squares)).sum(1)
+        self.o = 0.98**2 * self.o + (2 * against >= self.n + self.f)
         self.S = 0.98**2 * self.S + 1
         if M > 0:
             self.T = 0.9 * self.T + 0.1 * min(M, 9 * self.T) if self.T else M
@@ -71,6 +75,9 @@ def gradients(kind, n=4, steps=120, d=64):
             case "bias between overflows":
                 x[1] = offsets[1]
                 x *= math.inf if step % 7 == 0 else 1
+            case "wrong sign":
+                x += 0.6 * (-1) ** step
+                x[1] *= -1
             case "skewed":
                 x += offsets
             case "rare":
@@ -91,7 +98,7 @@ def left_out(steps, history=None):
     return found
 
 
-BAD = ["bias", "alternating", "bias after a spike", "bias between overflows"]
+BAD = ["bias", "wrong sign", "alternating", "bias after a spike", "bias between overflows"]
 
 
 @pytest.mark.parametrize("kind", [*BAD, "healthy", "early bias", "skewed", "rare", "zeros"])
@@ -110,7 +117,7 @@ def test_every_step_follows_the_definition(kind, name, n, f):
     scalars = [
         reference.S,
         reference.T,
-        *torch.cat([reference.e, reference.p, reference.q]).tolist(),
+        *torch.cat([reference.e, reference.p, reference.q, reference.o]).tolist(),
     ]
     assert history.state_dict()["history"][: len(scalars)] == pytest.approx(scalars)
 
@@ -123,7 +130,7 @@ def test_healthy_rows_give_the_bits_of_the_mean(dtype):
         assert torch.equal(result, byzccl.aggregate(x.to(dtype), "mean"))
 
 
-@pytest.mark.parametrize("kind", BAD[:3])
+@pytest.mark.parametrize("kind", BAD[:-1])
 def test_a_bad_row_stays_out_also_when_it_is_longer_than_a_sketch(kind):
     found = left_out(x.bfloat16() for x in gradients(kind, d=9000))
     assert set(found[30:]) == {(1,)}
@@ -163,7 +170,7 @@ def test_a_loaded_filter_leaves_the_same_row_out_at_once():
     assert (report.participating, report.excluded, report.flagged) == ((0, 1, 2, 3), (1,), (1,))
 
 
-@pytest.mark.parametrize("state", [None, {}, *({"history": x} for x in ("a", [1.0], [-1.0] * 6))])
+@pytest.mark.parametrize("state", [None, {}, *({"history": x} for x in ("a", [1.0], [-1.0] * 7))])
 def test_a_malformed_state_is_refused(state):
     with pytest.raises(byzccl.InvalidArgument, match="state"):
         byzccl.HistoryFilter().load_state_dict(state)
