@@ -53,7 +53,7 @@ class Way:
     """Mixed precision: autocast under DDP, and the policy of FSDP. float16 scales the loss."""
     max_norm: float | None = None
     has_outliers: bool = False
-    """Single batches lie far out, so the recipe against faults must first widen its limit."""
+    """Single batches are outliers, so the recipe against faults must first widen its limit."""
     is_skewed: bool = False
     """The ranks' data differ, so the recipe against attackers cannot use the plain mean."""
     has_statistics: bool = False

@@ -115,7 +115,7 @@ class Peer:
     def agree(self, gradient: torch.Tensor, step: int) -> Part:
         """LEARN: the aggregate of gradients, then rounds in which neighbours agree on it."""
         aggregator = self.aggregator
-        aggregator.previous = None  # Each step's agreement starts anew.
+        aggregator.previous = None  # Each step's agreement restarts.
         heard = yield from self.exchange(Kind.GRADIENT, step, gradient)
         result, _ = aggregator.combine(heard, step, heard.nodes.index(self.number))
         for turn in range(rounds_of(step)):
