@@ -107,7 +107,7 @@ LAUNCHES["fused sharded, in place"] = LAUNCHES["fused sharded"] | {
 
 # The plan check of `sketched` has kSmallSumCtas of the 16 channels that NCCL uses between nodes.
 CHECK_CHANNELS = 8 / 16
-HEAD_PARTS = 8  # kHeadParts in csrc/collective/ring_sum.cpp
+HEAD_PARTS = 8  # kHeadParts in csrc/collective/algorithms/ring_sum.cpp
 
 MEMORY, OPERATIONS = 4.3e12, 33.5e12  # a device's bytes and float32 operations per second
 

@@ -13,12 +13,12 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/collective/agreement/echoes.hpp"
 #include "csrc/collective/bucket_state.hpp"
 #include "csrc/collective/call.hpp"
-#include "csrc/collective/checks.hpp"
-#include "csrc/collective/comparison.hpp"
-#include "csrc/collective/echoes.hpp"
-#include "csrc/collective/message_reader.hpp"
+#include "csrc/collective/checks/checks.hpp"
+#include "csrc/collective/checks/comparison.hpp"
+#include "csrc/collective/checks/message_reader.hpp"
 #include "csrc/collective/messenger.hpp"
 #include "csrc/collective/pending_report.hpp"
 #include "csrc/collective/subgroup.hpp"

@@ -7,7 +7,7 @@
 #include <string>
 #include <utility>
 
-#include "csrc/collective/device_voting.hpp"
+#include "csrc/collective/agreement/device_voting.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 
 namespace byzccl {

@@ -9,10 +9,10 @@
 #include <optional>
 #include <vector>
 
-#include "csrc/collective/agreement.hpp"
-#include "csrc/collective/echoes.hpp"
-#include "csrc/collective/plan_check.hpp"
-#include "csrc/collective/voter_claims.hpp"
+#include "csrc/collective/agreement/agreement.hpp"
+#include "csrc/collective/agreement/echoes.hpp"
+#include "csrc/collective/agreement/plan_check.hpp"
+#include "csrc/collective/agreement/voter_claims.hpp"
 #include "csrc/communicator/call_plans.hpp"
 #include "csrc/communicator/group.hpp"
 #include "csrc/communicator/request.hpp"

@@ -12,7 +12,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/header.hpp"
 
 namespace byzccl {
 

@@ -4,7 +4,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/echoes.hpp"
+#include "csrc/collective/agreement/echoes.hpp"
 #include "csrc/communicator/plan_watch.hpp"
 #include "csrc/faults/store_text.hpp"
 

@@ -9,7 +9,7 @@
 #include <string>
 #include <vector>
 
-#include "csrc/collective/fused.hpp"
+#include "csrc/collective/algorithms/fused.hpp"
 #include "csrc/communicator/request.hpp"
 #include "csrc/device/fused.hpp"
 #include "csrc/path/fused_table.hpp"

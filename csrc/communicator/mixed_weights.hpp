@@ -8,7 +8,7 @@
 #include <iterator>
 #include <vector>
 
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/header.hpp"
 
 namespace byzccl {
 

@@ -12,7 +12,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/device_voting.hpp"
+#include "csrc/collective/agreement/device_voting.hpp"
 #include "csrc/collective/reduction.hpp"
 #include "csrc/communicator/call_agreement.hpp"
 #include "csrc/communicator/fusing.hpp"

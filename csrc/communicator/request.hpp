@@ -13,9 +13,9 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/agreement.hpp"
-#include "csrc/collective/fused.hpp"
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/agreement.hpp"
+#include "csrc/collective/agreement/header.hpp"
+#include "csrc/collective/algorithms/fused.hpp"
 #include "csrc/collective/pending_report.hpp"
 #include "csrc/communicator/call_plans.hpp"
 #include "csrc/communicator/in_flight.hpp"

@@ -13,7 +13,7 @@
 #include <string>
 #include <vector>
 
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/header.hpp"
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 #include "support/simulation.hpp"

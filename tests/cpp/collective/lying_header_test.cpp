@@ -11,8 +11,8 @@
 #include <string>
 #include <vector>
 
-#include "csrc/collective/differences.hpp"
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/differences.hpp"
+#include "csrc/collective/agreement/header.hpp"
 #include "support/catch.hpp"
 #include "support/trial.hpp"
 

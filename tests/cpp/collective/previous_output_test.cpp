@@ -7,7 +7,7 @@
 #include <string>
 #include <vector>
 
-#include "csrc/collective/differences.hpp"
+#include "csrc/collective/agreement/differences.hpp"
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 #include "support/reduced.hpp"

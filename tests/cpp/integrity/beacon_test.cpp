@@ -8,7 +8,7 @@
 #include <string>
 #include <vector>
 
-#include "csrc/collective/beacon.hpp"
+#include "csrc/collective/checks/beacon.hpp"
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 

@@ -9,8 +9,8 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/checks.hpp"
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/header.hpp"
+#include "csrc/collective/checks/checks.hpp"
 #include "csrc/integrity/digest.hpp"
 #include "support/catch.hpp"
 #include "support/checked_ranks.hpp"

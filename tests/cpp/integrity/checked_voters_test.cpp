@@ -12,7 +12,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/header.hpp"
 #include "csrc/integrity/sha256.hpp"
 #include "support/catch.hpp"
 #include "support/checked_ranks.hpp"

@@ -5,7 +5,7 @@
 #include <optional>
 #include <vector>
 
-#include "csrc/collective/repairs.hpp"
+#include "csrc/collective/checks/repairs.hpp"
 #include "support/catch.hpp"
 
 namespace byzccl::repairs_test {

@@ -5,7 +5,7 @@
 #include <string>
 #include <vector>
 
-#include "csrc/collective/splits.hpp"
+#include "csrc/collective/checks/splits.hpp"
 #include "support/catch.hpp"
 
 namespace byzccl::splits_test {

@@ -5,8 +5,8 @@
 #include <optional>
 #include <utility>
 
-#include "csrc/collective/checks.hpp"
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/header.hpp"
+#include "csrc/collective/checks/checks.hpp"
 
 namespace byzccl::test {
 

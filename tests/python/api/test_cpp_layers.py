@@ -128,6 +128,8 @@ def module_of(file: str) -> str:
     if folder == "include/byzccl/rules":
         # team.hpp defines loops for host and device, which the dtypes need too.
         return "base" if name == "team.hpp" else "rule"
+    if folder.startswith("csrc/collective/"):
+        return "collective"
     return "base" if folder == "csrc" else folder.removeprefix("csrc/")
 
 
@@ -138,6 +140,11 @@ def test_each_module_of_the_core_includes_only_the_modules_below_it() -> None:
         if (module := module_of(file)) and header.startswith(CORE):
             allowed = ["base", module, *MAY_INCLUDE[module].split()]
             assert module_of(header) in allowed, (file, header)
+
+
+def test_the_agreement_on_a_call_knows_no_algorithm_and_no_check() -> None:
+    headers = {h for file, h in reached() if file.startswith("csrc/collective/agreement/")}
+    assert headers and [h for h in headers if re.search("/(algorithms|checks)/", h)] == []
 
 
 def test_cuda_and_nccl_are_known_where_they_are_used_and_torch_nowhere() -> None:

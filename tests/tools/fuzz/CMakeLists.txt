@@ -13,7 +13,7 @@ file(GLOB sources CONFIGURE_DEPENDS ${root}/csrc/*.cpp ${root}/csrc/rule/*.cpp
   ${root}/csrc/faults/accusations.cpp ${root}/csrc/faults/fault_report.cpp
   ${root}/csrc/faults/circles.cpp ${root}/csrc/faults/missed_ranks.cpp
   ${root}/csrc/faults/store_text.cpp ${root}/csrc/faults/verdict.cpp
-  ${root}/csrc/collective/differences.cpp ${root}/csrc/collective/header.cpp
+  ${root}/csrc/collective/agreement/differences.cpp ${root}/csrc/collective/agreement/header.cpp
   ${root}/csrc/recovery/members.cpp ${root}/csrc/recovery/progress.cpp
   ${root}/torch_ext/csrc/transport/wire.cpp)
 add_library(readers STATIC ${sources})

@@ -2,7 +2,7 @@
 // Fuzzes headers. The input is a sequence of 512-byte headers. It is also used to corrupt the frame
 // around a message over Gloo.
 
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/header.hpp"
 
 #include <algorithm>
 #include <cstddef>
@@ -11,7 +11,7 @@
 #include <map>
 #include <vector>
 
-#include "csrc/collective/differences.hpp"
+#include "csrc/collective/agreement/differences.hpp"
 #include "tests/tools/fuzz/expect.hpp"
 #include "torch_ext/csrc/transport/wire.hpp"
 

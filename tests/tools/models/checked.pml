@@ -1,5 +1,5 @@
 /* SPDX-License-Identifier: MIT
- * Models the checked exchange with one owner: csrc/collective/checks.cpp, comparison.cpp and
+ * Models the checked exchange with one owner: csrc/collective/checks/checks.cpp, comparison.cpp and
  * repairs.cpp. Rank 1 sends the owner a vector, with checksums and receipts. All ranks get the
  * result from the owner, compare it, and repair any difference.
  *

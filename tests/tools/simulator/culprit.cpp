@@ -4,7 +4,7 @@
 #include <algorithm>
 #include <cstring>
 
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/header.hpp"
 #include "tests/tools/simulator/faults.hpp"
 
 namespace byzccl::test {

@@ -8,7 +8,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/header.hpp"
 #include "csrc/faults/fault_report.hpp"
 #include "csrc/faults/report_reader.hpp"
 #include "csrc/faults/verdict.hpp"

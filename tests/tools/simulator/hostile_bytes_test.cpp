@@ -9,7 +9,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/collective/header.hpp"
+#include "csrc/collective/agreement/header.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
 #include "tests/tools/simulator/promises.hpp"

@@ -1,0 +1,294 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/collective/checks/audits.hpp"
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <memory>
+#include <utility>
+
+#include "csrc/scheduler/scheduler.hpp"
+
+namespace byzccl::collective {
+
+Audits::Audits(Reduction& reduction)
+    : reduction_(reduction),
+      group_(reduction.tools_.vectors),
+      device_(reduction.tools_.device),
+      reader_(reduction.reader_) {
+  if (group_.path().integrity != Integrity::kAudited || group_.size() == 1) return;
+  Scheduler& scheduler = Scheduler::current();
+  for (int owner = 0; owner < group_.size(); ++owner) keys_.push_back(scheduler.draw_secret());
+  digest_.emplace(scheduler.draw_secret());
+  const Plan& plan = reduction.plan_;
+  const bool adds_up = plan.combiner == Combiner::kWeightedSum && !plan.needs_previous;
+  if (adds_up && reduction.call_.operation == Operation::kAllReduce)
+    witnesses_.emplace(group_, reader_);
+}
+
+void Audits::record(const BucketState& add) {
+  if (!on()) return;
+  device_.copy(add.place(group_.rank(), add.held.begin), add.own(add.held.begin),
+               add.bytes(add.held.size()));
+  const std::vector<integrity::Digester> digesters(keys_.begin(), keys_.end());
+  std::vector<MessageReader::Message> columns;
+  for (int owner = 0; owner < group_.size(); ++owner) {
+    const Range theirs = shard(add.grid, owner);
+    columns.push_back({digesters[static_cast<std::size_t>(owner)],
+                       static_cast<std::uint64_t>(add.index), add.own(theirs.begin),
+                       add.bytes(theirs.size())});
+  }
+  adds_.push_back({&add, reader_.digests(columns)});
+  if (witnesses_) witnesses_->project(add);
+}
+
+void Audits::record_result(const BucketState& add) {
+  if (!witnesses_) return;
+  witnesses_->project_result(add);
+  const auto rank = static_cast<std::size_t>(group_.rank());
+  const integrity::Digester digest(keys_[rank]);
+  const MessageReader::Message copy{digest, static_cast<std::uint64_t>(add.index), add.rows[rank],
+                                    add.bytes(add.held.size())};
+  const Digest& sealed = adds_[static_cast<std::size_t>(add.index)].own[rank];
+  has_damaged_copy_ = reader_.digests({&copy, 1}).front() != sealed || has_damaged_copy_;
+}
+
+void Audits::begin_sums(Squares squares, std::size_t bytes) {
+  if (!on()) return;
+  sums_.push_back({squares, bytes,
+                   std::vector<Digest>(adds_.size() * static_cast<std::size_t>(group_.size()))});
+}
+
+void Audits::hold_sums(const BucketState& add, const void* sums) {
+  if (!on()) return;
+  HeldSums& held = sums_.back();
+  std::vector<MessageReader::Message> of_owners;
+  of_owners.reserve(static_cast<std::size_t>(group_.size()));
+  for (int owner = 0; owner < group_.size(); ++owner) {
+    of_owners.push_back(
+        {*digest_, 0, static_cast<const std::byte*>(sums) + owner * held.bytes, held.bytes});
+  }
+  const std::vector<Digest> digests = reader_.digests(of_owners);
+  std::copy(digests.begin(), digests.end(),
+            held.of.begin() + std::ptrdiff_t{add.index} * group_.size());
+}
+
+void Audits::run() {
+  Comparison& comparison = reduction_.comparison_;
+  if (!on()) return comparison.run();
+  const std::optional<Ranks> owners = draw_owners();
+  if (!owners) return;
+  const std::optional<Fault> found = audit(*owners);
+  const Ranks accused = gather(found ? found->suspects.back() : kNobody);
+  comparison.run();  // Ranks act alike only if they received the same accusations.
+  std::optional<Fault> fault = judge(*owners, accused);
+  if (!fault) return;
+  std::vector<int> suspects;
+  for (const int rank : fault->suspects) suspects.push_back(number(rank));
+  if (suspects.size() == 1) throw ProtocolError(suspects.front(), fault->text);
+  std::sort(suspects.begin(), suspects.end());
+  throw ContradictionError(suspects, fault->text);
+}
+
+/// Returns the fault with the fewest suspects. Every accusation is examined, because a false one
+/// could hide a true one.
+/// @param accused  per auditor: the rank that the audited owner contradicts, that owner, or kNobody
+std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& accused) {
+  std::optional<Fault> worst;
+  for (int accuser = 0; accuser < group_.size(); ++accuser) {
+    const std::int32_t with = accused[accuser];
+    if (with == kNobody) continue;
+    const int owner = owners[accuser];
+    if (with < 0 || with >= group_.size()) {
+      throw ProtocolError(number(accuser), concat("it accuses rank ", number(with)));
+    }
+    Ranks all(owners.size(), owner);
+    all[owner] = kNobody;
+    std::optional<Fault> fault = audit(all);
+    if (!fault) {
+      fault = Fault{{owner, accuser},
+                    concat("rank ", number(accuser), " finds a fault in what rank ", number(owner),
+                           " combined, and others cannot confirm it"),
+                    false};
+      if (with != owner && with != accuser) fault->suspects.push_back(with);
+    }
+    if (!worst || fault->suspects.size() < worst->suspects.size()) worst = std::move(fault);
+  }
+  // The owner cannot confirm a fault of its own. A rank that did confirm one skips this gather and
+  // fails, so its diagnosis prevails.
+  if (worst && !worst->confirmed) gather(kNobody);
+  return worst;
+}
+
+/// Returns the owner that each rank audits, or nullopt if this exchange is not audited.
+std::optional<Audits::Ranks> Audits::draw_owners() {
+  bool doubted = false;
+  if (witnesses_) {
+    const bool doubts = witnesses_->doubts(weights()) || has_damaged_copy_;
+    const Ranks& all = gather(doubts ? group_.peer(-1) : kNobody);
+    doubted = std::any_of(all.begin(), all.end(), [](int owner) { return owner != kNobody; });
+  }
+  const Beacon::Numbers drawn = reduction_.comparison_.run_and_draw();
+  // The witnesses have not seen repaired data. All ranks know of the same repairs.
+  doubted = doubted || !reduction_.comparison_.healed().empty();
+  const double below_one = static_cast<double>(drawn[0] >> 11) * 0x1p-53;
+  if (!doubted && below_one >= group_.path().audit_rate) return std::nullopt;
+  const int n = group_.size();
+  const int drawn_distance = 1 + static_cast<int>(drawn[1] % static_cast<std::uint64_t>(n - 1));
+  // A witness audits the owner that it checked.
+  const int distance = doubted ? n - 1 : drawn_distance;
+  Ranks owners;
+  for (int rank = 0; rank < n; ++rank) owners.push_back((rank + distance) % n);
+  return owners;
+}
+
+/// Returns [ranks] the weight of each vector in the result; empty if the rule failed closed.
+std::vector<double> Audits::weights() const {
+  reader_.await_vectors();
+  Report report;
+  reduction_.applied().describe(reduction_.call_.rule, device_, report);
+  return report.failed ? std::vector<double>() : report.weights;
+}
+
+void Audits::exchange(const ContentTag& tag, const Transfers& transfers, bool shared) {
+  const Timed timed(reduction_.tools_.phases.gather);
+  reduction_.exchange(tag, transfers, shared);
+}
+
+/// All-gathers one value from each rank.
+const Audits::Ranks& Audits::gather(std::int32_t value) {
+  gathered_.assign(static_cast<std::size_t>(group_.size()), kNobody);
+  gathered_[group_.rank()] = value;
+  exchange({Content::kHeld}, group_.gathering(gathered_.data(), sizeof value), true);
+  return gathered_;
+}
+
+/// Rank r audits `owners[r]`. All ranks must call this with the same `owners`.
+std::optional<Audits::Fault> Audits::audit(const Ranks& owners) {
+  pull_columns(owners);
+  gather(kNobody);  // Barrier: keys are sent only after all auditors have their columns.
+  pull_seals(owners);
+  const int owner = owners[group_.rank()];
+  if (owner == kNobody) return std::nullopt;
+  if (std::optional<Fault> fault = check_columns(owner)) return fault;
+  if (std::optional<Fault> fault = check_sums(owner)) return fault;
+  return check_result(owner);
+}
+
+void Audits::pull_columns(const Ranks& owners) {
+  const int rank = group_.rank();
+  const int owner = owners[rank];
+  columns_.clear();
+  for (const Sealed& sealed : adds_) {
+    const BucketState& add = *sealed.add;
+    Transfers transfers;
+    if (owner != kNobody) {
+      BucketState& theirs = columns_.emplace_back(add.index, add.bucket, group_.size());
+      theirs.hold(shard(add.grid, owner), group_, device_, OwnColumns::kHeld);
+      for (int of = 0; of < group_.size(); ++of) {
+        transfers.receive(owner, theirs.place(of, theirs.held.begin),
+                          theirs.bytes(theirs.held.size()));
+      }
+    }
+    for (int offset = 1; offset < group_.size(); ++offset) {
+      const int auditor = group_.peer(offset);
+      if (owners[auditor] != rank) continue;
+      for (int of = 0; of < group_.size(); ++of) {
+        transfers.send(auditor, add.rows[of], add.bytes(add.held.size()));
+      }
+    }
+    exchange({Content::kRelayed, add.bucket.dtype}, transfers, false);
+  }
+}
+
+void Audits::pull_seals(const Ranks& owners) {
+  const int n = group_.size();
+  const int rank = group_.rank();
+  const std::size_t bytes = (1 + 2 * adds_.size()) * sizeof(std::uint64_t);
+  seals_out_.assign(static_cast<std::size_t>(n), {});
+  for (int owner = 0; owner < n; ++owner) {
+    seals_out_[owner].push_back(keys_[owner]);
+    for (const Sealed& sealed : adds_) {
+      for (const std::uint64_t lane : sealed.own[owner].lanes) seals_out_[owner].push_back(lane);
+    }
+  }
+  seals_in_.assign(static_cast<std::size_t>(n), std::vector<std::uint64_t>(1 + 2 * adds_.size()));
+  Transfers transfers;
+  for (const auto [to, from] : group_.peers()) {
+    if (owners[rank] != kNobody && owners[rank] != from) {
+      transfers.receive(from, seals_in_[from].data(), bytes);
+    }
+    if (owners[to] != kNobody && owners[to] != rank) {
+      transfers.send(to, seals_out_[owners[to]].data(), bytes);
+    }
+  }
+  exchange({Content::kHeld}, transfers, false);
+  if (owners[rank] != kNobody) seals_in_[rank] = seals_out_[owners[rank]];
+}
+
+/// Checks that the columns which the owner holds of every other rank match that rank's seal.
+std::optional<Audits::Fault> Audits::check_columns(int owner) const {
+  for (int of = 0; of < group_.size(); ++of) {
+    if (of == owner) continue;
+    const std::vector<std::uint64_t>& seal = seals_in_[of];
+    const integrity::Digester digest(seal.front());
+    std::vector<MessageReader::Message> had;
+    had.reserve(columns_.size());
+    for (const BucketState& columns : columns_) {
+      had.push_back({digest, static_cast<std::uint64_t>(columns.index), columns.rows[of],
+                     columns.bytes(columns.held.size())});
+    }
+    const std::vector<Digest> digests = reader_.digests(had);
+    for (std::size_t add = 0; add < digests.size(); ++add) {
+      const Digest sealed{{seal[1 + 2 * add], seal[2 + 2 * add]}};
+      if (digests[add] == sealed) continue;
+      return Fault{{owner, of},
+                   concat("rank ", number(owner), " combined other columns of rank ", number(of),
+                          " than rank ", number(of), " says that it sent")};
+    }
+  }
+  return std::nullopt;
+}
+
+std::optional<Audits::Fault> Audits::check_sums(int owner) const {
+  for (const HeldSums& held : sums_) {
+    const std::shared_ptr<void> sums = device_.allocate(held.bytes);
+    for (const BucketState& columns : columns_) {
+      {
+        const Timed timed(reduction_.tools_.phases.distances, columns.index);
+        reduction_.sum_squares(columns, columns.held, held.squares, reduction_.decision(),
+                               static_cast<double*>(sums.get()));
+      }
+      const Digest& sent = held.of[static_cast<std::size_t>(columns.index) * group_.size() + owner];
+      const MessageReader::Message right{*digest_, 0, sums.get(), held.bytes};
+      if (reader_.digests({&right, 1}).front() == sent) continue;
+      return Fault{{owner},
+                   concat("its sums over shard ", number(owner), " are not those of the vectors")};
+    }
+  }
+  return std::nullopt;
+}
+
+/// Recomputes the owner's shard and compares it with the part that this rank received.
+std::optional<Audits::Fault> Audits::check_result(int owner) const {
+  for (const BucketState& columns : columns_) {
+    const Range mine = wanted(reduction_.call_, columns.grid, group_.rank());
+    const Range got = intersect(columns.held, mine);
+    if (got.size() == 0) continue;
+    const std::shared_ptr<void> combined = device_.allocate(columns.bytes(columns.held.size()));
+    reduction_.combine(columns, columns.held, combined.get());
+    const auto* const right = static_cast<const std::byte*>(combined.get()) +
+                              columns.bytes(got.begin - columns.held.begin);
+    const auto* const sent =
+        static_cast<const std::byte*>(columns.bucket.out) + columns.bytes(got.begin - mine.begin);
+    const std::size_t bytes = columns.bytes(got.size());
+    const std::vector<Digest> digests =
+        reader_.digests({{{*digest_, 0, right, bytes}, {*digest_, 0, sent, bytes}}});
+    if (digests.front() == digests.back()) continue;
+    return Fault{{owner},
+                 concat("shard ", number(owner),
+                        " of its result is not what the rule makes of the vectors")};
+  }
+  return std::nullopt;
+}
+
+}  // namespace byzccl::collective

@@ -1,0 +1,269 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/collective/checks/comparison.hpp"
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <exception>
+#include <optional>
+#include <set>
+#include <string>
+
+#include "csrc/collective/agreement/echoes.hpp"
+#include "csrc/faults/ranks.hpp"
+#include "csrc/rank_lists.hpp"
+
+namespace byzccl::collective {
+
+using integrity::Digest;
+
+namespace {
+
+constexpr ContentTag kDigests{.content = Content::kHeld};
+
+}  // namespace
+
+void Comparison::add(int owner, void* part, std::size_t bytes, DType dtype) {
+  if (!checks_.on()) return;
+  has_owners_ = owner != Held::kNobody;
+  const auto index = static_cast<std::size_t>(has_owners_ ? owner : 0);
+  if (results_.size() <= index) results_.resize(index + 1);
+  results_[index].push_back({part, bytes, dtype});
+}
+
+void Comparison::run(bool draws) {
+  if (!checks_.on() || group_.size() == 1) return;
+  for (int tries = 1;; ++tries) {
+    take_digests(draws);
+    const Transfers rows = group_.gathering(table_.data(), row_bytes());
+    const std::vector<int> satisfied = exchange(kDigests, rows, [this] { return differ(); });
+    if (!differ()) break;
+    const std::vector<Held> results = this->results();
+    std::optional<Split> split = split_before_results();
+    // A rank may wait for another round only if it knows that all others continue too. A split
+    // before the results gets one retry: commitments have no digest, so a link may have corrupted
+    // one, and the next round uses new ones.
+    if (satisfied.empty() && tries <= kRepairs && tables_agree() &&
+        (split ? tries == 1 : repair(results))) {
+      continue;
+    }
+    if (!split) {
+      split = split_of(results);
+      if (!has_owners_) add_helpers(*split, satisfied);
+    }
+    fail(*split);
+  }
+  results_.clear();
+  repairs_ = {};
+}
+
+Beacon::Numbers Comparison::run_and_draw() {
+  run(true);
+  return beacon_.reveal([this](const Transfers& numbers) { exchange(kDigests, numbers); });
+}
+
+std::vector<int> Comparison::exchange(const ContentTag& tag, const Transfers& messages,
+                                      const std::function<bool()>& objects) {
+  const std::size_t end = group_.post(tag, messages);
+  checks_.post(tag, messages, false);
+  group_.wait_through(end);
+  std::vector<int> satisfied = checks_.verify(objects);
+  group_.clear();
+  return satisfied;
+}
+
+std::size_t Comparison::first_hash() const {
+  return static_cast<std::size_t>(group_.size()) + totals();
+}
+
+std::size_t Comparison::first_result() const { return first_hash() + checks_.hashes().size(); }
+
+std::size_t Comparison::row_bytes() const {
+  return (first_result() + results_.size()) * sizeof(Digest);
+}
+
+/// Writes this rank's row of the table.
+void Comparison::take_digests(bool draws) {
+  std::vector<Digest> row = checks_.broadcasts();
+  if (totals() > 0) row.insert(row.end(), totals_.broadcasts().begin(), totals_.broadcasts().end());
+  row.insert(row.end(), checks_.hashes().begin(), checks_.hashes().end());
+  if (draws || !results_.empty()) {
+    reader_.await_vectors();  // A rank may commit only once it has its result.
+    beacon_.commit(
+        [this](const Transfers& messages) { group_.exchange_uncut(Channel::kDigests, messages); });
+    const std::span<const integrity::Sha256> commitments = beacon_.commitments();
+    for (std::size_t rank = 0; rank < commitments.size(); ++rank) {
+      row[rank] = Checks::extend(row[rank], std::as_bytes(commitments.subspan(rank, 1)));
+    }
+    const integrity::Sha256 seed = integrity::sha256(std::as_bytes(commitments));
+    const integrity::Digester digest(std::uint64_t{seed[0]} << 32 | seed[1]);
+    std::vector<MessageReader::Message> all;
+    for (const std::vector<Part>& parts : results_) {
+      for (const Part& part : parts) all.push_back({digest, 0, part.data, part.bytes});
+    }
+    const std::vector<Digest> digests = reader_.digests(all);
+    const Digest* of_parts = digests.data();
+    for (const std::vector<Part>& parts : results_) {
+      row.push_back(digest(0, of_parts, parts.size() * sizeof(Digest)));
+      of_parts += parts.size();
+    }
+  }
+  table_.resize(static_cast<std::size_t>(group_.size()) * row.size());
+  const auto first = static_cast<std::size_t>(group_.rank()) * row.size();
+  std::copy(row.begin(), row.end(), table_.begin() + static_cast<std::ptrdiff_t>(first));
+}
+
+bool Comparison::differ() const {
+  const std::size_t row = row_bytes() / sizeof(Digest);
+  for (std::size_t i = row; i < table_.size(); ++i) {
+    if (table_[i] != table_[i - row]) return true;
+  }
+  return false;
+}
+
+/// Returns one column of the table.
+Held Comparison::held(std::size_t column, int sender, std::string name) const {
+  Held held{std::move(name), sender, {}};
+  const std::size_t row = row_bytes() / sizeof(Digest);
+  for (std::size_t i = column; i < table_.size(); i += row) held.by_rank.push_back(table_[i]);
+  return held;
+}
+
+/// For each part, returns the sum that each rank received from the holder of that part of its
+/// vector. A rank computes the sum of its own part itself; in a ring it uses data that its left
+/// neighbour relayed.
+std::vector<Held> Comparison::totals_received() const {
+  const bool ring = group_.path().algorithm == Algorithm::kRing;
+  const int n = group_.size();
+  std::vector<Held> columns;
+  for (int part = 0; part < totals(); ++part) {
+    Held& total = columns.emplace_back(held(static_cast<std::size_t>(n) + part, Held::kNobody,
+                                            concat("the sum over part ", part)));
+    const int distance = part - parts_.rank();
+    for (int rank = 0; rank < n; ++rank) {
+      const int from = ring && distance == 0 ? (rank + n - 1) % n : rank;
+      total.sent_by.push_back(group_.rank_of(from) + distance);
+    }
+  }
+  return columns;
+}
+
+/// An honest rank that was deceived computes different sums from then on, so causes are examined
+/// before their effects: a rule with several rounds computes the sum over a rank's own part from
+/// the sums that the other parts sent in the previous round.
+std::optional<Split> Comparison::split_before_results() const {
+  std::vector<Held> broadcasts;
+  std::vector<Held> vectors;
+  for (int rank = 0; rank < group_.size(); ++rank) {
+    const int number = group_.rank_of(rank);
+    broadcasts.push_back(held(rank, rank, concat("what rank ", number, " tells all others")));
+    if (checks_.hashes().empty()) continue;
+    vectors.push_back(held(first_hash() + rank, rank, concat("the vector of rank ", number)));
+  }
+  std::vector<Held> of_other_parts = totals_received();
+  if (totals() > 0) of_other_parts.erase(of_other_parts.begin() + parts_.rank());
+  for (const std::vector<Held>& held : {broadcasts, vectors, of_other_parts, totals_received()}) {
+    if (std::optional<Split> split = split_of(held)) return split;
+  }
+  return std::nullopt;
+}
+
+std::vector<Held> Comparison::results() const {
+  std::vector<Held> results;
+  for (std::size_t i = 0; i < results_.size(); ++i) {
+    const int owner = has_owners_ ? static_cast<int>(i) : Held::kNobody;
+    results.push_back(held(first_result() + i, owner, describe(owner)));
+  }
+  return results;
+}
+
+std::string Comparison::describe(int owner) const {
+  if (owner == Held::kNobody) return "the result";
+  const int number = group_.rank_of(owner);
+  return concat("shard ", number, ", which rank ", number, " combines,");
+}
+
+std::optional<Split> Comparison::split_of(const std::vector<Held>& all) const {
+  return find_split(all, group_.f(), [this](int rank) { return group_.rank_of(rank); });
+}
+
+/// Returns whether all ranks have the same table. Only then do they plan the same repairs.
+bool Comparison::tables_agree() {
+  tables_.resize(static_cast<std::size_t>(group_.size()));
+  integrity::Sha256& own = tables_[static_cast<std::size_t>(group_.rank())];
+  own = integrity::sha256(std::as_bytes(std::span(table_)));
+  exchange(kDigests, group_.gathering(tables_.data(), sizeof own));
+  return std::all_of(tables_.begin(), tables_.end(),
+                     [&](const auto& table) { return table == own; });
+}
+
+/// Runs one round of repairs. Returns false if no repair is possible.
+bool Comparison::repair(const std::vector<Held>& results) {
+  const std::optional<std::vector<Repair>> repairs = repairs_.next(results);
+  if (!repairs) return false;
+  const int me = group_.rank();
+  for (const Repair& repair : *repairs) {
+    const int owner = results[static_cast<std::size_t>(repair.of)].sender;
+    note(owner, repair.to);
+    if (repair.to == me) warn(owner, repair.from);
+  }
+  // All ranks added the same parts in the same order, and go through those that need a repair.
+  for (std::size_t of = 0; of < results_.size(); ++of) {
+    const auto is_of = [&](const Repair& repair) { return repair.of == static_cast<int>(of); };
+    if (std::none_of(repairs->begin(), repairs->end(), is_of)) continue;
+    for (const Part& part : results_[of]) {
+      Transfers messages;
+      for (const Repair& repair : *repairs) {
+        if (!is_of(repair)) continue;
+        if (repair.to == me) messages.receive(repair.from, part.data, part.bytes);
+        if (repair.from == me) messages.send(repair.to, part.data, part.bytes);
+      }
+      exchange({Content::kCombined, part.dtype}, messages);
+    }
+  }
+  return true;
+}
+
+void Comparison::note(int owner, int rank) {
+  if (owner != Held::kNobody) owner = group_.rank_of(owner);
+  rank = group_.rank_of(rank);
+  const auto known = std::find_if(healed_.begin(), healed_.end(),
+                                  [&](const Healed& healed) { return healed.owner == owner; });
+  Healed& healed = known == healed_.end() ? healed_.emplace_back(Healed{owner, {}}) : *known;
+  if (!contains(healed.ranks, rank)) healed.ranks.push_back(rank);
+  std::sort(healed.ranks.begin(), healed.ranks.end());
+}
+
+void Comparison::warn(int owner, int from) const {
+  group_.path().warn(concat(describe(owner), " was not the same on rank ",
+                            group_.rank_of(group_.rank()), " as on others; rank ",
+                            group_.rank_of(from), " sends it again"));
+}
+
+/// Without owners, ranks whose result differs from the majority's may have been denied the correct
+/// one by ranks that reported no difference or whose resend did not help. Those ranks become
+/// suspects too, unless they are a majority of the remaining ranks.
+void Comparison::add_helpers(Split& split, const std::vector<int>& satisfied) const {
+  std::set<int> helpers;
+  for (const int rank : satisfied) helpers.insert(group_.rank_of(rank));
+  for (int to = 0; to < group_.size(); ++to) {
+    if (!contains(split.suspects, group_.rank_of(to))) continue;
+    for (const int from : repairs_.helpers_of(to)) helpers.insert(group_.rank_of(from));
+  }
+  for (const int suspect : split.suspects) helpers.erase(suspect);
+  const auto others = group_.size() - std::ssize(split.suspects);
+  if (helpers.empty() || 2 * std::ssize(helpers) > others) return;
+  split.text += concat(", but ", list_ranks({helpers.begin(), helpers.end()}),
+                       " may have kept it from the right one");
+  split.suspects.insert(split.suspects.end(), helpers.begin(), helpers.end());
+  std::sort(split.suspects.begin(), split.suspects.end());
+}
+
+void Comparison::fail(const Split& split) const {
+  if (split.suspects.size() > 1) throw ContradictionError(split.suspects, split.text);
+  if (split.suspects.front() != group_.rank_of(group_.rank())) {
+    throw ProtocolError(split.suspects.front(), split.text);
+  }
+  throw TransportError(split.text, split.suspects);
+}
+
+}  // namespace byzccl::collective
