@@ -26,7 +26,8 @@ constexpr double kHistoryDecay = 0.98;
 constexpr double kSquaredDecay = kHistoryDecay * kHistoryDecay;
 constexpr double kScaleDecay = 0.9;
 constexpr double kOutlierDecay = 0.998;  ///< of a rank's peak and spending
-constexpr double kOutlying = 9;          ///< a present reach, in typical ones
+constexpr double kOutlying = 16;         ///< a present reach, in typical ones
+constexpr double kRecorded = 9;          ///< the most that the state records of a present reach
 constexpr double kAbovePeak = 4;         ///< a present reach, in typical peaks
 constexpr double kHighestPeak = 1e6;     ///< Corrupt batches visit all ranks too.
 constexpr double kBiased = 3;            ///< the reach of a history, in typical ones
@@ -302,7 +303,7 @@ bool HistoryStep::judge(Report& present, Record& record) const {
     // The margins keep an outlier in the first steps from counting as a bias.
     const bool is_biased = past.reach[voter] > factor * kBiased * usual + kBiasMargin ||
                            record.opposed[row] > opposed + factor * kOpposing ||
-                           record.noise[row] > kNoisy * noise + 2 * kOutlying;
+                           record.noise[row] > kNoisy * noise + 2 * kRecorded;
     record.biased[row] = is_biased ? 1 : 0;
     if (is_biased || !admit(i, present, record, peak, spent)) present.filtered.push_back(voter);
   }
@@ -344,14 +345,14 @@ void HistoryStep::advance(const Report& present, Record& record, Device& device)
   if (record.scale == 0) {
     record.scale = M;
   } else if (M > 0) {  // One wild step must not widen the limit for long.
-    record.scale = std::lerp(std::min(M, kOutlying * record.scale), record.scale, kScaleDecay);
+    record.scale = std::lerp(std::min(M, kRecorded * record.scale), record.scale, kScaleDecay);
   }
 
   for (int i = 0; i < measuring_.n; ++i) {
     const int row = rows_[i];
     const double reach = share(i) * present.reach[votes_.voters[i]];
     if (points_against_most(present, votes_.voters[i], measuring_.f)) ++record.opposed[row];
-    const double unit = std::max(M, reach / kOutlying);
+    const double unit = std::max(M, reach / kRecorded);
     if (unit == 0 || std::isinf(unit)) continue;
     record.noise[row] += std::max(0.0, reach / unit - 1);
     if (scale > 0 && reach / scale <= kHighestPeak)

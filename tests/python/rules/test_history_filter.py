@@ -37,8 +37,8 @@ class Reference:
         self.biased = (factor * 3 * max(H, A) + 7 < R) | (self.e > 2.5 * E + 18)
         self.biased |= self.o > self.typical(self.o) + factor * 14
         P, Q = self.typical(self.p), self.typical(self.q)
-        is_rare = (r > 9 * U) & (r <= 4 * P * U) & (self.q <= 4 * (Q + P)) & ~self.biased
-        out = self.biased | (r > 9 * U) & ~is_rare
+        is_rare = (r > 16 * U) & (r <= 4 * P * U) & (self.q <= 4 * (Q + P)) & ~self.biased
+        out = self.biased | (r > 16 * U) & ~is_rare
 
         u = (r / 9).clamp(min=M)
         counts = (u > 0) & u.isfinite()
