@@ -31,23 +31,28 @@ BUILD := $(BIN)/cmake --build build --target
 TORCH_CUDA_TARGET := $(if $(GPU),byzccl_python,torch_on_cpu)
 # $(call while_building,BUILD,COMMAND) gives BUILD the time in which COMMAND leaves a core idle. The
 # build has a process group of its own, so that a failure of COMMAND ends all of it.
-while_building = set -m; nice $(1) </dev/null >build/background.log 2>&1 & build=$$!; set +m; \
+while_building = set -m; nice $(1) </dev/null >build/background-$@.log 2>&1 & build=$$!; set +m; \
 	trap 'kill -- -$$build 2>/dev/null || true' EXIT; $(2); \
-	echo 'Waiting for the build; build/background.log shows its progress.'; \
-	wait $$build || { cat build/background.log; exit 1; }; trap - EXIT
+	echo 'Waiting for the build; build/background-$@.log shows its progress.'; \
+	wait $$build || { cat build/background-$@.log; exit 1; }; trap - EXIT
 # Tests wait a lot, for timeouts and for each other's ranks, so there is one more job than cores.
 JOBS := $(shell expr $(CORES) + 1)
 CTEST := $(BIN)/ctest --output-on-failure --no-tests=error -j $(JOBS) --test-dir
 PYTEST := $(BIN)/python -m pytest -q --durations=5
 PYTHON_TESTS := $(PYTEST) -n $(JOBS) --maxprocesses 8 --dist loadfile tests/python
+# A check that the machine cannot run is left out with a message, but CI must not pass without it.
+left_out = { echo 'left out: that takes $(1)'; exit $(if $(filter true,$(CI)),1,0); }
 NEED_PTX := ls build/tests/emulators/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 || \
-	{ echo 'left out: that takes CUDA 13 and libzstd-dev'; exit 0; }
+	$(call left_out,CUDA 13 and libzstd-dev)
 SUBMAKE = $(MAKE) --no-print-directory -o setup
 RELEASED = PATH="$(BIN):$$PATH" $(BIN)/python tests/released/check.py
 CXX_FILES = git ls-files --cached --others --exclude-standard '*.h' '*.c' '*.hpp' '*.cpp' '*.cu' '*.cuh'
 TIDY = $(BIN)/clang-tidy --quiet --extra-arg=-fbracket-depth=1024 \
        --extra-arg=-fconstexpr-steps=100000000 --extra-arg=-Wno-deprecated-declarations \
        --extra-arg=-Wno-unknown-warning-option --extra-arg=-Wno-ignored-gch
+# The folder in which .ci/tidy-new remembers the files that have passed.
+BYZCCL_TIDY_CACHE ?= build-tidy/passed
+TIDY_NEW = $(BIN)/python .ci/tidy-new --passed $(BYZCCL_TIDY_CACHE) $(TIDY_ARGS) $(TIDY)
 # gcc's TSan cannot start under more address randomisation than it knows; where the machine lets
 # us, it runs without any.
 NO_ASLR := $(shell setarch $$(uname -m) -R true 2>/dev/null && echo setarch $$(uname -m) -R)
@@ -149,10 +154,11 @@ style: setup
 	@$(CONFIGURE_TEST)
 	@$(call while_building,$(BUILD) $(TORCH_CUDA_TARGET),$(SUBMAKE) stage= lint docs)
 
-ci: test style
-	@$(call while_building,$(SUBMAKE) stage= asan-build,\
-	  $(SUBMAKE) slow-pytest test-torch-cuda whole-build-test install-test tidy-new; \
-	  $(call begin_stage,Build with ASan and UBSan))
+# Tests often leave a core idle, so whatever only compiles runs in their background.
+ci: test tidy-setup
+	@$(call while_building,$(SUBMAKE) -o tidy-setup stage= tidy-new asan-build,\
+	  $(SUBMAKE) style slow-pytest test-torch-cuda whole-build-test install-test; \
+	  $(call begin_stage,clang-tidy; build with ASan and UBSan))
 	@$(SUBMAKE) -o asan-build sanitize
 	$(call stage,make ci passed)
 	@$(STAGE_TABLE)
@@ -247,6 +253,7 @@ released: test-package
 # What `make test` leaves out of its build, and the tests whose results depend on that.
 whole-build-test: build
 	$(call stage,Instruction sets and CUDA libraries; benchmarks and examples)
+	@grep -q 'libbyzccl_cuda\.so' build/build.ninja || $(call left_out,nvcc for the CUDA libraries)
 	@$(CTEST) build -L 'instruction_sets|gpu|benchmarks|extra'
 	@$(PYTEST) tests/python/collectives/test_on_cuda.py tests/python/doctor/test_command_line.py
 
@@ -279,17 +286,19 @@ lint: setup
 
 tidy-setup: setup
 	@$(BIN)/python -m pip install -q --disable-pip-version-check clang-tidy==23.1.7
-	@$(CONFIGURE_DEFAULT) -B build-tidy -DBYZCCL_UNITY=OFF >/dev/null
 
+# Each file is checked alone, which also finds missing includes and unused declarations.
 tidy: tidy-setup
 	$(call stage,clang-tidy)
+	@$(CONFIGURE_DEFAULT) -B build-tidy -DBYZCCL_UNITY=OFF >/dev/null
 	@git ls-files 'csrc/*.cpp' | grep -vE 'c_api|device/cuda|transport/nccl' | \
 	  xargs -r -P $(CORES) -n 1 $(TIDY) -p build-tidy
-	@$(BIN)/python .ci/tidy-new --separately $(TIDY)
+	@$(TIDY_NEW)
 
 tidy-new: tidy-setup
-	$(call stage,clang-tidy on new files)
-	@$(BIN)/python .ci/tidy-new $(TIDY)
+	$(call stage,clang-tidy on new code)
+	@$(CONFIGURE_DEFAULT) -B build-tidy -DBYZCCL_UNITY=ON >/dev/null
+	@$(TIDY_NEW)
 
 wheel: BYZCCL_CUDA = OFF
 wheel: setup

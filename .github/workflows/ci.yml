@@ -18,27 +18,41 @@ jobs:
   make:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
+    container: ${{ matrix.container }}  # for the jobs that need nvcc
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
         include:
-          - { name: lint, targets: lint tidy-new }
+          - { name: lint, targets: lint }
+          - name: tidy
+            targets: tidy-new
+            container: nvidia/cuda:13.0.0-devel-ubuntu24.04
           - { name: tests, targets: ctest pytest slow-pytest released }
           - { name: torch-cuda, targets: test-torch-cuda }
-          - { name: whole-build, targets: whole-build-test install-test }
+          - name: whole-build
+            targets: whole-build-test install-test
+            container: nvidia/cuda:13.0.0-devel-ubuntu24.04
           - { name: asan, targets: asan }
           - { name: tsan, targets: tsan }
           - { name: newest-torch, targets: test-torch-quick }
           - { name: fuzz, targets: fuzz-quick }
           - { name: docs, targets: docs }
     steps:
+      - name: Prepare the container
+        if: matrix.container
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends ca-certificates git make python3-venv
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0  # `make tidy-new` compares with release 0.2.0
+          fetch-depth: 0  # `make tidy-new` compares with earlier commits
       - uses: actions/cache@v4
         with:
-          path: ~/.cache/byzccl/ccache
+          path: |
+            ~/.cache/byzccl/ccache
+            ~/.cache/byzccl/tidy
           key: ccache-${{ matrix.name }}-${{ github.sha }}
           restore-keys: ccache-${{ matrix.name }}-
       - name: Free disk space for a second torch

@@ -14,6 +14,7 @@ jobs:
   make:
     name: ${{ matrix.part }}
     runs-on: ubuntu-24.04
+    container: ${{ matrix.container }}  # for the jobs that need nvcc
     timeout-minutes: 350
     strategy:
       fail-fast: false
@@ -36,8 +37,19 @@ jobs:
           - stalls
           - fuzz
           - tidy
+        include:
+          - { part: schedules, container: 'nvidia/cuda:13.0.0-devel-ubuntu24.04' }
+          - { part: tidy, container: 'nvidia/cuda:13.0.0-devel-ubuntu24.04' }
     steps:
+      - name: Prepare the container
+        if: matrix.container
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends ca-certificates git make python3-venv
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # `make tidy` compares with earlier commits
       - run: .ci/run nightly PARTS=${{ matrix.part }}
 
   aarch64:

@@ -140,17 +140,22 @@ def test_nothing_installed_points_into_the_sources(prefix: Path) -> None:
         assert cached("Python_EXECUTABLE") not in text, path
 
 
-def test_every_header_stands_alone(prefix: Path) -> None:
+def test_every_header_stands_alone(prefix: Path, tmp_path: Path) -> None:
     include = prefix / "include"
     headers = sorted(path.relative_to(include) for path in (include / "byzccl").rglob("*.hpp"))
     installed = {ROOT / "include" / header for header in headers}
     assert installed == set((ROOT / "include").rglob("*.hpp"))
+    # With relative paths, a compiler cache serves the headers that have not changed.
+    (tmp_path / "include").symlink_to(include)
+    launcher = os.environ.get("CMAKE_CXX_COMPILER_LAUNCHER", "").split()
 
     def complaints(header: Path) -> str:
-        command = ["-std=c++20", "-fsyntax-only", "-Wall", "-Wextra", "-Werror", "-x", "c++"]
+        source = f"{'_'.join(header.parts)}.cpp"
+        (tmp_path / source).write_text(f"#include <{header}>\n#include <{header}>\n")
+        flags = ["-std=c++20", "-c", "-Wall", "-Wextra", "-Werror", "-Iinclude"]
         done = subprocess.run(
-            [cached("CMAKE_CXX_COMPILER"), *command, f"-I{include}", "-"],
-            input=f"#include <{header}>\n#include <{header}>\n",
+            [*launcher, cached("CMAKE_CXX_COMPILER"), *flags, source],
+            cwd=tmp_path,
             capture_output=True,
             text=True,
             check=False,
