@@ -11,7 +11,8 @@ ifndef BYZCCL_START
 export BYZCCL_START := $(shell date +%s)
 endif
 BIN := $(BYZCCL_VENV)/bin
-CORES := $(shell nproc)
+# nproc would report OMP_NUM_THREADS, which users of torchrun often set to 1.
+CORES := $(shell env -u OMP_NUM_THREADS nproc)
 ifneq ($(shell command -v ccache),)
 export CMAKE_CXX_COMPILER_LAUNCHER ?= ccache
 export CMAKE_CUDA_COMPILER_LAUNCHER ?= ccache
@@ -82,7 +83,7 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
          asan-whole tsan-whole schedules simulate source-install-test ptx simulate-losses battery \
          soak stalls fuzz tidy
 
-.PHONY: help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
+.PHONY: docs-setup reference help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
         slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
         tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
         asan-build asan-whole tsan tsan-build tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
@@ -115,6 +116,7 @@ help:
 	@echo 'make nightly    what takes too long for every change: the newest torch, frameworks, Arm, simulated groups, fuzzing, models, sanitizers, schedules, clang-tidy'
 	@echo 'make build      the library, the PyTorch extension, tests, benchmarks and examples, into build/ and torch_ext/byzccl/'
 	@echo 'make docs       the documentation as a site, build/site/index.html; its links are checked'
+	@echo 'make reference  updates docs/reference/python_api.md from the docstrings'
 	@echo 'make lint       ruff, clang-format, codespell, mypy; links and widths of pages'
 	@echo 'make source-install-test'
 	@echo '                installs from a source distribution and from a git URL, and runs an example'
@@ -270,9 +272,15 @@ source-install-test: package
 	$(call stage,Installs from a source distribution and from git)
 	@$(PYTEST) tests/install/from_sources.py
 
-docs: setup
-	$(call stage,Docs)
+docs-setup: setup
 	@$(BIN)/python -m pip install -q --disable-pip-version-check -r docs/requirements.txt
+
+reference: docs-setup
+	@$(BIN)/python docs/reference/python_api.py
+
+docs: docs-setup
+	$(call stage,Docs)
+	@$(BIN)/python docs/reference/python_api.py --check
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --quiet
 
 lint: setup

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 # The site that `make docs` builds into build/site. Nothing is loaded from other hosts.
 site_name: byzccl
-site_description: A gradient all-reduce for PyTorch that tolerates faulty or malicious ranks
+site_description: A Byzantine-robust all-reduce for NCCL and PyTorch, which also names faulty devices
 site_dir: build/site
 use_directory_urls: false # opens from a folder; the search needs `python -m http.server -d build/site`
 
@@ -29,6 +29,7 @@ extra_css: [style/tables.css]
 exclude_docs: |
   CMakeLists.txt
   pictures/
+  reference/*.py
   requirements.txt
 
 markdown_extensions:
@@ -37,25 +38,8 @@ markdown_extensions:
   - toc: { permalink: true, toc_depth: 3 }
   - pymdownx.highlight
   - pymdownx.superfences
-  - pymdownx.snippets: { check_paths: true, base_path: ["."] }
 
-plugins:
-  - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [torch_ext]
-          options:
-            allow_inspection: false
-            docstring_options: { warnings: false }
-            heading_level: 3
-            inherited_members: false
-            members_order: source
-            separate_signature: true
-            show_root_heading: true
-            show_root_toc_entry: true
-            show_signature_annotations: true
-            show_source: false
+hooks: [docs/reference/cpp_api.py]
 
 validation:
   nav: { omitted_files: warn, not_found: warn, absolute_links: warn }

@@ -64,3 +64,9 @@ def test_lines_are_short(page):
     for line in prose(page.read_text()).split("\n"):
         seen = re.sub(r"\]\([^)]*\)", "]", line)
         assert len(seen) <= (160 if line.startswith("|") else 120), line
+
+
+def test_the_reference_links_every_installed_header():
+    page = (ROOT / "docs" / "reference" / "cpp_api.md").read_text()
+    headers = [*ROOT.glob("include/byzccl/*.h*"), *ROOT.glob("torch_ext/csrc/*.hpp")]
+    assert [path.name for path in headers if f"{path.relative_to(ROOT)})" not in page] == []

@@ -1,0 +1,161 @@
+# SPDX-License-Identifier: MIT
+"""Writes python_api.md from the docstrings. It reads the sources, so it needs no build."""
+
+import argparse
+import re
+import sys
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+
+import griffe
+
+PAGE = Path(__file__).with_suffix(".md")
+PACKAGE = griffe.load(
+    "byzccl", search_paths=[PAGE.resolve().parents[2] / "torch_ext"], allow_inspection=False
+)
+SECTIONS = {
+    "Training": "robustify ddp.robustify ddp.Robust fsdp.robustify fsdp.Robust Options",
+    "Options": "options.CommunicatorOptions options.StepOptions",
+    "Frameworks": """
+        integrations.lightning.RobustDDPStrategy integrations.lightning.RobustModelParallelStrategy
+        integrations.accelerate.robustify integrations.accelerate.RobustLocalSGD
+        integrations.transformers.RobustCallback integrations.deepspeed.robustify
+        integrations.megatron.robustify integrations.torchft.robustify integrations.torchft.Robust
+        integrations.torchtitan.robustify integrations.local_sgd.RobustModelAverager
+        integrations.flower.RobustStrategy""",
+    "Finding bad ranks": "watch Watch RankRecord Replay Verdict",
+    "Replica checks and fault tolerance": "check_replicas Drift Rendezvous",
+    "Vectors in one process": "aggregate explain pre_aggregate Report",
+    "Collectives": """
+        all_reduce functional.all_reduce forget Communicator HistoryFilter Exchange Pending Node
+        Collected""",
+    "Errors": " ".join(name for name in PACKAGE.members if re.search("Error$|^InvalidArg", name)),
+    "Attacks": "attack.attacks attack.craft attack.inject attack.Adversary attack.canonical",
+    "Rules": """
+        Rule rules steps RuleInfo StepInfo ParameterInfo distance_rules column_rules
+        pre_aggregations Step Steps""",
+}
+# These keywords have no literal default in a class of options.
+DEFAULTS = {"probe_every": "0", "verify_every": "0", "exclude_file": "None", "weight_cap": "2.0"}
+
+
+def plain(default: object) -> str:
+    """Replaces the name of an option's default by its value, without the wrapper that marks it."""
+    text = str(default)
+    if found := re.fullmatch(r"(?:CommunicatorOptions|StepOptions|_PLAIN)\.(\w+)", text):
+        return default_of(found[1])
+    return "False" if "_DefaultFalse" in text else re.sub(r"_Default\w+\((.*)\)", r"\1", text)
+
+
+def default_of(keyword: str) -> str:
+    options = PACKAGE["options"]
+    fields = options["CommunicatorOptions"].attributes | options["StepOptions"].attributes
+    return DEFAULTS.get(keyword) or (plain(fields[keyword].value) if keyword in fields else "...")
+
+
+def parameters(function: griffe.Function | griffe.Class) -> list[str]:
+    """Returns the parameters as they are written, with each keyword behind `Unpack[...]`."""
+    words: list[str] = []
+    for one in function.parameters:
+        is_unpacked = str(one.annotation).startswith("Unpack[")
+        has_star = any(word.startswith("*") for word in words)
+        if (is_unpacked or one.kind.name == "keyword_only") and not has_star:
+            words.append("*")
+        if is_unpacked:
+            keys = PACKAGE.modules_collection[one.annotation.slice.canonical_path].all_members
+            words += [f"{key}: {keys[key].annotation} = {default_of(key)}" for key in keys]
+        elif stars := {"var_positional": "*", "var_keyword": "**"}.get(one.kind.name):
+            words.append(stars + one.name)
+        elif one.name not in ("self", "cls"):
+            default = "" if one.default is None else f" = {plain(one.default)}"
+            words.append(f"{one.name}: {one.annotation}{default}")
+    return words
+
+
+def signature(name: str, item: griffe.Function | griffe.Class) -> str:
+    # Lines break only between parameters, so their own spaces are hidden meanwhile.
+    result = f" -> {item.returns}" if item.is_function else ""
+    text = name + "(" + ",\n".join(parameters(item)) + ")" + result
+    text = text.replace(" ", "\0")
+    text = textwrap.fill(text, 100, subsequent_indent="    ", break_long_words=False)
+    return "```python\n" + text.replace("\0", " ") + "\n```"
+
+
+def description(item: griffe.Object) -> str:
+    """Returns the docstring, with sections such as "Args:" as lists."""
+
+    def as_list(section: re.Match[str]) -> str:
+        items = re.sub(r"(?m)^([\w*]+(?:, \w+)*):", r"- `\1`:", textwrap.dedent(section[2]))
+        return f"{section[1]}\n\n{items}"
+
+    text = item.docstring.value if item.docstring else ""
+    return re.sub(r"(?m)^([A-Z]\w+:)\n((?:    .*\n?)+)", as_list, text)
+
+
+def entry(name: str, item: griffe.Object, seen: dict[str, str]) -> Iterator[str]:
+    """Yields an entry's paragraphs. `seen` has the entry that describes each member so far."""
+    if item.is_module:
+        for one in item.exports:
+            yield from entry(f"byzccl.{one}", item[one], seen)
+        return
+    yield f"### `{name}`"
+    if item.is_class and (bases := [str(base) for base in item.bases if str(base)[0] != "_"]):
+        yield f"Bases: `{'`, `'.join(bases)}`"
+    has_fields = "dataclass" in item.labels
+    is_made_by_library = any("_C." in str(one.annotation) for one in item.parameters)
+    if item.is_function or (item.parameters and not has_fields and not is_made_by_library):
+        yield signature(item.name, item)
+    yield description(item)
+    if item.is_function:
+        return
+    if "__init__" in item.all_members:
+        yield description(item.all_members["__init__"])
+    shared: dict[str, list[str]] = {}
+    for key, member in sorted(item.all_members.items(), key=lambda pair: pair[1].is_function):
+        is_field = has_fields and key in item.parameters
+        if key.startswith("_") or not (member.docstring or is_field):
+            continue
+        if (first := seen.setdefault(member.canonical_path, name)) != name:
+            shared.setdefault(first, []).append(key)
+        elif member.is_function:
+            yield signature(f"{item.name}.{key}", member)
+            yield description(member)
+        else:
+            kind = f": {member.annotation}" if member.annotation else ""
+            default = item.parameters[key].default if is_field else None
+            head = f"{key}{kind}" + (f" = {plain(default)}" if default else "")
+            yield f"- **`{head}`** {textwrap.indent(description(member), '    ').lstrip()}".rstrip()
+    for first, keys in shared.items():
+        yield f"As in `{first}`: `{'`, `'.join(keys)}`."
+
+
+def page() -> str:
+    listed = " ".join(SECTIONS.values()).split()
+    for name in PACKAGE.exports:
+        item = PACKAGE.members.get(name)
+        is_due = item is not None and (item.is_function or item.is_class)
+        if is_due and name not in listed and item.module.name not in listed:
+            sys.exit(f"Add {name} to SECTIONS in {__file__}.")
+    parts = [
+        "# Python API",
+        "`make reference` generates this page from the docstrings. "
+        "[A table](options.md) says which function takes which option.",
+        "<!-- begin: reference -->",
+        "\n".join(f"- [{title}](#{title.lower().replace(' ', '-')})" for title in SECTIONS),
+    ]
+    seen: dict[str, str] = {}
+    for title, names in SECTIONS.items():
+        parts.append(f"## {title}")
+        for name in names.split():
+            parts += entry(f"byzccl.{name}", PACKAGE[name], seen)
+    return "\n\n".join([*filter(None, parts), "<!-- end: reference -->\n"])
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--check", action="store_true", help="only fail if the page is outdated")
+    if not parser.parse_args().check:
+        PAGE.write_text(page(), encoding="utf-8")
+    elif PAGE.read_text(encoding="utf-8") != page():
+        sys.exit(f"{PAGE} is outdated. Run `make reference`.")
