@@ -49,6 +49,7 @@ nav:
   - Home: index.md
   - Get started:
       - guide/quickstart.md
+      - guide/byzantine.md
       - guide/install.md
       - guide/concepts.md
       - status.md

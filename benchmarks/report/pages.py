@@ -14,7 +14,7 @@ PAGES = sorted((ROOT / "docs" / "results").glob("*.md"))
 _MARKED = re.compile(r"(<!-- begin: (\w+) -->).*?(<!-- end: \2 -->)", re.DOTALL)
 _FACTS = {
     "processor": "{}", "num_cpus": "{} cores", "threads": "{} threads", "instructions": "{}",
-    "compiler": "{}", "versions": "{}", "torch": "torch {}",
+    "compiler": "{}", "versions": "{}", "torch": "torch {}", "byzccl": "byzccl {}",
 }  # fmt: skip
 """How a summary names the facts of the context that its results have."""
 _CASES = {"recipes": ("hosts", "sites", "one_host"), "features": ("integrity", "watch", "node")}

@@ -28,7 +28,9 @@ def updated_page() -> str:
     excluded: dict[str, list[str]] = {}
     for feature, others in [*_C.excluded_combinations(), *unsupported_keywords()]:
         excluded.setdefault(feature, []).extend(others)
+    always = ", ".join(excluded.pop("any options"))
     rows = [f"| {feature} | {'; '.join(others)} |" for feature, others in excluded.items()]
+    rows += ["", f"No collective accepts {always}, whatever its options."]
     begin, end = "<!-- begin: combinations -->", "<!-- end: combinations -->"
     table = "\n".join([begin, "", "| with | you cannot use |", "|---|---|", *rows, "", end])
     text, count = re.subn(f"{begin}.*?{end}", lambda _: table, PAGE.read_text(), flags=re.DOTALL)

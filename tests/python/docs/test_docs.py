@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+import torch
 
 import byzccl
 import byzccl.integrations
@@ -125,6 +126,19 @@ def test_the_catalogue_has_every_rule_and_step_with_its_picture():
         assert re.search(rf"\[`{info.name}\b.*`\]\(../images/rules/{info.name}.svg\)", page), (
             info.name
         )
+
+
+def test_the_summary_of_the_rules_has_their_bounds():
+    page = (ROOT / "docs" / "reference" / "rules.md").read_text().replace(" ", "")
+    stated = dict(re.findall(r"^\|`(\w+)`[^|]*\|[^|]+\|([^|]+)", page, re.MULTILINE))
+    assert stated == {info.name: info.bound.replace(" ", "") for info in byzccl.rules()}
+
+
+def test_the_guide_has_the_schemas_of_the_operators():
+    [shown] = blocks((ROOT / "docs" / "guide" / "byzantine.md").read_text(), "text")
+    for schema in shown.split("\n\n"):
+        operator = getattr(torch.ops.byzccl, schema.partition("(")[0])
+        assert str(operator.default._schema) == "byzccl::" + " ".join(schema.split())
 
 
 def test_the_table_of_options_has_every_option():

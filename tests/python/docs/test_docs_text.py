@@ -70,3 +70,9 @@ def test_the_reference_links_every_installed_header():
     page = (ROOT / "docs" / "reference" / "cpp_api.md").read_text()
     headers = [*ROOT.glob("include/byzccl/*.h*"), *ROOT.glob("torch_ext/csrc/*.hpp")]
     assert [path.name for path in headers if f"{path.relative_to(ROOT)})" not in page] == []
+
+
+def test_the_index_links_every_page():
+    docs = ROOT / "docs"
+    linked = set(re.findall(r"\]\((\S+?\.md)", (docs / "index.md").read_text()))
+    assert {str(page.relative_to(docs)) for page in docs.rglob("*.md")} - linked == {"index.md"}

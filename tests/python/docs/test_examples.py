@@ -41,6 +41,11 @@ def test_all_reduce():
     assert re.fullmatch(r"every rank has 1\.0[0-3]\n", output_of("all_reduce.py"))
 
 
+def test_ring_prints_what_its_guide_shows():
+    guide = (EXAMPLES.parent / "guide" / "byzantine.md").read_text()
+    assert output_of("ring.py", n=7) == re.search(r"\$ .*ring\.py\n([^`]+)", guide)[1]
+
+
 def test_ddp():
     loss, *altered = map(float, re.findall(r"[\d.]+", output_of("ddp.py")))
     # The third altered step makes rank 4 a suspect, and after the probe it no longer counts.
