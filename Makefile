@@ -90,7 +90,7 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
         models bench wheel wheel-aarch64 gpu-build gpu-bundle gpu-suite clean
 
 help:
-	@echo 'make demo       train with Byzantine workers, with and without byzccl; ARGS="--help" for more'
+	@echo 'make demo       train beside an attacker, and then name a faulty device; ARGS="--help" for more'
 	@echo 'make test       build, the C++, emulated CUDA and Python tests, and earlier releases'
 	@echo 'make ci         make test, then lint, docs, slow tests, test-torch-cuda, nvcc, all instruction sets, benchmarks, examples, clang-tidy, the install test and sanitizers'
 	@echo 'make ctest-whole'
@@ -132,11 +132,12 @@ help:
 	@echo 'make clean      remove build folders, demo-out/ and lab-out/'
 	@echo 'make setup      only install what all of them need (they do it by themselves)'
 
-# The demo runs on the CPU. It builds the CUDA part only for a GPU, or to keep an existing one current.
-demo: BYZCCL_CUDA = $(if $(GPU)$(wildcard torch_ext/byzccl/libbyzccl_torch_cuda.so),AUTO,OFF)
-demo: package
+# The demo runs on the CPU, in the build of `make test`. It builds the CUDA part only to keep an
+# existing one current.
+demo: BYZCCL_CUDA = $(if $(wildcard torch_ext/byzccl/libbyzccl_torch_cuda.so),AUTO,OFF)
+demo: test-package
 	$(call stage,Demo)
-	@$(BIN)/python -m byzccl demo $(ARGS)
+	@$(BIN)/python -m byzccl demo $(or $(ARGS),--tour)
 
 test: setup
 	$(call stage,Build)

@@ -23,7 +23,7 @@ from byzccl.lab.checks import check_sizes
 from byzccl.lab.console import bars, exit_on_sigterm, show_table, terminal
 from byzccl.lab.demo import plots, side_by_side, tables
 from byzccl.lab.demo.coordinator import train
-from byzccl.lab.demo.runs import BASELINE, DemoResult, DemoSettings, Run, fit
+from byzccl.lab.demo.runs import BASELINE, RECIPES, DemoResult, DemoSettings, Run, fit
 from byzccl.lab.engines.launcher import RankFailed
 from byzccl.lab.environment import environment
 from byzccl.lab.experiment import Experiment
@@ -68,7 +68,7 @@ def main(args: argparse.Namespace) -> int:
     try:
         with bars(console) as progress:
             results = train(runs, settings, dataset, progress)
-            compared = side_by_side.run_all(settings, progress)
+            compared = {} if args.tour else side_by_side.run_all(settings, progress)
     except RankFailed as error:
         console.print(f"demo: {error}", style="red")
         return 1
@@ -95,14 +95,15 @@ def main(args: argparse.Namespace) -> int:
 
 def describe(settings: DemoSettings, dataset: str) -> str:
     """The experiment in a sentence or two."""
+    last = "rank is" if settings.byzantine == 1 else f"{settings.byzantine} ranks are"
     return (
         f"{settings.workers} processes train one {settings.model} on {dataset} with "
         f"DistributedDataParallel over Gloo: {settings.steps} steps, {settings.batch} pictures a "
         f"rank and step, SGD with momentum {settings.momentum:g}, learning rate {settings.lr:g} "
-        f"falling linearly, seed {settings.seed}. The last {settings.byzantine} ranks are "
-        "Byzantine: they see every honest gradient and send what the attack makes of them. The "
-        "plain mean is DDP's own all-reduce; every other rule is byzccl's, "
-        f"algorithm {settings.algorithm}."
+        f"falling linearly, seed {settings.seed}. The last {last} "
+        "Byzantine: attackers see every honest gradient and send what the attack makes of them. "
+        "The plain mean is DDP's own all-reduce; every other rule is byzccl's, "
+        f"algorithm {settings.algorithm} unless a recipe chooses it."
     )
 
 
@@ -112,16 +113,20 @@ def plan_runs(rules: list[str], attacks: list[str], settings: DemoSettings, d: i
     for attack in attacks:
         for name in rules:
             rule, f = fit(name, n, settings.byzantine)
+            run = Run(rule, attack, list(range(n - f, n)))
+            rule = run.rule_text(n)
             # Try each rule and attack on zeros, so that errors are reported before training starts.
-            if rule != BASELINE:
+            if run.rule not in (BASELINE, *RECIPES):
                 explain(torch.zeros(n, 1), rule)
                 core_rule(rule).check_ranks(n, CommunicatorOptions(settings.algorithm)._core())
             if adversary.on_messages(attack):
+                if run.rule == "attackers":
+                    raise ValueError(f'against="attackers" would detect {attack} and end the run')
                 adversaries.canonical(attack)
             elif f > 0 and adversary.on_gradient(attack):
                 trial = adversaries.Adversary(attack)
                 trial.craft(torch.zeros(n - f, d), n=n, f=f, rank=n - 1, rule=rule)
-            runs.append(Run(rule, attack, list(range(n - f, n))))
+            runs.append(run)
     return runs
 
 

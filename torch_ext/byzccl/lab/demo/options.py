@@ -24,6 +24,20 @@ RULES = [
     "bulyan",
 ]
 ATTACKS = ["none", "sign_flip(scale=10)", "alie(z=1.5)", "nan"]
+TOUR = {
+    "workers": 7,  # Bulyan needs seven ranks for one attacker.
+    "byzantine": 1,
+    "rules": ["mean", "krum", "brute", "bulyan", "attackers"],
+    "attack": ["none", "sign_flip(scale=10)"],
+    "algorithm": "ring",
+}
+
+
+class Tour(argparse.Action):
+    """Stands for the flags of TOUR, so that later flags override them."""
+
+    def __call__(self, parser: object, namespace: object, *_: object, **__: object) -> None:
+        vars(namespace).update(TOUR, tour=True)
 
 
 class Help(argparse.ArgumentDefaultsHelpFormatter, argparse.RawDescriptionHelpFormatter):
@@ -37,7 +51,7 @@ def known_attacks() -> list[tuple[str, str]]:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Adds the demo's flags. `make demo` runs with their defaults."""
+    """Adds the demo's flags."""
     d = DemoSettings()
     parser.formatter_class = Help
     parser.epilog = "attacks, with their defaults (formulas: docs/reference/attacks.md):\n"
@@ -47,6 +61,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     def choice(flag: str, known: tuple[str, ...], default: str) -> None:
         add(flag, type=lambda text: spelling.one_of(text, known), choices=known, default=default)
 
+    add(
+        "--tour",
+        action=Tour,
+        nargs=0,
+        default=False,
+        help="what `make demo` runs: Krum, Brute, Bulyan and the attackers' recipe on 7 ranks, and "
+        "then a faulty device; give it before the flags that change it",
+    )
     add("--workers", type=int, default=d.workers, help="processes, one rank each")
     add("--byzantine", type=int, default=d.byzantine, help="how many of them, the last ranks, lie")
     add(
@@ -63,7 +85,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=spelling.rule,
         default=RULES,
         metavar="RULE",
-        help="names, or text such as krum(f=1); mean is plain DDP",
+        help="names, text such as krum(f=1), or a recipe (faults, attackers); mean is plain DDP",
     )
     choice("--algorithm", ALL_REDUCES, d.algorithm)
     add("--steps", type=int, default=d.steps, help="training steps in each run")

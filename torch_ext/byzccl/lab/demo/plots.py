@@ -66,7 +66,7 @@ def weight_maps(results: list[DemoResult], title: str) -> Figure:
         image = axes.imshow(
             relative.T, aspect="auto", interpolation="nearest", cmap="cividis", vmin=0, vmax=1
         )
-        axes.set_title(result.rule, fontsize=10)
+        axes.set_title(rule_label(result.rule), fontsize=10)
         mark_ranks(axes, result)
     bar = figure.colorbar(image, ax=grid, shrink=0.6, ticks=[0, 0.5, 1])
     bar.set_label("weight / largest weight of the step")

@@ -6,13 +6,15 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from byzccl import catalog
+from byzccl import _C, catalog
 from byzccl.errors import InvalidArgument
 from byzccl.lab.experiment import name_of_rule
 from byzccl.rule import core_rule
 
 # Plain DistributedDataParallel: torch's own all-reduce, no byzccl in the path.
 BASELINE = "mean"
+# These names stand for `against=`, which chooses the rule and the algorithm.
+RECIPES = ("faults", "attackers")
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,10 @@ class Run:
     rule: str
     attack: str
     byzantine: list[int]
+
+    def rule_text(self, workers: int) -> str:
+        """The rule, which for a recipe depends on the number of ranks."""
+        return _C.rule_against(self.rule, workers) if self.rule in RECIPES else self.rule
 
 
 @dataclass
@@ -81,10 +87,10 @@ class DemoResult:
 def fit(name: str, workers: int, byzantine: int) -> tuple[str, int]:
     """The rule `name` with the largest f <= byzantine that its bound on n allows, and that f.
 
-    A rule written with parameters is left unchanged and faces all Byzantine ranks, even if they
-    outnumber its f.
+    A recipe, or a rule written with parameters, is left unchanged and faces all Byzantine ranks,
+    even if they outnumber its f.
     """
-    if name == BASELINE or "(" in name:
+    if name in (BASELINE, *RECIPES) or "(" in name:
         return name, byzantine
     known = [rule.name for rule in catalog.rules()]
     if name_of_rule(name) not in known:

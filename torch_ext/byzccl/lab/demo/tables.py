@@ -5,13 +5,15 @@ from __future__ import annotations
 
 from byzccl._page import Cell, Table
 from byzccl.lab.adversary import on_messages
-from byzccl.lab.demo.runs import BASELINE, DemoResult
+from byzccl.lab.demo.runs import BASELINE, RECIPES, DemoResult
 from byzccl.lab.results import attack_label, grouped
 
 FAILED = 0.5  # mark an accuracy below this fraction of the plain mean's without attack
 
 
 def rule_label(rule: str) -> str:
+    if rule in RECIPES:
+        return f'against="{rule}"'
     return "mean (plain DDP)" if rule == BASELINE else rule
 
 
@@ -86,8 +88,8 @@ def verdict(results: list[DemoResult]) -> list[str]:
         best, worst = (pick(robust, key=lambda r: r.accuracy) for pick in (max, min))
         lines.append(
             f"{attack_label(attack)}: plain mean {100 * mean.accuracy:.1f} %, robust rules "
-            f"{100 * worst.accuracy:.1f} % ({worst.rule}) to "
-            f"{100 * best.accuracy:.1f} % ({best.rule})"
+            f"{100 * worst.accuracy:.1f} % ({rule_label(worst.rule)}) to "
+            f"{100 * best.accuracy:.1f} % ({rule_label(best.rule)})"
         )
         parted = [r for r in (mean, *robust) if not r.replicas_identical]
         if parted:

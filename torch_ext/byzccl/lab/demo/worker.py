@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl.ddp
 from byzccl.lab import adversary
 from byzccl.lab.data import CLASSES, Dataset
-from byzccl.lab.demo.runs import BASELINE, DemoResult, DemoSettings, Run
+from byzccl.lab.demo.runs import BASELINE, RECIPES, DemoResult, DemoSettings, Run
 from byzccl.lab.learner import count_right
 from byzccl.lab.model import build
 from byzccl.lab.outcome import Progress
@@ -50,7 +50,8 @@ class Worker:
         ddp = DistributedDataParallel(model)
         attacker = None
         if run.byzantine and adversary.on_gradient(run.attack):
-            attacker = adversary.Adversary(run.attack, run.byzantine, self.side_group, run.rule)
+            rule = run.rule_text(settings.workers)
+            attacker = adversary.Adversary(run.attack, run.byzantine, self.side_group, rule)
         robust = attach(ddp, run, attacker, settings)
         # A rank that alters messages may end with a different model, so it is not evaluated.
         liars = run.byzantine if adversary.on_messages(run.attack) else []
@@ -114,7 +115,10 @@ def attach(
     if run.rule != BASELINE or lies:
         lies = lies and dist.get_rank() in run.byzantine
         with byzccl.attack.inject(tamper=attacker, deceit=run.attack if lies else "none"):
-            robust = byzccl.ddp.robustify(ddp, run.rule, algorithm=settings.algorithm)
+            if run.rule in RECIPES:
+                robust = byzccl.ddp.robustify(ddp, against=run.rule)
+            else:
+                robust = byzccl.ddp.robustify(ddp, run.rule, algorithm=settings.algorithm)
         robust.watch.close()  # the demo already knows which ranks are Byzantine
         return robust
     if attacker is not None:
