@@ -138,14 +138,14 @@ __global__ void __launch_bounds__(kDecideThreads, 1)
   if (job.counted != nullptr) {
     const Participants& list = list_participants(job.counted, n);
     plan = job.plans[list.count];
-    D = all + (n + 1) * n;
+    D = all + std::int64_t{n + 1} * n;
     keep_participants(list, n, job.plan.lines, all, D);
     __syncthreads();
   }
   plan.kind = kind_of<R>;  // The plan has this kind already, but not as a compile-time constant.
   if (plan.ranks > 0) {
     rules::select_by_distance(SortingTeam<kDecideThreads>{}, plan, {D, job.dtype}, decision,
-                              all + 2 * (n + 1) * n);
+                              all + 2 * std::int64_t{n + 1} * n);
   }
   __syncthreads();
 
@@ -192,7 +192,7 @@ void decide_bucket(const rules::BucketDecision& job, rules::BudgetCall call, voi
                    cudaStream_t stream) {
   const int n = job.plan.n;
   auto* const all = static_cast<double*>(scratch);
-  call.norms = all + n * n;
+  call.norms = all + std::int64_t{n} * n;
   const int threads = std::min((n * (n + 1) + kWarp - 1) / kWarp * kWarp, kDecideThreads);
   launch("decide_bucket",
          job.plan.kind == RuleKind::kClippedMean ? decide_bucket_kernel<rules::ClippedMean>

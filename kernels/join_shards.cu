@@ -23,8 +23,8 @@ __global__ void __launch_bounds__(kThreads)
   const Word* const from = table + shard * stride + first;
   const std::int64_t to = grid.first_column(shard) + first;
   const std::int64_t left = grid.columns(shard) - first;
-  for (std::int64_t at = threadIdx.x * kWords; at < kWordsOfBlock && at < left;
-       at += kThreads * kWords) {
+  for (std::int64_t at = std::int64_t{threadIdx.x} * kWords; at < kWordsOfBlock && at < left;
+       at += std::int64_t{kThreads} * kWords) {
     store(load<Word, kWords>(from + at, left - at), out + to + at, left - at);
   }
 }

@@ -90,7 +90,7 @@ inline constexpr int kBitsOfValue = 22;
 
 /// The last kCheckValues values of a rank's row.
 __device__ inline float* check_values_of(const PlanTable& table, int rank) {
-  return table.rows + (rank + 1) * table.row_values - kCheckValues;
+  return table.rows + std::int64_t{rank + 1} * table.row_values - kCheckValues;
 }
 
 /// Returns ~0u for a value that no rank writes.
