@@ -18,6 +18,7 @@ import byzccl
 from byzccl.__main__ import main
 from byzccl.lab.demo import command
 from byzccl.lab.demo.options import RULES as DEFAULT_RULES
+from byzccl.lab.demo.options import TOUR
 from byzccl.lab.demo.runs import DemoSettings, fit
 from ranks import on_ranks
 
@@ -104,6 +105,27 @@ def test_the_results_agree_with_themselves(content):
         assert sum(counts) == STEPS * (WORKERS - 1)
 
 
+def test_the_tour_withstands_an_attacker_and_names_the_faulty_device(cli, tmp_path):
+    flags = "--workers 3 --steps 24 --data synthetic --model mlp --rules mean attackers"
+    code, text, _ = cli("demo", "--tour", *flags.split(), "--attack=nan", "--out", tmp_path)
+    assert code == 0 and "rank 1 has a faulty device" in text
+    content = json.loads((tmp_path / "results.json").read_text())
+    mean, recipe = content["runs"]
+    assert recipe["excluded"] == [0, 0, 24] and recipe["accuracy"] > mean["accuracy"] + 0.3
+    device = content["device"]
+    [verdict] = device["named"]
+    assert verdict["rank"] == 1 and 8 <= device["wrong_steps"][0] <= verdict["step"]
+    assert device["weights"][0][1] > 0 and device["weights"][-1][1] == 0
+    png = base64.b64encode((tmp_path / "summary.png").read_bytes()).decode()
+    assert png in (tmp_path / "index.html").read_text()
+
+
+def test_every_rule_of_the_tour_meets_its_attacker():
+    settings = DemoSettings(TOUR["workers"], TOUR["byzantine"], algorithm=TOUR["algorithm"])
+    runs = command.plan_runs(TOUR["rules"], TOUR["attack"], settings, d=10)
+    assert [run.byzantine for run in runs] == [[6]] * 10
+
+
 def test_fewer_attackers_are_reported():
     """A rule that states its f faces all attackers, even if they are more."""
     settings = DemoSettings(workers=8, byzantine=2)
@@ -168,6 +190,8 @@ def test_the_page_shows_what_is_there(out):
         ),
         (["--attack", "tamper(scale=x)"], "scale must be a finite number"),
         (["--workers", "3", "--byzantine", "3"], "byzantine < workers"),
+        (["--rules", "attackers", "--workers", "2", "--byzantine", "1"], "at least 3 ranks"),
+        (["--rules", "attackers", "--attack", "tamper(scale=5)"], "would detect tamper"),
         (["--data", "cifar"], "cifar"),
         (["--workers", "257", "--rules", "kurm"], "workers must be at most 256"),
         (["--steps", "1000001", "--rules", "kurm"], "steps must be at most 1000000"),

@@ -21,7 +21,7 @@ from byzccl._page import Section, html, picture
 from byzccl.lab import adversary, data, model
 from byzccl.lab.checks import check_sizes
 from byzccl.lab.console import bars, exit_on_sigterm, show_table, terminal
-from byzccl.lab.demo import plots, side_by_side, tables
+from byzccl.lab.demo import plots, side_by_side, tables, tour
 from byzccl.lab.demo.coordinator import train
 from byzccl.lab.demo.runs import BASELINE, RECIPES, DemoResult, DemoSettings, Run, fit
 from byzccl.lab.engines.launcher import RankFailed
@@ -64,6 +64,8 @@ def main(args: argparse.Namespace) -> int:
     exit_on_sigterm()
     for sentence in (describe(settings, dataset.name), *fewer_attackers(runs, settings)):
         console.print(sentence)
+    if args.tour:
+        runs.append(Run("faults", "none", [], faulty=settings.workers // 2))
     start = time.perf_counter()
     try:
         with bars(console) as progress:
@@ -75,15 +77,16 @@ def main(args: argparse.Namespace) -> int:
     except KeyboardInterrupt:
         console.print("demo: stopped", style="red")
         return 130
-    content = write(args.out, settings, dataset.name, results, compared)
+    device = results.pop() if args.tour else None
+    content = write(args.out, settings, dataset.name, results, compared, device)
     if args.json:
         print(content)
     for table in tables.both(results):
         show_table(table, console)
-    for sentence in tables.verdict(results):
+    for sentence in tables.verdict(results) + (tour.sentences(device) if device else []):
         console.print(sentence)
     console.print(
-        f"{len(results)} runs in {time.perf_counter() - start:.0f} s. "
+        f"{len(runs)} runs in {time.perf_counter() - start:.0f} s. "
         f"Pictures and tables: {printable(str(args.out / 'index.html'))}"
     )
     expected = [r for r in results if not adversary.on_messages(r.attack)]
@@ -147,14 +150,16 @@ def write(
     dataset: str,
     results: list[DemoResult],
     compared: dict[str, Outcome],
+    device: DemoResult | None = None,
 ) -> str:
     """Writes results.json, the plots and index.html, and removes old plots. Returns the JSON."""
-    for old in ("accuracy.png", "weights.png", "systems.png"):
+    for old in ("accuracy.png", "weights.png", "systems.png", "summary.png"):
         (out / old).unlink(missing_ok=True)
     content = {
         "settings": asdict(settings), "data": dataset, "versions": environment(),
         "runs": [asdict(result) for result in results],
         "systems": {name: outcome.to_json() for name, outcome in compared.items()},
+        "device": asdict(device) if device else None,
     }  # fmt: skip
     text = json.dumps(json_content(content), allow_nan=False)
     (out / "results.json").write_text(text, encoding="utf-8")
@@ -165,9 +170,13 @@ def write(
         (out / name).write_bytes(base64.b64decode(shown.png))
         return Section(heading, [shown], note)
 
-    title = f"{dataset}, {settings.workers} ranks, up to {settings.byzantine} Byzantine"
+    up_to = "up to " if any(len(r.byzantine) < settings.byzantine for r in results) else ""
+    title = f"{dataset}, {settings.workers} ranks, {up_to}{settings.byzantine} Byzantine"
     note = "Test accuracy over the training steps, with one panel for each attack."
     sections = [section("accuracy.png", plots.accuracy_curves(results, title), "Accuracy", note)]
+    if device:
+        figure, note = tour.summary(results, device, title), " ".join(tour.sentences(device))
+        sections.insert(0, section("summary.png", figure, "Summary", note))
     attack = next((r.attack for r in results if r.attack != "none" and r.byzantine), None)
     if weighted := [r for r in results if r.attack == attack and r.weights]:
         title = f"Weight given to each rank under {attack}"

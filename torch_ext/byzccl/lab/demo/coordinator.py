@@ -44,7 +44,8 @@ def train(
     every, current = bars.add_task("runs", total=len(runs)), bars.add_task("", total=settings.steps)
     with team(settings, dataset) as workers:
         for run in runs:
-            name, begin = f"{rule_label(run.rule)}, {attack_label(run.attack)}", time.perf_counter()
+            threat = attack_label(run.attack) if run.faulty is None else "a faulty device"
+            name, begin = f"{rule_label(run.rule)}, {threat}", time.perf_counter()
             results.append(workers.train(run, partial(show_step, bars, current, name)))
             bars.advance(every)
             bars.console.print(

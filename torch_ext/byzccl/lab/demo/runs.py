@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from byzccl import _C, catalog
+from byzccl._health.verdict import Verdict
 from byzccl.errors import InvalidArgument
 from byzccl.lab.experiment import name_of_rule
 from byzccl.rule import core_rule
@@ -15,6 +16,9 @@ from byzccl.rule import core_rule
 BASELINE = "mean"
 # These names stand for `against=`, which chooses the rule and the algorithm.
 RECIPES = ("faults", "attackers")
+# The run with a faulty device is short, so it is checked more often than a real job.
+VERIFY_EVERY = 15
+DEFECT_RATE = 0.1
 
 
 @dataclass(frozen=True)
@@ -41,6 +45,7 @@ class Run:
     rule: str
     attack: str
     byzantine: list[int]
+    faulty: int | None = None  # the rank whose kernels go wrong after a third of the steps
 
     def rule_text(self, workers: int) -> str:
         """The rule, which for a recipe depends on the number of ranks."""
@@ -66,6 +71,9 @@ class DemoResult:
     seconds: float = 0.0  # training time, without evaluation
     replicas_identical: bool = True  # bitwise, ignoring ranks that alter messages
     losses: list[float] = field(default_factory=list)  # rank 0's loss at each step
+    faulty: int | None = None
+    wrong_steps: list[int] = field(default_factory=list)  # in which that rank computed wrongly
+    named: list[Verdict] = field(default_factory=list)  # the first "device" verdict of each rank
 
     def honest(self) -> list[int]:
         return [rank for rank in range(self.workers) if rank not in self.byzantine]

@@ -6,6 +6,7 @@ from __future__ import annotations
 import gc
 import time
 import warnings
+from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,15 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl.ddp
 from byzccl.lab import adversary
 from byzccl.lab.data import CLASSES, Dataset
-from byzccl.lab.demo.runs import BASELINE, RECIPES, DemoResult, DemoSettings, Run
+from byzccl.lab.demo.runs import (
+    BASELINE,
+    DEFECT_RATE,
+    RECIPES,
+    VERIFY_EVERY,
+    DemoResult,
+    DemoSettings,
+    Run,
+)
 from byzccl.lab.learner import count_right
 from byzccl.lab.model import build
 from byzccl.lab.outcome import Progress
@@ -63,7 +72,11 @@ class Worker:
         if run.attack == adversary.LABEL_FLIP and self.rank in run.byzantine:
             labels = CLASSES - 1 - labels
 
-        result = DemoResult(run.rule, run.attack, run.byzantine, settings.workers)
+        result = DemoResult(
+            run.rule, run.attack, run.byzantine, settings.workers, faulty=run.faulty
+        )
+        defect = byzccl.attack.DefectiveKernels(DEFECT_RATE, seed=settings.seed)
+        strikes = torch.zeros(settings.steps)
         stops = {settings.steps * k // settings.evaluations for k in range(settings.evaluations)}
         for step in range(settings.steps):
             if step in stops:
@@ -73,15 +86,24 @@ class Worker:
             if attacker is not None:
                 attacker.begin(step)
             chosen = torch.randint(len(labels), (settings.batch,), generator=batches)
-            loss = nn.functional.cross_entropy(ddp(self.images[chosen]), labels[chosen])
-            optimizer.zero_grad()
-            loss.backward()
+            is_defective = self.rank == run.faulty and step >= settings.steps // 3
+            with defect if is_defective else nullcontext():
+                loss = nn.functional.cross_entropy(ddp(self.images[chosen]), labels[chosen])
+                optimizer.zero_grad()
+                loss.backward()
+            strikes[step], defect.strikes = defect.strikes, 0
             optimizer.step()
             decay.step()
             if robust is not None and run.rule != BASELINE:
                 record(result, robust.report())
+            if run.faulty is not None:
+                known = {verdict.rank for verdict in result.named}
+                new = (verdict for verdict in robust.verdicts() if verdict.rank not in known)
+                result.named += [verdict for verdict in new if verdict.outcome == "device"]
             result.losses.append(loss.item())
             result.seconds += time.perf_counter() - start
+        dist.all_reduce(strikes)
+        result.wrong_steps = strikes.nonzero().flatten().tolist()
         result.accuracy = self.accuracy(model, len(self.test_labels) * settings.workers)
         result.curve.append((settings.steps, result.accuracy))
         result.replicas_identical = identical(model, self.counts)
@@ -111,6 +133,8 @@ def attach(
     The messages of torch's own all-reduce cannot be altered from outside, so under an attack on
     messages the baseline is byzccl's mean.
     """
+    if run.faulty is not None:
+        return byzccl.robustify(ddp, against=run.rule, verify_every=VERIFY_EVERY)
     lies = adversary.on_messages(run.attack)
     if run.rule != BASELINE or lies:
         lies = lies and dist.get_rank() in run.byzantine
