@@ -16,6 +16,7 @@ class Keywords(griffe.Extension):
                 continue
             options = func.modules_collection["byzccl.options"]
             defaults = {"probe_every": "0", "exclude_file": "None", "weight_cap": "2.0"}
+            defaults["on_fault"] = '"warn"'
             fields = options["CommunicatorOptions"].attributes | options["StepOptions"].attributes
             del func.parameters[rest.name]
             for name, key in options[str(rest.annotation.slice)].all_members.items():

@@ -36,8 +36,8 @@ from byzccl import (
 from byzccl._C import version as __version__
 from byzccl._elastic.rendezvous import Rendezvous
 from byzccl._elastic.replica_checks import check_replicas
+from byzccl._health.verdict import Verdict
 from byzccl._probe.replay import Replay
-from byzccl._probe.verdict import Verdict
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl._watch.watching import watch
@@ -52,6 +52,7 @@ from byzccl.errors import (
     Drift,
     DriftError,
     Error,
+    FaultyDeviceError,
     InvalidArgument,
     MismatchError,
     NcclError,
@@ -80,6 +81,7 @@ __all__ = [
     "DriftError",
     "Error",
     "Exchange",
+    "FaultyDeviceError",
     "HistoryFilter",
     "InvalidArgument",
     "MismatchError",

@@ -35,6 +35,7 @@ def report_fields(pickled: dict[str, Any]) -> dict[str, Any]:
 
 
 MOVED_MODULES = {
+    "_probe.verdict": "_health.verdict",
     "_watch.replay": "_probe.replay",
     "arguments": "_inputs.arguments",
     "before": "pre_aggregations",

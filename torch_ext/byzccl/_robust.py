@@ -3,8 +3,8 @@
 
 from __future__ import annotations
 
-import logging
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Protocol
@@ -12,8 +12,11 @@ from typing import Any, Protocol
 from typing_extensions import Self
 
 from byzccl import _C
+from byzccl._health.saved import Saved
+from byzccl._health.settings import settings_of
+from byzccl._health.verdict import Verdict
 from byzccl._probe.prober import NEEDS, Prober
-from byzccl._probe.verdict import Verdict
+from byzccl._training import robust_state
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.rule_traits import tolerated
 from byzccl._watch.suspicion import RankRecord
@@ -55,7 +58,9 @@ class Robust(ABC):
         self._voters = voters
         self._watch: Watch | None = None
         self._prober: Prober | None = None
-        self._is_resizable = False
+        self._left_out: dict[int, int] = {}
+        """For each voter that is left out as faulty: the selections before that."""
+        self._once_left_out: Counter[int] = Counter()
 
     @property
     def rule(self) -> str:
@@ -124,10 +129,27 @@ class Robust(ABC):
     def excluded(self) -> tuple[int, ...]:
         """For each voter, the number of selections in which it got no weight but others did.
 
-        The counts stay 0 for coordinate-wise rules. On a CUDA device, reading them waits for all
-        selections so far.
+        That includes those in which it was left out as a faulty device. Otherwise the counts stay 0
+        for coordinate-wise rules. On a CUDA device, reading them waits for all selections so far.
         """
-        return tuple(self._reducer.counts().excluded)
+        return tuple(self._counts().excluded)
+
+    def _counts(self) -> _C.StepCounts:
+        """Adds the faulty devices, which the core counts as absent."""
+        core = self._reducer.counts()
+        excluded = [
+            count + self._once_left_out[voter] + core.steps - self._left_out.get(voter, core.steps)
+            for voter, count in enumerate(core.excluded)
+        ]
+        return _C.StepCounts(
+            core.steps, excluded, core.broken, core.altered, core.unguarded, core.passes
+        )
+
+    def _count_as_excluded(self, voter: int, from_now_on: bool) -> None:
+        selections = self._reducer.counts().steps
+        self._once_left_out[voter] += selections - self._left_out.pop(voter, selections)
+        if from_now_on:
+            self._left_out[voter] = selections
 
     @property
     def altered(self) -> tuple[int, ...]:
@@ -163,6 +185,34 @@ class Robust(ABC):
         """Returns the voters that are currently suspects, like `watch.suspects()`."""
         return self.watch.suspects()
 
+    def verdicts(self) -> tuple[Verdict, ...]:
+        """Returns the last verdict that was not "healthy" of each rank that has one.
+
+        "device" stays until the rank is released.
+        """
+        self.watch._take_in()
+        return self.watch._health.verdicts()
+
+    def metrics(self) -> dict[str, float]:
+        """Returns finite numbers for a dashboard, under keys that never change during a job.
+
+        docs/reference/watch.md lists them. Call it between steps, on any rank. It waits for no
+        device. The dict is empty if parameters are sharded over different groups of ranks.
+        """
+        if self._watch is None:
+            return {}
+        self._watch._take_in()
+        return self._watch._health.metrics()
+
+    def _configure(self, arguments: Mapping[str, Any]) -> Self:
+        """Takes `exclude_file` and `on_fault` from the `arguments` of robustify."""
+        if self._watch is not None:
+            self._watch._health.configure(settings_of(arguments))
+        return self
+
+    def _health_state(self) -> dict[str, Any]:
+        return Saved(None, {}).write() if self._watch is None else self._watch._health.state_dict()
+
     def probe(
         self, loss: Callable[[Any], object] | None = None, batch: object = None
     ) -> tuple[Verdict, ...]:
@@ -186,33 +236,25 @@ class Robust(ABC):
         """Returns the state for a checkpoint."""
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Loads a state_dict(). Raises InvalidArgument if its version, size or model differs.
+        """Loads a state_dict(). Raises InvalidArgument if its version or model differs.
+
+        Of a state of another number of ranks, only the step, the last clean step and the faulty
+        devices are loaded, with a warning. The next step checks the devices, if checks are on.
 
         The momentum of another rank is never loaded: this rank then logs a warning, and restarts
         its momentum from its next gradient. A previous output that the rule does not use may come
         from any model.
         """
-        saved = state.get("excluded") if isinstance(state, Mapping) else None
-        if self._is_resizable and isinstance(saved, Sequence) and len(saved) != self._voters:
-            logging.getLogger("byzccl").warning(
-                "byzccl restarts its state, which was saved by %d ranks and not by %d",
-                len(saved),
-                self._voters,
-            )
-            return
+        state = robust_state.resized(state, self._voters)
+        Saved.read(state)  # A malformed state must change nothing.
         self._load(state)
+        counts = self._reducer.counts()
+        self._left_out, self._once_left_out = dict.fromkeys(self._left_out, counts.steps), Counter()
         if self._watch is not None:
             self._watch.begin_anew()
+            self._watch._align(counts.passes)
+            self._watch._health.load_state_dict(state)
 
     @abstractmethod
     def _load(self, state: Mapping[str, Any]) -> None:
         """`state` has not been validated yet."""
-
-    def _resizable(self) -> Self:
-        """Makes load_state_dict() skip a state of another number of ranks, with a warning.
-
-        A job must resume that way once a bad host has been removed. The rank numbers of such a
-        state no longer mean the same devices, so none of it applies.
-        """
-        self._is_resizable = True
-        return self

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 
@@ -113,6 +114,25 @@ class SuspectError(Error, RuntimeError):
     def __init__(self, message: str, suspects: Sequence[int] = ()) -> None:
         super().__init__(message)
         self.suspects = tuple(suspects)
+
+
+class FaultyDeviceError(Error, RuntimeError):
+    """With `on_fault="raise"`: a device is confirmed as faulty.
+
+    Every rank raises it before the same step, and before each later one until the rank is
+    released. `verdicts` has a Verdict for each such device. Resume without them, from a checkpoint
+    of at most `last_clean_step` steps, which is None if no check was passed.
+    """
+
+    exit_code = 86
+    """The exit code with which `byzccl run` then ends."""
+
+    def __init__(
+        self, message: str, verdicts: Sequence[Any] = (), last_clean_step: int | None = None
+    ) -> None:
+        super().__init__(message)
+        self.verdicts = tuple(verdicts)
+        self.last_clean_step = last_clean_step
 
 
 class TransportError(Error, RuntimeError):

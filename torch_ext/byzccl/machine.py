@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from typing import NamedTuple
 
@@ -32,9 +33,26 @@ class Machine(NamedTuple):
         return cls(host or "unknown host", gpu)
 
 
+def _given_name() -> str:
+    names = ["BYZCCL_NODE_NAME", "SLURMD_NODENAME"]
+    if "KUBERNETES_SERVICE_HOST" in os.environ:  # Manifests commonly give spec.nodeName as these.
+        names += ["NODE_NAME", "K8S_NODE_NAME", "MY_NODE_NAME"]
+    return next(filter(None, ("-".join(os.environ.get(name, "").split()) for name in names)), "")
+
+
+def node_name() -> str:
+    """Returns the scheduler's name for this node, or else the host name."""
+    return _given_name() or socket.gethostname()
+
+
+def is_unknown_node() -> bool:
+    """Returns whether this is a pod of Kubernetes that was not told the name of its node."""
+    return "KUBERNETES_SERVICE_HOST" in os.environ and not _given_name()
+
+
 def this_machine(device: torch.device) -> Machine:
     """Returns the machine of the calling rank, whose tensors are on `device`."""
-    host = socket.gethostname()
+    host = node_name()
     if device.type != "cuda":
         return Machine(host)
     try:

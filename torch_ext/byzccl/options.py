@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from byzccl import _C
+from byzccl._health.settings import OnFault
 from byzccl._inputs.arguments import count_of, integer_of, shortened, text_of
 from byzccl._inputs.timeouts import Timeout, in_milliseconds, resolve
 from byzccl._inputs.votes import WEIGHT_CAP, flag_of, number_of
@@ -385,13 +386,14 @@ class TrainingKeywords(_ProtocolKeywords, VoteKeywords, total=False):
     fused: str
     history: bool
     history_seed: int | None
+    exclude_file: str | os.PathLike[str] | None
+    on_fault: OnFault
 
 
 class FsdpKeywords(TrainingKeywords, total=False):
     """The keywords of byzccl.fsdp.robustify."""
 
     probe_every: int
-    exclude_file: str | os.PathLike[str] | None
 
 
 class DdpKeywords(FsdpKeywords, total=False):
@@ -406,7 +408,7 @@ class DdpKeywords(FsdpKeywords, total=False):
 
 _DEFAULTS: dict[str, Any] = {
     field.name: field.default for field in (*fields(CommunicatorOptions), *fields(StepOptions))
-} | {"probe_every": 0, "exclude_file": None, "mesh": None}
+} | {"probe_every": 0, "exclude_file": None, "on_fault": "warn", "mesh": None}
 
 _UNSUPPORTED: dict[type, dict[str, str]] = {
     DdpKeywords: {"mesh": "is for HSDP: DDP reduces over its own process group"},
@@ -422,9 +424,8 @@ _UNSUPPORTED: dict[type, dict[str, str]] = {
             ("robust_buffers", "compress", "survive", "momentum", "ranks_per_voter", "mesh"),
             "does not apply to {framework}",
         ),
-        **dict.fromkeys(
-            ("probe_every", "exclude_file"),
-            "does not apply to {framework}: only DDP and FSDP2 can run a probe's extra pass",
+        "probe_every": (
+            "does not apply to {framework}: only DDP and FSDP2 can run a probe's extra pass"
         ),
     },
     BackendKeywords: {

@@ -13,6 +13,7 @@ PACKAGE = Path(byzccl.__file__).parent
 LAYERS = [  # from the bottom up
     "_C errors machine _compiler",
     "_compatibility _inputs",
+    "_health",
     "rule report options _page",
     "catalog column_rules distance_rules pre_aggregations local history",
     "_distributed communicator pending",

@@ -7,7 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping
 
-from byzccl._probe.verdict import Finding
+from byzccl._health.verdict import Finding
 
 _CHANCE = 1e-6
 """The probability that noise on all ranks makes one rank stand out often enough."""
@@ -40,7 +40,7 @@ class Evidence:
         for rank, is_clear in errors.items():
             self._clear[rank] += is_clear
             self._unclear[rank] = self._unclear.get(rank, 0) + 1
-            _, reason, parameter, _ = findings[rank]
+            _, reason, parameter, *_ = findings[rank]
             if self._clear[rank] >= 2 or self._unclear[rank] >= self._needed:
                 found[rank] = self.confirmed[rank] = Finding("device", reason, parameter)
             elif is_clear:

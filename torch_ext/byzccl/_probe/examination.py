@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from byzccl._health.verdict import Finding
 from byzccl._inputs.user_input import error_line
 from byzccl._probe.comparison import Comparison, Deviation
 from byzccl._probe.lockstep import Abandoned, Lockstep
@@ -19,7 +20,6 @@ from byzccl._probe.summary import SUMS, Summary
 from byzccl._probe.survey import Layout, Survey
 from byzccl._probe.tensor_tree import TensorTree
 from byzccl._probe.trial import Model, Pass, Trial, Work
-from byzccl._probe.verdict import Finding
 from byzccl.errors import InvalidArgument
 
 _logger = logging.getLogger("byzccl")

@@ -20,6 +20,7 @@ import torch
 from byzccl import _C
 from byzccl._compiler import is_in_compiled_call, outside_compiler
 from byzccl._distributed import jobs
+from byzccl._health.verdict import Finding, Verdict
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.input_limits import MIB
 from byzccl._inputs.user_input import error_line, user_path
@@ -29,7 +30,6 @@ from byzccl._probe.peers import Impossible, Peers
 from byzccl._probe.survey import Layout
 from byzccl._probe.suspects import Suspects, without_replay
 from byzccl._probe.trial import Model, Pass, Work, autocast_of, is_running
-from byzccl._probe.verdict import Finding, Verdict
 from byzccl._training import capture
 from byzccl._training.backward_pass import is_in_backward
 from byzccl._watch.rank_watch import Watch

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl import _C
+from byzccl._health.verdict import Finding, Verdict
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._probe import random_state
@@ -22,7 +23,6 @@ from byzccl._probe.summary import Summary
 from byzccl._probe.suspects import Suspects, without_replay
 from byzccl._probe.tensor_tree import TensorTree
 from byzccl._probe.trial import Model, Pass, Work, autocast_of
-from byzccl._probe.verdict import Finding, Verdict
 from byzccl._training import capture
 from byzccl._watch.suspicion import RankRecord
 from byzccl.errors import InvalidArgument

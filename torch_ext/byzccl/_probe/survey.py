@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl._compiler import has_compiled, has_compiled_part
+from byzccl._health.verdict import Finding
 from byzccl._probe.peers import Peers
 from byzccl._probe.saved_state import digests, values_of
 from byzccl._probe.trial import Model
-from byzccl._probe.verdict import Finding
 
 
 class Layout(NamedTuple):

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from byzccl._probe.verdict import Finding
+from byzccl._health.verdict import Finding
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 

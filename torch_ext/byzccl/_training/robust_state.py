@@ -108,6 +108,30 @@ def read(state: object, size: int) -> State:
     )
 
 
+def resized(state: object, size: int) -> Mapping[str, Any]:
+    """Returns a state for `size` voters. Raises InvalidArgument if it is malformed.
+
+    A job resumes on fewer ranks once a bad host has been removed. The numbers of the ranks then
+    mean other devices, so only what belongs to the whole job is kept.
+    """
+    entries = _mapping(state, "state")
+    excluded, broken = entries.get("excluded"), entries.get("broken")
+    if not (isinstance(excluded, Sequence) and isinstance(broken, Sequence)):
+        return entries
+    if len(excluded) == size or len(excluded) != len(broken):
+        return entries
+    read(entries, len(excluded))
+    _logger.warning(
+        "byzccl restarts its state, except for the step and the health of the devices, because it "
+        "was saved by %d ranks and not by %d",
+        len(excluded),
+        size,
+    )
+    of_job = ("version", "steps", "passes", "last_clean_step", "faulty_devices")
+    fresh = {"excluded": [0] * size, "broken": [0] * size, "parameters": {}}
+    return {name: entries[name] for name in of_job if name in entries} | fresh
+
+
 def load_budgets(budgets: Sequence[_C.StepBudget], state: State) -> None:
     """Gives each budget its saved history. One that the state lacks begins without a history."""
     for index, budget in enumerate(budgets):

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl import _C
+from byzccl._health.settings import settings_of
 from byzccl._inputs.arguments import text_of
 from byzccl._inputs.votes import number_of
 from byzccl._training.voters import Voters
@@ -48,6 +49,7 @@ def arguments_of(
     """
     arguments = complete(function, keywords, given, framework) | {"rule": rule}
     choose(arguments)
+    settings_of(arguments)
     return arguments
 
 

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 
 from byzccl._distributed import jobs
+from byzccl._health.record import Ranks
 from byzccl.communicator import Communicator
 from byzccl.machine import Machine
 from byzccl.options import CommunicatorOptions
@@ -41,6 +42,16 @@ class Voters(NamedTuple):
     """The rank in the whole job of each rank of the communicator; empty if they are the same."""
     momentum: float = 0.0
     """The momentum of the vectors that the voters send."""
+    devices: tuple[Machine, ...] = ()
+    """The machine of each rank of the communicator; empty if `machines` has those."""
+    rank: int | None = None
+    """This process's rank in the communicator; None if it is `own`."""
+
+    def ranks(self) -> Ranks:
+        """Returns the processes behind the rows."""
+        devices, own = self.devices or self.machines, self.own if self.rank is None else self.rank
+        width, job_ranks = len(devices) // len(self.machines), self.job_ranks or range(len(devices))
+        return Ranks(devices, job_ranks, own, lambda: width * min(self.left()))
 
     def job_rank(self, rank: int) -> int:
         """Returns the number under which messages show a rank of the communicator."""
@@ -79,7 +90,7 @@ def ranks(communicator: Communicator) -> Voters:
     if communicator.ranks_per_voter > 1:
         groups = _replicas(communicator, communicator.ranks_per_voter, in_job)
         voters = groups._replace(kind="voter", members=machines, member=rank)
-    return voters._replace(job_ranks=in_job)
+    return voters._replace(job_ranks=in_job, devices=machines, rank=rank)
 
 
 def _numbers(ranks: list[int]) -> str:

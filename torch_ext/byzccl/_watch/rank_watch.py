@@ -13,14 +13,19 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, field, replace
 from itertools import groupby
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
+import torch
+
 from byzccl import _C
 from byzccl._compiler import outside_compiler
+from byzccl._health.interrupts import is_interrupt
+from byzccl._health.record import Health
 from byzccl._inputs.user_input import user_path
 from byzccl._training import capture
+from byzccl._training.backward_pass import is_in_backward
 from byzccl._training.voters import Voters
 from byzccl._watch.alterations import Alterations
 from byzccl._watch.equal_gradients import EqualGradients
@@ -147,6 +152,10 @@ def _bucket_names(reductions: Sequence[Reduction], reports: Sequence[Reported]) 
 class Source(Protocol):
     """Provides the reports of each step, as DDP's hook does."""
 
+    @property
+    def begun(self) -> int:
+        """The steps whose reductions this process has begun. It never waits for a device."""
+
     def watch(self, on: bool) -> None:
         """Turns the recording of reports for steps() on or off."""
 
@@ -166,6 +175,18 @@ class Source(Protocol):
 
     def ignore(self, ranks: Sequence[int]) -> None:
         """Leaves out these ranks' gradients from the next step on."""
+
+
+@dataclass
+class JobSteps:
+    """The job's numbers for the steps of a source. It outlasts a watch."""
+
+    first: int = 0
+    """The job's number of the step that the source numbers 0."""
+    earlier: int = 0
+    """The source's number of its next step, minus `begun`."""
+    listeners: list[Callable[[int], object]] = field(default_factory=list)
+    """They get each step that the watch has processed, and must not keep its owner alive."""
 
 
 class Watch:
@@ -192,6 +213,7 @@ class Watch:
         """It becomes a real lock when a second thread starts to follow replays."""
         self._is_relative = getattr(owner, "against", None) is not None
         """Under a recipe, what happens to all ranks is no evidence against one."""
+        self._job = JobSteps()
         self.begin_anew()
         self._alterations = Alterations(len(voters.machines))
         witness = voters.own if voters.member is None else voters.member
@@ -199,14 +221,17 @@ class Watch:
         self._log = RunLog(log) if log is not None and voters.speaks() else None
         self._spare_log = None if log is None or self._log else user_path(log).absolute()
         """The file that this rank continues if all lower ranks are lost."""
+        self._has_failed_to_open = False
         self._began = time.time()
         self._on_suspect = on_suspect
         self._on_exceed = on_exceed
         self._rule = ""
         self._ignored: set[int] = set()
-        self._verdicts: dict[int, str] = {}
-        self._released: set[int] = set()
-        """The rows that were released since the last probe, which forgets their errors."""
+        self._health = Health(voters.ranks())
+        self._health.owner = weakref.ref(self)
+        self._has_started = False
+        """Whether the log has its start entry."""
+        self._logged_metrics: dict[str, float] = {}
         self._closed = False
         self._measure_every = 0
         self._follows_replays = False
@@ -215,6 +240,20 @@ class Watch:
         self._owner: Callable[[], Any] = weakref.ref(owner)
         self._end = weakref.finalize(owner, self.close)
         source.watch(True)
+
+    def _continue(self, health: Health, job: JobSteps) -> None:
+        """Takes over from an earlier watch of the same model."""
+        self._health, self._job, health.owner = health, job, weakref.ref(self)
+        if self._log:
+            health.recall(self._log)
+
+    def _next_step(self) -> int:
+        """Returns the job's number of the next step, without a wait for the device."""
+        return self._job.first + self._job.earlier + self.source.begun
+
+    def _align(self, passes: int) -> None:
+        """Takes the source's count of steps, after it has loaded one or a step has failed."""
+        self._job.earlier = passes - self.source.begun
 
     def _measure(self, every: int, rule: str) -> None:
         """Measures distances once in `every` steps, with the f of `rule`."""
@@ -231,8 +270,7 @@ class Watch:
             later = limits.settled if self._is_relative else limits.k
             self._equal_gradients = EqualGradients(limits.k, later)
             self._order_test = OrderTest(n, limits.threshold, self.voters.momentum)
-            self._first_step = 0
-            """The job's number of the step that the source numbers 0."""
+            self._job.first = 0
             self._reported: dict[int, RankRecord] = {}
             """The record of each suspect at the step at which it became one."""
             self._warned: set[int] = set()
@@ -248,11 +286,13 @@ class Watch:
 
         `robustify` calls it before each step. It blocks only when a new suspect has yet to report
         its parameter, and then for up to a second. Raises SuspectError on all ranks if the policy
-        or `on_exceed` requires it.
+        or `on_exceed` requires it, and FaultyDeviceError if `on_fault` does.
         """
         if self._closed:
             return
         self._take_in()
+        if torch.is_grad_enabled() or is_in_backward():  # One rank may be evaluating alone.
+            self._health.act()
         if self.policy != "warn" and not self._excess:
             self._act()
         if self._excess:
@@ -291,14 +331,15 @@ class Watch:
             self._suspicion.forgive(rank)
             self._order_test.forget(rank)
             self._reported.pop(rank, None)
-            self._verdicts.pop(rank, None)
-            self._released.add(rank)
+            if self._is_faulty(rank) and (owner := self._owner()) is not None:
+                owner._count_as_excluded(rank, False)
+            for member in self._members(rank):
+                self._health.release(member)
             self._raised.discard(rank)
             self._ignored.discard(rank)
             if self._excess and rank in self._excess[1]:
                 self._excess = None
-            if self._log:
-                self._log.write("released", step=self._suspicion.next_step, rank=rank)
+            self._write("released", step=self._suspicion.next_step, rank=rank)
 
     def close(self) -> None:
         """Processes the last steps, and stops watching. Waits for a CUDA device.
@@ -312,6 +353,7 @@ class Watch:
             self._closed = True
         self._end.detach()
         self.source.watch(False)
+        self._health.flush()
         if self._log:
             self._log.close()
 
@@ -344,24 +386,46 @@ class Watch:
         """Returns the suspects without the verdict "device". Their records have no self-reports."""
         suspicion, machines = self._suspicion, self.voters.machines
         rows = [] if self._closed else suspicion.suspects()
-        unconfirmed = (row for row in rows if self._verdicts.get(row) != "device")
+        unconfirmed = (row for row in rows if not self._is_faulty(row))
         return [suspicion.record(row, machines[row], False) for row in unconfirmed]
 
-    def _note_verdict(self, row: int, said: str, verdict: Mapping[str, Any]) -> None:
-        """Keeps the fields of a Verdict. A faulty device stays on record until it is released."""
-        if verdict["outcome"] != "healthy" and self._verdicts.get(row) != "device":
-            self._verdicts[row] = verdict["outcome"]
-        if self._log and not self._closed:
-            self._log.write("verdict", said=said, **verdict)
+    def _row(self, rank: int) -> int:
+        return rank // len(self._members(0))
 
-    def _ignore(self, row: int) -> bool:
+    def _members(self, row: int) -> range:
+        """Returns the ranks of the communicator that share a row."""
+        width = len(self._health.ranks.machines) // len(self.voters.machines)
+        return range(row * width, (row + 1) * width)
+
+    def _is_faulty(self, row: int) -> bool:
+        return any(map(self._health.is_faulty, self._members(row)))
+
+    def _write(self, event: str, **content: Any) -> None:
+        """Writes an entry that may precede the first step."""
+        if self._log and not self._closed:
+            if not self._has_started and hasattr(owner := self._owner(), "enforce"):
+                self._start(self._log, owner.rule, owner.enforce)
+            self._log.write(event, **content)
+
+    def _metrics(self) -> dict[str, int]:
+        return {
+            "suspects": len(self._suspicion.suspects()),
+            "left_out": len(self._ignored),
+            "lost": len(self.voters.machines) - len(self.voters.left()),
+            "altered_gradients": self._suspicion.flagged(),
+        }
+
+    def _leave_out(self, row: int) -> bool:
         """Leaves out a row's gradient until it is released. Returns False if the rule cannot."""
-        ignored, rule = self._ignored | {row}, self._owner().rule
+        if (owner := self._owner()) is None:
+            return False
+        ignored, rule = self._ignored | {row}, owner.rule
         is_allowed = can_ignore(rule) and not self._follows_replays
         if not is_allowed or len(ignored) > tolerated(rule, len(self.voters.machines)):
             return False
         self.source.ignore(sorted(ignored))
         self._ignored = ignored
+        owner._count_as_excluded(row, True)
         return True
 
     def _take_in(self, all: bool = False) -> None:
@@ -387,8 +451,8 @@ class Watch:
 
     def _process_steps(self, all: bool) -> None:
         self._count_lasting()  # a signal handler may have interrupted the last call
-        steps = self.source.steps(self._suspicion.next_step - self._first_step, all)
-        for step, several in groupby(steps, lambda reduction: self._first_step + reduction.step):
+        steps = self.source.steps(self._suspicion.next_step - self._job.first, all)
+        for step, several in groupby(steps, lambda reduction: self._job.first + reduction.step):
             if self._closed:  # on_suspect has closed it.
                 return
             reductions = list(several)
@@ -398,14 +462,15 @@ class Watch:
             buckets = _bucket_names(reductions, reports)
             findings = self._order_test.observe(step, reports, buckets)
             may_join = self.voters.may_join()
-            sights = self._suspicion.observe(step, reports, self._ignored, may_join, findings)
+            faulty = list(filter(self._is_faulty, self._ignored))
+            sights = self._suspicion.observe(
+                step, reports, self._ignored, may_join, findings, faulty
+            )
             for rank in self._suspicion.firm_suspects():
                 self._order_test.forget(rank)  # Its finding would outlast the fault.
             self._publish_own(step, sights[self.voters.own], reductions)
             if self._log:
-                if not self._rule:
-                    self._start(self._log, reports[0])
-                self._log.step(step, sights, reports)
+                self._log_step(self._log, step, sights, reports)
                 for owner, ranks in (healed for report in reports for healed in report.healed):
                     self._log.write("healed", step=step, owner=owner, ranks=ranks)
             self._rule = reports[0].rule
@@ -417,25 +482,44 @@ class Watch:
             self._count_lasting()
             for equal in self._equal_gradients.observe(reports):
                 self._report_equal(step, equal)
+            for listener in self._job.listeners:
+                listener(step)
 
-    def _start(self, log: RunLog, report: Reported) -> None:
-        voters = self.voters
-        log.start(
-            report.rule, self.policy, self.limits, voters.machines, voters.kind, report.enforced
-        )
+    def _log_step(
+        self, log: RunLog, step: int, sights: Sequence[Sight], reports: Sequence[Reported]
+    ) -> None:
+        if not self._has_started:
+            self._start(log, reports[0].rule, reports[0].enforced)
+        before, self._logged_metrics = self._logged_metrics, self._health.metrics()
+        more = {} if before == self._logged_metrics else {"metrics": self._logged_metrics}
+        left = self.voters.left()
+        lost = {"lost": sorted({*range(len(sights))} - {*left})} if len(left) < len(sights) else {}
+        log.step(step, sights, reports, **more, **lost)
+
+    def _start(self, log: RunLog, rule: str, enforced: bool) -> None:
+        self._has_started = True
+        log.start(rule, self.policy, self.limits, self.voters.machines, self.voters.kind, enforced)
+        self._health.repeat_verdicts()
 
     def _take_over_log(self, step: int, report: Reported) -> None:
         """Continues the lost rank's file, or starts one if this host does not share it."""
-        path, self._spare_log = self._spare_log, None
+        path = self._spare_log
         assert path is not None
         try:
             is_shared = path.exists() and path.stat().st_size and path.stat().st_mtime > self._began
             self._log = RunLog(path)
         except OSError as error:  # a log error must not end the training
-            _logger.warning("%s is not written any further: %s", path, error)
+            if is_interrupt(error):
+                raise
+            if not self._has_failed_to_open:
+                _logger.warning("%s cannot be written, which is tried again: %s", path, error)
+            self._has_failed_to_open = True
             return
-        if self._rule and not is_shared:
-            self._start(self._log, report)
+        self._spare_log, self._has_started = None, bool(self._rule and is_shared)
+        if self._has_started:
+            self._health.repeat_verdicts()
+        else:
+            self._start(self._log, report.rule, report.enforced)
         for record in self._reported.values():
             # The lost rank has not logged its last step.
             if not is_shared or record.suspect_since == step - 1:
@@ -572,8 +656,9 @@ class Watch:
         record = self._suspicion.record(rank, self.voters.machines[rank], rank in self._ignored)
         if rank in self._reported:
             record = replace(record, reason=self._reported[rank].reason)
-        if rank in self._verdicts:
-            record = replace(record, verdict=self._verdicts[rank])
+        if verdicts := list(filter(None, map(self._health.verdict, self._members(rank)))):
+            worst = max(verdicts, key=lambda each: (each.outcome == "device", each.step))
+            record = replace(record, verdict=worst.outcome)
         witness = rank
         if self.voters.members:
             if record.member is None:

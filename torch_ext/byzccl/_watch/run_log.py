@@ -4,23 +4,19 @@
 from __future__ import annotations
 
 import json
-import logging
 import math
 import os
 import re
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any, BinaryIO, TextIO
+from typing import Any, BinaryIO
 
+from byzccl._health.log_file import LogFile
 from byzccl._inputs.input_limits import MAX_LINE_BYTES, MIB
-from byzccl._inputs.user_input import user_path
 from byzccl._watch.suspicion import Limits, Reported, Sight, listed
 from byzccl.machine import Machine
 
-_logger = logging.getLogger("byzccl")
 _DECODER = json.JSONDecoder()
 # This cannot match inside a JSON string, where quotes are escaped.
 _BEFORE_ENTRY = re.compile(rb'(?=\{\s*"event"\s*:)')
@@ -28,40 +24,12 @@ _BEFORE_ENTRY = re.compile(rb'(?=\{\s*"event"\s*:)')
 _PADDING = "\ufeff \t\r\n[,]"
 
 Entry = dict[str, Any]
-"""One line of the log. `event` is its type: "start", "step", "suspect", "well" (no longer a
-suspect), "released", "exceeded" (too many suspects), "equal" (ranks that send the same gradient),
-"altered" (the first altered gradient, or frequent ones), "widened" (the limit), "healed" or
-"verdict" (of a probe). `time` is Unix time in seconds. NaN and infinity, which JSON lacks, are
-written as null."""
+"""One line of the log. `event` is its type, as docs/reference/watch.md lists them. `time` is Unix
+time in seconds. NaN and infinity, which JSON lacks, are written as null."""
 
 
-def _plain(value: Any) -> Any:
-    if isinstance(value, float):
-        return value if math.isfinite(value) else None
-    if isinstance(value, (list, tuple)):
-        return [_plain(one) for one in value]
-    if isinstance(value, dict):
-        return {name: _plain(one) for name, one in value.items()}
-    return value
-
-
-def _ends_in_mid_line(path: Path) -> bool:
-    with suppress(OSError):  # an empty file has no last byte
-        if path.is_file():
-            with path.open("rb") as file:
-                file.seek(-1, os.SEEK_END)
-                return file.read(1) != b"\n"
-    return False
-
-
-class RunLog:
-    """Appends entries to a file, and flushes each line so that readers see it at once."""
-
-    def __init__(self, path: str | os.PathLike[str]) -> None:
-        path = user_path(path)
-        self._file: TextIO | None = open(path, "a", encoding="utf-8")  # noqa: SIM115
-        if _ends_in_mid_line(path):  # the previous job was interrupted
-            self._file.write("\n")
+class RunLog(LogFile):
+    """The log of a watch, which also has an entry for each step."""
 
     def start(
         self,
@@ -79,7 +47,9 @@ class RunLog:
             ranks=ranks,
         )  # fmt: skip
 
-    def step(self, step: int, sights: Sequence[Sight], reports: Sequence[Reported]) -> None:
+    def step(
+        self, step: int, sights: Sequence[Sight], reports: Sequence[Reported], **more: Any
+    ) -> None:
         waited = [0.0] * len(sights)
         for report in reports:
             waits = listed(report.waits)
@@ -92,24 +62,8 @@ class RunLog:
             excluded=[rank for rank, sight in enumerate(sights) if sight.excluded],
             flagged=[rank for rank, sight in enumerate(sights) if sight.flagged],
             zeros=[rank for rank, sight in enumerate(sights) if sight.zero],
-            waited=[round(seconds, 4) for seconds in waited],
+            waited=[round(seconds, 4) for seconds in waited], **more,
         )  # fmt: skip
-
-    def write(self, event: str, **content: Any) -> None:
-        entry = {"event": event, "time": round(time.time(), 3), **content}
-        if self._file is None or self._file.closed:  # on_suspect may close the watch.
-            return
-        try:
-            # Write the line in one call, because a reader may read the file at any moment.
-            self._file.write(json.dumps(_plain(entry), separators=(",", ":")) + "\n")
-            self._file.flush()
-        except OSError as error:  # a full disk must not end the training
-            _logger.warning("%s is not written any further: %s", self._file.name, error)
-            self._file = None
-
-    def close(self) -> None:
-        if self._file is not None:
-            self._file.close()
 
 
 @dataclass

@@ -71,7 +71,7 @@ class RankRecord:
     suspect_since: int | None
     """The step at which the rank became a suspect; None if it is not a suspect now."""
     ignored: bool
-    """Whether the rank's gradient is left out, under the policy "ignore"."""
+    """Whether the rank's gradient is left out, as a faulty device or by the policy "ignore"."""
     exclusion_rate: float
     """The share of steps in which the rank got no weight while others did. By itself this does not
     indicate a fault: krum leaves out all ranks but one."""
@@ -118,7 +118,7 @@ class RankRecord:
     enforced: bool = True
     """False under `enforce=False`. The two rates then say what the rule would have done."""
     verdict: str = ""
-    """The outcome of its last probe or replay that was not "healthy"; empty if there is none.
+    """The outcome of its last check that was not "healthy"; empty if there is none.
     "device" stays until the rank is released."""
     job_rank: int | None = None
     """The rank in the whole job of this rank or of `member`, as messages show it. Unlike `rank` it
@@ -384,11 +384,13 @@ class Suspicion:
         ignored: Collection[int] = (),
         expects_zeros: bool = False,
         findings: Mapping[int, str] | None = None,
+        faulty: Collection[int] = (),
     ) -> list[Sight]:
         """Processes one step, given a report for each of its reductions.
 
         The state of `ignored` ranks does not change. With `expects_zeros`, as under Join, a
-        gradient of zeros is not a fault. `findings` are those of the order test.
+        gradient of zeros is not a fault. `findings` are those of the order test. The ignored ranks
+        that are `faulty` count as excluded.
         """
         books = self._books
         sights, findings = _see_step(reports), findings or {}
@@ -404,7 +406,7 @@ class Suspicion:
                 if sight.zero or sight.is_outlier(self.limits):
                     sights[voter] = sight._replace(member=_member(reports[0], voter, sight))
         for rank in ignored:
-            sights[rank] = UNSEEN
+            sights[rank] = UNSEEN._replace(excluded=rank in faulty and rank not in participating)
         pasts, unusual = self._compare(reports, sights, participating.difference(ignored), zeros)
         after = [
             state.after(step, sight, self.limits, findings.get(rank, ""), rank in unusual)
@@ -443,6 +445,10 @@ class Suspicion:
 
     def suspects(self) -> list[int]:
         return [rank for rank, state in enumerate(self._books.ranks) if state.since is not None]
+
+    def flagged(self) -> int:
+        """Returns how many gradients the rule has treated as outliers."""
+        return sum(state.flagged for state in self._books.ranks)
 
     def firm_suspects(self) -> list[int]:
         """Returns the suspects on which a policy may act."""

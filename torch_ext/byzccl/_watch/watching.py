@@ -110,9 +110,8 @@ def watch(
         limits=limits, policy=policy, on_exceed=on_exceed, log=log, on_suspect=on_suspect,
     )  # fmt: skip
     new._ignored |= old._ignored
-    new._verdicts |= old._verdicts
-    new._released |= old._released
-    new._first_step, new._alterations = old._first_step, old._alterations
+    new._alterations = old._alterations
+    new._continue(old._health, old._job)
     new._measure(every, robust.rule)
     if old._follows_replays:
         new._follow_replays()

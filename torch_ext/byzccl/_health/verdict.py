@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""What a probe says about a rank."""
+"""What a check says about a rank."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 @dataclass(frozen=True)
 class Verdict:
-    """The outcome of a probe or a replay for one rank. It is the same on all ranks."""
+    """The outcome of a verification, probe or replay for one rank. All ranks have the same."""
 
     step: int
     rank: int
@@ -26,6 +26,11 @@ class Verdict:
     """The first parameter that the error has reached; empty if there is none."""
     job_rank: int | None = None
     """The rank in the whole job, as messages show it."""
+    operator: str = ""
+    """The operator whose result was wrong, if verification has found the error."""
+    last_clean_step: int | None = None
+    """The last step at which every rank passed a check, before the first error of any faulty
+    device; None if there is none. docs/guide/rollout.md says what that proves."""
 
 
 class Finding(NamedTuple):
@@ -36,3 +41,12 @@ class Finding(NamedTuple):
     parameter: str = ""
     is_quiet: bool = False
     """Whether it needs no warning, because it is a matter of chance or follows from another."""
+    operator: str = ""
+
+
+def advice(last_clean_step: int | None) -> str:
+    """Says what to do about a faulty device."""
+    restart = "Restart without it, from a checkpoint"
+    if last_clean_step is None:
+        return f"{restart} that predates it in the job: no passed check is on record"
+    return f"{restart} of step {last_clean_step} or earlier, when all ranks last passed a check"

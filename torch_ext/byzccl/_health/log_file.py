@@ -1,0 +1,120 @@
+# SPDX-License-Identifier: MIT
+"""Appends the entries of a run log to its file, which may be rotated or lack space for a while."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from byzccl._health.interrupts import is_interrupt
+from byzccl._inputs.input_limits import MIB
+from byzccl._inputs.user_input import user_path
+
+_logger = logging.getLogger("byzccl")
+
+_MAX_UNWRITTEN = 4 * MIB
+"""Routine entries are dropped once so many bytes wait for the disk, and all at twice as many."""
+_ROTATION_PAUSE = 1.0
+"""The seconds for which steps do not look for a rotation, as that is slow on shared storage."""
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if isinstance(value, (list, tuple)):
+        return [_plain(one) for one in value]
+    if isinstance(value, dict):
+        return {name: _plain(one) for name, one in value.items()}
+    return value
+
+
+def _line(entry: dict[str, Any]) -> bytes:
+    return json.dumps(_plain(entry), separators=(",", ":")).encode() + b"\n"
+
+
+class LogFile:
+    """Writes each line at once, so that readers see it. Only the constructor raises OSError."""
+
+    def __init__(self, path: str | os.PathLike[str]) -> None:
+        self.path = user_path(path).absolute()
+        self._file = self.path.open("ab", buffering=0)
+        self._is_regular = self.path.is_file()
+        # The previous job may have ended in the middle of a line.
+        self._unwritten = bytearray(b"" if self._tail(1) in (b"", b"\n") else b"\n")
+        self._newest: dict[tuple[str, object], dict[str, Any]] = {}
+        """The last entry of each event and rank, in order. A new file begins with these."""
+        self._size, self._looked_at = 0, -math.inf
+        self._has_failed = False
+
+    def _tail(self, size: int) -> bytes:
+        if not (self._is_regular and os.access(self.path, os.R_OK)):
+            return b""
+        with self.path.open("rb") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - size))
+            return file.read(size)
+
+    def last(self, event: str) -> dict[str, Any]:
+        """Returns the last entry of that event near the end of the file, or an empty dict."""
+        with self._tolerating(), suppress(ValueError, RecursionError):
+            tail = self._tail(4 * MIB)
+            start = tail.rindex(f'{{"event":"{event}"'.encode())
+            return dict(json.loads(tail[start:].partition(b"\n")[0]))
+        return {}
+
+    def write(self, event: str, **content: Any) -> None:
+        if self._file.closed:  # A callback may close the watch.
+            return
+        entry = {"event": event, "time": round(time.time(), 3), **content}
+        if len(self._unwritten) < _MAX_UNWRITTEN * (1 if event in ("step", "check") else 2):
+            self._unwritten += _line(entry)
+        self.flush(may_be_late=event == "step")
+        if event != "step":
+            self._newest.pop(key := (event, content.get("rank")), None)
+            self._newest[key] = entry
+
+    def flush(self, may_be_late: bool = False) -> None:
+        """Writes what is left. With `may_be_late`, it may go to a file that was just rotated."""
+        if not self._unwritten or self._file.closed:
+            return
+        with self._tolerating():
+            is_recent = may_be_late and time.monotonic() < self._looked_at + _ROTATION_PAUSE
+            if self._is_regular and not is_recent:
+                self._reopen()
+            while self._unwritten:
+                count = self._file.write(bytes(self._unwritten))
+                del self._unwritten[:count]
+                self._size += count
+            self._has_failed = False
+
+    def _reopen(self) -> None:
+        """Follows a rotation, by renaming or by truncation, and replaces a stale handle."""
+        self._looked_at = time.monotonic()
+        old, self._file = self._file, self.path.open("ab", buffering=0)
+        size = self._file.seek(0, os.SEEK_END)
+        if size < self._size:
+            repeated = (_line(entry | {"repeated": True}) for entry in self._newest.values())
+            self._unwritten[:0] = b"".join(repeated)
+        self._size = size
+        old.close()
+
+    @contextmanager
+    def _tolerating(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            if is_interrupt(error):
+                raise
+            if not self._has_failed:
+                _logger.warning("%s cannot be written, which is tried again: %s", self.path, error)
+            self._has_failed = True
+
+    def close(self) -> None:
+        self.flush()
+        with self._tolerating():
+            self._file.close()

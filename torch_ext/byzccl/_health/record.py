@@ -1,0 +1,351 @@
+# SPDX-License-Identifier: MIT
+"""The record of each rank's health, to which all checks write, and from which all outputs read."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+from byzccl._health.exclude_file import ExcludeFile
+from byzccl._health.log_file import LogFile
+from byzccl._health.saved import Saved
+from byzccl._health.settings import Settings
+from byzccl._health.verdict import Finding, Verdict, advice
+from byzccl.errors import FaultyDeviceError, InvalidArgument
+from byzccl.machine import Machine, is_unknown_node
+
+_logger = logging.getLogger("byzccl")
+
+_ERRORS = ("transient", "device")
+_OWNS_SHARD = "; it still owns a shard of the parameters, and can destroy the model"
+
+
+class Ranks(NamedTuple):
+    """The processes that check each other. A rank is an index into these."""
+
+    machines: Sequence[Machine]
+    job_ranks: Sequence[int]
+    own: int
+    lowest: Callable[[], int] = lambda: 0
+    """Returns the lowest rank that is not lost."""
+
+    def speaks(self) -> bool:
+        """Returns whether this process warns and writes files for all."""
+        return self.own == self.lowest()
+
+    def name(self, ranks: Sequence[int]) -> str:
+        if len(ranks) == len(self.machines) > 1:
+            return "all ranks"
+        shown = ", ".join(f"rank {self.job_ranks[k]} ({self.machines[k]})" for k in ranks[:4])
+        return shown + (f" and {len(ranks) - 4} more" if len(ranks) > 4 else "")
+
+
+class Owner(Protocol):
+    """The watch of a record. It has the run log, and a row for each voter."""
+
+    def _write(self, event: str, **content: Any) -> None: ...
+    def _row(self, rank: int) -> int: ...
+    def _leave_out(self, row: int) -> bool: ...
+    def _metrics(self) -> dict[str, int]: ...
+
+
+class Health:
+    """All ranks give it the same findings at the same step, so they act alike."""
+
+    def __init__(
+        self,
+        ranks: Ranks,
+        settings: Settings = Settings(),  # noqa: B008
+        log: str | os.PathLike[str] | None = None,
+    ) -> None:
+        """`log` is for a record without a watch. Raises OSError if it cannot be opened."""
+        self.ranks = ranks
+        self.owner: Callable[[], Owner | None] = lambda: None
+        self.has_shards = False
+        """Whether ranks update parameters that others use."""
+        self.last_clean_step: int | None = None
+        self.resumptions = 0
+        """Grows when a state is loaded or the ranks change. A check is then due at once."""
+        self.releases: Counter[int] = Counter()
+        """How often each job rank was released. A check then forgets its errors."""
+        self._verdicts: dict[int, tuple[Verdict, str]] = {}
+        """By job rank: the last verdict that was not "healthy", with its warning."""
+        self._clean_before: dict[int, int | None] = {}
+        """By job rank: `last_clean_step` at its first error."""
+        self._earlier: dict[Machine, int] = {}
+        """The devices that were confirmed before a restart, with the step."""
+        self._recalled: set[Machine] = set()
+        self._uncalled: list[Verdict] = []
+        self._files: dict[Path, ExcludeFile] = {}
+        self._counts = dict.fromkeys(("checks", "missed_checks", "damaged_replicas"), 0)
+        self._checked: int | None = None
+        self._misses = 0
+        self._ends: set[str] = set()
+        self._log = LogFile(log) if log is not None and ranks.speaks() else None
+        if self._log:
+            self.recall(self._log)
+            machines = [machine._asdict() for machine in ranks.machines]
+            self._log.write("start", rule="", policy="warn", kind="rank", ranks=machines)
+        self.configure(settings)
+
+    def configure(self, settings: Settings) -> None:
+        """Takes other settings, and warns if the exclude file lists a host of this job."""
+        self.settings = settings
+        if (path := settings.exclude_file) is None or not self.ranks.speaks():
+            return
+        if is_unknown_node():
+            _logger.warning(
+                "%s would get the names of pods: set BYZCCL_NODE_NAME from spec.nodeName", path
+            )
+        hosts = ExcludeFile(path).hosts().intersection(each.host for each in self.ranks.machines)
+        if hosts:
+            names = ", ".join(sorted(hosts))
+            _logger.warning("%s is still in this job, although %s lists it as faulty", names, path)
+
+    def verdict(self, rank: int) -> Verdict | None:
+        """Returns the rank's last verdict that was not "healthy". "device" stays until released."""
+        found = self._verdicts.get(self.ranks.job_ranks[rank])
+        return found[0] if found else None
+
+    def is_faulty(self, rank: int) -> bool:
+        return (verdict := self.verdict(rank)) is not None and verdict.outcome == "device"
+
+    def verdicts(self) -> tuple[Verdict, ...]:
+        """Returns verdict() of all ranks that have one."""
+        return tuple(self._verdicts[rank][0] for rank in sorted(self._verdicts))
+
+    def faulty(self) -> tuple[Verdict, ...]:
+        return tuple(each for each in self.verdicts() if each.outcome == "device")
+
+    def release(self, rank: int) -> None:
+        job_rank = self.ranks.job_ranks[rank]
+        self.releases[job_rank] += 1
+        self._verdicts.pop(job_rank, None)
+        self._clean_before.pop(job_rank, None)
+        self._earlier.pop(self.ranks.machines[rank], None)
+        self._uncalled = [each for each in self._uncalled if each.job_rank != job_rank]
+
+    def publish(
+        self,
+        step: int,
+        findings: Mapping[int, Finding],
+        subjects: Collection[int] = (),
+        among: Ranks | None = None,
+    ) -> list[Verdict]:
+        """Records a check. Returns the verdicts on `subjects`, and those on others that are news.
+
+        It runs no code of the user, which act() does. `among` are the ranks that `findings`
+        numbers, if they are more than those of this record.
+        """
+        among, news = among or self.ranks, defaultdict[Finding, list[int]](list)
+        for rank in [*subjects, *(rank for rank in sorted(findings) if rank not in subjects)]:
+            finding, job_rank = findings[rank], among.job_ranks[rank]
+            if finding.outcome in _ERRORS:
+                before = self._clean_before.setdefault(job_rank, self.last_clean_step)
+                # The checks that it has passed since its first error prove nothing.
+                if finding.outcome == "device" and self.last_clean_step is not None:
+                    self.last_clean_step = before and min(before, self.last_clean_step)
+            is_notable = finding.outcome != "healthy" and not finding.is_quiet
+            is_new = self._outcome(job_rank) not in (finding.outcome, "device")
+            if rank in subjects or (is_notable and is_new):
+                news[finding].append(rank)
+        verdicts = [each for item in news.items() for each in self._announce(step, *item, among)]
+        if any(finding.outcome != "healthy" for finding in findings.values()):
+            self._note_check(step, passed=False)
+        return verdicts
+
+    def _outcome(self, job_rank: int) -> str:
+        return self._verdicts[job_rank][0].outcome if job_rank in self._verdicts else ""
+
+    def verdict_of(self, step: int, rank: int, finding: Finding, among: Ranks) -> Verdict:
+        return Verdict(
+            step, rank, *among.machines[rank], *finding[:3], among.job_ranks[rank],
+            finding.operator, self.last_clean_step,
+        )  # fmt: skip
+
+    def _announce(
+        self, step: int, finding: Finding, ranks: Sequence[int], among: Ranks
+    ) -> list[Verdict]:
+        verdicts = [self.verdict_of(step, rank, finding, among) for rank in ranks]
+        said = f'the verdict on {among.name(ranks)} is "{finding.outcome}": {finding.reason}'
+        if finding.outcome == "device":
+            said += self._leave_out(verdicts) + _OWNS_SHARD * self.has_shards
+            said += f". {advice(self.last_clean_step)}"
+        for verdict in verdicts:
+            job_rank = among.job_ranks[verdict.rank]
+            if finding.outcome != "healthy" and self._outcome(job_rank) != "device":
+                self._verdicts[job_rank] = verdict, said
+                self._uncalled += [verdict] * (finding.outcome == "device")
+            self._write_verdict(verdict, said)
+        self.exclude(verdicts, self.settings.exclude_file)
+        if among.speaks():
+            is_quiet = finding.outcome == "healthy" or finding.is_quiet
+            _logger.log(logging.INFO if is_quiet else logging.WARNING, "step %d: %s", step, said)
+        return verdicts
+
+    def _row(self, verdict: Verdict) -> int | None:
+        """Returns the row of the run log; None for a rank outside of this record."""
+        if verdict.job_rank not in self.ranks.job_ranks:
+            return None
+        rank, owner = self.ranks.job_ranks.index(verdict.job_rank), self.owner()
+        return rank if owner is None else owner._row(rank)
+
+    def _leave_out(self, verdicts: Sequence[Verdict]) -> str:
+        """Returns the clause of the warning that says whether that was possible."""
+        if not self.settings.enforces or (owner := self.owner()) is None:
+            return ""
+        done = [row is not None and owner._leave_out(row) for row in map(self._row, verdicts)]
+        if all(done):
+            return "; its gradient no longer counts"
+        return "; its gradient still counts, because the rule can leave out no more ranks"
+
+    def _write_verdict(self, verdict: Verdict, said: str) -> None:
+        if (row := self._row(verdict)) is not None:
+            self.write("verdict", said=said, **asdict(verdict), row=row)
+
+    def repeat_verdicts(self) -> None:
+        """Writes the current verdicts to a run log that has begun after them."""
+        for verdict, said in self._verdicts.values():
+            self._write_verdict(verdict, said)
+
+    def exclude(self, verdicts: Sequence[Verdict], path: Path | None) -> None:
+        """Adds the hosts of the faulty devices among `verdicts` to an exclude file."""
+        if path is not None:
+            file = self._files.setdefault(path, ExcludeFile(path))
+            file.pending.update(each.host for each in verdicts if each.outcome == "device")
+            self.flush()
+
+    def passed(self, step: int) -> None:
+        """Records that every rank has passed a check. A faulty device may do so by chance."""
+        is_clean = not self.faulty()
+        if is_clean:
+            self.last_clean_step = step
+        self._note_check(step, is_clean)
+
+    def _note_check(self, step: int, passed: bool) -> None:
+        if self._misses and self.ranks.speaks():
+            _logger.info("step %d: the devices are checked again", step)
+        self._counts["checks"] += step != self._checked
+        self._checked, self._misses = step, 0
+        self.write("check", step=step, passed=passed, **self.state_dict(), metrics=self.metrics())
+
+    def missed(self, step: int, reason: str) -> None:
+        """Records that a check did not run. It warns of the 1st, 10th, 100th, ... in a row."""
+        self._counts["missed_checks"] += 1
+        self._misses += 1
+        what = "a check was" if self._misses == 1 else f"{self._misses} checks in a row were"
+        said = f"{what} missed, because {reason}"
+        if str(self._misses).rstrip("0") == "1" and self.ranks.speaks():
+            _logger.warning("step %d: %s. Later ones are still tried", step, said)
+        self.write("missed", step=step, said=said, metrics=self.metrics())
+
+    def ended(self, step: int, said: str, is_local: bool = False) -> None:
+        """Records that one kind of check has ended. `is_local` if no other rank may know of it."""
+        if said not in self._ends:
+            self._ends.add(said)
+            if is_local or self.ranks.speaks():
+                _logger.warning("%s", said)
+            self.write("ended", step=step, said=said, metrics=self.metrics())
+
+    def write(self, event: str, **content: Any) -> None:
+        """Writes an entry to the run log, if this process has one."""
+        if (owner := self.owner()) is not None:
+            owner._write(event, **content)
+        elif self._log:
+            self._log.write(event, **content)
+
+    def flush(self) -> None:
+        """Repeats failed writes. All ranks keep the hosts, in case those below them are lost."""
+        for file in self._files.values():
+            if file.pending and self.ranks.speaks():
+                file.flush()
+        if self._log:
+            self._log.flush()
+
+    def act(self) -> None:
+        """Applies `on_fault`. Call it on all ranks before each step. Raises FaultyDeviceError."""
+        self.flush()
+        on_fault = self.settings.on_fault
+        while callable(on_fault) and self._uncalled:
+            on_fault(self._uncalled.pop(0))
+        if on_fault == "raise" and (faulty := self.faulty()):
+            if self._uncalled:
+                self._uncalled = []
+                self.write("stopped", step=max(each.step for each in faulty))
+            lines = (f"step {v.step}: {said}" for v, said in self._verdicts.values() if v in faulty)
+            raise FaultyDeviceError("\n".join(dict.fromkeys(lines)), faulty, self.last_clean_step)
+
+    def metrics(self) -> dict[str, float]:
+        outcomes, owner = Counter(each.outcome for each in self.verdicts()), self.owner()
+        values = {
+            "faulty_devices": outcomes["device"],
+            "transient_devices": outcomes["transient"],
+            "last_clean_step": -1 if self.last_clean_step is None else self.last_clean_step,
+            **self._counts,
+            "checks_ended": bool(self._ends),
+            **({} if owner is None else owner._metrics()),
+        }
+        return {f"byzccl/{name}": float(value) for name, value in values.items()}
+
+    def _saved(self) -> Saved:
+        faulty = {Machine(each.host, each.gpu): each.step for each in self.faulty()}
+        return Saved(self.last_clean_step, self._earlier | faulty)
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._saved().write()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Takes a state of any number of ranks. Verdicts stay. Raises InvalidArgument."""
+        saved = Saved.read(state)
+        clean = saved.last_clean_step
+        late = [str(each) for each, step in saved.faulty.items() if clean is None or step > clean]
+        if late and self.ranks.speaks():
+            _logger.warning(
+                "this checkpoint may be damaged, because it was saved after a device of %s was "
+                "confirmed as faulty. %s",
+                ", ".join(late),
+                advice(clean),
+            )
+        self._resume(saved)
+
+    def regroup(self, ranks: Ranks) -> None:
+        """Continues among other processes, as a restarted job would."""
+        saved, self.ranks = self._saved(), ranks
+        self._verdicts, self._clean_before = {}, {}
+        self._resume(saved)
+        self.configure(self.settings)
+
+    def _resume(self, saved: Saved) -> None:
+        self.last_clean_step, self._checked = saved.last_clean_step, None
+        self._earlier |= saved.faulty
+        self.resumptions += 1
+        self._warn_of_present(saved.faulty)
+
+    def recall(self, log: LogFile) -> None:
+        """Warns of the faulty devices of the log's last run, which a clean checkpoint predates."""
+        if not self._counts["checks"]:
+            with suppress(InvalidArgument):
+                self._warn_of_present(Saved.read(log.last("check")).faulty)
+
+    def _warn_of_present(self, faulty: Mapping[Machine, int]) -> None:
+        for machine in sorted(faulty.keys() - self._recalled):
+            ranks = [rank for rank, each in enumerate(self.ranks.machines) if each == machine]
+            if ranks and self.ranks.speaks():
+                self._recalled.add(machine)
+                _logger.warning(
+                    "%s was confirmed as a faulty device at step %d, and is still in this job: %s",
+                    machine,
+                    faulty[machine],
+                    self.ranks.name(ranks),
+                )
+
+    def close(self) -> None:
+        self.flush()
+        if self._log:
+            self._log.close()
