@@ -28,34 +28,52 @@ def quoted(label: str) -> str:
 
 
 def to_tensorboard(log: Path, folder: Path) -> None:
-    """A curve for each rank, and a line of text for each suspect."""
+    """A curve for each rank and metric, and a line of text for each suspect and verdict."""
     with SummaryWriter(folder) as writer:
         for entry in entries(log):
+            for name, value in entry.get("metrics", {}).items():
+                writer.add_scalar(name, value, entry["step"], entry["time"])
             if entry["event"] == "step":
                 for rank, times in enumerate(entry["times_farther"]):
                     if times is not None:
                         tag = f"times_farther/rank_{rank}"
                         writer.add_scalar(tag, times, entry["step"], entry["time"])
-            elif entry["event"] == "suspect":
-                writer.add_text("suspects", entry["said"], entry["step"], entry["time"])
+            elif entry["event"] in ("suspect", "verdict"):
+                writer.add_text(f"{entry['event']}s", entry["said"], entry["step"], entry["time"])
 
 
 def to_prometheus(log: Path, out: Path) -> None:
-    """The newest step, as node_exporter's textfile collector reads it."""
+    """The state of the newest run, as node_exporter's textfile collector reads it."""
     ranks: list[dict[str, str]] = []
-    step = None
+    step: dict[str, Any] = {}
+    metrics: dict[str, float] = {}  # The log has robust.metrics() whenever that changes.
+    faulty: set[int] = set()
     for entry in entries(log):
+        metrics = entry.get("metrics", metrics)
         if entry["event"] == "start":
-            ranks, step = entry["ranks"], None
+            ranks, step, metrics, faulty = entry["ranks"], {}, {}, set()
         elif entry["event"] == "step":
             step = entry
-    if step is None:  # the newest run has only just begun
+        elif entry["event"] == "verdict" and entry["outcome"] == "device":
+            faulty.add(entry.get("row", entry["rank"]))
+        elif entry["event"] == "released":
+            faulty.discard(entry["rank"])
+    if not (ranks and (step or metrics)):  # the newest run has only just begun
         return
+    labels = [
+        f'{{rank="{rank}",host={quoted(machine["host"])},gpu={quoted(machine["gpu"])}}}'
+        for rank, machine in enumerate(ranks)
+    ]
     lines = ["# TYPE byzccl_times_farther gauge"]
-    for rank, (machine, times) in enumerate(zip(ranks, step["times_farther"], strict=True)):
-        labels = f'rank="{rank}",host={quoted(machine["host"])},gpu={quoted(machine["gpu"])}'
-        value = "+Inf" if rank in step["not_finite"] else "NaN" if times is None else times
-        lines.append(f"byzccl_times_farther{{{labels}}} {value}")
+    for rank, times in enumerate(step.get("times_farther", ())):
+        is_bad = rank in faulty or rank in step["not_finite"]  # An alert must not clear.
+        value = "+Inf" if is_bad else "NaN" if times is None else times
+        lines.append(f"byzccl_times_farther{labels[rank]} {value}")
+    lines.append("# TYPE byzccl_faulty gauge")
+    lines += [f"byzccl_faulty{label} {int(rank in faulty)}" for rank, label in enumerate(labels)]
+    for key, number in metrics.items():
+        name = key.replace("/", "_")
+        lines += [f"# TYPE {name} gauge", f"{name} {number}"]
     new = out.with_suffix(".new")
     new.write_text("\n".join(lines) + "\n", encoding="utf-8")
     new.replace(out)  # whole, or not at all

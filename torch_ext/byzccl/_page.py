@@ -32,6 +32,10 @@ th button:focus-visible { outline: 2px solid #0072B2; }
 th[aria-sort=ascending] button::after { content: " \\25B2"; }
 th[aria-sort=descending] button::after { content: " \\25BC"; }
 caption { text-align: left; font-weight: 600; padding: 0.3rem 0; }
+td.prose { white-space: normal; text-align: left; }
+.notice { border-left: 5px solid #0072B2; background: #f0f6fa; padding: 0.6rem 1rem; margin: 1rem 0;
+          overflow-wrap: anywhere; }
+.notice.bad { border-color: #b3002d; background: #fdf1f3; } .notice p { margin: 0.2rem 0; }
 nav a { margin-right: 1rem; }
 """
 
@@ -61,6 +65,16 @@ for (const table of document.querySelectorAll("table.sortable")) {
 @dataclass(frozen=True)
 class Cell:
     text: str
+    bad: bool = False
+    is_prose: bool = False
+
+
+@dataclass(frozen=True)
+class Notice:
+    """A finding that precedes everything else."""
+
+    title: str
+    lines: Sequence[str]
     bad: bool = False
 
 
@@ -93,7 +107,7 @@ def literal(text: str) -> str:
 
 
 def cell_html(cell: Cell) -> str:
-    kind = ' class="bad"' if cell.bad else ""
+    kind = ' class="bad"' if cell.bad else ' class="prose"' if cell.is_prose else ""
     return f"<td{kind}>{escape(cell.text)}</td>"
 
 
@@ -124,7 +138,18 @@ def picture_html(picture: Picture) -> str:
     )
 
 
-def html(title: str, sentences: Sequence[str], sections: Sequence[Section]) -> str:
+def notice_html(notice: Notice) -> str:
+    lines = "".join(f"<p>{escape(line)}</p>" for line in notice.lines)
+    kind = "notice bad" if notice.bad else "notice"
+    return f'<div class="{kind}"><strong>{escape(notice.title)}</strong>{lines}</div>\n'
+
+
+def html(
+    title: str,
+    sentences: Sequence[str],
+    sections: Sequence[Section],
+    notices: Sequence[Notice] = (),
+) -> str:
     """The whole page; a section without parts is left out."""
     shown = [section for section in sections if section.parts]
     links = "".join(
@@ -143,7 +168,7 @@ def html(title: str, sentences: Sequence[str], sections: Sequence[Section]) -> s
 <link rel="icon" href="data:,">
 <style>{STYLE}</style></head><body>
 <h1>{escape(title)}</h1>
-<ul>{points}</ul>
+{"".join(map(notice_html, notices))}<ul>{points}</ul>
 <nav>{links}</nav>
 {body}<script>{SCRIPT}</script>
 </body></html>

@@ -141,7 +141,9 @@ def test_suspects_and_where_their_log_is_shown(tmp_path, monkeypatch):
     (steps,) = ranks.run(1, show, init=False)  # A fork keeps its threads out of pytest.
     assert steps == [list(range(30)), [0, 1, 2]]  # Rank 4 is ignored after step 2.
     first, *lines = Path("byzccl.prom").read_text().splitlines()
-    assert first == "# TYPE byzccl_times_farther gauge" and len(lines) == RANKS
+    assert first == "# TYPE byzccl_times_farther gauge"
+    assert "byzccl_left_out 1.0" in lines and "byzccl_faulty_devices 0.0" in lines
     assert all(
-        re.fullmatch(r'byzccl_times_farther{rank="\d",.*} (NaN|[\d.]+)', one) for one in lines
+        re.fullmatch(r'byzccl_times_farther{rank="\d",.*} (NaN|[\d.]+)', one)
+        for one in lines[:RANKS]
     )

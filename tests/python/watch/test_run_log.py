@@ -79,7 +79,8 @@ def test_top_shows_the_newest_run(tmp_path, cli, monkeypatch):
     write(path, 12, bad=4)
     code, out, _ = cli("top", path, "--once")
     assert code == 0 and "krum(f=2), 7 ranks, step 11" in out
-    (row,) = [line for line in out.splitlines() if "suspect since step 5" in line]
+    first, row = [line for line in out.splitlines() if "suspect since step 5" in line]
+    assert out.startswith(first) and first.startswith("Rank 4 (node-4 ")
     assert row.split()[:3] == ["4", "node-4", "GPU-00000004"]
     assert out.splitlines()[-1] == "step 5: rank 4 <is> bad"
     code, out, _ = cli("top", path, "--json")
@@ -195,12 +196,12 @@ def test_what_cannot_be_read_is_reported_in_a_line(tmp_path, cli):
     assert code == 2 and "has no step" in said
 
 
-def test_a_full_disk_ends_the_log_and_not_the_training(caplog):
+def test_a_full_disk_does_not_end_the_training(caplog):
     log = RunLog("/dev/full")
     log.write("step")
     log.write("step")
     log.close()
-    assert len(caplog.records) == 1 and "/dev/full is not written any further" in caplog.text
+    assert len(caplog.records) == 1 and "/dev/full cannot be written" in caplog.text
 
 
 @pytest.mark.parametrize("glued", [False, True])
@@ -252,7 +253,6 @@ def test_a_log_may_come_through_a_pipe(tmp_path, cli):
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda text: text.partition("\n")[2], "the start entry, is missing"),
         (lambda text: text.replace('farther":[', 'farther":[1,'), "8 ranks, but its run started"),
         (lambda text: text + text.partition("\n")[0], "the newest run in"),
         (lambda text: "[" * 100_000 + "\n", "has no step"),

@@ -16,14 +16,13 @@ from byzccl._health.exclude_file import ExcludeFile
 from byzccl._health.log_file import LogFile
 from byzccl._health.saved import Saved
 from byzccl._health.settings import Settings
-from byzccl._health.verdict import Finding, Verdict, advice
+from byzccl._health.verdict import LEFT_OUT, OWNS_SHARD, Finding, Verdict, advice
 from byzccl.errors import FaultyDeviceError, InvalidArgument
 from byzccl.machine import Machine, is_unknown_node
 
 _logger = logging.getLogger("byzccl")
 
 _ERRORS = ("transient", "device")
-_OWNS_SHARD = "; it still owns a shard of the parameters, and can destroy the model"
 
 
 class Ranks(NamedTuple):
@@ -175,7 +174,7 @@ class Health:
         verdicts = [self.verdict_of(step, rank, finding, among) for rank in ranks]
         said = f'the verdict on {among.name(ranks)} is "{finding.outcome}": {finding.reason}'
         if finding.outcome == "device":
-            said += self._leave_out(verdicts) + _OWNS_SHARD * self.has_shards
+            said += self._leave_out(verdicts) + OWNS_SHARD * self.has_shards
             said += f". {advice(self.last_clean_step)}"
         for verdict in verdicts:
             job_rank = among.job_ranks[verdict.rank]
@@ -202,7 +201,7 @@ class Health:
             return ""
         done = [row is not None and owner._leave_out(row) for row in map(self._row, verdicts)]
         if all(done):
-            return "; its gradient no longer counts"
+            return LEFT_OUT
         return "; its gradient still counts, because the rule can leave out no more ranks"
 
     def _write_verdict(self, verdict: Verdict, said: str) -> None:

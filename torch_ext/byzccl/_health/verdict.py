@@ -6,6 +6,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+# Clauses of the warning about a faulty device, which the readers of the run log look for.
+LEFT_OUT = "; its gradient no longer counts"
+OWNS_SHARD = "; it still owns a shard of the parameters, and can destroy the model"
+
 
 @dataclass(frozen=True)
 class Verdict:

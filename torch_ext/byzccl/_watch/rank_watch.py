@@ -53,6 +53,9 @@ _PATIENCE = 1.0
 _REPLAY_PAUSE = 0.005
 """The seconds between two looks at the replays of a CUDA graph."""
 
+_METRICS_PERIOD = 100
+"""The log repeats unchanged metrics once in so many steps, in case it was rotated."""
+
 _NOT_FINITE = "testimony"
 """The topic of the self-reports about a gradient that is not finite."""
 
@@ -491,14 +494,16 @@ class Watch:
         if not self._has_started:
             self._start(log, reports[0].rule, reports[0].enforced)
         before, self._logged_metrics = self._logged_metrics, self._health.metrics()
-        more = {} if before == self._logged_metrics else {"metrics": self._logged_metrics}
+        is_due = before != self._logged_metrics or step % _METRICS_PERIOD == 0
+        more = {"metrics": self._logged_metrics} if is_due else {}
         left = self.voters.left()
         lost = {"lost": sorted({*range(len(sights))} - {*left})} if len(left) < len(sights) else {}
         log.step(step, sights, reports, **more, **lost)
 
     def _start(self, log: RunLog, rule: str, enforced: bool) -> None:
         self._has_started = True
-        log.start(rule, self.policy, self.limits, self.voters.machines, self.voters.kind, enforced)
+        machines, kind, devices = self.voters.machines, self.voters.kind, self.voters.devices
+        log.start(rule, self.policy, self.limits, machines, kind, enforced, devices)
         self._health.repeat_verdicts()
 
     def _take_over_log(self, step: int, report: Reported) -> None:

@@ -39,12 +39,14 @@ class RunLog(LogFile):
         machines: Sequence[Machine],
         kind: str = "rank",
         enforced: bool = True,
+        devices: Sequence[Machine] = (),
     ) -> None:
         """Writes the entry that precedes the first step. `kind` is as in RankRecord."""
         ranks = [machine._asdict() for machine in machines]
+        more = {} if kind == "rank" else {"devices": [each._asdict() for each in devices]}
         self.write(
             "start", rule=rule, enforced=enforced, policy=policy, **limits._asdict(), kind=kind,
-            ranks=ranks,
+            ranks=ranks, **more,
         )  # fmt: skip
 
     def step(

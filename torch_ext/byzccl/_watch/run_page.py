@@ -5,23 +5,37 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Iterator
+from dataclasses import asdict
 from pathlib import Path
+from typing import NamedTuple
 
 import matplotlib
 import numpy as np
 from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
 
-from byzccl._inputs.user_input import open_lines
+from byzccl._inputs.user_input import printable
 from byzccl._page import Cell, Picture, Section, Table, html, literal, picture
-from byzccl._watch.run_log import Damage, Entry, entries
+from byzccl._watch.run_answer import answer, date
+from byzccl._watch.run_files import RunFiles
+from byzccl._watch.run_log import Entry
 from byzccl._watch.run_view import RunView, far, follow
 
 COLUMNS = 400
 """The maximum number of columns in the heat map. In a longer run several steps share one."""
 FARTHEST = 100
 """The upper end of the heat map's colour scale."""
+ROWS = 32
+"""The heat map shows this many of the worst ranks."""
+EVENTS = 500
+"""The history shows this many of the newest events."""
+
+
+class Run(NamedTuple):
+    view: RunView
+    steps: list[int]
+    rows: list[list[float]]
+    """The distances() of each step."""
 
 
 def distances(entry: Entry) -> list[float]:
@@ -39,24 +53,30 @@ def heat_map(view: RunView, steps: list[int], rows: list[list[float]]) -> Pictur
         np.fmax.reduce(rows[len(rows) * k // columns : len(rows) * (k + 1) // columns])
         for k in range(columns)
     ])  # fmt: skip
-    n = len(view.ranks)
-    figure = Figure(figsize=(11, min(30.0, 1.6 + 0.28 * n)), layout="constrained")
+    shown = dict(view.worst_first()[:ROWS])
+    n = len(shown)
+    worst = worst[:, list(shown)].clip(1, 2 * FARTHEST)  # matplotlib would mask 0 and infinity.
+    figure = Figure(figsize=(11, 1.9 + 0.2 * n), layout="constrained")
     axes = figure.subplots()
     colours = matplotlib.colormaps["YlOrRd"].with_extremes(bad="white", over="black")
     image = axes.imshow(
         worst.T, cmap=colours, norm=LogNorm(1, FARTHEST), aspect="auto", interpolation="nearest",
         extent=(steps[0] - 0.5, steps[-1] + 0.5, n - 0.5, -0.5),
     )  # fmt: skip
-    if n <= 64:
-        names = [literal(f"{rank.machine}  {k}") for k, rank in enumerate(view.ranks)]
-        axes.set_yticks(range(n), names, fontsize=8)
+    for place, rank in enumerate(shown.values()):
+        if rank.verdict == "device" and rank.verdict_step is not None:
+            since = min(max(rank.verdict_step, steps[0]), steps[-1])
+            axes.barh(place, steps[-1] + 1 - since, 1, since - 0.5, color="#0072B2")
+    names = [literal(f"{rank.machine}  {k}") for k, rank in shown.items()]
+    axes.set_yticks(range(n), names, fontsize=8)
     axes.set_xlabel("step")
     axes.spines[:].set_visible(False)
     bar = figure.colorbar(image, extend="max", label="times farther out than most")
     bar.set_ticks([1, 3, 10, 30, FARTHEST], labels=["1", "3", "10", "30", str(FARTHEST)])
-    told = "; ".join(f"rank {k}: {far(rank.farthest)}" for k, rank in enumerate(view.ranks))
+    told = "; ".join(f"rank {k}: {far(rank.farthest)}" for k, rank in shown.items())
+    which = "each rank" if n == len(view.ranks) else f"the worst {n} of {len(view.ranks)} ranks"
     return picture(
-        figure, "Outlier score of each rank",
+        figure, f"Outlier score of {which} in run {view.run}",
         f"Ranks by steps, darker where a rank was farther out than most. At most {told}.",
     )  # fmt: skip
 
@@ -70,11 +90,14 @@ def rank_table(view: RunView) -> Table:
             Cell(str(rank.not_finite)), Cell(f"{100 * rank.excluded / steps:.1f}"),
             Cell(f"{100 * rank.flagged / steps:.1f}"), Cell(f"{1e3 * rank.waited / steps:.1f}"),
         ]
-        for k, rank in enumerate(view.ranks)
+        for k, rank in view.worst_first()
     ]  # fmt: skip
+    title, head = f"Run {view.run}, the worst first", [view.kind, "host", "GPU", "at the end"]
+    if not view.steps:
+        return Table(title, head, [row[: len(head)] for row in rows])
     return Table(
-        "Ranks",
-        [view.kind, "host", "GPU", "at the end", "times farther, at most", "steps not finite",
+        title,
+        [*head, "times farther, at most", "steps not finite",
          "left out (%)", "flagged (%)", "ms waited"], rows,
         "Left out: steps in which a rank had no weight while others did. Krum leaves out all ranks "
         "but one, so this alone is no sign of a fault. Flagged: steps in which guarded_mean or "
@@ -82,61 +105,79 @@ def rank_table(view: RunView) -> Table:
     )  # fmt: skip
 
 
-def report(log: Path, out: Path, as_json: bool) -> int:
-    """Writes the page of the newest run in the log, and prints a summary.
+def history_table(view: RunView) -> Table:
+    rows = [
+        [
+            Cell(date(each.time)),
+            Cell(str(each.run)),
+            Cell(str(each.step)),
+            Cell(each.said, is_prose=True),
+        ]
+        for each in view.history[-EVENTS:]
+    ]
+    title = "Events" if len(rows) == len(view.history) else f"The last {EVENTS} events"
+    return Table(f"{title} of all runs", ["time", "run", "step", "event"], rows)
 
-    Raises ValueError if that run has no step, or if `out` is the log itself.
+
+def read(files: RunFiles) -> tuple[RunView | None, list[Run]]:
+    """Returns the view, with the steps of the newest run and of the last one with a fault."""
+    runs: list[Run] = []
+
+    def keep(view: RunView, entry: Entry) -> None:
+        if not runs or runs[-1].view is not view:
+            faulty = {fault.run for fault in view.faults if fault.run != view.run}
+            runs[:] = [*[run for run in runs if run.view.run in faulty][-1:], Run(view, [], [])]
+        runs[-1].steps.append(entry["step"])
+        runs[-1].rows.append(distances(entry))
+
+    return follow(files.entries(), on_step=keep), runs
+
+
+def report(log: Path, out: Path, as_json: bool) -> int:
+    """Writes the page of the log, and prints a summary.
+
+    Raises ValueError if there is nothing to show, or if `out` is the log itself.
     """
     if out.exists() and out.samefile(log):
         raise ValueError(f"the page would replace the log {log}: give another --out")
-    damage = Damage()
-    steps: list[int] = []
-    rows: list[list[float]] = []
-
-    def noted(found: Iterable[Entry]) -> Iterator[Entry]:
-        started = False
-        for entry in found:
-            yield entry  # follow() checks it first
-            if entry["event"] == "start":
-                started = True
-                steps.clear()
-                rows.clear()
-            elif entry["event"] == "step" and started:
-                steps.append(entry["step"])
-                rows.append(distances(entry))
-
-    with open_lines(log) as file:
-        view = follow(noted(entries(file, damage)))
+    with RunFiles(log) as files:
+        (view, runs), damage = read(files), files.damage
     if view is None:
         raise ValueError(f"{log} has no step of a run: a log has one JSON object in each line")
-    if not steps:
+    if view.first_step is None and not view.faults:
         raise ValueError(f"the newest run in {log} has no step yet")
-    measured = not np.isnan(rows).all()
-    said = [[Cell(line)] for line in view.said]
+    measured = [run for run in runs if not np.isnan(run.rows).all()]
     sections = [
+        Section("History", [history_table(view)] if view.history else []),
         Section(
-            "Heat map", [heat_map(view, steps, rows)] if measured else [],
-            f"Black: {FARTHEST} times or more, or not finite. White: not measured.",
+            "Heat map", [heat_map(*run) for run in measured],
+            f"Black: {FARTHEST} times or more, or not finite. Blue: confirmed as faulty. "
+            "White: not measured.",
         ),
-        Section("Suspects", [Table("When ranks became suspects", ["event"], said)] if said else []),
         Section("Ranks", [rank_table(view)]),
     ]  # fmt: skip
-    sentences = [
-        f"{view.title}, steps {steps[0]} to {steps[-1]}.",
-        f"Ranks that became suspects: {len(said)}. The policy was {view.policy}.",
-    ]
+    span = "no step yet" if view.first_step is None else f"steps {view.first_step} to {view.step}"
+    sentences = [f"Run {view.run}: {view.title}, {span}."]
+    if view.steps:
+        count = len(view.suspected)
+        sentences.append(f"Ranks that became suspects: {count}. The policy was {view.policy}.")
+    if not view.is_whole:
+        sentences.append("The log lacks the beginning of this run.")
     if damage.count:
         sentences.append(damage.sentence())
     if not view.enforced:
         sentences.append("The result was the plain mean. This page says what the rule would do.")
-    if view.exceeded:
-        sentences.append(f"Too many suspects in {view.exceeded}.")
-    if not measured:
+    if view.steps and not any(run.view is view for run in measured):
         sentences.append(f"{view.rule} measured no distances between ranks: no outlier is named.")
-    text = html(f"byzccl: {log.name}", sentences, sections)
+    notices = answer(view)
+    text = html(f"byzccl: {log.name}", sentences, sections, notices)
     out.write_text(text, encoding="utf-8", errors="backslashreplace")
-    content = {"page": str(out), "steps": len(steps), "suspects": view.said, **damage.content()}
-    print(json.dumps(content) if as_json else f"{len(steps)} steps: {out}")
-    if damage.count and not as_json:
+    if as_json:
+        content = {"page": str(out), "steps": view.steps, "suspects": view.said}
+        print(json.dumps({**content, **damage.content(), "answer": list(map(asdict, notices))}))
+        return 0
+    print(*map(printable, (notices[0].title, *notices[0].lines)), sep="\n  ")
+    print(f"{view.steps} steps: {out}" if view.steps else f"{span}: {out}")
+    if damage.count:
         print(damage.sentence())
     return 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import time
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -13,13 +14,15 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from byzccl._inputs.user_input import open_lines, printable
-from byzccl._watch.run_log import Damage, entries
+from byzccl._inputs.user_input import printable
+from byzccl._watch.run_answer import answer
+from byzccl._watch.run_files import RunFiles
+from byzccl._watch.run_log import Damage
 from byzccl._watch.run_view import RunView, far, follow
 
 REFRESH = 0.5
 """The refresh interval in seconds."""
-LINES = 8
+LINES = 5
 
 
 def plain(text: str, style: str = "") -> Text:
@@ -31,49 +34,60 @@ def table(view: RunView) -> Table:
     shown = Table(box=None, pad_edge=False)
     shown.add_column(plain(str(view.kind)), justify="right")
     shown.add_column("machine")
-    for head in ("times farther", "at most", "not finite", "left out", "flagged", "ms waited"):
+    shown.add_column("state", no_wrap=True)
+    heads = ("times farther", "at most", "not finite", "left out", "flagged", "ms waited")
+    for head in heads if view.steps else ():
         shown.add_column(head, justify="right", min_width=5)
-    shown.add_column("", no_wrap=True)
-    steps = max(1, view.steps)
-    for k, rank in enumerate(view.ranks):
-        shown.add_row(
-            str(k), plain(str(rank.machine)), far(rank.times_farther), far(rank.farthest),
-            str(rank.not_finite), f"{100 * rank.excluded / steps:.0f} %",
-            f"{100 * rank.flagged / steps:.0f} %", f"{1e3 * rank.waited / steps:.1f}",
-            plain(rank.state),
-            style="bold red" if rank.state else None,
-        )  # fmt: skip
+    for k, rank in view.worst_first():
+        numbers = [
+            far(rank.times_farther), far(rank.farthest), str(rank.not_finite),
+            f"{100 * rank.excluded / view.steps:.0f} %", f"{100 * rank.flagged / view.steps:.0f} %",
+            f"{1e3 * rank.waited / view.steps:.1f}",
+        ] if view.steps else []  # fmt: skip
+        style = "bold red" if rank.state else None
+        shown.add_row(str(k), plain(str(rank.machine)), plain(rank.state), *numbers, style=style)
     return shown
 
 
 def screen(view: RunView | None, path: Path, damage: Damage) -> Group:
+    """The terminal may cut off the end, so the answer and the worst ranks come first."""
     if view is None:
         return Group(plain(f"{path} has no step yet"))
-    head = f"{view.title}, step {view.step}, {view.pace:.1f} steps/s"
-    lines = [plain(line) for line in (*view.said[-LINES:], view.exceeded) if line]
-    # The notice precedes the table, which may be taller than the terminal.
-    notice = [plain(damage.sentence(), style="yellow")] if damage.count else []
-    return Group(plain(head, style="bold"), *notice, table(view), *lines)
+    lines = []
+    for notice in answer(view):
+        lines.append(plain(notice.title, "bold red" if notice.bad else "bold"))
+        lines += [plain(f"  {line}") for line in notice.lines]
+    if damage.count:
+        lines.append(plain(damage.sentence(), style="yellow"))
+    pace = f", {view.pace:.1f} steps/s" if view.steps else ""
+    head = plain(f"{view.title}, step {view.step}{pace}", style="bold")
+    events = [
+        plain(f"run {each.run}, " * (each.run != view.run) + f"step {each.step}: {each.said}")
+        for each in view.history[-LINES:]
+    ]
+    return Group(*lines, "", head, table(view), *events)
 
 
 def content(view: RunView) -> dict[str, Any]:
     """Returns the view as data, for --json."""
     ranks = [
-        {"rank": k, **vars(rank), "machine": rank.machine._asdict()}
+        {"rank": k, **vars(rank), "state": rank.state, "machine": rank.machine._asdict()}
         for k, rank in enumerate(view.ranks)
     ]
     return {
         "rule": view.rule, "step": view.step, "steps_per_second": view.pace, "ranks": ranks,
         "said": view.said, "kind": view.kind, "enforced": view.enforced,
+        "answer": list(map(asdict, answer(view))), "last_clean_step": view.last_clean_step,
+        "faults": [vars(each) | {"machine": each.machine._asdict()} for each in view.faults],
+        "metrics": view.metrics,
     }  # fmt: skip
 
 
 def show(path: Path, once: bool, as_json: bool) -> int:
     """Shows the log live until interrupted; only once with `once`, `as_json` or no terminal."""
-    damage = Damage()
-    with open_lines(path) as file:
-        view = follow(entries(file, damage))
-        if view is None and file.seekable() and file.tell() > 0:
+    with RunFiles(path) as files:
+        view, damage = follow(files.entries()), files.damage
+        if view is None and files.file.seekable() and files.file.tell() > 0:
             raise ValueError(f"{path} is no run log, which has one JSON object in each line")
         if as_json:
             print(json.dumps(content(view) | damage.content() if view else None))
@@ -86,5 +100,5 @@ def show(path: Path, once: bool, as_json: bool) -> int:
         with Live(first, console=console, auto_refresh=False, screen=True) as live:
             while True:
                 time.sleep(REFRESH)
-                view = follow(entries(file, damage), view)
+                view = follow(files.entries(), view)
                 live.update(screen(view, path, damage), refresh=True)

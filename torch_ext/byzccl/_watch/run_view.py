@@ -1,14 +1,24 @@
 # SPDX-License-Identifier: MIT
-"""Summarises the log of a watch by rank."""
+"""Summarises a run log: its newest run by rank, and the incidents of all runs."""
 
 from __future__ import annotations
 
+import re
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
+from byzccl._health.verdict import LEFT_OUT, OWNS_SHARD
 from byzccl._watch.run_log import Entry
 from byzccl.machine import Machine
+
+_STATES = {
+    "device": "faulty since step {}",
+    "transient": "wrong once, at step {}",
+    "software": "software differs at step {}",
+}
+"""The verdicts that mark a rank, the worst first."""
 
 
 def far(times: float | None) -> str:
@@ -32,15 +42,58 @@ class RankView:
     """Steps in which it got no weight while others did."""
     waited: float = 0.0
     """Seconds that rank 0 waited for it."""
-    state: str = ""
-    """A status such as "suspect since step 7"; empty for a healthy rank."""
     flagged: int = 0
     """Steps in which the rule treated it as an outlier."""
+    suspicion: str = ""
+    """A status such as "suspect since step 7"."""
+    verdict: str = ""
+    """As in RankRecord."""
+    verdict_step: int | None = None
+    evidence: str = ""
+    left_out: bool = False
+    """Whether its gradient is left out, because its device is faulty."""
+    lost_at: int | None = None
+
+    @property
+    def state(self) -> str:
+        """The worst that is known of it; empty for a healthy rank."""
+        judged = _STATES.get(self.verdict, "").format(self.verdict_step)
+        lost = "" if self.lost_at is None else f"lost at step {self.lost_at}"
+        return judged if self.verdict == "device" else lost or self.suspicion or judged
+
+    def badness(self) -> tuple[int, ...]:
+        marks = self.verdict == "device", self.verdict == "transient", bool(self.state)
+        return *marks, self.not_finite, self.flagged, int(min(self.farthest, 1e18) / 3)
+
+
+@dataclass
+class Fault:
+    """A device that was confirmed as faulty, and has not been released."""
+
+    run: int
+    row: int
+    rank: int
+    machine: Machine
+    step: int
+    time: float
+    reason: str
+    last_clean_step: int | None
+    is_left_out: bool
+    owns_shard: bool
+    resumed_at: int | None = None
+    """The earliest step at which a later run began."""
+
+
+class Event(NamedTuple):
+    run: int
+    time: float
+    step: int
+    said: str
 
 
 @dataclass
 class RunView:
-    """One run."""
+    """One run. Without a `rule` it only verified operators, and logged only its checks."""
 
     rule: str
     policy: str
@@ -50,7 +103,7 @@ class RunView:
     step: int = 0
     """The newest step."""
     said: list[str] = field(default_factory=list)
-    """A line for each time that a rank became a suspect, and for each verdict of a replay."""
+    """A line for each time that a rank became a suspect, and for each verdict."""
     exceeded: str = ""
     """The evidence, if there were more suspects than the rule tolerates."""
     times: deque[float] = field(default_factory=lambda: deque(maxlen=50))
@@ -58,11 +111,32 @@ class RunView:
     kind: str = "rank"
     """What the entries of `ranks` are: "rank", "replica" or "voter"."""
     enforced: bool = True
+    devices: list[Machine] = field(default_factory=list)
+    """The machine of each process; empty if the log does not have them."""
+    began: float | None = None
+    """The time of the start entry; None if that is missing."""
+    run: int = 1
+    first_step: int | None = None
+    last_clean_step: int | None = None
+    ended: str = ""
+    missed: str = ""
+    """Why the newest check did not run."""
+    has_stopped: bool = False
+    metrics: dict[str, float] = field(default_factory=dict)
+    suspected: set[int] = field(default_factory=set)
+    faults: list[Fault] = field(default_factory=list)
+    """Like `history`, it covers the earlier runs too."""
+    history: list[Event] = field(default_factory=list)
+    is_whole: bool = True
+    """False if the run began in a file that was rotated away."""
+
+    def worst_first(self) -> list[tuple[int, RankView]]:
+        return sorted(enumerate(self.ranks), key=lambda pair: pair[1].badness(), reverse=True)
 
     @property
     def title(self) -> str:
         rule = self.rule if self.enforced else f"{self.rule} (not enforced)"
-        return f"{rule}, {len(self.ranks)} {self.kind}s"
+        return f"{rule or 'verification only'}, {len(self.ranks)} {self.kind}{'s' * (len(self.ranks) != 1)}"
 
     @property
     def pace(self) -> float:
@@ -71,19 +145,92 @@ class RunView:
         return (len(self.times) - 1) / span if span > 0 else 0.0
 
     def add(self, entry: Entry) -> None:
+        if "step" not in entry and entry["event"] != "step":
+            return
+        step, said = int(entry["step"]), str(entry.get("said", ""))
+        line = f"step {step}: {said}"
+        self.metrics = entry.get("metrics", self.metrics)
+        if self.first_step is None:
+            self._begin(entry)
         match entry["event"]:
             case "step":
                 self._add_step(entry)
+            case "check":
+                self.last_clean_step, self.missed = entry["last_clean_step"], ""
             case "suspect":
+                rank = self.ranks[entry["rank"]]
                 state = "ignored" if self.policy == "ignore" else "suspect"
-                self.ranks[entry["rank"]].state = f"{state} since step {entry['step']}"
-                self.said.append(f"step {entry['step']}: {entry['said']}")
-            case "verdict" if entry["outcome"] != "healthy":
-                self.said.append(f"step {entry['step']}: {entry['said']}")
-            case "exceeded":
-                self.exceeded = f"step {entry['step']}: {entry['said']}"
-            case "well" | "released":
-                self.ranks[entry["rank"]].state = ""
+                rank.suspicion, rank.evidence = f"{state} since step {step}", said
+                self.suspected.add(entry["rank"])
+                self.said.append(line)
+            case "verdict" if entry["outcome"] == "healthy":
+                return
+            case "verdict":
+                self._add_verdict(entry)
+                self.said.append(line)
+            case "exceeded" | "ended" | "missed" as event:
+                setattr(self, event, line)
+            case "stopped":
+                self.has_stopped, said = True, "the job stops, because a device is faulty"
+            case "well":
+                self.ranks[entry["rank"]].suspicion = ""
+            case "released":
+                self._release(entry["rank"])
+                said = f"{self.kind} {entry['rank']} is released"
+        if not self.steps:
+            self.step = step
+        if said:
+            self._note(entry, said)
+
+    def _note(self, entry: Entry, said: str) -> None:
+        event = Event(self.run, float(entry["time"]), entry["step"], said)
+        if not self.history or self.history[-1]._replace(time=event.time) != event:
+            self.history.append(event)
+
+    def _begin(self, entry: Entry) -> None:
+        self.first_step = step = entry["step"]
+        if self.run > 1 and self.is_whole:
+            self._note(entry, f"run {self.run} begins: {self.title}")
+            # Without a rule, steps are those of the process, unless the program restores them.
+            for fault in self.faults if self.rule or step else ():
+                fault.resumed_at = step if fault.resumed_at is None else min(step, fault.resumed_at)
+
+    def _row(self, verdict: Entry) -> int:
+        """Earlier releases logged no row, so the name of a voter must tell how many ranks it has."""
+        if "row" in verdict:
+            return int(verdict["row"])
+        name = self.ranks[0].machine.host.partition(" on ")[0] if self.kind != "rank" else ""
+        span = re.fullmatch(r"ranks (\d+) to (\d+)", name)
+        width = abs(int(span[2]) - int(span[1])) + 1 if span else name.count(",") + 1
+        return min(int(verdict["rank"]) // width, len(self.ranks) - 1)
+
+    def _add_verdict(self, entry: Entry) -> None:
+        row, machine, said = self._row(entry), _machine(entry), entry["said"]
+        rank = self.ranks[row]
+        if rank.verdict != "device":
+            rank.verdict, rank.verdict_step = str(entry["outcome"]), entry["step"]
+            if rank.verdict in _STATES:
+                rank.evidence = entry["reason"]
+        number = entry["rank"] if entry.get("job_rank") is None else entry["job_rank"]
+        is_known = any((each.run, each.rank) == (self.run, number) for each in self.faults)
+        if entry["outcome"] != "device" or is_known:
+            return
+        rank.left_out |= LEFT_OUT in said
+        clean = None if entry.get("last_clean_step") is None else int(entry["last_clean_step"])
+        self.faults.append(Fault(
+            self.run, row, number, machine, entry["step"], float(entry["time"]), entry["reason"],
+            clean, LEFT_OUT in said, OWNS_SHARD in said,
+        ))  # fmt: skip
+
+    def _release(self, row: int) -> None:
+        rank, width = self.ranks[row], len(self.devices) // len(self.ranks)
+        rank.suspicion, rank.verdict, rank.left_out, self.has_stopped = "", "", False, False
+        own = self.devices[row * width : (row + 1) * width]
+        self.faults = [
+            each
+            for each in self.faults
+            if not (each.row == row if each.run == self.run else each.machine in own)
+        ]
 
     def _add_step(self, entry: Entry) -> None:
         if (count := len(entry["times_farther"])) != len(self.ranks):
@@ -99,29 +246,62 @@ class RunView:
             rank.farthest = max(rank.farthest, rank.times_farther or 0.0)
             rank.waited += entry["waited"][k]
             rank.not_finite += k in entry["not_finite"]
-            rank.excluded += k in entry["excluded"]
+            rank.excluded += rank.left_out or k in entry["excluded"]
             rank.flagged += k in entry.get("flagged", ())
+        for k in entry.get("lost", ()):
+            if self.ranks[k].lost_at is None:
+                self.ranks[k].lost_at = self.step
+                self._note(entry, f"{self.kind} {k} ({self.ranks[k].machine}) is lost")
 
 
-def follow(entries: Iterable[Entry], view: RunView | None = None) -> RunView | None:
+def _machine(fields: Entry) -> Machine:
+    return Machine(str(fields["host"]), str(fields["gpu"]))
+
+
+def _started(entry: Entry, before: RunView | None) -> RunView:
+    machines, is_repeated = list(map(_machine, entry["ranks"])), "repeated" in entry
+    if before is not None and is_repeated and before.began == entry["time"]:
+        return before
+    view = RunView(entry["rule"], entry["policy"], list(map(RankView, machines)))
+    # Logs of earlier versions lack these two fields, and "flagged" in their steps.
+    view.kind, view.enforced = entry.get("kind", "rank"), entry.get("enforced", True)
+    view.devices = machines if view.kind == "rank" else [*map(_machine, entry.get("devices", ()))]
+    view.began, view.is_whole = entry.get("time"), not is_repeated
+    if before is not None and not (is_repeated and before.began is None):
+        view.run, view.faults, view.history = before.run + 1, before.faults, before.history
+    return view
+
+
+def _without_start(step: Entry) -> RunView:
+    ranks = [RankView(Machine.parse("")) for _ in step["times_farther"]]
+    return RunView("unknown rule", "unknown", ranks, is_whole=False)
+
+
+def follow(
+    entries: Iterable[Entry],
+    view: RunView | None = None,
+    on_step: Callable[[RunView, Entry], object] = lambda view, entry: None,
+) -> RunView | None:
     """Adds the entries to `view` and returns it; None if no run has started yet.
 
     A file may hold several runs in sequence, and each start entry begins a new view. Raises
-    ValueError for entries that no watch has written, and for steps without any start.
+    ValueError for entries that no watch has written.
     """
-    has_steps = False
+    waiting: list[Entry] = []
     for entry in entries:
-        has_steps |= entry["event"] == "step"
         try:
             if entry["event"] == "start":
-                machines = (Machine(rank["host"], rank["gpu"]) for rank in entry["ranks"])
-                view = RunView(entry["rule"], entry["policy"], [RankView(m) for m in machines])
-                # Logs of earlier versions lack these two fields, and "flagged" in their steps.
-                view.kind, view.enforced = entry.get("kind", "rank"), entry.get("enforced", True)
-            elif view is not None:
-                view.add(entry)
-        except (KeyError, IndexError, TypeError) as error:
+                view, waiting = _started(entry, view), []
+                continue
+            if view is None and entry["event"] == "step":
+                view = _without_start(entry)
+            # After a rotation, the job repeats what a reader of the older part already has.
+            if not ("repeated" in entry and view is not None and (view.is_whole or view.steps)):
+                waiting.append(entry)
+            while view is not None and waiting:
+                view.add(waiting.pop(0))
+            if view is not None and entry["event"] == "step":
+                on_step(view, entry)
+        except (KeyError, IndexError, TypeError, OverflowError) as error:
             raise ValueError(f"no entry of a watch: {str(entry)[:80]}") from error
-    if view is None and has_steps:
-        raise ValueError("the log has steps, but its first line, the start entry, is missing")
     return view
