@@ -7,13 +7,12 @@ import weakref
 
 import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
 from typing_extensions import Unpack
 
 from byzccl import _C
 from byzccl._distributed import jobs
 from byzccl._distributed.reduction_sequence import reduce_without_lost
-from byzccl._inputs.arguments import group_of, is_no_member
+from byzccl._inputs.arguments import group_of, is_no_member, warn_of_no_member
 from byzccl._inputs.votes import flag_of
 from byzccl.communicator import Communicator
 from byzccl.errors import TransportError
@@ -126,7 +125,7 @@ def all_reduce(
     """
     arguments = complete("all_reduce", AllReduceKeywords, keywords)
     if is_no_member(group):
-        c10d._warn_not_in_group("byzccl.all_reduce")
+        warn_of_no_member("byzccl.all_reduce")
         return None
     member = group_of(group)
     options = collect(CommunicatorOptions, arguments)

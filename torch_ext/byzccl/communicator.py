@@ -13,14 +13,12 @@ from typing import NoReturn
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore
-from torch.distributed import distributed_c10d as c10d
+from torch.distributed import PrefixStore
 from typing_extensions import Unpack
 
 from byzccl import _C
 from byzccl._distributed import injection, jobs, launch_order
 from byzccl._distributed.lifetime import Closable, check_process, close_at_exit
-from byzccl._distributed.store_host import store_host_of
 from byzccl._inputs.arguments import (
     contiguous,
     group_of,
@@ -31,6 +29,7 @@ from byzccl._inputs.arguments import (
     words_of,
 )
 from byzccl._inputs.timeouts import Timeout, resolve
+from byzccl._torch.c10d import store_host_of, store_of
 from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.history import HistoryFilter
 from byzccl.machine import Machine, this_machine, with_index
@@ -93,7 +92,7 @@ class Communicator:
         with injection.with_deprecated(delay_ms=delay_ms, deceit=deceit):
             faults = injection.current()
         name, members = self._members(group)
-        store = _C.next_store(group, c10d._get_process_group_store(group), f"byzccl/{name}")
+        store = _C.next_store(group, store_of(group), f"byzccl/{name}")
         rank, size, host = members.index(dist.get_rank(group)), len(members), store_host_of(group)
         self.device = with_index(torch.device(device))
         if self.device.type == "cuda" and not options.planned:

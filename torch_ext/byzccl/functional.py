@@ -7,15 +7,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import _resolve_process_group
-from torch._library.effects import EffectType
-from torch.distributed.distributed_c10d import GroupName
 
 from byzccl import _C, collectives
 from byzccl._compatibility import UnknownGroup
 from byzccl._inputs.arguments import dense_of, group_of, shortened, tensor_of
 from byzccl._inputs.timeouts import Timeout, in_seconds
 from byzccl._inputs.votes import flag_of
+from byzccl._torch.c10d import resolve_group
+from byzccl._torch.compiler import keep_in_order
 from byzccl.errors import InvalidArgument
 from byzccl.options import (
     CommunicatorOptions,
@@ -108,7 +107,7 @@ def _keywords(given: dict[str, Any]) -> dict[str, Any]:
 
 def _group_named(name: str) -> dist.ProcessGroup:
     try:
-        return _resolve_process_group(GroupName(name))
+        return resolve_group(name)
     except RuntimeError:
         raise UnknownGroup(f'there is no process group named "{shortened(name)}"') from None
 
@@ -130,4 +129,4 @@ def _all_reduce(
 
 
 # Exchanges are numbered, so every rank must make all of them, in the same order.
-torch.library._register_effectful_op("byzccl::all_reduce", EffectType.ORDERED)
+keep_in_order("byzccl::all_reduce")

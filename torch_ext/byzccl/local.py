@@ -20,11 +20,11 @@ from byzccl._inputs.vectors import (
     Vector,
     Vectors,
     client_names,
-    is_traced,
     scaled,
     stacked,
 )
 from byzccl._inputs.votes import WEIGHT_CAP, Participating, Weights
+from byzccl._torch.compiler import is_traced
 from byzccl.errors import InvalidArgument, called
 from byzccl.rule import RuleLike, StepsLike, core_rule, rule_text, steps_text
 

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from typing_extensions import Unpack
 
 from byzccl import ddp
-from byzccl._probe.sharded import is_sharded
+from byzccl._torch.fsdp import is_sharded
 from byzccl.ddp._wrappers import _in_module, modules_of
 from byzccl.options import DEFAULT_RULE, DdpKeywords, complete, shows
 from byzccl.rule import RuleLike

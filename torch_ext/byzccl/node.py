@@ -13,13 +13,12 @@ from typing import NoReturn
 
 import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
 
 from byzccl import _C
 from byzccl._distributed.lifetime import check_process, close_at_exit
-from byzccl._distributed.store_host import store_host_of
 from byzccl._inputs.arguments import contiguous, group_of, integer_of, tensor_of, type_name
 from byzccl._inputs.timeouts import LONGEST, Timeout, in_seconds, resolve
+from byzccl._torch.c10d import store_host_of, store_of
 from byzccl.errors import Error, InvalidArgument
 
 
@@ -93,7 +92,7 @@ class Node:
         self._timeout = resolve(timeout, group)
         timeout_ms = self._timeout // timedelta(milliseconds=1)
         prefix = f"byzccl/node/{group.group_name}"
-        store = _C.next_store(group, c10d._get_process_group_store(group), prefix)
+        store = _C.next_store(group, store_of(group), prefix)
         self.rank = dist.get_rank(group)
         self.size = dist.get_world_size(group)
         self.count = count

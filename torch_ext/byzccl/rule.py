@@ -13,8 +13,8 @@ from typing_extensions import Self
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
-from byzccl._compiler import constant_in_compiler
 from byzccl._inputs.arguments import text_of, type_name
+from byzccl._torch.compiler import constant_in_compiler
 from byzccl.errors import InvalidArgument
 
 R = TypeVar("R", bound="Rule")

@@ -11,7 +11,8 @@ import byzccl
 
 PACKAGE = Path(byzccl.__file__).parent
 LAYERS = [  # from the bottom up
-    "_C errors machine _compiler",
+    "_C errors machine",
+    "_torch",
     "_compatibility _inputs",
     "rule report options _page",
     "catalog column_rules distance_rules pre_aggregations local history",

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 import byzccl
-from byzccl._distributed.store_host import store_host_of
+from byzccl._torch.c10d import store_host_of
 from byzccl.attack import inject
 from ranks import await_events, await_loss, free_port, mark, on_ranks, run
 

@@ -16,8 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl import collectives, functional
-from byzccl._distributed.store_host import store_host_of
 from byzccl._inputs import timeouts
+from byzccl._torch.c10d import store_host_of
 from ranks import await_events, mark, on_ranks
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
-from torch._C._distributed_c10d import HashStore
+from torch.distributed import HashStore
 
 from byzccl import _C
 from byzccl._distributed import launch_order

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 
 import torch
-from torch._C._distributed_c10d import HashStore
+from torch.distributed import HashStore
 
 from byzccl import _C
 from byzccl._doctor import cuda

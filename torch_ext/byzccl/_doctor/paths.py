@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import NamedTuple
 
 import torch
-from torch._C._distributed_c10d import PrefixStore, Store
+from torch.distributed import PrefixStore, Store
 
 from byzccl import _C
 from byzccl.options import ALGORITHMS, CommunicatorOptions

@@ -18,7 +18,7 @@ from itertools import product
 from typing import NamedTuple
 
 import torch
-from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
+from torch.distributed import PrefixStore, Store, TCPStore
 
 from byzccl import _C
 from byzccl._doctor import cuda

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch.utils import _pytree as pytree
 
 from byzccl._inputs.arguments import DTYPES, dense_of, type_name
+from byzccl._torch import pytree
 from byzccl.errors import InvalidArgument
 
 _CONSTANTS: dict[str, Any] = {str(kind): kind for kind in (list, dict, set, int, float)} | DTYPES

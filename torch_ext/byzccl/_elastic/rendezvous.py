@@ -12,20 +12,21 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store
-from torch.distributed import distributed_c10d as c10d
+from torch.distributed import Store
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler
 
 from byzccl import _C
 from byzccl._distributed import jobs
-from byzccl._distributed.gloo_failures import disconnect
 from byzccl._distributed.reduction_sequence import ReductionSequence
 from byzccl._elastic.rechecks import Rechecks
 from byzccl._elastic.training_loop import Loop, Progress
 from byzccl._elastic.transfer import Replica, State
 from byzccl._inputs.arguments import integer_of, type_name
 from byzccl._inputs.timeouts import in_milliseconds
+from byzccl._torch import c10d
+from byzccl._torch import ddp as torch_ddp
+from byzccl._torch.gloo import disconnect
 from byzccl.collectives import forget
 from byzccl.communicator import Communicator
 from byzccl.ddp import Robust, robustify
@@ -73,6 +74,7 @@ class Rendezvous:
         """
         if not isinstance(store, Store):
             raise InvalidArgument(f"store must be one of torch.distributed, got {type_name(store)}")
+        torch_ddp.check_recovery()
         self.rank = integer_of(rank, "rank", 32)
         self.size = integer_of(size, "size", 32)
         self._timeout = in_milliseconds(timeout)
@@ -286,11 +288,9 @@ class Rendezvous:
         self._communicators.clear()
         if dist.is_initialized():
             forget()
-            for group in list(c10d._world.pg_map):
+            for group in c10d.all_groups():
                 disconnect(group)
             dist.destroy_process_group()
             sys.excepthook = self._excepthook
-        # torch names the default group by this count, and keeps it if init_process_group fails.
-        # A restarted process begins at 0, and would look for the others under another name.
-        if c10d._world.group_count:
-            c10d._world.group_count = 0
+        # A restarted process would otherwise look for the others under another name.
+        c10d.restart_group_names()

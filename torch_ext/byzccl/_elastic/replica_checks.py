@@ -11,15 +11,15 @@ from itertools import chain
 
 import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
 from byzccl._distributed.reduction_sequence import ReductionSequence
 from byzccl._elastic import drift
 from byzccl._elastic.replica_parts import Part, parts_of
-from byzccl._inputs.arguments import count_of, group_of, is_no_member, type_name
+from byzccl._inputs.arguments import count_of, group_of, is_no_member, type_name, warn_of_no_member
 from byzccl._inputs.timeouts import Timeout
+from byzccl._torch import ddp as torch_ddp
 from byzccl.collectives import communicator_of
 from byzccl.communicator import Communicator
 from byzccl.errors import Drift, Error, InvalidArgument
@@ -61,7 +61,7 @@ def check_replicas(
         timeout: as in all_reduce.
     """
     if is_no_member(group):
-        c10d._warn_not_in_group("byzccl.check_replicas")
+        warn_of_no_member("byzccl.check_replicas")
         return ()
     member = group_of(group)
     if not isinstance(module, torch.nn.Module):
@@ -86,8 +86,8 @@ def _split_parameters(model: DistributedDataParallel) -> dict[str, torch.Tensor]
     names = {id(parameter): name for name, parameter in model.module.named_parameters()}
     return {
         names.get(id(parameter), f"tensor-parallel parameter {i}"): parameter
-        for i, parameter in enumerate(model._module_parameters)
-        if hasattr(parameter, "_st_info")
+        for i, parameter in enumerate(torch_ddp.parameters(model))
+        if torch_ddp.sharding_of(parameter)
     }
 
 
@@ -189,7 +189,7 @@ class Replicas:
         reduces = torch.is_grad_enabled() and model.require_backward_grad_sync
         # Under Join, ranks that have joined take no steps, and the end of the context cannot be
         # detected.
-        if begun < schedule.due or not reduces or model._join_config.enable:
+        if begun < schedule.due or not reduces or torch_ddp.may_join(model):
             return
         if schedule.last is None or schedule.last[0] != begun:
             schedule.last = (begun, ReductionSequence(self.communicator))

@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection, Iterator, MutableMapping, Set
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils import _pytree as pytree
 
 from byzccl._inputs.arguments import dense_of, to_local, type_name
+from byzccl._torch import pytree
 from byzccl.errors import InvalidArgument
 
 

@@ -15,7 +15,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from byzccl._distributed.gloo_failures import is_connection_error
+from byzccl._torch.ddp import remove_autograd_hooks
+from byzccl._torch.gloo import is_connection_error
 from byzccl.ddp import Robust
 from byzccl.errors import InvalidArgument, TransportError
 
@@ -180,7 +181,7 @@ class Loop:
             raise _GroupFailed(error, named, blame) from error
         finally:
             if ddp is not None:  # the program may still refer to it
-                ddp._remove_autograd_hooks()
+                remove_autograd_hooks(ddp)
 
     def _take_step(self, ddp: DistributedDataParallel, step: int) -> None:
         with self.optimizer.register_step_post_hook(lambda *_: self.progress.complete(step)):

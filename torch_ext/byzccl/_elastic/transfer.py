@@ -18,6 +18,7 @@ from byzccl._elastic import drift
 from byzccl._elastic.outline import Outline
 from byzccl._elastic.replica_parts import Part, is_optimizer, parts_of
 from byzccl._inputs.arguments import type_name
+from byzccl._torch.optim import forget_step
 from byzccl.errors import DriftError, InvalidArgument, MismatchError
 
 
@@ -149,8 +150,7 @@ class Replica:
         for optimizer in self._optimizers.values():
             optimizer.zero_grad()
         for scaler in self._scalers:
-            if scaler.is_enabled():  # It would refuse to step again before update().
-                scaler._per_optimizer_states.clear()
+            forget_step(scaler)
 
     @torch.no_grad()
     def catch_up(self, exchanges: ReductionSequence, step: int) -> int:

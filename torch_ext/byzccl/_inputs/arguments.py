@@ -7,6 +7,7 @@ The errors of torch and the bindings print the arguments' values, which may be a
 from __future__ import annotations
 
 import operator
+import warnings
 
 import torch
 import torch.distributed as dist
@@ -107,6 +108,12 @@ def count_of(value: object, name: str) -> int:
     if (count := integer_of(value, name)) < 0:
         raise InvalidArgument(f"{name} must not be negative, got {count}")
     return count
+
+
+def warn_of_no_member(function: str) -> None:
+    warnings.warn(
+        f"{function} does nothing on a rank that does not belong to the given group", stacklevel=3
+    )
 
 
 def is_no_member(group: object) -> bool:

@@ -9,8 +9,8 @@ from numbers import Real
 from typing import TypeAlias
 
 import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
 
+from byzccl._torch.c10d import timeout_of as of_group
 from byzccl.errors import InvalidArgument
 
 Timeout: TypeAlias = timedelta | float | None
@@ -20,23 +20,6 @@ LONGEST = timedelta(milliseconds=2**31 - 1)
 """24.8 days. Longer timeouts are capped at this, the limit of the underlying clocks and sockets."""
 
 _MILLISECOND = timedelta(milliseconds=1)
-
-
-def of_group(group: dist.ProcessGroup) -> timedelta:
-    """Returns the group's current timeout, or torch's default if no backend has options.
-
-    If the group has backends for several devices, the CPU backend's timeout is used.
-    """
-    devices = sorted(group._device_types, key=lambda device: device.type != "cpu")
-    for device in devices:
-        try:
-            options = getattr(group._get_backend(device), "options", None)
-        except RuntimeError:  # this backend does not implement `options`
-            continue
-        if options is not None:
-            timeout: timedelta = options._timeout
-            return timeout
-    return c10d.default_pg_timeout
 
 
 def in_seconds(timeout: Timeout) -> float | None:

@@ -13,6 +13,7 @@ from torch.utils.dlpack import from_dlpack
 
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import dense_of, shortened, type_name
+from byzccl._torch.compiler import is_traced
 from byzccl.errors import InvalidArgument
 
 
@@ -163,14 +164,6 @@ class Vectors(NamedTuple):
                 value = value if m is None else torch.stack([value] * m)
             values[entry.key] = value
         return list(values.values()) if self.is_list else values
-
-
-def is_traced() -> bool:
-    """Returns whether a graph is being traced, in which nothing may depend on the values."""
-    if torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active():
-        return True
-    fx = sys.modules.get("torch.fx.experimental.proxy_tensor")  # the module of make_fx
-    return torch._C._is_tracing() or (fx is not None and fx.get_proxy_mode() is not None)
 
 
 def scaled(tensor: torch.Tensor, factor: float) -> torch.Tensor:

@@ -13,28 +13,19 @@ import weakref
 import zlib
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from functools import cache, partial
-from typing import Any
+from functools import partial
 
-import torch
 import torch.distributed as dist
 
 from byzccl._probe.peers import Impossible, Peers
-from byzccl._training.backward_pass import is_in_backward
+from byzccl._torch.autograd import works_for
+from byzccl._torch.c10d import before_collectives
 
 _END, _OUTSIDE = -1, -2
 
 
 class Abandoned(Exception):
     """Another rank has left the pass."""
-
-
-@cache
-def _collectives() -> dict[str, Any]:
-    """Returns the operators through which every call of a process group is dispatched."""
-    names = torch._C._dispatch_get_all_op_names()
-    found = [name.removeprefix("c10d::") for name in names if name.startswith("c10d::")]
-    return {name: getattr(torch.ops.c10d, name).default for name in found if "." not in name}
 
 
 class Lockstep:
@@ -53,10 +44,7 @@ class Lockstep:
         # torch keeps an operator's last kernel for good, which must not keep the connections open.
         call = partial(Lockstep._call, weakref.proxy(self))
         try:
-            with torch.library._scoped_library("c10d", "IMPL") as library:
-                for name, operator in _collectives().items():
-                    kernel = partial(call, zlib.crc32(name.encode()), operator)
-                    library.impl(name, kernel, "BackendSelect", with_keyset=True)
+            with before_collectives(call):
                 yield
         except Exception:
             self._end()
@@ -69,12 +57,9 @@ class Lockstep:
         elif isinstance(self._left, Impossible):  # The model may have caught it.
             raise self._left
 
-    def _call(self, number: int, operator: Any, keys: Any, /, *args: Any, **kwargs: Any) -> Any:
-        # Another thread may be writing a checkpoint. Autograd has threads of its own for GPUs.
-        if threading.get_ident() == self._thread or is_in_backward():
-            group = next(arg for arg in args if isinstance(arg, torch.ScriptObject))
-            self._check(number, dist.get_process_group_ranks(dist.ProcessGroup.unbox(group)))
-        return operator.redispatch(keys.remove(torch._C.DispatchKey.BackendSelect), *args, **kwargs)
+    def _call(self, name: str, group: dist.ProcessGroup) -> None:
+        if works_for(self._thread):  # Another thread may be writing a checkpoint.
+            self._check(zlib.crc32(name.encode()), dist.get_process_group_ranks(group))
 
     def _check(self, number: int, ranks: Collection[int]) -> None:
         is_outside = not self._members.issuperset(ranks)

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import PrefixStore
+from torch.distributed import PrefixStore
 
 from byzccl import _C
 from byzccl._inputs.input_limits import MIB

@@ -18,7 +18,6 @@ from typing import Any, NamedTuple, Protocol
 import torch
 
 from byzccl import _C
-from byzccl._compiler import is_in_compiled_call, outside_compiler
 from byzccl._distributed import jobs
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.input_limits import MIB
@@ -28,10 +27,15 @@ from byzccl._probe.examination import EMPTY, Examination, Result, Site
 from byzccl._probe.peers import Impossible, Peers
 from byzccl._probe.survey import Layout
 from byzccl._probe.suspects import Suspects, without_replay
-from byzccl._probe.trial import Model, Pass, Work, autocast_of, is_running
+from byzccl._probe.trial import Model, Pass, Work, autocast_of
 from byzccl._probe.verdict import Finding, Verdict
+from byzccl._torch import ddp as torch_ddp
+from byzccl._torch import fsdp, isolation
+from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.compiler import is_in_compiled_call, outside_compiler
+from byzccl._torch.isolation import is_isolated
+from byzccl._torch.tensors import is_transformed
 from byzccl._training import capture
-from byzccl._training.backward_pass import is_in_backward
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
@@ -135,13 +139,19 @@ class Prober:
             if communicator.rank == 0 and not settings.ignores:  # against="faults" has warned.
                 _logger.warning("probe_every has no effect with fewer than three replicas")
         if self.settings.every:  # A job that cannot connect must fail now, and not hours later.
+            self.prepare()
             self.site.peers.connect()
+
+    def prepare(self) -> None:
+        """Called once the program asks for probes. Raises InvalidArgument for an unsuited torch."""
+        isolation.check()
+        fsdp.check(self.model().root)
 
     def before_forward(
         self, watch: Watch, module: torch.nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> None:
         """Keeps the inputs of a step's first forward pass, and runs a probe if one is due."""
-        if not torch.is_grad_enabled() or is_in_backward() or is_running() or self._why_stopped:
+        if not torch.is_grad_enabled() or is_in_backward() or is_isolated() or self._why_stopped:
             return
         device, every, step = self.site.device, self.settings.every, self._steps.begun
         if capture.is_capturing(device):
@@ -177,7 +187,7 @@ class Prober:
         if not any(parameter.requires_grad for parameter in model.parameters.values()):
             return  # A discriminator is frozen while the generator trains.
         self._tried = step
-        if model.ddp is not None and model.ddp._join_config.enable:
+        if model.ddp is not None and torch_ddp.may_join(model.ddp):
             self._unschedule("the model is in a Join context, in which ranks run out of batches")
         elif self._meet(f"{step} {[record.rank for record in suspects]}"):
             self._period = period
@@ -215,6 +225,7 @@ class Prober:
         _C.check_training(probes=True, survives=self._communicator.survives)
         if self._why_stopped:
             raise InvalidArgument(f"no more probes run, because {self._why_stopped}")
+        self.prepare()
         if loss is not None:
             work = Work(loss, [Pass((batch,), {})], autocast_of(self.site.device))
         elif self._call is not None:
@@ -409,16 +420,15 @@ def _forward(call: _Call, model: Model, /, *args: Any, **kwargs: Any) -> object:
     assert module is not None
     if call.forward is not None:  # The saved state undoes this.
         vars(module)["forward"] = call.forward
-    if model.ddp is not None:  # In a probe it only moves the inputs to the device.
-        args, kwargs = model.ddp._pre_forward(*args, **kwargs)
+    if model.ddp is not None:
+        args, kwargs = torch_ddp.move_inputs(model.ddp, *args, **kwargs)
     return module(*args, **kwargs)
 
 
 def _detached(value: Any) -> Any:
     """Copies built-in containers, which the model may change, and keeps no graph alive."""
     if isinstance(value, torch.Tensor):
-        is_wrapped = torch._C._functorch.is_functorch_wrapped_tensor(value)
-        if value.is_leaf or is_wrapped:
+        if value.is_leaf or is_transformed(value):
             return value
         leaf = value.detach().requires_grad_()
         return leaf[...] if leaf.layout == torch.strided and not leaf.is_nested else leaf

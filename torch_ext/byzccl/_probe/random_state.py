@@ -14,32 +14,34 @@ import torch
 def is_generator(value: object) -> bool:
     numpy = sys.modules.get("numpy.random")
     of_numpy = (numpy.RandomState, numpy.Generator) if numpy else ()
+    if value is random or (numpy and value is numpy):  # A module stands for its global generator.
+        return True
     is_seeded = not isinstance(value, random.SystemRandom)
     return is_seeded and isinstance(value, (torch.Generator, random.Random, *of_numpy))
 
 
 def global_generators(device: torch.device) -> list[Any]:
     """Returns the generators that a pass on `device` uses unless it names another."""
-    found = [torch.default_generator, random._inst]
+    found: list[Any] = [torch.default_generator, random]
     if device.type == "cuda":
         found.append(torch.cuda.default_generators[device.index])
     if numpy := sys.modules.get("numpy.random"):
-        found.append(numpy.mtrand._rand)
+        found.append(numpy)
     return found
 
 
 def state_of(generator: Any) -> Any:
-    if isinstance(generator, random.Random):
+    if hasattr(generator, "getstate"):
         return generator.getstate()
-    if hasattr(generator, "bit_generator"):
+    if hasattr(type(generator), "bit_generator"):
         return generator.bit_generator.state
     return generator.get_state()
 
 
 def set_state(generator: Any, state: Any) -> None:
-    if isinstance(generator, random.Random):
+    if hasattr(generator, "getstate"):
         generator.setstate(state)
-    elif hasattr(generator, "bit_generator"):
+    elif hasattr(type(generator), "bit_generator"):
         generator.bit_generator.state = state
     else:
         generator.set_state(state)
@@ -48,7 +50,7 @@ def set_state(generator: Any, state: Any) -> None:
 def seed(generator: Any, number: int) -> None:
     if isinstance(generator, torch.Generator):
         generator.manual_seed(number)
-    elif hasattr(generator, "bit_generator"):
+    elif hasattr(type(generator), "bit_generator"):
         generator.bit_generator.state = type(generator.bit_generator)(number).state
     else:
         generator.seed(number)

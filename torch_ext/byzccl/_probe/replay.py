@@ -23,6 +23,8 @@ from byzccl._probe.suspects import Suspects, without_replay
 from byzccl._probe.tensor_tree import TensorTree
 from byzccl._probe.trial import Model, Pass, Work, autocast_of
 from byzccl._probe.verdict import Finding, Verdict
+from byzccl._torch import ddp as torch_ddp
+from byzccl._torch.autograd import version_of
 from byzccl._training import capture
 from byzccl._watch.suspicion import RankRecord
 from byzccl.errors import InvalidArgument
@@ -96,6 +98,7 @@ class Replay:
         self._max_bytes = count_of(max_bytes, "max_bytes")
         self._loss, self._on_verdict = loss, on_verdict
         self._exclude_file = None if exclude_file is None else user_path(exclude_file).absolute()
+        self._prober.prepare()
         self._model: Model = self._prober.model()
         self._peers, self._device = self._prober.site.peers, self._prober.site.device
         self._suspects = Suspects()
@@ -117,7 +120,7 @@ class Replay:
         Raises InvalidArgument for any other batch, and for a model that was in a Join context.
         """
         assert self._model.ddp is not None
-        if self._model.ddp._join_config.enable:
+        if torch_ddp.may_join(self._model.ddp):
             raise InvalidArgument(
                 "Replay needs all ranks in every step, so it cannot run in a Join"
             )
@@ -224,7 +227,7 @@ def _prober_of(robust: Any) -> Prober:
     _C.check_training(probes=True, survives=robust.communicator.survives)
     _C.check_training(replays=True, uses_replicate=isinstance(model.module, torch.nn.ParameterList))
     couples_ranks = any(isinstance(m, torch.nn.SyncBatchNorm) for m in model.modules()) or any(
-        hasattr(p, "_st_info") or hasattr(p, "device_mesh") for p in model._module_parameters
+        torch_ddp.sharding_of(p) or hasattr(p, "device_mesh") for p in torch_ddp.parameters(model)
     )
     _C.check_training(replays=True, couples_ranks=couples_ranks)
     prober: Prober = robust._prober
@@ -250,4 +253,4 @@ def _plain(value: Any, convert: Callable[[torch.Tensor], torch.Tensor]) -> Any:
 
 
 def _versions(tensors: Sequence[torch.Tensor]) -> list[int]:
-    return [0 if tensor.is_inference() else tensor._version for tensor in tensors]
+    return list(map(version_of, tensors))

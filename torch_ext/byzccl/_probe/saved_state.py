@@ -17,18 +17,18 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
-from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 
 from byzccl import _C
 from byzccl._inputs.input_limits import MIB
 from byzccl._probe import random_state
 from byzccl._probe.peers import Impossible
-from byzccl._probe.tensor_tree import local_part
+from byzccl._torch.autograd import keeping_versions
+from byzccl._torch.modules import BUFFERS, HOOKS, MEMBERS
+from byzccl._torch.tensors import local_part, without_torch_function
 
 MAX_BYTES = 1024 * MIB
 """The host memory for copies of tensors. Of the others only a checksum is kept."""
 _DEPTH, _MAX_ITEMS = 4, 10_000
-_HOOKS = frozenset(name for name in vars(torch.nn.Module()) if "hook" in name)
 _OWN_DEVICES = ("device_ids", "output_device")
 """With these attributes of DDP, no majority of the ranks would have the same checksum."""
 _FLOATS = {2: torch.float16, 4: torch.float32, 8: torch.float64}
@@ -36,7 +36,7 @@ _FLOATS = {2: torch.float16, 4: torch.float32, 8: torch.float64}
 
 def values_of(tensor: torch.Tensor) -> torch.Tensor | None:
     """Returns a plain alias of the tensor's local values, or None if it is not dense."""
-    with torch._C.DisableTorchFunctionSubclass():
+    with without_torch_function():
         if torch.nn.parameter.is_lazy(tensor):
             return None
         data = local_part(tensor).data
@@ -120,8 +120,7 @@ class SavedState:
                 self._attributes.append(digest)
             saved.append(_Tensor(*entry, digest, copy))
         self._stack.callback(_restore_tensors, saved)
-        versioned = tuple(each.tensor for each in saved if not each.tensor.is_inference())
-        self._stack.enter_context(_unsafe_preserve_version_counter(versioned))
+        self._stack.enter_context(keeping_versions(each.tensor for each in saved))
 
     def _visit(self, name: str, value: Any, package: str, depth: int) -> None:
         if value is None or isinstance(value, (bool, int, float, str)):
@@ -161,13 +160,13 @@ class SavedState:
         attributes = vars(module)
         self._containers.append((attributes, dict(attributes)))
         for key, value in attributes.items():
-            if key in ("_parameters", "_buffers", "_modules"):
+            if key in MEMBERS:
                 if not isinstance(value, dict):  # TorchScript keeps them in C++.
-                    for item in value.items() if key == "_buffers" else ():
+                    for item in value.items() if key == BUFFERS else ():
                         self._stack.callback(value.__setitem__, *item)
                     value = dict(value.items())
                 self._visit(name, value, package, _DEPTH)
-            elif key not in _HOOKS and key not in _OWN_DEVICES:
+            elif key not in HOOKS and key not in _OWN_DEVICES:
                 self._visit(f"{name}.{key}", value, package, _DEPTH)
 
 
@@ -200,7 +199,7 @@ def _restore_gradient(tensor: torch.Tensor, gradient: torch.Tensor | None) -> No
 def _restore_tensors(saved: Sequence[_Tensor]) -> None:
     lost = []
     for each, digest in zip(saved, digests([each.values for each in saved]), strict=True):
-        with torch._C.DisableTorchFunctionSubclass():
+        with without_torch_function():
             if not (local := local_part(each.tensor)).is_set_to(each.values):
                 local.data = each.values
         if digest != each.digest and each.copy is None:

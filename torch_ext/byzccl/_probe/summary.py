@@ -7,8 +7,8 @@ import itertools
 
 import torch
 
-from byzccl._compiler import outside_compiler
-from byzccl._probe.tensor_tree import local_part
+from byzccl._torch.compiler import outside_compiler
+from byzccl._torch.tensors import is_transformed, local_part, without_torch_dispatch
 
 SUMS = 17
 """The number of sums for each tensor. It is prime, so that no sum follows a column of a layer."""
@@ -50,13 +50,13 @@ class Summary:
         tensor = local_part(tensor)
         if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.is_nested:
             return
-        if torch._C._functorch.is_functorch_wrapped_tensor(tensor) or tensor.is_meta:
+        if is_transformed(tensor) or tensor.is_meta:
             return
         if not tensor.is_floating_point() or tensor.element_size() == 1:
             return
         self.epsilon = max(self.epsilon, torch.finfo(tensor.dtype).eps)
         # Selective activation checkpointing counts the operators that it sees.
-        with torch._C._DisableTorchDispatch():
+        with without_torch_dispatch():
             sums = _sums(tensor.detach().reshape(-1)).to(self._device, torch.float32)
             self._rows[row] = sums + self._rows[row] if row in self._rows else sums
         self._times[row] = next(self._clock)

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import torch
 
-from byzccl._compiler import has_compiled, has_compiled_part
 from byzccl._probe.peers import Peers
 from byzccl._probe.saved_state import digests, values_of
 from byzccl._probe.trial import Model
 from byzccl._probe.verdict import Finding
+from byzccl._torch.compiler import has_compiled, has_compiled_part
 
 
 class Layout(NamedTuple):

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import copyreg
 import inspect
 import json
 import sys
@@ -15,6 +14,7 @@ from typing import Any
 import torch
 
 from byzccl._inputs.arguments import DTYPES, type_name
+from byzccl._torch.tensors import is_dtensor, local_part
 from byzccl.errors import InvalidArgument
 
 _CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (dict, list, tuple, set, frozenset)}
@@ -131,11 +131,11 @@ class TensorTree:
         if not is_data or id(value) in self._open:
             return None
         self._open.add(id(value))
-        slots = copyreg._slotnames(type(value))  # type: ignore[attr-defined]
+        slots = _slots(type(value))
         fields = {name: getattr(value, name) for name in slots if hasattr(value, name)}
         fields |= getattr(value, "__dict__", {})
         if isinstance(value, torch.Tensor):
-            content = [self._tensor(value), [] if _is_dtensor(value) else self._items(fields)]
+            content = [self._tensor(value), [] if is_dtensor(value) else self._items(fields)]
         else:
             items = value if isinstance(value, (dict, list, tuple)) else ()
             content = [["list", self._items(items)], self._items(fields)]
@@ -175,7 +175,7 @@ class TensorTree:
         if isinstance(example, Enum):
             return kind[content]
         items, base = self._build(content[0], tensors), _base_of(kind)
-        if _is_dtensor(example):
+        if is_dtensor(example):
             return kind.from_local(items, example.device_mesh, example.placements)
         if isinstance(example, torch.Tensor):
             built = items.as_subclass(kind)
@@ -207,6 +207,11 @@ def _name_of(value: Any) -> str:
     return name if code is None else f"{name} of line {code.co_firstlineno}"
 
 
+def _slots(kind: type) -> list[str]:
+    tables = [vars(base) for base in kind.__mro__ if "__slots__" in vars(base)]
+    return [name for table in tables for name in table if inspect.ismemberdescriptor(table[name])]
+
+
 def _base_of(kind: Any) -> Any:
     """Returns the built-in base of a class whose instances are only items and attributes."""
     base: Any = next(base for base in _BASES if issubclass(kind, base))
@@ -221,18 +226,6 @@ def _base_of(kind: Any) -> Any:
 
 def _is_numeric(array: Any) -> bool:
     return array.dtype.kind in "biufc"
-
-
-def _is_dtensor(value: object) -> bool:
-    return isinstance(value, torch.Tensor) and hasattr(value, "_local_tensor")
-
-
-def local_part(tensor: torch.Tensor) -> torch.Tensor:
-    """Returns the plain tensor with this rank's values of a DTensor or another subclass."""
-    tensor = getattr(tensor, "_local_tensor", tensor)
-    if wait := getattr(tensor, "trigger_wait", None):  # the result of a functional collective
-        tensor = wait()
-    return tensor
 
 
 def _memory_order(tensor: torch.Tensor) -> list[int]:

@@ -9,31 +9,24 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
-from unittest.mock import patch
 
 import torch
 from torch.autograd.graph import get_gradient_edge
-from torch.distributed.utils import _to_kwargs
-from torch.jit._fuser import optimized_execution
 from torch.nn.modules import module as modules
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.utils import parametrize
-from torch.utils import _pytree, checkpoint
 
 from byzccl._inputs.arguments import to_local
-from byzccl._probe import random_state, sharded
+from byzccl._probe import random_state
 from byzccl._probe.peers import Impossible
 from byzccl._probe.saved_state import SavedState
 from byzccl._probe.summary import Summary
 from byzccl._probe.tensor_tree import TensorTree
+from byzccl._torch import ddp as torch_ddp
+from byzccl._torch import fsdp, pytree
+from byzccl._torch.autograd import running_first, without_accumulation_hooks
+from byzccl._torch.isolation import instead_of_backward, isolated
+from byzccl._torch.modules import replace_buffers
 from byzccl.errors import InvalidArgument
-
-_running = threading.local()
-
-
-def is_running() -> bool:
-    """Returns whether the current forward pass belongs to a probe."""
-    return getattr(_running, "value", False)
 
 
 class Model(NamedTuple):
@@ -100,13 +93,13 @@ class Trial:
         `given` are the objects in this rank's own arguments, whose generators the passes use.
         """
         model, generators = self._model, random_state.global_generators(self._device)
-        with self._stack, _isolated():
+        with self._stack, isolated():
             self._adopt("", model.root)
             if model.ddp is not None:
                 self._adopt("", model.ddp)
             others = filter(random_state.is_generator, given)
             self.state.add("", [*generators, *others, *model.parameters.values()])
-            _replace_buffers(model.root, buffers)
+            replace_buffers(model.root, buffers)
             for one in work.passes:
                 for generator, state in zip(generators, one.random_state, strict=False):
                     random_state.set_state(generator, state)
@@ -120,17 +113,16 @@ class Trial:
     def _adopt(self, name: str, root: torch.nn.Module) -> None:
         """Saves the state of a module, and keeps it from logging and from reducing gradients."""
         new = [module for module in root.modules() if module not in self.state]
-        under_fsdp = sharded.reshard(new)
+        under_fsdp = fsdp.reshard(new)
         self._under_fsdp += under_fsdp
         if self._device.type == "cuda" and any(map(_has_cudnn_dropout, new)):
             raise Impossible("the random state of an RNN's dropout in cuDNN cannot be restored")
         self.state.add(name, root)
         for module in under_fsdp:
-            sharded.silence(self._stack, module)
+            fsdp.silence(self._stack, module)
         for module in new:  # Restoring the state removes these attributes.
             if isinstance(module, DistributedDataParallel):
-                vars(module)["_pre_forward"] = partial(_move_inputs, module)
-                vars(module)["_post_forward"] = lambda output: output
+                torch_ddp.silence(module)
             elif hasattr(type(module), "training_step"):  # Lightning calls that as forward().
                 vars(module)["log"] = lambda *args, **kwargs: None
 
@@ -142,7 +134,7 @@ class Trial:
             casts,
             modules.register_module_forward_pre_hook(self._before_module),
             modules.register_module_forward_hook(self._after_module),
-            patch.object(torch.autograd, "backward", _refuse_backward),
+            instead_of_backward(_refuse_backward),
             warnings.catch_warnings(),
         ):
             warnings.filterwarnings("ignore", ".*global hooks on modules")
@@ -167,7 +159,7 @@ class Trial:
             if output.numel() > 1:  # A norm of 1 does not overflow in float16.
                 gradient.normal_(0, output.numel() ** -0.5, generator=generator)
             gradients.append(gradient.mul_(factor).to(output.device))
-        gathered, leaves = sharded.gathered(self._under_fsdp), []
+        gathered, leaves = fsdp.gathered(self._under_fsdp), []
         with ExitStack() as hooks:
             for row, parameter in enumerate(self._model.parameters.values()):
                 leaf = gathered.get(id(parameter), parameter)
@@ -178,8 +170,7 @@ class Trial:
                 # long ago. Autograd would leave that oldest node for last, and so hide the order.
                 owner, name = self._places[row]
                 if node := getattr(vars(owner).get(name), "grad_fn", None):
-                    hooks.callback(node._set_sequence_nr, node._sequence_nr())
-                    node._set_sequence_nr(2**62)
+                    hooks.enter_context(running_first(node))
             # An autograd Function may call backward() itself, as custom checkpointing does.
             others = [tensor for tensor in self.state.trainable if id(tensor) not in gathered]
             for leaf in (*others, *gathered.values()):
@@ -193,8 +184,7 @@ class Trial:
     def _without_accumulation(self, leaf: torch.Tensor) -> Iterator[None]:
         """Also suspends the hooks that follow an accumulation, which may run an optimizer."""
         node = get_gradient_edge(leaf).node  # The leaf does not keep it alive.
-        followers = leaf._post_accumulate_grad_hooks or {}
-        with node.register_prehook(self._discard), patch.dict(followers, clear=True):
+        with node.register_prehook(self._discard), without_accumulation_hooks(leaf):
             yield
 
     def _discard(self, gradients: object) -> tuple[None]:
@@ -210,65 +200,18 @@ class Trial:
         return torch.zeros((), dtype=gradient.dtype, device=gradient.device).expand(gradient.shape)
 
 
-@contextmanager
-def _isolated() -> Iterator[None]:
-    """Makes a pass independent of the contexts in which the training has started it."""
-    with ExitStack() as stack:
-        stack.enter_context(patch.object(_running, "value", True, create=True))
-        # Ranks may have compiled different kernels, with different random numbers. A recompilation
-        # for another rank's shapes would also change the kernels of the training.
-        stack.enter_context(torch.compiler.set_stance("force_eager"))
-        stack.enter_context(optimized_execution(False))
-        active = DistributedDataParallel._active_ddp_module
-        stack.callback(setattr, DistributedDataParallel, "_active_ddp_module", active)
-        stack.enter_context(patch.object(checkpoint.CheckpointFunction, "apply", _checkpoint))
-        stack.enter_context(patch.object(parametrize, "_cache", {}))
-        if torch._C._autograd._top_saved_tensors_default_hooks(True) is not None:
-            stack.enter_context(torch.autograd.graph.saved_tensors_hooks(_detach, lambda x: x))
-        yield
-
-
 def _has_cudnn_dropout(module: torch.nn.Module) -> bool:
     return isinstance(module, torch.nn.RNNBase) and module.training and module.dropout > 0
-
-
-def _detach(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.detach()
-
-
-def _checkpoint(function: Callable[..., Any], preserves: bool, *args: object) -> Any:
-    """Replaces reentrant activation checkpointing, which autograd.grad() does not support."""
-    return checkpoint.checkpoint(function, *args, use_reentrant=False, preserve_rng_state=preserves)
 
 
 def _refuse_backward(*args: object, **kwargs: object) -> None:
     raise Impossible("the forward pass calls backward(), so it would train the model")
 
 
-def _move_inputs(model: DistributedDataParallel, /, *inputs: object, **keywords: object) -> object:
-    """The part of DDP's preparation for a forward pass that does not communicate."""
-    if not model.device_ids:
-        return inputs, keywords
-    device = torch.device(model.device_type, model.device_ids[0])
-    moved, moved_keywords = _to_kwargs(inputs, keywords, device, False)
-    return moved[0], moved_keywords[0]
-
-
-def _replace_buffers(root: torch.nn.Module, buffers: Mapping[str, torch.Tensor]) -> None:
-    if not buffers:
-        return
-    shared = {id(own): buffers[name] for name, own in root.named_buffers() if name in buffers}
-    for path, module in root.named_modules():
-        for name, own in module._buffers.items():
-            given = buffers.get(f"{path}.{name}".lstrip("."), shared.get(id(own)))
-            if given is not None:
-                module._buffers[name] = given
-
-
 def _differentiable(output: Any) -> list[torch.Tensor]:
     """Returns the tensors at which the backward pass starts: the loss, or else all outputs."""
     loss = output.get("loss") if isinstance(output, Mapping) else getattr(output, "loss", None)
-    for find in (lambda: [loss], lambda: _pytree.tree_leaves(output), lambda: _inside(output)):
+    for find in (lambda: [loss], lambda: pytree.tree_leaves(output), lambda: _inside(output)):
         found = {id(x): x for x in find() if isinstance(x, torch.Tensor) and x.requires_grad}
         if found:
             return [to_local(x) for x in found.values()]

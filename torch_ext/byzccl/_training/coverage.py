@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Sequence
@@ -11,14 +10,13 @@ from dataclasses import dataclass, field
 
 import torch
 import torch.distributed as dist
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
 from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
 from byzccl._inputs.arguments import to_local
+from byzccl._torch.autograd import version_of
+from byzccl._torch.modules import trainable_ids
+from byzccl._torch.optim import StepHooks
 from byzccl._training import capture
 
 _logger = logging.getLogger("byzccl")
@@ -105,7 +103,7 @@ def guard(
     ids = set(map(id, parameters))
     counter = None if reductions is None else weakref.WeakMethod(reductions)
     _guarded[reducer] = _Guarded(ids, ids.union(map(id, copies)), counter)
-    _watch_optimizers()
+    _step_hooks.keep_for(reducer)
 
 
 def before_pass(reducer: object, module: torch.nn.Module, *, is_reduced: bool) -> None:
@@ -145,25 +143,6 @@ def guard_by_backend() -> None:
     _backend_guards = True
 
 
-def _trainable(roots: Iterable[torch.nn.Module]) -> set[int]:
-    """Returns the ids of all trainable parameters.
-
-    This runs in every step, and Module.parameters() is several times slower.
-    """
-    found = set()
-    modules = list(roots)
-    seen = set(map(id, modules))
-    for module in modules:
-        for parameter in module._parameters.values():
-            if parameter is not None and parameter.requires_grad:
-                found.add(id(parameter))
-        for child in module._modules.values():
-            if child is not None and id(child) not in seen:
-                seen.add(id(child))
-                modules.append(child)
-    return found
-
-
 class Coverage:
     """Logs one warning for the unguarded parameters of some modules, and another if more appear."""
 
@@ -173,14 +152,15 @@ class Coverage:
         self._checked: set[int] = set()
         self._named: set[tuple[int, str]] = set()
         _coverages.add(self)
-        _watch_optimizers()
+        for root in self.roots():
+            _step_hooks.keep_for(root)
 
     def roots(self) -> list[torch.nn.Module]:
         return [root for reference in self._roots if (root := reference()) is not None]
 
     def check(self) -> None:
         roots = self.roots()
-        trainable = _trainable(roots)
+        trainable = trainable_ids(roots)
         new = trainable - self._checked
         names = self._unguarded(roots, new.difference(*_guarded_ids())) if new else []
         self._checked = trainable
@@ -195,7 +175,7 @@ class Coverage:
         """Returns the names of the unguarded parameters in `ids` that no warning has named."""
         names = []
         for path, module in (pair for root in roots for pair in root.named_modules()):
-            for name, parameter in module._parameters.items():
+            for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
                 place = (id(module), name)
                 is_guarded = name in _names.get(module, ())
                 if id(parameter) in ids and not is_guarded and place not in self._named:
@@ -206,12 +186,6 @@ class Coverage:
 
 def _listed(names: list[str]) -> str:
     return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
-
-
-@functools.cache
-def _watch_optimizers() -> None:
-    register_optimizer_step_pre_hook(_before_step)
-    register_optimizer_step_post_hook(_after_step)
 
 
 def _has_peers() -> bool:
@@ -240,7 +214,8 @@ def _after_step(optimizer: torch.optim.Optimizer, args: object, keywords: object
     counts = {each: each.reductions() for each in _guarded.values()}
     if stepped is None or all(count is None for count in counts.values()):
         return
-    parameters = [p for group in optimizer.param_groups for p in group["params"]]
+    ours = set[int]().union(*(each.stepped_ids for each in counts))
+    parameters = [p for group in optimizer.param_groups for p in group["params"] if id(p) in ours]
     # The hooks run twice for a step() that calls that of its base class.
     if stepped.is_stepping:
         for each, count in counts.items():
@@ -253,8 +228,11 @@ def _after_step(optimizer: torch.optim.Optimizer, args: object, keywords: object
     stepped.counts, stepped.is_stepping = counts, False
     for parameter in parameters:
         if (gradient := parameter.grad) is not None and not gradient.is_inference():
-            setattr(gradient, _STEPPED_VERSION, gradient._version)
+            setattr(gradient, _STEPPED_VERSION, version_of(gradient))
             stepped.counts_by_id[id(parameter)] = counts
+
+
+_step_hooks = StepHooks(_before_step, _after_step)
 
 
 def _check_idle(
@@ -298,7 +276,7 @@ def _check_late(parameters: list[torch.Tensor], guarded: _Guarded) -> None:
 def _is_new(gradient: torch.Tensor) -> bool:
     if gradient.is_inference():  # It has no version counter.
         return False
-    return getattr(gradient, _STEPPED_VERSION, None) != gradient._version
+    return getattr(gradient, _STEPPED_VERSION, None) != version_of(gradient)
 
 
 def _has_values(gradients: list[torch.Tensor]) -> bool:
@@ -331,7 +309,9 @@ def warn_of_strays(optimizer: object, groups: Sequence[Sequence[torch.Tensor]]) 
     """Warns if some of the parameters are in a robustified model, and others are in none."""
     ids = {id(parameter) for group in groups for parameter in group if parameter.requires_grad}
     # A Coverage itself warns of the unguarded parameters in its modules.
-    inside = _trainable(root for each in _coverages for root in each.roots()).union(*_guarded_ids())
+    inside = trainable_ids(root for each in _coverages for root in each.roots()).union(
+        *_guarded_ids()
+    )
     # An optimizer may wrap another, as ZeroRedundancyOptimizer does.
     strays = ids.difference(inside, *_strays.values())
     if not strays or ids.isdisjoint(inside):

@@ -18,7 +18,7 @@ import torch
 
 from byzccl import _C
 from byzccl._inputs.arguments import count_of, tensor_of, type_name
-from byzccl._training import dcp_planner
+from byzccl._torch import dcp_planner
 from byzccl.errors import InvalidArgument
 
 _VERSION = 1

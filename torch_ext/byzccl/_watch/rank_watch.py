@@ -18,8 +18,8 @@ from itertools import groupby
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from byzccl import _C
-from byzccl._compiler import outside_compiler
 from byzccl._inputs.user_input import user_path
+from byzccl._torch.compiler import outside_compiler
 from byzccl._training import capture
 from byzccl._training.voters import Voters
 from byzccl._watch.alterations import Alterations

@@ -12,7 +12,7 @@ import json
 import time
 from typing import NamedTuple
 
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
 from byzccl import _C
 from byzccl.errors import Error

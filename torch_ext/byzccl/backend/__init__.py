@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterable
 
 import torch
 import torch.distributed as dist
-from torch._C import _distributed_c10d as core
 from torch.distributed.distributed_c10d import Backend, BackendConfig, GroupName
 from typing_extensions import Unpack
 
@@ -16,6 +15,7 @@ from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._distributed import launch_order
 from byzccl._inputs.arguments import integer_of, text_of, type_name
+from byzccl._torch import c10d
 from byzccl.errors import InvalidArgument
 from byzccl.options import DEFAULT_RULE, BackendKeywords, CommunicatorOptions, complete, shows
 from byzccl.rule import RuleLike, core_rule
@@ -95,7 +95,7 @@ def register() -> None:
     Backend.register_backend(NAME, _make, extended_api=True, devices=["cpu", "cuda"])
 
 
-def _make(opts: core._DistributedBackendOptions, given: object) -> core.Backend:
+def _make(opts: c10d.BackendArguments, given: object) -> c10d.BackendBase:
     """Creates a group's backend for torch.distributed. `given` is the group's `pg_options`."""
     import byzccl.backend._sums  # noqa: F401  # This is slow, so it must not wait for the first sum.
 
@@ -113,19 +113,19 @@ def _make(opts: core._DistributedBackendOptions, given: object) -> core.Backend:
     options = _C.BackendOptions(
         rule, chosen.min_numel, chosen.collectives, chosen.communicator, chosen.assume_gradients
     )
-    options._timeout = opts.timeout
+    c10d.set_timeout(options, opts.timeout)
     options.group_name = GroupName(opts.group_id)
     options.global_ranks_in_group = opts.global_ranks_in_group
     store = opts.store
     made = {}
     for name in sorted(set(backends.values())):
-        opts.store = core.PrefixStore(f"{name}/", store)
-        made[name] = _make_inner(name, opts)
+        opts.store = dist.PrefixStore(f"{name}/", store)
+        made[name] = c10d.make_backend(name, opts)
     inner = [(device, made[name]) for device, name in backends.items()]
     return _C.make_backend(store, opts.group_rank, opts.group_size, inner, options)
 
 
-def _unless_given(opts: core._DistributedBackendOptions) -> Options:
+def _unless_given(opts: c10d.BackendArguments) -> Options:
     """Returns the options of a group that was created without any.
 
     Such a group may have inherited the backend from the default group. Then it gets plain sums,
@@ -152,24 +152,3 @@ def _inner(text: str | None) -> dict[str, str]:
     if NAME in backends.values():
         raise InvalidArgument(f"inner must name other backends than {NAME}, got {text}")
     return {device: str(name) for device, name in backends.items()}
-
-
-def _make_inner(name: str, opts: core._DistributedBackendOptions) -> core.Backend:
-    plugin = Backend._plugins.get(name.upper())  # since torch 2.14 this includes built-in backends
-    store, rank, size, timeout = opts.store, opts.group_rank, opts.group_size, opts.timeout
-    if plugin is not None:
-        arguments = (opts, None) if plugin.extended_api else (store, rank, size, timeout)
-        backend: core.Backend = plugin.creator_fn(*arguments)
-        return backend
-    if name == Backend.GLOO:
-        gloo = core.ProcessGroupGloo(store, rank, size, timeout)
-        gloo.options.global_ranks_in_group = opts.global_ranks_in_group
-        gloo.options.group_name = GroupName(opts.group_id)
-        return gloo
-    if name == Backend.NCCL:
-        options = core.ProcessGroupNCCL.Options()
-        options._timeout = timeout
-        options.global_ranks_in_group = opts.global_ranks_in_group
-        options.group_name = GroupName(opts.group_id)
-        return core.ProcessGroupNCCL(store, rank, size, options)
-    raise InvalidArgument(f"inner must name backends that torch can create here, got {name}")

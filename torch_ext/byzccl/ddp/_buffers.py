@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import logging
 import warnings
-from collections import OrderedDict, defaultdict
+from collections import defaultdict
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.parallel.distributed import _BufferCommHookLocation
 
 from byzccl import _C
-from byzccl._compiler import outside_compiler
 from byzccl._probe.saved_state import digests, values_of
+from byzccl._torch.compiler import outside_compiler
+from byzccl._torch.ddp import named_buffers, register_buffer_hook
+from byzccl._torch.modules import remove_forward_hooks
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument, TransportError
 from byzccl.options import CommunicatorOptions, StepOptions, is_default
@@ -239,13 +240,6 @@ class RobustBuffers:
                 data.copy_(torch.where(data.isfinite(), data, agreed))
 
 
-def named(model: DistributedDataParallel) -> dict[str, torch.Tensor]:
-    """Returns the buffers that DDP synchronises, by name."""
-    model._assign_modules_buffers()
-    named: dict[str, torch.Tensor] = model.named_module_buffers
-    return named
-
-
 def _is_ours(hook: object) -> bool:
     return isinstance(getattr(hook, "__self__", None), RobustBuffers)
 
@@ -260,7 +254,7 @@ def check_buffers(model: DistributedDataParallel) -> None:
     hook = getattr(model, "buffer_hook", None)
     if hook is not None and not _is_ours(hook.buffer_comm_hook):
         raise InvalidArgument("the model has a buffer hook already; DDP takes one")
-    for name, buffer in named(model).items():
+    for name, buffer in named_buffers(model).items():
         if buffer.layout != torch.strided or exchanged_dtype(buffer.dtype) is None:
             raise InvalidArgument(
                 f"robust_buffers needs dense buffers of numbers or booleans, got {name} of "
@@ -280,7 +274,7 @@ def _obstacle(model: DistributedDataParallel, options: CommunicatorOptions) -> s
         return "a CUDA graph of a planned step could not capture their median"
     if model.process_group.size() > _C.most_vectors:
         return f"their median takes at most {_C.most_vectors} ranks"
-    for name, buffer in named(model).items():
+    for name, buffer in named_buffers(model).items():
         if not _is_plain(buffer) or exchanged_dtype(buffer.dtype) is None:
             return f"the type of {name} has no median"
     return None
@@ -323,7 +317,7 @@ def attach(
     Without `resets_all`, only running statistics are kept finite between two exchanges.
     """
     ours = RobustBuffers(communicator, hook, resets_all)
-    model._register_buffer_comm_hook(None, ours.exchange, _BufferCommHookLocation.PRE_FORWARD)
+    register_buffer_hook(model, ours.exchange)
     model.register_forward_hook(ours.keep_finite)
     model.broadcast_buffers = True  # DDP also checks this flag before it calls a buffer hook
 
@@ -332,10 +326,7 @@ def detach(model: DistributedDataParallel) -> None:
     """Removes the buffer hooks that a copied DDP has inherited from its original."""
     if are_robust(model):
         del model.buffer_hook
-        # Build a new dict, because a shallow copy shares the old one with the original.
-        model._forward_hooks = OrderedDict(
-            (key, hook) for key, hook in model._forward_hooks.items() if not _is_ours(hook)
-        )
+        remove_forward_hooks(model, _is_ours)
 
 
 def warn_of_unreached(model: DistributedDataParallel, holders: list[torch.nn.Module]) -> None:
@@ -368,7 +359,9 @@ class BroadcastWarning:
         """`step` is the number of reductions so far."""
         if self._due is None or step < self._due or are_robust(model) or not _are_broadcast(model):
             return
-        floating = {n: b for n, b in named(model).items() if _is_plain(b) and b.is_floating_point()}
+        floating = {
+            n: b for n, b in named_buffers(model).items() if _is_plain(b) and b.is_floating_point()
+        }
         now = dict(zip(floating, digests([values_of(b) for b in floating.values()]), strict=True))
         if self._before is None:
             self._before, self._due = now, step + 1

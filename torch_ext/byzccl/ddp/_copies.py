@@ -8,16 +8,17 @@ guard it would silently train with DDP's plain mean.
 from __future__ import annotations
 
 import weakref
-from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import NoReturn
 
 import torch
-from torch._C._distributed_c10d import GradBucket, Reducer, _register_comm_hook
+from torch.distributed import GradBucket, Reducer
 from torch.nn.parallel import DistributedDataParallel
 
-from byzccl._compiler import outside_compiler
+from byzccl._torch import ddp as torch_ddp
+from byzccl._torch.compiler import outside_compiler
+from byzccl._torch.modules import forward_pre_hooks, remove_forward_hooks
 from byzccl.errors import Error
 
 _Before = Callable[[tuple[object, ...], dict[str, object]], None]
@@ -54,7 +55,7 @@ def _pre_forward_of_copy(
     """Calls the copy's Connection, which a direct call of forward() has skipped."""
     if connection := _connection(model):
         connection(model, inputs)
-    return type(model)._pre_forward(model, *inputs, **keywords)
+    return torch_ddp.pre_forward(model, *inputs, **keywords)
 
 
 class _PreForward:
@@ -65,7 +66,6 @@ class _PreForward:
 
     def __init__(self, model: DistributedDataParallel, before: _Before) -> None:
         self._model = weakref.ref(model)
-        self._method = type(model)._pre_forward
         self._before = before
 
     def __reduce__(self) -> tuple[object, tuple[object, ...]]:
@@ -74,7 +74,7 @@ class _PreForward:
     @outside_compiler
     def __call__(self, /, *inputs: object, **keywords: object) -> object:
         self._before(inputs, keywords)
-        return self._method(self._model(), *inputs, **keywords)  # type: ignore[arg-type]
+        return torch_ddp.pre_forward(self._model(), *inputs, **keywords)  # type: ignore[arg-type]
 
 
 class Connection:
@@ -99,16 +99,9 @@ class Connection:
     def __call__(self, model: DistributedDataParallel, inputs: object) -> None:
         # This cannot happen at copy time, when the copy has no Reducer yet.
         if not self.is_of(model) and not self.refuses(model):
-            _reset_copy(model)
+            torch_ddp.reset_copy(model)
             self._refusing.add(model.reducer)
-            _register_comm_hook(model.reducer, None, _refuse)
-
-
-def _reset_copy(model: DistributedDataParallel) -> None:
-    vars(model).pop("_pre_forward", None)  # a shallow copy has the original's
-    # Otherwise a copy with static_graph mistakes its first step for a later one, and reduces
-    # nothing.
-    model._static_graph_delay_allreduce_enqueued = False
+            torch_ddp.register_with_reducer(model, _refuse)
 
 
 def connect(model: DistributedDataParallel, before_forward: _Before) -> None:
@@ -117,14 +110,14 @@ def connect(model: DistributedDataParallel, before_forward: _Before) -> None:
     `before_forward` is called with the arguments of each of its forward passes, before that begins.
     It lives as long as the model.
     """
-    vars(model)["_pre_forward"] = _PreForward(model, before_forward)
+    torch_ddp.replace_pre_forward(model, _PreForward(model, before_forward))
     model.register_forward_pre_hook(Connection(model))
     # Copies inherit this hook, and DDP registers it with their new Reducer.
-    model._comm_hooks = [(_refuse, None)]
+    torch_ddp.set_comm_hooks(model, _refuse)
 
 
 def _connection(model: DistributedDataParallel) -> Connection | None:
-    hooks = [hook for hook in model._forward_pre_hooks.values() if isinstance(hook, Connection)]
+    hooks = [hook for hook in forward_pre_hooks(model) if isinstance(hook, Connection)]
     return hooks[0] if hooks else None
 
 
@@ -145,11 +138,8 @@ def release(model: DistributedDataParallel) -> None:
     connection = _connection(model)
     if connection is None or connection.is_of(model):
         return
-    # Build new containers, because a shallow copy shares the old ones with the original.
-    model._comm_hooks = []
-    model._forward_pre_hooks = OrderedDict(
-        (key, hook) for key, hook in model._forward_pre_hooks.items() if hook is not connection
-    )
+    torch_ddp.set_comm_hooks(model)
+    remove_forward_hooks(model, lambda hook: hook is connection)
     if connection.refuses(model):  # a Reducer's hook cannot be replaced, so rebuild the Reducer
         model.__setstate__(model.__getstate__())
-    _reset_copy(model)
+    torch_ddp.reset_copy(model)

@@ -6,6 +6,7 @@ from __future__ import annotations
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from byzccl._torch import ddp as torch_ddp
 from byzccl.ddp._copies import is_copy, is_robust
 from byzccl.errors import InvalidArgument
 
@@ -20,9 +21,9 @@ _ADVICE = {  # keyed by a substring of the hook's name
 
 def check_alone(model: DistributedDataParallel) -> None:
     """Raises InvalidArgument, with advice, if the model already has a communication hook."""
-    if not model._comm_hooks:
+    if not (hooks := torch_ddp.comm_hooks(model)):
         return
-    name = getattr(model._comm_hooks[0][0], "__name__", "an object")
+    name = getattr(hooks[0], "__name__", "an object")
     advice = [text for part, text in _ADVICE.items() if part in name]
     raise InvalidArgument(
         f"the model has a communication hook already ({name}), and DDP takes one: "
@@ -30,32 +31,24 @@ def check_alone(model: DistributedDataParallel) -> None:
     )
 
 
-def _sparse_names(model: DistributedDataParallel) -> list[str]:
-    """Returns the names of the parameters whose gradients DDP expects to be sparse."""
-    parameters, are_sparse = model._build_params_for_reducer()
-    sparse = {id(p) for p, is_sparse in zip(parameters, are_sparse, strict=True) if is_sparse}
-    return [name for name, p in model.module.named_parameters() if id(p) in sparse]
-
-
 def managed_parameters(model: DistributedDataParallel) -> list[torch.Tensor]:
     """Returns the parameters that DDP reduces: those neither ignored nor frozen when it was built.
 
     Raises InvalidArgument if one of them has sparse gradients.
     """
-    sparse = _sparse_names(model)
+    sparse = torch_ddp.sparse_names(model)
     if sparse:
         raise InvalidArgument(
             f"gradients must be dense, got an embedding with sparse=True: {', '.join(sparse)}"
         )
     try:
         # Ask the Reducer, because ddp.parameters() also has parameters that it does not reduce.
-        buckets = model.reducer._get_zeros_like_grad_buckets()
+        return torch_ddp.reduced_parameters(model)
     except RuntimeError as error:  # the Reducer cannot create zeros for sparse gradients
         raise InvalidArgument(
             "gradients must be dense: an embedding with sparse=True was frozen after DDP had been "
             "built; rebuild DDP"
         ) from error
-    return [parameter for bucket in buckets for parameter in bucket.parameters()]
 
 
 def managed_device(model: DistributedDataParallel) -> torch.device:
@@ -64,14 +57,7 @@ def managed_device(model: DistributedDataParallel) -> torch.device:
     Raises InvalidArgument if the hook would not see every gradient, or the library cannot reduce
     them.
     """
-    if model._use_python_reducer:
-        raise InvalidArgument("optimize_ddp='python_reducer' ignores what a hook returns")
-    if model._delay_all_reduce_params:
-        raise InvalidArgument("delay_all_reduce_named_params averages those past the hook")
-    if model.mixed_precision is not None:
-        raise InvalidArgument("DDP's mixed_precision needs the hook for itself")
-    if any(hasattr(p, "_in_backward_optimizers") for p in model._module_parameters):
-        raise InvalidArgument("an optimizer in the backward pass needs the hook for itself")
+    torch_ddp.check(model)
     if is_robust(model):
         raise InvalidArgument(
             "the model has a communication hook already, that of robustify: call it once, and set "

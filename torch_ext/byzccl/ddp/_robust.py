@@ -10,8 +10,6 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.distributed._composable.replicate import DDP as Replicated
-from torch.distributed._composable.replicate import replicate
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C, _robust
@@ -21,6 +19,7 @@ from byzccl._elastic.replica_checks import Replicas
 from byzccl._probe import prober
 from byzccl._probe.survey import Layout
 from byzccl._probe.trial import Model
+from byzccl._torch import ddp as torch_ddp
 from byzccl._training import capture, checkpoints, coverage, robust_state
 from byzccl._training.voters import MeshCommunicator, ranks
 from byzccl._watch.rank_watch import Watch
@@ -35,9 +34,8 @@ from byzccl.rule import RuleLike, core_rule
 
 
 def _may_join(model: weakref.ref[DistributedDataParallel]) -> bool:
-    """Join sets this flag on all ranks, and the end of the context cannot be detected."""
     ddp = model()
-    return ddp is None or ddp._join_config.enable
+    return ddp is None or torch_ddp.may_join(ddp)
 
 
 def _prober_of(
@@ -51,19 +49,17 @@ def _prober_of(
 
     `holders` contain the module to which replicate() was applied, if there is one.
     """
-    replicated = (m for holder in holders for m in holder.modules() if isinstance(m, Replicated))
-    roots = (m for m in replicated if getattr(replicate.state(m), "_ddp", None) is ddp)
-    root = next(roots, ddp.module)
+    root = torch_ddp.root_of(ddp, holders)
     # torch takes tensor-parallel parameters out of their modules in the first forward pass.
     known = {id(parameter): name for name, parameter in root.named_parameters()}
-    names = [known.get(id(p), f"parameter {i}") for i, p in enumerate(ddp._module_parameters)]
+    names = [known.get(id(p), f"parameter {i}") for i, p in enumerate(torch_ddp.parameters(ddp))]
     weak_root, weak_ddp = weakref.ref(root), weakref.ref(ddp)
 
     def describe() -> Model:
         root, ddp = weak_root(), weak_ddp()
         if root is None or ddp is None:
             raise Error("the model that was to be probed is gone")
-        return Model(root, dict(zip(names, ddp._module_parameters, strict=True)), ddp)
+        return Model(root, dict(zip(names, torch_ddp.parameters(ddp), strict=True)), ddp)
 
     if settings.every and communicator._options.parts == 1 and _tensor_parallel.meshes_of(ddp):
         # With enforce=False the rule sees only DDP's group, but a pass needs the whole mesh.
@@ -168,8 +164,7 @@ class Robust(_robust.Robust):
         self._broadcasts = _buffers.BroadcastWarning()
         self._replicas = Replicas(model, communicator, self._hook)
         self._use_vote(step)
-        if model.logger is not None:  # DDP's constructor makes it
-            model.logger._set_comm_hook_name("byzccl")
+        torch_ddp.log_hook_name(model, "byzccl")
         may_join = partial(_may_join, self._replicas.model)
         voters = ranks(communicator)._replace(momentum=step.momentum, may_join=may_join)
         self._watch = Watch(self, self._hook, voters, on_exceed="warn")

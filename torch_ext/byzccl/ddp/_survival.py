@@ -7,7 +7,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
-from byzccl.ddp import _buffers
+from byzccl._torch import ddp as torch_ddp
 
 
 class FirstBuckets:
@@ -23,16 +23,17 @@ class FirstBuckets:
     def keep(self, ddp: DistributedDataParallel, begun: int) -> None:
         """Call it before each forward pass after a loss, with the number of reductions so far."""
         # A second reset before the next reduction would disarm a pending backward pass.
-        if ddp._has_rebuilt_buckets or begun == self._begun or not torch.is_grad_enabled():
-            return
-        ddp.reducer._check_reducer_finalized()  # The reset would hide unused parameters.
-        ddp.reducer._reset_state()  # Without a recorded order of gradients, DDP rebuilds nothing.
-        self._begun = begun
+        if begun != self._begun and torch.is_grad_enabled():
+            torch_ddp.keep_buckets(ddp)
+            self._begun = begun
 
 
 def check_survival(ddp: DistributedDataParallel, rule: _C.Rule, robust_buffers: bool) -> None:
     """Raises InvalidArgument if the rule has no f, or DDP needs every rank in every step."""
-    broadcasts_buffers = ddp.broadcast_buffers and _buffers.named(ddp) and not robust_buffers
+    torch_ddp.check_recovery()
+    broadcasts_buffers = (
+        ddp.broadcast_buffers and torch_ddp.named_buffers(ddp) and not robust_buffers
+    )
     _C.check_training(
         rule,
         survives=True,

@@ -12,11 +12,13 @@ import weakref
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import _broadcast_coalesced
 from torch.nn.parallel import DistributedDataParallel
 
-from byzccl._compiler import outside_compiler
-from byzccl._training.backward_pass import at_end_of_backward
+from byzccl._torch import ddp as torch_ddp
+from byzccl._torch.autograd import at_end_of_backward
+from byzccl._torch.c10d import broadcast_coalesced
+from byzccl._torch.compiler import outside_compiler
+from byzccl._torch.ddp import sharding_of
 from byzccl._training.tensor_parallel import Layout, Share, is_copy
 from byzccl.ddp._managed import managed_parameters
 from byzccl.errors import InvalidArgument
@@ -24,8 +26,7 @@ from byzccl.errors import InvalidArgument
 
 def _spec_of(parameter: torch.Tensor) -> Any:
     """Returns the mesh and placements of a parameter on several ranks, and otherwise None."""
-    # For DDP, torch turns a DTensor into its local part and notes the rest in _st_info.
-    spec = getattr(parameter, "_st_info", parameter)
+    spec = sharding_of(parameter) or parameter
     mesh = getattr(spec, "device_mesh", None)
     return spec if mesh is not None and mesh.size() > 1 else None
 
@@ -36,7 +37,7 @@ def meshes_of(model: DistributedDataParallel) -> list[Any]:
     Frozen ones count, because the ranks that share them hold copies of the other parameters.
     """
     # A frozen DTensor that torch has not prepared for DDP may belong to fully_shard instead.
-    parameters = [p for p in model._module_parameters if p.requires_grad or hasattr(p, "_st_info")]
+    parameters = [p for p in torch_ddp.parameters(model) if p.requires_grad or sharding_of(p)]
     specs = map(_spec_of, parameters)
     return [spec.device_mesh for spec in specs if spec is not None]
 
@@ -122,7 +123,7 @@ class TensorParallel:
     def _share(self) -> None:
         gradients = [copy.grad.detach() for copy in self._copies.values() if copy.grad is not None]
         if gradients:
-            _broadcast_coalesced(self._peers, gradients, self._bucket_bytes, 0)
+            broadcast_coalesced(self._peers, gradients, self._bucket_bytes, 0)
         if self._unchecked:
             local, self._local = self._local, {}
             own = [local[id(p)] if id(p) in local else torch.zeros_like(p) for p in self._unchecked]

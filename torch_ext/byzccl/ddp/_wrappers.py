@@ -6,14 +6,14 @@ from __future__ import annotations
 import contextlib
 
 import torch
-from torch.distributed._composable.replicate import DDP as Replicated
-from torch.distributed._composable.replicate import replicate
 from torch.nn.parallel import DistributedDataParallel
 
+from byzccl._torch.ddp import ddp_behind
+from byzccl._torch.modules import COMPILED
 from byzccl.errors import InvalidArgument
 
 # The attributes in which trainers, strategies and engines keep the module that they train.
-_PLACES = ("model_wrapped", "model", "module", "_forward_module", "_orig_mod")
+_PLACES = ("model_wrapped", "model", "module", "_forward_module", COMPILED)
 
 _Found = dict[str, DistributedDataParallel]
 
@@ -24,22 +24,12 @@ def _part(holder: object, place: str) -> object:
     return None
 
 
-def _ddp_behind(part: torch.nn.Module) -> DistributedDataParallel | None:
-    """Returns `part` if it is a DDP, the DDP that replicate() keeps for it, or else None."""
-    if isinstance(part, Replicated):
-        state = replicate.state(part)
-        if not state.has_initialized:  # replicate() would wait for the first forward pass
-            state.lazy_init()
-        part = state._ddp
-    return part if isinstance(part, DistributedDataParallel) else None
-
-
 def _in_module(module: torch.nn.Module) -> _Found:
     """Returns the outermost DDPs in `module`, by name."""
     found: _Found = {}
     for name, part in module.named_modules():
         inside = any(outer == "" or name.startswith(f"{outer}.") for outer in found)
-        ddp = None if inside else _ddp_behind(part)
+        ddp = None if inside else ddp_behind(part)
         if ddp is not None:
             found[name] = ddp
     return found

@@ -15,10 +15,10 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
 
-from byzccl._training.backward_pass import at_end_of_backward, is_in_backward
+from byzccl._torch.autograd import accumulation_hooks, at_end_of_backward, is_in_backward
+from byzccl._torch.fsdp_groups import ParameterGroup
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
-from byzccl.fsdp._groups import ParameterGroup
 from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import Packing, TensorParallel
 from byzccl.pending import Exchange, Pending
@@ -100,7 +100,7 @@ def _why_not_wait(group: ParameterGroup) -> str:
         return "FSDP reduces it outside of the backward pass"
     if group.is_offloaded:
         return "FSDP offloads its gradients at once"
-    if any(p._post_accumulate_grad_hooks for p in group.parameters):
+    if any(map(accumulation_hooks, group.parameters)):
         return "a post-accumulate-grad hook reads its gradients at once"
     if len({p.dtype for p in group.parameters if p.requires_grad}) > 1:
         return "its trainable parameters differ in dtype"

@@ -9,11 +9,10 @@ from typing import Any, TypeAlias
 import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
-from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter
 
+from byzccl._torch.fsdp_groups import ParameterGroup, ReduceScatter
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
-from byzccl.fsdp._groups import ParameterGroup
 from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import TensorParallel
 

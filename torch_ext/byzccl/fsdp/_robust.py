@@ -9,15 +9,15 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import HashStore
+from torch.distributed import HashStore
 
 from byzccl import _C, _robust
+from byzccl._torch.fsdp_groups import ParameterGroup
 from byzccl._training import robust_state, setting
 from byzccl._training.voters import MeshCommunicator, Voters, ranks
 from byzccl._watch.rank_watch import Watch
 from byzccl.communicator import Communicator
 from byzccl.errors import Error
-from byzccl.fsdp._groups import ParameterGroup
 from byzccl.fsdp._selections import Selections
 from byzccl.machine import this_machine
 from byzccl.report import Report

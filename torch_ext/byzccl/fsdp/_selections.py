@@ -12,8 +12,8 @@ import torch
 
 from byzccl import _C
 from byzccl._distributed import injection
+from byzccl._torch.autograd import at_end_of_backward, current_task, is_in_backward
 from byzccl._training import capture
-from byzccl._training.backward_pass import at_end_of_backward, is_in_backward
 from byzccl._watch.rank_watch import Watch
 from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument, TransportError
@@ -134,7 +134,7 @@ class Selections:
 
     def enter(self) -> None:
         """Called before FSDP reduces a parameter group. Begins a step in a new backward pass."""
-        task = torch._C._current_graph_task_id()
+        task = current_task()
         if task == -1:  # finalize_backward() completes the last pass, and errors are raised at once
             self.error = None
         elif task != self._task:
@@ -149,7 +149,7 @@ class Selections:
 
     def _end_step(self) -> None:
         # FSDP may reduce more groups in later callbacks of this task.
-        self._task, self._in_step = torch._C._current_graph_task_id(), False
+        self._task, self._in_step = current_task(), False
 
     def abandon_step(self) -> None:
         """Ends the step, even if an exception ended its backward pass. Not for use in a pass."""

@@ -17,13 +17,15 @@ from typing_extensions import Unpack
 from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
-from byzccl._probe import prober, sharded, trial
+from byzccl._probe import prober, trial
 from byzccl._probe.survey import Layout
+from byzccl._torch import fsdp
+from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.fsdp_groups import ParameterGroup, groups_of, outermost, ranks_of
+from byzccl._torch.isolation import is_isolated
 from byzccl._training import capture, checkpoints, coverage, setting
-from byzccl._training.backward_pass import is_in_backward
 from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument
-from byzccl.fsdp._groups import ParameterGroup, groups_of, outermost, ranks_of
 from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
 from byzccl.fsdp._reduce_scatter import RobustReduceScatter, SplitReduceScatter
 from byzccl.fsdp._robust import Robust, over_groups, over_rows
@@ -93,7 +95,7 @@ class _Steps:
     ) -> None:
         """Lets the watch raise its error before any work of the step is done."""
         # Activation checkpointing calls forward during backward.
-        if not is_in_backward() and not trial.is_running():
+        if not is_in_backward() and not is_isolated():
             self._selections.abandon_step()
             self._robust._begin_step()
             device = self._robust.communicators[0].device
@@ -182,7 +184,7 @@ def _prober_of(
     def describe() -> trial.Model:
         if (root := reference()) is None:
             raise Error("the model that was to be probed is gone")
-        return trial.Model(root, sharded.shards(root))
+        return trial.Model(root, fsdp.shards(root))
 
     computing = 1 if split is None else split.layout.peers.size()
     holding = communicator._options.parts if has_replicas else communicator.size

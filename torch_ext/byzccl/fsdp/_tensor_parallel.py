@@ -15,9 +15,9 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
+from byzccl._torch.fsdp_groups import ParameterGroup
 from byzccl._training.tensor_parallel import Layout, Share, is_copy
 from byzccl.errors import Error, InvalidArgument
-from byzccl.fsdp._groups import ParameterGroup
 
 
 class _Segment(NamedTuple):

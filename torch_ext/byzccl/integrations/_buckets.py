@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 from byzccl import fsdp
-from byzccl._training.backward_pass import is_in_backward
+from byzccl._torch.autograd import is_in_backward
 from byzccl.fsdp._robust import over_groups
 from byzccl.fsdp._selections import Wait
 

@@ -10,12 +10,13 @@ from functools import partial
 from typing import Literal, NamedTuple
 
 import torch
-from torch._C._distributed_c10d import AllgatherOptions, PrefixStore, ProcessGroup, Work
+from torch.distributed import PrefixStore, ProcessGroup, Work
 
 from byzccl import _C
 from byzccl._distributed import launch_order
 from byzccl._distributed.lifetime import close_at_exit
 from byzccl._inputs.timeouts import in_milliseconds
+from byzccl._torch.c10d import AllgatherOptions
 from byzccl._training.voters import Voters
 from byzccl.errors import InvalidArgument, TransportError
 from byzccl.integrations._parameters import center_rule, measuring_rule

@@ -20,6 +20,7 @@ from byzccl import fsdp
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
+from byzccl._torch.tensors import copy_all
 from byzccl._training import coverage, setting
 from byzccl._training.zero_padding import clear_padding
 from byzccl.errors import Error, InvalidArgument
@@ -152,7 +153,7 @@ def _copy_results_back(optimizer: Any) -> None:
     @around(optimizer, "allreduce_bucket")
     def in_place(reduce: Any, bucket: list[torch.Tensor], *arguments: Any, **keywords: Any) -> Any:
         result = reduce(bucket, *arguments, **keywords)
-        torch._foreach_copy_(bucket, optimizer.unflatten(result, bucket))
+        copy_all(bucket, optimizer.unflatten(result, bucket))
         return result
 
 

@@ -22,12 +22,12 @@ from datetime import timedelta
 from typing import Any, Literal, NamedTuple, NoReturn
 
 import torch
-from torch._C._distributed_c10d import AllreduceOptions, HashStore, ReduceOp, Work
+from torch.distributed import AllreduceOptions, HashStore, ReduceOp, Work
 
 from byzccl import _C, _robust
 from byzccl._inputs.arguments import text_of
+from byzccl._torch.autograd import is_in_backward
 from byzccl._training import coverage, setting
-from byzccl._training.backward_pass import is_in_backward
 from byzccl._training.voters import Voters
 from byzccl._watch.rank_watch import Selected, Watch
 from byzccl._watch.rule_traits import alters_only_outliers, measures_ranks

@@ -14,11 +14,12 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
 from byzccl import ddp, fsdp
+from byzccl._torch.autograd import accumulation_hooks
+from byzccl._torch.fsdp_groups import groups_of
 from byzccl._training import coverage
 from byzccl._training.voters import MeshCommunicator
 from byzccl._watch import watching
 from byzccl.errors import InvalidArgument
-from byzccl.fsdp._groups import groups_of
 from byzccl.integrations._buckets import BucketReducer, joined
 from byzccl.integrations._context_parallel import warn_of_split_sequences
 from byzccl.integrations._needs import needs
@@ -61,7 +62,7 @@ class _ReplicatedParameters:
             rows = torch.tensor(communicator.global_ranks).view(len(robust.excluded), -1)
             self._replica, _ = dist.new_subgroups_by_enumeration(rows.tolist())
         for parameter in self._parameters:
-            hooks = parameter._post_accumulate_grad_hooks
+            hooks = accumulation_hooks(parameter)
             for key in [key for key, hook in hooks.items() if _is_trainers_average(hook)]:
                 del hooks[key]
         coverage.guard(self, self._parameters, self._reducer.reductions)

@@ -12,7 +12,6 @@ from typing import cast
 
 import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
 
 from byzccl.lab.engines.evaluation import answer, evaluate
 from byzccl.lab.engines.launcher import RankFailed, Team, end_with_parent, launch, serve
@@ -85,7 +84,8 @@ def run_node(setup: Setup, progress: Progress) -> Outcome | None:
 
     Node 0 returns the outcome, the others None.
     """
-    member, store = Member(setup, progress), c10d._get_default_store()
+    assert dist.group.WORLD is not None
+    member, store = Member(setup, progress), dist.group.WORLD.get_group_store()
     try:
         member.run()
         if member.number == 0:

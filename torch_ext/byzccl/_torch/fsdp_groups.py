@@ -1,8 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The parameter groups that fully_shard has created in a model, and the ranks that share them.
-
-torch has no public API for them, so this module reads FSDP2's private state.
-"""
+"""The parameter groups that fully_shard has created in a model, and the ranks that share them."""
 
 from __future__ import annotations
 
@@ -15,8 +12,15 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 
-from byzccl._probe.sharded import parameter_groups
+from byzccl._torch.fsdp import parameter_groups
+from byzccl._torch.requirements import require
 from byzccl.errors import InvalidArgument
+
+try:
+    from torch.distributed.fsdp._fully_shard._fsdp_api import ReduceScatter as ReduceScatter
+except ImportError:
+    require(torch, "torch.distributed.fsdp._fully_shard._fsdp_api:ReduceScatter")
+    raise
 
 
 @dataclass(frozen=True, eq=False)
@@ -132,6 +136,11 @@ def groups_of(model: object) -> list[ParameterGroup]:
                 "of ours only for modules whose parameters are all on one"
             )
         for inner in found:
+            require(
+                inner, "_all_reduce_hook _reduce_scatter_comm fsdp_params mesh_info post_backward"
+            )
+            for parameter in inner.fsdp_params:
+                require(parameter, "_module_info offload_to_cpu sharded_param")
             groups.setdefault(id(inner), ParameterGroup(name, module, inner))
     return list(groups.values())
 

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import torch
 from torch._compile import _disable_dynamo
+from torch._library.effects import EffectType
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
@@ -43,3 +44,16 @@ def has_compiled() -> bool:
     """Returns whether torch.compile has produced any graph. It may be disabled, or have failed."""
     utils = sys.modules.get("torch._dynamo.utils")
     return utils is not None and utils.counters["stats"]["unique_graphs"] > 0
+
+
+def is_traced() -> bool:
+    """Returns whether a graph is being traced, in which nothing may depend on the values."""
+    if torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active():
+        return True
+    fx = sys.modules.get("torch.fx.experimental.proxy_tensor")  # the module of make_fx
+    return torch.jit.is_tracing() or (fx is not None and fx.get_proxy_mode() is not None)
+
+
+def keep_in_order(operator: str) -> None:
+    """Makes compiled graphs keep every call of an operator, in the order of the program."""
+    torch.library._register_effectful_op(operator, EffectType.ORDERED)

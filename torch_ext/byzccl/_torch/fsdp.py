@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Lets modules under FSDP2 run a pass that reduces nothing, and that may end at any point.
 
-torch has no public API for that, so this module changes FSDP2's private state.
+Unlike fsdp_groups.py, this module does without FSDP's slow import.
 """
 
 from __future__ import annotations
@@ -14,13 +14,17 @@ from typing import Any
 
 import torch
 
+from byzccl._torch.requirements import require
+
 
 def parameter_groups(module: Any) -> list[Any]:
     """Returns FSDP's own parameter groups of one module; none if it is not under fully_shard."""
     if not is_sharded(module):
         return []
+    require(module, "_get_fsdp_state")
     state = module._get_fsdp_state()
     has_list = torch.__version__ >= "2.15" or hasattr(state, "_fsdp_param_groups")
+    require(state, "_fsdp_param_groups" if has_list else "_fsdp_param_group")
     found = state._fsdp_param_groups if has_list else [state._fsdp_param_group]
     return [group for group in found if group is not None]
 
@@ -28,6 +32,18 @@ def parameter_groups(module: Any) -> list[Any]:
 def is_sharded(module: torch.nn.Module) -> bool:
     """Returns whether fully_shard was applied to this module, without FSDP's slow import."""
     return isinstance(module, getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ()))
+
+
+def check(root: torch.nn.Module) -> None:
+    """Raises InvalidArgument if this torch lacks what such a pass needs."""
+    modules: Iterable[Any] = filter(is_sharded, root.modules())
+    for module in modules:
+        require(
+            module._get_fsdp_state(),
+            "_comm_ctx _is_root _lazy_init _modules_to_run_forward _state_ctx _training_state",
+        )
+        for group in parameter_groups(module):
+            require(group, "_post_forward_indices reshard use_training_state wait_for_unshard")
 
 
 def _parameters(modules: Iterable[torch.nn.Module]) -> Iterator[Any]:

@@ -1,0 +1,62 @@
+# SPDX-License-Identifier: MIT
+"""Hooks on all optimizers, and the state of a GradScaler."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+import weakref
+from collections.abc import Callable
+
+from torch.amp.grad_scaler import GradScaler
+from torch.optim.optimizer import (
+    Optimizer,
+    _global_optimizer_post_hooks,
+    _global_optimizer_pre_hooks,
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+from torch.utils.hooks import RemovableHandle
+
+_Hook = Callable[[Optimizer, object, object], None]
+
+
+class StepHooks:
+    """Two hooks around the step of every optimizer, which are removed with their last owner."""
+
+    def __init__(self, before: _Hook, after: _Hook) -> None:
+        self._before, self._after = before, after
+        self._owners: set[int] = set()
+        self._handles: list[RemovableHandle] = []
+
+    def keep_for(self, owner: object) -> None:
+        if id(owner) not in self._owners:
+            self._owners.add(id(owner))
+            weakref.finalize(owner, self._release, id(owner))
+        self._handles = self._handles or [
+            register_optimizer_step_pre_hook(self._before),
+            register_optimizer_step_post_hook(self._after),
+        ]
+
+    def _release(self, owner: int) -> None:
+        self._owners.discard(owner)
+        if not self._owners and _can_remove_hooks():
+            while self._handles:
+                self._handles.pop().remove()
+
+
+def _can_remove_hooks() -> bool:
+    """The garbage collector may run in step(), which raises if its remaining hooks change."""
+    if max(len(_global_optimizer_pre_hooks), len(_global_optimizer_post_hooks)) <= 1:
+        return True
+    return not any(
+        frame.f_globals.get("__name__") == "torch.optim.optimizer"
+        for innermost in sys._current_frames().values()
+        for frame, _ in traceback.walk_stack(innermost)
+    )
+
+
+def forget_step(scaler: GradScaler) -> None:
+    """Lets a scaler step again without update()."""
+    if scaler.is_enabled():
+        scaler._per_optimizer_states.clear()

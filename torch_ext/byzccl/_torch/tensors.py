@@ -1,0 +1,44 @@
+# SPDX-License-Identifier: MIT
+"""Tensor subclasses, and the dispatcher's ways around them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+
+
+def is_dtensor(value: object) -> bool:
+    return isinstance(value, torch.Tensor) and hasattr(value, "_local_tensor")
+
+
+def local_part(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns the plain tensor with this rank's values of a DTensor or another subclass.
+
+    Unlike DTensor.to_local(), it never returns a view, so its `data` can be assigned.
+    """
+    tensor = getattr(tensor, "_local_tensor", tensor)
+    if wait := getattr(tensor, "trigger_wait", None):  # the result of a functional collective
+        tensor = wait()
+    return tensor
+
+
+def is_transformed(tensor: torch.Tensor) -> bool:
+    """Returns whether a transform of torch.func, such as vmap, has wrapped the tensor."""
+    return torch._C._functorch.is_functorch_wrapped_tensor(tensor)
+
+
+def without_torch_function() -> Any:
+    """Returns a context in which no subclass overrides a function."""
+    return torch._C.DisableTorchFunctionSubclass()
+
+
+def without_torch_dispatch() -> Any:
+    """Returns a context whose operators no dispatch mode sees."""
+    return torch._C._DisableTorchDispatch()
+
+
+def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    """Copies with far fewer kernel launches than a loop."""
+    torch._foreach_copy_(list(targets), list(sources))
