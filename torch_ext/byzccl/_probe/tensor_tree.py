@@ -14,15 +14,15 @@ from typing import Any
 import torch
 
 from byzccl._inputs.arguments import DTYPES, type_name
+from byzccl._inputs.nested import Nested
 from byzccl._torch.tensors import is_dtensor, local_part
 from byzccl.errors import InvalidArgument
 
-_CONTAINERS: dict[str, Any] = {kind.__name__: kind for kind in (dict, list, tuple, set, frozenset)}
 _BASES = (OrderedDict, dict, list, SimpleNamespace, object)
 _MAX_VALUES = 200_000
 
 
-class TensorTree:
+class TensorTree(Nested):
     """A nested value, as a structure in the types of JSON and the tensors that it refers to.
 
     A message cannot name code. The receiver takes each class from its own value, and also each
@@ -31,6 +31,8 @@ class TensorTree:
 
     def __init__(self, value: object) -> None:
         """Copies no tensor. Raises InvalidArgument for a sparse or nested tensor."""
+        super().__init__((dict, list, tuple))
+        self._received: list[torch.Tensor] = []
         self.tensors: list[torch.Tensor] = []
         self._indices: dict[int, int] = {}
         self._examples: dict[str, list[Any]] = {}
@@ -82,33 +84,35 @@ class TensorTree:
             tensor = dense.view(dtype).view(shape).permute(sorted(order, key=order.__getitem__))
             tensor = tensor.detach().requires_grad_(requires_grad)
             tensors.append(tensor if is_leaf else tensor.clone())
-        return self._build(structure, tensors)
+        return self._build_with(structure, tensors)
 
-    def _describe(self, value: Any) -> Any:
+    def _build_with(self, structure: Any, tensors: list[torch.Tensor]) -> Any:
+        self._received = tensors
+        try:
+            return self._build(structure)
+        finally:
+            self._received = []
+
+    def _describe(self, value: Any, name: str = "") -> Any:
         self._count += 1
         if self._count > _MAX_VALUES:
             raise InvalidArgument(f"it has more than {_MAX_VALUES:,} values outside of tensors")
+        return super()._describe(value)
+
+    def _describe_other(self, value: Any, name: str) -> Any:
         kind, numpy = type(value), sys.modules.get("numpy")
-        if value is None or kind in (bool, int, float, str):
-            return value
         if kind is torch.Tensor:
             return self._tensor(value)
-        if kind in _CONTAINERS.values():
-            return [kind.__name__, self._items(value)]
-        if kind is torch.dtype:
-            return ["dtype", str(value)]
         if kind in (slice, range):
             return [kind.__name__, self._items((value.start, value.stop, value.step))]
-        if numpy and isinstance(value, (numpy.ndarray, numpy.generic)) and _is_numeric(value):
-            return ["numpy", self._tensor(torch.from_numpy(numpy.array(value)))]
-        if numpy and isinstance(value, (numpy.ndarray, numpy.str_)) and value.dtype.kind == "U":
-            return ["numpy text", value.tolist()]
-        if kind is bytes:
-            return ["bytes", value.hex()]
-        name = _name_of(value)
-        examples = self._examples.setdefault(name, [])
+        if numpy and isinstance(value, (numpy.ndarray, numpy.generic)):
+            if value.dtype.kind == "U":
+                return ["numpy text", value.tolist()]
+            if value.dtype.kind in "biufc":  # a subclass, or a complex number
+                return self._describe(numpy.array(value))
+        examples = self._examples.setdefault(_name_of(value), [])
         examples.append(value)
-        return ["object", name, len(examples) - 1, self._content(value)]
+        return ["object", _name_of(value), len(examples) - 1, self._content(value)]
 
     def _tensor(self, tensor: torch.Tensor) -> Any:
         if tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized:
@@ -117,9 +121,8 @@ class TensorTree:
             self.tensors.append(tensor)
         return ["tensor", self._indices[id(tensor)]]
 
-    def _items(self, values: Any) -> list[Any]:
-        items = values.items() if isinstance(values, dict) else values
-        return [self._describe(item) for item in items]
+    def _items(self, values: Any) -> Any:
+        return self._describe(list(values.items() if isinstance(values, dict) else values))
 
     def _content(self, value: Any) -> Any:
         """Describes the data in an object of another class. Returns None if it is not data."""
@@ -135,37 +138,24 @@ class TensorTree:
         fields = {name: getattr(value, name) for name in slots if hasattr(value, name)}
         fields |= getattr(value, "__dict__", {})
         if isinstance(value, torch.Tensor):
-            content = [self._tensor(value), [] if is_dtensor(value) else self._items(fields)]
+            content = [self._tensor(value), self._items({} if is_dtensor(value) else fields)]
         else:
             items = value if isinstance(value, (dict, list, tuple)) else ()
-            content = [["list", self._items(items)], self._items(fields)]
+            content = [self._items(items), self._items(fields)]
         self._open.remove(id(value))
         return content
 
-    def _build(self, structure: Any, tensors: list[torch.Tensor]) -> Any:
-        if not isinstance(structure, list):
-            return structure
-        kind, content = structure[:2]
-        if kind == "tensor":
-            return tensors[content]
-        if kind == "dtype":
-            return DTYPES[content]
-        if kind == "numpy":
-            return self._build(content, tensors).numpy()[()]
-        if kind == "numpy text":
-            return sys.modules["numpy"].array(content, dtype=str)[()]
-        if kind == "bytes":
-            return bytes.fromhex(content)
-        if kind == "object":
-            return self._build_object(*structure[1:], tensors=tensors)
-        items = [self._build(item, tensors) for item in content]
-        if kind in ("slice", "range"):
-            return (slice if kind == "slice" else range)(*items)
-        return _CONTAINERS[kind](items)
+    def _build_other(self, description: Any, name: str) -> Any:
+        match description:
+            case ["tensor", index]:
+                return self._received[index]
+            case ["numpy text", text]:
+                return sys.modules["numpy"].array(text, dtype=str)[()]
+            case ["slice" | "range" as kind, items]:
+                return (slice if kind == "slice" else range)(*self._build(items))
+        return self._build_object(*description[1:])
 
-    def _build_object(
-        self, name: str, index: int, content: Any, *, tensors: list[torch.Tensor]
-    ) -> Any:
+    def _build_object(self, name: str, index: int, content: Any) -> Any:
         if name not in self._examples:
             raise InvalidArgument(f"the batch has a {name}, unlike that of this rank")
         example = self._examples[name][min(index, len(self._examples[name]) - 1)]
@@ -174,7 +164,7 @@ class TensorTree:
             return example
         if isinstance(example, Enum):
             return kind[content]
-        items, base = self._build(content[0], tensors), _base_of(kind)
+        items, base = self._build(content[0]), _base_of(kind)
         if is_dtensor(example):
             return kind.from_local(items, example.device_mesh, example.placements)
         if isinstance(example, torch.Tensor):
@@ -189,7 +179,7 @@ class TensorTree:
                 base.append(built, item) if base is list else base.__setitem__(built, *item)
             if hasattr(kind, "default_factory"):
                 built.default_factory = example.default_factory
-        for field, value in (self._build(item, tensors) for item in content[1]):
+        for field, value in self._build(content[1]):
             if field in getattr(example, "__dict__", ()):
                 vars(built)[field] = value
             else:
@@ -222,10 +212,6 @@ def _base_of(kind: Any) -> Any:
     except TypeError:  # Python cannot create a built-in function or a compiled pattern, say.
         return None
     return base
-
-
-def _is_numeric(array: Any) -> bool:
-    return array.dtype.kind in "biufc"
 
 
 def _memory_order(tensor: torch.Tensor) -> list[int]:
