@@ -27,6 +27,7 @@ from byzccl._probe.examination import EMPTY, Examination, Result, Site
 from byzccl._probe.peers import Impossible, Peers
 from byzccl._probe.survey import Layout
 from byzccl._probe.suspects import Suspects, without_replay
+from byzccl._probe.tensor_tree import TensorTree
 from byzccl._probe.trial import Model, Pass, Work, autocast_of
 from byzccl._probe.verdict import Finding, Verdict
 from byzccl._torch import ddp as torch_ddp
@@ -92,6 +93,21 @@ class Steps(Protocol):
         """They include those of a loaded checkpoint."""
 
 
+class _HostCopy:
+    """The inputs of a pass as bytes on the host, which keep none of its tensors alive."""
+
+    def __init__(self, inputs: Pass) -> None:
+        self.why_missing = ""
+        try:
+            tree = TensorTree(tuple(inputs))
+            self._message, self._reader = tree.to_bytes(MAX_BYTES), tree.hollow()
+        except Exception as error:  # Most jobs never need the copy.
+            self.why_missing = error_line(error)
+
+    def passes(self, device: torch.device) -> list[Pass]:
+        return [] if self.why_missing else [Pass(*self._reader.read(self._message, device))]
+
+
 class _Call(NamedTuple):
     """A forward pass of the training. It must not keep the model alive."""
 
@@ -99,7 +115,7 @@ class _Call(NamedTuple):
     module: weakref.ref[torch.nn.Module]
     forward: object
     """What a framework has put in the place of the module's forward() for this call, or None."""
-    inputs: Pass
+    inputs: Pass | _HostCopy
     autocast: torch.dtype | None
 
 
@@ -124,6 +140,8 @@ class Prober:
         self._tolerances: dict[int, torch.Tensor] = {}
         self._call: _Call | None = None
         self._has_compiled_caller = False
+        self._is_wanted = False
+        """Until the program asks for probes, only a copy of its first batch is kept."""
         self._probes = self._batches = self._misses = 0
         self._period = 0
         """The last period of `every` steps that has had its probe, or needs none."""
@@ -146,6 +164,7 @@ class Prober:
         """Called once the program asks for probes. Raises InvalidArgument for an unsuited torch."""
         isolation.check()
         fsdp.check(self.model().root)
+        self._is_wanted = True
 
     def before_forward(
         self, watch: Watch, module: torch.nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -158,16 +177,18 @@ class Prober:
             if every:
                 raise capture.needs_host("probe_every")
             return
-        is_first = self._call is None or self._call.step != step
+        is_first = self._call is None or (self._is_wanted and self._call.step != step)
         may_probe = every and self._tried != step
         if not (is_first or may_probe):
+            self._forwarded = step
             return
+        inputs = Pass(_detached(args), _detached(kwargs))
         call = _Call(
             step, weakref.ref(module), vars(module).get("forward"),
-            Pass(_detached(args), _detached(kwargs)), autocast_of(device),
+            inputs if self._is_wanted else _HostCopy(inputs), autocast_of(device),
         )  # fmt: skip
         if is_first:
-            self._call, self._has_compiled_caller = call, is_in_compiled_call()
+            self._call, self._has_compiled_caller = call, self._is_wanted and is_in_compiled_call()
         if may_probe:
             self._probe_if_due(watch, call, step)
         self._forwarded = step
@@ -238,7 +259,10 @@ class Prober:
         return self._run(watch, work, [])
 
     def _work_of(self, call: _Call) -> Work:
-        return Work(partial(_forward, call, self.model()), [call.inputs], call.autocast)
+        function, inputs = partial(_forward, call, self.model()), call.inputs
+        if isinstance(inputs, Pass):
+            return Work(function, [inputs], call.autocast)
+        return Work(function, inputs.passes(self.site.device), call.autocast, inputs.why_missing)
 
     def _run(self, watch: Watch, work: Work, suspects: Sequence[RankRecord]) -> tuple[Verdict, ...]:
         step, subjects = self.next_step(watch), dict[int, RankRecord]()

@@ -53,7 +53,7 @@ def robustify(
     Parameters may differ in dtype: each bucket is measured and combined in its own dtype, and the
     rule selects once over all of them. On a CUDA device gradients are sent over byzccl's own NCCL
     communicator, whatever the backend of the model's group is. No step waits for the device, except
-    with `survive`, `integrity` or `history`, in the first step with `momentum`, and without
+    with `survive`, `integrity` or `history`, in the first step, and without
     `planned` for a rule that keeps its previous output (centered_clipping). With `planned`, a CUDA
     graph can capture a whole step. If DDP broadcasts buffers, the first two steps and very few
     later ones wait to see whether those change.
