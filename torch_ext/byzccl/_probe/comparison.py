@@ -119,9 +119,11 @@ class Comparison:
             distance = self._distance[rank]
             is_beyond = distance > limit
             row = self._first(self._stands_out[rank])
-            forward_rounds = is_linear and not self._is_gradient[row] and not is_beyond[row]
-            is_rounding = forward_rounds or not is_beyond[self._is_gradient].any()
-            if is_rounding and not is_exact and not forward_rounds:
+            # A rank keeps the kernels that it has tuned, so their rounding recurs in every pass.
+            forward_rounds = not self._is_gradient[row] and not is_beyond[row]
+            is_within = not is_beyond[self._is_gradient].any()
+            is_rounding = forward_rounds or is_within
+            if is_within and not is_exact and not (forward_rounds and is_linear):
                 continue
             time = float(self._times[row])
             if not is_rounding:

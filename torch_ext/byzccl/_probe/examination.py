@@ -13,6 +13,7 @@ import torch
 
 from byzccl._inputs.user_input import error_line
 from byzccl._probe.comparison import Comparison, Deviation
+from byzccl._probe.local_state import Constants, closure_checksum
 from byzccl._probe.lockstep import Abandoned, Lockstep
 from byzccl._probe.peers import Impossible, Peers
 from byzccl._probe.summary import SUMS, Summary
@@ -45,6 +46,7 @@ class Site(NamedTuple):
     global_ranks: Collection[int]
     names: Sequence[int]
     """The number by which messages call each rank."""
+    constants: Constants
 
 
 class _Status(NamedTuple):
@@ -56,6 +58,7 @@ class _Status(NamedTuple):
     attributes: float = 0
     communicates: float = 0
     epsilon: float = 0
+    closures: float = 0
 
 
 class Result(NamedTuple):
@@ -79,7 +82,9 @@ class Examination:
         self, site: Site, model: Model, work: Work, faulty: Collection[int], max_bytes: int
     ) -> None:
         self._site, self._model, self._work, self._max_bytes = site, model, work, max_bytes
-        self._survey = Survey(site.peers, site.layout, model, site.device, work.autocast, faulty)
+        self._survey = Survey(
+            site.peers, site.layout, model, site.device, work.autocast, faulty, site.constants
+        )
         self._tree = TensorTree(None)
 
     def run(
@@ -141,7 +146,11 @@ class Examination:
                 trial.run(work, buffers, self._tree.objects(), factor)
             table, checksums = trial.summary.table(), (trial.draws, trial.state.checksum)
             draws, attributes = (checksum % 2**24 for checksum in checksums)
-            status = _Status(0, 0, draws, attributes, lockstep.communicates, trial.summary.epsilon)
+            closures = closure_checksum(self._tree, self._max_bytes)
+            status = _Status(
+                0, 0, draws, attributes, lockstep.communicates, trial.summary.epsilon,
+                math.nan if closures is None else closures % 2**24,
+            )  # fmt: skip
         except Abandoned:
             pass
         except Impossible as error:
@@ -175,6 +184,7 @@ class Examination:
         tables, statuses = self._pass(message, seed, 1.0)
         undecided = []
         for group in self._survey.groups:
+            self._site.constants.add(group[0], [statuses[rank].attributes for rank in group])
             comparison = Comparison(tables[group])
             result.gradients.update(dict.fromkeys(group, comparison.median[: len(tables[0]) // 2]))
             if finding := _at_first_sight(comparison, tolerances.get(group[0])):
@@ -224,6 +234,11 @@ class Examination:
             usual, count = values.most_common(1)[0]
             return 2 * count > len(group) and getattr(statuses[rank], field) != usual
 
+        def may_explain(field: str) -> bool:
+            """Returns whether no rank gets the usual result with this rank's value."""
+            agreeing = (statuses[other] for other in group if other not in deviations)
+            return all(getattr(each, field) != getattr(statuses[rank], field) for each in agreeing)
+
         team = [other for other in site.layout.team(rank) if other != rank and other in deviations]
         earlier = min(team, key=lambda other: deviations[other].time, default=None)
         if earlier is not None and deviations[earlier].time <= deviation.time:
@@ -232,6 +247,12 @@ class Examination:
             finding = Finding("inconclusive", reason, parameter, is_quiet=is_later)
         elif deviation.is_rounding:
             reason = f"{said}, which the rounding of other kernels can explain"
+            finding = Finding("inconclusive", reason, parameter)
+        elif may_explain("closures"):
+            reason = f"{said}, but a function among its arguments holds data of its own"
+            finding = Finding("inconclusive", reason, parameter)
+        elif is_forward and may_explain("attributes") and group[0] not in site.constants:
+            reason = f"{said}, but the attributes of its modules vary, and may explain that"
             finding = Finding("inconclusive", reason, parameter)
         elif is_forward and is_unusual("draws"):
             finding = Finding("software", f"{said}, and it draws other random numbers", parameter)

@@ -24,6 +24,7 @@ from byzccl._inputs.input_limits import MIB
 from byzccl._inputs.user_input import error_line, user_path
 from byzccl._probe.evidence import Evidence
 from byzccl._probe.examination import EMPTY, Examination, Result, Site
+from byzccl._probe.local_state import Constants
 from byzccl._probe.peers import Impossible, Peers
 from byzccl._probe.survey import Layout
 from byzccl._probe.suspects import Suspects, without_replay
@@ -134,7 +135,9 @@ class Prober:
         self._steps = steps
         ranks = communicator.global_ranks
         names = jobs.ranks_in_job(ranks)
-        self.site = Site(Peers(communicator), layout, communicator.device, ranks, names)
+        self.site = Site(
+            Peers(communicator), layout, communicator.device, ranks, names, Constants()
+        )
         self._evidence = Evidence(communicator.size // layout.computing)
         self._suspects = Suspects()
         self._tolerances: dict[int, torch.Tensor] = {}

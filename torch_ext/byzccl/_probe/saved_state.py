@@ -10,7 +10,7 @@ from __future__ import annotations
 import dataclasses
 import operator
 import zlib
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ from byzccl import _C
 from byzccl._inputs.input_limits import MIB
 from byzccl._probe import random_state
 from byzccl._probe.peers import Impossible
-from byzccl._torch.autograd import keeping_versions
+from byzccl._torch.autograd import keeping_versions, removing_new_hooks
 from byzccl._torch.modules import BUFFERS, HOOKS, MEMBERS
 from byzccl._torch.tensors import local_part, without_torch_function
 
@@ -136,6 +136,8 @@ class SavedState:
                 self._found.append((name, value))
             if value.is_leaf and value.requires_grad:  # The model may call zero_grad() or freeze.
                 self._stack.callback(_restore_gradient, value, value.grad)
+                self._stack.enter_context(removing_new_hooks(value))
+                self._containers.append((vars(value), dict(vars(value))))
                 value.grad = None
         elif isinstance(value, (dict, list, tuple, set, deque)):
             is_dict = isinstance(value, dict)
@@ -166,7 +168,9 @@ class SavedState:
                         self._stack.callback(value.__setitem__, *item)
                     value = dict(value.items())
                 self._visit(name, value, package, _DEPTH)
-            elif key not in HOOKS and key not in _OWN_DEVICES:
+            elif key in HOOKS:  # A model may add hooks on first use, and note that in a flag.
+                self._containers += [(value, dict(value))] if isinstance(value, dict) else []
+            elif key not in _OWN_DEVICES:
                 self._visit(f"{name}.{key}", value, package, _DEPTH)
 
 
@@ -190,6 +194,8 @@ def _refill(containers: Sequence[tuple[Any, Any]]) -> None:
                 del container[key]
             for key, value in saved.items():
                 container[key] = value
+                if isinstance(container, OrderedDict):  # Hooks run in their order.
+                    container.move_to_end(key)
 
 
 def _restore_gradient(tensor: torch.Tensor, gradient: torch.Tensor | None) -> None:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from byzccl._probe.local_state import Constants
 from byzccl._probe.peers import Peers
 from byzccl._probe.saved_state import digests, values_of
 from byzccl._probe.trial import Model
@@ -42,6 +43,7 @@ class Survey:
         device: torch.device,
         autocast: torch.dtype | None,
         faulty: Collection[int],
+        constants: Constants,
     ) -> None:
         """This is a collective operation. The ranks in `faulty` are not compared."""
         self.findings: dict[int, Finding] = {}
@@ -66,7 +68,7 @@ class Survey:
         alike = [self._alike([rank for rank in ranks if rank not in faulty]) for ranks in columns]
         usable = {rank for ranks in alike for rank in ranks}
         for column, ranks in zip(columns, alike, strict=True):
-            self._compare_buffers(column)
+            self._compare_buffers(column, constants)
             self._group(ranks, usable)
 
     def _alike(self, ranks: list[int]) -> list[int]:
@@ -99,16 +101,22 @@ class Survey:
             f"the values of the parameter {name}; byzccl.check_replicas() compares and heals them"
         )
 
-    def _compare_buffers(self, ranks: Sequence[int]) -> None:
+    def _compare_buffers(self, ranks: Sequence[int], constants: Constants) -> None:
         buffers = {rank: self._facts[rank]["buffers"] for rank in ranks}
-        for name in sorted({name for each in buffers.values() for name in each}):
+        names, lone = sorted({name for each in buffers.values() for name in each}), {}
+        for name in names:
             values = {rank: tuple(each.get(name, (None, 0))) for rank, each in buffers.items()}
+            constants.add((ranks[0], name), values.values())
             (usual, count), *others = Counter(values.values()).most_common()
             if others:
                 self.buffers.add(name)
             # A buffer of another size is a cache that has grown.
             if count == len(ranks) - 1 > 1 and others[0][0][0] == usual[0]:
-                rank = next(rank for rank in ranks if values[rank] != usual)
+                lone[name] = next(rank for rank in ranks if values[rank] != usual)
+        # A zero point follows the data like the scale beside it, but ranks may agree by chance.
+        variable = {name.rpartition(".")[0] for name in names if (ranks[0], name) not in constants}
+        for name, rank in lone.items():
+            if name.rpartition(".")[0] not in variable:
                 reason = f"it differs from the other ranks in the values of the buffer {name}"
                 self.findings.setdefault(rank, Finding("software", reason))
 
