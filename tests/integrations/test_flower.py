@@ -447,13 +447,6 @@ def test_a_server_optimizer_steps_with_the_aggregate(name, options):
     assert dict(metrics) == {"loss": pytest.approx(1), "excluded-node-ids": [BAD]}
 
 
-def test_a_rule_under_central_differential_privacy_causes_a_warning(caplog):
-    for rule in ("mean", "krum(f=1)"):
-        wrapper = strategies.DifferentialPrivacyServerSideFixedClipping
-        rounds(wrapper(RobustStrategy(rule), 0.1, 1.0, len(NODES)), 2, start={"w": START["w"]})
-        assert caplog.text.count("the privacy guarantee does not hold") == (rule != "mean")
-
-
 @pytest.mark.parametrize("against", ["faults", "attackers"])
 @pytest.mark.parametrize("n", [3, 12])
 def test_against_uses_the_rule_of_the_core_for_the_sampled_clients(against, n, caplog):

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from byzccl._robust import Robust
+from byzccl._torch.requirements import require
 from byzccl._training import robust_state
 from byzccl.integrations._context_parallel import warn_of_split_sequences
 from byzccl.integrations._needs import needs
@@ -128,6 +129,7 @@ def robustify(
     byzccl, or by another number of ranks, loads with a warning. Under DeepSpeed, convert the latter
     with ds_to_universal, and put the result in place of its folder `pytorch_model`.
     """
+    require(accelerator, "_custom_objects _models", "accelerate")
     warn_of_split_sequences(accelerator)
     robust = _robustify(model, rule, against=against, **options)._resizable()
     if accelerator not in _checkpoints:
@@ -156,6 +158,7 @@ class RobustLocalSGD(local_sgd.LocalSGD):
         enabled: bool = True,
         **options: Any,
     ) -> None:
+        require(local_sgd.LocalSGD, "_sync_and_avg_model_params", "accelerate")
         super().__init__(accelerator, model, local_sgd_steps, enabled)
         if self.enabled:
             self._averager = RobustModelAverager(model, local_sgd_steps, **options)

@@ -20,6 +20,7 @@ from byzccl import fsdp
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
+from byzccl._torch.requirements import require
 from byzccl._torch.tensors import copy_all
 from byzccl._training import coverage, setting
 from byzccl._training.zero_padding import clear_padding
@@ -283,6 +284,7 @@ def robustify(
             f"byzccl knows where DeepSpeed {_VERSION}x sums gradients, but this is DeepSpeed "
             f"{deepspeed.__version__}"
         )
+    require(engine, "_take_model_step allreduce_bucket buffered_allreduce_fallback", "deepspeed")
     if "allreduce_bucket" in vars(engine):
         raise InvalidArgument("the gradients of this engine are reduced by a rule already")
     if mode := _unsupported_mode(engine):

@@ -6,7 +6,6 @@ from __future__ import annotations
 import copy
 import logging
 import time
-import traceback
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, NoReturn
@@ -16,6 +15,7 @@ import torch
 from byzccl import _C
 from byzccl._inputs import votes
 from byzccl._inputs.user_input import error_line
+from byzccl._torch.requirements import require
 from byzccl.errors import InvalidArgument
 from byzccl.integrations._needs import needs
 from byzccl.local import explain
@@ -68,6 +68,9 @@ class RobustStrategy(FedAvg):
     unchanged. Where the global model has no finite value, differences are taken from the clients'
     median, so an array that starts infinite is updated once most clients send a number.
 
+    Flower's wrappers for central differential privacy size their noise for a mean, so their
+    guarantee does not hold with another rule (docs/guide/flower.md).
+
     For a server optimizer, derive from both classes, in this order:
 
         class RobustFedAdam(RobustStrategy, FedAdam): ...
@@ -108,6 +111,7 @@ class RobustStrategy(FedAvg):
         if isinstance(self, QFedAvg):
             raise InvalidArgument("QFedAvg weights each client by its loss, so it takes no rule")
         explain(torch.empty(1, 0, device="cpu"), "mean", weights=[1], weight_cap=weight_cap)
+        require(FedAvg, "_check_and_log_replies", "flwr")
         super().__init__(**options)
         self._lowers_f = StepOptions(against=against)._lowers_f
         self._against = against if is_default(rule) else None
@@ -138,10 +142,8 @@ class RobustStrategy(FedAvg):
         """Remembers the global model, and samples as FedAvg does, but enough for the rule."""
         wanted = self.min_train_nodes
         is_first = self._global is None
-        if is_first and self.fraction_train:
-            self._warn_under_privacy()
-            if not self._lowers_f:
-                self._await_nodes(grid)
+        if is_first and self.fraction_train and not self._lowers_f:
+            self._await_nodes(grid)
         self._global = arrays
         # Flower would wait for ever for a node that has left. Such a node counts against f.
         available = max(len(list(grid.get_node_ids())), self.min_available_nodes)
@@ -225,17 +227,6 @@ class RobustStrategy(FedAvg):
             else:
                 _logger.info("%s %s", said, rule)
         self._rule = rule
-
-    def _warn_under_privacy(self) -> None:
-        """Flower's wrappers leave no mark on the strategy, so they are looked for as callers."""
-        callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
-        if self._rule != "mean" and any(hasattr(one, "noise_multiplier") for one in callers):
-            _logger.warning(
-                "Flower sizes the noise of differential privacy for the mean of all sampled "
-                "clients. One client can move the result of %s further, so the privacy guarantee "
-                "does not hold (docs/guide/flower.md)",
-                self._rule,
-            )
 
     def _await_nodes(self, grid: Grid) -> None:
         """Waits for the nodes that the rule needs, for as long as more keep connecting."""

@@ -7,185 +7,51 @@ may therefore differ, so a result depends only on what the groups send, never on
 
 from __future__ import annotations
 
-import functools
-import gc
-import logging
 import socket
 import threading
 import weakref
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from contextvars import ContextVar
-from dataclasses import dataclass
-from datetime import timedelta
-from typing import Any, Literal, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 import torch
 from torch.distributed import AllreduceOptions, HashStore, ReduceOp, Work
 
 from byzccl import _C, _robust
-from byzccl._inputs.arguments import text_of
-from byzccl._torch.autograd import is_in_backward
 from byzccl._training import coverage, setting
 from byzccl._training.voters import Voters
 from byzccl._watch.rank_watch import Selected, Watch
-from byzccl._watch.rule_traits import alters_only_outliers, measures_ranks
+from byzccl._watch.rule_traits import measures_ranks
 from byzccl._watch.suspicion import Limits, RankRecord
 from byzccl.errors import InvalidArgument, TransportError
 from byzccl.integrations._needs import needs
-from byzccl.integrations._quorum_sums import Content, GatheredSums, SketchedSums, Sums
+from byzccl.integrations._torchft.counts import Counts
+from byzccl.integrations._torchft.rules import OUTER_THRESHOLD, Rules, sums_for
+from byzccl.integrations._torchft.selections import Quorum, Selections, machine_of
+from byzccl.integrations._torchft.sums import Content, GatheredSums
+from byzccl.integrations._torchft.work import Outcome, Sum
 from byzccl.integrations._wrapping import around
 from byzccl.machine import Machine
 from byzccl.options import (
     DEFAULT_RULE,
     LEAST_MAJORITY,
-    CommunicatorOptions,
-    StepOptions,
-    is_default,
 )
 from byzccl.report import Report
-from byzccl.rule import RuleLike, core_rule
+from byzccl.rule import RuleLike
 
 with needs("torchft"):
-    import torchft.manager
-    from torchft import local_sgd
     from torchft.manager import REPLICA_ID_KEY, Manager
     from torchft.process_group import ProcessGroupWrapper, create_store_client
 
-_MAX_COUNTS = 64
-"""A sum of at most this many elements is taken for counts, unless it is a gradient."""
-
-_OUTER_THRESHOLD = 2
-"""The changes of many local steps lie at much more even distances than single gradients do."""
-
-_MANY_STEPS = 10
-"""With fewer local steps, healthy groups sometimes exceed _OUTER_THRESHOLD."""
+    from byzccl.integrations._torchft.manager import (
+        check_manager,
+        mark_outer_steps,
+        request,
+        route_sums,
+    )
 
 _IDLE_STEPS = 3
 """So many commits in a row without a rule cause a warning. A single one may only heal a group."""
-
-_request: ContextVar[Literal["sum", "average", "exact"]] = ContextVar("request", default="sum")
-"""What the Manager's current sum stands for. It does not divide an average."""
-
-
-class _Quorum(NamedTuple):
-    """The replica groups of one configuration of the process group."""
-
-    members: tuple[bytes, ...]
-    """The replica id and host of each group. A restarted group has a new id."""
-    voters: Voters
-
-
-def _machine(member: bytes) -> Machine:
-    """Names a member without the random suffix that torchft adds to its replica id."""
-    replica_id, _, host = member.decode(errors="replace").rpartition(" ")
-    return Machine(f"{replica_id.rpartition(':')[0] or replica_id} on {host}")
-
-
-class _Selections:
-    """The selections of the committed steps. It is a Robust's Reducer and its watch's Source."""
-
-    def __init__(self, check_measuring: Callable[[], None]) -> None:
-        self._check_measuring = check_measuring
-        self.members: tuple[bytes, ...] = ()
-        """The members of the quorum that the watch numbers."""
-        self.ignored: Sequence[int] = ()
-        self.schedule = _C.WatchSchedule()
-        self.uncommitted: list[Selected] = []
-        self._last: _C.Report | None = None
-        self._excluded: Counter[int] = Counter()
-        self._altered: Counter[int] = Counter()
-        self._unguarded = 0
-        self._kept: list[Selected] | None = None
-
-    def renumber(self, members: tuple[bytes, ...]) -> None:
-        """Restarts the counts for the members of a new quorum."""
-        self.members = members
-        self._excluded, self._altered, self._unguarded = Counter(), Counter(), 0
-
-    def commit(self) -> None:
-        for _, report, *_ in self.uncommitted:
-            self._last, voters = report, report.participating
-            if weights := report.weights:  # Coordinate-wise rules report none.
-                self._excluded.update(row for row in voters if weights[row] == 0)
-            if len(report.reach) == report.n:  # After bucketing, the flags belong to buckets.
-                self._altered.update(report.flagged)
-            self._unguarded += len(voters) < LEAST_MAJORITY <= report.n
-        if self._kept is not None:
-            self._kept += self.uncommitted
-        self.uncommitted = []
-
-    def report(self) -> _C.Report | None:
-        return self._last
-
-    def counts(self) -> _C.StepCounts:
-        """Only the counts that a Robust shows are kept."""
-        rows = range(len(self.members))
-        excluded = [self._excluded[row] for row in rows]
-        altered = [self._altered[row] for row in rows]
-        return _C.StepCounts(0, excluded, [], altered, self._unguarded, 0)
-
-    def use_rule(self, rule: _C.Rule) -> NoReturn:
-        raise InvalidArgument("torchft does not support a change of the rule: give it to robustify")
-
-    def use_vote(self, participates: bool, weight: float | None) -> None:
-        _C.check_training(is_torchft=True, sets_vote=not participates or weight is not None)
-
-    def watch(self, on: bool) -> None:
-        self._kept = [] if on else None
-
-    def steps(self, first: int, all: bool = False) -> Sequence[Selected]:
-        if not self._kept:
-            return ()
-        found, self._kept = self._kept, []
-        return found
-
-    def measure(self, every: int, rule: _C.Rule) -> None:
-        """Does not keep `rule`, because its f may not suit a later quorum."""
-        if every:
-            self._check_measuring()
-        self.schedule = _C.WatchSchedule(every)
-
-    def ignore(self, ranks: Sequence[int]) -> None:
-        self.ignored = tuple(ranks)
-
-
-@dataclass
-class _Outcome:
-    """The outcome that all sums in flight share."""
-
-    is_done: bool = False
-    error: Exception | None = None
-
-
-class _Sum(Work):
-    """A robust sum in flight. Its selection ends when the caller waits for it."""
-
-    def __init__(self, group: RobustProcessGroup, tensors: list[torch.Tensor]) -> None:
-        super().__init__()
-        self._group = group
-        self._tensors = tensors
-        self._outcome = group._outcome
-
-    def wait(self, timeout: timedelta | None = None) -> bool:
-        if not self._outcome.is_done:
-            self._group._finish()
-        if self._outcome.error is not None:
-            raise self._outcome.error
-        return True
-
-    def block_current_stream(self) -> None:
-        self.wait()
-
-    def get_future(self) -> torch.futures.Future[Any]:
-        future: torch.futures.Future[Any] = torch.futures.Future()
-        try:
-            self.wait()
-            future.set_result(self._tensors)
-        except Exception as error:
-            future.set_exception(error)
-        return future
 
 
 class RobustProcessGroup(ProcessGroupWrapper):
@@ -204,34 +70,25 @@ class RobustProcessGroup(ProcessGroupWrapper):
         against: str | None = None,
         algorithm: str | None = None,
         sketch_seed: int | None = None,
+        model: torch.nn.Module | None = None,
     ) -> None:
+        check_manager(manager)
         super().__init__(pg=manager._pg)
         self._manager = manager
-        self._step = StepOptions(against=against)
-        self._given_rule = None if against and is_default(rule) else core_rule(rule).text
-        """None if `against` chooses a rule for each quorum."""
-        self._widens = self._step._widens(rule)
-        chosen = {} if against is None else _C.setting_against(against, LEAST_MAJORITY)
-        # Gathering trusts no other group, so it stands in for every other algorithm.
-        if chosen.get("algorithm") == "sketched":
-            algorithm = "sketched" if algorithm is None else algorithm
-            sketch_seed = chosen["sketch_seed"] if sketch_seed is None else sketch_seed
-        self._local_steps = 0
-        """The steps between two outer steps; 0 before the first one."""
-        self._rule_for("gradients", manager._min_replica_size)  # The threat may need more groups.
+        self._counts = Counts(model)
+        self._rules = Rules(rule, against)
         self._announced = 0
         """The size of the quorum whose setting was logged last."""
-        self._quorum: _Quorum | None = None
-        self._selections: _Selections | None = None
+        self._quorum: Quorum | None = None
+        self._selections: Selections | None = None
         """Receives the reports, if robustify() made this group."""
-        self._sums = _sums_for(manager, self, algorithm, sketch_seed)
-        self._outcome = _Outcome()
+        self._sums = sums_for(manager, self._rules, algorithm, sketch_seed)
+        self._outcome = Outcome()
         self._lock = threading.RLock()  # torchft calls configure() on a thread of its own.
         self._outer_step: Content | None = None
         self._idle_steps = 0
-        self._has_warned = False
-        _mark_outer_steps()
-        _route_sums(manager, self)
+        mark_outer_steps(RobustProcessGroup)
+        route_sums(manager, self, self._is_count)
 
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, *rest: Any, **named: Any
@@ -244,14 +101,14 @@ class RobustProcessGroup(ProcessGroupWrapper):
         own = f"{manager._store.get(REPLICA_ID_KEY).decode()} {socket.gethostname()}"
         store.set(f"member/{rank}", own)
         members = tuple(store.get(f"member/{row}") for row in rows)
-        machines, is_first = tuple(map(_machine, members)), manager._group_rank == 0
+        machines, is_first = tuple(map(machine_of, members)), manager._group_rank == 0
         voters = Voters(rank, is_first, lambda: rows, machines, store, "replica")
         self._sums.connect(voters)
-        self._quorum = _Quorum(members, voters)
+        self._quorum = Quorum(members, voters)
         if world_size != self._announced:
             self._announced = world_size
-            rule, options = self._rule_for("gradients", world_size), self._sums.options
-            setting.announce(setting.Setting(rule, options, self._step), voters)
+            rule, options = self._rules.rule_for("gradients", world_size), self._sums.options
+            setting.announce(setting.Setting(rule, options, self._rules.step), voters)
 
     def abort(self, errored: bool = True) -> None:
         self._sums.abort("the process group was aborted")
@@ -263,12 +120,12 @@ class RobustProcessGroup(ProcessGroupWrapper):
 
     def allreduce(self, tensors: list[torch.Tensor], opts: AllreduceOptions | ReduceOp) -> Work:
         operation: object = opts if isinstance(opts, ReduceOp) else opts.reduceOp
-        is_exact = _request.get() == "exact" or not all(t.is_floating_point() for t in tensors)
+        is_exact = request.get() == "exact" or not all(t.is_floating_point() for t in tensors)
         if operation != ReduceOp.SUM or is_exact:
             work: Work = super().allreduce(tensors, opts)
             return work
         # The Manager divides by this number, regardless of how many groups voted.
-        factor = 1 if _request.get() == "average" else self._manager.num_participants()
+        factor = 1 if request.get() == "average" else self._manager.num_participants()
         votes = self._manager.is_participating()
         are_parameters = all(isinstance(tensor, torch.nn.Parameter) for tensor in tensors)
         content = self._outer_step or ("parameters" if are_parameters else "gradients")
@@ -283,25 +140,12 @@ class RobustProcessGroup(ProcessGroupWrapper):
             except InvalidArgument as error:  # It has ended the other sums in flight too.
                 self._end(error)
                 raise
-            return _Sum(self, list(tensors))
+            return Sum(list(tensors), self._outcome, self._finish)
 
     def errored(self) -> Exception | None:
         """The Manager calls this before a commit, so it finishes the sums that nobody awaited."""
         error: Exception | None = self._finish() or self.parent.errored()
         return error
-
-    def _rule_for(self, content: Content, n: int) -> str:
-        if self._given_rule is not None:
-            return self._given_rule
-        assert self._step.against is not None
-        rule = _C.rule_against(self._step.against, max(1, n))
-        if content != "gradients" and self._has_low_threshold() and alters_only_outliers(rule):
-            return core_rule(f"{rule.removesuffix(')')},threshold={_OUTER_THRESHOLD})").text
-        return rule
-
-    def _has_low_threshold(self) -> bool:
-        is_chosen = self._given_rule is None and self._step.against == "faults"
-        return is_chosen and self._local_steps >= _MANY_STEPS
 
     def _finish_for_manager(self) -> None:
         if (error := self._finish()) is not None:
@@ -310,7 +154,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
     @contextmanager
     def _as_one(self, content: Content, local_steps: int) -> Iterator[None]:
         """Makes the sums that start in this context one outer step."""
-        self._outer_step, self._local_steps = content, local_steps
+        self._outer_step, self._rules.local_steps = content, local_steps
         try:
             yield
         finally:
@@ -322,32 +166,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
                 self._end(error)
 
     def _is_count(self, tensor: torch.Tensor, is_sum: bool) -> bool:
-        """Returns whether a sum or an average must be exact.
-
-        All groups must agree, so the answer never depends on values. torchft's own wrappers reduce
-        in a backward pass or an outer step.
-        """
-        if self._outer_step or is_in_backward() or isinstance(tensor, torch.nn.Parameter):
-            return False
-        if tensor.numel() <= (_MAX_COUNTS if is_sum else 1):
-            gradients = (p.grad for p in self._small_parameters if type(p.grad) is torch.Tensor)
-            return all(gradient.data_ptr() != tensor.data_ptr() for gradient in gradients)
-        if is_sum and not self._has_warned:
-            self._has_warned = True
-            logging.getLogger("byzccl").warning(
-                "byzccl takes a floating-point sum of more than %d elements for a gradient, and "
-                "applies the rule. If this one of shape %s holds counts, use an integer dtype. If "
-                "it is a gradient, ReduceOp.AVG turns this warning off",
-                _MAX_COUNTS,
-                list(tensor.shape),
-            )
-        return False
-
-    @functools.cached_property
-    def _small_parameters(self) -> list[torch.Tensor]:
-        """A Manager does not know its model, nor a gradient its parameter. This searches once."""
-        found = (each for each in gc.get_objects() if issubclass(type(each), torch.nn.Parameter))
-        return [parameter for parameter in found if parameter.data.numel() <= _MAX_COUNTS]
+        return self._outer_step is None and self._counts.is_count(tensor, is_sum)
 
     def _ignored(self) -> Sequence[int]:
         quorum, selections = self._quorum, self._selections
@@ -371,7 +190,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
             return None
 
     def _end(self, error: Exception | None) -> None:
-        outcome, self._outcome = self._outcome, _Outcome()
+        outcome, self._outcome = self._outcome, Outcome()
         outcome.error, outcome.is_done = error, True
 
     def _leave(self, reason: str) -> None:
@@ -380,84 +199,6 @@ class RobustProcessGroup(ProcessGroupWrapper):
             self._sums.close()
             self._quorum = None
             self._end(TransportError(reason))
-
-
-def _sums_for(
-    manager: Manager, group: RobustProcessGroup, algorithm: str | None, sketch_seed: int | None
-) -> Sums:
-    if algorithm is None:
-        # Each rank gets all vectors in a ring too. These options reject a sketch_seed.
-        options = CommunicatorOptions("ring", sketch_seed=sketch_seed)
-        return GatheredSums(manager._pg, group._rule_for, options)
-    if text_of(algorithm, "algorithm") != "sketched":
-        raise InvalidArgument(
-            f'algorithm must be "sketched" or None under torchft, got {algorithm!r}'
-        )
-    options = CommunicatorOptions(algorithm, manager._timeout, sketch_seed=sketch_seed)
-    # The Manager would catch a later error and skip every step.
-    n = manager._min_replica_size
-    rule = group._rule_for("gradients", n)
-    try:
-        core_rule(rule).plan(n)
-    except InvalidArgument as error:
-        raise InvalidArgument(f"min_replica_size={n} does not suit the rule: {error}") from None
-    try:
-        core_rule(rule).check_ranks(n, options._core())
-    except InvalidArgument as error:
-        raise InvalidArgument(
-            f"the algorithm sketched cannot run {rule}: leave out `algorithm` and `against`, or "
-            "use a rule whose result is one weighted sum, such as clipped_mean(f=1)"
-        ) from error
-    device = torch.device("cuda" if "nccl" in manager._pg.getBackendName() else "cpu")
-    return SketchedSums(group._rule_for, options, device, group._step._lowers_f, group._widens)
-
-
-@functools.cache
-def _mark_outer_steps() -> None:
-    """Wraps the methods in which LocalSGD and DiLoCo start their sums, which have no hook."""
-
-    def mark(owner: type, name: str, content: Content) -> None:
-        @around(owner, name)
-        def marked(method: Any, self: Any) -> Any:
-            if not isinstance(group := self._manager._pg, RobustProcessGroup):
-                return method(self)
-            with group._as_one(content, self._sync_every):
-                return method(self)
-
-    mark(local_sgd.LocalSGD, "_average", "parameters")
-    mark(local_sgd._StreamingDiLoCoFragment, "_average_grads", "changes")
-
-
-def _route_sums(manager: Manager, group: RobustProcessGroup) -> None:
-    """Tells `group` what each sum of the Manager stands for.
-
-    The group computes an average itself, because the Manager divides only if its caller waits.
-    """
-
-    @around(manager, "allreduce")
-    def routed(
-        allreduce: Any,
-        tensor: torch.Tensor,
-        should_quantize: bool = False,
-        reduce_op: object = ReduceOp.AVG,
-    ) -> Any:
-        # Without Triton, torchft ignores should_quantize. It would catch an error of the group.
-        if should_quantize and torchft.manager.IS_TRITON_AVAILABLE:
-            raise InvalidArgument(
-                "byzccl does not support should_quantize=True: torchft adds quantized gradients "
-                "itself, so they would bypass the rule"
-            )
-        is_sum, is_average = reduce_op == ReduceOp.SUM, reduce_op == ReduceOp.AVG
-        if not ((is_sum or is_average) and tensor.is_floating_point() and manager._pg is group):
-            return allreduce(tensor, should_quantize, reduce_op)
-        if group._is_count(tensor, is_sum):
-            token = _request.set("exact")
-        else:
-            token, reduce_op = _request.set("sum" if is_sum else "average"), ReduceOp.SUM
-        try:
-            return allreduce(tensor, should_quantize, reduce_op)
-        finally:
-            _request.reset(token)
 
 
 class Robust(_robust.Robust):
@@ -470,11 +211,11 @@ class Robust(_robust.Robust):
 
     def __init__(self, manager: Manager, group: RobustProcessGroup) -> None:
         self._group = group
-        self._selections = group._selections = _Selections(self._check_measuring)
-        least = 1 if group._given_rule else LEAST_MAJORITY
+        self._selections = group._selections = Selections(self._check_measuring)
+        least = 1 if group._rules.given_rule else LEAST_MAJORITY
         rows = range(max(least, manager._min_replica_size))
-        rule = group._rule_for("gradients", len(rows))
-        super().__init__(self._selections, [], rule, group._step, len(rows))
+        rule = group._rules.rule_for("gradients", len(rows))
+        super().__init__(self._selections, [], rule, group._rules.step, len(rows))
         unknown = tuple(Machine.parse("") for _ in rows)
         before_quorum = Voters(0, False, lambda: rows, unknown, HashStore(), "replica")
         self.watch = Watch(self, self._selections, before_quorum, on_exceed="warn")
@@ -485,7 +226,9 @@ class Robust(_robust.Robust):
     @property  # type: ignore[misc]
     def rule(self) -> str:
         """The rule's canonical text. Under `against`, it is that for the current quorum."""
-        return self._group._rule_for(self._group._sums.content, len(self.watch.voters.machines))
+        return self._group._rules.rule_for(
+            self._group._sums.content, len(self.watch.voters.machines)
+        )
 
     # tests/released/check.py reads this source without base classes, so it needs the next three.
     @property
@@ -527,8 +270,8 @@ class Robust(_robust.Robust):
         def watched_commit(should_commit: Any, *arguments: Any, **keywords: Any) -> bool:
             quorum = self._group._quorum
             if quorum is not None and quorum.members != self._selections.members:
-                if self._group._has_low_threshold() and self.watch is self._default_watch():
-                    self.watch.limits = Limits(_OUTER_THRESHOLD)
+                if self._group._rules.has_low_threshold() and self.watch is self._default_watch():
+                    self.watch.limits = Limits(OUTER_THRESHOLD)
                 self._restart_watch(quorum.voters, reopens=not self.watch._closed)
                 self._selections.renumber(quorum.members)
             commits: bool = should_commit(*arguments, **keywords)
@@ -582,11 +325,12 @@ def robustify(
     against: str | None = None,
     algorithm: str | None = None,
     sketch_seed: int | None = None,
+    model: torch.nn.Module | None = None,
 ) -> Robust:
     """Makes `manager` reduce gradients with `rule`. Call it before the manager's first step.
 
         manager = Manager(pg=ProcessGroupGloo(), min_replica_size=4, use_async_quorum=False, ...)
-        robust = robustify(manager, against="faults")
+        robust = robustify(manager, against="faults", model=net)
         model = DistributedDataParallel(manager, net, bucket_cap_mb=4096)
 
     The rule selects once over all sums that were started before one of them is awaited. Under
@@ -595,6 +339,8 @@ def robustify(
 
     Counts are exact: a single number, and a ReduceOp.SUM of at most 64 elements, unless it is a
     parameter's gradient or is reduced in a backward pass. Give larger counts an integer dtype.
+    `model` is the module with those parameters. Without it, the first such sum searches all of
+    Python's objects for parameters, and those that are created later are missed.
 
     Reports and the watch cover the committed steps, and restart when the quorum's members change.
     If a group has several ranks, each selects and watches separately, and the first logs.
@@ -620,12 +366,13 @@ def robustify(
     `manager.allreduce` raises InvalidArgument for a quantized reduction, and `manager.start_quorum`
     raises SuspectError if byzccl.watch() asks for that.
     """
+    check_manager(manager)
     if manager._use_async_quorum and manager._init_sync and against != "faults":
         raise InvalidArgument(
             "the first step of this Manager has one participant, too few for a rule: give it "
             "use_async_quorum=False, or init_sync=False if all replica groups start alike"
         )
     manager._pg = group = RobustProcessGroup(
-        manager, rule, against=against, algorithm=algorithm, sketch_seed=sketch_seed
+        manager, rule, against=against, algorithm=algorithm, sketch_seed=sketch_seed, model=model
     )
     return Robust(manager, group)

@@ -16,6 +16,7 @@ from torch.distributed.tensor import DTensor
 from byzccl import ddp, fsdp
 from byzccl._torch.autograd import accumulation_hooks
 from byzccl._torch.fsdp_groups import groups_of
+from byzccl._torch.requirements import require
 from byzccl._training import coverage
 from byzccl._training.voters import MeshCommunicator
 from byzccl._watch import watching
@@ -125,6 +126,12 @@ class RobustCallback(TrainerCallback):
         **options: Any,
     ) -> None:
         """`watch` holds keywords for byzccl.watch. All others are those of byzccl.robustify."""
+        require(
+            trainer,
+            """_load_optimizer_and_scheduler _save_rng_state get_batch_samples
+            is_distributed_loading_by_transformers""",
+            "transformers",
+        )
         self._trainer = trainer
         self._rule = rule
         self._options = {**options, "against": against}
