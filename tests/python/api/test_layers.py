@@ -77,7 +77,7 @@ def test_only_the_rendezvous_connects_byzccl():
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(makers)
     }
     # These create the program's own process group, and the self-test's baseline.
-    assert found == {"byzccl.backend", "byzccl._elastic.rendezvous", "byzccl._doctor.timing"}
+    assert found == {"byzccl._torch.c10d", "byzccl._elastic.rendezvous", "byzccl._doctor.timing"}
 
 
 @pytest.mark.parametrize("package", ["ddp", "fsdp", "integrations"])
