@@ -18,7 +18,6 @@ from typing import Any, NamedTuple, Protocol
 import torch
 
 from byzccl import _C
-from byzccl._compiler import is_in_compiled_call, outside_compiler
 from byzccl._distributed import jobs
 from byzccl._health.verdict import Finding, Verdict
 from byzccl._inputs.arguments import count_of, type_name
@@ -26,12 +25,19 @@ from byzccl._inputs.input_limits import MIB
 from byzccl._inputs.user_input import error_line, user_path
 from byzccl._probe.evidence import Evidence
 from byzccl._probe.examination import EMPTY, Examination, Result, Site
+from byzccl._probe.local_state import Constants
 from byzccl._probe.peers import Impossible, Peers
 from byzccl._probe.survey import Layout
 from byzccl._probe.suspects import Suspects, without_replay
-from byzccl._probe.trial import Model, Pass, Work, autocast_of, is_running
+from byzccl._probe.tensor_tree import TensorTree
+from byzccl._probe.trial import Model, Pass, Work, autocast_of
+from byzccl._torch import ddp as torch_ddp
+from byzccl._torch import fsdp, isolation
+from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.compiler import is_in_compiled_call, outside_compiler
+from byzccl._torch.isolation import is_isolated
+from byzccl._torch.tensors import is_transformed
 from byzccl._training import capture
-from byzccl._training.backward_pass import is_in_backward
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
@@ -88,6 +94,21 @@ class Steps(Protocol):
         """They include those of a loaded checkpoint."""
 
 
+class _HostCopy:
+    """The inputs of a pass as bytes on the host, which keep none of its tensors alive."""
+
+    def __init__(self, inputs: Pass) -> None:
+        self.why_missing = ""
+        try:
+            tree = TensorTree(tuple(inputs))
+            self._message, self._reader = tree.to_bytes(MAX_BYTES), tree.hollow()
+        except Exception as error:  # Most jobs never need the copy.
+            self.why_missing = error_line(error)
+
+    def passes(self, device: torch.device) -> list[Pass]:
+        return [] if self.why_missing else [Pass(*self._reader.read(self._message, device))]
+
+
 class _Call(NamedTuple):
     """A forward pass of the training. It must not keep the model alive."""
 
@@ -95,7 +116,7 @@ class _Call(NamedTuple):
     module: weakref.ref[torch.nn.Module]
     forward: object
     """What a framework has put in the place of the module's forward() for this call, or None."""
-    inputs: Pass
+    inputs: Pass | _HostCopy
     autocast: torch.dtype | None
 
 
@@ -114,12 +135,16 @@ class Prober:
         self._steps = steps
         ranks = communicator.global_ranks
         names = jobs.ranks_in_job(ranks)
-        self.site = Site(Peers(communicator), layout, communicator.device, ranks, names)
+        self.site = Site(
+            Peers(communicator), layout, communicator.device, ranks, names, Constants()
+        )
         self._evidence = Evidence(communicator.size // layout.computing)
         self._suspects = Suspects()
         self._tolerances: dict[int, torch.Tensor] = {}
         self._call: _Call | None = None
         self._has_compiled_caller = False
+        self._is_wanted = False
+        """Until the program asks for probes, only a copy of its first batch is kept."""
         self._probes = self._batches = self._misses = 0
         self._period = 0
         """The last period of `every` steps that has had its probe, or needs none."""
@@ -135,29 +160,38 @@ class Prober:
             if communicator.rank == 0 and not settings.ignores:  # against="faults" has warned.
                 _logger.warning("probe_every has no effect with fewer than three replicas")
         if self.settings.every:  # A job that cannot connect must fail now, and not hours later.
+            self.prepare()
             self.site.peers.connect()
+
+    def prepare(self) -> None:
+        """Called once the program asks for probes. Raises InvalidArgument for an unsuited torch."""
+        isolation.check()
+        fsdp.check(self.model().root)
+        self._is_wanted = True
 
     def before_forward(
         self, watch: Watch, module: torch.nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> None:
         """Keeps the inputs of a step's first forward pass, and runs a probe if one is due."""
-        if not torch.is_grad_enabled() or is_in_backward() or is_running() or self._why_stopped:
+        if not torch.is_grad_enabled() or is_in_backward() or is_isolated() or self._why_stopped:
             return
         device, every, step = self.site.device, self.settings.every, self._steps.begun
         if capture.is_capturing(device):
             if every:
                 raise capture.needs_host("probe_every")
             return
-        is_first = self._call is None or self._call.step != step
+        is_first = self._call is None or (self._is_wanted and self._call.step != step)
         may_probe = every and self._tried != step
         if not (is_first or may_probe):
+            self._forwarded = step
             return
+        inputs = Pass(_detached(args), _detached(kwargs))
         call = _Call(
             step, weakref.ref(module), vars(module).get("forward"),
-            Pass(_detached(args), _detached(kwargs)), autocast_of(device),
+            inputs if self._is_wanted else _HostCopy(inputs), autocast_of(device),
         )  # fmt: skip
         if is_first:
-            self._call, self._has_compiled_caller = call, is_in_compiled_call()
+            self._call, self._has_compiled_caller = call, self._is_wanted and is_in_compiled_call()
         if may_probe:
             self._probe_if_due(watch, call, step)
         self._forwarded = step
@@ -177,7 +211,7 @@ class Prober:
         if not any(parameter.requires_grad for parameter in model.parameters.values()):
             return  # A discriminator is frozen while the generator trains.
         self._tried = step
-        if model.ddp is not None and model.ddp._join_config.enable:
+        if model.ddp is not None and torch_ddp.may_join(model.ddp):
             self._unschedule("the model is in a Join context, in which ranks run out of batches")
         elif self._meet(f"{step} {[record.rank for record in suspects]}"):
             self._period = period
@@ -215,6 +249,7 @@ class Prober:
         _C.check_training(probes=True, survives=self._communicator.survives)
         if self._why_stopped:
             raise InvalidArgument(f"no more probes run, because {self._why_stopped}")
+        self.prepare()
         if loss is not None:
             work = Work(loss, [Pass((batch,), {})], autocast_of(self.site.device))
         elif self._call is not None:
@@ -227,7 +262,10 @@ class Prober:
         return self._run(watch, work, [])
 
     def _work_of(self, call: _Call) -> Work:
-        return Work(partial(_forward, call, self.model()), [call.inputs], call.autocast)
+        function, inputs = partial(_forward, call, self.model()), call.inputs
+        if isinstance(inputs, Pass):
+            return Work(function, [inputs], call.autocast)
+        return Work(function, inputs.passes(self.site.device), call.autocast, inputs.why_missing)
 
     def _run(self, watch: Watch, work: Work, suspects: Sequence[RankRecord]) -> tuple[Verdict, ...]:
         step, subjects = self.next_step(watch), dict[int, RankRecord]()
@@ -409,16 +447,15 @@ def _forward(call: _Call, model: Model, /, *args: Any, **kwargs: Any) -> object:
     assert module is not None
     if call.forward is not None:  # The saved state undoes this.
         vars(module)["forward"] = call.forward
-    if model.ddp is not None:  # In a probe it only moves the inputs to the device.
-        args, kwargs = model.ddp._pre_forward(*args, **kwargs)
+    if model.ddp is not None:
+        args, kwargs = torch_ddp.move_inputs(model.ddp, *args, **kwargs)
     return module(*args, **kwargs)
 
 
 def _detached(value: Any) -> Any:
     """Copies built-in containers, which the model may change, and keeps no graph alive."""
     if isinstance(value, torch.Tensor):
-        is_wrapped = torch._C._functorch.is_functorch_wrapped_tensor(value)
-        if value.is_leaf or is_wrapped:
+        if value.is_leaf or is_transformed(value):
             return value
         leaf = value.detach().requires_grad_()
         return leaf[...] if leaf.layout == torch.strided and not leaf.is_nested else leaf

@@ -20,12 +20,12 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import torch
 
 from byzccl import _C
-from byzccl._compiler import outside_compiler
 from byzccl._health.interrupts import is_interrupt
 from byzccl._health.record import Health
 from byzccl._inputs.user_input import user_path
+from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.compiler import outside_compiler
 from byzccl._training import capture
-from byzccl._training.backward_pass import is_in_backward
 from byzccl._training.voters import Voters
 from byzccl._watch.alterations import Alterations
 from byzccl._watch.equal_gradients import EqualGradients

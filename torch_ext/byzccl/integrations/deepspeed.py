@@ -20,6 +20,8 @@ from byzccl import fsdp
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
+from byzccl._torch.requirements import require
+from byzccl._torch.tensors import copy_all
 from byzccl._training import coverage, setting
 from byzccl._training.zero_padding import clear_padding
 from byzccl.errors import Error, InvalidArgument
@@ -152,7 +154,7 @@ def _copy_results_back(optimizer: Any) -> None:
     @around(optimizer, "allreduce_bucket")
     def in_place(reduce: Any, bucket: list[torch.Tensor], *arguments: Any, **keywords: Any) -> Any:
         result = reduce(bucket, *arguments, **keywords)
-        torch._foreach_copy_(bucket, optimizer.unflatten(result, bucket))
+        copy_all(bucket, optimizer.unflatten(result, bucket))
         return result
 
 
@@ -282,6 +284,7 @@ def robustify(
             f"byzccl knows where DeepSpeed {_VERSION}x sums gradients, but this is DeepSpeed "
             f"{deepspeed.__version__}"
         )
+    require(engine, "_take_model_step allreduce_bucket buffered_allreduce_fallback", "deepspeed")
     if "allreduce_bucket" in vars(engine):
         raise InvalidArgument("the gradients of this engine are reduced by a rule already")
     if mode := _unsupported_mode(engine):
