@@ -5,6 +5,7 @@
 
 #include <byzccl/threat.hpp>
 #include <byzccl_reducer.hpp>
+#include <concepts>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -12,6 +13,12 @@
 #include <utility>
 
 namespace byzccl::torch {
+
+/// Describes the ranks of `group`, which train these parameters. The size of a node is torchrun's
+/// LOCAL_WORLD_SIZE, or else 1.
+/// @throws InvalidArgument if no parameter requires a gradient
+Cluster cluster_of(const NamedTensors& parameters,
+                   const c10::intrusive_ptr<c10d::ProcessGroup>& group);
 
 struct DataParallelOptions {
   Rule rule = Rule::parse("guarded_mean(f=1)");
@@ -45,9 +52,17 @@ struct DataParallelOptions {
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
   ///
-  ///     DataParallelOptions::against(Threat::kFaults, {.ranks = group->getSize()})
+  ///     DataParallelOptions::against(Threat::kFaults, *model, group)
   ///
-  /// @throws InvalidArgument as setting_against()
+  /// Against faults, a module on a GPU gets `communicator.planned`, which you must turn off for
+  /// `survive` or `integrity`.
+  /// @throws InvalidArgument as cluster_of() and setting_against()
+  template <class Module>
+  static DataParallelOptions against(Threat threat, const Module& module,
+                                     const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+    return against(threat, cluster_of(named_tensors(module.named_parameters()), group));
+  }
+  /// The same for a cluster that you describe, for example with `ranks_per_voter`.
   static DataParallelOptions against(Threat threat, const Cluster& cluster) {
     Setting setting = setting_against(threat, cluster);
     return {.rule = setting.rule,
@@ -61,8 +76,7 @@ struct DataParallelOptions {
 
 /// One rank's replica of a module whose gradients are reduced by a robust rule.
 ///
-///     const auto options = DataParallelOptions::against(Threat::kFaults, {.ranks = n});
-///     RobustDataParallel replica(*model, group, options);
+///     RobustDataParallel replica(*model, group, Threat::kFaults);
 ///     replica.backward(loss);  // instead of loss.backward()
 ///     optimizer.step();
 ///
@@ -78,6 +92,12 @@ class RobustDataParallel {
                      DataParallelOptions options = {})
       : RobustDataParallel(named_tensors(module.named_parameters()), module.buffers(), group,
                            std::move(options)) {}
+  /// Uses DataParallelOptions::against(). The threat's type is deduced so that an argument of `{}`
+  /// means the default options.
+  template <class Module>
+  RobustDataParallel(const Module& module, const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+                     std::same_as<Threat> auto threat)
+      : RobustDataParallel(module, group, DataParallelOptions::against(threat, module, group)) {}
   RobustDataParallel(const NamedTensors& parameters, std::vector<at::Tensor> buffers,
                      const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                      DataParallelOptions options = {});

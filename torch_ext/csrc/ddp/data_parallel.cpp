@@ -1,7 +1,10 @@
 // SPDX-License-Identifier: MIT
 #include <algorithm>
 #include <byzccl/error.hpp>
+#include <charconv>
 #include <cstddef>
+#include <cstdlib>
+#include <cstring>
 #include <optional>
 #include <string>
 #include <unordered_map>
@@ -118,6 +121,16 @@ std::shared_ptr<HistoryFilter> history_for(const DataParallelOptions& options) {
 }
 
 }  // namespace
+
+Cluster cluster_of(const NamedTensors& parameters,
+                   const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+  Cluster cluster{.ranks = group->getSize(),
+                  .has_gpus = trained(parameters).front().second.is_cuda()};
+  if (const char* const size = std::getenv("LOCAL_WORLD_SIZE")) {
+    std::from_chars(size, size + std::strlen(size), cluster.ranks_per_node);
+  }
+  return cluster;
+}
 
 RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
                                        std::vector<at::Tensor> buffers,
