@@ -31,7 +31,7 @@ def test_messages_reach_all_ranks_over_the_pairs_of_the_communicator(rank, monke
             assert torch.equal(message, torch.arange(200_000) + source)
         keys = communicator.store.num_keys()
         dist.barrier()
-        assert group.meet("step")
+        assert group.meet("step", [])
         dist.barrier()
         assert communicator.store.num_keys() == keys
         dist.barrier()

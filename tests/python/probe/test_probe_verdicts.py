@@ -86,8 +86,8 @@ def test_a_confirmed_device_is_logged_ignored_and_excluded(enforce, tmp_path):
     assert re.fullmatch(
         rf'step 3: the verdict on rank 2 \({socket.gethostname()}\) is "device": its result on the '
         r"same batch differs from the other ranks', first in 2\.(weight|bias) \(by 1e-04\)"
-        + "; its gradient no longer counts"
-        * enforce,
+        + "; its gradient no longer counts" * enforce
+        + r"\. Restart without it, .*: no passed check is on record",
         first,
     )
     assert second.startswith("step 6: the verdict on rank 1 ")

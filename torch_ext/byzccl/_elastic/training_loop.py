@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from byzccl._health.saved import Saved
 from byzccl._torch.ddp import remove_autograd_hooks
 from byzccl._torch.gloo import is_connection_error
 from byzccl.ddp import Robust
@@ -116,6 +117,7 @@ class Loop:
     wrap: Callable[[], tuple[DistributedDataParallel, Robust]]
     after_step: Callable[[int], None] = lambda _: None
     """Gets the number of completed steps. It may communicate."""
+    _health: Saved | None = None
 
     def run(self, join: Callable[[int, Sequence[int]], int], step: int, steps: int) -> None:
         """`join(step, expected)` forms a group, and returns its step."""
@@ -158,7 +160,7 @@ class Loop:
             ddp, robust = self.wrap()
             if self.on_join is not None:
                 self.on_join(robust, self.progress.step)
-            robust._continue_at(self.progress.step)  # on_join may have loaded its counts
+            robust._continue_at(self.progress.step, self._health)  # on_join may have loaded counts
             while self.progress.step < steps:
                 self._take_step(ddp, self.progress.step)
                 self.after_step(self.progress.step)
@@ -180,6 +182,8 @@ class Loop:
             )
             raise _GroupFailed(error, named, blame) from error
         finally:
+            if robust is not None:
+                self._health = robust.watch._health.saved()
             if ddp is not None:  # the program may still refer to it
                 remove_autograd_hooks(ddp)
 

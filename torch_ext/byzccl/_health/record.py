@@ -124,6 +124,9 @@ class Health:
 
     def release(self, rank: int) -> None:
         job_rank = self.ranks.job_ranks[rank]
+        # Nothing names a rank outside of this record. The next check restores its verdict.
+        for other in self._verdicts.keys() - set(self.ranks.job_ranks):
+            del self._verdicts[other]
         self.releases[job_rank] += 1
         self._verdicts.pop(job_rank, None)
         self._clean_before.pop(job_rank, None)
@@ -136,11 +139,13 @@ class Health:
         findings: Mapping[int, Finding],
         subjects: Collection[int] = (),
         among: Ranks | None = None,
+        has_passed: bool = False,
     ) -> list[Verdict]:
         """Records a check. Returns the verdicts on `subjects`, and those on others that are news.
 
         It runs no code of the user, which act() does. `among` are the ranks that `findings`
-        numbers, if they are more than those of this record.
+        numbers, if they are more than those of this record. With `has_passed`, the findings only
+        explain suspects.
         """
         among, news = among or self.ranks, defaultdict[Finding, list[int]](list)
         for rank in [*subjects, *(rank for rank in sorted(findings) if rank not in subjects)]:
@@ -155,7 +160,9 @@ class Health:
             if rank in subjects or (is_notable and is_new):
                 news[finding].append(rank)
         verdicts = [each for item in news.items() for each in self._announce(step, *item, among)]
-        if any(finding.outcome != "healthy" for finding in findings.values()):
+        if has_passed:
+            self.passed(step)
+        elif any(finding.outcome != "healthy" for finding in findings.values()):
             self._note_check(step, passed=False)
         return verdicts
 
@@ -292,12 +299,12 @@ class Health:
         }
         return {f"byzccl/{name}": float(value) for name, value in values.items()}
 
-    def _saved(self) -> Saved:
+    def saved(self) -> Saved:
         faulty = {Machine(each.host, each.gpu): each.step for each in self.faulty()}
         return Saved(self.last_clean_step, self._earlier | faulty)
 
     def state_dict(self) -> dict[str, Any]:
-        return self._saved().write()
+        return self.saved().write()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Takes a state of any number of ranks. Verdicts stay. Raises InvalidArgument."""
@@ -311,16 +318,16 @@ class Health:
                 ", ".join(late),
                 advice(clean),
             )
-        self._resume(saved)
+        self.resume(saved)
 
     def regroup(self, ranks: Ranks) -> None:
         """Continues among other processes, as a restarted job would."""
-        saved, self.ranks = self._saved(), ranks
+        saved, self.ranks = self.saved(), ranks
         self._verdicts, self._clean_before = {}, {}
-        self._resume(saved)
+        self.resume(saved)
         self.configure(self.settings)
 
-    def _resume(self, saved: Saved) -> None:
+    def resume(self, saved: Saved) -> None:
         self.last_clean_step, self._checked = saved.last_clean_step, None
         self._earlier |= saved.faulty
         self.resumptions += 1

@@ -6,11 +6,13 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
 
+from byzccl._health.interrupts import is_interrupt
 from byzccl._health.verdict import Finding
 from byzccl._inputs.user_input import error_line
 from byzccl._probe.comparison import Comparison, Deviation
@@ -79,8 +81,16 @@ class Examination:
     """The passes of one probe. All ranks decide from the same gathered numbers."""
 
     def __init__(
-        self, site: Site, model: Model, work: Work, faulty: Collection[int], max_bytes: int
+        self,
+        site: Site,
+        model: Model,
+        work: Work,
+        faulty: Collection[int],
+        max_bytes: int,
+        interrupts: list[Exception],
     ) -> None:
+        """The exceptions of signal handlers are added to `interrupts`."""
+        self._interrupts = interrupts
         self._site, self._model, self._work, self._max_bytes = site, model, work, max_bytes
         self._survey = Survey(
             site.peers, site.layout, model, site.device, work.autocast, faulty, site.constants
@@ -120,6 +130,7 @@ class Examination:
             if peers.rank in team and not why_unsent:
                 own = self._tree.to_bytes(self._max_bytes)
         except Exception as error:  # The other ranks are waiting.
+            self._interrupts += filter(is_interrupt, [error])
             why_unsent = error_line(error)
         sizes = peers.gather_sizes(len(own), self._max_bytes)
         if mute := [rank for rank in team if sizes[rank] == 0]:
@@ -139,7 +150,7 @@ class Examination:
         lockstep = Lockstep(site.peers, site.global_ranks)
         table = Summary(len(self._model.parameters), site.device).table()
         try:
-            with lockstep.guarding():
+            with lockstep.guarding(), self._noting_interrupts():
                 passes, buffers = self._tree.read(message, site.device)
                 trial = Trial(self._model, site.device, seed)
                 work = self._work._replace(passes=[Pass(*one) for one in passes])
@@ -156,6 +167,7 @@ class Examination:
         except Impossible as error:
             said, status = str(error), _Status(failed=1, is_impossible=1)
         except Exception as error:  # The other ranks are waiting, and the training can go on.
+            self._interrupts += filter(is_interrupt, [error])
             _logger.debug("a probe has failed", exc_info=True)
             kind = "" if isinstance(error, InvalidArgument) else f"{type(error).__name__}: "
             said = kind + error_line(error)
@@ -172,6 +184,15 @@ class Examination:
                 raise _NoResult(f"the pass failed on rank {name}: {said}")
             raise _NoResult("the ranks did not run the same collectives")
         return tables[:, :-1], statuses
+
+    @contextmanager
+    def _noting_interrupts(self) -> Iterator[None]:
+        """The end of a pass communicates, and its error would replace such an exception."""
+        try:
+            yield
+        except Exception as error:
+            self._interrupts += filter(is_interrupt, [error])
+            raise
 
     def _compare(
         self,

@@ -18,6 +18,7 @@ import torch
 from torch.distributed import PrefixStore
 
 from byzccl import _C
+from byzccl._health.interrupts import is_interrupt
 from byzccl._inputs.input_limits import MIB
 from byzccl.communicator import Communicator
 from byzccl.errors import Error
@@ -56,11 +57,12 @@ class Peers:
             self._connections = self._communicator._connect_again("probe")
         return self._connections
 
-    def meet(self, key: str) -> bool:
+    def meet(self, key: str, interrupts: list[Exception]) -> bool:
         """Returns whether all ranks have called this with `key` in time. All get the same answer.
 
         No rank can know that the others are about to run the same forward pass: it may be
-        evaluating alone, while they wait for it in a barrier.
+        evaluating alone, while they wait for it in a barrier. The exception of a signal handler
+        ends the wait, and is added to `interrupts`.
         """
         store, answer, is_complete = self._store, f"{key}/answer", False
         arrivals = [f"{key}/{rank}" for rank in range(self.size)]
@@ -74,6 +76,10 @@ class Peers:
                         break
                     time.sleep(pause)
                     pause = min(1.3 * pause, 0.05)
+            except Exception as error:
+                if not is_interrupt(error):
+                    raise
+                interrupts.append(error)
             finally:  # A rank that a signal handler interrupts withdraws.
                 has_met = store.put_first(answer, "yes" if is_complete else "no") == "yes"
             store.remove([arrivals[self.rank]])

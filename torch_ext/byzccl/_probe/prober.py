@@ -4,25 +4,24 @@
 from __future__ import annotations
 
 import logging
-import os
 import weakref
 import zlib
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import torch
 
 from byzccl import _C
 from byzccl._distributed import jobs
+from byzccl._health.interrupts import is_interrupt
+from byzccl._health.record import Ranks
 from byzccl._health.verdict import Finding, Verdict
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.input_limits import MIB
-from byzccl._inputs.user_input import error_line, user_path
+from byzccl._inputs.user_input import error_line
 from byzccl._probe.evidence import Evidence
 from byzccl._probe.examination import EMPTY, Examination, Result, Site
 from byzccl._probe.local_state import Constants
@@ -56,6 +55,7 @@ _SOME_BATCHES = 3
 """A probe runs this many batches for suspects, and at most as many that have no gradient."""
 _MAX_BATCHES = 16
 _MAX_MISSES = 10
+"""After so many steps without all ranks, a probe is given up. The next ones get two steps."""
 _TOLERANCE_LIFE = 10
 """The noise of nondeterministic kernels is measured again after this many probes."""
 
@@ -64,23 +64,18 @@ class Settings(NamedTuple):
     """The same on all ranks."""
 
     every: int = 0
-    exclude_file: Path | None = None
-    ignores: bool = False
-    """Whether the gradient of a confirmed device is left out."""
+    has_recipe: bool = False
+    """Whether `against` warns of too few ranks."""
 
 
 def settings_of(arguments: Mapping[str, Any]) -> Settings:
     """Returns the settings among the `arguments` of robustify. Raises InvalidArgument."""
-    every, file = arguments["probe_every"], arguments["exclude_file"]
+    every = arguments["probe_every"]
     if isinstance(every, bool):
         raise InvalidArgument(f"probe_every must be a number of steps, got {every}")
     every = count_of(every, "probe_every")
     _C.check_training(probes=every > 0, survives=bool(arguments.get("survive")))
-    if file is not None and not isinstance(file, (str, os.PathLike)):
-        raise InvalidArgument(f"exclude_file must be a path, got {type_name(file)}")
-    enforce = arguments["enforce"]
-    path = user_path(file).absolute() if file is not None and enforce else None
-    return Settings(every, path, enforce and arguments["against"] == "faults")
+    return Settings(every, arguments["enforce"] and arguments["against"] == "faults")
 
 
 class Steps(Protocol):
@@ -103,6 +98,8 @@ class _HostCopy:
             tree = TensorTree(tuple(inputs))
             self._message, self._reader = tree.to_bytes(MAX_BYTES), tree.hollow()
         except Exception as error:  # Most jobs never need the copy.
+            if is_interrupt(error):
+                raise
             self.why_missing = error_line(error)
 
     def passes(self, device: torch.device) -> list[Pass]:
@@ -138,6 +135,7 @@ class Prober:
         self.site = Site(
             Peers(communicator), layout, communicator.device, ranks, names, Constants()
         )
+        self._ranks = Ranks(communicator.machines, names, communicator.rank)
         self._evidence = Evidence(communicator.size // layout.computing)
         self._suspects = Suspects()
         self._tolerances: dict[int, torch.Tensor] = {}
@@ -146,18 +144,20 @@ class Prober:
         self._is_wanted = False
         """Until the program asks for probes, only a copy of its first batch is kept."""
         self._probes = self._batches = self._misses = 0
-        self._period = 0
-        """The last period of `every` steps that has had its probe, or needs none."""
-        self._tried = -1
+        self._period = 0, 0
+        """The resumptions and the period of `every` job steps that last had a probe."""
+        self._next_try = 0
         self._forwarded = -1
         """The last step in which the training has run a forward pass."""
-        self._said: dict[int, str] = {}
-        """The outcome in the last warning about each rank."""
+        self._releases: Counter[int] = Counter()
+        self._has_passed = False
+        self._interrupts: list[Exception] = []
+        """Signal handlers have raised these in a pass. They wait for the end of the probe."""
         self._why_stopped = ""
         """Why probing has stopped."""
         if settings.every and communicator.size // layout.computing < LEAST_MAJORITY:
             self.settings = settings._replace(every=0)
-            if communicator.rank == 0 and not settings.ignores:  # against="faults" has warned.
+            if communicator.rank == 0 and not settings.has_recipe:
                 _logger.warning("probe_every has no effect with fewer than three replicas")
         if self.settings.every:  # A job that cannot connect must fail now, and not hours later.
             self.prepare()
@@ -181,7 +181,7 @@ class Prober:
                 raise capture.needs_host("probe_every")
             return
         is_first = self._call is None or (self._is_wanted and self._call.step != step)
-        may_probe = every and self._tried != step
+        may_probe = every and step >= self._next_try
         if not (is_first or may_probe):
             self._forwarded = step
             return
@@ -196,44 +196,56 @@ class Prober:
             self._probe_if_due(watch, call, step)
         self._forwarded = step
 
-    def expect_forward(self) -> None:
+    def expect_forward(self, watch: Watch) -> None:
         """Called in each backward pass of a model whose forward passes may bypass its hooks."""
         is_due = 0 < self.settings.every <= self._steps.begun
         if is_due and self._call is None and not self._why_stopped:
-            self._unschedule("the training does not call the model's forward()")
+            self._unschedule(watch, "the training does not call the model's forward()")
 
     def _probe_if_due(self, watch: Watch, call: _Call, step: int) -> None:
-        period = step // self.settings.every
+        period = watch._health.resumptions, watch._next_step() // self.settings.every
         suspects = self._suspects.due(watch) if self._is_watched_alike(watch) else []
         if period == self._period and not suspects:
             return
         model = self.model()
         if not any(parameter.requires_grad for parameter in model.parameters.values()):
             return  # A discriminator is frozen while the generator trains.
-        self._tried = step
+        self._next_try = step + 1
         if model.ddp is not None and torch_ddp.may_join(model.ddp):
-            self._unschedule("the model is in a Join context, in which ranks run out of batches")
-        elif self._meet(f"{step} {[record.rank for record in suspects]}"):
+            self._unschedule(
+                watch, "the model is in a Join context, in which ranks run out of batches"
+            )
+        elif self._meet(watch, f"{step} {[record.rank for record in suspects]}"):
             self._period = period
             self._run(watch, self._work_of(call), suspects)
+            watch._health.act()
 
-    def _unschedule(self, reason: str) -> None:
+    def _unschedule(self, watch: Watch, reason: str) -> None:
         self.settings = self.settings._replace(every=0)
-        if self.site.peers.rank == 0:
-            _logger.warning(
-                "probe_every has no effect from now on, because %s. Call robust.probe(loss, batch) "
-                "on all ranks between two steps instead",
-                reason,
-            )
+        watch._health.ended(
+            watch._next_step(),
+            f"probe_every has no effect from now on, because {reason}. Call "
+            "robust.probe(loss, batch) on all ranks between two steps instead",
+        )
 
-    def _meet(self, key: str) -> bool:
+    def _meet(self, watch: Watch, key: str) -> bool:
         has_met = False
-        with self._stopping_on_error():
-            has_met = self.site.peers.meet(key)
-        self._misses = 0 if has_met else self._misses + 1
+        with self._stopping_on_error(watch):
+            has_met = self.site.peers.meet(key, self._interrupts)
+        self._misses = 0 if has_met or self._why_stopped else self._misses + 1
         if self._misses == _MAX_MISSES:
-            self._unschedule(f"the ranks began none of {_MAX_MISSES} steps at about the same time")
+            self._misses -= 2
+            self._next_try += max(self.settings.every, _MAX_MISSES)
+            reason = "the ranks did not begin a step at about the same time, which a probe needs"
+            watch._health.missed(watch._next_step(), reason)
+        if not has_met:
+            self.raise_interrupt()
         return has_met
+
+    def raise_interrupt(self) -> None:
+        if self._interrupts:
+            first, self._interrupts[:] = self._interrupts[0], []
+            raise first
 
     @outside_compiler
     def probe(
@@ -282,12 +294,14 @@ class Prober:
             if is_first and not gradients[sources[0]].isfinite().all():
                 finding = Finding("data", "no rank gets a finite gradient from its batch")
             self.explain(findings, watch, record, finding)
-        self.publish(watch, step, findings, subjects, self.settings.exclude_file)
-        return tuple(self._verdict(step, rank, findings[rank]) for rank in sorted(findings))
+        self.publish(watch, step, findings, subjects)
+        self.raise_interrupt()
+        verdict_of = partial(watch._health.verdict_of, step, among=self._ranks)
+        return tuple(verdict_of(rank, findings[rank]) for rank in sorted(findings))
 
     def next_step(self, watch: Watch) -> int:
         """Returns the job's number of the step that follows. Waits for a CUDA device."""
-        return watch._first_step + self._steps.counts().passes
+        return watch._job.first + self._steps.counts().passes
 
     def _is_watched_alike(self, watch: Watch) -> bool:
         """With enforce=False, DDP has one watch for each part of a tensor-parallel model."""
@@ -317,15 +331,15 @@ class Prober:
         Returns a finding for every rank, and the `gradients` of the first batch's Result.
         """
         site, evidence, size = self.site, self._evidence, self.site.peers.size
-        for rank in range(size):
-            if self._row(watch, rank) in watch._released:
-                evidence.forget(rank)
-                self._said.pop(rank, None)
-        watch._released.clear()
+        released, self._has_passed = watch._health.releases - self._releases, False
+        self._releases += released
+        for rank in map(site.names.index, released):
+            for member in site.layout.team(rank):
+                evidence.forget(member)
         self._probes += 1
         if self._probes % _TOLERANCE_LIFE == 0:
             self._tolerances.clear()
-        with self._stopping_on_error(), torch.inference_mode(False), torch.enable_grad():
+        with self._stopping_on_error(watch), torch.inference_mode(False), torch.enable_grad():
             if self._why_stopped:
                 raise Impossible(self._why_stopped)
             model = self.model()._replace(has_compiled_caller=self._has_compiled_caller)
@@ -333,8 +347,12 @@ class Prober:
                 step = self._steps.begun
                 awaits = self._forwarded == step or (model.ddp.static_graph and step == 0)
                 model = model._replace(awaits_backward=awaits)
-            examination = Examination(site, model, work, evidence.confirmed, max_bytes)
-            return self._run_batches(examination, sources)
+            examination = Examination(
+                site, model, work, evidence.confirmed, max_bytes, self._interrupts
+            )
+            findings, gradients = self._run_batches(examination, sources)
+            self._has_passed = all(each.outcome == "healthy" for each in findings.values())
+            return findings, gradients
         stopped = Finding("inconclusive", self._why_stopped, is_quiet=True)
         return dict.fromkeys(range(size), stopped) | evidence.confirmed, {}
 
@@ -359,87 +377,35 @@ class Prober:
         return findings | wrong | self._evidence.confirmed, results[0].gradients
 
     @contextmanager
-    def _stopping_on_error(self) -> Iterator[None]:
+    def _stopping_on_error(self, watch: Watch) -> Iterator[None]:
         """No failure of a probe ends the training. If a rank is lost, the next step names it."""
         try:
             yield
         except Impossible as error:
-            self._stop(str(error), self.site.peers.rank == 0)
+            self._stop(watch, str(error), False)
         except BaseException as error:  # Only this rank may know of it.
             self.site.peers.close("a probe was interrupted")
-            self._stop(f"one ended with {type(error).__name__}: {error_line(error)}", True)
-            if not isinstance(error, Exception):
+            self._stop(watch, f"one ended with {type(error).__name__}: {error_line(error)}", True)
+            if is_interrupt(error):
                 raise
 
-    def _stop(self, reason: str, speaks: bool) -> None:
-        if speaks and not self._why_stopped:
-            _logger.warning("no more probes run, because %s", reason)
+    def _stop(self, watch: Watch, reason: str, is_local: bool) -> None:
+        if not self._why_stopped:
+            said = f"no more probes run, because {reason}"
+            watch._health.ended(watch._next_step(), said, is_local)
         self._why_stopped, self._call = reason, None
 
     def publish(
-        self,
-        watch: Watch,
-        step: int,
-        findings: Mapping[int, Finding],
-        subjects: Collection[int],
-        exclude_file: Path | None,
+        self, watch: Watch, step: int, findings: Mapping[int, Finding], subjects: Collection[int]
     ) -> list[Verdict]:
         """Records and returns the verdicts on `subjects`, and those on others that are news."""
-        news = defaultdict[Finding, list[int]](list)
-        for rank in [*subjects, *(rank for rank in sorted(findings) if rank not in subjects)]:
-            finding = findings[rank]
-            is_notable = finding.outcome != "healthy" and not finding.is_quiet
-            if rank in subjects or (is_notable and self._said.get(rank) != finding.outcome):
-                news[finding].append(rank)
-        verdicts = []
-        for finding, ranks in news.items():
-            found = [self._verdict(step, rank, finding) for rank in ranks]
-            said = f'the verdict on {self._name(ranks)} is "{finding.outcome}": {finding.reason}'
-            if finding.outcome == "device":
-                said += self._remove(watch, ranks, exclude_file)
-            if finding.outcome != "healthy":
-                self._said.update(dict.fromkeys(ranks, finding.outcome))
-            for rank, verdict in zip(ranks, found, strict=True):
-                is_own = (rank - self.site.peers.rank) % self.site.layout.computing == 0
-                if is_own or self._is_watched_alike(watch):
-                    watch._note_verdict(self._row(watch, rank), said, asdict(verdict))
-            if self.site.peers.rank == 0:
-                is_quiet = finding.outcome == "healthy" or finding.is_quiet
-                _logger.log(
-                    logging.INFO if is_quiet else logging.WARNING, "step %d: %s", step, said
-                )
-            verdicts += found
-        if not news and self.site.peers.rank == 0:
+        verdicts = watch._health.publish(step, findings, subjects, self._ranks, self._has_passed)
+        if not verdicts and self._ranks.speaks():
             healthy = sum(finding.outcome == "healthy" for finding in findings.values())
             _logger.info(
                 "step %d: a probe finds %d of %d ranks healthy", step, healthy, len(findings)
             )
         return verdicts
-
-    def _remove(self, watch: Watch, ranks: Sequence[int], exclude_file: Path | None) -> str:
-        """Acts on confirmed devices. Returns the end of the warning."""
-        if exclude_file is not None and self.site.peers.rank == 0:
-            for rank in ranks:
-                _exclude(self._communicator.machines[rank].host, exclude_file)
-        if not self.settings.ignores:
-            return ""
-        if all([watch._ignore(self._row(watch, rank)) for rank in ranks]):  # noqa: C419
-            return "; its gradient no longer counts"
-        return "; its gradient still counts, because the rule can leave out no more ranks"
-
-    def _row(self, watch: Watch, rank: int) -> int:
-        return rank * len(watch.voters.machines) // self.site.peers.size
-
-    def _verdict(self, step: int, rank: int, finding: Finding) -> Verdict:
-        host, gpu = self._communicator.machines[rank]
-        return Verdict(step, rank, host, gpu, *finding[:3], self.site.names[rank])
-
-    def _name(self, ranks: Sequence[int]) -> str:
-        if len(ranks) == self.site.peers.size > 1:
-            return "all ranks"
-        machines, names = self._communicator.machines, self.site.names
-        shown = ", ".join(f"rank {names[rank]} ({machines[rank]})" for rank in ranks[:4])
-        return shown + (f" and {len(ranks) - 4} more" if len(ranks) > 4 else "")
 
 
 def _forward(call: _Call, model: Model, /, *args: Any, **kwargs: Any) -> object:
@@ -462,14 +428,3 @@ def _detached(value: Any) -> Any:
     if type(value) is dict:
         return {key: _detached(item) for key, item in value.items()}
     return type(value)(map(_detached, value)) if type(value) in (list, tuple) else value
-
-
-def _exclude(host: str, path: Path) -> None:
-    try:
-        with path.open("a+", encoding="utf-8", errors="replace") as file:
-            file.seek(0)
-            text = file.read()
-            if host not in text.split():
-                file.write(f"{host}\n" if text[-1:] in ("", "\n") else f"\n{host}\n")
-    except OSError as error:  # A full disk must not end the training.
-        _logger.warning("%s could not be added to %s: %s", host, path, error)

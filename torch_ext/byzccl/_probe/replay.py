@@ -147,6 +147,7 @@ class Replay:
             replayed += self._replay(step, passes, self._prober.ranks_of(watch, record), record)
         if is_turn and (scheduled := begun // self._every % self._peers.size) not in replayed:
             self._replay(step, passes, [scheduled], None)
+        self._prober.raise_interrupt()
         return loss
 
     def _run(self, batch: object, copies: bool) -> torch.Tensor:
@@ -180,7 +181,9 @@ class Replay:
             prober.explain(findings, watch, record, finding)
         elif record is not None:
             prober.explain(findings, watch, record, without_replay(record, watch.limits.k))
-        for verdict in prober.publish(watch, step, findings, ranks, self._exclude_file):
+        verdicts = prober.publish(watch, step, findings, ranks)
+        watch._health.exclude(verdicts, self._exclude_file)
+        for verdict in verdicts:
             if self._on_verdict:
                 self._on_verdict(verdict)
         return ranks

@@ -17,7 +17,16 @@ from typing import Any
 import torch
 
 _ALWAYS_SAVED = ("version", "rule", "steps", "excluded", "broken")
-_SAVED_LATER = ("altered", "unguarded", "passes", "budgets", "histories", "strides")
+_SAVED_LATER = (
+    "altered",
+    "unguarded",
+    "passes",
+    "budgets",
+    "histories",
+    "strides",
+    "last_clean_step",
+    "faulty_devices",
+)
 
 
 def allow_missing_state() -> None:

@@ -136,7 +136,8 @@ class RunView:
     @property
     def title(self) -> str:
         rule = self.rule if self.enforced else f"{self.rule} (not enforced)"
-        return f"{rule or 'verification only'}, {len(self.ranks)} {self.kind}{'s' * (len(self.ranks) != 1)}"
+        n = len(self.ranks)
+        return f"{rule or 'verification only'}, {n} {self.kind}{'s' * (n != 1)}"
 
     @property
     def pace(self) -> float:
@@ -196,7 +197,7 @@ class RunView:
                 fault.resumed_at = step if fault.resumed_at is None else min(step, fault.resumed_at)
 
     def _row(self, verdict: Entry) -> int:
-        """Earlier releases logged no row, so the name of a voter must tell how many ranks it has."""
+        """Earlier releases logged no row, so the name of a voter tells how many ranks it has."""
         if "row" in verdict:
             return int(verdict["row"])
         name = self.ranks[0].machine.host.partition(" on ")[0] if self.kind != "rank" else ""

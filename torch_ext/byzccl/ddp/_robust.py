@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -16,6 +17,7 @@ from byzccl import _C, _robust
 from byzccl._distributed import injection, jobs, launch_order
 from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import Replicas
+from byzccl._health.saved import Saved
 from byzccl._probe import prober
 from byzccl._probe.survey import Layout
 from byzccl._probe.trial import Model
@@ -248,9 +250,11 @@ class Robust(_robust.Robust):
         self._prober = _prober_of(model, holders, self.communicator, self._hook, settings)
         self._root = weakref.ref(self._prober.model().root)
 
-    def _continue_at(self, step: int) -> None:
-        """Gives the first backward pass this number in messages and in the run log."""
-        self.watch._first_step = step - self._hook.counts().passes
+    def _continue_at(self, step: int, saved: Saved | None = None) -> None:
+        """Gives the first backward pass this number. `saved` is from the job's last group."""
+        self.watch._job.first = step - self._hook.counts().passes
+        if step:
+            self.watch._health.resume(saved or self.watch._health.saved())
 
     def _before_forward(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         model = self._replicas.model()
@@ -264,6 +268,10 @@ class Robust(_robust.Robust):
             self._coverage.check()
             is_reduced = model.require_backward_grad_sync
             coverage.before_pass(model.reducer, model.module, is_reduced=is_reduced)
+        error = self._hook.error()
+        if error is not None and not self.watch._follows_replays:  # That step has got no number.
+            with suppress(Error):  # The next reduction raises it.
+                self.watch._align(self._hook.counts().passes)
         self.watch.look()
         if not capture.is_capturing(self.communicator.device):
             self._replicas.check_if_due(model)
@@ -295,10 +303,11 @@ class Robust(_robust.Robust):
     def state_dict(self) -> dict[str, Any]:
         """Returns the counts, the rule's state and this rank's momentum, for a checkpoint.
 
+        "last_clean_step" is as in Verdict, and "faulty_devices" lists those that were confirmed.
         Only the momentum differs between ranks. The keys are complete before the first step, so
         torch.distributed.checkpoint can load into a new job.
         """
-        counts = self._hook.counts()  # It waits for replays, which write the tensors below.
+        counts = self._counts()  # It waits for replays, which write the tensors below.
         outputs, momentum = self._hook.previous_outputs(), self._hook.momentum()
         if self._rule.needs_previous(self._voters):
             outputs = self._or_zeros(outputs)  # the rule starts from zero
@@ -313,7 +322,8 @@ class Robust(_robust.Robust):
             budget = budget._replace(exceeded=(), peaks=(), counts=())
         histories = [] if self._history is None else [("", self._history.state())]
         state = robust_state.State(counts, outputs, momentum, [budget], histories)
-        return robust_state.write(self.rule, state) | own | {"strides": self._strides}
+        shared = robust_state.write(self.rule, state) | self._health_state()
+        return shared | own | {"strides": self._strides}
 
     def _or_zeros(self, tensors: robust_state.Outputs) -> robust_state.Outputs:
         """Adds zeros for the reduced parameters that have no tensor yet."""

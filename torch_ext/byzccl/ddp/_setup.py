@@ -73,8 +73,10 @@ def robustify(
         probe_every: tests all devices with a probe once in this many steps, and whenever a rank
             becomes a suspect (docs/guide/probe.md); 0 for never. With `against="faults"`, up to f
             confirmed devices no longer count. It takes three ranks, or else has no effect.
-        exclude_file: a file to which rank 0 adds the host of each device that a probe confirms,
-            one per line, unless `enforce` is False.
+        exclude_file: a file to which rank 0 adds the host of each device that is confirmed as
+            faulty, one per line, unless `enforce` is False.
+        on_fault: what else happens then, on all ranks before the next step: nothing ("warn"),
+            FaultyDeviceError ("raise"), or one call of this function with the Verdict.
     """
     arguments = setting.arguments_of(rule, DdpKeywords, keywords)
     probes = prober.settings_of(arguments)
@@ -125,6 +127,7 @@ def robustify(
             history_seed=step.history_seed,
         )
     setting.announce(chosen, robust.watch.voters)
+    robust._configure(arguments)
     if split is not None:
         robust._split = split
         split.attach(ddp)

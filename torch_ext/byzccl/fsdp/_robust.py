@@ -77,10 +77,11 @@ class Robust(_robust.Robust):
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the counts, budgets and histories, for a checkpoint. All ranks have the same."""
-        counts = self._selections.counts()  # It waits for the selections.
+        counts = self._counts()  # It waits for the selections.
         budgets = [robust_state.Budget(*budget.history()) for budget in self._selections.budgets]
         histories = [(name, each.state()) for name, each in self._selections.histories.items()]
-        return robust_state.write(self.rule, robust_state.State(counts, [], [], budgets, histories))
+        state = robust_state.State(counts, [], [], budgets, histories)
+        return robust_state.write(self.rule, state) | self._health_state()
 
     def _load(self, state: Mapping[str, Any]) -> None:
         loaded = robust_state.read(state, self._voters)
@@ -105,7 +106,9 @@ def over_groups(
     voters = ranks(communicators[0])
     setting.announce(chosen, voters)
     members = {tuple(dist.get_process_group_ranks(group)) for group, _ in places}
-    return Robust(selections, communicators, voters if len(members) == 1 else None)
+    return Robust(selections, communicators, voters if len(members) == 1 else None)._configure(
+        arguments
+    )
 
 
 def over_rows(rows: torch.Tensor, like: ParameterGroup, arguments: Mapping[str, Any]) -> Robust:
@@ -120,7 +123,7 @@ def over_rows(rows: torch.Tensor, like: ParameterGroup, arguments: Mapping[str, 
     communicator = MeshCommunicator(rows, like.device, options._for_group(group))
     voters = ranks(communicator)
     setting.announce(chosen, voters)
-    return Robust(selections, [communicator], voters)
+    return Robust(selections, [communicator], voters)._configure(arguments)
 
 
 def alone(arguments: Mapping[str, Any]) -> Robust:
@@ -130,4 +133,4 @@ def alone(arguments: Mapping[str, Any]) -> Robust:
     machines = (this_machine(torch.device("cpu")),)
     voters = Voters(0, True, lambda: (0,), machines, HashStore(), "rank")
     setting.announce(chosen, voters)
-    return Robust(selections, [], voters)
+    return Robust(selections, [], voters)._configure(arguments)

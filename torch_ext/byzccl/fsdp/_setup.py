@@ -112,7 +112,7 @@ class _Steps:
             self._replicas.forget()
         self._coverage.check()
         if self._robust._prober is not None:
-            self._robust._prober.expect_forward()
+            self._robust._prober.expect_forward(self._robust.watch)
         self._robust._begin_step()
 
 
@@ -212,8 +212,8 @@ def robustify(
     one bad rank makes its replica bad. The ranks of a tensor-parallel group share their vote, and
     parameters that are not sharded among them count as copies.
 
-    byzccl.options describes the keywords, and byzccl.ddp.robustify `probe_every` and
-    `exclude_file`.
+    byzccl.options describes the keywords, and byzccl.ddp.robustify `probe_every`,
+    `exclude_file` and `on_fault`.
 
     Raises InvalidArgument if
 
@@ -266,6 +266,8 @@ def robustify(
         )
     _Steps(model, groups, robust, reduction, split)
     shards = [group.shard_group.size() for group in groups if group.shard_group is not None]
+    if robust._watch is not None:
+        robust.watch._health.has_shards = max(shards, default=1) > 1
     is_first = robust.communicators[0].rank == 0
     if robust.against == "attackers" and max(shards, default=1) > 1 and is_first:
         logging.getLogger("byzccl").warning(

@@ -20,7 +20,7 @@ def connect(
     group: dist.ProcessGroup, device: torch.device, arguments: Mapping[str, Any]
 ) -> BucketReducer:
     """Returns a reducer for the result of setting.arguments_of()."""
-    return BucketReducer(over_groups([(group, device)], arguments)._resizable())
+    return BucketReducer(over_groups([(group, device)], arguments))
 
 
 def before_each_pass(model: torch.nn.Module, call: Callable[[], None]) -> None:

@@ -131,7 +131,7 @@ def robustify(
     """
     require(accelerator, "_custom_objects _models", "accelerate")
     warn_of_split_sequences(accelerator)
-    robust = _robustify(model, rule, against=against, **options)._resizable()
+    robust = _robustify(model, rule, against=against, **options)
     if accelerator not in _checkpoints:
         _checkpoints[accelerator] = _Checkpoints(accelerator)
     _checkpoints[accelerator].add(robust)

@@ -256,8 +256,7 @@ def robustify(
     Call it once, on every rank, before the first backward pass. Each data-parallel rank is one
     vote, and the rule selects separately in each of DeepSpeed's buckets. byzccl.options describes
     the keywords. The result is the same kind of object as under FSDP, with reports that are named
-    "bucket 0", "bucket 1" and so on. Its load_state_dict() skips a state of another number of
-    ranks, with a warning.
+    "bucket 0", "bucket 1" and so on.
 
     DeepSpeed waits for each result. Stages 2 and 3 reduce every micro-batch separately, and stage 3
     divides gradients by n first, so the radius of `clip` is n times larger there.
@@ -292,6 +291,7 @@ def robustify(
 
     group = engine.seq_data_parallel_group
     reducer = connect(group, engine.device, arguments)
+    reducer.robust.watch._health.has_shards = isinstance(engine.optimizer, ZeROOptimizer)
     backend = _RobustBackend(group, reducer)
     # The aggregate is a mean already. Without DeepSpeed's division, nothing has to scale it.
     factor = 1 if engine.gradient_average else group.size()

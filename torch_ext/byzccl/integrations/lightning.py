@@ -72,7 +72,7 @@ class RobustDDPStrategy(DDPStrategy):
 
     def configure_ddp(self) -> None:
         super().configure_ddp()
-        self.robust = robustify(self.model, self._rule, **self._options)._resizable()
+        self.robust = robustify(self.model, self._rule, **self._options)
         if self._watch is not None:
             watching.watch(self.robust, **self._watch)
         state, own, self._state, self._own = self._state, self._own, None, None
@@ -155,7 +155,7 @@ class RobustModelParallelStrategy(ModelParallelStrategy):
         # A second fit() may train the same module.
         if _is_fitting(self) and self.model is not self._guarded:
             assert self.model is not None
-            self.robust = fsdp.robustify(self.model, self._rule, **self._options)._resizable()
+            self.robust = fsdp.robustify(self.model, self._rule, **self._options)
             self._guarded = self.model
             if self._watch is not None:
                 watching.watch(self.robust, **self._watch)

@@ -213,8 +213,7 @@ def robustify(
     effect. Nor has it on GPUs with CUDA_DEVICE_MAX_CONNECTIONS=1 or NCCL_LAUNCH_ORDER_IMPLICIT=1.
 
     byzccl.options describes the keywords. The result is the same kind of object as under FSDP,
-    with reports that are named "bucket 0", "bucket 1" and so on. Its load_state_dict() skips a
-    state of another number of ranks, with a warning.
+    with reports that are named "bucket 0", "bucket 1" and so on.
 
     Raises InvalidArgument for
 
@@ -251,6 +250,7 @@ def robustify(
     if is_per_token and against != "attackers" and weight_cap == StepOptions.weight_cap:
         arguments["weight_cap"] = WEIGHT_CAP if weights is None else weight_cap
     reducer = connect(group, model.buffers[0].grad_data.device, arguments)
+    reducer.robust.watch._health.has_shards = model.ddp_config.use_distributed_optimizer
     tokens = Tokens(model, reducer.robust) if is_per_token else None
     first = 0
     for bucket_group in model.bucket_groups:

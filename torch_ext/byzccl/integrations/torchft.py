@@ -7,7 +7,7 @@ may therefore differ, so a result depends only on what the groups send, never on
 
 from __future__ import annotations
 
-import socket
+import os
 import threading
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +18,7 @@ import torch
 from torch.distributed import AllreduceOptions, HashStore, ReduceOp, Work
 
 from byzccl import _C, _robust
+from byzccl._health.settings import OnFault, settings_of
 from byzccl._training import coverage, setting
 from byzccl._training.voters import Voters
 from byzccl._watch.rank_watch import Selected, Watch
@@ -31,7 +32,7 @@ from byzccl.integrations._torchft.selections import Quorum, Selections, machine_
 from byzccl.integrations._torchft.sums import Content, GatheredSums
 from byzccl.integrations._torchft.work import Outcome, Sum
 from byzccl.integrations._wrapping import around
-from byzccl.machine import Machine
+from byzccl.machine import Machine, node_name
 from byzccl.options import (
     DEFAULT_RULE,
     LEAST_MAJORITY,
@@ -98,11 +99,12 @@ class RobustProcessGroup(ProcessGroupWrapper):
         super().configure(store_addr, replica_id, rank, world_size, *rest, **named)
         manager, rows = self._manager, range(world_size)
         store = create_store_client(f"{store_addr}/byzccl", manager._timeout)
-        own = f"{manager._store.get(REPLICA_ID_KEY).decode()} {socket.gethostname()}"
+        own = f"{manager._store.get(REPLICA_ID_KEY).decode()} {node_name()}"
         store.set(f"member/{rank}", own)
         members = tuple(store.get(f"member/{row}") for row in rows)
         machines, is_first = tuple(map(machine_of, members)), manager._group_rank == 0
-        voters = Voters(rank, is_first, lambda: rows, machines, store, "replica")
+        hosts = tuple(Machine(machine.host.rpartition(" ")[2]) for machine in machines)
+        voters = Voters(rank, is_first, lambda: rows, machines, store, "replica", devices=hosts)
         self._sums.connect(voters)
         self._quorum = Quorum(members, voters)
         if world_size != self._announced:
@@ -211,7 +213,9 @@ class Robust(_robust.Robust):
 
     def __init__(self, manager: Manager, group: RobustProcessGroup) -> None:
         self._group = group
-        self._selections = group._selections = Selections(self._check_measuring)
+        self._selections = group._selections = Selections(
+            self._check_measuring, manager.current_step
+        )
         least = 1 if group._rules.given_rule else LEAST_MAJORITY
         rows = range(max(least, manager._min_replica_size))
         rule = group._rules.rule_for("gradients", len(rows))
@@ -308,14 +312,19 @@ class Robust(_robust.Robust):
     def _restart_watch(self, voters: Voters, reopens: bool) -> None:
         """The user may hold the watch, so it keeps its identity."""
         watch, selections = self.watch, self._selections
-        log = watch._log._file.name if watch._log and watch._log._file else watch._spare_log
+        log = watch._log.path if watch._log else watch._spare_log
+        health, job = watch._health, watch._job
         watch.close()
         selections.ignored = ()
+        self._left_out.clear()
+        self._once_left_out.clear()
         if reopens:
             Watch.__init__(
                 watch, self, selections, voters, limits=watch.limits, policy=watch.policy,
                 on_exceed=watch._on_exceed, log=log, on_suspect=watch._on_suspect,
             )  # fmt: skip
+            health.regroup(voters.ranks())
+            watch._continue(health, job)
 
 
 def robustify(
@@ -326,6 +335,8 @@ def robustify(
     algorithm: str | None = None,
     sketch_seed: int | None = None,
     model: torch.nn.Module | None = None,
+    exclude_file: str | os.PathLike[str] | None = None,
+    on_fault: OnFault = "warn",
 ) -> Robust:
     """Makes `manager` reduce gradients with `rule`. Call it before the manager's first step.
 
@@ -344,6 +355,7 @@ def robustify(
 
     Reports and the watch cover the committed steps, and restart when the quorum's members change.
     If a group has several ranks, each selects and watches separately, and the first logs.
+    byzccl.ddp.robustify describes `exclude_file` and `on_fault`.
 
     `against` chooses the rule for the size of each quorum, without momentum. Against "faults" the
     algorithm is "sketched", and outer steps of DiLoCo and LocalSGD with a `sync_every` of 10 or
@@ -372,7 +384,10 @@ def robustify(
             "the first step of this Manager has one participant, too few for a rule: give it "
             "use_async_quorum=False, or init_sync=False if all replica groups start alike"
         )
+    health = settings_of({"against": against, "exclude_file": exclude_file, "on_fault": on_fault})
     manager._pg = group = RobustProcessGroup(
         manager, rule, against=against, algorithm=algorithm, sketch_seed=sketch_seed, model=model
     )
-    return Robust(manager, group)
+    robust = Robust(manager, group)
+    robust.watch._health.settings = health
+    return robust

@@ -28,4 +28,4 @@ def robustify(
     The keywords are those of byzccl.robustify. The returned objects skip a state of another number
     of ranks, with a warning.
     """
-    return [_robustify(part, rule, against=against, **options)._resizable() for part in model_parts]
+    return [_robustify(part, rule, against=against, **options) for part in model_parts]

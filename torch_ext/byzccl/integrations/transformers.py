@@ -195,7 +195,7 @@ class RobustCallback(TrainerCallback):
                 "first, with eval_on_start=True if you need that, or build a new Trainer"
             )
         warn_of_split_sequences(trainer.accelerator)
-        robust = _robustify(trainer, self._rule, **self._options)._resizable()
+        robust = _robustify(trainer, self._rule, **self._options)
         if self._watch is not None:
             watching.watch(robust, **self._watch)
         # The gather of the counts needs all ranks, so it could not survive the loss of one.

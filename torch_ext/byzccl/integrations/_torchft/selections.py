@@ -34,8 +34,9 @@ def machine_of(member: bytes) -> Machine:
 class Selections:
     """The selections of the committed steps. It is a Robust's Reducer and its watch's Source."""
 
-    def __init__(self, check_measuring: Callable[[], None]) -> None:
-        self._check_measuring = check_measuring
+    def __init__(self, check_measuring: Callable[[], None], step: Callable[[], int]) -> None:
+        self._check_measuring, self._step = check_measuring, step
+        self._count = 0
         self.members: tuple[bytes, ...] = ()
         """The members of the quorum that the watch numbers."""
         self.ignored: Sequence[int] = ()
@@ -47,12 +48,17 @@ class Selections:
         self._unguarded = 0
         self._kept: list[Selected] | None = None
 
+    @property
+    def begun(self) -> int:
+        return self._step()
+
     def renumber(self, members: tuple[bytes, ...]) -> None:
         """Restarts the counts for the members of a new quorum."""
         self.members = members
         self._excluded, self._altered, self._unguarded = Counter(), Counter(), 0
 
     def commit(self) -> None:
+        self._count += len(self.uncommitted)
         for _, report, *_ in self.uncommitted:
             self._last, voters = report, report.participating
             if weights := report.weights:  # Coordinate-wise rules report none.
@@ -72,7 +78,7 @@ class Selections:
         rows = range(len(self.members))
         excluded = [self._excluded[row] for row in rows]
         altered = [self._altered[row] for row in rows]
-        return _C.StepCounts(0, excluded, [], altered, self._unguarded, 0)
+        return _C.StepCounts(self._count, excluded, [], altered, self._unguarded, 0)
 
     def use_rule(self, rule: _C.Rule) -> NoReturn:
         raise InvalidArgument("torchft does not support a change of the rule: give it to robustify")
