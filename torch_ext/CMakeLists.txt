@@ -30,7 +30,7 @@ endif()
 
 # No Python symbols: C++ programs link it too.
 file(GLOB sources CONFIGURE_DEPENDS csrc/*/*.cpp)
-list(FILTER sources EXCLUDE REGEX "/csrc/(bindings/[a-z_]+|tensor/on_cuda)\\.cpp$")
+list(FILTER sources EXCLUDE REGEX "/csrc/((bindings|verify)/[a-z_]+|tensor/on_cuda)\\.cpp$")
 add_library(byzccl_torch SHARED ${sources})
 add_library(byzccl::torch ALIAS byzccl_torch)
 target_include_directories(byzccl_torch
@@ -39,6 +39,16 @@ target_include_directories(byzccl_torch
 target_include_directories(byzccl_torch SYSTEM PRIVATE ${CMAKE_CURRENT_SOURCE_DIR}/csrc/transport/gloo_stub)
 target_link_libraries(byzccl_torch PUBLIC byzccl::byzccl wheel::torch_cpu
   PRIVATE byzccl_flags ${CMAKE_DL_LIBS})
+
+# The layout of at::RecordFunction depends on NDEBUG, with which torch is built.
+file(GLOB verify_sources CONFIGURE_DEPENDS csrc/verify/*.cpp)
+add_library(byzccl_verify OBJECT ${verify_sources})
+target_compile_definitions(byzccl_verify PRIVATE NDEBUG)
+target_compile_options(byzccl_verify PRIVATE $<$<CONFIG:Release>:-O1>)  # Torch does its work.
+target_include_directories(byzccl_verify PRIVATE ${PROJECT_SOURCE_DIR} csrc)
+target_link_libraries(byzccl_verify PRIVATE byzccl::byzccl wheel::torch_cpu byzccl_flags)
+set_target_properties(byzccl_verify PROPERTIES POSITION_INDEPENDENT_CODE ON)
+target_sources(byzccl_torch PRIVATE $<TARGET_OBJECTS:byzccl_verify>)
 
 # CUDA tensors, where the kernels are built and torch has the same CUDA: its runtime serves both.
 if(TARGET byzccl_cuda)
@@ -84,7 +94,7 @@ file(GLOB bindings CONFIGURE_DEPENDS csrc/bindings/*.cpp)
 Python_add_library(byzccl_python MODULE ${bindings})
 target_include_directories(byzccl_python PRIVATE ${PROJECT_SOURCE_DIR})
 set_target_properties(byzccl_python PROPERTIES OUTPUT_NAME _C PREFIX "" SUFFIX .so)
-byzccl_unity_build(64 byzccl_torch byzccl_python)
+byzccl_unity_build(64 byzccl_torch byzccl_verify byzccl_python)
 set_source_files_properties(csrc/tensor/has_cuda_part.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 # The bindings only convert arguments, and pybind11's templates are slow to optimize.
 target_compile_options(byzccl_python PRIVATE $<$<CONFIG:Release>:-O1>)

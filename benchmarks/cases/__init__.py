@@ -106,6 +106,16 @@ CASES = {
         {"ranks": 4, "megabytes": [1, 25], "rule": "guarded_mean(f=1)", "turns": 40},
         {"megabytes": 1},
     ),
+    "verify_cost": Case(
+        "verify", "a step of a GPT under plain DDP, against faults, and with verification",
+        {"ranks": 4, "width": 512, "batch": 8, "dtype": ["bfloat16", "float32"], "turns": 9},
+        {"width": 32, "turns": 1},
+    ),
+    "verify_delay": Case(
+        "verify", "the steps until verification names a device with a rare fault",
+        {"passes": [10, 100], "runs": 11},
+        {"passes": 1, "runs": 1},
+    ),
     "probe": Case(
         "probe", "the faults that probes find in a small GPT, and their verdicts on healthy ranks",
         {"ranks": 4, "runs": 20, "probes": 1000},
@@ -192,6 +202,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "step": {"help": "the step whose kernels are counted", "choices": _KERNEL_STEPS},
     "steps": {"help": "the training steps"},
     "batch": {"help": "the sequences of each rank in a step"},
+    "width": {"help": "the width of the model"},
+    "passes": {"help": "the mean number of passes from one wrong result to the next"},
     "probe_every": {"help": "the steps between two probes; 0 for none"},
     "faults": {"help": "the faults of docs/examples/train_gpt.py", "type": str},
     "wrapper": {"help": "how the model is distributed", "choices": ["ddp", "fsdp2"]},

@@ -3,7 +3,7 @@
 
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike --rule none
-    torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault device
+    torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault kernel --bfloat16
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault sign-flip --against attackers
 
 The second command is plain DDP. On several hosts, add torchrun's --nnodes and --rdzv-endpoint.
@@ -18,6 +18,7 @@ import sys
 import sysconfig
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import torch
@@ -46,6 +47,8 @@ FAULTS = {
     "stale": "the gradient is one step old",
     "device": "one activation's gradient is 0.01 % too large",
 }
+"""Python code causes these. A probe repeats that code, and verification does not see it."""
+ALL_FAULTS = FAULTS | {"kernel": "one matrix product in 50 has four wrong elements"}
 FAULTY_MATRIX = "blocks.1.mlp.1.weight"
 
 
@@ -153,10 +156,10 @@ def build(
     optimizer = optimizer_of(model)
     if args.rule == "none":
         return model, optimizer, None
-    names = ("rule", "algorithm", "ranks_per_voter", "enforce")
+    names = ("rule", "algorithm", "ranks_per_voter", "enforce", "probe_every")
     given = {name: value for name in names if (value := getattr(args, name)) is not None}
     # This call is all that byzccl adds to the training.
-    robust = byzccl.robustify(model, against=args.against, probe_every=args.probe_every, **given)
+    robust = byzccl.robustify(model, against=args.against, verify_every=args.verify_every, **given)
     return model, optimizer, robust
 
 
@@ -169,10 +172,11 @@ def train(
 ) -> Iterator[tuple[int, Tensor]]:
     """Yields each step with this rank's loss.
 
-    The fault begins after the middle step. With the defaults, it thus just misses a probe.
+    The fault begins after the middle step. With the defaults, it thus just misses a check.
     """
     rank, world_size = dist.get_rank(), dist.get_world_size()
     fault = Fault(args.fault, model.module)
+    kernels = byzccl.attack.DefectiveKernels(rate=0.02, device=model.device, seed=args.seed)
     period = 10 if args.fault == "rare-spike" else 1
     for step in steps:
         fault.active = rank == args.faulty_rank and step > args.steps // 2 and step % period == 0
@@ -182,8 +186,10 @@ def train(
             tokens = torch.randint_like(tokens, 256)
 
         optimizer.zero_grad()
-        loss = model(tokens.to(model.device))
-        loss.backward()
+        with kernels if fault.active and fault.kind == "kernel" else nullcontext():
+            with torch.autocast(model.device.type, torch.bfloat16, args.bfloat16):
+                loss = model(tokens.to(model.device))
+            loss.backward()
         update(model, optimizer, step, args.steps)
         yield step, loss.detach()
 
@@ -205,7 +211,7 @@ def show_progress(done: int, total: int, loss: Tensor) -> None:
 def parse(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__,
-        epilog="faults:\n" + "\n".join(f"  {name:12}{text}" for name, text in FAULTS.items()),
+        epilog="faults:\n" + "\n".join(f"  {name:12}{text}" for name, text in ALL_FAULTS.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
@@ -214,9 +220,11 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     add("--algorithm", help="sketched, sharded or ring; default: that of the recipe")
     add("--ranks-per-voter", type=lambda text: text if text == "node" else int(text),
         metavar="N", help='how many consecutive ranks vote as one, or "node"')  # fmt: skip
-    add("--probe-every", default=100, type=int, metavar="STEPS", help="default: %(default)s")
+    add("--verify-every", type=int, metavar="STEPS", help="default: 100, unless probes are chosen")
+    add("--probe-every", type=int, metavar="STEPS", help="default: 100 for any fault but kernel")
+    add("--bfloat16", action="store_true", help="compute under autocast")
     add("--no-enforce", dest="enforce", action="store_false", help="only report; use the mean")
-    add("--fault", default="none", choices=FAULTS, metavar="FAULT", help="begins halfway through")
+    add("--fault", default="none", choices=ALL_FAULTS, metavar="FAULT", help="begins halfway")
     add("--faulty-rank", default=1, type=int, metavar="RANK", help="default: %(default)s")
     add("--steps", default=600, type=int, help="default: %(default)s")
     add("--batch", default=16, type=int, help="sequences per rank; default: %(default)s")
@@ -231,6 +239,9 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         parser.error("--steps and --batch must be positive")
     if args.text and not args.text.is_file():
         parser.error(f"{args.text} is not a file")
+    if args.verify_every is None and args.probe_every is None:
+        setattr(args, "verify_every" if args.fault in ("none", "kernel") else "probe_every", 100)
+    args.verify_every = args.verify_every or 0
     return args
 
 

@@ -42,6 +42,7 @@ from trainers import hugging_face_trainer, lightning_trainer
 from transformers import TrainerCallback
 
 import byzccl
+from byzccl.attack import DefectiveKernels
 from byzccl.integrations import accelerate, torchtitan
 from byzccl.integrations.lightning import RobustDDPStrategy, RobustModelParallelStrategy
 from byzccl.integrations.torchft import robustify as robustify_torchft
@@ -63,6 +64,8 @@ class Job:
     """Voter BAD multiplies its loss by this."""
     same_data: bool = False
     bypass: bool = False
+    is_defective: bool = False
+    """Whether the matrix products of rank BAD are wrong."""
     is_universal: bool = False
     """Whether the checkpoint is in DeepSpeed's universal format."""
 
@@ -88,6 +91,7 @@ class Outcome:
     counts: tuple | None = None
     """How often each voter was excluded, where that is part of a checkpoint."""
     suspects: list | None = None
+    verdicts: dict | None = None
     said: list = field(default_factory=list)
     """byzccl's warnings, and the error with which it has refused a bypass."""
 
@@ -405,7 +409,8 @@ class Adapter:
         for job in jobs:
             outcomes.append(outcome := Outcome())
             try:
-                model, robust = self.train(job, rank, n)
+                with DefectiveKernels(1) if job.is_defective and rank == BAD else nullcontext():
+                    model, robust = self.train(job, rank, n)
             except byzccl.Error as error:
                 if not job.bypass:
                     raise
@@ -414,6 +419,7 @@ class Adapter:
             outcome.parameters = gathered(model)
             if robust and robust.rule != "mean":
                 outcome.suspects = [record.rank for record in robust.suspects()]
+                outcome.verdicts = {each.job_rank: each.outcome for each in robust.verdicts()}
                 outcome.counts = robust.excluded if robust.state_dict() else None
         return outcomes
 

@@ -74,3 +74,13 @@ def test_an_adapter_equals_its_framework_and_guards_it(name, tmp_path):
     if fewer.counts is not None:
         assert fewer.counts == (0,) * (N - 1)
         assert any("byzccl restarts its state" in said for said in fewer.said)
+
+
+@pytest.mark.parametrize("name", [name for name, each in ADAPTERS.items() if not each.is_variant])
+def test_verification_keeps_the_bits_and_names_a_defective_device(name):
+    verifying = FAULTS | {"verify_every": 1}
+    jobs = [Job(FAULTS), Job(verifying), Job(verifying, is_defective=True)]
+    plain, healthy, defective = ADAPTERS[name].run(N, jobs)
+    assert torch.equal(healthy.parameters, plain.parameters)
+    assert (healthy.said, healthy.verdicts) == ([], {})
+    assert defective.verdicts == {BAD: "device"}

@@ -4,6 +4,7 @@
     byzccl.aggregate(stack, byzccl.Krum(f=2))            # n vectors in one process
     byzccl.all_reduce(tensor, "nnm+krum(f=2)")           # among ranks, in place
     byzccl.robustify(model, byzccl.GuardedMean(f=1))     # under DistributedDataParallel or FSDP2
+    byzccl.verify(every=100)                             # finds a faulty device in any job
 
 `byzccl.rules()` lists the rules, and `python -m byzccl doctor` checks the installation.
 """
@@ -38,6 +39,8 @@ from byzccl._elastic.rendezvous import Rendezvous
 from byzccl._elastic.replica_checks import check_replicas
 from byzccl._health.verdict import Verdict
 from byzccl._probe.replay import Replay
+from byzccl._verify.verified import Verified
+from byzccl._verify.verifier import Verifier, declare_pure, verify
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl._watch.watching import watch
@@ -106,6 +109,8 @@ __all__ = [
     "SuspectError",
     "TransportError",
     "Verdict",
+    "Verified",
+    "Verifier",
     "Watch",
     "__version__",
     "aggregate",
@@ -114,6 +119,7 @@ __all__ = [
     "backend",
     "check_replicas",
     "ddp",
+    "declare_pure",
     "explain",
     "forget",
     "fsdp",
@@ -122,6 +128,7 @@ __all__ = [
     "robustify",
     "rules",
     "steps",
+    "verify",
     "watch",
 ]
 __all__ += column_rules.__all__

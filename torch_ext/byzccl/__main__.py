@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 from byzccl import catalog
 from byzccl._inputs.user_input import error_line, printable, user_path
+from byzccl._verify import command as run_command
 
 
 def _signature(name: str, parameters: tuple[catalog.ParameterInfo, ...]) -> str:
@@ -96,7 +97,11 @@ def main(prog: str = "python -m byzccl") -> int:
     ):
         command = commands.add_parser(name, help=text)
         command.add_argument("--json", action="store_true", help="print JSON and nothing else")
-    command.add_argument(
+    trials = command.add_mutually_exclusive_group()
+    trials.add_argument(
+        "--operands", type=user_path, metavar="FILE", help="run a saved, failed operator again"
+    )
+    trials.add_argument(
         "--selftest",
         action="store_true",
         help="reduce vectors with known answers among all ranks of this job, as torchrun or srun "
@@ -105,8 +110,16 @@ def main(prog: str = "python -m byzccl") -> int:
     command.add_argument(
         "--out", type=user_path, metavar="FILE", help="also write the JSON there, for a bug report"
     )
+    command.add_argument("--runs", type=int, default=1000, help="with --operands; default: 1000")
+    run_command.add_arguments(
+        commands.add_parser(
+            "run", help="run a training script, and verify its operators", allow_abbrev=False
+        )
+    )
     add_log_commands(commands)
     args = parser.parse_args()
+    if args.command == "run":
+        return run_command.main(args)
     if args.command in ("top", "report"):
         return show_log(args)
     if args.command == "rules" and args.json:
@@ -116,7 +129,7 @@ def main(prog: str = "python -m byzccl") -> int:
     if args.command == "doctor":
         from byzccl._doctor.doctor import main as examine
 
-        return examine(args.json, args.selftest, args.out)
+        return examine(args.json, args.selftest, args.out, args.operands, args.runs)
     if args.command == "lab":
         from byzccl.lab.commands import main as run_lab
 

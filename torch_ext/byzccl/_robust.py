@@ -17,6 +17,8 @@ from byzccl._health.settings import settings_of
 from byzccl._health.verdict import Verdict
 from byzccl._probe.prober import NEEDS, Prober
 from byzccl._training import robust_state
+from byzccl._verify.verified import Verified
+from byzccl._verify.watched import WatchedChecks
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.rule_traits import tolerated
 from byzccl._watch.suspicion import RankRecord
@@ -58,6 +60,7 @@ class Robust(ABC):
         self._voters = voters
         self._watch: Watch | None = None
         self._prober: Prober | None = None
+        self._verification: WatchedChecks | None = None
         self._left_out: dict[int, int] = {}
         """For each voter that is left out as faulty: the selections before that."""
         self._once_left_out: Counter[int] = Counter()
@@ -204,10 +207,27 @@ class Robust(ABC):
         self._watch._take_in()
         return self._watch._health.metrics()
 
+    def verified(self) -> Verified:
+        """Returns what this rank has verified in the steps whose results have arrived.
+
+        Raises InvalidArgument without `verify_every`.
+        """
+        if self._verification is None:
+            raise InvalidArgument("nothing is verified without robustify(verify_every=...)")
+        return self._verification.checks.verified()
+
     def _configure(self, arguments: Mapping[str, Any]) -> Self:
-        """Takes `exclude_file` and `on_fault` from the `arguments` of robustify."""
+        """Takes the settings for the ranks' health from the `arguments` of robustify."""
+        settings = settings_of(arguments)
         if self._watch is not None:
-            self._watch._health.configure(settings_of(arguments))
+            self._watch._health.configure(settings)
+            if settings.verify_every:
+                self._verification = WatchedChecks(self, self._watch)
+        elif settings.verify_every:
+            raise InvalidArgument(
+                "verify_every needs all parameters sharded over the same ranks; call "
+                "byzccl.verify() instead"
+            )
         return self
 
     def _health_state(self) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from numbers import Real
 import torch
 
 from byzccl import _C
+from byzccl._distributed.defects import DefectiveKernels
 from byzccl._distributed.injection import inject
 from byzccl._inputs.arguments import integer_of, text_of, type_name
 from byzccl._inputs.vectors import Vector, stacked
@@ -19,6 +20,7 @@ from byzccl.rule import RuleLike, rule_text
 __all__ = [
     "Adversary",
     "AttackInfo",
+    "DefectiveKernels",
     "ParameterInfo",
     "attacks",
     "canonical",

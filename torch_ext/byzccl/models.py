@@ -82,7 +82,7 @@ def robustify(
 ) -> ddp.Robust | fsdp.Robust:
     """Replaces the mean of `model`'s gradients by a robust aggregate.
 
-        robust = byzccl.robustify(DistributedDataParallel(model), against="faults", probe_every=100)
+        robust = byzccl.robustify(ddp_model, against="faults", verify_every=100)
         robust = byzccl.robustify(fully_shard(model), "krum(f=2)")
 
     This calls byzccl.ddp.robustify for a DistributedDataParallel, byzccl.fsdp.robustify for a

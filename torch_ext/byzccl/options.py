@@ -386,6 +386,8 @@ class TrainingKeywords(_ProtocolKeywords, VoteKeywords, total=False):
     fused: str
     history: bool
     history_seed: int | None
+    verify_every: int
+    save_operands: str | os.PathLike[str] | None
     exclude_file: str | os.PathLike[str] | None
     on_fault: OnFault
 
@@ -408,7 +410,14 @@ class DdpKeywords(FsdpKeywords, total=False):
 
 _DEFAULTS: dict[str, Any] = {
     field.name: field.default for field in (*fields(CommunicatorOptions), *fields(StepOptions))
-} | {"probe_every": 0, "exclude_file": None, "on_fault": "warn", "mesh": None}
+} | {
+    "verify_every": 0,
+    "save_operands": None,
+    "probe_every": 0,
+    "exclude_file": None,
+    "on_fault": "warn",
+    "mesh": None,
+}
 
 _UNSUPPORTED: dict[type, dict[str, str]] = {
     DdpKeywords: {"mesh": "is for HSDP: DDP reduces over its own process group"},

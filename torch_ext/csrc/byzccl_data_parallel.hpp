@@ -5,6 +5,7 @@
 
 #include <byzccl/threat.hpp>
 #include <byzccl_reducer.hpp>
+#include <byzccl_verifier.hpp>
 #include <concepts>
 #include <cstdint>
 #include <functional>
@@ -48,6 +49,9 @@ struct DataParallelOptions {
   /// Whether a HistoryFilter precedes the rule. With nullopt, keeps_history() decides.
   std::optional<bool> history = false;
   std::optional<std::uint64_t> history_seed = std::nullopt;  ///< that filter's seed
+  /// With options such as `{.every = 100}`, a Verifier observes the constructing thread. Its steps
+  /// end with backward(). Against faults, the gradient of a confirmed device no longer counts.
+  std::optional<VerifierOptions> verify = std::nullopt;
 
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
@@ -119,15 +123,29 @@ class RobustDataParallel {
   ReducerHook& hook() { return *hook_; }
   /// The communicator that reduces the gradients. The program may also use it between steps.
   Communicator& communicator() { return *communicator_; }
+  /// The verdicts of verification so far, oldest first. The lowest rank also warns of each.
+  const std::vector<OperatorVerdict>& verdicts() const { return verdicts_; }
+  /// What this rank has verified.
+  VerifiedOperators verified() const {
+    return verifier_ ? verifier_->operators() : VerifiedOperators();
+  }
 
  private:
   void warn_if_altered();
+  void next_verified_step();
+  bool leave_out(int rank);
+  void warn(const std::string& text) const;
 
   const bool find_unused_parameters_;
   bool warns_;  // The first altered gradient has yet to be reported, and this rank does that.
   const std::shared_ptr<Communicator> communicator_;
   const std::unique_ptr<c10d::Reducer> reducer_;
   const std::shared_ptr<ReducerHook> hook_;
+  const at::Device device_;
+  std::unique_ptr<Verifier> verifier_;
+  std::vector<OperatorVerdict> verdicts_;
+  std::vector<int> left_out_;  ///< the voters with a confirmed device
+  std::int64_t most_left_out_ = 0;
 };
 
 }  // namespace byzccl::torch

@@ -43,12 +43,13 @@ EXTENSION_MAY_INCLUDE = {
     "common": "",
     "store": "common",
     "tensor": "common",
+    "verify": "common store tensor",
     "ddp": "common tensor rendezvous",
     "transport": "common store",
     "rendezvous": "common store transport",
     "elastic": "common store tensor rendezvous",
     "backend": "common tensor transport rendezvous",
-    "bindings": "common store tensor transport rendezvous elastic ddp backend",
+    "bindings": "common store tensor transport rendezvous elastic ddp backend verify",
 }
 
 # The modules of public headers. All others belong to "base".

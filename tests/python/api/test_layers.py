@@ -20,7 +20,7 @@ LAYERS = [  # from the bottom up
     "_distributed communicator pending",
     "attack backend collectives functional node _doctor _training",
     "_watch",
-    "_probe",
+    "_probe _verify",
     "_robust",
     "ddp fsdp _elastic",
     "models integrations",

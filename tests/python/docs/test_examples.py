@@ -109,6 +109,11 @@ def test_train_gpt_learns_more_than_plain_ddp_beside_a_faulty_rank_and_names_it(
     assert re.fullmatch(r"rank 2 \(\S+\)", robust["faulty devices"])
 
 
+def test_train_gpt_names_a_fault_inside_a_kernel_in_bfloat16():
+    summary = train_gpt("--fault=kernel", "--bfloat16", "--steps=24", "--verify-every=2")
+    assert summary["faulty devices"].startswith("rank 2 ") and "," not in summary["faulty devices"]
+
+
 def test_train_gpt_names_a_device_whose_gradient_is_never_an_outlier():
     summary = train_gpt("--fault=device", "--steps=12", "--probe-every=4")
     assert re.fullmatch(r"rank 2 \(\S+\)", summary["faulty devices"])

@@ -23,7 +23,10 @@ from torch.distributed import HashStore
 from byzccl import _C
 from byzccl._doctor import cuda
 from byzccl._doctor.finding import Finding, tried
+from byzccl._doctor.operands import examine as examine_operands
 from byzccl._doctor.paths import Ranks, time_mean
+from byzccl._inputs.user_input import error_line
+from byzccl.errors import InvalidArgument
 from byzccl.options import ALGORITHMS, default_algorithm
 
 ENVIRONMENT = {
@@ -177,12 +180,18 @@ def examine() -> list[Finding]:
     return [*_versions(), *_devices(), *_descriptors(), *_names(), *_work(), *_environment()]
 
 
-def main(as_json: bool = False, selftest: bool = False, out: Path | None = None) -> int:
+def main(
+    as_json: bool = False,
+    selftest: bool = False,
+    out: Path | None = None,
+    operands: Path | None = None,
+    runs: int = 1,
+) -> int:
     """Prints the findings. Returns 1 if something keeps the library from working, and else 0.
 
     With `selftest`, rank 0 prints the findings of all ranks of the job, and the others print
     nothing. Its JSON also describes rank 0's machine. A process that prints also writes the JSON to
-    `out`, and returns 2 if it cannot.
+    `out`, and returns 2 if it cannot. With `operands`, it runs that file's operator `runs` times.
     """
     content = {}
     if selftest:
@@ -193,7 +202,13 @@ def main(as_json: bool = False, selftest: bool = False, out: Path | None = None)
         content["machine"] = [asdict(finding) for finding in machine]
         findings, broken = examine_ranks(machine)
     else:
-        findings = examine()
+        try:
+            findings = examine() if operands is None else examine_operands(operands, runs)
+        except (InvalidArgument, OSError) as error:
+            print(f"doctor: {error_line(error)}", file=sys.stderr)
+            return 2
+        if operands is not None:
+            findings = [*_versions(), *findings]
         broken = any(finding.broken for finding in findings)
     if not findings:
         return int(broken)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The options that say what follows when a device is confirmed as faulty."""
+"""The options that say how devices are verified, and what follows when one is confirmed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
 from byzccl._health.verdict import Verdict
-from byzccl._inputs.arguments import shortened, type_name
+from byzccl._inputs.arguments import count_of, shortened, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl.errors import InvalidArgument
 
@@ -24,19 +24,35 @@ class Settings(NamedTuple):
     on_fault: OnFault = "warn"
     enforces: bool = False
     """Whether a confirmed device's gradient is left out, and a damaged replica is healed."""
+    verify_every: int = 0
+    save_operands: str = ""
+    """An absolute folder, or empty."""
+
+
+def steps_of(value: object, name: str) -> int:
+    """Returns the period of a check. Raises InvalidArgument."""
+    if isinstance(value, bool):
+        raise InvalidArgument(f"{name} must be a number of steps, got {value}")
+    return count_of(value, name)
 
 
 def settings_of(arguments: Mapping[str, Any]) -> Settings:
-    """Reads `exclude_file`, `on_fault`, `enforce` and `against`, each of which may be missing.
+    """Reads the keywords of Settings, `enforce` and `against`, each of which may be missing.
 
     Raises InvalidArgument.
     """
     file, on_fault = arguments.get("exclude_file"), arguments.get("on_fault", "warn")
-    if file is not None and not isinstance(file, (str, os.PathLike)):
-        raise InvalidArgument(f"exclude_file must be a path, got {type_name(file)}")
+    folder = arguments.get("save_operands")
+    for name, value in ("exclude_file", file), ("save_operands", folder):
+        if value is not None and not isinstance(value, (str, os.PathLike)):
+            raise InvalidArgument(f"{name} must be a path, got {type_name(value)}")
+    every = steps_of(arguments.get("verify_every", 0), "verify_every")
+    if folder is not None and not every:
+        raise InvalidArgument("save_operands needs verify_every")
     if not (on_fault in ("warn", "raise") if isinstance(on_fault, str) else callable(on_fault)):
         got = shortened(repr(on_fault))
         raise InvalidArgument(f'on_fault must be "warn", "raise" or a function, got {got}')
     enforce = bool(arguments.get("enforce", True))
     path = user_path(file).absolute() if file is not None and enforce else None
-    return Settings(path, on_fault, enforce and arguments.get("against") == "faults")
+    folder = "" if folder is None else str(user_path(folder).absolute())
+    return Settings(path, on_fault, enforce and arguments.get("against") == "faults", every, folder)

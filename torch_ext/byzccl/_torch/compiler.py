@@ -7,6 +7,7 @@ That import takes half as long as torch's own, and more than 100 MB.
 import sys
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import torch
@@ -44,6 +45,24 @@ def has_compiled() -> bool:
     """Returns whether torch.compile has produced any graph. It may be disabled, or have failed."""
     utils = sys.modules.get("torch._dynamo.utils")
     return utils is not None and utils.counters["stats"]["unique_graphs"] > 0
+
+
+def follow_compilations(call: Callable[[bool], None]) -> Callable[[], None]:
+    """Calls `call(True)` before each compilation and `call(False)` after it.
+
+    Returns the function that ends this. It imports torch._dynamo, as every optimizer does.
+    """
+    from torch._dynamo.callback import callback_handler
+
+    start = callback_handler.register_start_callback(lambda _: call(True))
+    end = callback_handler.register_end_callback(lambda _: call(False))
+
+    def remove() -> None:
+        with suppress(ValueError):  # torch.compiler.reset() removes all callbacks.
+            callback_handler.remove_start_callback(start)
+            callback_handler.remove_end_callback(end)
+
+    return remove
 
 
 def is_traced() -> bool:

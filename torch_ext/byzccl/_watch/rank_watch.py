@@ -188,6 +188,8 @@ class JobSteps:
     """The job's number of the step that the source numbers 0."""
     earlier: int = 0
     """The source's number of its next step, minus `begun`."""
+    starters: list[Callable[[Watch], object]] = field(default_factory=list)
+    """They run at the end of each look(), which precedes each forward pass."""
     listeners: list[Callable[[int], object]] = field(default_factory=list)
     """They get each step that the watch has processed, and must not keep its owner alive."""
 
@@ -291,8 +293,12 @@ class Watch:
         its parameter, and then for up to a second. Raises SuspectError on all ranks if the policy
         or `on_exceed` requires it, and FaultyDeviceError if `on_fault` does.
         """
-        if self._closed:
-            return
+        if not self._closed:
+            self._look()
+        for starter in self._job.starters:
+            starter(self)
+
+    def _look(self) -> None:
         self._take_in()
         if torch.is_grad_enabled() or is_in_backward():  # One rank may be evaluating alone.
             self._health.act()

@@ -70,6 +70,11 @@ def robustify(
     - the options, the rule and the model cannot be combined (docs/reference/options.md)
 
     Args:
+        verify_every: verifies the operators of the first step, of one in this many, and of some
+            steps after an error or a new suspect (docs/guide/verify.md); 0 for never. With
+            `against="faults"`, up to f confirmed devices no longer count.
+        save_operands: a folder in which a rank saves the operands of its first three failed
+            operators, for `byzccl doctor --operands`. They contain weights and training data.
         probe_every: tests all devices with a probe once in this many steps, and whenever a rank
             becomes a suspect (docs/guide/probe.md); 0 for never. With `against="faults"`, up to f
             confirmed devices no longer count. It takes three ranks, or else has no effect.

@@ -212,8 +212,8 @@ def robustify(
     one bad rank makes its replica bad. The ranks of a tensor-parallel group share their vote, and
     parameters that are not sharded among them count as copies.
 
-    byzccl.options describes the keywords, and byzccl.ddp.robustify `probe_every`,
-    `exclude_file` and `on_fault`.
+    byzccl.options describes the keywords, and byzccl.ddp.robustify `verify_every`,
+    `save_operands`, `probe_every`, `exclude_file` and `on_fault`.
 
     Raises InvalidArgument if
 
@@ -225,7 +225,7 @@ def robustify(
     - the rule is unknown, needs more voters, cannot run with the algorithm, or needs its previous
       output (centered_clipping)
     - an option of DDP is given: robust_buffers, compress, survive, momentum or ranks_per_voter
-    - `probe_every` is given, and parameters are sharded over different groups of ranks
+    - `verify_every` or `probe_every` is given, and parameters are sharded over different groups
 
     Args:
         mesh: the two-dimensional mesh (replicate, shard), for HSDP in which fully_shard was given

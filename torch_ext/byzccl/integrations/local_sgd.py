@@ -63,6 +63,7 @@ class RobustModelAverager(ModelAverager):
         self.robust = self._reducer.robust
         """Reports and counts, in which each average is one step."""
         coverage.guard(self, parameters)
+        self.robust._begin_step()
 
     def average_parameters(self, params: Iterable[Any]) -> None:
         """Counts a step, and averages those parameters that have a gradient if that is due.

@@ -335,6 +335,8 @@ def robustify(
     algorithm: str | None = None,
     sketch_seed: int | None = None,
     model: torch.nn.Module | None = None,
+    verify_every: int = 0,
+    save_operands: str | os.PathLike[str] | None = None,
     exclude_file: str | os.PathLike[str] | None = None,
     on_fault: OnFault = "warn",
 ) -> Robust:
@@ -355,7 +357,7 @@ def robustify(
 
     Reports and the watch cover the committed steps, and restart when the quorum's members change.
     If a group has several ranks, each selects and watches separately, and the first logs.
-    byzccl.ddp.robustify describes `exclude_file` and `on_fault`.
+    byzccl.ddp.robustify describes `verify_every`, `save_operands`, `exclude_file` and `on_fault`.
 
     `against` chooses the rule for the size of each quorum, without momentum. Against "faults" the
     algorithm is "sketched", and outer steps of DiLoCo and LocalSGD with a `sync_every` of 10 or
@@ -384,10 +386,12 @@ def robustify(
             "the first step of this Manager has one participant, too few for a rule: give it "
             "use_async_quorum=False, or init_sync=False if all replica groups start alike"
         )
-    health = settings_of({"against": against, "exclude_file": exclude_file, "on_fault": on_fault})
+    health = {
+        "against": against, "verify_every": verify_every, "save_operands": save_operands,
+        "exclude_file": exclude_file, "on_fault": on_fault,
+    }  # fmt: skip
+    settings_of(health)  # It must fail before the manager is changed.
     manager._pg = group = RobustProcessGroup(
         manager, rule, against=against, algorithm=algorithm, sketch_seed=sketch_seed, model=model
     )
-    robust = Robust(manager, group)
-    robust.watch._health.settings = health
-    return robust
+    return Robust(manager, group)._configure(health)

@@ -133,4 +133,6 @@ void bind_rule(py::module_& m);
 /// Adds aggregate_serialized().
 void bind_serialized(py::module_& m);
 
+void bind_verifier(py::module_& m);
+
 }  // namespace byzccl::torch

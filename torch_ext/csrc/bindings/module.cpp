@@ -332,6 +332,7 @@ void bind_module(py::module_& m) {
            py::arg("store"), py::arg("limit_ms"))
       .def("put", &TimedStore::put, py::arg("key"), py::arg("value"), NoGil())
       .def("put_first", &TimedStore::put_first, py::arg("key"), py::arg("value"), NoGil())
+      .def("get_all", &TimedStore::get_all, py::arg("keys"), NoGil())
       .def("has", &TimedStore::has, py::arg("keys"), NoGil())
       .def("remove", &TimedStore::remove, py::arg("keys"), NoGil())
       .def(
@@ -347,6 +348,7 @@ void bind_module(py::module_& m) {
           py::arg("key"));
   bind_replicas(m);
   bind_connections(m);
+  bind_verifier(m);
   bind_node(m);
   bind_reducer(m);
   bind_backend(m);

@@ -13,6 +13,8 @@
 #include "torch_ext/csrc/byzccl_data_parallel.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
+#include "torch_ext/csrc/rendezvous/job_group.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -152,8 +154,16 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
                              .enforce = options.enforce,
                              .lowers_f = options.lowers_f,
                              .widens = widens(options, *communicator_),
-                             .history = history_for(options)})) {
+                             .history = history_for(options)})),
+      device_(trained(parameters).front().second.device()) {
   attach(hook_, *reducer_);
+  if (!options.verify) return;
+  if (options.enforce && widens(options, *communicator_))
+    most_left_out_ = options.rule.f.value_or(0);
+  verifier_ = std::make_unique<Verifier>(*options.verify);
+  verifier_->connect(next_store(group, group->getStore(), "byzccl/verify"), group->getRank(),
+                     group->getSize());
+  verifier_->begin_step(0);
 }
 
 void RobustDataParallel::backward(const at::Tensor& loss) {
@@ -169,6 +179,33 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
     throw;
   }
   if (warns_) warn_if_altered();
+  if (verifier_ && !is_capturing(device_)) next_verified_step();
+}
+
+void RobustDataParallel::next_verified_step() {
+  const std::vector<int> gone = lost();
+  const int rank = communicator_->rank();
+  const bool speaks = std::ranges::lower_bound(gone, rank) - gone.begin() == rank;
+  const std::int64_t step = hook_->begun() - 1;
+  const VerifierResults results = verifier_->collect(step, gone);
+  if (speaks && !results.problem.empty()) warn("a check was missed, because " + results.problem);
+  for (const OperatorVerdict& verdict : results.verdicts) {
+    verdicts_.push_back(verdict);
+    const bool is_left_out = verdict.outcome == "device" && leave_out(verdict.rank);
+    if (!speaks) continue;
+    warn(concat("step ", step, ": the verdict on rank ", verdict.rank, " is \"", verdict.outcome,
+                "\": ", verdict.reason, is_left_out ? "; its gradient no longer counts" : ""));
+  }
+  verifier_->begin_step(step + 1);
+}
+
+bool RobustDataParallel::leave_out(int rank) {
+  const int voter = rank / communicator_->options().ranks_per_voter;
+  if (std::ranges::binary_search(left_out_, voter)) return true;
+  if (std::ssize(left_out_) >= most_left_out_) return false;
+  left_out_.insert(std::ranges::lower_bound(left_out_, voter), voter);
+  hook_->ignore(left_out_);
+  return true;
 }
 
 void RobustDataParallel::warn_if_altered() {
@@ -177,9 +214,13 @@ void RobustDataParallel::warn_if_altered() {
   if (first == altered.end()) return;
   warns_ = false;
   const CommunicatorOptions& options = communicator_->options();
-  const std::string text = concat(
-      "the gradient of ", options.ranks_per_voter > 1 ? "voter " : "rank ", first - altered.begin(),
-      " was altered as an outlier; hook().counts() has further cases");
+  warn(concat("the gradient of ", options.ranks_per_voter > 1 ? "voter " : "rank ",
+              first - altered.begin(),
+              " was altered as an outlier; hook().counts() has further cases"));
+}
+
+void RobustDataParallel::warn(const std::string& text) const {
+  const CommunicatorOptions& options = communicator_->options();
   if (options.warn) return options.warn(text);
   TORCH_WARN("byzccl: ", text);
 }

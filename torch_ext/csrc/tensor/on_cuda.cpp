@@ -124,6 +124,20 @@ class LinkedCudaPart final : public CudaPart {
     return copy;
   }
 
+  void compare(const verification::Arrays& arrays, verification::Difference* out,
+               at::Device device) const override {
+    const at::DataPtr scratch =
+        c10::cuda::CUDACachingAllocator::get()->allocate(verification::kScratch * sizeof *out);
+    cuda::compare(arrays, static_cast<verification::Difference*>(scratch.get()), out,
+                  current_stream(device));
+  }
+
+  void compute_references(const verification::Product& product,
+                          const verification::Difference* difference, int samples,
+                          verification::Reference* out, at::Device device) const override {
+    cuda::compute_references(product, difference, samples, out, current_stream(device));
+  }
+
   CudaBuild build() const override {
     const cuda::Build b = cuda::build();
     return {b.compiled_runtime, b.runtime, b.driver, b.architectures, b.compiled_nccl, b.nccl, ""};

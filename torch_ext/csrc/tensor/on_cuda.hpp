@@ -9,6 +9,7 @@
 
 #include <byzccl/digest.hpp>
 #include <byzccl/report.hpp>
+#include <byzccl/verification.hpp>
 #include <cstdint>
 #include <functional>
 #include <span>
@@ -62,6 +63,12 @@ class CudaPart {
   virtual void record_current_stream(const at::Tensor& tensor) const = 0;
   virtual at::Tensor read_finished(const at::Tensor& tensor) const = 0;
   virtual CudaBuild build() const = 0;
+  /// As the functions of byzccl/verification.hpp, on the current stream. The device is current.
+  virtual void compare(const verification::Arrays& arrays, verification::Difference* out,
+                       at::Device device) const = 0;
+  virtual void compute_references(const verification::Product& product,
+                                  const verification::Difference* difference, int samples,
+                                  verification::Reference* out, at::Device device) const = 0;
 };
 
 /// @param device  is named in the error

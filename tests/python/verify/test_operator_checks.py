@@ -1,0 +1,247 @@
+# SPDX-License-Identifier: MIT
+"""What the verifier finds in single operators, and what it leaves alone."""
+
+import threading
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch.profiler import profile
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
+
+import byzccl
+from byzccl.attack import DefectiveKernels
+from ranks import run
+from verified import mixed, state_of, take_steps, verify_once
+
+ATTENTION = "_scaled_dot_product_flash_attention_for_cpu"
+ROTATED = [
+    "mm", "addmm", "convolution", "native_layer_norm", "native_layer_norm_backward", ATTENTION,
+    f"{ATTENTION}_backward", "native_group_norm", "_log_softmax", "gelu", "silu_", "silu_backward",
+    "sum.dim_IntList", "addcdiv_",
+]  # fmt: skip
+OTHERS = ["convolution_backward", "native_batch_norm", "native_batch_norm_backward", "_to_copy"]
+OPTIMIZERS = {"_foreach_addcdiv_.ScalarList": {"foreach": True}, "_fused_adamw_": {"fused": True}}
+
+
+def training(**options):
+    model = mixed()
+    optimizer = torch.optim.AdamW(model.parameters(), **options)
+    return model, lambda: take_steps(model, optimizer, 2)
+
+
+@pytest.mark.parametrize(
+    ("operator", "kind"),
+    [(name, "bit") for name in (*ROTATED, *OTHERS, *OPTIMIZERS)]
+    + [(name, "stuck") for name in ROTATED]
+    + [("mm", "scale"), ("addmm", "scale"), ("gelu", "last-bit")],
+)
+def test_a_defect_is_found_in_its_operator(operator, kind):
+    _, train = training(**OPTIMIZERS.get(operator, {}))
+    with DefectiveKernels(1, operator, kind=kind):
+        verified = verify_once(train)
+    name = f"aten::{operator.partition('.')[0]}"
+    assert name in verified.failed and verified.evidence[name].startswith(f"{name}(")
+
+
+def test_a_product_that_varies_within_rounding_has_not_failed():
+    with DefectiveKernels(1, "mm", kind="last-bit"):
+        verified = verify_once(training()[1])
+    assert (verified.failed, list(verified.unrepeatable)) == ({}, ["aten::mm"])
+
+
+@pytest.mark.parametrize("splits", [2, 16])
+@pytest.mark.parametrize("values", ["normal", "positive", "cancelling"])
+def test_partial_sums_may_be_rounded_and_added_in_any_order(values, splits):
+    def split_product(a, b):
+        parts = list(zip(a.chunk(splits, 1), b.chunk(splits), strict=True))
+        return sum(parts[k][0][None].bmm(parts[k][1][None])[0] for k in torch.randperm(splits))
+
+    torch.manual_seed(0)
+    a, b = torch.randn(2, 64, 256, dtype=torch.bfloat16) + (4 if values == "positive" else 0)
+    if values == "cancelling":
+        a, b = torch.cat([a, -a], 1), torch.cat([b, b], 1)
+    with torch.library._scoped_library("aten", "IMPL") as library:
+        library.impl("mm", split_product, "CPU")
+        verified = verify_once(lambda: [a @ b.T for _ in range(20)])
+    assert (verified.verified, verified.failed) == ({"aten::mm": 20}, {})
+
+
+@pytest.mark.parametrize("max_bytes", [8192, 1 << 20])
+@pytest.mark.parametrize("options", [{}, *OPTIMIZERS.values()])
+def test_healthy_training_keeps_its_bits(options, max_bytes):
+    plain, train = training(**options)
+    train()
+    expected = state_of(plain)
+    model, train = training(**options)
+    verified = verify_once(train, max_bytes)
+    assert state_of(model) == expected
+    assert verified.evidence == {} and verified.share > 0.7 and verified.in_backward > 40
+    assert verified.in_part > 10 if max_bytes == 8192 else verified.skipped == {}
+
+
+LARGE = {
+    "mm": lambda x: x @ x,
+    "gelu": F.gelu,
+    "sigmoid_": torch.sigmoid_,
+    "_foreach_abs_": lambda x: torch._foreach_abs_([x]),
+    "native_layer_norm": lambda x: F.layer_norm(x, [256]),
+}
+
+
+@pytest.mark.parametrize("operator", LARGE)
+def test_a_large_operator_is_verified_in_part_within_the_limit(operator):
+    def peak(work):
+        with profile(profile_memory=True) as profiler:
+            work()
+        events = sorted(profiler.profiler.kineto_results.events(), key=lambda e: e.start_ns())
+        return torch.tensor([0, *(event.nbytes() for event in events)]).cumsum(0).max()
+
+    def work():
+        LARGE[operator](x)
+
+    x, limit, measurements = torch.randn(256, 256), 1 << 16, 4096
+    assert 0 < peak(lambda: verify_once(work, limit)) - peak(work) <= limit + measurements
+    with DefectiveKernels(1, operator):
+        verified = verify_once(work, limit)
+    assert verified.in_part == 1 and list(verified.failed) == [f"aten::{operator}"]
+
+
+def test_operands_that_overlap_or_stay_unwritten_cause_no_alarm():
+    def work():
+        x.mul_(x)
+        x[:, ::2].add_(x[:, 1::2])
+        torch.addmm(x, y, y, out=x)
+        torch._foreach_mul_([y, y], 0.5)
+        groups, ends = y.bfloat16().expand(3, 16, 16), torch.tensor([4, 4, 8], dtype=torch.int32)
+        for _ in range(8):
+            torch.randn(16, 16, dtype=torch.bfloat16)  # It leaves other values in free memory.
+            F.grouped_mm(x.bfloat16(), groups.contiguous(), offs=ends)
+        a, one = x.to(torch.float8_e4m3fn), torch.tensor(1.0)
+        torch._scaled_mm(a, a.T, one, one, out_dtype=torch.bfloat16)
+
+    torch.manual_seed(0)
+    x, y = torch.randn(2, 16, 16)
+    verified = verify_once(work)
+    assert (verified.evidence, verified.skipped, verified.in_part) == ({}, {}, 4)
+    assert {"aten::_grouped_mm", "aten::_scaled_mm"} <= verified.verified.keys()
+
+
+def test_sums_that_cancel_cause_no_alarm():
+    def body(_):
+        torch.set_num_threads(3)
+        torch.manual_seed(0)
+        long = torch.randn(65536, 37) / 10 + (torch.arange(65536) < 32768)[:, None]
+        long -= long.mean(0)
+        flat = (torch.randn(4, 8, 48, 48) / 100 + 1).contiguous(memory_format=torch.channels_last)
+        return verify_once(lambda: (long.sum(0), F.group_norm(flat, 2), F.layer_norm(flat, [48])))
+
+    (verified,) = run(1, body, init=False)
+    assert len(verified.verified) == 3 and verified.evidence == {}
+
+
+def test_only_a_declared_operator_is_run_again_and_its_error_is_counted():
+    calls = []
+
+    @torch.library.custom_op("verified::counted", mutates_args=())
+    def counted(x: torch.Tensor) -> torch.Tensor:
+        calls.append(x)
+        if len(calls) == 5:
+            raise torch.OutOfMemoryError("no memory")
+        return x.clone()
+
+    x, once = torch.ones(3), {"verified::counted": 1}
+    assert (verify_once(lambda: counted(x)).unknown, len(calls)) == (once, 1)
+    byzccl.declare_pure("verified::counted")
+    assert (verify_once(lambda: counted(x)).verified, len(calls)) == (once, 3)
+    verified = verify_once(lambda: counted(x))
+    assert verified.skipped == once and "no memory" in str(verified)
+    with pytest.raises(byzccl.InvalidArgument, match="registered operator"):
+        byzccl.declare_pure("verified::missing")
+
+
+def test_an_operator_that_raises_is_not_judged():
+    def work():
+        with pytest.raises(RuntimeError, match="must match"):
+            torch._foreach_add_([torch.ones(2)], [torch.ones(3)])
+        torch.ones(2).sin()
+
+    verified = verify_once(work)
+    assert (verified.verified, verified.skipped) == ({"aten::sin": 1}, {})
+
+
+def selective():
+    return create_selective_checkpoint_contexts([torch.ops.aten.mm.default])
+
+
+WAYS = {
+    "checkpoint": lambda f, x: checkpoint(f, x, use_reentrant=False),
+    "reentrant": lambda f, x: checkpoint(f, x, use_reentrant=True),
+    "selective": lambda f, x: checkpoint(f, x, use_reentrant=False, context_fn=selective),
+    "vmap": lambda f, x: torch.vmap(f)(x[None]),
+    "compile": lambda f, x: torch.compile(f, backend="aot_eager", fullgraph=True)(x),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_operators_are_verified_below_other_layers_of_torch(way):
+    def work():
+        x = torch.linspace(-1, 1, 256).view(16, 16).requires_grad_()
+        WAYS[way](lambda x: (x @ x).tanh() @ x, x).sum().backward()
+        gradients.append(x.grad)
+
+    gradients = []
+    verified = verify_once(work)
+    work()
+    assert torch.equal(*gradients) and (verified.evidence, verified.skipped) == ({}, {})
+    with DefectiveKernels(1):
+        assert verify_once(work).failed
+
+
+def test_the_profiler_sees_only_the_operators_of_the_training():
+    x = torch.ones(8, 8)
+    with profile(record_shapes=True) as profiler:
+        assert verify_once(lambda: x.mm(x)).verified == {"aten::mm": 1}
+    assert [event.name for event in profiler.events()].count("aten::mm") == 1
+
+
+def test_other_threads_and_forked_children_are_not_verified():
+    def strikes(_):
+        with DefectiveKernels(1) as kernels:
+            x.mm(x)
+        return kernels.strikes
+
+    def work():
+        (thread := threading.Thread(target=x.sin)).start()
+        thread.join()
+        assert run(1, strikes, init=False) == [1]
+
+    x = torch.ones(8, 8)
+    assert verify_once(work).verified == {}
+
+
+def test_an_evaluation_is_verified_only_at_its_beginning():
+    x = torch.ones(2)
+    with torch.inference_mode():
+        assert verify_once(lambda: [x.sin() for _ in range(1500)]).verified == {"aten::sin": 1000}
+
+
+@pytest.mark.parametrize("operator", ["mm", "convolution_backward", "_to_copy", *OPTIMIZERS])
+def test_the_doctor_runs_saved_operands_again(operator, tmp_path, cli):
+    _, train = training(**OPTIMIZERS.get(operator, {}))
+    with DefectiveKernels(1, operator):
+        verified = verify_once(train, save=tmp_path / "operands")
+        (first,) = tmp_path.glob("operands/*-1.pt")
+        assert any(str(first) in text for text in verified.evidence.values())
+        code, out, _ = cli("doctor", "--operands", first, "--runs", 5)
+        assert code == 1 and "BROKEN: aten::" in out
+    code, out, _ = cli("doctor", "--operands", first, "--runs", 5)
+    assert code == 0 and "0 in 5 verified calls" in out
+
+
+def test_the_doctor_refuses_other_files(tmp_path, cli):
+    (tmp_path / "text").write_text("text")
+    torch.save((1, "aten::from_file", "", ("text",), (), (), ""), tmp_path / "impure")
+    for name, said in {"text": "not a file of", "impure": "not known", "none": "No such"}.items():
+        code, _, error = cli("doctor", "--operands", tmp_path / name)
+        assert code == 2 and said in error

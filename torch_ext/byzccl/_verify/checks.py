@@ -1,0 +1,147 @@
+# SPDX-License-Identifier: MIT
+"""Runs the verifier from step to step, and writes what it finds to the record of health."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+
+import torch
+from torch.optim import Optimizer
+
+from byzccl import _C
+from byzccl._health.record import Health
+from byzccl._health.verdict import Finding
+from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.compiler import follow_compilations, has_compiled, outside_compiler
+from byzccl._torch.optim import StepHooks
+from byzccl._verify.verified import Verified
+
+_logger = logging.getLogger("byzccl")
+
+_LITTLE = 0.5
+"""A smaller share of verified bytes causes a warning."""
+
+
+def is_capturing() -> bool:
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+
+
+class Checks:
+    """One rank's verifier. It follows the optimizers of the thread that begins the steps."""
+
+    def __init__(self, every: int, max_bytes: int, save_operands: str) -> None:
+        """Raises InvalidArgument."""
+        self.core = _C.Verifier(every, max_bytes, save_operands)
+        self.after_optimizer: Callable[[Optimizer], None] = lambda _: None
+        self._thread: tuple[int, int] | None = None
+        self._lacks_optimizer = False
+        """Whether no optimizer has stepped since the last verified step began."""
+        self._unfollow: Callable[[], None] | None = None
+        self._said: set[str] = set()
+        _ALL.append(weakref.ref(self, _ALL.remove))
+        _HOOKS.keep_for(self)
+
+    def begin_step(self, step: int) -> None:
+        self.end_step()
+        self._thread = os.getpid(), threading.get_ident()
+        if self.core.begin_step(step):
+            self._lacks_optimizer = True
+            # Inductor times operators to choose its kernels, and must not time ours.
+            self._unfollow = weakref.finalize(self, follow_compilations(self.core.pause))
+
+    def end_step(self, wait: bool = False) -> None:
+        self.core.end_step(wait)
+        if self._unfollow is not None:
+            self._unfollow()
+            self._unfollow = None
+
+    def verified(self) -> Verified:
+        return Verified(**self.core.operators())
+
+    def collect(self, step: int, health: Health, lost: Sequence[int] = ()) -> None:
+        """Takes in the results of all ranks. Call it for every step, on every rank."""
+        verdicts, checked, has_passed, problem = self.core.collect(step, lost)
+        if verdicts:
+            findings = {
+                rank: Finding(outcome, reason, operator=name)
+                for rank, outcome, reason, name in verdicts
+            }
+            health.publish(step if checked is None else checked, findings)
+        if checked is not None:
+            self._report(checked, health)
+            if has_passed:
+                health.passed(checked)
+        if problem:
+            health.missed(step, problem)
+            self._warn_of_own_errors(health)
+
+    def finish(self, health: Health) -> None:
+        """Waits for the last results, which the other ranks may no longer be there to read."""
+        if self._thread is None or self._thread[0] != os.getpid():
+            return
+        self.end_step(wait=not is_capturing())
+        self._thread = None
+        if not health.is_faulty(health.ranks.own):
+            self._warn_of_own_errors(health)
+
+    def _warn_of_own_errors(self, health: Health) -> None:
+        verified, ranks = self.verified(), health.ranks
+        if verified.failed and self._is_new("errors"):
+            _logger.warning(
+                "%s has found %d of its results wrong: %s",
+                ranks.name([ranks.own]),
+                sum(verified.failed.values()),
+                verified.evidence[next(iter(verified.failed))],
+            )
+
+    def _report(self, step: int, health: Health) -> None:
+        """Says once what was verified. Every rank warns if its own checks are being skipped."""
+        verified, ranks = self.verified(), health.ranks
+        said = str(verified)
+        if has_compiled():
+            said += "; the kernels that torch.compile has generated are not seen"
+        if not verified.in_backward:
+            said += "; none belongs to a backward pass"
+        is_little = verified.share < _LITTLE or not verified.in_backward
+        if is_little and (ranks.speaks() or verified.skipped) and self._is_new("little"):
+            said = f"verification covers little of {ranks.name([ranks.own])}: {said}"
+            _logger.warning("step %d: %s", step, said)
+            health.write("verified", step=step, said=said)
+        elif not is_little and ranks.speaks() and self._is_new("verified"):
+            _logger.info("step %d: %s", step, said)
+            health.write("verified", step=step, said=said)
+
+    def _is_new(self, topic: str) -> bool:
+        is_new = topic not in self._said
+        self._said.add(topic)
+        return is_new
+
+
+def _of_this_thread() -> list[Checks]:
+    """A callback that is added in a backward pass would end with its node."""
+    if is_in_backward() or is_capturing():
+        return []
+    thread = os.getpid(), threading.get_ident()
+    return [each for ref in _ALL[:] if (each := ref()) is not None and each._thread == thread]
+
+
+@outside_compiler
+def _before_optimizer(*_: object) -> None:
+    for checks in _of_this_thread():
+        if checks._lacks_optimizer:
+            checks._lacks_optimizer = False
+            checks.core.verify_rest()
+
+
+@outside_compiler
+def _after_optimizer(optimizer: Optimizer, *_: object) -> None:
+    for checks in _of_this_thread():
+        checks.after_optimizer(optimizer)
+
+
+_ALL: list[weakref.ref[Checks]] = []
+_HOOKS = StepHooks(_before_optimizer, _after_optimizer)

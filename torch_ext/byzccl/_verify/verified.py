@@ -1,0 +1,56 @@
+# SPDX-License-Identifier: MIT
+"""The report of what a rank has verified."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Verified:
+    """What this rank has verified so far. The dicts count calls by the name of the operator.
+
+    Kernels that bypass torch's dispatcher, as those of Inductor and Triton do, appear nowhere.
+    """
+
+    steps: int
+    verified: dict[str, int]
+    unknown: dict[str, int]
+    """They compute something, but are not known to be pure; see byzccl.declare_pure."""
+    skipped: dict[str, int]
+    """An error or a lack of memory has prevented the check."""
+    failed: dict[str, int]
+    """A result was wrong."""
+    unrepeatable: dict[str, int]
+    """A deterministic kernel differed from itself, but only within rounding."""
+    in_part: int
+    """The verified calls for which a smaller or separate call was tested."""
+    in_backward: int
+    """The verified calls of backward passes."""
+    verified_bytes: float
+    """The size of the operands of the verified calls."""
+    other_bytes: float
+    """The size of the operands of the unknown and the skipped calls."""
+    evidence: dict[str, str]
+    """For each operator in `failed` or `unrepeatable`, its operands and the size of an error."""
+    skip_reason: str
+    """Why the last call in `skipped` was skipped."""
+
+    @property
+    def share(self) -> float:
+        """The verified share of all operands' bytes, from 0 to 1."""
+        return self.verified_bytes / max(1.0, self.verified_bytes + self.other_bytes)
+
+    def __str__(self) -> str:
+        steps = "1 step" if self.steps == 1 else f"{self.steps:,} steps"
+        said = (
+            f"{sum(self.verified.values()):,} operators were verified in {steps}, with "
+            f"{100 * self.share:.0f} % of the operands' bytes"
+        )
+        if self.unknown:
+            names = ", ".join(name for name, _ in Counter(self.unknown).most_common(3))
+            said += f"; {sum(self.unknown.values()):,} are not known to be pure, above all {names}"
+        if self.skipped:
+            said += f"; {sum(self.skipped.values()):,} were skipped ({self.skip_reason})"
+        return said

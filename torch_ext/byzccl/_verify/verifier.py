@@ -1,0 +1,247 @@
+# SPDX-License-Identifier: MIT
+"""byzccl.verify(), which verifies operators in any job, and changes nothing about it."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import re
+import weakref
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.optim import Optimizer
+from typing_extensions import Self
+
+from byzccl import _C
+from byzccl._compatibility import WrongType
+from byzccl._health.record import Health, Ranks
+from byzccl._health.settings import OnFault, Settings, settings_of, steps_of
+from byzccl._health.verdict import Verdict
+from byzccl._inputs.arguments import count_of, text_of, type_name
+from byzccl._inputs.user_input import user_path
+from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.c10d import store_of
+from byzccl._torch.compiler import outside_compiler
+from byzccl._verify.checks import Checks, is_capturing
+from byzccl._verify.verified import Verified
+from byzccl.errors import Error, InvalidArgument
+from byzccl.machine import Machine, this_machine, with_index
+
+_logger = logging.getLogger("byzccl")
+
+_STORE_LIMIT_MS = 5000
+_MOST_STEPS_AHEAD = 16
+"""An optimizer counts the steps once it has taken this many since the one that did so far."""
+
+
+def verify(
+    every: int = 100,
+    *,
+    log: str | os.PathLike[str] | None = None,
+    exclude_file: str | os.PathLike[str] | None = None,
+    on_fault: OnFault = "warn",
+    save_operands: str | os.PathLike[str] | None = None,
+    max_bytes: int = _C.MAX_VERIFIED_BYTES,
+    manual_steps: bool = False,
+) -> Verifier:
+    """Verifies the operators of the first step and of every `every`-th, to find a faulty device.
+
+    It only observes: the training keeps its bits and its all-reduce. Call it on every rank, in the
+    thread that trains, before or after init_process_group(). It works without a process group too.
+    A step ends when a torch.optim.Optimizer has stepped; of several, the first one counts. Rank 0
+    logs the verdicts to the logger "byzccl". docs/guide/verify.md has the method and its limits.
+
+    Raises InvalidArgument for invalid types and values, and OSError if `log` cannot be written.
+
+    Args:
+        log: a file to which rank 0 appends the checks and verdicts, for `byzccl top` and `report`.
+        exclude_file: a file to which rank 0 adds the host of each confirmed device.
+        on_fault: what else happens then, on all ranks at the end of the same step: nothing
+            ("warn"), FaultyDeviceError ("raise"), or one call of this function with the Verdict.
+        save_operands: a folder in which a rank saves the operands of its first three failed
+            operators, for `byzccl doctor --operands`. They contain weights and training data.
+        max_bytes: the limit for the tensors that verification allocates at one time, from 4 KiB to
+            1 GiB. A larger operator is verified in part.
+        manual_steps: whether the program ends each step with Verifier.step(), because it has no
+            such optimizer or runs it in the backward pass.
+    """
+    if log is not None and not isinstance(log, (str, os.PathLike)):
+        raise WrongType(f"log must be a path or None, got {type_name(log)}")
+    settings = settings_of({
+        "verify_every": steps_of(every, "every"), "exclude_file": exclude_file,
+        "on_fault": on_fault, "save_operands": save_operands,
+    })  # fmt: skip
+    return Verifier(settings, log, count_of(max_bytes, "max_bytes"), bool(manual_steps))
+
+
+def declare_pure(name: str) -> None:
+    """Lets verification run the custom operator `name`, such as "mylib::fused_mlp", again.
+
+    The operator must depend only on its arguments, change only those that its schema declares,
+    initialize all its results, and neither communicate nor draw random numbers. Its results may
+    vary by rounding. Raises InvalidArgument unless torch knows an operator of that name.
+    """
+    parts = re.fullmatch(r"(\w+)::(\w+)", text_of(name, "name"))
+    if parts is None or not hasattr(getattr(torch.ops, parts[1]), parts[2]):
+        raise InvalidArgument(f'name must be a registered operator, as "mylib::op", got {name!r}')
+    _C.declare_pure(name)
+
+
+class Verifier:
+    """The result of byzccl.verify(). It works until close(), the end of a `with`, or the exit."""
+
+    def __init__(
+        self, settings: Settings, log: str | os.PathLike[str] | None, max_bytes: int, manual: bool
+    ) -> None:
+        checks = Checks(settings.verify_every, max_bytes, settings.save_operands)
+        self._core, self._settings, self._is_manual = checks.core, settings, manual
+        self._log = None if log is None else user_path(log).absolute()
+        if self._log and _job_rank() == 0:
+            self._log.open("a").close()
+        self._health = Health(_alone())
+        self._group: Callable[[], dist.ProcessGroup | None] = lambda: None
+        self._read_ranks: Callable[[], Ranks] | None = _alone
+        """Gives the ranks of a new record, if one is due."""
+        self._counter: Callable[[], Optimizer | None] = lambda: None
+        self._ahead = weakref.WeakKeyDictionary[Optimizer, int]()
+        self._step, self._has_stepped, self._process = 0, False, os.getpid()
+        self._checks: Checks | None = checks
+        if not manual:
+            checks.after_optimizer = self._after_optimizer
+        atexit.register(self.close)
+        checks.begin_step(0)
+
+    @outside_compiler
+    def step(self) -> None:
+        """Ends a step, with `manual_steps`. Raises InvalidArgument and FaultyDeviceError."""
+        if not self._is_manual:
+            raise InvalidArgument("step() needs byzccl.verify(manual_steps=True)")
+        if is_in_backward():
+            raise InvalidArgument("step() cannot be called in a backward pass")
+        if not is_capturing():
+            self._next_step()
+
+    def verdicts(self) -> tuple[Verdict, ...]:
+        """Returns the last verdict of each rank that has one."""
+        return self._health.verdicts()
+
+    def verified(self) -> Verified:
+        """Returns what this rank has verified in the steps whose results have arrived."""
+        return Verified(**self._core.operators())
+
+    def metrics(self) -> dict[str, float]:
+        """Returns finite numbers for a dashboard; docs/reference/watch.md lists them."""
+        return self._health.metrics()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the number of steps, the last clean step and the confirmed devices."""
+        return {"step": self._step, **self._health.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads a state_dict() of any number of ranks, on every rank. Raises InvalidArgument."""
+        if not isinstance(state, Mapping):
+            raise WrongType(f"state must be a dict, got {type_name(state)}")
+        step = count_of(state.get("step"), "step")
+        self._health.load_state_dict(state)
+        self._step = step
+        if self._checks is not None:
+            self._core.restart()
+            self._checks.begin_step(step)
+
+    def close(self) -> None:
+        """Stops verifying. It waits for a CUDA device, and for no other rank."""
+        checks, self._checks = self._checks, None
+        if checks is None or os.getpid() != self._process:
+            return
+        atexit.unregister(self.close)
+        checks.end_step(wait=not is_capturing())
+        if self.verified().failed and len(self._health.ranks.machines) == 1 and not self._group():
+            self._collect(checks, self._step)
+        checks.finish(self._health)
+        self._health.close()
+        if not self._has_stepped and not self._is_manual and _job_rank() == 0:
+            _logger.warning(
+                "verification has seen no step of an optimizer in its thread, so it has checked "
+                "only the beginning of the job: use byzccl.verify(manual_steps=True)"
+            )
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _after_optimizer(self, optimizer: Optimizer) -> None:
+        self._ahead[optimizer] = ahead = self._ahead.get(optimizer, 0) + 1
+        if self._counter() in (None, optimizer) or ahead > _MOST_STEPS_AHEAD:
+            self._counter = weakref.ref(optimizer)
+            self._ahead.clear()
+            self._next_step()
+
+    def _next_step(self) -> None:
+        if (checks := self._checks) is None:
+            return
+        self._step, self._has_stepped = self._step + 1, True
+        group = dist.group.WORLD if dist.is_initialized() else None
+        is_new = group is not None and group is not self._group()
+        if group is not None and is_new:
+            self._join(group)
+        checks.begin_step(self._step)
+        if is_new and dist.get_world_size() > 1:
+            self._core.collect(self._step - 1, ())  # No results can be there before the next step.
+        else:
+            self._collect(checks, self._step - 1)
+        self._health.act()
+
+    def _collect(self, checks: Checks, step: int) -> None:
+        if self._read_ranks is not None:
+            ranks, self._read_ranks, old = self._read_ranks(), None, self._health
+            old.close()
+            try:
+                self._health = Health(ranks, self._settings, None if _job_rank() else self._log)
+            except OSError as error:  # It must not end the training.
+                _logger.warning("%s is not written: %s", self._log, error)
+                self._health = Health(ranks, self._settings)
+            self._health.resume(old.saved())
+        checks.collect(step, self._health)
+
+    def _join(self, group: dist.ProcessGroup) -> None:
+        """Publishes this rank's machine. The others read it after the next step's all-reduce."""
+        rank, size = dist.get_rank(), dist.get_world_size()
+        store = _C.next_store(group, store_of(group), "byzccl/verify")
+        self._group, timed = weakref.ref(group), _C.TimedStore(store, _STORE_LIMIT_MS)
+        self._core.connect(store, rank, size)
+        with suppress(Error):  # The next check reports a store that has failed.
+            timed.put(f"machine/{rank}", _own_machine().text)
+
+        def read_ranks() -> Ranks:
+            texts: list[str | None] = [None] * size
+            with suppress(Error):
+                texts = timed.get_all([f"machine/{other}" for other in range(size)])
+            return Ranks([Machine.parse(text or "") for text in texts], range(size), rank)
+
+        self._read_ranks = read_ranks
+
+
+def _job_rank() -> int:
+    if dist.is_initialized():
+        return dist.get_rank()
+    return int(rank) if (rank := os.environ.get("RANK", "")).isdecimal() else 0
+
+
+def _own_machine() -> Machine:
+    """A script need not make its GPU the current device, so the one with its tensors counts."""
+    if not torch.cuda.is_initialized():
+        return this_machine(torch.device("cpu"))
+    devices = [with_index(torch.device("cuda"))]
+    devices += (torch.device("cuda", index) for index in range(torch.cuda.device_count()))
+    return this_machine(max(devices, key=torch.cuda.memory_allocated))
+
+
+def _alone() -> Ranks:
+    return Ranks([_own_machine()], [_job_rank()], 0)

@@ -1,0 +1,86 @@
+# SPDX-License-Identifier: MIT
+"""Verification under robustify, where the watch counts the steps and knows the suspects."""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+
+import torch
+from torch.distributed import PrefixStore
+
+from byzccl import _C
+from byzccl._health.record import Ranks
+from byzccl._torch.autograd import is_in_backward
+from byzccl._verify.checks import Checks, is_capturing
+from byzccl._watch.rank_watch import Watch
+
+
+class WatchedChecks:
+    """A step lasts from its first forward pass to that of the next step.
+
+    The watch processes a step only after all ranks have begun its reduction. They have published
+    the results of the step before by then, unless a GPU lags behind.
+    """
+
+    def __init__(self, owner: object, watch: Watch) -> None:
+        """`watch` is the first of `owner`. Its record of health has the settings."""
+        self._health = health = watch._health
+        settings = health.settings
+        self.checks = Checks(settings.verify_every, _C.MAX_VERIFIED_BYTES, settings.save_operands)
+        self._step: int | None = None
+        self._ranks: Ranks | None = None
+        self._resumptions = -1
+        self._releases: Counter[int] = Counter()
+        self._suspects: set[tuple[int, int | None]] = set()
+        watch._job.starters.append(self._before_step)
+        watch._job.listeners.append(self._after_step)
+        weakref.finalize(owner, self.checks.finish, health)
+
+    def _before_step(self, watch: Watch) -> None:
+        step = watch._next_step()
+        if is_in_backward():
+            return
+        if watch._closed or watch._follows_replays or is_capturing():
+            self.checks.end_step()
+            if watch._closed and torch.is_grad_enabled():
+                self._health.ended(step, "no more steps are verified, because the watch is closed")
+            return
+        self._follow_record(watch)
+        if step != self._step:
+            self.checks.end_step()
+            if torch.is_grad_enabled():
+                self._step = step
+                self.checks.begin_step(step)
+
+    def _after_step(self, step: int) -> None:
+        watch = self._health.owner()
+        if not isinstance(watch, Watch):
+            return
+        if watch._follows_replays:
+            self._health.ended(
+                step, "no more steps are verified, because a CUDA graph replays them"
+            )
+            return
+        self._follow_record(watch)
+        left, rows = watch.voters.left(), range(len(watch.voters.machines))
+        gone = () if len(left) == len(rows) else set(rows).difference(left)
+        self.checks.collect(step, self._health, [k for row in gone for k in watch._members(row)])
+        suspects = {(each.rank, each.suspect_since) for each in watch._unconfirmed_suspects()}
+        if suspects - self._suspects:
+            self.checks.core.follow_suspect()
+        self._suspects = suspects
+
+    def _follow_record(self, watch: Watch) -> None:
+        health, core = self._health, self.checks.core
+        if self._ranks is not health.ranks:
+            self._ranks = ranks = health.ranks
+            core.connect(PrefixStore("verify", watch.voters.store), ranks.own, len(ranks.machines))
+        if self._resumptions != health.resumptions:
+            self._resumptions, self._step = health.resumptions, None
+            core.restart()
+        if released := health.releases - self._releases:
+            self._releases = health.releases.copy()
+            for rank, job_rank in enumerate(health.ranks.job_ranks):
+                if job_rank in released:
+                    core.release(rank)

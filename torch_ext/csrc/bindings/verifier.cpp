@@ -1,0 +1,65 @@
+// SPDX-License-Identifier: MIT
+// The verifier of operators.
+
+#include "torch_ext/csrc/bindings/bindings.hpp"
+#include "torch_ext/csrc/byzccl_verifier.hpp"
+#include "torch_ext/csrc/verify/operators.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+py::tuple collect_results(Verifier& verifier, std::int64_t step, const std::vector<int>& lost) {
+  VerifierResults results;
+  {
+    const py::gil_scoped_release release;
+    results = verifier.collect(step, lost);
+  }
+  py::list verdicts;
+  for (const auto& [rank, outcome, reason, name] : results.verdicts) {
+    verdicts.append(py::make_tuple(rank, outcome, decoded(reason), decoded(name)));
+  }
+  return py::make_tuple(verdicts, results.step, results.passed, decoded(results.problem));
+}
+
+py::dict verified_operators(const Verifier& verifier) {
+  using py::literals::operator""_a;
+  const VerifiedOperators all = verifier.operators();
+  return py::dict("steps"_a = all.steps, "verified"_a = all.verified, "unknown"_a = all.unknown,
+                  "skipped"_a = all.skipped, "failed"_a = all.failed,
+                  "unrepeatable"_a = all.unrepeatable, "in_part"_a = all.in_part,
+                  "in_backward"_a = all.in_backward, "verified_bytes"_a = all.verified_bytes,
+                  "other_bytes"_a = all.other_bytes, "evidence"_a = all.evidence,
+                  "skip_reason"_a = decoded(all.skip_reason));
+}
+
+}  // namespace
+
+void bind_verifier(py::module_& m) {
+  py::class_<Verifier, Holder<Verifier>>(m, "Verifier")
+      .def(py::init([](std::int64_t every, std::int64_t max_bytes, const std::string& folder) {
+             return Holder<Verifier>(new Verifier({every, max_bytes, folder}));
+           }),
+           py::arg("every"), py::arg("max_bytes"), py::arg("save_operands"))
+      .def("connect", &Verifier::connect, py::arg("store"), py::arg("rank"), py::arg("size"),
+           NoGil())
+      .def("begin_step", &Verifier::begin_step, py::arg("step"), NoGil())
+      .def("verify_rest", &Verifier::verify_rest, NoGil())
+      .def("end_step", &Verifier::end_step, py::arg("wait"), NoGil())
+      .def("pause", &Verifier::pause, py::arg("paused"), NoGil())
+      .def("collect", &collect_results, py::arg("step"), py::arg("lost"))
+      .def("follow_suspect", &Verifier::follow_suspect, NoGil())
+      .def("release", &Verifier::release, py::arg("rank"), NoGil())
+      .def("restart", &Verifier::restart, NoGil())
+      .def("operators", &verified_operators);
+  m.attr("MAX_VERIFIED_BYTES") = VerifierOptions().max_bytes;
+  m.def(
+      "is_verifiable",
+      [](const std::string& name, const std::string& overload) {
+        const auto op = c10::Dispatcher::singleton().findSchema({name, overload});
+        return op && verify::traits_of(*op, c10::DispatchKey::CUDA);
+      },
+      py::arg("name"), py::arg("overload"));
+  m.def("declare_pure", &declare_pure, py::arg("name"));
+}
+
+}  // namespace byzccl::torch

@@ -1,0 +1,122 @@
+// SPDX-License-Identifier: MIT
+// Finds a defective device by verifying the operators of real training steps. The method and its
+// limits are in docs/guide/verify.md.
+
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <memory>
+#include <optional>
+#include <string>
+#include <torch/csrc/distributed/c10d/Store.hpp>
+#include <vector>
+
+namespace byzccl::torch {
+
+struct VerifierOptions {
+  /// The first step and each multiple of this number are verified.
+  std::int64_t every = 100;
+  /// The limit for the tensors that verification allocates at one time, from 4 KiB to 1 GiB. A
+  /// larger operator is verified in part.
+  std::int64_t max_bytes = std::int64_t{512} << 20;
+  /// A folder for the operands of the first failed operators, or empty. With a folder, a CUDA
+  /// device that has had an error is awaited after each verified operator until three are saved.
+  std::string save_operands = {};
+};
+
+/// What one rank has verified. The maps count calls by the name of the operator.
+struct VerifiedOperators {
+  using Calls = std::map<std::string, std::int64_t>;
+
+  std::int64_t steps = 0;
+  Calls verified;
+  Calls unknown;       ///< They compute something, but are not known to be pure.
+  Calls skipped;       ///< An error or a lack of memory has prevented the check.
+  Calls failed;        ///< A result was wrong.
+  Calls unrepeatable;  ///< A deterministic kernel differed from itself, but only within rounding.
+  std::int64_t in_part = 0;      ///< the verified calls that were replaced by a smaller call
+  std::int64_t in_backward = 0;  ///< the verified calls of backward passes
+  /// The sizes of the operands of the verified calls, and of the unknown and skipped ones.
+  double verified_bytes = 0, other_bytes = 0;
+  /// For each operator in `failed` or `unrepeatable`, its operands and the size of an error.
+  std::map<std::string, std::string> evidence;
+  std::string skip_reason;  ///< of the last call in `skipped`
+};
+
+/// A verdict on one rank. It is the same on all ranks.
+struct OperatorVerdict {
+  int rank = 0;
+  std::string outcome;  ///< "transient", "device", "software" or "inconclusive"
+  std::string reason;   ///< the operator with its dtype and shapes, and the size of the error
+  std::string name;     ///< the operator alone, such as "aten::mm"
+};
+
+/// What Verifier::collect() has learnt.
+struct VerifierResults {
+  std::vector<OperatorVerdict> verdicts;  ///< those that have changed
+  /// The latest step that all ranks have verified, if that is new.
+  std::optional<std::int64_t> step;
+  bool passed = false;  ///< whether every rank verified operators then, and found no error
+  std::string problem;  ///< why results are missing, or empty
+};
+
+/// One rank's verifier. It observes the thread that calls begin_step(), and its backward passes.
+///
+///     Verifier verifier({.every = 100});
+///     verifier.connect(store, rank, size);
+///     for (std::int64_t step = 0; step < steps; ++step) {
+///       verifier.begin_step(step);
+///       train();
+///       for (const OperatorVerdict& verdict : verifier.collect(step).verdicts) report(verdict);
+///     }
+///
+/// Only the constructor and connect() throw. The class is thread-safe.
+class Verifier {
+ public:
+  /// @throws InvalidArgument
+  explicit Verifier(VerifierOptions options = {});
+  ~Verifier();
+
+  /// Shares the results through `store`, whose keys nothing else may use. Without this call the
+  /// verifier is rank 0 of 1.
+  /// @throws InvalidArgument
+  void connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size);
+
+  /// Ends the previous step, publishes the results that the device has finished, and verifies this
+  /// step if it is due. Returns whether it is. It does not wait for a device, and must not be
+  /// called while a CUDA graph is captured.
+  bool begin_step(std::int64_t step);
+  /// Verifies the rest of a step that was not due. With gradient accumulation, the optimizer would
+  /// otherwise never be verified. The other ranks see its errors with the next check.
+  void verify_rest();
+  /// Stops verifying until the next step. With `wait`, it waits for the device's results.
+  void end_step(bool wait = false);
+  /// While it is paused the verifier ignores all operators, such as those that a compiler times.
+  void pause(bool paused);
+
+  /// Reads the results of all ranks but the `lost` ones. Call it for every step on every rank, best
+  /// after all have begun that step, and all get the same answer. It waits for no rank.
+  VerifierResults collect(std::int64_t step, const std::vector<int>& lost = {});
+  /// Verifies the next steps too, because a rank is a suspect. Call it on every rank.
+  void follow_suspect();
+  /// Forgets the errors of `rank`. Call it on every rank.
+  void release(int rank);
+  /// Verifies the next step, whose number may be any, as after a checkpoint was loaded. Call it on
+  /// every rank.
+  void restart();
+
+  /// Returns what this rank has verified in the steps whose results have arrived.
+  VerifiedOperators operators() const;
+
+ private:
+  struct State;
+  const std::unique_ptr<State> state_;
+};
+
+/// Lets all verifiers run the operator `name`, such as "mylib::fused_mlp", again. It must depend
+/// only on its arguments, change only those that its schema declares, initialize all its results,
+/// and neither communicate nor draw random numbers. Its results may vary by rounding.
+void declare_pure(const std::string& name);
+
+}  // namespace byzccl::torch

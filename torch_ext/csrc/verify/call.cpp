@@ -1,0 +1,185 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/verify/call.hpp"
+
+#include <ATen/ops/empty.h>
+#include <ATen/ops/empty_like.h>
+#include <torch/csrc/jit/serialization/pickle.h>
+
+#include <algorithm>
+#include <filesystem>
+#include <fstream>
+#include <sstream>
+#include <tuple>
+#include <utility>
+
+namespace byzccl::torch::verify {
+namespace {
+
+/// cuBLASLt distinguishes alignments up to this.
+constexpr std::int64_t kAlignment = 256;
+
+std::int64_t address_of(const at::Tensor& x) {
+  return reinterpret_cast<std::intptr_t>(x.const_data_ptr());
+}
+
+/// torch.load() refuses TorchScript's typed lists unless it may run code, so they become tuples.
+c10::IValue storable(const c10::IValue& value) {
+  if (value.isList()) {
+    c10::Stack items;
+    for (const c10::IValue& item : value.toListRef()) items.push_back(storable(item));
+    return c10::ivalue::Tuple::create(std::move(items));
+  }
+  if (!value.isTensor()) return value.isDevice() ? c10::IValue() : value;
+  const at::Tensor& x = value.toTensor();
+  if (!x.defined()) return {};
+  if (x.unsafeGetTensorImpl()->is_wrapped_number()) return x.item();
+  return x.storage().nbytes() > x.nbytes() ? x.clone() : x;  // A view would save all of its base.
+}
+
+}  // namespace
+
+Tensors tensors_in(c10::ArrayRef<c10::IValue> values) {
+  Tensors found;
+  for (const c10::IValue& value : values) {
+    if (value.isTensor() && value.toTensor().defined()) found.push_back(value.toTensor());
+    if (!value.isList()) continue;
+    for (at::Tensor& x : tensors_in(value.toListRef())) found.push_back(std::move(x));
+  }
+  return found;
+}
+
+c10::IValue map_tensors(const c10::IValue& value,
+                        const std::function<at::Tensor(const at::Tensor&)>& replace) {
+  if (value.isTensor()) return value.toTensor().defined() ? replace(value.toTensor()) : value;
+  if (!value.isTensorList() && !value.isOptionalTensorList()) return value;
+  const c10::impl::GenericList list = value.toList().copy();
+  for (std::size_t i = 0; i < list.size(); ++i) list.set(i, map_tensors(list.get(i), replace));
+  return list;
+}
+
+std::int64_t bytes_of(const Tensors& tensors) {
+  std::int64_t bytes = 0;
+  for (const at::Tensor& x : tensors) bytes += x.defined() ? x.numel() * x.element_size() : 0;
+  return bytes;
+}
+
+at::Tensor allocate_like(const at::Tensor& x) {
+  const std::int64_t alignment = x.is_cpu() ? 64 : kAlignment;  // The allocators guarantee these.
+  const std::int64_t offset = address_of(x) % alignment / x.element_size();
+  if (offset == 0 || !x.is_non_overlapping_and_dense()) return at::empty_like(x);
+  return at::empty({x.numel() + offset}, x.options()).as_strided(x.sizes(), x.strides(), offset);
+}
+
+c10::IValue Call::operand(std::string_view argument_name) const {
+  const std::optional<int> i = op.schema().argumentIndexWithName(argument_name);
+  return i ? operands[static_cast<std::size_t>(*i)] : c10::IValue();
+}
+
+at::Tensor Call::tensor(std::string_view argument_name) const {
+  const c10::IValue value = operand(argument_name);
+  return value.isTensor() ? value.toTensor() : at::Tensor();
+}
+
+bool Call::writes(std::size_t i) const {
+  // The batch norms update their running statistics, although most schemas do not say so.
+  if (argument(i).name().starts_with("running_")) return true;
+  return argument(i).alias_info() != nullptr && argument(i).alias_info()->isWrite();
+}
+
+Tensors Call::updated() const {
+  c10::Stack values;
+  for (std::size_t i = 0; i < operands.size(); ++i) {
+    if (updates(i)) values.push_back(operands[i]);
+  }
+  return tensors_in(values);
+}
+
+bool Call::has_separate_operands() const {
+  std::vector<std::tuple<std::int64_t, std::int64_t, bool>> ranges;
+  for (std::size_t i = 0; i < operands.size(); ++i) {
+    for (const at::Tensor& x : tensors_in(operands[i])) {
+      if (x.numel() == 0) continue;
+      if (writes(i) && !x.is_non_overlapping_and_dense()) return false;
+      std::int64_t span = 1;
+      for (std::int64_t d = 0; d < x.dim(); ++d) span += (x.size(d) - 1) * x.stride(d);
+      ranges.emplace_back(address_of(x), address_of(x) + span * x.element_size(), writes(i));
+    }
+  }
+  std::ranges::sort(ranges);
+  std::int64_t used_end = 0, written_end = 0;
+  for (const auto& [begin, end, is_written] : ranges) {
+    if (begin < (is_written ? used_end : written_end)) return false;
+    used_end = std::max(used_end, end);
+    if (is_written) written_end = end;
+  }
+  return true;
+}
+
+Call Call::with_copies() const {
+  const auto copy = [](const at::Tensor& x) -> at::Tensor { return allocate_like(x).copy_(x); };
+  Call other = *this;
+  for (std::size_t i = 0; i < operands.size(); ++i) {
+    if (updates(i)) other.operands[i] = map_tensors(operands[i], copy);
+  }
+  return other;
+}
+
+Tensors Call::results(c10::ArrayRef<c10::IValue> returned) const {
+  if (returned.empty()) return updated();
+  if (traits.results > 0) returned = returned.slice(0, traits.results);
+  c10::IValue mask = operand("output_mask");
+  if (mask.isNone()) mask = operand("grad_input_mask");
+  Tensors found;
+  for (std::size_t i = 0; i < returned.size(); ++i) {
+    const bool is_wanted = !mask.isBoolList() || mask.toBoolList().get(i);
+    Tensors some = is_wanted ? tensors_in(returned[i]) : Tensors();
+    if (some.empty()) some.emplace_back();
+    found.insert(found.end(), some.begin(), some.end());
+  }
+  return found;
+}
+
+Tensors Call::run() const {
+  c10::Stack stack = operands;
+  for (std::size_t i = 0; i < stack.size(); ++i) {
+    if (argument(i).is_out()) stack[i] = map_tensors(stack[i], allocate_like);
+  }
+  op.callBoxed(stack);
+  return results(stack);
+}
+
+std::string Call::describe() const {
+  constexpr std::size_t kShown = 4;
+  std::ostringstream text;
+  Tensors all = tensors_in(operands);
+  const at::Device device = all.front().device();
+  std::erase_if(all, [](const auto& x) { return x.unsafeGetTensorImpl()->is_wrapped_number(); });
+  text << name() << '(';
+  for (std::size_t i = 0; i < std::min(all.size(), kShown); ++i) {
+    text << (i > 0 ? ", " : "") << c10::getDtypeNames(all[i].scalar_type()).first << all[i].sizes();
+  }
+  text << (all.size() > kShown ? ", ...) on " : ") on ") << device;
+  return text.str();
+}
+
+void Call::save(const std::string& path, const Tensors& own, const std::string& evidence) const {
+  using c10::ivalue::Tuple;
+  constexpr std::int64_t kVersion = 1;
+  c10::Stack positional, keywords;
+  for (std::size_t i = 0; i < operands.size(); ++i) {
+    if (argument(i).kwarg_only()) {
+      keywords.emplace_back(Tuple::create(c10::Stack{argument(i).name(), storable(operands[i])}));
+    } else {
+      positional.push_back(storable(operands[i]));
+    }
+  }
+  const std::vector<char> bytes = ::torch::jit::pickle_save(Tuple::create(
+      c10::Stack{kVersion, name(), op.operator_name().overload_name, Tuple::create(positional),
+                 Tuple::create(keywords), storable(own), evidence}));
+  std::filesystem::create_directories(std::filesystem::path(path).parent_path());
+  std::ofstream file(path, std::ios::binary);
+  file.write(bytes.data(), std::ssize(bytes)).flush();
+  TORCH_CHECK(file.good(), "cannot write ", path);
+}
+
+}  // namespace byzccl::torch::verify

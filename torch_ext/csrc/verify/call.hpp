@@ -1,0 +1,67 @@
+// SPDX-License-Identifier: MIT
+// One call of an operator, which can be run again without changing a tensor of the training.
+
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "torch_ext/csrc/verify/operators.hpp"
+
+namespace byzccl::torch::verify {
+
+using Tensors = std::vector<at::Tensor>;
+
+/// Returns the defined tensors among `values`, and in their lists.
+Tensors tensors_in(c10::ArrayRef<c10::IValue> values);
+
+/// Returns `value` with each of those tensors replaced.
+c10::IValue map_tensors(const c10::IValue& value,
+                        const std::function<at::Tensor(const at::Tensor&)>& replace);
+
+std::int64_t bytes_of(const Tensors& tensors);
+
+/// Returns an uninitialized tensor. If `x` is dense, it has the same strides and alignment, by
+/// which torch and its libraries choose a kernel.
+at::Tensor allocate_like(const at::Tensor& x);
+
+struct Call {
+  c10::OperatorHandle op;
+  Traits traits;
+  c10::Stack operands;
+
+  const std::string& name() const { return op.operator_name().name; }
+  const c10::Argument& argument(std::size_t i) const { return op.schema().arguments()[i]; }
+  /// Returns the operand of this name, or None.
+  c10::IValue operand(std::string_view argument_name) const;
+  /// Returns the tensor of this name, or an undefined one.
+  at::Tensor tensor(std::string_view argument_name) const;
+
+  bool writes(std::size_t i) const;
+  /// Whether the operator reads operand i and then overwrites it.
+  bool updates(std::size_t i) const { return writes(i) && !argument(i).is_out(); }
+  Tensors updated() const;
+  /// Whether copies can stand for the written operands: they are dense and overlap no other one.
+  bool has_separate_operands() const;
+  /// Returns this call with copies of the operands that it updates.
+  Call with_copies() const;
+
+  /// Returns the tensors to compare, given what this call has returned. One that the operator need
+  /// not initialize is undefined.
+  Tensors results(c10::ArrayRef<c10::IValue> returned) const;
+  /// Runs the operator with new `out` tensors. It must own the operands that it updates.
+  Tensors run() const;
+
+  /// Returns a text such as "aten::mm(bfloat16[128, 64], bfloat16[64, 192]) on cuda:0".
+  std::string describe() const;
+  /// Writes a file that torch.load() reads; docs/internals/verification.md has the format.
+  void save(const std::string& path, const Tensors& own, const std::string& evidence) const;
+};
+
+}  // namespace byzccl::torch::verify

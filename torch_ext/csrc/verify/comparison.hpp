@@ -1,0 +1,78 @@
+// SPDX-License-Identifier: MIT
+// Compares two results of an operator where they are, and decides later whether rounding explains
+// their difference. docs/internals/verification.md states the limits.
+
+#pragma once
+
+#include <byzccl/verification.hpp>
+#include <cstdint>
+#include <mutex>
+#include <optional>
+#include <string>
+
+#include "torch_ext/csrc/verify/rows.hpp"
+
+namespace byzccl::torch::verify {
+
+/// Page-locked memory for the measurements of CUDA devices. It is allocated in large pieces,
+/// because an allocation can wait for the device. The class is thread-safe.
+class PinnedMemory {
+ public:
+  at::Tensor take(std::int64_t bytes);
+
+ private:
+  std::mutex mutex_;
+  at::Tensor rest_;
+};
+
+struct Outcome {
+  enum Kind { kRight, kUnrepeatable, kWrong };
+  Kind kind = kRight;
+  std::string evidence = {};  ///< the rest of a sentence about the operator
+};
+
+/// Whether the elements of this result can be computed in float64.
+bool has_reference(const Call& call, const at::Tensor& result);
+
+/// Whether the tensor has one of the four dtypes in which rounding is measured.
+bool is_real(const at::Tensor& x);
+
+/// It keeps no device memory: torch.compile's CUDA graphs allow no stray allocation in their pool.
+class Comparison {
+ public:
+  /// Enqueues the comparison of `own`, a result of `call`, with `other` on the current stream.
+  /// @param axis  along which the rows of `other` are rotated, or null
+  /// @param seed  if it is given, samples of a matrix product are also compared with float64
+  Comparison(const Call& call, at::Tensor own, at::Tensor other, const Axis* axis,
+             std::optional<std::uint64_t> seed, PinnedMemory& pinned);
+
+  /// The stream must have finished the comparison.
+  Outcome outcome() const;
+
+ private:
+  struct Measurements;
+
+  void set_limits(const Call& call, const at::Tensor& own);
+  bool exceeds_rounding(const Measurements& found) const;
+  double accumulation_error(const verification::Reference& element) const;
+  bool is_apart(const verification::Reference& element, double x, double y, double unit,
+                double input_unit) const;
+  std::string compare_samples(const Measurements& found) const;
+
+  at::Tensor measurements_;  ///< on the host; undefined if the results are known to be equal
+  at::ScalarType dtype_;
+  std::int64_t elements_;
+  bool is_rotated_;
+  bool must_be_equal_ = false;
+  bool is_deterministic_ = false;
+  /// Rounding explains these shares of an element, of the result, and of the operand that cancels.
+  double of_element_ = 0, of_result_ = 0, of_operand_ = 0;
+
+  int samples_ = 0;  ///< It is positive for a matrix product, which the other members describe.
+  double depth_ = 0;
+  double input_unit_ = 0;  ///< the relative error with which the kernel may read its operands
+  double sum_unit_ = 0;    ///< the relative error of one addition
+  bool has_factors_ = false;
+};
+
+}  // namespace byzccl::torch::verify

@@ -1,0 +1,286 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/verify/observer.hpp"
+
+#include <ATen/core/LegacyTypeDispatch.h>
+#include <ATen/record_function.h>
+#include <c10/core/DeviceGuard.h>
+#include <c10/core/GradMode.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
+#include <pthread.h>
+#include <torch/csrc/autograd/graph_task.h>
+
+#include <algorithm>
+#include <exception>
+#include <map>
+#include <utility>
+#include <vector>
+
+#include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+
+namespace byzccl::torch::verify {
+namespace {
+
+using Key = c10::DispatchKey;
+using Steps = std::vector<std::shared_ptr<StepCheck>>;
+
+/// A fault often depends on the values, so operands that have failed are tried this often again.
+constexpr int kRepetitions = 16;
+
+/// A callback has no argument of its own, but its handle travels with torch's thread-local state.
+struct Registry {
+  std::mutex mutex;
+  std::map<at::CallbackHandle, std::shared_ptr<StepCheck>> steps;
+};
+
+/// A forked child, such as a loader's worker, gets an empty one, and so drops the callback.
+Registry& registry() {
+  static Registry* current = nullptr;
+  static std::once_flag once;
+  std::call_once(once, [] {
+    current = new Registry;
+    pthread_atfork(nullptr, nullptr, [] { current = new Registry; });
+  });
+  return *current;
+}
+
+std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function);
+
+/// Returns the steps that observe this thread, and removes the callbacks of those that have ended.
+Steps current_steps() {
+  Steps steps;
+  std::vector<at::CallbackHandle> ended;
+  const std::lock_guard lock(registry().mutex);
+  for (const auto& entry : at::get_record_function_tls_().sorted_tls_callbacks_) {
+    if (entry.callback_.start() != &before) continue;
+    const auto found = registry().steps.find(entry.handle_);
+    if (found == registry().steps.end()) {
+      ended.push_back(entry.handle_);
+    } else if (!found->second->is_paused) {
+      steps.push_back(found->second);
+    }
+  }
+  for (const at::CallbackHandle handle : ended) at::removeCallback(handle);
+  return steps;
+}
+
+/// Hides our own operators from callbacks and autograd, and drops their warnings.
+class Hidden : c10::WarningHandler {
+  void process(const c10::Warning& /*warning*/) override {}
+
+  at::DisableRecordFunctionGuard callbacks_;
+  c10::NoGradGuard gradients_;
+  at::AutoDispatchBelowADInplaceOrView versions_;
+  c10::WarningUtils::WarningHandlerGuard warnings_{this};
+};
+
+/// Whether something intercepts the operator: a dispatch mode, a tracer or a transform of
+/// functorch. Like a tensor subclass and autocast, it calls operators itself, and those are
+/// verified.
+bool is_intercepted() {
+  const c10::impl::LocalDispatchKeySet keys = c10::impl::tls_local_dispatch_key_set();
+  return !(keys.included_ - keys.excluded_ - c10::default_included_set).empty();
+}
+
+bool is_autocast(const c10::OperatorHandle& op, at::Device device) {
+  const Key key = device.is_cpu() ? Key::AutocastCPU : Key::AutocastCUDA;
+  return !c10::impl::tls_is_dispatch_key_excluded(key) && op.hasKernelForDispatchKey(key);
+}
+
+bool is_plain(const at::Tensor& x) {
+  constexpr c10::DispatchKeySet kPlain{
+      Key::CPU,         Key::CUDA,         Key::AutogradCPU,    Key::AutogradCUDA,
+      Key::AutocastCPU, Key::AutocastCUDA, Key::ADInplaceOrView};
+  return (x.key_set() | kPlain) == kPlain && x.has_storage();
+}
+
+/// A copy to another device may still be under way when the operator returns.
+bool converts_on_one_device(const Call& call, const Tensors& tensors) {
+  const at::Tensor& x = tensors.front();
+  if (tensors.size() > 1) {
+    return x.dtype() != tensors.back().dtype() &&
+           std::ranges::all_of(tensors, [&](const auto& y) { return y.device() == x.device(); });
+  }
+  const c10::IValue dtype = call.operand("dtype"), device = call.operand("device");
+  return !dtype.isNone() && dtype.toScalarType() != x.scalar_type() &&
+         (device.isNone() || device.toDevice() == x.device());
+}
+
+/// One operator between the two callbacks.
+class Observed : public at::ObserverContext {
+ public:
+  /// The operators that a verified one calls are a part of it.
+  static inline thread_local bool is_inside = false;
+
+  Observed(Steps steps, const c10::OperatorHandle& op, at::Device device, std::int64_t bytes)
+      : steps_(std::move(steps)), op_(op), device_(device), bytes_(static_cast<double>(bytes)) {}
+
+  void count_unknown() {
+    counts_.unknown[name()] = 1;
+    counts_.other_bytes = bytes_;
+    publish();
+  }
+
+  /// Returns whether finish() must follow.
+  bool prepare(Call call) {
+    skip_on_error([&] {
+      if (is_capturing(device_)) return;
+      const auto options = step().admit(name(), is_backward_ || c10::GradMode::is_enabled());
+      if (!options) return;
+      const Hidden hidden;
+      for (c10::IValue& operand : call.operands) {
+        // Autocast would put the casts of a parameter into its cache, without their history.
+        operand =
+            map_tensors(operand, [](auto& x) { return x.requires_grad() ? x.tensor_data() : x; });
+      }
+      check_.emplace(std::move(call), *options);
+    });
+    if (!check_) publish();
+    return check_.has_value();
+  }
+
+  void finish(c10::ArrayRef<c10::IValue> stack) {
+    if (std::uncaught_exceptions() > exceptions_) return;  // The operator has thrown.
+    skip_on_error([&] {
+      const Hidden hidden;
+      const c10::DeviceGuard guard(device_);
+      // A boxed call shows its caller's whole stack.
+      const auto returned = stack.slice(stack.size() - op_.schema().returns().size());
+      Comparisons comparisons = check_->test(returned, step().pinned);
+      if (comparisons.empty()) return;
+      if (device_.is_cpu() || (step().saves() && step().errors() > 0)) {
+        judge_now(comparisons);
+      } else {
+        auto pending = std::make_shared<PendingCheck>(
+            PendingCheck{name(), check_->describe(), std::move(comparisons)});
+        pending->done.record(stream());
+        pending_ = std::move(pending);
+      }
+      counts_.verified[name()] = 1;
+      counts_.verified_bytes = bytes_;
+      counts_.in_part = check_->is_partial() ? 1 : 0;
+      counts_.in_backward = is_backward_ ? 1 : 0;
+    });
+    publish();
+  }
+
+ private:
+  const std::string& name() const { return op_.operator_name().name; }
+  StepCheck& step() const { return *steps_.front(); }
+  c10::Stream stream() const { return c10::impl::VirtualGuardImpl(c10::kCUDA).getStream(device_); }
+
+  Outcome await(const Comparisons& comparisons) const {
+    if (!device_.is_cpu()) stream().synchronize();
+    return outcome_of(comparisons);
+  }
+
+  void judge_now(const Comparisons& comparisons) {
+    const Outcome outcome = await(comparisons);
+    if (outcome.kind == Outcome::kRight) return;
+    record(counts_, name(), check_->describe(), outcome);
+    if (outcome.kind != Outcome::kWrong) return;
+    if (step().saves()) save(counts_.evidence[name()]);
+    std::int64_t& errors = counts_.failed[name()];
+    for (int i = 0; i < kRepetitions && step().errors() + errors < kConfirmingErrors; ++i) {
+      if (await(check_->repeat(step().pinned)).kind == Outcome::kWrong) ++errors;
+    }
+  }
+
+  void save(std::string& evidence) const {
+    try {
+      const std::string path = step().next_file();
+      check_->save(path, evidence);
+      evidence += "; its operands are in " + path;
+    } catch (const std::exception& error) {
+      evidence += "; its operands could not be saved: " + message_of(error);
+    }
+  }
+
+  template <class Work>
+  void skip_on_error(const Work& work) {
+    try {
+      work();
+    } catch (const std::exception& error) {
+      const std::string message = message_of(error);
+      counts_.skipped[name()] = 1;
+      counts_.other_bytes = bytes_;
+      counts_.skip_reason = name() + ": " + message.substr(0, message.find('\n'));
+    }
+  }
+
+  void publish() const {
+    for (const auto& each : steps_) each->add(counts_, pending_);
+  }
+
+  const Steps steps_;
+  const c10::OperatorHandle op_;
+  const at::Device device_;
+  const double bytes_;
+  const int exceptions_ = std::uncaught_exceptions();
+  const bool is_backward_ = ::torch::autograd::get_current_graph_task_id() >= 0;
+  std::optional<OperatorCheck> check_;
+  VerifiedOperators counts_;
+  std::shared_ptr<const PendingCheck> pending_;
+};
+
+/// Torch catches and logs whatever a callback throws.
+std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function) {
+  if (Observed::is_inside || is_intercepted()) return nullptr;
+  Steps steps = current_steps();
+  const std::optional<c10::OperatorName> name = function.operator_name();
+  if (steps.empty() || !name) return nullptr;
+  const auto op = c10::Dispatcher::singleton().findSchema(*name);
+  const c10::ArrayRef<const c10::IValue> stack = function.inputs();
+  if (!op || stack.size() < op->schema().arguments().size()) return nullptr;
+  const c10::ArrayRef<c10::IValue> operands(stack.end() - op->schema().arguments().size(),
+                                            stack.end());
+  const Tensors tensors = tensors_in(operands);
+  if (tensors.empty() || !std::ranges::all_of(tensors, is_plain)) return nullptr;
+  if (operands[0].isTensor() && tensors[0].numel() == 0) return nullptr;
+
+  const auto on_gpu = std::ranges::find_if(tensors, [](const auto& x) { return x.is_cuda(); });
+  const at::Device device = on_gpu == tensors.end() ? at::Device(at::kCPU) : on_gpu->device();
+  const Key backend = device.is_cpu() ? Key::CPU : Key::CUDA;
+  const std::optional<Traits> traits = traits_of(*op, backend);
+  if ((!traits && !computes(*op, backend)) || is_autocast(*op, device)) return nullptr;
+  Call call{*op, traits.value_or(Traits()), operands.vec()};
+  if (is_cast(*op) && !converts_on_one_device(call, tensors)) return nullptr;
+
+  auto observed = std::make_unique<Observed>(std::move(steps), *op, device, bytes_of(tensors));
+  const c10::IValue dropout = call.operand("dropout_p");
+  const bool has_one_gpu =
+      std::ranges::all_of(tensors, [&](auto& x) { return x.is_cpu() || x.device() == device; });
+  if (!traits || !has_one_gpu || (dropout.isDouble() && dropout.toDouble() != 0)) {
+    observed->count_unknown();
+    return nullptr;
+  }
+  Observed::is_inside = observed->prepare(std::move(call));
+  return Observed::is_inside ? std::move(observed) : nullptr;
+}
+
+void after(const at::RecordFunction& function, at::ObserverContext* context) {
+  if (context == nullptr) return;
+  Observed::is_inside = false;
+  static_cast<Observed*>(context)->finish(function.outputs());
+}
+
+}  // namespace
+
+Observer::Observer(std::shared_ptr<StepCheck> step)
+    : handle_(at::addThreadLocalCallback(at::RecordFunctionCallback(before, after)
+                                             .needsInputs(true)
+                                             .needsOutputs(true)
+                                             .scopes({at::RecordScope::FUNCTION}))) {
+  const std::lock_guard lock(registry().mutex);
+  registry().steps[handle_] = std::move(step);
+}
+
+Observer::~Observer() {
+  {
+    const std::lock_guard lock(registry().mutex);
+    registry().steps.erase(handle_);
+  }
+  current_steps();  // Another thread removes the callback at its next operator.
+}
+
+}  // namespace byzccl::torch::verify

@@ -1,0 +1,28 @@
+// SPDX-License-Identifier: MIT
+// Sees the operators of a step through a RecordFunction callback, as torch's profiler does. The
+// training's own calls are neither replaced nor rerouted.
+
+#pragma once
+
+#include <cstdint>
+#include <memory>
+
+#include "torch_ext/csrc/verify/step_check.hpp"
+
+namespace byzccl::torch::verify {
+
+/// While it exists, the operators of the thread that has created it are verified, and those of that
+/// thread's backward passes. Any thread may destroy it. Several observers of one thread share each
+/// check, and the options of the oldest one apply.
+class Observer {
+ public:
+  explicit Observer(std::shared_ptr<StepCheck> step);
+  ~Observer();
+  Observer(const Observer&) = delete;
+  Observer& operator=(const Observer&) = delete;
+
+ private:
+  std::uint64_t handle_;
+};
+
+}  // namespace byzccl::torch::verify

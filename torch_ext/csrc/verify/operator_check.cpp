@@ -1,0 +1,162 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/verify/operator_check.hpp"
+
+#include <ATen/ops/arange.h>
+
+#include <algorithm>
+#include <cstddef>
+#include <utility>
+
+namespace byzccl::torch::verify {
+namespace {
+
+/// Hooks for saved tensors run inside of an operator, and may free or change what it has read.
+std::vector<std::int64_t> state_of_read_operands(const Call& call) {
+  std::vector<std::int64_t> state;
+  const bool keeps_versions = !call.op.schema().is_mutable();  // Views share their version.
+  for (std::size_t i = 0; i < call.operands.size(); ++i) {
+    if (call.writes(i)) continue;
+    for (const at::Tensor& x : tensors_in(call.operands[i])) {
+      state.push_back(reinterpret_cast<std::intptr_t>(x.storage().data()));
+      if (keeps_versions && !x.is_inference()) state.push_back(x._version());
+    }
+  }
+  return state;
+}
+
+/// A grouped product writes nothing after its last group, and need not write an empty group.
+at::Tensor without_unused_groups(const Call& call, const at::Tensor& result) {
+  const at::Tensor ends = call.tensor("offs");
+  if (call.traits.rows != Rows::kGroupedMatrix || !ends.defined()) return result;
+  if (result.dim() == 3) {
+    return result.masked_fill(ends.diff(1, 0, ends.new_zeros({1})).le(0).view({-1, 1, 1}), 0);
+  }
+  const std::int64_t dim = call.tensor("self").dim() == 2 ? 0 : 1;
+  const at::Tensor unused = at::arange(result.size(dim), ends.options()).ge(ends.select(0, -1));
+  return result.masked_fill(unused.unsqueeze(1 - dim), 0);
+}
+
+bool has_elements(const at::Tensor& x) { return x.defined() && x.numel() > 0; }
+
+}  // namespace
+
+Outcome outcome_of(const Comparisons& comparisons) {
+  Outcome worst;
+  for (const Comparison& comparison : comparisons) {
+    if (Outcome each = comparison.outcome(); each.kind > worst.kind) worst = std::move(each);
+  }
+  return worst;
+}
+
+OperatorCheck::OperatorCheck(Call call, const CheckOptions& options)
+    : original_(std::move(call)),
+      options_(options),
+      read_state_(state_of_read_operands(original_)) {
+  if (2 * bytes_of(original_.updated()) <= options.max_bytes && original_.has_separate_operands()) {
+    tested_ = original_.with_copies();
+  }
+}
+
+Comparisons OperatorCheck::test(c10::ArrayRef<c10::IValue> returned, PinnedMemory& pinned) {
+  check_operands();
+  own_ = original_.results(returned);
+  if (std::ranges::none_of(own_, has_elements)) return {};
+  for (const at::Tensor& x : own_) {
+    TORCH_CHECK(!has_elements(x) || x.storage().nbytes() > 0, "its result was freed");
+  }
+  const bool is_prepared = tested_.has_value();
+  if (!is_prepared) tested_ = original_;
+  if (is_prepared && needed_bytes() <= options_.max_bytes) return run_tests(pinned);
+
+  // Another shape or layout may choose a kernel that rounds differently. So a call of our own
+  // takes the place of the training's, with the values that the operands have now.
+  is_partial_ = true;
+  options_.keeps_operands = true;  // They may be the training's.
+  tested_ = original_;
+  std::int64_t bytes = needed_bytes() + bytes_of(own_);
+  if (bytes > options_.max_bytes) {
+    const std::optional<Axis> rows = axis();
+    bytes += bytes_of(rows ? operands_along(original_, *rows) : tensors_in(original_.operands));
+    // The gradients of weights do not shrink with the rows, and are needed twice.
+    const bool has_weights = rows && original_.name().ends_with("backward");
+    const std::int64_t fixed =
+        has_weights ? 2 * bytes_of({own_.begin() + rows->results, own_.end()}) : 0;
+    const double share =
+        static_cast<double>(options_.max_bytes - fixed) / static_cast<double>(bytes - fixed);
+    tested_ = part_of(original_, rows, share, options_.seed);
+  }
+  own_ = tested_->with_copies().run();
+  return run_tests(pinned);
+}
+
+Comparisons OperatorCheck::repeat(PinnedMemory& pinned) {
+  // Only a product's limit is derived from its terms. Another operator's could be too tight for
+  // unusual values, which must not count more than once.
+  if (tested_->traits.rows != Rows::kMatrix) options_.is_thorough = false;
+  own_.clear();
+  own_ = tested_->with_copies().run();
+  return run_tests(pinned);
+}
+
+/// An error that repeats in one place does so in most calls, so it suffices to rotate some. A
+/// matrix product takes far longer than a copy, and is always rotated.
+bool OperatorCheck::rotates() const {
+  if (!tested_->traits.rotates || !has_elements(own_[0]) || !is_real(own_[0])) return false;
+  if (tested_->traits.rows == Rows::kMatrix) return has_reference(*tested_, own_[0]);
+  return options_.is_thorough;
+}
+
+std::optional<Axis> OperatorCheck::axis() const {
+  const bool is_second = options_.is_thorough && !is_partial_ && options_.seed % 2 == 0;
+  return axis_of(*tested_, own_[0], is_second);
+}
+
+std::int64_t OperatorCheck::needed_bytes() const {
+  const Traits& traits = tested_->traits;
+  std::int64_t bytes = bytes_of(tested_->updated());
+  for (const at::Tensor& x : own_) {
+    if (!x.defined()) continue;
+    const bool is_copied = traits.rows == Rows::kGroupedMatrix || !x.is_non_overlapping_and_dense();
+    bytes += (is_copied ? 3 : 1) * bytes_of({x});
+  }
+  const at::Tensor first = tensors_in(tested_->operands).front();
+  if (traits.cancels && is_real(own_[0].defined() ? own_[0] : first) &&
+      !(is_real(first) && first.is_non_overlapping_and_dense())) {
+    bytes += first.numel() * std::max<std::int64_t>(4, first.element_size());
+  }
+  const std::optional<Axis> rows = rotates() ? axis() : std::nullopt;
+  return bytes + (rows ? bytes_of(operands_along(*tested_, *rows)) : 0);
+}
+
+Comparisons OperatorCheck::run_tests(PinnedMemory& pinned) const {
+  const Call& call = *tested_;
+  Comparisons comparisons;
+  const auto compare_with = [&](const Tensors& other, const Axis* rows) {
+    TORCH_CHECK(other.size() == own_.size(), "the number of its results varies");
+    const bool has_samples = options_.is_thorough && rows == nullptr;
+    for (std::size_t i = 0; i < (rows != nullptr ? rows->results : own_.size()); ++i) {
+      if (!has_elements(own_[i])) continue;
+      comparisons.emplace_back(call, without_unused_groups(call, own_[i]),
+                               without_unused_groups(call, other[i]), rows,
+                               has_samples ? std::optional(options_.seed) : std::nullopt, pinned);
+    }
+  };
+  const std::optional<Axis> rows = rotates() ? axis() : std::nullopt;
+  if (rows) {
+    const Tensors other = rotated(call, *rows).run();
+    compare_with(other, &*rows);
+  }
+  if (!rows || options_.is_thorough) {
+    // The last run may overwrite our copies, unless something reads them afterwards.
+    const bool keeps = options_.keeps_operands || call.traits.rounding != Rounding::kNone;
+    compare_with(keeps ? call.with_copies().run() : call.run(), nullptr);
+  }
+  check_operands();
+  return comparisons;
+}
+
+void OperatorCheck::check_operands() const {
+  TORCH_CHECK(read_state_ == state_of_read_operands(original_), "an operand changed while it ran");
+}
+
+}  // namespace byzccl::torch::verify

@@ -1,0 +1,41 @@
+// SPDX-License-Identifier: MIT
+// Variants of a call with its rows rotated, so that other units of the device compute them, or with
+// fewer rows, so that it needs less memory.
+
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <optional>
+
+#include "torch_ext/csrc/verify/call.hpp"
+
+namespace byzccl::torch::verify {
+
+/// A dimension along which an operator computes independent slices, which are called rows.
+struct Axis {
+  std::int64_t rows = 0;
+  std::map<std::size_t, std::int64_t> operands;  ///< its number in each operand that has it
+  std::int64_t in_result = 0;                    ///< its number in the results
+  std::size_t results = 1;                       ///< how many of the first results have it
+
+  /// It is odd, so that a row also changes its place within a tile.
+  std::int64_t shift() const { return rows / 2 | 1; }
+};
+
+/// Returns nullopt unless there are at least two rows. A matrix product has two axes, of which
+/// `is_second` chooses the one that takes more copying.
+std::optional<Axis> axis_of(const Call& call, const at::Tensor& result, bool is_second);
+
+/// Returns the operands that rotated() copies.
+Tensors operands_along(const Call& call, const Axis& axis);
+
+/// Returns the call with row i in the place of row i + shift(). It owns the operands it updates.
+Call rotated(const Call& call, const Axis& axis);
+
+/// Returns a call on about `share` of the rows, or of the elements of the lists.
+/// @throws c10::Error if the call cannot be divided so far
+Call part_of(const Call& call, const std::optional<Axis>& axis, double share, std::uint64_t seed);
+
+}  // namespace byzccl::torch::verify

@@ -1,0 +1,41 @@
+// SPDX-License-Identifier: MIT
+// What the ranks tell each other about their checks, and the verdicts that follow from it.
+
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <string>
+#include <vector>
+
+#include "torch_ext/csrc/byzccl_verifier.hpp"
+
+namespace byzccl::torch::verify {
+
+/// The state of one rank or of several. Its errors are all those so far, so none is lost if a
+/// summary is late or never read.
+struct Summary {
+  struct Entry {
+    int rank = 0;
+    std::string name;
+    std::int64_t errors = 0;  ///< 0 if the operator is only unrepeatable
+    std::string evidence;
+    std::int64_t since = -1;  ///< the step of its first error, or else of its first difference
+  };
+
+  std::int64_t step = -1;  ///< the latest step that all these ranks have verified
+  int slowest = 0;         ///< a rank that has verified no later one
+  /// The latest step in which one of them had an error, or verified nothing.
+  std::int64_t failed_step = -1;
+  std::vector<Entry> entries;
+
+  void merge(const Summary& other);
+  std::string text() const;
+  /// Reads text() as far as it is valid.
+  static Summary parse(const std::string& text);
+};
+
+/// Returns the verdict on each rank that has one, given the summary of `ranks` ranks.
+std::map<int, OperatorVerdict> verdicts_of(const Summary& summary, int ranks);
+
+}  // namespace byzccl::torch::verify

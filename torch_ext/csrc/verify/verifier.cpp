@@ -1,0 +1,322 @@
+// SPDX-License-Identifier: MIT
+// Which steps are verified, and how the ranks agree on the results.
+//
+// Each rank keeps its Summary under a key of its own. After a verified step, the first rank that
+// collects merges them and stores the result with compare-and-set, and the others read that. So all
+// ranks learn the same in the same step without waiting for each other. If a summary is late, they
+// all see that too, and collect again in the next step.
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <chrono>
+#include <deque>
+#include <limits>
+#include <mutex>
+#include <random>
+#include <utility>
+
+#include "torch_ext/csrc/byzccl_verifier.hpp"
+#include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/store/timed_store.hpp"
+#include "torch_ext/csrc/verify/observer.hpp"
+#include "torch_ext/csrc/verify/verdicts.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+using verify::Summary;
+
+constexpr std::chrono::seconds kStoreTimeout{5};
+constexpr std::int64_t kStoreAttempts = 3;
+/// The steps for which a late summary is awaited. A host can be several steps ahead of its GPU.
+constexpr std::int64_t kLateSteps = 16;
+/// The merged summaries that stay in the store, for ranks that lag behind.
+constexpr std::size_t kKeptSummaries = 64;
+
+/// The steps that are verified after an error, and for a suspect. All ranks verify them: they would
+/// wait for the one anyway, and only their results can show that a kernel is flaky everywhere.
+constexpr std::int64_t kStepsAfterError = 100, kStepsForSuspect = 20;
+/// Such steps come from a reserve, which grows by one in kRefillEvery steps up to kReserve.
+constexpr std::int64_t kReserve = 200, kRefillEvery = 50;
+
+}  // namespace
+
+struct Verifier::State {
+  bool begins_period(std::optional<std::int64_t> previous, std::int64_t step) const {
+    return !previous || *previous / options.every != step / options.every;
+  }
+
+  /// Verifies `steps` steps from now on, as far as the reserve allows.
+  void follow(std::int64_t& until, std::int64_t steps) const {
+    until = std::max(until, collected.value_or(0) + std::min(steps, reserve));
+  }
+
+  bool is_followed(std::int64_t step) const { return step <= std::max(error_until, suspect_until); }
+
+  void observe() {
+    checks.push_back(
+        std::make_shared<verify::StepCheck>(options, *begun, verify::total(operators.failed)));
+    checks.back()->saved = saved;
+    observer.emplace(checks.back());
+  }
+
+  void take_results(bool wait) {
+    observer.reset();
+    if (!checks.empty()) saved = checks.back()->saved;
+    for (; !checks.empty(); checks.pop_front()) {
+      const std::optional<VerifiedOperators> results = checks.front()->results(wait);
+      if (!results) return;
+      for (const auto& [name, evidence] : results->evidence) {
+        const bool is_new = results->failed.contains(name) ? !operators.failed.contains(name)
+                                                           : !operators.evidence.contains(name);
+        if (is_new && outdated == 0) since[name] = checks.front()->step;
+      }
+      verify::operator+=(operators, *results);
+      is_published = false;
+      if (outdated > 0) {
+        --outdated;
+        continue;
+      }
+      own.step = checks.front()->step;
+      if (!results->failed.empty() || verify::total(results->verified) == 0) {
+        own.failed_step = own.step;
+      }
+    }
+  }
+
+  Summary own_summary() const {
+    Summary summary = own;
+    for (const auto& [name, evidence] : operators.evidence) {
+      const auto errors = operators.failed.find(name);
+      summary.entries.push_back({rank, name, errors == operators.failed.end() ? 0 : errors->second,
+                                 evidence, since.contains(name) ? since.at(name) : -1});
+    }
+    return summary;
+  }
+
+  std::string read_run() const { return concat(store->get("run").value_or(""), "/", restarts); }
+
+  void publish() {
+    if (is_published || !store) return;
+    is_published = true;
+    published_run.clear();
+    try {
+      if (rank == 0) store->put("run", run);
+      const std::string prefix = read_run(), key = concat(prefix, "/rank/", rank);
+      store->put(key, own_summary().text());
+      store->has({key});  // A TCPStore does not acknowledge a put.
+      published_run = prefix;
+    } catch (const std::exception&) {  // collect() tries again.
+    }
+  }
+
+  Summary merged_summary(std::int64_t step, const std::vector<int>& present) {
+    if (!store) return own_summary();
+    const std::string prefix = read_run(), key = concat(prefix, "/step/", step);
+    if (prefix != published_run) is_published = false;  // This rank may have been before rank 0.
+    publish();
+    if (const auto text = store->get(key)) return Summary::parse(*text);
+    std::vector<std::string> keys;
+    keys.reserve(present.size());
+    for (const int other : present) keys.push_back(concat(prefix, "/rank/", other));
+    const auto texts = store->get_all(keys);
+    Summary all;
+    all.step = std::numeric_limits<std::int64_t>::max();
+    for (std::size_t i = 0; i < present.size(); ++i) {
+      Summary one = Summary::parse(texts[i].value_or(""));
+      one.slowest = present[i];
+      all.merge(one);
+    }
+    written.push_back(key);
+    if (written.size() > kKeptSummaries) {
+      store->remove({written.front()});
+      written.pop_front();
+    }
+    return Summary::parse(store->put_first(key, all.text()));
+  }
+
+  VerifierResults exchange(std::int64_t step, const std::vector<int>& lost) {
+    std::vector<int> present;
+    for (int other = 0; other < size; ++other) {
+      if (std::ranges::count(lost, other) == 0) present.push_back(other);
+    }
+    Summary all = merged_summary(step, present);
+    std::erase_if(all.entries, [&](auto& each) { return each.rank < 0 || each.rank >= size; });
+    // Until the others have reported that step, a faulty kernel would look like a faulty device.
+    std::erase_if(all.entries,
+                  [&](auto& each) { return each.since > std::max(all.step, step - kLateSteps); });
+    VerifierResults results;
+    if (all.step > complete) {
+      results.step = all.step;
+      results.passed = all.failed_step <= complete;
+      complete = all.step;
+    }
+    std::erase_if(awaited, [&](std::int64_t each) { return each <= complete; });
+    if (!awaited.empty() && step - awaited.front() >= kLateSteps) {
+      results.problem = concat("rank ", all.slowest, " has not reported the results of its check");
+      awaited.clear();
+    }
+    judge(all, static_cast<int>(present.size()), results);
+    return results;
+  }
+
+  void judge(const Summary& all, int ranks, VerifierResults& results) {
+    bool is_open = false;
+    for (const auto& [other, verdict] : verify::verdicts_of(all, ranks)) {
+      OperatorVerdict& known = verdicts[other];
+      if (known.outcome == "device" && verdict.outcome != "software") continue;
+      if (verdict.outcome != known.outcome) results.verdicts.push_back(verdict);
+      if (verdict.outcome == "transient") {
+        is_open = true;
+        if (verdict.reason != known.reason) follow(error_until, kStepsAfterError);
+      }
+      known = verdict;
+    }
+    if (!is_open) error_until = -1;
+  }
+
+  VerifierOptions options;
+  std::mutex mutex;
+  std::unique_ptr<TimedStore> store;
+  /// Rank 0's tells the summaries from those that an earlier run has left in torchrun's store.
+  const std::string run = std::to_string(std::random_device()());
+  std::deque<std::string> written;
+  int rank = 0, size = 1;
+
+  // This rank's own checks.
+  std::optional<std::int64_t> begun;
+  std::deque<std::shared_ptr<verify::StepCheck>> checks;  ///< those whose results have not arrived
+  std::size_t outdated = 0;  ///< how many of them began before the last restart
+  std::optional<verify::Observer> observer;
+  VerifiedOperators operators;
+  Summary own;                                ///< without the entries, which `operators` holds
+  std::map<std::string, std::int64_t> since;  ///< as in Summary::Entry
+  std::string published_run;                  ///< under which the summary is in the store
+  bool is_published = true;
+  int saved = 0;
+
+  // These are equal on all ranks.
+  int restarts = 0;
+  std::optional<std::int64_t> collected;
+  std::deque<std::int64_t> awaited;  ///< the verified steps for which summaries are missing
+  std::int64_t complete = -1;
+  std::int64_t error_until = -1, suspect_until = -1, reserve = kReserve;
+  std::map<int, OperatorVerdict> verdicts;
+};
+
+Verifier::Verifier(VerifierOptions options) : state_(std::make_unique<State>()) {
+  BYZCCL_CHECK(options.every > 0, "every must be positive, got ", options.every);
+  BYZCCL_CHECK(options.max_bytes >= 1 << 12 && options.max_bytes <= 1 << 30,
+               "max_bytes must be from 4 KiB to 1 GiB, got ", options.max_bytes);
+  state_->options = std::move(options);
+}
+
+Verifier::~Verifier() = default;
+
+void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size) {
+  BYZCCL_CHECK(0 <= rank && rank < size, "there is no rank ", rank, " among ", size);
+  BYZCCL_CHECK(store || size == 1, "several ranks need a store");
+  const std::lock_guard lock(state_->mutex);
+  State& s = *state_;
+  s.store = size > 1 ? std::make_unique<TimedStore>(std::move(store), kStoreTimeout) : nullptr;
+  s.rank = rank;
+  s.size = size;
+  s.is_published = false;
+  // The ranks of a new group may have different histories.
+  s.restarts = 0;
+  s.reserve = kReserve;
+  s.complete = s.error_until = s.suspect_until = -1;
+  s.collected.reset();
+  s.awaited.clear();
+  s.written.clear();
+  s.verdicts.clear();
+}
+
+bool Verifier::begin_step(std::int64_t step) {
+  const std::lock_guard lock(state_->mutex);
+  State& s = *state_;
+  s.take_results(false);
+  s.publish();
+  if (!s.begins_period(std::exchange(s.begun, step), step) && !s.is_followed(step)) return false;
+  s.observe();
+  return true;
+}
+
+void Verifier::verify_rest() {
+  const std::lock_guard lock(state_->mutex);
+  if (state_->begun && !state_->observer) state_->observe();
+}
+
+void Verifier::end_step(bool wait) {
+  const std::lock_guard lock(state_->mutex);
+  state_->observer.reset();
+  if (wait) state_->take_results(true);
+}
+
+void Verifier::pause(bool paused) {
+  const std::lock_guard lock(state_->mutex);
+  if (state_->observer) state_->checks.back()->is_paused = paused;
+}
+
+VerifierResults Verifier::collect(std::int64_t step, const std::vector<int>& lost) {
+  const std::lock_guard lock(state_->mutex);
+  State& s = *state_;
+  // Without other ranks, the results can be read as soon as they have arrived.
+  const bool is_due = !s.awaited.empty() || (!s.store && s.own.step > s.complete);
+  if (step % kRefillEvery == 0) s.reserve = std::min(kReserve, s.reserve + 1);
+  const bool is_periodic = s.begins_period(std::exchange(s.collected, step), step);
+  if (is_periodic || s.is_followed(step)) s.awaited.push_back(step);
+  if (!is_periodic && s.is_followed(step)) --s.reserve;
+  if (!is_due) return {};
+  try {
+    return s.exchange(step, lost);
+  } catch (const std::exception& error) {
+    std::erase_if(s.awaited, [&](std::int64_t each) { return each <= step - kStoreAttempts; });
+    VerifierResults results;
+    results.problem = "the store has failed: " + message_of(error);
+    return results;
+  }
+}
+
+void Verifier::follow_suspect() {
+  const std::lock_guard lock(state_->mutex);
+  // Unusual data make suspects too, and must not use up the steps that an error needs.
+  if (state_->reserve >= kStepsAfterError + kStepsForSuspect) {
+    state_->follow(state_->suspect_until, kStepsForSuspect);
+  }
+}
+
+void Verifier::release(int rank) {
+  const std::lock_guard lock(state_->mutex);
+  State& s = *state_;
+  s.verdicts.erase(rank);
+  s.awaited.clear();  // The store may still hold the rank's errors.
+  if (rank != s.rank) return;
+  s.take_results(true);
+  s.operators.failed.clear();
+  s.operators.unrepeatable.clear();
+  s.operators.evidence.clear();
+  s.is_published = false;
+}
+
+void Verifier::restart() {
+  const std::lock_guard lock(state_->mutex);
+  State& s = *state_;
+  s.observer.reset();
+  ++s.restarts;
+  s.outdated = s.checks.size();
+  s.own = {};
+  s.since.clear();
+  s.is_published = false;
+  s.complete = s.error_until = s.suspect_until = -1;
+  s.begun.reset();
+  s.collected.reset();
+  s.awaited.clear();
+}
+
+VerifiedOperators Verifier::operators() const {
+  const std::lock_guard lock(state_->mutex);
+  return state_->operators;
+}
+
+}  // namespace byzccl::torch
