@@ -4,6 +4,7 @@
     byzccl.aggregate(stack, byzccl.Krum(f=2))            # n vectors in one process
     byzccl.all_reduce(tensor, "nnm+krum(f=2)")           # among ranks, in place
     byzccl.robustify(model, byzccl.GuardedMean(f=1))     # under DistributedDataParallel or FSDP2
+    byzccl.verify(every=100)                             # finds a faulty device in any job
 
 `byzccl.rules()` lists the rules, and `python -m byzccl doctor` checks the installation.
 """
@@ -36,8 +37,10 @@ from byzccl import (
 from byzccl._C import version as __version__
 from byzccl._elastic.rendezvous import Rendezvous
 from byzccl._elastic.replica_checks import check_replicas
+from byzccl._health.verdict import Verdict
 from byzccl._probe.replay import Replay
-from byzccl._probe.verdict import Verdict
+from byzccl._verify.verified import Verified
+from byzccl._verify.verifier import Verifier, declare_pure, verify
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl._watch.watching import watch
@@ -52,6 +55,7 @@ from byzccl.errors import (
     Drift,
     DriftError,
     Error,
+    FaultyDeviceError,
     InvalidArgument,
     MismatchError,
     NcclError,
@@ -80,6 +84,7 @@ __all__ = [
     "DriftError",
     "Error",
     "Exchange",
+    "FaultyDeviceError",
     "HistoryFilter",
     "InvalidArgument",
     "MismatchError",
@@ -104,6 +109,8 @@ __all__ = [
     "SuspectError",
     "TransportError",
     "Verdict",
+    "Verified",
+    "Verifier",
     "Watch",
     "__version__",
     "aggregate",
@@ -112,6 +119,7 @@ __all__ = [
     "backend",
     "check_replicas",
     "ddp",
+    "declare_pure",
     "explain",
     "forget",
     "fsdp",
@@ -120,6 +128,7 @@ __all__ = [
     "robustify",
     "rules",
     "steps",
+    "verify",
     "watch",
 ]
 __all__ += column_rules.__all__

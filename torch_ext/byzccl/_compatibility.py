@@ -35,6 +35,7 @@ def report_fields(pickled: dict[str, Any]) -> dict[str, Any]:
 
 
 MOVED_MODULES = {
+    "_probe.verdict": "_health.verdict",
     "_watch.replay": "_probe.replay",
     "arguments": "_inputs.arguments",
     "before": "pre_aggregations",
@@ -50,7 +51,7 @@ MOVED_MODULES = {
     "equal_gradients": "_watch.equal_gradients",
     "exchanges": "_distributed.reduction_sequence",
     "finding": "_doctor.finding",
-    "fsdp_groups": "fsdp._groups",
+    "fsdp_groups": "_torch.fsdp_groups",
     "fsdp_watch": "fsdp._watch",
     "hsdp": "fsdp._hsdp",
     "injection": "_distributed.injection",
@@ -71,7 +72,7 @@ MOVED_MODULES = {
     "run_top": "_watch.run_top",
     "run_view": "_watch.run_view",
     "selections": "fsdp._selections",
-    "store_host": "_distributed.store_host",
+    "store_host": "_torch.c10d",
     "survival": "ddp._survival",
     "suspicion": "_watch.suspicion",
     "testimony": "_watch.self_report",

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from typing_extensions import Unpack
 
 from byzccl import ddp
-from byzccl._probe.sharded import is_sharded
+from byzccl._torch.fsdp import is_sharded
 from byzccl.ddp._wrappers import _in_module, modules_of
 from byzccl.options import DEFAULT_RULE, DdpKeywords, complete, shows
 from byzccl.rule import RuleLike
@@ -82,7 +82,7 @@ def robustify(
 ) -> ddp.Robust | fsdp.Robust:
     """Replaces the mean of `model`'s gradients by a robust aggregate.
 
-        robust = byzccl.robustify(DistributedDataParallel(model), against="faults", probe_every=100)
+        robust = byzccl.robustify(ddp_model, against="faults", verify_every=100)
         robust = byzccl.robustify(fully_shard(model), "krum(f=2)")
 
     This calls byzccl.ddp.robustify for a DistributedDataParallel, byzccl.fsdp.robustify for a

@@ -5,6 +5,8 @@
 
 #include <byzccl/threat.hpp>
 #include <byzccl_reducer.hpp>
+#include <byzccl_verifier.hpp>
+#include <concepts>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -12,6 +14,12 @@
 #include <utility>
 
 namespace byzccl::torch {
+
+/// Describes the ranks of `group`, which train these parameters. The size of a node is torchrun's
+/// LOCAL_WORLD_SIZE, or else 1.
+/// @throws InvalidArgument if no parameter requires a gradient
+Cluster cluster_of(const NamedTensors& parameters,
+                   const c10::intrusive_ptr<c10d::ProcessGroup>& group);
 
 struct DataParallelOptions {
   Rule rule = Rule::parse("guarded_mean(f=1)");
@@ -41,13 +49,24 @@ struct DataParallelOptions {
   /// Whether a HistoryFilter precedes the rule. With nullopt, keeps_history() decides.
   std::optional<bool> history = false;
   std::optional<std::uint64_t> history_seed = std::nullopt;  ///< that filter's seed
+  /// With options such as `{.every = 100}`, a Verifier observes the constructing thread. Its steps
+  /// end with backward(). Against faults, the gradient of a confirmed device no longer counts.
+  std::optional<VerifierOptions> verify = std::nullopt;
 
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
   ///
-  ///     DataParallelOptions::against(Threat::kFaults, {.ranks = group->getSize()})
+  ///     DataParallelOptions::against(Threat::kFaults, *model, group)
   ///
-  /// @throws InvalidArgument as setting_against()
+  /// Against faults, a module on a GPU gets `communicator.planned`, which you must turn off for
+  /// `survive` or `integrity`.
+  /// @throws InvalidArgument as cluster_of() and setting_against()
+  template <class Module>
+  static DataParallelOptions against(Threat threat, const Module& module,
+                                     const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+    return against(threat, cluster_of(named_tensors(module.named_parameters()), group));
+  }
+  /// The same for a cluster that you describe, for example with `ranks_per_voter`.
   static DataParallelOptions against(Threat threat, const Cluster& cluster) {
     Setting setting = setting_against(threat, cluster);
     return {.rule = setting.rule,
@@ -61,8 +80,7 @@ struct DataParallelOptions {
 
 /// One rank's replica of a module whose gradients are reduced by a robust rule.
 ///
-///     const auto options = DataParallelOptions::against(Threat::kFaults, {.ranks = n});
-///     RobustDataParallel replica(*model, group, options);
+///     RobustDataParallel replica(*model, group, Threat::kFaults);
 ///     replica.backward(loss);  // instead of loss.backward()
 ///     optimizer.step();
 ///
@@ -78,6 +96,12 @@ class RobustDataParallel {
                      DataParallelOptions options = {})
       : RobustDataParallel(named_tensors(module.named_parameters()), module.buffers(), group,
                            std::move(options)) {}
+  /// Uses DataParallelOptions::against(). The threat's type is deduced so that an argument of `{}`
+  /// means the default options.
+  template <class Module>
+  RobustDataParallel(const Module& module, const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+                     std::same_as<Threat> auto threat)
+      : RobustDataParallel(module, group, DataParallelOptions::against(threat, module, group)) {}
   RobustDataParallel(const NamedTensors& parameters, std::vector<at::Tensor> buffers,
                      const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                      DataParallelOptions options = {});
@@ -99,15 +123,29 @@ class RobustDataParallel {
   ReducerHook& hook() { return *hook_; }
   /// The communicator that reduces the gradients. The program may also use it between steps.
   Communicator& communicator() { return *communicator_; }
+  /// The verdicts of verification so far, oldest first. The lowest rank also warns of each.
+  const std::vector<OperatorVerdict>& verdicts() const { return verdicts_; }
+  /// What this rank has verified.
+  VerifiedOperators verified() const {
+    return verifier_ ? verifier_->operators() : VerifiedOperators();
+  }
 
  private:
   void warn_if_altered();
+  void next_verified_step();
+  bool leave_out(int rank);
+  void warn(const std::string& text) const;
 
   const bool find_unused_parameters_;
   bool warns_;  // The first altered gradient has yet to be reported, and this rank does that.
   const std::shared_ptr<Communicator> communicator_;
   const std::unique_ptr<c10d::Reducer> reducer_;
   const std::shared_ptr<ReducerHook> hook_;
+  const at::Device device_;
+  std::unique_ptr<Verifier> verifier_;
+  std::vector<OperatorVerdict> verdicts_;
+  std::vector<int> left_out_;  ///< the voters with a confirmed device
+  std::int64_t most_left_out_ = 0;
 };
 
 }  // namespace byzccl::torch

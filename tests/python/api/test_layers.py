@@ -11,14 +11,16 @@ import byzccl
 
 PACKAGE = Path(byzccl.__file__).parent
 LAYERS = [  # from the bottom up
-    "_C errors machine _compiler",
+    "_C errors machine",
+    "_torch",
     "_compatibility _inputs",
+    "_health",
     "rule report options _page",
     "catalog column_rules distance_rules pre_aggregations local history",
     "_distributed communicator pending",
     "attack backend collectives functional node _doctor _training",
     "_watch",
-    "_probe",
+    "_probe _verify",
     "_robust",
     "ddp fsdp _elastic",
     "models integrations",
@@ -76,7 +78,7 @@ def test_only_the_rendezvous_connects_byzccl():
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(makers)
     }
     # These create the program's own process group, and the self-test's baseline.
-    assert found == {"byzccl.backend", "byzccl._elastic.rendezvous", "byzccl._doctor.timing"}
+    assert found == {"byzccl._torch.c10d", "byzccl._elastic.rendezvous", "byzccl._doctor.timing"}
 
 
 @pytest.mark.parametrize("package", ["ddp", "fsdp", "integrations"])

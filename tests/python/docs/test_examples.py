@@ -114,6 +114,11 @@ def test_train_gpt_learns_more_than_plain_ddp_beside_a_faulty_rank_and_names_it(
     assert re.fullmatch(r"rank 2 \(\S+\)", robust["faulty devices"])
 
 
+def test_train_gpt_names_a_fault_inside_a_kernel_in_bfloat16():
+    summary = train_gpt("--fault=kernel", "--bfloat16", "--steps=24", "--verify-every=2")
+    assert summary["faulty devices"].startswith("rank 2 ") and "," not in summary["faulty devices"]
+
+
 def test_train_gpt_names_a_device_whose_gradient_is_never_an_outlier():
     summary = train_gpt("--fault=device", "--steps=12", "--probe-every=4")
     assert re.fullmatch(r"rank 2 \(\S+\)", summary["faulty devices"])
@@ -146,7 +151,9 @@ def test_suspects_and_where_their_log_is_shown(tmp_path, monkeypatch):
     (steps,) = ranks.run(1, show, init=False)  # A fork keeps its threads out of pytest.
     assert steps == [list(range(30)), [0, 1, 2]]  # Rank 4 is ignored after step 2.
     first, *lines = Path("byzccl.prom").read_text().splitlines()
-    assert first == "# TYPE byzccl_times_farther gauge" and len(lines) == RANKS
+    assert first == "# TYPE byzccl_times_farther gauge"
+    assert "byzccl_left_out 1.0" in lines and "byzccl_faulty_devices 0.0" in lines
     assert all(
-        re.fullmatch(r'byzccl_times_farther{rank="\d",.*} (NaN|[\d.]+)', one) for one in lines
+        re.fullmatch(r'byzccl_times_farther{rank="\d",.*} (NaN|[\d.]+)', one)
+        for one in lines[:RANKS]
     )

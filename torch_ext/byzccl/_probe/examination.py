@@ -6,20 +6,23 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
 
+from byzccl._health.interrupts import is_interrupt
+from byzccl._health.verdict import Finding
 from byzccl._inputs.user_input import error_line
 from byzccl._probe.comparison import Comparison, Deviation
+from byzccl._probe.local_state import Constants, closure_checksum
 from byzccl._probe.lockstep import Abandoned, Lockstep
 from byzccl._probe.peers import Impossible, Peers
 from byzccl._probe.summary import SUMS, Summary
 from byzccl._probe.survey import Layout, Survey
 from byzccl._probe.tensor_tree import TensorTree
 from byzccl._probe.trial import Model, Pass, Trial, Work
-from byzccl._probe.verdict import Finding
 from byzccl.errors import InvalidArgument
 
 _logger = logging.getLogger("byzccl")
@@ -45,6 +48,7 @@ class Site(NamedTuple):
     global_ranks: Collection[int]
     names: Sequence[int]
     """The number by which messages call each rank."""
+    constants: Constants
 
 
 class _Status(NamedTuple):
@@ -56,6 +60,7 @@ class _Status(NamedTuple):
     attributes: float = 0
     communicates: float = 0
     epsilon: float = 0
+    closures: float = 0
 
 
 class Result(NamedTuple):
@@ -76,10 +81,20 @@ class Examination:
     """The passes of one probe. All ranks decide from the same gathered numbers."""
 
     def __init__(
-        self, site: Site, model: Model, work: Work, faulty: Collection[int], max_bytes: int
+        self,
+        site: Site,
+        model: Model,
+        work: Work,
+        faulty: Collection[int],
+        max_bytes: int,
+        interrupts: list[Exception],
     ) -> None:
+        """The exceptions of signal handlers are added to `interrupts`."""
+        self._interrupts = interrupts
         self._site, self._model, self._work, self._max_bytes = site, model, work, max_bytes
-        self._survey = Survey(site.peers, site.layout, model, site.device, work.autocast, faulty)
+        self._survey = Survey(
+            site.peers, site.layout, model, site.device, work.autocast, faulty, site.constants
+        )
         self._tree = TensorTree(None)
 
     def run(
@@ -115,6 +130,7 @@ class Examination:
             if peers.rank in team and not why_unsent:
                 own = self._tree.to_bytes(self._max_bytes)
         except Exception as error:  # The other ranks are waiting.
+            self._interrupts += filter(is_interrupt, [error])
             why_unsent = error_line(error)
         sizes = peers.gather_sizes(len(own), self._max_bytes)
         if mute := [rank for rank in team if sizes[rank] == 0]:
@@ -134,19 +150,24 @@ class Examination:
         lockstep = Lockstep(site.peers, site.global_ranks)
         table = Summary(len(self._model.parameters), site.device).table()
         try:
-            with lockstep.guarding():
+            with lockstep.guarding(), self._noting_interrupts():
                 passes, buffers = self._tree.read(message, site.device)
                 trial = Trial(self._model, site.device, seed)
                 work = self._work._replace(passes=[Pass(*one) for one in passes])
                 trial.run(work, buffers, self._tree.objects(), factor)
             table, checksums = trial.summary.table(), (trial.draws, trial.state.checksum)
             draws, attributes = (checksum % 2**24 for checksum in checksums)
-            status = _Status(0, 0, draws, attributes, lockstep.communicates, trial.summary.epsilon)
+            closures = closure_checksum(self._tree, self._max_bytes)
+            status = _Status(
+                0, 0, draws, attributes, lockstep.communicates, trial.summary.epsilon,
+                math.nan if closures is None else closures % 2**24,
+            )  # fmt: skip
         except Abandoned:
             pass
         except Impossible as error:
             said, status = str(error), _Status(failed=1, is_impossible=1)
         except Exception as error:  # The other ranks are waiting, and the training can go on.
+            self._interrupts += filter(is_interrupt, [error])
             _logger.debug("a probe has failed", exc_info=True)
             kind = "" if isinstance(error, InvalidArgument) else f"{type(error).__name__}: "
             said = kind + error_line(error)
@@ -164,6 +185,15 @@ class Examination:
             raise _NoResult("the ranks did not run the same collectives")
         return tables[:, :-1], statuses
 
+    @contextmanager
+    def _noting_interrupts(self) -> Iterator[None]:
+        """The end of a pass communicates, and its error would replace such an exception."""
+        try:
+            yield
+        except Exception as error:
+            self._interrupts += filter(is_interrupt, [error])
+            raise
+
     def _compare(
         self,
         message: torch.Tensor,
@@ -175,6 +205,7 @@ class Examination:
         tables, statuses = self._pass(message, seed, 1.0)
         undecided = []
         for group in self._survey.groups:
+            self._site.constants.add(group[0], [statuses[rank].attributes for rank in group])
             comparison = Comparison(tables[group])
             result.gradients.update(dict.fromkeys(group, comparison.median[: len(tables[0]) // 2]))
             if finding := _at_first_sight(comparison, tolerances.get(group[0])):
@@ -224,6 +255,11 @@ class Examination:
             usual, count = values.most_common(1)[0]
             return 2 * count > len(group) and getattr(statuses[rank], field) != usual
 
+        def may_explain(field: str) -> bool:
+            """Returns whether no rank gets the usual result with this rank's value."""
+            agreeing = (statuses[other] for other in group if other not in deviations)
+            return all(getattr(each, field) != getattr(statuses[rank], field) for each in agreeing)
+
         team = [other for other in site.layout.team(rank) if other != rank and other in deviations]
         earlier = min(team, key=lambda other: deviations[other].time, default=None)
         if earlier is not None and deviations[earlier].time <= deviation.time:
@@ -232,6 +268,12 @@ class Examination:
             finding = Finding("inconclusive", reason, parameter, is_quiet=is_later)
         elif deviation.is_rounding:
             reason = f"{said}, which the rounding of other kernels can explain"
+            finding = Finding("inconclusive", reason, parameter)
+        elif may_explain("closures"):
+            reason = f"{said}, but a function among its arguments holds data of its own"
+            finding = Finding("inconclusive", reason, parameter)
+        elif is_forward and may_explain("attributes") and group[0] not in site.constants:
+            reason = f"{said}, but the attributes of its modules vary, and may explain that"
             finding = Finding("inconclusive", reason, parameter)
         elif is_forward and is_unusual("draws"):
             finding = Finding("software", f"{said}, and it draws other random numbers", parameter)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl import _C
+from byzccl._health.verdict import Finding, Verdict
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._probe import random_state
@@ -22,7 +23,8 @@ from byzccl._probe.summary import Summary
 from byzccl._probe.suspects import Suspects, without_replay
 from byzccl._probe.tensor_tree import TensorTree
 from byzccl._probe.trial import Model, Pass, Work, autocast_of
-from byzccl._probe.verdict import Finding, Verdict
+from byzccl._torch import ddp as torch_ddp
+from byzccl._torch.autograd import version_of
 from byzccl._training import capture
 from byzccl._watch.suspicion import RankRecord
 from byzccl.errors import InvalidArgument
@@ -96,6 +98,7 @@ class Replay:
         self._max_bytes = count_of(max_bytes, "max_bytes")
         self._loss, self._on_verdict = loss, on_verdict
         self._exclude_file = None if exclude_file is None else user_path(exclude_file).absolute()
+        self._prober.prepare()
         self._model: Model = self._prober.model()
         self._peers, self._device = self._prober.site.peers, self._prober.site.device
         self._suspects = Suspects()
@@ -117,7 +120,7 @@ class Replay:
         Raises InvalidArgument for any other batch, and for a model that was in a Join context.
         """
         assert self._model.ddp is not None
-        if self._model.ddp._join_config.enable:
+        if torch_ddp.may_join(self._model.ddp):
             raise InvalidArgument(
                 "Replay needs all ranks in every step, so it cannot run in a Join"
             )
@@ -144,6 +147,7 @@ class Replay:
             replayed += self._replay(step, passes, self._prober.ranks_of(watch, record), record)
         if is_turn and (scheduled := begun // self._every % self._peers.size) not in replayed:
             self._replay(step, passes, [scheduled], None)
+        self._prober.raise_interrupt()
         return loss
 
     def _run(self, batch: object, copies: bool) -> torch.Tensor:
@@ -177,7 +181,9 @@ class Replay:
             prober.explain(findings, watch, record, finding)
         elif record is not None:
             prober.explain(findings, watch, record, without_replay(record, watch.limits.k))
-        for verdict in prober.publish(watch, step, findings, ranks, self._exclude_file):
+        verdicts = prober.publish(watch, step, findings, ranks)
+        watch._health.exclude(verdicts, self._exclude_file)
+        for verdict in verdicts:
             if self._on_verdict:
                 self._on_verdict(verdict)
         return ranks
@@ -224,7 +230,7 @@ def _prober_of(robust: Any) -> Prober:
     _C.check_training(probes=True, survives=robust.communicator.survives)
     _C.check_training(replays=True, uses_replicate=isinstance(model.module, torch.nn.ParameterList))
     couples_ranks = any(isinstance(m, torch.nn.SyncBatchNorm) for m in model.modules()) or any(
-        hasattr(p, "_st_info") or hasattr(p, "device_mesh") for p in model._module_parameters
+        torch_ddp.sharding_of(p) or hasattr(p, "device_mesh") for p in torch_ddp.parameters(model)
     )
     _C.check_training(replays=True, couples_ranks=couples_ranks)
     prober: Prober = robust._prober
@@ -250,4 +256,4 @@ def _plain(value: Any, convert: Callable[[torch.Tensor], torch.Tensor]) -> Any:
 
 
 def _versions(tensors: Sequence[torch.Tensor]) -> list[int]:
-    return [0 if tensor.is_inference() else tensor._version for tensor in tensors]
+    return list(map(version_of, tensors))

@@ -5,22 +5,23 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
-from torch.distributed._composable.replicate import DDP as Replicated
-from torch.distributed._composable.replicate import replicate
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C, _robust
 from byzccl._distributed import injection, jobs, launch_order
 from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import Replicas
+from byzccl._health.saved import Saved
 from byzccl._probe import prober
 from byzccl._probe.survey import Layout
 from byzccl._probe.trial import Model
+from byzccl._torch import ddp as torch_ddp
 from byzccl._training import capture, checkpoints, coverage, robust_state
 from byzccl._training.voters import MeshCommunicator, ranks
 from byzccl._watch.rank_watch import Watch
@@ -35,9 +36,8 @@ from byzccl.rule import RuleLike, core_rule
 
 
 def _may_join(model: weakref.ref[DistributedDataParallel]) -> bool:
-    """Join sets this flag on all ranks, and the end of the context cannot be detected."""
     ddp = model()
-    return ddp is None or ddp._join_config.enable
+    return ddp is None or torch_ddp.may_join(ddp)
 
 
 def _prober_of(
@@ -51,19 +51,17 @@ def _prober_of(
 
     `holders` contain the module to which replicate() was applied, if there is one.
     """
-    replicated = (m for holder in holders for m in holder.modules() if isinstance(m, Replicated))
-    roots = (m for m in replicated if getattr(replicate.state(m), "_ddp", None) is ddp)
-    root = next(roots, ddp.module)
+    root = torch_ddp.root_of(ddp, holders)
     # torch takes tensor-parallel parameters out of their modules in the first forward pass.
     known = {id(parameter): name for name, parameter in root.named_parameters()}
-    names = [known.get(id(p), f"parameter {i}") for i, p in enumerate(ddp._module_parameters)]
+    names = [known.get(id(p), f"parameter {i}") for i, p in enumerate(torch_ddp.parameters(ddp))]
     weak_root, weak_ddp = weakref.ref(root), weakref.ref(ddp)
 
     def describe() -> Model:
         root, ddp = weak_root(), weak_ddp()
         if root is None or ddp is None:
             raise Error("the model that was to be probed is gone")
-        return Model(root, dict(zip(names, ddp._module_parameters, strict=True)), ddp)
+        return Model(root, dict(zip(names, torch_ddp.parameters(ddp), strict=True)), ddp)
 
     if settings.every and communicator._options.parts == 1 and _tensor_parallel.meshes_of(ddp):
         # With enforce=False the rule sees only DDP's group, but a pass needs the whole mesh.
@@ -168,8 +166,7 @@ class Robust(_robust.Robust):
         self._broadcasts = _buffers.BroadcastWarning()
         self._replicas = Replicas(model, communicator, self._hook)
         self._use_vote(step)
-        if model.logger is not None:  # DDP's constructor makes it
-            model.logger._set_comm_hook_name("byzccl")
+        torch_ddp.log_hook_name(model, "byzccl")
         may_join = partial(_may_join, self._replicas.model)
         voters = ranks(communicator)._replace(momentum=step.momentum, may_join=may_join)
         self._watch = Watch(self, self._hook, voters, on_exceed="warn")
@@ -253,9 +250,11 @@ class Robust(_robust.Robust):
         self._prober = _prober_of(model, holders, self.communicator, self._hook, settings)
         self._root = weakref.ref(self._prober.model().root)
 
-    def _continue_at(self, step: int) -> None:
-        """Gives the first backward pass this number in messages and in the run log."""
-        self.watch._first_step = step - self._hook.counts().passes
+    def _continue_at(self, step: int, saved: Saved | None = None) -> None:
+        """Gives the first backward pass this number. `saved` is from the job's last group."""
+        self.watch._job.first = step - self._hook.counts().passes
+        if step:
+            self.watch._health.resume(saved or self.watch._health.saved())
 
     def _before_forward(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         model = self._replicas.model()
@@ -269,6 +268,10 @@ class Robust(_robust.Robust):
             self._coverage.check()
             is_reduced = model.require_backward_grad_sync
             coverage.before_pass(model.reducer, model.module, is_reduced=is_reduced)
+        error = self._hook.error()
+        if error is not None and not self.watch._follows_replays:  # That step has got no number.
+            with suppress(Error):  # The next reduction raises it.
+                self.watch._align(self._hook.counts().passes)
         self.watch.look()
         if not capture.is_capturing(self.communicator.device):
             self._replicas.check_if_due(model)
@@ -300,10 +303,11 @@ class Robust(_robust.Robust):
     def state_dict(self) -> dict[str, Any]:
         """Returns the counts, the rule's state and this rank's momentum, for a checkpoint.
 
+        "last_clean_step" is as in Verdict, and "faulty_devices" lists those that were confirmed.
         Only the momentum differs between ranks. The keys are complete before the first step, so
         torch.distributed.checkpoint can load into a new job.
         """
-        counts = self._hook.counts()  # It waits for replays, which write the tensors below.
+        counts = self._counts()  # It waits for replays, which write the tensors below.
         outputs, momentum = self._hook.previous_outputs(), self._hook.momentum()
         if self._rule.needs_previous(self._voters):
             outputs = self._or_zeros(outputs)  # the rule starts from zero
@@ -318,7 +322,8 @@ class Robust(_robust.Robust):
             budget = budget._replace(exceeded=(), peaks=(), counts=())
         histories = [] if self._history is None else [("", self._history.state())]
         state = robust_state.State(counts, outputs, momentum, [budget], histories)
-        return robust_state.write(self.rule, state) | own | {"strides": self._strides}
+        shared = robust_state.write(self.rule, state) | self._health_state()
+        return shared | own | {"strides": self._strides}
 
     def _or_zeros(self, tensors: robust_state.Outputs) -> robust_state.Outputs:
         """Adds zeros for the reduced parameters that have no tensor yet."""

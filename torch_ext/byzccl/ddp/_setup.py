@@ -53,7 +53,7 @@ def robustify(
     Parameters may differ in dtype: each bucket is measured and combined in its own dtype, and the
     rule selects once over all of them. On a CUDA device gradients are sent over byzccl's own NCCL
     communicator, whatever the backend of the model's group is. No step waits for the device, except
-    with `survive`, `integrity` or `history`, in the first step with `momentum`, and without
+    with `survive`, `integrity` or `history`, in the first step, and without
     `planned` for a rule that keeps its previous output (centered_clipping). With `planned`, a CUDA
     graph can capture a whole step. If DDP broadcasts buffers, the first two steps and very few
     later ones wait to see whether those change.
@@ -70,11 +70,18 @@ def robustify(
     - the options, the rule and the model cannot be combined (docs/reference/options.md)
 
     Args:
+        verify_every: verifies the operators of the first step, of one in this many, and of some
+            steps after an error or a new suspect (docs/guide/verify.md); 0 for never. With
+            `against="faults"`, up to f confirmed devices no longer count.
+        save_operands: a folder in which a rank saves the operands of its first three failed
+            operators, for `byzccl doctor --operands`. They contain weights and training data.
         probe_every: tests all devices with a probe once in this many steps, and whenever a rank
             becomes a suspect (docs/guide/probe.md); 0 for never. With `against="faults"`, up to f
             confirmed devices no longer count. It takes three ranks, or else has no effect.
-        exclude_file: a file to which rank 0 adds the host of each device that a probe confirms,
-            one per line, unless `enforce` is False.
+        exclude_file: a file to which rank 0 adds the host of each device that is confirmed as
+            faulty, one per line, unless `enforce` is False.
+        on_fault: what else happens then, on all ranks before the next step: nothing ("warn"),
+            FaultyDeviceError ("raise"), or one call of this function with the Verdict.
     """
     arguments = setting.arguments_of(rule, DdpKeywords, keywords)
     probes = prober.settings_of(arguments)
@@ -125,6 +132,7 @@ def robustify(
             history_seed=step.history_seed,
         )
     setting.announce(chosen, robust.watch.voters)
+    robust._configure(arguments)
     if split is not None:
         robust._split = split
         split.attach(ddp)

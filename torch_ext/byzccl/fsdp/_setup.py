@@ -17,13 +17,15 @@ from typing_extensions import Unpack
 from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
-from byzccl._probe import prober, sharded, trial
+from byzccl._probe import prober, trial
 from byzccl._probe.survey import Layout
+from byzccl._torch import fsdp
+from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.fsdp_groups import ParameterGroup, groups_of, outermost, ranks_of
+from byzccl._torch.isolation import is_isolated
 from byzccl._training import capture, checkpoints, coverage, setting
-from byzccl._training.backward_pass import is_in_backward
 from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument
-from byzccl.fsdp._groups import ParameterGroup, groups_of, outermost, ranks_of
 from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
 from byzccl.fsdp._reduce_scatter import RobustReduceScatter, SplitReduceScatter
 from byzccl.fsdp._robust import Robust, over_groups, over_rows
@@ -93,7 +95,7 @@ class _Steps:
     ) -> None:
         """Lets the watch raise its error before any work of the step is done."""
         # Activation checkpointing calls forward during backward.
-        if not is_in_backward() and not trial.is_running():
+        if not is_in_backward() and not is_isolated():
             self._selections.abandon_step()
             self._robust._begin_step()
             device = self._robust.communicators[0].device
@@ -110,7 +112,7 @@ class _Steps:
             self._replicas.forget()
         self._coverage.check()
         if self._robust._prober is not None:
-            self._robust._prober.expect_forward()
+            self._robust._prober.expect_forward(self._robust.watch)
         self._robust._begin_step()
 
 
@@ -182,7 +184,7 @@ def _prober_of(
     def describe() -> trial.Model:
         if (root := reference()) is None:
             raise Error("the model that was to be probed is gone")
-        return trial.Model(root, sharded.shards(root))
+        return trial.Model(root, fsdp.shards(root))
 
     computing = 1 if split is None else split.layout.peers.size()
     holding = communicator._options.parts if has_replicas else communicator.size
@@ -210,8 +212,8 @@ def robustify(
     one bad rank makes its replica bad. The ranks of a tensor-parallel group share their vote, and
     parameters that are not sharded among them count as copies.
 
-    byzccl.options describes the keywords, and byzccl.ddp.robustify `probe_every` and
-    `exclude_file`.
+    byzccl.options describes the keywords, and byzccl.ddp.robustify `verify_every`,
+    `save_operands`, `probe_every`, `exclude_file` and `on_fault`.
 
     Raises InvalidArgument if
 
@@ -223,7 +225,7 @@ def robustify(
     - the rule is unknown, needs more voters, cannot run with the algorithm, or needs its previous
       output (centered_clipping)
     - an option of DDP is given: robust_buffers, compress, survive, momentum or ranks_per_voter
-    - `probe_every` is given, and parameters are sharded over different groups of ranks
+    - `verify_every` or `probe_every` is given, and parameters are sharded over different groups
 
     Args:
         mesh: the two-dimensional mesh (replicate, shard), for HSDP in which fully_shard was given
@@ -264,6 +266,8 @@ def robustify(
         )
     _Steps(model, groups, robust, reduction, split)
     shards = [group.shard_group.size() for group in groups if group.shard_group is not None]
+    if robust._watch is not None:
+        robust.watch._health.has_shards = max(shards, default=1) > 1
     is_first = robust.communicators[0].rank == 0
     if robust.against == "attackers" and max(shards, default=1) > 1 and is_first:
         logging.getLogger("byzccl").warning(

@@ -20,6 +20,8 @@ from byzccl import fsdp
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
+from byzccl._torch.requirements import require
+from byzccl._torch.tensors import copy_all
 from byzccl._training import coverage, setting
 from byzccl._training.zero_padding import clear_padding
 from byzccl.errors import Error, InvalidArgument
@@ -152,7 +154,7 @@ def _copy_results_back(optimizer: Any) -> None:
     @around(optimizer, "allreduce_bucket")
     def in_place(reduce: Any, bucket: list[torch.Tensor], *arguments: Any, **keywords: Any) -> Any:
         result = reduce(bucket, *arguments, **keywords)
-        torch._foreach_copy_(bucket, optimizer.unflatten(result, bucket))
+        copy_all(bucket, optimizer.unflatten(result, bucket))
         return result
 
 
@@ -254,8 +256,7 @@ def robustify(
     Call it once, on every rank, before the first backward pass. Each data-parallel rank is one
     vote, and the rule selects separately in each of DeepSpeed's buckets. byzccl.options describes
     the keywords. The result is the same kind of object as under FSDP, with reports that are named
-    "bucket 0", "bucket 1" and so on. Its load_state_dict() skips a state of another number of
-    ranks, with a warning.
+    "bucket 0", "bucket 1" and so on.
 
     DeepSpeed waits for each result. Stages 2 and 3 reduce every micro-batch separately, and stage 3
     divides gradients by n first, so the radius of `clip` is n times larger there.
@@ -282,6 +283,7 @@ def robustify(
             f"byzccl knows where DeepSpeed {_VERSION}x sums gradients, but this is DeepSpeed "
             f"{deepspeed.__version__}"
         )
+    require(engine, "_take_model_step allreduce_bucket buffered_allreduce_fallback", "deepspeed")
     if "allreduce_bucket" in vars(engine):
         raise InvalidArgument("the gradients of this engine are reduced by a rule already")
     if mode := _unsupported_mode(engine):
@@ -289,6 +291,7 @@ def robustify(
 
     group = engine.seq_data_parallel_group
     reducer = connect(group, engine.device, arguments)
+    reducer.robust.watch._health.has_shards = isinstance(engine.optimizer, ZeROOptimizer)
     backend = _RobustBackend(group, reducer)
     # The aggregate is a mean already. Without DeepSpeed's division, nothing has to scale it.
     factor = 1 if engine.gradient_average else group.size()

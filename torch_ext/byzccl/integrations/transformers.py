@@ -14,11 +14,13 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
 from byzccl import ddp, fsdp
+from byzccl._torch.autograd import accumulation_hooks
+from byzccl._torch.fsdp_groups import groups_of
+from byzccl._torch.requirements import require
 from byzccl._training import coverage
 from byzccl._training.voters import MeshCommunicator
 from byzccl._watch import watching
 from byzccl.errors import InvalidArgument
-from byzccl.fsdp._groups import groups_of
 from byzccl.integrations._buckets import BucketReducer, joined
 from byzccl.integrations._context_parallel import warn_of_split_sequences
 from byzccl.integrations._needs import needs
@@ -61,7 +63,7 @@ class _ReplicatedParameters:
             rows = torch.tensor(communicator.global_ranks).view(len(robust.excluded), -1)
             self._replica, _ = dist.new_subgroups_by_enumeration(rows.tolist())
         for parameter in self._parameters:
-            hooks = parameter._post_accumulate_grad_hooks
+            hooks = accumulation_hooks(parameter)
             for key in [key for key, hook in hooks.items() if _is_trainers_average(hook)]:
                 del hooks[key]
         coverage.guard(self, self._parameters, self._reducer.reductions)
@@ -124,6 +126,12 @@ class RobustCallback(TrainerCallback):
         **options: Any,
     ) -> None:
         """`watch` holds keywords for byzccl.watch. All others are those of byzccl.robustify."""
+        require(
+            trainer,
+            """_load_optimizer_and_scheduler _save_rng_state get_batch_samples
+            is_distributed_loading_by_transformers""",
+            "transformers",
+        )
         self._trainer = trainer
         self._rule = rule
         self._options = {**options, "against": against}
@@ -187,7 +195,7 @@ class RobustCallback(TrainerCallback):
                 "first, with eval_on_start=True if you need that, or build a new Trainer"
             )
         warn_of_split_sequences(trainer.accelerator)
-        robust = _robustify(trainer, self._rule, **self._options)._resizable()
+        robust = _robustify(trainer, self._rule, **self._options)
         if self._watch is not None:
             watching.watch(robust, **self._watch)
         # The gather of the counts needs all ranks, so it could not survive the loss of one.
