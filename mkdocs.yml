@@ -65,6 +65,7 @@ nav:
       - guide/clusters.md
       - guide/sketched.md
       - guide/healthy.md
+      - guide/verify.md
       - guide/suspects.md
       - guide/probe.md
       - guide/recovering.md
@@ -103,6 +104,7 @@ nav:
       - internals/integrity_protocol.md
       - internals/failure_protocol.md
       - internals/gpu_protocol.md
+      - internals/verification.md
       - internals/kernels.md
       - internals/testing.md
       - internals/emulator.md

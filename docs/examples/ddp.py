@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""DistributedDataParallel with five replicas, one of which computes wrong gradients.
+"""DistributedDataParallel with five replicas, one of which has a faulty device.
 
 torchrun --nproc-per-node 5 docs/examples/ddp.py
 """
@@ -19,25 +19,23 @@ def main() -> None:
     torch.manual_seed(0)  # the same start, and the same answer to learn, on every rank
     model = torch.nn.Linear(8, 1)
     answer = torch.randn(8, 1)
-    if rank == FAULTY:
-        for parameter in model.parameters():
-            parameter.register_hook(lambda gradient: -10 * gradient)
 
     ddp = DistributedDataParallel(model)
-    robust = byzccl.robustify(ddp, against="faults", probe_every=100)  # once, on every rank
+    robust = byzccl.robustify(ddp, against="faults", verify_every=100)  # once, on every rank
 
     torch.manual_seed(rank + 1)  # each rank has data of its own
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
-    for _ in range(100):
-        x = torch.randn(32, 8)
-        loss = (ddp(x) - x @ answer).square().mean()
-        optimizer.zero_grad()
-        loss.backward()  # leaves the aggregate of all ranks' gradients in .grad
-        optimizer.step()
+    with byzccl.attack.DefectiveKernels(rate=1 if rank == FAULTY else 0):  # simulates the fault
+        for _ in range(40):
+            x = torch.randn(32, 8)
+            loss = (ddp(x) - x @ answer).square().mean()
+            optimizer.zero_grad()
+            loss.backward()  # leaves the aggregate of all ranks' gradients in .grad
+            optimizer.step()
 
     if rank == 0:
         print(f"loss {loss:.4f}")
-        print(f"altered steps of each rank: {robust.altered}")
+        print(f"steps in which each rank was left out: {robust.excluded}")
     dist.destroy_process_group()
 
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Three replicas of a model, each sharded over two ranks, one of which computes wrong gradients.
+"""Three replicas of a model, each sharded over two ranks, one of which has a faulty device.
 
 torchrun --nproc-per-node 6 docs/examples/hsdp.py
 """
@@ -14,33 +14,28 @@ import byzccl
 FAULTY = 5  # This rank belongs to the last replica.
 
 
-def corrupt_gradient(module: torch.nn.Module, inputs: object, output: torch.Tensor) -> None:
-    output.register_hook(lambda gradient: -10 * gradient)
-
-
 def main() -> None:
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     torch.manual_seed(0)  # the same start, and the same answer to learn, on every rank
     model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 1))
     answer = torch.randn(8, 1)
-    if rank == FAULTY:
-        model.register_forward_hook(corrupt_gradient)
 
     mesh = init_device_mesh("cpu", (3, 2), mesh_dim_names=("dp_replicate", "dp_shard"))
     for layer in model:
         fully_shard(layer, mesh=mesh)
     fully_shard(model, mesh=mesh)
-    robust = byzccl.robustify(model, against="faults", probe_every=100)  # once, on every rank
+    robust = byzccl.robustify(model, against="faults", verify_every=100)  # once, on every rank
 
     torch.manual_seed(rank + 1)  # each rank has data of its own
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    for _ in range(40):
-        x = torch.randn(32, 8)
-        loss = (model(x) - x @ answer).square().mean()
-        optimizer.zero_grad()
-        loss.backward()  # leaves this rank's shard of the aggregate in .grad
-        optimizer.step()
+    with byzccl.attack.DefectiveKernels(rate=1 if rank == FAULTY else 0):  # simulates the fault
+        for _ in range(40):
+            x = torch.randn(32, 8)
+            loss = (model(x) - x @ answer).square().mean()
+            optimizer.zero_grad()
+            loss.backward()  # leaves this rank's shard of the aggregate in .grad
+            optimizer.step()
 
     if rank == 0:
         print(f"loss {loss:.4f}")

@@ -24,20 +24,30 @@ SECTIONS = {
         integrations.megatron.robustify integrations.torchft.robustify integrations.torchft.Robust
         integrations.torchtitan.robustify integrations.local_sgd.RobustModelAverager
         integrations.flower.RobustStrategy""",
-    "Finding bad ranks": "watch Watch RankRecord Replay Verdict",
+    "Finding bad ranks": """
+        verify Verifier Verified declare_pure Verdict watch Watch RankRecord Replay""",
     "Replica checks and fault tolerance": "check_replicas Drift Rendezvous",
     "Vectors in one process": "aggregate explain pre_aggregate Report",
     "Collectives": """
         all_reduce functional.all_reduce forget Communicator HistoryFilter Exchange Pending Node
         Collected""",
     "Errors": " ".join(name for name in PACKAGE.members if re.search("Error$|^InvalidArg", name)),
-    "Attacks": "attack.attacks attack.craft attack.inject attack.Adversary attack.canonical",
+    "Attacks": """
+        attack.attacks attack.craft attack.inject attack.Adversary attack.canonical
+        attack.DefectiveKernels""",
     "Rules": """
         Rule rules steps RuleInfo StepInfo ParameterInfo distance_rules column_rules
         pre_aggregations Step Steps""",
 }
 # These keywords have no literal default in a class of options.
-DEFAULTS = {"probe_every": "0", "verify_every": "0", "exclude_file": "None", "weight_cap": "2.0"}
+DEFAULTS = {
+    "probe_every": "0",
+    "verify_every": "0",
+    "exclude_file": "None",
+    "weight_cap": "2.0",
+    "save_operands": "None",
+    "on_fault": "'warn'",
+}
 
 
 def plain(default: object) -> str:

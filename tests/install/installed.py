@@ -75,7 +75,7 @@ def check_installation(python: Path) -> None:
     assert Path(torch).is_relative_to(sysconfig.get_path("purelib")), "pip has replaced torch"
     assert run(folder / "bin" / "byzccl", "--help", **there).startswith("usage: byzccl ")
 
-    [line] = re.findall(r"\btorchrun (--[^#\n]+)", (ROOT / "README.md").read_text())
+    [line] = re.findall(r"\btorchrun (--.*train_gpt\.py.*)", (ROOT / "README.md").read_text())
     words = [shutil.copy(ROOT / w, folder) if w.endswith(".py") else w for w in line.split()]
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]

@@ -14,7 +14,7 @@ from byzccl.integrations.torchtitan import robustify
 class RobustTrainer(Trainer):
     def __init__(self, job_config: JobConfig) -> None:
         super().__init__(job_config)
-        self.robust = robustify(self.model_parts, against="faults")
+        self.robust = robustify(self.model_parts, against="faults", verify_every=100)
 
     def state_dict(self) -> dict[str, object]:
         for part in self.model_parts:

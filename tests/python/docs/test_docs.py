@@ -14,6 +14,7 @@ import shlex
 import sys
 from collections.abc import Iterator
 from functools import cache
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -60,6 +61,7 @@ def test_commands_exist(page):
         if names == ["COMMAND"]:
             continue
         text = help_of(*names)
+        words = takewhile(lambda word: not word.endswith(".py"), words)  # The rest is the script's.
         for flag in (word for word in words if word.startswith("--") and word != "--help"):
             assert re.search(rf"{flag}(?![\w-])", text), (names, flag)
 
@@ -73,12 +75,12 @@ def test_pip_commands_work_with_the_pip_of_debian_12():
 
 def test_the_page_of_the_command_line_has_every_flag_and_no_other():
     page = (ROOT / "docs" / "reference" / "command_line.md").read_text()
-    for heading, command in (("demo", ["demo"]), ("lab", ["lab", "run"])):
+    for heading, command in (("run", ["run"]), ("demo", ["demo"]), ("lab", ["lab", "run"])):
         section = re.search(rf"^## {heading}$(.*?)^## ", page, re.MULTILINE | re.DOTALL)[1]
         table = re.findall(r"^\| (`--.*?) \|", section, re.MULTILINE)
         named = set(re.findall(r"`(--[\w-]+)`", "\n".join(table)))
         known = set(re.findall(r"(--[a-z][\w-]*)", help_of(*command).partition("attacks, with")[0]))
-        shared = {"--help", "--json", "--config", "--out"}
+        shared = {"--help", "--json", "--config", "--out", "--operands"}
         assert named - shared == known - shared, heading
 
 

@@ -47,9 +47,9 @@ def test_ring_prints_what_its_guide_shows():
 
 
 def test_ddp():
-    loss, *altered = map(float, re.findall(r"[\d.]+", output_of("ddp.py")))
-    # The third altered step makes rank 4 a suspect, and after the probe it no longer counts.
-    assert loss < 0.01 and altered == [0, 0, 0, 0, 3]
+    loss, *excluded = map(float, re.findall(r"[\d.]+", output_of("ddp.py")))
+    # The first of 40 steps is verified, and its results reach all ranks with the second.
+    assert loss < 0.01 and excluded == [0, 0, 0, 0, 38]
 
 
 def test_the_training_starts_from_the_majority_and_not_from_rank_0():

@@ -18,7 +18,7 @@ BASELINE = "mean"
 RECIPES = ("faults", "attackers")
 # The run with a faulty device is short, so it is checked more often than a real job.
 VERIFY_EVERY = 15
-DEFECT_RATE = 0.1
+DEFECT_RATE = 0.25
 
 
 @dataclass(frozen=True)
