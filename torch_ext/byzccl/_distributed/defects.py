@@ -33,8 +33,8 @@ class DefectiveKernels:
 
     Args:
         rate: the share of these kernels' calls that go wrong.
-        operators: ATen's names, with the overload. The default is the matrix products. One that gets
-            a Python number in place of its second tensor, as `mul.Tensor` can, then raises.
+        operators: ATen's names, with the overload. The default is the matrix products. One that
+            gets a Python number in place of its second tensor, as `mul.Tensor` can, then raises.
         kind: "bit" flips the sign or one of the two highest mantissa bits in four consecutive
             elements, and "last-bit" the lowest bit. "stuck" always flips the sign of the same
             elements. "scale" makes the whole result 1 % too large.

@@ -143,7 +143,11 @@ Comparisons OperatorCheck::run_tests(PinnedMemory& pinned) const {
   };
   const std::optional<Axis> rows = rotates() ? axis() : std::nullopt;
   if (rows) {
-    const Tensors other = rotated(call, *rows).run();
+    Call variant = rotated(call, *rows);
+    if (call.traits.rows == Rows::kMatrix && !is_partial_)
+      negate_factors(variant, *rows, options_.max_bytes - needed_bytes());
+    const Tensors other = variant.run();
+    variant.operands.clear();
     compare_with(other, &*rows);
   }
   if (!rows || options_.is_thorough) {

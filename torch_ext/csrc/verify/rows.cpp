@@ -2,6 +2,7 @@
 #include "torch_ext/csrc/verify/rows.hpp"
 
 #include <ATen/Context.h>
+#include <ATen/ops/neg.h>
 #include <c10/core/WrapDimMinimal.h>
 
 #include <algorithm>
@@ -181,6 +182,16 @@ Call rotated(const Call& call, const Axis& axis) {
     other.operands[i] = y;
   }
   return other;
+}
+
+void negate_factors(Call& product, const Axis& axis, std::int64_t bytes) {
+  std::size_t copied = product.operand("beta").isNone() ? 0 : 1, other = copied + 1;
+  if (!axis.operands.contains(copied)) std::swap(copied, other);
+  const at::Tensor x = product.operands[other].toTensor();
+  if (!axis.operands.contains(copied) || bytes_of({x}) > bytes) return;
+  at::Tensor negated = allocate_like(x);
+  product.operands[other] = at::neg_out(negated, x);
+  product.operands[copied].toTensor().neg_();
 }
 
 Call part_of(const Call& call, const std::optional<Axis>& axis, double share, std::uint64_t seed) {

@@ -34,6 +34,10 @@ Tensors operands_along(const Call& call, const Axis& axis);
 /// Returns the call with row i in the place of row i + shift(). It owns the operands it updates.
 Call rotated(const Call& call, const Axis& axis);
 
+/// Negates both factors of a matrix product that rotated() has returned, if the copy of the other
+/// one takes at most `bytes`. That changes no term, but a fault that depends on bits sees new ones.
+void negate_factors(Call& product, const Axis& axis, std::int64_t bytes);
+
 /// Returns a call on about `share` of the rows, or of the elements of the lists.
 /// @throws c10::Error if the call cannot be divided so far
 Call part_of(const Call& call, const std::optional<Axis>& axis, double share, std::uint64_t seed);
