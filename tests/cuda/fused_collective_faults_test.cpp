@@ -117,7 +117,7 @@ void stop_a_rank(const Stop& stop, const test::Signal& is_waiting) {
     const auto [said, suspects] = fault_of(call());
     const auto took = std::chrono::steady_clock::now() - since;
     ++ended;
-    expect(test::kInstrumented || took < 3 * kTimeout, "the error came after three time limits");
+    expect(took < (test::kInstrumented ? 8 : 3) * kTimeout, "the error came several timeouts late");
     expect(suspects == std::vector<int>{kLate} && !said.starts_with("contested"), said);
   };
   test::run_nccl(3, run, test::Way::kControl, std::chrono::seconds(60), {.timeout = kTimeout});

@@ -261,17 +261,28 @@ TEST_CASE("fused kernels fit a device with few multiprocessors, and use the remo
   CHECK(cuda_on_cpu::cooperative_launches_in_default_domain() == before);
 }
 
-TEST_CASE("threads set up and enlarge their shared memory although cudaMalloc waits for all") {
+void fuse_while_malloc_waits(const std::vector<int>& counts) {
   constexpr std::chrono::seconds kTimeout{test::kInstrumented ? 60 : 10};
   const Devices devices(2);
   cuda_on_cpu::machine().malloc_waits = true;
   const auto run = [&](NcclRank& rank) {
     Communicator communicator(rank.transport, {.fused = Fused::kRequire, .timeout = kTimeout});
-    expect(fuses(communicator, 10), "messages");
-    expect(test::kInstrumented || fuses(communicator, 540'000), "messages");
+    for (const int count : counts) expect(fuses(communicator, count), "messages");
   };
   // As in byzcclCommInit(), NCCL carries the control messages.
   test::run_nccl(2, run, test::Way::kId, kTimeout, {.timeout = kTimeout});
+}
+
+TEST_CASE("threads set up their shared memory although cudaMalloc waits for all") {
+  fuse_while_malloc_waits({10});
+}
+
+TEST_CASE("threads enlarge their shared memory although cudaMalloc waits for all") {
+  if (test::kInstrumented) {
+    WARN("skipped under sanitizers, which are too slow for a vector that outgrows the memory");
+    return;
+  }
+  fuse_while_malloc_waits({10, 540'000});
 }
 
 TEST_CASE("vectors of the host are never reduced by kernels") {

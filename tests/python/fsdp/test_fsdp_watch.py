@@ -4,8 +4,6 @@
 import math
 import re
 import warnings
-from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -13,7 +11,6 @@ from torch.distributed.fsdp import register_fsdp_forward_method
 
 import byzccl
 from byzccl.attack import inject
-from byzccl.fsdp._hsdp import Replicas
 from byzccl.fsdp._watch import WatchedSelections
 from ranks import listen, on_ranks, run
 from shard_modes import Recomputed
@@ -183,30 +180,19 @@ def test_late_reports_follow_one_step_later_unless_they_are_requested():
     assert found == [[], [0, 0], [1, 1, 2, 2], [], [3, 3]]
 
 
-def test_the_copies_of_a_failed_selection_are_not_measured_later(monkeypatch):
-    # Each gradient is the last one of a backward pass.
-    monkeypatch.setattr("byzccl.fsdp._hsdp._why_not_wait", lambda group: "")
-    monkeypatch.setattr("byzccl.fsdp._hsdp.at_end_of_backward", lambda call: call())
-    measured = []
-    exchange = SimpleNamespace(add=measured.append, finish=lambda: None)
-    ends = iter([False, True])
+@on_ranks(REPLICAS)
+def test_the_copies_of_a_failed_selection_are_not_measured_later(rank):
+    def reaches(fails_first):
+        model = sharded(mesh=mesh_of(REPLICAS, 1))
+        robust = byzccl.robustify(model, "median")
+        watch = byzccl.watch(robust, measure_every=1)
+        if fails_first:
+            robust.rule = "trimmed_mean(f=1)" if rank == 0 else "median"
+            with pytest.raises(byzccl.MismatchError):
+                (1000**rank * model(batch(rank, 0)).sum()).backward()
+            robust.rule = "median"
+        train(model, rank, 1)
+        return [record.reach for record in watch.ranks()]
 
-    def select(name, start, measure):
-        went_well = next(ends)
-        if went_well:
-            measure("krum(f=1)")
-        return went_well
-
-    selections = SimpleNamespace(
-        begin=lambda gradient: None,
-        select=select,
-        rule="median",
-        ballot=lambda: None,
-        measuring_ballot=lambda: None,
-        watched=SimpleNamespace(measuring=lambda: "krum(f=1)"),
-    )
-    communicator = SimpleNamespace(_begin=lambda rule, _: Mock() if rule == "median" else exchange)
-    replicas = Replicas(communicator, selections)
-    for value in (1.0, 2.0):
-        replicas.reduce(SimpleNamespace(parameters=[]), torch.full((3,), value))
-    assert [gradient.tolist() for gradient in measured] == [[2.0] * 3]
+    expected = reaches(fails_first=False)
+    assert min(expected) > 0 and reaches(fails_first=True) == expected

@@ -229,11 +229,14 @@ def test_an_outcome_is_json_and_back() -> None:
 def test_liars_are_in_every_quorum(name: str, delays: float) -> None:
     e = replace(ASYNCHRONOUS[name], delays=delays)
     nodes = system_of(e).nodes
-    for heard in run(e).heard:
-        for key, senders in heard.items():
-            if "seen" not in key:
-                peers = nodes.servers if senders[0] in nodes.servers else nodes.workers
-                assert all(node in senders for node in peers if nodes.lies(node)), (key, senders)
+    quorums = [item for heard in run(e).heard for item in heard.items() if "seen" not in item[0]]
+    with_liars = 0
+    for key, senders in quorums:
+        peers = nodes.servers if senders[0] in nodes.servers else nodes.workers
+        liars = set(filter(nodes.lies, peers))
+        assert liars <= set(senders), (key, senders)
+        with_liars += bool(liars)
+    assert with_liars >= e.steps
 
 
 def test_a_liar_hears_everyone_if_its_neighbours_wait_for_it() -> None:
