@@ -204,6 +204,27 @@ def test_counts_are_exact_and_the_smallest_gradient_is_guarded(how, caplog):
     assert groups(body) == [[[1230, 1, 4], [307.5, 0.25, 1], [1230, 1]]] * N
 
 
+def test_a_given_model_replaces_the_search_of_the_heap(monkeypatch):
+    def body(group):
+        monkeypatch.delattr("gc.get_objects")
+        manager, net = manager_of(group), torch.nn.Module()
+        with pytest.raises(byzccl.InvalidArgument, match="model must be"):
+            robustify(manager, model="net")
+        robustify(manager, model=net)
+        manager.start_quorum()
+        count = torch.tensor(400.0 * (group == BAD))
+        assert manager.allreduce(count).wait()
+        net.late = torch.nn.Parameter(torch.zeros(1))
+        net.late.grad = torch.tensor([torch.nan if group == BAD else 1.0])
+        assert manager.allreduce(net.late.grad).wait() and manager.should_commit()
+        del manager._init_sync, manager._group_rank
+        with pytest.raises(byzccl.InvalidArgument, match="Manager lacks _group_rank, _init_sync"):
+            robustify(manager)
+        return count.item(), net.late.grad.item()
+
+    assert groups(body) == [(100, 1)] * N
+
+
 @both_algorithms
 def test_an_average_that_nobody_awaits_is_the_mean(how):
     def body(group):

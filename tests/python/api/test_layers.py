@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""The imports of the package, including those inside functions and under TYPE_CHECKING."""
+"""What each module may import, also inside functions, and whose private names it may use."""
 
 import ast
+import re
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -31,6 +32,9 @@ MODULES = {
     ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__"): path
     for path in PACKAGE.rglob("*.py")
 }
+
+
+TREES = {name: ast.parse(path.read_text()) for name, path in MODULES.items()}
 
 
 def imported(path):
@@ -85,3 +89,91 @@ def test_init_only_exports(package):
     _docstring, *statements = ast.parse(MODULES[f"byzccl.{package}"].read_text()).body
     others = [ast.unparse(node) for node in statements if not isinstance(node, ast.ImportFrom)]
     assert [text for text in others if not text.startswith("__all__ = ")] == []
+
+
+def defined(tree):
+    for node in ast.walk(tree):
+        match node:
+            case ast.FunctionDef(name=name) | ast.ClassDef(name=name) | ast.Name(name, ast.Store()):
+                yield name
+            case ast.Attribute(ast.Name("self"), name, ast.Store()):
+                yield name
+
+
+OUTSIDE = {name: tree for name, tree in TREES.items() if layer(name) != LAYER["_torch"]}
+OURS = {name for tree in OUTSIDE.values() for name in defined(tree)}
+OURS |= {"_aggregate_entries", "_rank_", "_source"}  # an operator, part of a file's name, a key
+OF_PYTHON = {"_asdict", "_exit", "_field_defaults", "_fields", "_make", "_replace"}
+AMBIGUOUS = {"_buffers", "_modules", "_parameters", "_timeout", "_version"}
+"""torch uses these too, so they are ours only as attributes of `self`."""
+OPTIONAL = {
+    "_BaseDataParallel",
+    "_DeepSpeedZeroOptimizer_Stage3__",
+    "_forward_module",
+    "_loss_shifts_labels",
+    "_replicated_grad_hook_registered",
+    "_sync_replicated_trainable_parameters",
+}
+"""These names of frameworks may be absent, or follow from a version that is checked."""
+
+
+def private(text):
+    return {name for name in re.findall(r"\b_[A-Za-z]\w*", text) if not name.startswith("_byzccl")}
+
+
+def foreign_names(tree):
+    """Returns the private names of other projects in imports, attributes and strings."""
+    found, known = set(), OURS | OF_PYTHON
+    for node in ast.walk(tree):
+        match node:
+            case ast.Import() | ast.ImportFrom() if "byzccl" not in ast.unparse(node):
+                found |= private(re.sub(r" as \w+", "", ast.unparse(node)))
+            case ast.Attribute(owner, name) if name.startswith("_"):
+                path = ast.unparse(owner)
+                if re.fullmatch(r"(torch|dist|c10d)(?!\.ops)(\.\w+)*", path):
+                    found |= private(name)
+                else:
+                    found |= private(name) - (known if path == "self" else known - AMBIGUOUS)
+            case ast.Constant(str(text)) if re.fullmatch(r"_\w+|torch\.[\w.]+", text):
+                found |= private(text) - (known - AMBIGUOUS)
+    return found
+
+
+def test_private_names_stay_in_the_boundary_or_in_an_adapter_that_checks_them():
+    adapters = {name for name in OUTSIDE if name.startswith("byzccl.integrations")}
+    checked = {
+        name
+        for adapter in adapters
+        for node in ast.walk(OUTSIDE[adapter])
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "require"
+        for name in private(node.args[1].value)
+    }
+    assert [
+        (module, name)
+        for module, tree in OUTSIDE.items()
+        for name in foreign_names(tree) - OPTIONAL - (checked if module in adapters else set())
+    ] == []
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "from torch.utils import _pytree",
+        "import torch._dynamo",
+        "torch._C.DispatchKey",
+        "ddp._join_config",
+        "module._parameters",
+        "getattr(parameter, '_st_info')",
+    ],
+)
+def test_a_private_name_is_recognized(line):
+    assert len(foreign_names(ast.parse(line))) == 1
+
+
+def test_only_the_boundary_patches_or_searches_the_process():
+    ways = r"(import|from) (gc|unittest)\b|\b(walk_stack|extract_stack|f_back|inspect\.stack)\b"
+    found = {name for name in OUTSIDE if re.search(ways, MODULES[name].read_text())}
+    # The lab owns its processes. Under torchft, only a program that passes no model is searched.
+    assert {name for name in found if layer(name) != LAYER["lab"]} == {
+        "byzccl.integrations._torchft.counts"
+    }

@@ -376,11 +376,11 @@ def test_a_private_name_that_torch_lacks_is_an_error():
     ):
         ddp = DistributedDataParallel(net())
         delattr(ddp, name)
-        with pytest.raises(AttributeError, match=name):
+        with pytest.raises(byzccl.InvalidArgument, match=name):
             byzccl.robustify(ddp, "mean")
     mesh = init_device_mesh("cpu", (1, 1), mesh_dim_names=("replicate", "shard"))
     for name in ("replicate_process_group", "shard_process_group"):
         model = fully_shard(net(), mesh=mesh)
         delattr(model._get_fsdp_state()._fsdp_param_group.mesh_info, name)
-        with pytest.raises(AttributeError, match=name):
+        with pytest.raises(byzccl.InvalidArgument, match=name):
             byzccl.robustify(model, "mean")

@@ -16,7 +16,7 @@ require(
     _C._distributed_c10d._DistributedBackendOptions _C._distributed_c10d._broadcast_coalesced
     _C._distributed_c10d._register_comm_hook _C._distributed_c10d._resolve_process_group
     _C._functorch.is_functorch_wrapped_tensor _C.DisableTorchFunctionSubclass
-    _compile._disable_dynamo _foreach_copy_ _library.effects.EffectType
+    torch._compile:_disable_dynamo _foreach_copy_ torch._library.effects:EffectType
     autograd.Variable._execution_engine autograd.grad_mode._unsafe_preserve_version_counter
     distributed.Backend._plugins distributed.ProcessGroup._device_types
     distributed.ProcessGroup._get_backend distributed.distributed_c10d._default_pg_init_method

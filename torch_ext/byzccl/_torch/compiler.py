@@ -7,6 +7,7 @@ That import takes half as long as torch's own, and more than 100 MB.
 import sys
 import traceback
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any, TypeVar
 
 import torch
@@ -20,6 +21,10 @@ _WRAPPER = "compile_wrapper"
 
 outside_compiler = _disable_dynamo
 """Like torch.compiler.disable. The import happens when the function is first called."""
+
+
+def import_compiler() -> None:
+    import_module("torch._dynamo")
 
 
 def constant_in_compiler(function: _Function) -> _Function:

@@ -27,6 +27,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import TCPStore
 
+from byzccl._torch.compiler import import_compiler
 from byzccl.lab.outcome import Progress
 
 PR_SET_PDEATHSIG = 1  # of Linux's prctl
@@ -50,7 +51,7 @@ def end_with_parent(parent: int) -> None:
 
 def fork(body: Callable[[Connection], object]) -> tuple[Connection, BaseProcess]:
     """Runs body() in a child, with one end of a pipe. Returns the other end and the child."""
-    import torch._dynamo  # noqa: F401  # torch imports it late, which each child would repeat.
+    import_compiler()  # torch imports it late, which each child would repeat.
 
     parent, (ours, theirs) = os.getpid(), multiprocessing.Pipe()
 
