@@ -21,7 +21,9 @@ from byzccl.errors import InvalidArgument
 
 def check(model: DistributedDataParallel) -> None:
     """Raises InvalidArgument if this torch is unsupported, or gradients would bypass a hook."""
-    require(model, "_use_python_reducer _delay_all_reduce_params _module_parameters")
+    require(
+        model, "_use_python_reducer _delay_all_reduce_params _module_parameters mixed_precision"
+    )
     if model._use_python_reducer:
         raise InvalidArgument("optimize_ddp='python_reducer' ignores what a hook returns")
     if model._delay_all_reduce_params:
@@ -34,7 +36,7 @@ def check(model: DistributedDataParallel) -> None:
         model,
         """_assign_modules_buffers _build_params_for_reducer _comm_hooks _join_config _post_forward
         _pre_forward _register_buffer_comm_hook reducer._get_zeros_like_grad_buckets
-        torch.distributed:Logger._set_comm_hook_name""",
+        skip_all_reduce_unused_params torch.distributed:Logger._set_comm_hook_name""",
     )
 
 

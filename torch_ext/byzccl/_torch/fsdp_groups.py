@@ -139,6 +139,9 @@ def groups_of(model: object) -> list[ParameterGroup]:
             require(
                 inner, "_all_reduce_hook _reduce_scatter_comm fsdp_params mesh_info post_backward"
             )
+            for dimension in ("replicate", "shard"):
+                if getattr(inner.mesh_info, f"{dimension}_mesh_dim") is not None:
+                    require(inner.mesh_info, f"{dimension}_process_group")
             for parameter in inner.fsdp_params:
                 require(parameter, "_module_info offload_to_cpu sharded_param")
             groups.setdefault(id(inner), ParameterGroup(name, module, inner))
