@@ -48,7 +48,7 @@ FAULTS = {
     "device": "one activation's gradient is 0.01 % too large",
 }
 """Python code causes these. A probe repeats that code, and verification does not see it."""
-ALL_FAULTS = FAULTS | {"kernel": "one matrix product in 50 has four wrong elements"}
+ALL_FAULTS = FAULTS | {"kernel": "one matrix product in 10 has four wrong elements"}
 FAULTY_MATRIX = "blocks.1.mlp.1.weight"
 
 
@@ -176,7 +176,7 @@ def train(
     """
     rank, world_size = dist.get_rank(), dist.get_world_size()
     fault = Fault(args.fault, model.module)
-    kernels = byzccl.attack.DefectiveKernels(rate=0.02, device=model.device, seed=args.seed)
+    kernels = byzccl.attack.DefectiveKernels(rate=0.1, device=model.device, seed=args.seed)
     period = 10 if args.fault == "rare-spike" else 1
     for step in steps:
         fault.active = rank == args.faulty_rank and step > args.steps // 2 and step % period == 0
