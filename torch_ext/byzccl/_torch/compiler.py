@@ -8,6 +8,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from importlib import import_module
 from typing import Any, TypeVar
 
 import torch
@@ -21,6 +22,10 @@ _WRAPPER = "compile_wrapper"
 
 outside_compiler = _disable_dynamo
 """Like torch.compiler.disable. The import happens when the function is first called."""
+
+
+def import_compiler() -> None:
+    import_module("torch._dynamo")
 
 
 def constant_in_compiler(function: _Function) -> _Function:
