@@ -10,6 +10,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
 from adapters import let_accelerate_shard
+from lightning.pytorch.loggers import Logger
 from probed import BAD, bits, corrupt, logged, mlp, seed_all, slightly
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
@@ -42,6 +43,19 @@ class Regression(lightning.LightningModule):
         return torch.optim.AdamW(self.parameters())
 
 
+class Recorder(Logger):
+    name, version = "recorder", 0
+
+    def __init__(self):
+        self.calls = []
+
+    def log_metrics(self, metrics, step=None):
+        self.calls.append((step, metrics))
+
+    def log_hyperparams(self, params):
+        pass
+
+
 def with_lightning(mode, folder, prepare, **options):
     model = Regression(mode == "FSDP2")
     prepare(model.net[2])
@@ -50,8 +64,11 @@ def with_lightning(mode, folder, prepare, **options):
     else:
         sizes = {"data_parallel_size": N, "tensor_parallel_size": 1}
         strategy = RobustModelParallelStrategy(RULE, options, **sizes)
-    trainer = lightning_trainer(strategy, max_steps=STEPS, accumulate_grad_batches=2)
+    trainer = lightning_trainer(
+        strategy, logger=Recorder(), log_every_n_steps=1, max_steps=STEPS, accumulate_grad_batches=2
+    )
     trainer.fit(model, DataLoader(torch.randn(16 * N * STEPS, 16), 8))
+    assert [step for step, keys in trainer.logger.calls if "byzccl/checks" in keys] == [0, 1, 2]
     return (bits(model), trainer.callback_metrics["loss"].item()), strategy.robust
 
 
@@ -96,10 +113,12 @@ def with_trainer(mode, folder, prepare, **options):
         ddp_find_unused_parameters=False,
         optim="adamw_torch",
         save_strategy="no",
+        logging_steps=STEPS,
     )
     trainer.is_fsdp_enabled = let_accelerate_shard(trainer.accelerator, mode)
     trainer.add_callback(callback := RobustCallback(trainer, RULE, **options))
     loss = trainer.train().training_loss
+    assert callback.robust.metrics().items() <= trainer.state.log_history[0].items()
     return (bits(net), loss), callback.robust
 
 

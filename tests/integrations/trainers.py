@@ -8,12 +8,12 @@ from transformers import Trainer, TrainingArguments
 from torchrun import N
 
 
-def lightning_trainer(strategy, devices=N, **options):
+def lightning_trainer(strategy, devices=N, logger=False, **options):
     return lightning.Trainer(
         strategy=strategy,
         accelerator="cpu",
         devices=devices,
-        logger=False,
+        logger=logger,
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,

@@ -13,13 +13,13 @@ from byzccl import fsdp
 from byzccl._training import robust_state
 from byzccl._watch import watching
 from byzccl.ddp import Robust, robustify
-from byzccl.errors import InvalidArgument
+from byzccl.errors import FaultyDeviceError, InvalidArgument
 from byzccl.integrations._needs import needs
 from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 
 with needs("lightning"):
-    from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
+    from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy, Strategy
 
 _KEY = "byzccl"
 _Path = str | os.PathLike[str]
@@ -37,7 +37,32 @@ def _is_fitting(strategy: Any) -> bool:
     return module is not None and bool(module.trainer.state.fn == "fit")
 
 
-class RobustDDPStrategy(DDPStrategy):
+class _LogsMetrics(Strategy):
+    """Gives robust.metrics() to the loggers every `log_every_n_steps` steps, and after a fault."""
+
+    robust: Robust | fsdp.Robust | None = None
+    _logged_period = 0
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        super().on_train_batch_start(batch, batch_idx)
+        self._log_metrics(is_due=False)
+
+    def on_exception(self, exception: BaseException) -> None:
+        if isinstance(exception, FaultyDeviceError):
+            self._log_metrics(is_due=True)
+        super().on_exception(exception)
+
+    def _log_metrics(self, is_due: bool) -> None:
+        module: Any = self.lightning_module
+        step, every = module.trainer.global_step, module.trainer.log_every_n_steps
+        before, self._logged_period = self._logged_period, every and (step + 1) // every
+        if self.robust is not None and (is_due or self._logged_period != before):
+            for logger in module.trainer.loggers:
+                logger.log_metrics(self.robust.metrics(), step)
+                logger.save()
+
+
+class RobustDDPStrategy(_LogsMetrics, DDPStrategy):
     """Lightning's DDPStrategy, with the robust aggregate of `rule` in place of the mean.
 
         trainer = Trainer(strategy=RobustDDPStrategy(against="faults"), devices=8)
@@ -117,7 +142,7 @@ class RobustDDPStrategy(DDPStrategy):
         return os.path.join(folder, f"byzccl_rank_{self.global_rank}", name)
 
 
-class RobustModelParallelStrategy(ModelParallelStrategy):
+class RobustModelParallelStrategy(_LogsMetrics, ModelParallelStrategy):
     """Lightning's ModelParallelStrategy, with the robust aggregate of `rule` in place of the mean.
 
         strategy = RobustModelParallelStrategy(

@@ -163,6 +163,13 @@ class RobustCallback(TrainerCallback):
                 total = self._tokens.begin_step(batches, num_batches, total)
             return batches, total
 
+        # In on_log() it would be too late for the loggers, which precede this callback.
+        @around(trainer, "log")
+        def log_both(log: Any, logs: dict[str, float], *more: Any, **keywords: Any) -> None:
+            if self.robust is not None and "loss" in logs:
+                logs = logs | self.robust.metrics()
+            log(logs, *more, **keywords)
+
     def on_train_begin(self, args: object, state: Any, control: object, **event: Any) -> None:
         model = self._trainer.model_wrapped
         if self.robust is None or model is not self._model:  # train() may reuse the wrapper
