@@ -13,13 +13,14 @@ from probed import logged, mlp, only, outcomes, train
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
+from byzccl._distributed import store_meeting
 from byzccl._probe import peers
 from ranks import die, hosted_store, on_ranks, same_on_all
 
 
 @on_ranks(6, limit=150, tcp=True)
 def test_messages_reach_all_ranks_over_the_pairs_of_the_communicator(rank, monkeypatch):
-    monkeypatch.setattr(peers, "PATIENCE", 60)
+    monkeypatch.setattr(store_meeting, "PATIENCE", 60)
     for ranks_per_voter in (1, 2, 3):
         communicator = byzccl.Communicator(ranks_per_voter=ranks_per_voter)
         group = peers.Peers(communicator)

@@ -37,7 +37,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 import byzccl
-from byzccl._probe import peers, saved_state
+from byzccl._distributed import store_meeting
+from byzccl._probe import saved_state
 from ranks import on_ranks
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
@@ -269,9 +270,9 @@ def test_a_rank_that_evaluates_alone_with_gradients_only_postpones_the_probe(ran
     with logged(logging.INFO) as said:
         train(ddp, 2)
         if rank == 0:
-            peers.PATIENCE = 0.01
+            store_meeting.PATIENCE = 0.01
             ddp(batch(0))
-        peers.PATIENCE = 60
+        store_meeting.PATIENCE = 60
         dist.barrier()
         train(ddp, 2)
     assert said == ["step 3: a probe finds 4 of 4 ranks healthy"]

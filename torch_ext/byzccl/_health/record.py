@@ -12,8 +12,11 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+import torch
+
 from byzccl._health.exclude_file import ExcludeFile
 from byzccl._health.log_file import LogFile
+from byzccl._health.save_warning import before_save
 from byzccl._health.saved import Saved
 from byzccl._health.settings import Settings
 from byzccl._health.verdict import LEFT_OUT, OWNS_SHARD, Finding, Verdict, advice
@@ -54,6 +57,24 @@ class Owner(Protocol):
     def _metrics(self) -> dict[str, int]: ...
 
 
+class Replicas(Protocol):
+    """Compares and heals the replicas of a model. Its ranks are those of the record."""
+
+    def checksums(self) -> tuple[str, str]:
+        """Returns a short summary of this rank's replica, and details. Waits for the device."""
+
+    def differ(self, summaries: Mapping[int, str]) -> list[int]:
+        """Returns the ranks whose details compare() needs; none if the replicas are equal."""
+
+    def compare(
+        self, health: Health, step: int, summaries: Mapping[int, str], details: Mapping[int, str]
+    ) -> bool:
+        """Records the damaged replicas, and returns whether there are none."""
+
+    def heal(self, health: Health, step: int, has_met: bool = False) -> None:
+        """Repairs what compare() has found. `has_met` if all ranks are known to make this call."""
+
+
 class Health:
     """All ranks give it the same findings at the same step, so they act alike."""
 
@@ -66,6 +87,8 @@ class Health:
         """`log` is for a record without a watch. Raises OSError if it cannot be opened."""
         self.ranks = ranks
         self.owner: Callable[[], Owner | None] = lambda: None
+        self.model: Callable[[], torch.nn.Module | None] = lambda: None
+        self.replicas: Replicas | None = None
         self.has_shards = False
         """Whether ranks update parameters that others use."""
         self.last_clean_step: int | None = None
@@ -85,6 +108,8 @@ class Health:
         self._counts = dict.fromkeys(("checks", "missed_checks", "damaged_replicas"), 0)
         self._checked: int | None = None
         self._misses = 0
+        self._damaged: Collection[int] = ()
+        self._has_warned_of_save = False
         self._ends: set[str] = set()
         self._log = LogFile(log) if log is not None and ranks.speaks() else None
         if self._log:
@@ -183,6 +208,8 @@ class Health:
         if finding.outcome == "device":
             said += self._leave_out(verdicts) + OWNS_SHARD * self.has_shards
             said += f". {advice(self.last_clean_step)}"
+            if (among.own in ranks or self.has_shards) and (model := self.model()) is not None:
+                before_save(model, self._warn_of_save)
         for verdict in verdicts:
             job_rank = among.job_ranks[verdict.rank]
             if finding.outcome != "healthy" and self._outcome(job_rank) != "device":
@@ -227,6 +254,37 @@ class Health:
             file.pending.update(each.host for each in verdicts if each.outcome == "device")
             self.flush()
 
+    def note_replicas(self, step: int, places: Mapping[int, str], heals: bool) -> None:
+        """Records where each damaged replica differs. Lasting damage gets one warning."""
+        self._counts["damaged_replicas"] += len(places)
+        for rank in sorted(places.keys() - self._damaged):
+            self._clean_before.setdefault(self.ranks.job_ranks[rank], self.last_clean_step)
+            done = "it gets theirs" if heals else "byzccl.check_replicas() can heal it"
+            said = (
+                f"the replica of {self.ranks.name([rank])} differs from most in the values of "
+                f"{places[rank]}; {done}. Do not use a checkpoint that it has saved since the "
+                "last check"
+            )
+            if self.ranks.speaks():
+                _logger.warning("step %d: %s", step, said)
+            row = rank if (owner := self.owner()) is None else owner._row(rank)
+            self.write("damaged", step=step, said=said, rank=row, heals=heals)
+        self._damaged = set(places)
+        if places:
+            self._note_check(step, passed=False)
+
+    def _warn_of_save(self) -> None:
+        own = self.ranks.own
+        is_affected = self.is_faulty(own) or (self.has_shards and self.ranks.speaks())
+        if is_affected and self.faulty() and not self._has_warned_of_save:
+            self._has_warned_of_save = True
+            _logger.warning(
+                "the checkpoint that %s is saving may be damaged, because it has values from a "
+                "faulty device. Keep the older ones. %s",
+                self.ranks.name([own]),
+                advice(self.last_clean_step),
+            )
+
     def passed(self, step: int) -> None:
         """Records that every rank has passed a check. A faulty device may do so by chance."""
         is_clean = not self.faulty()
@@ -239,7 +297,9 @@ class Health:
             _logger.info("step %d: the devices are checked again", step)
         self._counts["checks"] += step != self._checked
         self._checked, self._misses = step, 0
-        self.write("check", step=step, passed=passed, **self.state_dict(), metrics=self.metrics())
+        self.write(
+            "check", step=step, passed=passed, **self.saved().write(), metrics=self.metrics()
+        )
 
     def missed(self, step: int, reason: str) -> None:
         """Records that a check did not run. It warns of the 1st, 10th, 100th, ... in a row."""
@@ -277,7 +337,7 @@ class Health:
     def act(self) -> None:
         """Applies `on_fault`. Call it on all ranks before each step. Raises FaultyDeviceError."""
         self.flush()
-        on_fault = self.settings.on_fault
+        on_fault, self._has_warned_of_save = self.settings.on_fault, False
         while callable(on_fault) and self._uncalled:
             on_fault(self._uncalled.pop(0))
         if on_fault == "raise" and (faulty := self.faulty()):
@@ -304,6 +364,7 @@ class Health:
         return Saved(self.last_clean_step, self._earlier | faulty)
 
     def state_dict(self) -> dict[str, Any]:
+        self._warn_of_save()
         return self.saved().write()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

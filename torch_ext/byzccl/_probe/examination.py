@@ -16,6 +16,7 @@ from byzccl._health.interrupts import is_interrupt
 from byzccl._health.verdict import Finding
 from byzccl._inputs.user_input import error_line
 from byzccl._probe.comparison import Comparison, Deviation
+from byzccl._probe.loan import lending
 from byzccl._probe.local_state import Constants, closure_checksum
 from byzccl._probe.lockstep import Abandoned, Lockstep
 from byzccl._probe.peers import Impossible, Peers
@@ -109,7 +110,8 @@ class Examination:
         result = Result({}, {}, {})
         try:
             if self._survey.groups:
-                self._compare(self._broadcast(source), seed, tolerances, is_first, result)
+                with lending(self._site.peers, self._model, self._survey.loans):
+                    self._compare(self._broadcast(source), seed, tolerances, is_first, result)
         except _NoResult as error:
             finding = Finding("inconclusive", str(error))
             result = Result({r: finding for group in self._survey.groups for r in group}, {}, {})

@@ -9,7 +9,6 @@ failure leaves the reductions intact.
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -18,13 +17,11 @@ import torch
 from torch.distributed import PrefixStore
 
 from byzccl import _C
-from byzccl._health.interrupts import is_interrupt
+from byzccl._distributed import store_meeting
 from byzccl._inputs.input_limits import MIB
 from byzccl.communicator import Communicator
 from byzccl.errors import Error
 
-PATIENCE = 5.0
-"""The seconds for which a rank waits for the others before a probe is postponed."""
 _STORE_LIMIT_MS = 30_000
 _MAX_JSON = 16 * MIB
 
@@ -58,35 +55,13 @@ class Peers:
         return self._connections
 
     def meet(self, key: str, interrupts: list[Exception]) -> bool:
-        """Returns whether all ranks have called this with `key` in time. All get the same answer.
-
-        No rank can know that the others are about to run the same forward pass: it may be
-        evaluating alone, while they wait for it in a barrier. The exception of a signal handler
-        ends the wait, and is added to `interrupts`.
-        """
-        store, answer, is_complete = self._store, f"{key}/answer", False
-        arrivals = [f"{key}/{rank}" for rank in range(self.size)]
-        deadline, pause = time.monotonic() + PATIENCE, 1e-4
+        """Returns whether all ranks are here, as store_meeting.meet() describes."""
         with self._closing_on_error("the store has failed"):
-            try:
-                store.put(arrivals[self.rank], "here")
-                while not store.has([answer]):
-                    is_complete = self.rank == 0 and store.has(arrivals)
-                    if is_complete or time.monotonic() > deadline:
-                        break
-                    time.sleep(pause)
-                    pause = min(1.3 * pause, 0.05)
-            except Exception as error:
-                if not is_interrupt(error):
-                    raise
-                interrupts.append(error)
-            finally:  # A rank that a signal handler interrupts withdraws.
-                has_met = store.put_first(answer, "yes" if is_complete else "no") == "yes"
-            store.remove([arrivals[self.rank]])
+            has_met = store_meeting.meet(self._store, key, self.rank, range(self.size), interrupts)
             if has_met:
                 self.agree(0)  # All ranks have read the answer.
                 if self.rank == 0:
-                    store.remove([answer])
+                    self._store.remove([key])
         return has_met
 
     def agree(self, number: int) -> bool:

@@ -287,7 +287,7 @@ class Prober:
         sources = [self._probes * self.site.layout.computing]
         if subjects:
             sources = (list(subjects) * _SOME_BATCHES)[:_SOME_BATCHES]
-        findings, gradients = self.examine(watch, work, sources, MAX_BYTES)
+        findings, gradients = self.examine(watch, step, work, sources, MAX_BYTES)
         for record in suspects:
             finding = without_replay(record, watch.limits.k)
             is_first = subjects[sources[0]] is record and sources[0] in gradients
@@ -324,11 +324,12 @@ class Prober:
 
     @outside_compiler
     def examine(
-        self, watch: Watch, work: Work, sources: Sequence[int], max_bytes: int
+        self, watch: Watch, number: int, work: Work, sources: Sequence[int], max_bytes: int
     ) -> tuple[dict[int, Finding], dict[int, torch.Tensor]]:
         """Runs the batches of `sources`, and those of the next ranks while a result is wrong.
 
         Returns a finding for every rank, and the `gradients` of the first batch's Result.
+        `number` is the job's step.
         """
         site, evidence, size = self.site, self._evidence, self.site.peers.size
         released, self._has_passed = watch._health.releases - self._releases, False
@@ -347,14 +348,39 @@ class Prober:
                 step = self._steps.begun
                 awaits = self._forwarded == step or (model.ddp.static_graph and step == 0)
                 model = model._replace(awaits_backward=awaits)
+            are_equal = self._compare_replicas(watch, number)
             examination = Examination(
                 site, model, work, evidence.confirmed, max_bytes, self._interrupts
             )
             findings, gradients = self._run_batches(examination, sources)
-            self._has_passed = all(each.outcome == "healthy" for each in findings.values())
+            self._has_passed = are_equal and all(
+                each.outcome == "healthy" for each in findings.values()
+            )
             return findings, gradients
         stopped = Finding("inconclusive", self._why_stopped, is_quiet=True)
         return dict.fromkeys(range(size), stopped) | evidence.confirmed, {}
+
+    def _compare_replicas(self, watch: Watch, step: int) -> bool:
+        """Returns whether no replica of any rank was damaged."""
+        health, peers = watch._health, self.site.peers
+        if (replicas := health.replicas) is None:
+            return True
+
+        def gather(own: str) -> dict[int, str]:
+            by_job_rank = dict(zip(self.site.names, peers.gather_json(own), strict=True))
+            return {rank: by_job_rank[each] for rank, each in enumerate(health.ranks.job_ranks)}
+
+        def on_any(own: bool) -> bool:
+            return not peers.agree(int(own)) or own
+
+        summary, details = replicas.checksums()
+        needed = replicas.differ(summaries := gather(summary))
+        if not on_any(bool(needed)):
+            return replicas.compare(health, step, summaries, {})
+        texts = gather(details)
+        are_equal = replicas.compare(health, step, summaries, {k: texts[k] for k in needed})
+        replicas.heal(health, step, has_met=True)
+        return not on_any(not are_equal)
 
     def _run_batches(
         self, examination: Examination, sources: Sequence[int]

@@ -175,7 +175,7 @@ class Replay:
             self._loss, [one.inputs for one in passes], autocast_of(self._device),
             "it was changed in place" if is_changed else "",
         )  # fmt: skip
-        findings, gradients = prober.examine(watch, work, ranks[:1], self._max_bytes)
+        findings, gradients = prober.examine(watch, step, work, ranks[:1], self._max_bytes)
         if record is not None and len(ranks) == 1 and ranks[0] in gradients:
             finding = self._against_step(record, ranks[0], gradients[ranks[0]], passes)
             prober.explain(findings, watch, record, finding)

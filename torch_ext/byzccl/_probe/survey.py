@@ -6,11 +6,13 @@ from __future__ import annotations
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
+from itertools import compress
 from typing import Any, NamedTuple
 
 import torch
 
 from byzccl._health.verdict import Finding
+from byzccl._probe.loan import Loan
 from byzccl._probe.local_state import Constants
 from byzccl._probe.peers import Peers
 from byzccl._probe.saved_state import digests, values_of
@@ -51,6 +53,7 @@ class Survey:
         """The ranks of each group should get the same result."""
         self.buffers: set[str] = set()
         """The buffers that differ, as running statistics do. One rank must send its own."""
+        self.loans: list[Loan] = []
         own = _facts(model, device, autocast)
         self._facts = facts = peers.gather_json(own)
         eager = [rank for rank, each in enumerate(facts) if not each["compiles"]]
@@ -60,19 +63,25 @@ class Survey:
             reason = "the ranks have different numbers of parameters"
             self.findings = dict.fromkeys(range(peers.size), Finding("inconclusive", reason))
             return
-        sums = digests([values_of(parameter) for parameter in model.parameters.values()])
-        table = peers.gather(torch.tensor(sums, dtype=torch.int64, device="cpu"))
+        values = [values_of(parameter) for parameter in model.parameters.values()]
+        sizes = [0 if each is None else each.nbytes for each in values]
+        own_table = torch.tensor([digests(values), sizes], dtype=torch.int64, device="cpu")
+        table, sizes_by_rank = peers.gather(own_table).unbind(1)
         self._copies = table.unflatten(0, (-1, layout.holding)).sum(1).tolist()
+        shards = sizes_by_rank.unflatten(0, (-1, layout.holding))
+        self._can_lend = bool((shards == shards[0]).all())
         self._layout, self._names = layout, list(model.parameters)
         columns = [range(c, peers.size, layout.computing) for c in range(layout.computing)]
         alike = [self._alike([rank for rank in ranks if rank not in faulty]) for ranks in columns]
         usable = {rank for ranks in alike for rank in ranks}
+        if usable and self._can_lend:
+            self._plan_loans(table, sizes_by_rank, usable)
         for column, ranks in zip(columns, alike, strict=True):
             self._compare_buffers(column, constants)
             self._group(ranks, usable)
 
     def _alike(self, ranks: list[int]) -> list[int]:
-        """Returns the ranks that have the settings and the parameters of the majority."""
+        """Returns the ranks that have the majority's settings, and can get its parameters."""
         facts, holding = self._facts, self._layout.holding
         checks: list[tuple[Callable[[int], Any], Callable[[Any, Any], str]]] = [
             (lambda rank: facts[rank]["evaluating"], _describe_flags),
@@ -92,8 +101,23 @@ class Survey:
                 if values[rank] != usual:
                     reason = f"it differs from the other ranks in {describe(values[rank], usual)}"
                     self.findings[rank] = Finding("software", reason)
-            ranks = [rank for rank in ranks if values[rank] == usual]
+            if describe != self._describe_parameters or not self._can_lend:
+                ranks = [rank for rank in ranks if values[rank] == usual]
         return ranks
+
+    def _plan_loans(self, table: torch.Tensor, sizes: torch.Tensor, usable: set[int]) -> None:
+        """`table` and `sizes` [ranks, parameters] have the checksums and the bytes."""
+        holding = self._layout.holding
+        right = min(usable - self.findings.keys()) // holding
+        copies = sorted({rank // holding for rank in usable})
+        for source in range(right * holding, (right + 1) * holding):
+            ranks = [copy * holding + source % holding for copy in copies]
+            differs = table[ranks] != table[source]
+            for row in differs.any(0).nonzero().flatten().tolist():
+                borrowers = list(compress(ranks, differs[:, row].tolist()))
+                self.loans.append(
+                    Loan(self._names[row], int(sizes[source, row]), source, borrowers)
+                )
 
     def _describe_parameters(self, own: Sequence[int], usual: Sequence[int]) -> str:
         name = next(name for name, a, b in zip(self._names, own, usual, strict=True) if a != b)

@@ -128,6 +128,11 @@ def before_pass(reducer: object, module: torch.nn.Module, *, is_reduced: bool) -
         ]
 
 
+def optimizers() -> list[torch.optim.Optimizer]:
+    """Returns the optimizers that have taken a step outside of torch.compile, the newest last."""
+    return list(_stepped)
+
+
 def _guarded_ids() -> list[set[int]]:
     return [each.ids for each in _guarded.values()]
 

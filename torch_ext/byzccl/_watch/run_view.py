@@ -53,11 +53,14 @@ class RankView:
     left_out: bool = False
     """Whether its gradient is left out, because its device is faulty."""
     lost_at: int | None = None
+    damaged_at: int | None = None
 
     @property
     def state(self) -> str:
         """The worst that is known of it; empty for a healthy rank."""
         judged = _STATES.get(self.verdict, "").format(self.verdict_step)
+        if not judged and self.damaged_at is not None:
+            judged = f"replica damaged at step {self.damaged_at}"
         lost = "" if self.lost_at is None else f"lost at step {self.lost_at}"
         return judged if self.verdict == "device" else lost or self.suspicion or judged
 
@@ -169,6 +172,9 @@ class RunView:
             case "verdict":
                 self._add_verdict(entry)
                 self.said.append(line)
+            case "damaged":
+                rank = self.ranks[entry["rank"]]
+                rank.damaged_at, rank.evidence = step, rank.evidence or said
             case "exceeded" | "ended" | "missed" as event:
                 setattr(self, event, line)
             case "stopped":
@@ -226,6 +232,7 @@ class RunView:
     def _release(self, row: int) -> None:
         rank, width = self.ranks[row], len(self.devices) // len(self.ranks)
         rank.suspicion, rank.verdict, rank.left_out, self.has_stopped = "", "", False, False
+        rank.damaged_at = None
         own = self.devices[row * width : (row + 1) * width]
         self.faults = [
             each

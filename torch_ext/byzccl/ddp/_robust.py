@@ -17,6 +17,7 @@ from byzccl import _C, _robust
 from byzccl._distributed import injection, jobs, launch_order
 from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import Replicas
+from byzccl._elastic.replica_guard import ReplicaGuard
 from byzccl._health.saved import Saved
 from byzccl._probe import prober
 from byzccl._probe.survey import Layout
@@ -249,6 +250,9 @@ class Robust(_robust.Robust):
     ) -> None:
         self._prober = _prober_of(model, holders, self.communicator, self._hook, settings)
         self._root = weakref.ref(self._prober.model().root)
+        health = self.watch._health
+        health.model = self._root
+        health.replicas = ReplicaGuard(self._prober.model, self.communicator, model.process_group)
 
     def _continue_at(self, step: int, saved: Saved | None = None) -> None:
         """Gives the first backward pass this number. `saved` is from the job's last group."""

@@ -16,6 +16,7 @@ from typing_extensions import Unpack
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
+from byzccl._elastic.replica_guard import ReplicaGuard
 from byzccl._inputs.arguments import type_name
 from byzccl._probe import prober, trial
 from byzccl._probe.survey import Layout
@@ -253,9 +254,10 @@ def robustify(
     if any(group.is_split_further for group in groups):
         _C.check_training(is_tensor_parallel=True, has_mesh=mesh is not None)
         split = TensorParallel(groups)
-    reduction = None
+    reduction, of_replicas = None, groups[0].replicate_group
     if mesh is not None or replicated == {True}:
         robust, reduction = _over_replicas(groups, arguments, mesh, split)
+        of_replicas = of_replicas if mesh is None else mesh.get_group(0)
     elif split is not None:
         robust = _over_split_shards(groups, arguments, split)
     else:
@@ -268,6 +270,10 @@ def robustify(
     shards = [group.shard_group.size() for group in groups if group.shard_group is not None]
     if robust._watch is not None:
         robust.watch._health.has_shards = max(shards, default=1) > 1
+        robust.watch._health.model = weakref.ref(model)
+    if robust._prober is not None and reduction is not None:
+        guard = ReplicaGuard(robust._prober.model, robust.communicators[0], of_replicas)
+        robust.watch._health.replicas = guard
     is_first = robust.communicators[0].rank == 0
     if robust.against == "attackers" and max(shards, default=1) > 1 and is_first:
         logging.getLogger("byzccl").warning(

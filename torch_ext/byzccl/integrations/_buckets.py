@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -11,6 +12,8 @@ import torch
 import torch.distributed as dist
 
 from byzccl import fsdp
+from byzccl._elastic.replica_guard import ReplicaGuard
+from byzccl._probe.trial import Model
 from byzccl._torch.autograd import is_in_backward
 from byzccl.fsdp._robust import over_groups
 from byzccl.fsdp._selections import Wait
@@ -21,6 +24,20 @@ def connect(
 ) -> BucketReducer:
     """Returns a reducer for the result of setting.arguments_of()."""
     return BucketReducer(over_groups([(group, device)], arguments))
+
+
+def describe(robust: fsdp.Robust, module: torch.nn.Module, has_shards: bool) -> None:
+    """Tells the record of health about the model. `has_shards` if each rank updates only a part."""
+    health, root = robust.watch._health, weakref.ref(module)
+    health.model, health.has_shards = root, has_shards
+
+    def model() -> Model:
+        found = root()
+        assert found is not None  # Only its own steps are checked.
+        return Model(found, dict(found.named_parameters()))
+
+    if not has_shards:  # The framework's master weights would undo a repair, so there is none.
+        health.replicas = ReplicaGuard(model, robust.communicators[0], None)
 
 
 def before_each_pass(model: torch.nn.Module, call: Callable[[], None]) -> None:

@@ -25,7 +25,7 @@ from byzccl._torch.tensors import copy_all
 from byzccl._training import coverage, setting
 from byzccl._training.zero_padding import clear_padding
 from byzccl.errors import Error, InvalidArgument
-from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect
+from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect, describe
 from byzccl.integrations._needs import needs
 from byzccl.integrations._wrapping import around
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, TrainingKeywords, shows
@@ -291,7 +291,7 @@ def robustify(
 
     group = engine.seq_data_parallel_group
     reducer = connect(group, engine.device, arguments)
-    reducer.robust.watch._health.has_shards = isinstance(engine.optimizer, ZeROOptimizer)
+    describe(reducer.robust, engine.module, isinstance(engine.optimizer, ZeROOptimizer))
     backend = _RobustBackend(group, reducer)
     # The aggregate is a mean already. Without DeepSpeed's division, nothing has to scale it.
     factor = 1 if engine.gradient_average else group.size()

@@ -22,7 +22,7 @@ from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
 from byzccl._training import coverage, setting
 from byzccl.errors import Error, InvalidArgument
-from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect
+from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect, describe
 from byzccl.integrations._needs import needs
 from byzccl.integrations._token_votes import WEIGHT_CAP
 from byzccl.integrations._wrapping import around
@@ -250,7 +250,7 @@ def robustify(
     if is_per_token and against != "attackers" and weight_cap == StepOptions.weight_cap:
         arguments["weight_cap"] = WEIGHT_CAP if weights is None else weight_cap
     reducer = connect(group, model.buffers[0].grad_data.device, arguments)
-    reducer.robust.watch._health.has_shards = model.ddp_config.use_distributed_optimizer
+    describe(reducer.robust, model.module, model.ddp_config.use_distributed_optimizer)
     tokens = Tokens(model, reducer.robust) if is_per_token else None
     first = 0
     for bucket_group in model.bucket_groups:

@@ -1,0 +1,197 @@
+# SPDX-License-Identifier: MIT
+"""What follows from the checks of a training, for probes and for verification."""
+
+import json
+import math
+import signal
+from contextlib import nullcontext
+
+import pytest
+import torch
+import torch.distributed as dist
+from probed import BAD, N, batch, corrupt, mlp, slightly, train
+from torch import nn
+from torch.distributed.algorithms.join import Join
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+from byzccl._distributed import store_meeting
+from byzccl._inputs.arguments import to_local
+from byzccl._watch.run_view import follow
+from ranks import await_events, listen, mark, on_ranks
+
+pytestmark = pytest.mark.usefixtures("reused_ranks")
+each_check = pytest.mark.parametrize("check", ["probe_every", "verify_every"])
+
+
+def started(check, every=3, **options):
+    ddp = DistributedDataParallel(mlp())
+    return ddp, byzccl.robustify(ddp, against="faults", **{check: every}, **options)
+
+
+def fault(check, net, rank=BAD):
+    return corrupt(net[2], slightly, rank)
+
+
+def flip(tensor, rank=BAD):
+    if dist.get_rank() == rank:
+        to_local(tensor.detach()).view(torch.int32)[0, 0] ^= 1 << 20
+
+
+@each_check
+@on_ranks(N, limit=150)
+def test_all_outputs_know_of_a_faulty_device(rank, check, tmp_path):
+    said, called, log = listen(), [], tmp_path / "run.jsonl"
+    ddp, robust = started(check, on_fault=called.append)
+    byzccl.watch(robust, log=log, policy="raise")
+    keys, left_out, optimizer = robust.metrics().keys(), 0, train(ddp, 5)
+    with fault(check, ddp.module):
+        for _ in range(6):
+            train(ddp, 1, optimizer=optimizer)
+            left_out += BAD not in robust.report().participating
+    (verdict,) = robust.verdicts()
+    assert called == [verdict] and robust.suspects() == ()
+    assert (verdict.rank, verdict.outcome, verdict.last_clean_step) == (BAD, "device", 3)
+    metrics = robust.metrics()
+    assert metrics.keys() == keys and all(map(math.isfinite, metrics.values()))
+    assert metrics["byzccl/faulty_devices"] == metrics["byzccl/left_out"] == 1
+    ddp.module[0].state_dict()
+    assert any("is saving may be damaged" in line for line in said) == (rank == BAD)
+    state = robust.state_dict()
+    assert state["last_clean_step"] == 3
+    assert robust.excluded[BAD] == state["excluded"][BAD] == left_out > 0
+    if rank == 0:
+        entries = [json.loads(line) for line in log.read_text().splitlines()]
+        for first in (0, 1):  # A rotation may have taken the start entry.
+            shown = follow(entries[first:]).ranks[BAD]
+            assert (shown.state, shown.excluded) == (f"faulty since step {verdict.step}", left_out)
+    robust.watch.release(BAD)
+    train(ddp, 2, optimizer=optimizer)
+    assert robust.excluded[BAD] == left_out
+
+
+@each_check
+@on_ranks(N, limit=150)
+def test_all_ranks_stop_before_the_same_step_under_fsdp(check):
+    net = fully_shard(mlp(), mesh=init_device_mesh("cpu", (N,)))
+    robust = byzccl.robustify(net, against="faults", on_fault="raise", **{check: 2})
+    words = "still owns a shard .* Restart without it"
+    with fault(check, net), pytest.raises(byzccl.FaultyDeviceError, match=words):
+        train(net, 6)
+    with torch.no_grad():
+        net(batch(0))
+    return robust.state_dict()["passes"]
+
+
+@each_check
+@on_ranks(N, limit=150)
+def test_a_job_on_fewer_ranks_checks_at_once_and_keeps_its_periods(rank, check):
+    ddp, robust = started(check, 5)
+    train(ddp, 8)
+    state, group = robust.state_dict(), dist.new_group([1, 2, 3])
+    if rank == 0:
+        return
+    ddp = DistributedDataParallel(mlp(), process_group=group)
+    robust = byzccl.robustify(ddp, against="faults", **{check: 5})
+    robust.load_state_dict(state)
+    clean = set()
+    for _ in range(6):
+        clean.add(robust.metrics()["byzccl/last_clean_step"])
+        train(ddp, 1)
+    assert clean == {5, 8, 10}
+
+
+@each_check
+@pytest.mark.parametrize("enforce", [True, False])
+@on_ranks(N, limit=150)
+def test_a_damaged_replica_does_not_hide_its_device(check, enforce):
+    ddp, robust = started(check, enforce=enforce)
+    optimizer = train(ddp, 2)
+    flip(ddp.module[0].weight)
+    flip(optimizer.state[ddp.module[5].weight]["exp_avg_sq"])
+    with fault(check, ddp.module):
+        train(ddp, 6, optimizer=optimizer)
+    assert [(each.rank, each.outcome) for each in robust.verdicts()] == [(BAD, "device")]
+    assert robust.metrics()["byzccl/damaged_replicas"] >= 1
+    assert [each.rank for each in robust.check_replicas(optimizer)] == [BAD] * (not enforce)
+
+
+@each_check
+@pytest.mark.parametrize("layout", ["HSDP", "voters"])
+@on_ranks(6, limit=150)
+def test_ranks_that_share_a_vote_are_healed(check, layout):
+    net, mesh = mlp(), init_device_mesh("cpu", (3, 2), mesh_dim_names=("replicate", "shard"))
+    model = fully_shard(net, mesh=mesh) if layout == "HSDP" else DistributedDataParallel(net)
+    options = {check: 2} | ({} if layout == "HSDP" else {"ranks_per_voter": 2})
+    robust = byzccl.robustify(model, against="faults", **options)
+    optimizer = train(model, 1)
+    flip(optimizer.state[net[0].weight]["exp_avg"], rank=1)
+    train(model, 5, optimizer=optimizer)
+    assert robust.metrics()["byzccl/damaged_replicas"] == 1
+    assert byzccl.check_replicas(net, optimizer, mesh.get_group(0)) == ()
+
+
+def trained(way, rank, **options):
+    net = mlp()
+    net.average = nn.Parameter(torch.zeros(4), requires_grad=False)
+    ddp = DistributedDataParallel(net)
+    robust = byzccl.robustify(ddp, against="faults", **options)
+    optimizer = torch.optim.AdamW(net.parameters())
+    if way == "ZeRO":
+        optimizer = ZeroRedundancyOptimizer(net.parameters(), torch.optim.AdamW)
+    with Join([ddp]) if way == "Join" else nullcontext():
+        for _ in range(2 if (way, rank) == ("Join", 1) else 5):
+            train(ddp, 1, optimizer=optimizer)
+            if way == "local SGD":
+                with ddp.no_sync():
+                    train(ddp, 1, optimizer=optimizer)
+            if (way, rank) == ("average", 0):
+                with torch.no_grad():
+                    own = net[5].bias.clone()
+                    net[5].bias.copy_(net.average.lerp_(own, 0.1))
+                    ddp(batch(0))
+                    net[5].bias.copy_(own)
+    return [each.tolist() for each in net.parameters()], robust.metrics()["byzccl/damaged_replicas"]
+
+
+@each_check
+@pytest.mark.parametrize("way", ["local SGD", "average", "ZeRO", "Join"])
+@on_ranks(N, limit=150)
+def test_what_differs_by_design_is_left_alone(rank, check, way):
+    assert trained(way, rank, **{check: 2}) == trained(way, rank)
+
+
+@on_ranks(3, limit=150, fresh=True)
+def test_probes_return_after_a_slow_loader(rank):
+    ddp, robust = started("probe_every", 2)
+    store_meeting.PATIENCE = 0.001
+    for step in range(12):
+        if rank == 1 and step >= 2:
+            await_events(f"forward{step}")
+        loss = ddp(batch(step)).square().mean()
+        mark(f"forward{step}")
+        loss.backward()
+    store_meeting.PATIENCE = 60
+    assert (robust.metrics()["byzccl/missed_checks"], robust.metrics()["byzccl/checks"]) == (1, 0)
+    train(ddp, 11)
+    assert robust.metrics()["byzccl/last_clean_step"] == 22
+
+
+@on_ranks(3, limit=150, fresh=True)
+def test_a_signal_in_a_probe_reaches_the_program_and_probes_go_on(rank):
+    def preempt(number, frame):
+        raise LookupError
+
+    signal.signal(signal.SIGTERM, preempt)
+    ddp, robust = started("probe_every", 2)
+    train(ddp, 2)
+    if rank == 1:
+        hook = ddp.module.register_forward_hook(lambda *_: signal.raise_signal(signal.SIGTERM))
+        with hook, pytest.raises(LookupError) as raised:
+            ddp(batch(0))
+        assert any(entry.name == "raise_interrupt" for entry in raised.traceback)
+    train(ddp, 3)
+    assert robust.metrics()["byzccl/last_clean_step"] == 4

@@ -1,0 +1,180 @@
+# SPDX-License-Identifier: MIT
+"""The record of health in one process: its files, its last clean step, and what shows them."""
+
+import gzip
+import json
+import pickle
+import resource
+import signal
+from functools import partial
+
+import pytest
+
+import byzccl
+from byzccl._health.interrupts import is_interrupt
+from byzccl._health.record import Health, Ranks
+from byzccl._health.replica_vote import Key, Vote
+from byzccl._health.settings import settings_of
+from byzccl._health.verdict import Finding
+from byzccl._watch.run_files import RunFiles
+from byzccl._watch.run_view import follow
+from byzccl.machine import Machine, node_name
+from ranks import listen, run
+
+DEVICE, TRANSIENT = Finding("device", "mm was wrong twice"), Finding("transient", "mm was wrong")
+
+
+def record(nodes=range(4), log=None, **options):
+    machines = [Machine(f"node-{k}", f"GPU-{k}") for k in nodes]
+    return Health(Ranks(machines, range(len(machines)), 0), settings_of(options), log)
+
+
+def test_the_last_clean_step_precedes_the_first_error_of_a_faulty_device():
+    health = record(on_fault="raise")
+    health.passed(100)
+    health.publish(200, {2: TRANSIENT})
+    health.passed(201)
+    assert health.last_clean_step == 201
+    health.publish(202, {2: DEVICE})
+    health.passed(300)
+    with pytest.raises(byzccl.FaultyDeviceError, match="checkpoint of step 100 or") as raised:
+        health.act()
+    error = pickle.loads(pickle.dumps(raised.value))
+    assert error.last_clean_step == error.verdicts[0].last_clean_step == 100
+    assert health.state_dict()["last_clean_step"] == 100
+    health.release(2)
+    health.act()
+    health.passed(400)
+    assert health.state_dict() == {"last_clean_step": 400, "faulty_devices": ()}
+
+
+@pytest.mark.parametrize("memory", ["log", "exclude_file", "state"])
+def test_a_restart_warns_only_if_the_device_is_still_there(memory, tmp_path, caplog):
+    options = {} if memory == "state" else {memory: tmp_path / "file"}
+    first = record(**options)
+    first.publish(5, {2: DEVICE})
+    first.close()
+    for nodes in ([0, 1, 3], [2, 3]):
+        caplog.clear()
+        second = record(nodes, **options)
+        second.load_state_dict(first.state_dict() if memory == "state" else {})
+        second.close()
+        assert ("still in this job" in caplog.text) == (2 in nodes)
+        assert ("checkpoint may be damaged" in caplog.text) == (memory == "state")
+
+
+def test_bad_options_and_states_are_refused():
+    with pytest.raises(byzccl.InvalidArgument, match="on_fault must be"):
+        record(on_fault="stop")
+    for state in ({"last_clean_step": -1}, {"faulty_devices": 3}, {"faulty_devices": [(1, "", 1)]}):
+        with pytest.raises(byzccl.InvalidArgument, match=next(iter(state))):
+            record().load_state_dict(state)
+
+
+def test_a_node_has_the_name_that_its_scheduler_knows(monkeypatch, tmp_path, caplog):
+    monkeypatch.setattr("os.environ", environment := {"KUBERNETES_SERVICE_HOST": "set"})
+    record(exclude_file=tmp_path / "hosts")
+    assert "names of pods" in caplog.text
+    for variable in ("NODE_NAME", "SLURMD_NODENAME", "BYZCCL_NODE_NAME"):
+        environment[variable] = variable.lower()
+        assert node_name() == variable.lower()
+
+
+def test_writes_are_repeated_after_a_full_disk(tmp_path):
+    hosts, log, size = tmp_path / "hosts", tmp_path / "run.jsonl", 2**16
+    hosts.write_text(before := "# node-17 was repaired\n".ljust(size - len("node-1"), "\n"))
+    log.write_text("\n" * (size - 10))
+
+    def body(_):
+        said = listen()
+        resource.setrlimit(resource.RLIMIT_FSIZE, (size, -1))
+        health = record([1, 17], log, exclude_file=hosts)
+        health.publish(5, {1: DEVICE})
+        health.act()
+        resource.setrlimit(resource.RLIMIT_FSIZE, (-1, -1))
+        assert hosts.read_text() == before
+        health.act()
+        return sum("tried again" in line for line in said)
+
+    assert run(1, body, init=False) == [2]
+    assert hosts.read_text() == before + "node-17\n"
+    events = [json.loads(line)["event"] for line in log.read_text().strip().splitlines()]
+    assert events == ["start", "verdict", "check"]
+
+
+def test_top_and_report_lead_with_the_device_also_after_a_restart(tmp_path, cli, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "160")
+    health = record(range(256), log := tmp_path / "run.jsonl")
+    health.passed(100)
+    health.publish(200, {201: DEVICE})
+    health.close()
+    lines = cli("top", log, "--once")[1].splitlines()
+    assert lines[0].startswith("Faulty device: rank 201 (node-201 GPU-201), since step 200, ")
+    assert "mm was wrong twice" in lines[1] and "checkpoint of step 100" in lines[3]
+    assert lines[7].split()[:4] == ["201", "node-201", "GPU-201", "faulty"]
+    assert cli("report", log)[1].splitlines()[:4] == lines[:4]
+    assert log.with_suffix(".html").read_text().count(">well<") == 255
+    for nodes, step, words, is_bad in [
+        ([201], 200, "It is still in the job", True),
+        ([0], 200, "That checkpoint may be damaged", True),
+        ([0], 100, "It is no longer in the job", False),
+    ]:
+        health = record(nodes, log)
+        health.passed(step)
+        health.close()
+        answer = json.loads(cli("report", log, "--json")[1])["answer"]
+        assert answer[0]["bad"] == is_bad and words in log.with_suffix(".html").read_text()
+
+
+@pytest.mark.parametrize("rotation", ["rename", "truncate", "delete"])
+def test_a_rotated_log_keeps_its_verdict(rotation, tmp_path, cli):
+    health = record(log=(log := tmp_path / "run.jsonl"))
+    for step in range(10):
+        health.passed(step)
+    health.publish(10, {2: DEVICE})
+    with RunFiles(log) as files:
+        live = follow(files.entries())
+        if rotation != "delete":
+            (tmp_path / "run.jsonl.1.gz").write_bytes(gzip.compress(log.read_bytes()))
+        log.write_text("") if rotation == "truncate" else log.unlink()
+        health.missed(20, "the store was silent")
+        health.close()
+        live = follow(files.entries(), live)
+    assert (live.run, live.step, len(live.history)) == (1, 20, 2)
+    shown = json.loads(cli("top", log, "--json")[1])
+    assert shown["ranks"][2]["state"] == "faulty since step 10" and len(shown["said"]) == 1
+    assert shown["answer"][-1]["title"] == "Checks are missing"
+
+
+def test_only_a_minority_is_damaged():
+    a, b = Key("a", "", 4), Key("b", "", 4)
+
+    def damaged(of_a, of_b="0000", faulty=(), vote=None):
+        pairs = enumerate(zip(of_a, of_b, strict=False))
+        table = {rank: {a: x} | ({} if y == "-" else {b: y}) for rank, (x, y) in pairs}
+        return (vote or Vote()).damaged(table, faulty)
+
+    assert damaged("0010") == damaged("0010", "0123") == damaged("0010", "0---") == {2: [a]}
+    assert damaged("01") == damaged("0011") == damaged("1000", "0100") == {}
+    assert damaged("01", faulty=[0]) == {0: [a]}
+    vote = Vote()
+    assert damaged("0123", vote=vote) == damaged("0010", vote=vote) == {}
+
+
+def test_the_exception_of_any_signal_handler_is_recognized():
+    def forgetful(number, frame):
+        del number, frame
+        raise TimeoutError
+
+    def once(kind, *arguments):
+        signal.signal(signal.SIGUSR1, signal.SIG_DFL)
+        raise kind
+
+    for handler in (forgetful, partial(once, TimeoutError)):
+        signal.signal(signal.SIGUSR1, handler)
+        with pytest.raises(TimeoutError) as raised:
+            signal.raise_signal(signal.SIGUSR1)
+        assert is_interrupt(raised.value)
+    with pytest.raises(TimeoutError) as raised:
+        once(TimeoutError)
+    assert not is_interrupt(raised.value)

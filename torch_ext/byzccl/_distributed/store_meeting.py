@@ -1,0 +1,42 @@
+# SPDX-License-Identifier: MIT
+"""Finds out through a store whether all ranks are about to begin the same collective work."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from byzccl import _C
+from byzccl._health.interrupts import is_interrupt
+
+PATIENCE = 5.0
+"""The seconds for which a rank waits for the others before the work is postponed."""
+
+
+def meet(
+    store: _C.TimedStore, key: str, rank: int, ranks: Sequence[int], interrupts: list[Exception]
+) -> bool:
+    """Returns whether all `ranks` have called this with `key` in time. All get the same answer.
+
+    No rank can know that the others are about to run the same forward pass: it may be evaluating
+    alone, while they wait for it in a barrier. The answer stays in the store, under `key`. The
+    exception of a signal handler ends the wait, and is added to `interrupts`. Raises Error.
+    """
+    own, arrivals = f"{key}/{rank}", [f"{key}/{each}" for each in ranks]
+    deadline, pause, is_complete = time.monotonic() + PATIENCE, 1e-4, False
+    try:
+        store.put(own, "here")
+        while not store.has([key]):
+            is_complete = rank == ranks[0] and store.has(arrivals)
+            if is_complete or time.monotonic() > deadline:
+                break
+            time.sleep(pause)
+            pause = min(1.3 * pause, 0.05)
+    except Exception as error:
+        if not is_interrupt(error):
+            raise
+        interrupts.append(error)
+    finally:  # A rank that is interrupted withdraws.
+        has_met = store.put_first(key, "yes" if is_complete else "no") == "yes"
+    store.remove([own])
+    return has_met
