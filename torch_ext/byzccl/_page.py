@@ -32,7 +32,7 @@ th button:focus-visible { outline: 2px solid #0072B2; }
 th[aria-sort=ascending] button::after { content: " \\25B2"; }
 th[aria-sort=descending] button::after { content: " \\25BC"; }
 caption { text-align: left; font-weight: 600; padding: 0.3rem 0; }
-td.prose { white-space: normal; text-align: left; }
+td.prose, table:has(.prose) th:last-child { white-space: normal; text-align: left; }
 .notice { border-left: 5px solid #0072B2; background: #f0f6fa; padding: 0.6rem 1rem; margin: 1rem 0;
           overflow-wrap: anywhere; }
 .notice.bad { border-color: #b3002d; background: #fdf1f3; } .notice p { margin: 0.2rem 0; }

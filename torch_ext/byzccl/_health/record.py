@@ -259,7 +259,7 @@ class Health:
         self._counts["damaged_replicas"] += len(places)
         for rank in sorted(places.keys() - self._damaged):
             self._clean_before.setdefault(self.ranks.job_ranks[rank], self.last_clean_step)
-            done = "it gets theirs" if heals else "byzccl.check_replicas() can heal it"
+            done = "it gets the majority's" if heals else "byzccl.check_replicas() can heal it"
             said = (
                 f"the replica of {self.ranks.name([rank])} differs from most in the values of "
                 f"{places[rank]}; {done}. Do not use a checkpoint that it has saved since the "
@@ -406,7 +406,7 @@ class Health:
             if ranks and self.ranks.speaks():
                 self._recalled.add(machine)
                 _logger.warning(
-                    "%s was confirmed as a faulty device at step %d, and is still in this job: %s",
+                    "%s was confirmed as faulty at step %d, and is still in this job, running %s",
                     machine,
                     faulty[machine],
                     self.ranks.name(ranks),

@@ -52,5 +52,5 @@ def advice(last_clean_step: int | None) -> str:
     """Says what to do about a faulty device."""
     restart = "Restart without it, from a checkpoint"
     if last_clean_step is None:
-        return f"{restart} that predates it in the job: no passed check is on record"
+        return f"{restart} that is older than its work in the job: no passed check is on record"
     return f"{restart} of step {last_clean_step} or earlier, when all ranks last passed a check"

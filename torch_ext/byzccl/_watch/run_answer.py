@@ -34,7 +34,8 @@ def _of_fault(view: RunView, fault: Fault) -> Notice:
         return Notice(f"Faulty device: {who}, since {when}", [evidence, now, action], bad=True)
     title = f"Faulty device in run {fault.run}: {who}, at {when}"
     if fault.machine in view.devices:
-        return Notice(title, [evidence, "It is still in the job.", action], bad=True)
+        what = "It" if fault.machine.gpu else "Its host"
+        return Notice(title, [evidence, f"{what} is still in the job.", action], bad=True)
     lines, clean = [evidence], fault.last_clean_step
     if view.devices:
         lines.append("It is no longer in the job.")

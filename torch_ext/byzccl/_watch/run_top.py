@@ -31,13 +31,13 @@ def plain(text: str, style: str = "") -> Text:
 
 
 def table(view: RunView) -> Table:
-    shown = Table(box=None, pad_edge=False)
+    shown = Table(box=None, pad_edge=False, collapse_padding=True)
     shown.add_column(plain(str(view.kind)), justify="right")
-    shown.add_column("machine")
+    shown.add_column("machine", overflow="fold")
     shown.add_column("state", no_wrap=True)
     heads = ("times farther", "at most", "not finite", "left out", "flagged", "ms waited")
     for head in heads if view.steps else ():
-        shown.add_column(head, justify="right", min_width=5)
+        shown.add_column(head.replace(" ", "\n"), justify="right", no_wrap=True)
     for k, rank in view.worst_first():
         numbers = [
             far(rank.times_farther), far(rank.farthest), str(rank.not_finite),
