@@ -3,6 +3,7 @@
 
 import json
 import math
+import os
 import signal
 from contextlib import nullcontext
 
@@ -21,10 +22,13 @@ import byzccl
 from byzccl._distributed import store_meeting
 from byzccl._inputs.arguments import to_local
 from byzccl._watch.run_view import follow
-from ranks import await_events, listen, mark, on_ranks
+from ranks import await_events, die, listen, mark, on_ranks
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 each_check = pytest.mark.parametrize("check", ["probe_every", "verify_every"])
+probes_nightly = pytest.mark.parametrize(
+    "check", [pytest.param("probe_every", marks=pytest.mark.nightly), "verify_every"]
+)
 
 
 def started(check, every=3, **options):
@@ -33,6 +37,8 @@ def started(check, every=3, **options):
 
 
 def fault(check, net, rank=BAD):
+    if check == "verify_every":
+        return byzccl.attack.DefectiveKernels(float(dist.get_rank() == rank), kind="scale")
     return corrupt(net[2], slightly, rank)
 
 
@@ -119,7 +125,7 @@ def test_a_damaged_replica_does_not_hide_its_device(check, enforce):
     assert [each.rank for each in robust.check_replicas(optimizer)] == [BAD] * (not enforce)
 
 
-@each_check
+@probes_nightly
 @pytest.mark.parametrize("layout", ["HSDP", "voters"])
 @on_ranks(6, limit=150)
 def test_ranks_that_share_a_vote_are_healed(check, layout):
@@ -132,6 +138,44 @@ def test_ranks_that_share_a_vote_are_healed(check, layout):
     train(model, 5, optimizer=optimizer)
     assert robust.metrics()["byzccl/damaged_replicas"] == 1
     assert byzccl.check_replicas(net, optimizer, mesh.get_group(0)) == ()
+
+
+@on_ranks(5, limit=150, lost=[0])
+def test_survivors_of_rank_0_heal_a_replica_and_list_a_host(rank, tmp_path):
+    os.environ["SLURMD_NODENAME"] = f"node-{rank}"
+    ddp, robust = started("verify_every", survive=True, exclude_file=tmp_path / "hosts")
+    byzccl.watch(robust, log=tmp_path / "run.jsonl")
+    optimizer = train(ddp, 2)
+    if rank == 0:
+        die()
+    flip(ddp.module[0].weight, rank=3)
+    train(ddp, 3, optimizer=optimizer)
+    with fault("verify_every", ddp.module):
+        train(ddp, 4, optimizer=optimizer)
+    assert robust.check_replicas(optimizer) == ()
+    assert (tmp_path / "hosts").read_text() == f"node-{BAD}\n"
+    view = follow(map(json.loads, (tmp_path / "run.jsonl").read_text().splitlines()))
+    assert [each.state.partition(" ")[0] for each in view.ranks] == [
+        "lost",
+        "",
+        "faulty",
+        "replica",
+        "",
+    ]
+
+
+@on_ranks(2, limit=150)
+def test_two_ranks_heal_only_a_faulty_device():
+    ddp, robust = started("verify_every", 1)
+    flip(ddp.module[0].weight, rank=1)
+    with fault("verify_every", ddp.module, rank=0):
+        optimizer = train(ddp, 3)
+    flip(ddp.module[2].weight, rank=0)
+    train(ddp, 2, optimizer=optimizer)
+    assert robust.metrics()["byzccl/damaged_replicas"] == 1
+    assert byzccl.check_replicas(ddp.module[2]) == ()
+    with pytest.raises(byzccl.DriftError):
+        byzccl.check_replicas(ddp.module[0])
 
 
 def trained(way, rank, **options):
@@ -157,7 +201,7 @@ def trained(way, rank, **options):
     return [each.tolist() for each in net.parameters()], robust.metrics()["byzccl/damaged_replicas"]
 
 
-@each_check
+@probes_nightly
 @pytest.mark.parametrize("way", ["local SGD", "average", "ZeRO", "Join"])
 @on_ranks(N, limit=150)
 def test_what_differs_by_design_is_left_alone(rank, check, way):

@@ -157,6 +157,7 @@ def test_only_a_minority_is_damaged():
     assert damaged("0010") == damaged("0010", "0123") == damaged("0010", "0---") == {2: [a]}
     assert damaged("01") == damaged("0011") == damaged("1000", "0100") == {}
     assert damaged("01", faulty=[0]) == {0: [a]}
+    assert Vote().damaged({r: {a: r == 2, b: r, Key("c", "", 4): r} for r in range(4)}, ()) == {}
     vote = Vote()
     assert damaged("0123", vote=vote) == damaged("0010", vote=vote) == {}
 

@@ -128,7 +128,7 @@ def test_probes_keep_the_bits_with_accumulation_and_mixed_precision(kind):
             with torch.no_grad():
                 loss(9)
             net.reshard()
-        return bits(net), str(robust.state_dict())
+        return bits(net), str(robust.state_dict() | {"last_clean_step": None})
 
     def body(rank):
         with logged(logging.INFO) as said:

@@ -120,7 +120,9 @@ def restless_training(every, passes, no_sync, reentrant, scaled, options):
         scaler.update()
         with torch.no_grad():
             forward(step)
-    kept = {k: str(v) for k, v in robust.state_dict().items()}, str(optimizer.state_dict())
+    state = robust.state_dict()
+    assert (state.pop("last_clean_step") is None) == (every == 0)
+    kept = {k: str(v) for k, v in state.items()}, str(optimizer.state_dict())
     return bits(net), net.calls, net.losses, net.total.item(), scaler.state_dict(), kept
 
 

@@ -108,6 +108,7 @@ class Health:
         self._counts = dict.fromkeys(("checks", "missed_checks", "damaged_replicas"), 0)
         self._checked: int | None = None
         self._misses = 0
+        self._why_missed = ""
         self._damaged: Collection[int] = ()
         self._has_warned_of_save = False
         self._ends: set[str] = set()
@@ -188,7 +189,7 @@ class Health:
         if has_passed:
             self.passed(step)
         elif any(finding.outcome != "healthy" for finding in findings.values()):
-            self._note_check(step, passed=False)
+            self.note_check(step, passed=False)
         return verdicts
 
     def _outcome(self, job_rank: int) -> str:
@@ -271,7 +272,7 @@ class Health:
             self.write("damaged", step=step, said=said, rank=row, heals=heals)
         self._damaged = set(places)
         if places:
-            self._note_check(step, passed=False)
+            self.note_check(step, passed=False)
 
     def _warn_of_save(self) -> None:
         own = self.ranks.own
@@ -287,12 +288,13 @@ class Health:
 
     def passed(self, step: int) -> None:
         """Records that every rank has passed a check. A faulty device may do so by chance."""
-        is_clean = not self.faulty()
+        is_clean = not (self.faulty() or self._damaged)
         if is_clean:
             self.last_clean_step = step
-        self._note_check(step, is_clean)
+        self.note_check(step, is_clean)
 
-    def _note_check(self, step: int, passed: bool) -> None:
+    def note_check(self, step: int, passed: bool) -> None:
+        """Counts and logs a check, also one without news."""
         if self._misses and self.ranks.speaks():
             _logger.info("step %d: the devices are checked again", step)
         self._counts["checks"] += step != self._checked
@@ -302,12 +304,14 @@ class Health:
         )
 
     def missed(self, step: int, reason: str) -> None:
-        """Records that a check did not run. It warns of the 1st, 10th, 100th, ... in a row."""
+        """Records that a check did not run. It warns of a new cause, and of the 10th, 100th, ..."""
         self._counts["missed_checks"] += 1
         self._misses += 1
         what = "a check was" if self._misses == 1 else f"{self._misses} checks in a row were"
         said = f"{what} missed, because {reason}"
-        if str(self._misses).rstrip("0") == "1" and self.ranks.speaks():
+        is_first = self._misses == 1 and reason != self._why_missed
+        self._why_missed, total = reason, self._counts["missed_checks"]
+        if (is_first or str(total).rstrip("0") == "1") and self.ranks.speaks():
             _logger.warning("step %d: %s. Later ones are still tried", step, said)
         self.write("missed", step=step, said=said, metrics=self.metrics())
 

@@ -49,6 +49,9 @@ class Vote:
                 self._own.add(key[:2])
             else:
                 odd[key] = {rank for rank, own in table.items() if own[key] != usual}
+        names = {key.parameter for own in table.values() for key in own}
+        if 2 * sum((name, "") in self._own for name in names) > len(names):
+            self._own.update((name, "") for name in names)  # The ranks take steps of their own.
         odd = {key: ranks for key, ranks in odd.items() if self.is_shared(key)}
         # Each rank may change other tensors, such as the experts that its batch has used.
         if 2 * len(voters.difference(*odd.values())) <= len(voters):

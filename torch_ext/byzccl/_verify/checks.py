@@ -75,6 +75,8 @@ class Checks:
             self._report(checked, health)
             if has_passed:
                 health.passed(checked)
+            elif not verdicts:
+                health.note_check(checked, passed=False)
         if problem:
             health.missed(step, problem)
             self._warn_of_own_errors(health)

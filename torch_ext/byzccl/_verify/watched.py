@@ -13,6 +13,7 @@ from byzccl import _C
 from byzccl._health.record import Ranks
 from byzccl._torch.autograd import is_in_backward
 from byzccl._verify.checks import Checks, is_capturing
+from byzccl._verify.replicas import ReplicaExchange
 from byzccl._watch.rank_watch import Watch
 
 
@@ -28,6 +29,7 @@ class WatchedChecks:
         self._health = health = watch._health
         settings = health.settings
         self.checks = Checks(settings.verify_every, _C.MAX_VERIFIED_BYTES, settings.save_operands)
+        self._exchange = ReplicaExchange(health, watch.voters)
         self._step: int | None = None
         self._ranks: Ranks | None = None
         self._resumptions = -1
@@ -50,6 +52,7 @@ class WatchedChecks:
         if step != self._step:
             self.checks.end_step()
             if torch.is_grad_enabled():
+                self._exchange.before_step(step)
                 self._step = step
                 self.checks.begin_step(step)
 
@@ -65,7 +68,9 @@ class WatchedChecks:
         self._follow_record(watch)
         left, rows = watch.voters.left(), range(len(watch.voters.machines))
         gone = () if len(left) == len(rows) else set(rows).difference(left)
-        self.checks.collect(step, self._health, [k for row in gone for k in watch._members(row)])
+        lost = [rank for row in gone for rank in watch._members(row)]
+        self.checks.collect(step, self._health, lost)
+        self._exchange.after_step(step, lost)
         suspects = {(each.rank, each.suspect_since) for each in watch._unconfirmed_suspects()}
         if suspects - self._suspects:
             self.checks.core.follow_suspect()

@@ -11,7 +11,7 @@ from byzccl._watch.run_view import Fault, RunView
 
 _MAX_NAMED = 4
 _ADVICE = {
-    "transient": "Note the host: a second error confirms its device as faulty.",
+    "transient": "Note the host: further errors confirm its device as faulty.",
     "software": "Correct what the evidence names.",
     "data": "Check its data loader.",
 }

@@ -15,7 +15,7 @@ from byzccl.machine import Machine
 
 _STATES = {
     "device": "faulty since step {}",
-    "transient": "wrong once, at step {}",
+    "transient": "wrong at step {}",
     "software": "software differs at step {}",
 }
 """The verdicts that mark a rank, the worst first."""
