@@ -37,7 +37,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 import byzccl
-from byzccl._probe import peers, saved_state
+from byzccl._distributed import store_meeting
+from byzccl._probe import saved_state
 from ranks import on_ranks
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
@@ -119,7 +120,9 @@ def restless_training(every, passes, no_sync, reentrant, scaled, options):
         scaler.update()
         with torch.no_grad():
             forward(step)
-    kept = {k: str(v) for k, v in robust.state_dict().items()}, str(optimizer.state_dict())
+    state = robust.state_dict()
+    assert (state.pop("last_clean_step") is None) == (every == 0)
+    kept = {k: str(v) for k, v in state.items()}, str(optimizer.state_dict())
     return bits(net), net.calls, net.losses, net.total.item(), scaler.state_dict(), kept
 
 
@@ -269,9 +272,9 @@ def test_a_rank_that_evaluates_alone_with_gradients_only_postpones_the_probe(ran
     with logged(logging.INFO) as said:
         train(ddp, 2)
         if rank == 0:
-            peers.PATIENCE = 0.01
+            store_meeting.PATIENCE = 0.01
             ddp(batch(0))
-        peers.PATIENCE = 60
+        store_meeting.PATIENCE = 60
         dist.barrier()
         train(ddp, 2)
     assert said == ["step 3: a probe finds 4 of 4 ranks healthy"]
