@@ -78,7 +78,7 @@ endif()
 byzccl_cuda_architectures("${BYZCCL_CUDA_ARCHITECTURES}" ${CMAKE_CUDA_COMPILER}
   BYZCCL_CUDA_ARCHITECTURES)  # The result shadows the cache entry.
 if(NOT BYZCCL_CUDA_ARCHITECTURES)
-  byzccl_without_cuda("byzccl needs compute capability 8.0 or later, and TORCH_CUDA_ARCH_LIST or \
+  byzccl_without_cuda("byzccl needs compute capability 7.5 or later, and TORCH_CUDA_ARCH_LIST or \
 this machine has only older GPUs")
 endif()
 message(STATUS "CUDA architectures: ${BYZCCL_CUDA_ARCHITECTURES}")

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-# Chooses the GPU architectures to build for. The kernels use instructions of sm_80.
+# Chooses the GPU architectures to build for. The kernels need sm_75 or later.
 
 # Sets `result` to the compute capabilities of this machine's GPUs, such as 8.6.
 function(byzccl_present_gpus result)
@@ -16,7 +16,8 @@ endfunction()
 function(byzccl_torch_arch_list result)
   string(REGEX MATCHALL "[^ ;]+" words "$ENV{TORCH_CUDA_ARCH_LIST}")
   list(TRANSFORM words REPLACE "\\+PTX$" "")  # PTX is always included
-  list(TRANSFORM words REPLACE "^(Kepler|Maxwell|Pascal|Volta|Turing).*" "7.5")  # all too old
+  list(TRANSFORM words REPLACE "^(Kepler|Maxwell|Pascal|Volta).*" "7.0")  # all too old
+  list(TRANSFORM words REPLACE "^Turing$" "7.5")
   list(TRANSFORM words REPLACE "^Ampere(\\+Tegra)?$" "8.0")
   list(TRANSFORM words REPLACE "^Ada$" "8.9")
   list(TRANSFORM words REPLACE "^Hopper$" "9.0")
@@ -38,9 +39,9 @@ endfunction()
 function(byzccl_cuda_architectures wish nvcc result)
   if(NOT wish MATCHES "^(native|all|all-major)?$")
     foreach(entry IN LISTS wish)
-      if(NOT entry MATCHES "^([0-9]+)[af]?(-real|-virtual)?$" OR CMAKE_MATCH_1 LESS 80)
+      if(NOT entry MATCHES "^([0-9]+)[af]?(-real|-virtual)?$" OR CMAKE_MATCH_1 LESS 75)
         message(FATAL_ERROR "BYZCCL_CUDA_ARCHITECTURES has \"${entry}\", but byzccl needs "
-          "architectures of 80 (Ampere) or later, such as 80;90")
+          "architectures of 75 (Turing) or later, such as 80;90")
       endif()
     endforeach()
     set(${result} "${wish}" PARENT_SCOPE)
@@ -54,7 +55,7 @@ function(byzccl_cuda_architectures wish nvcc result)
   if(wish MATCHES "^all")
     set(wanted ${supported})
     if(wish STREQUAL "all-major")
-      list(FILTER wanted INCLUDE REGEX "0$")
+      list(FILTER wanted INCLUDE REGEX "0$|^75$")
     endif()
   elseif(wish STREQUAL "")
     byzccl_torch_arch_list(wanted)
@@ -74,7 +75,7 @@ function(byzccl_cuda_architectures wish nvcc result)
   foreach(architecture IN LISTS wanted)
     set(nearest "")
     foreach(candidate IN LISTS supported)
-      if(candidate GREATER_EQUAL 80 AND candidate LESS_EQUAL architecture)
+      if(candidate GREATER_EQUAL 75 AND candidate LESS_EQUAL architecture)
         set(nearest ${candidate})
       endif()
     endforeach()

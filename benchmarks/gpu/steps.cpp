@@ -99,9 +99,9 @@ class Selection {
 };
 
 /// The most blocks per rank for which all ranks' blocks run concurrently. An SM fits two blocks of
-/// any fused kernel.
+/// any fused kernel, and rank_streams() gives each rank whole SMs.
 int most_blocks(int ranks) {
-  const int share = static_cast<int>(2 * multiprocessors()) / ranks;
+  const int share = 2 * (static_cast<int>(multiprocessors()) / ranks);
   return std::clamp(share, 1, kernels::kFusedBlocks);
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// All inline PTX. Each function also has a C++ equivalent for the host.
+// All inline PTX. Each function also has a C++ equivalent for the host and for older GPUs.
 
 #pragma once
 
@@ -82,7 +82,7 @@ __device__ std::uint32_t bad_halves(std::uint32_t x) {
 /// Returns sum + 0 x for each half. A zero sum stays zero, of either sign, unless x is not finite.
 template <class T>
 __device__ std::uint32_t add_zero_times(std::uint32_t sum, std::uint32_t x) {
-#if defined(__CUDA_ARCH__)
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 800
   if constexpr (std::is_same_v<T, Float16>) {
     asm("fma.rn.f16x2 %0, %1, %2, %0;" : "+r"(sum) : "r"(x), "r"(0));
   } else {
@@ -94,15 +94,15 @@ __device__ std::uint32_t add_zero_times(std::uint32_t sum, std::uint32_t x) {
 #endif
 }
 
-#if !defined(__CUDA_ARCH__)
-/// Returns a mask of the halves in which a < b; neither may be NaN. It compares the bits as
-/// integers, after inverting all but the sign bit of negative values, so -0 < +0.
-inline std::uint32_t less_halves(std::uint32_t a, std::uint32_t b) {
-  const auto key = [](std::uint32_t bits) {
-    return static_cast<std::int16_t>((bits & 0x8000u) != 0 ? bits ^ 0x7fffu : bits);
-  };
-  return (key(a & 0xffffu) < key(b & 0xffffu) ? 0xffffu : 0u) |
-         (key(a >> 16) < key(b >> 16) ? 0xffff0000u : 0u);
+#if !defined(__CUDA_ARCH__) || __CUDA_ARCH__ < 800
+/// Returns a mask of the halves in which a < b, where -0 < +0; neither may be NaN. Halves with
+/// equal bits may be in the mask, because swapping them changes nothing.
+__device__ inline std::uint32_t less_halves(std::uint32_t a, std::uint32_t b) {
+  constexpr std::uint32_t kSigns = 0x80008000u;
+  // A half keeps its highest bit if |a| >= |b|, and never borrows from the other half.
+  const std::uint32_t is_farther = (a | kSigns) - (b & ~kSigns);
+  const std::uint32_t same_sign = ~(a ^ b);
+  return spread_high_bits((a & ~b) | (same_sign & ~(a ^ is_farther)));
 }
 #endif
 
@@ -110,7 +110,7 @@ inline std::uint32_t less_halves(std::uint32_t a, std::uint32_t b) {
 /// and later.
 template <class T>
 __device__ std::uint32_t lesser_halves(std::uint32_t a, std::uint32_t b) {
-#if defined(__CUDA_ARCH__)
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 800
   std::uint32_t low;
   if constexpr (std::is_same_v<T, Float16>) {
     asm("min.f16x2 %0, %1, %2;" : "=r"(low) : "r"(a), "r"(b));
@@ -127,7 +127,7 @@ __device__ std::uint32_t lesser_halves(std::uint32_t a, std::uint32_t b) {
 /// The maximum of each pair of halves.
 template <class T>
 __device__ std::uint32_t greater_halves(std::uint32_t a, std::uint32_t b) {
-#if defined(__CUDA_ARCH__)
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 800
   std::uint32_t high;
   if constexpr (std::is_same_v<T, Float16>) {
     asm("max.f16x2 %0, %1, %2;" : "=r"(high) : "r"(a), "r"(b));

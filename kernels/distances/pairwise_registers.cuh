@@ -30,7 +30,12 @@ constexpr int strip_blocks() {
   constexpr int kSums = rules::pair_count(N) * static_cast<int>(sizeof(Compute<T>)) / 4;
   constexpr int kRows = N * kRowColumns<T, N> * static_cast<int>(sizeof(T)) / 4;
   constexpr int kWidened = sizeof(T) == 2 ? 2 * N : 0;
-  return 65536 / kStripThreads / (kSums + kRows + kWidened + 44);
+  constexpr int kBlocks = 65536 / kStripThreads / (kSums + kRows + kWidened + 44);
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ < 800
+  return std::min(kBlocks, 1024 / kStripThreads);  // An SM of sm_75 runs only 1,024 threads.
+#else
+  return kBlocks;
+#endif
 }
 
 /// Writes out [pairs] for the columns of one strip. A null row is the zero vector. `aligned` means

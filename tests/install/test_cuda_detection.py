@@ -32,7 +32,7 @@ def cmake(tmp_path: Path, *arguments: str | Path, **variables: str) -> tuple[boo
 
 
 def choose(tmp_path: Path, wish: str, torch_list: str, gpus: str) -> tuple[bool, str]:
-    nvcc = script(tmp_path / "nvcc", " ".join(f"compute_{n}" for n in (75, 80, 86, 100, 90)))
+    nvcc = script(tmp_path / "nvcc", " ".join(f"compute_{n}" for n in (70, 75, 80, 86, 100, 90)))
     script(tmp_path / "bin" / "nvidia-smi", gpus or "driver 580.1 failed", 0 if gpus else 9)
     (tmp_path / "choose.cmake").write_text(
         "cmake_minimum_required(VERSION 3.28)\n"
@@ -49,13 +49,14 @@ def choose(tmp_path: Path, wish: str, torch_list: str, gpus: str) -> tuple[bool,
         ("", "", "", "80;90;100"),
         ("", "", "9.0\n8.6\n9.0", "86;90"),
         ("", "", "12.0", "100"),  # newer than nvcc
-        ("", "", "7.5", ""),
-        ("", "7.5 8.0;9.0a+PTX", "8.6", "80;90"),
-        ("", "Turing;Hopper", "", "90"),
+        ("", "", "7.0", ""),
+        ("native", "", "7.5", "75"),
+        ("", "7.0 8.0;9.0a+PTX", "8.6", "80;90"),
+        ("", "Volta;Turing;Hopper", "", "75;90"),
         ("native", "8.0", "8.6", "86"),
         ("native", "8.0", "", "90"),
-        ("all", "", "", "80;86;90;100"),
-        ("all-major", "", "", "80;90;100"),
+        ("all", "", "", "75;80;86;90;100"),
+        ("all-major", "", "", "75;80;90;100"),
         ("90a;80-real", "8.6", "8.6", "90a;80-real"),
     ],
 )
@@ -65,7 +66,7 @@ def test_architectures(tmp_path: Path, wish: str, torch_list: str, gpus: str, ch
 
 @pytest.mark.parametrize(
     ("wish", "torch_list", "error"),
-    [("75;90", "", 'has "75", but'), ("sm_90", "", 'has "sm_90", but'), ("", "90", 'has "90";')],
+    [("70;90", "", 'has "70", but'), ("sm_90", "", 'has "sm_90", but'), ("", "90", 'has "90";')],
 )
 def test_bad_architectures(tmp_path: Path, wish: str, torch_list: str, error: str) -> None:
     passed, said = choose(tmp_path, wish, torch_list, "")

@@ -15,7 +15,7 @@ namespace {
 // The fill byte for shared memory, which exposes reads of uninitialized values.
 constexpr int kGarbage = 0xcd;
 
-// The limits of every GPU since compute capability 8.0. A kernel must opt in to use more than 48
+// The limits of every GPU since compute capability 7.5. A kernel must opt in to use more than 48
 // KiB of shared memory, and none of ours does.
 constexpr unsigned kMostThreads = 1024;
 constexpr std::size_t kMostShared = 48 << 10;
