@@ -244,7 +244,7 @@ def test_doctor_names_a_gpu_that_the_kernels_were_not_built_for():
     old = cuda.Gpu("Tesla V100", 70, 32)
     first, second = cuda.machine(WITH, [H200, old])
     assert not first.problem and second.broken
-    assert "newer GPU" in second.remedy and "sm_80 or later, GPU 1 is 70" in second.problem
+    assert "newer GPU" in second.remedy and "sm_75 or later, GPU 1 is 70" in second.problem
     (line,) = cuda.machine({**WITH, "cuda_architectures": "90"}, [cuda.Gpu("L4", 89, 22)])
     assert line.broken and "TORCH_CUDA_ARCH_LIST=8.9" in line.remedy
     for architectures, capability, fits in [

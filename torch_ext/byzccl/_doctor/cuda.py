@@ -19,7 +19,7 @@ from byzccl._doctor.paths import Ranks, time_mean
 from byzccl.local import aggregate
 
 BUILD_AGAIN = "build byzccl with nvcc (docs/guide/install.md): BYZCCL_CUDA=ON pip install ."
-OLDEST = 80
+OLDEST = 75
 """The lowest compute capability that the kernels support."""
 
 
