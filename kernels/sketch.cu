@@ -23,9 +23,10 @@ using rules::SketchedView;
 // kernels
 
 constexpr int kThreads = 128;
-/// Each block writes one sketch, which is then read back. kLeastRows limits that to an eighth of
-/// the float32 traffic, and kMaxSketches limits the scratch to 4 MiB.
-constexpr std::int64_t kLeastRows = 16;
+/// Each block writes one sketch, which is then read back from the L2 cache. kMaxSketches gives an
+/// H100 about four blocks per SM, with 4 MiB of float32 rows in flight, and limits the scratch to
+/// 4 MiB. kLeastRows lets 16 MiB of float32 reach that many blocks.
+constexpr std::int64_t kLeastRows = 4;
 constexpr std::int64_t kMaxSketches = 512;
 
 /// Consecutive columns that a thread loads at a time. More would need more sign words.
@@ -56,7 +57,7 @@ __device__ RowPart<T> load_row(const SketchedView& vector, std::int64_t row) {
   if (begin >= 0 && begin + kSketchValues <= vector.columns && is_aligned<Pack<T, V>>(x + begin)) {
 #pragma unroll
     for (int j = 0; j < kLoads<T>; ++j) {
-      part.packs[j] = load_whole<Pack<T, V>>(x + own + j * kThreads * V);
+      part.packs[j] = load_whole<Pack<T, V>>(x + own + std::int64_t{j} * kThreads * V);
     }
     return part;
   }
@@ -64,7 +65,7 @@ __device__ RowPart<T> load_row(const SketchedView& vector, std::int64_t row) {
   for (int j = 0; j < kLoads<T>; ++j) {
 #pragma unroll
     for (int v = 0; v < V; ++v) {
-      const std::int64_t at = own + j * kThreads * V + v;
+      const std::int64_t at = own + std::int64_t{j} * kThreads * V + v;
       if (at >= 0 && at < vector.columns) part.packs[j].value[v] = x[at];
     }
   }
@@ -88,6 +89,16 @@ __device__ Compute<T> add_row(const RowPart<T>& part, std::uint64_t seed, std::i
   static_assert(V % 2 == 0 && kThreads * V % kSignWords == 0);
   const unsigned own = threadIdx.x * V;
   const unsigned rotated = own + static_cast<unsigned>(rules::row_offset(seed, row));
+  const auto place = [&](int v, int j) {
+    return place_of<V>((rotated + j * kThreads * V + v) % kSketchValues);
+  };
+  // The compiler cannot know that the places differ, so a load after a store would wait for it.
+  C before[V][kLoads<T>];
+#pragma unroll
+  for (int v = 0; v < V; ++v) {
+#pragma unroll
+    for (int j = 0; j < kLoads<T>; ++j) before[v][j] = sums[place(v, j)];
+  }
   C squares = 0;
 #pragma unroll
   for (int v = 0; v < V; ++v) {
@@ -98,8 +109,7 @@ __device__ Compute<T> add_row(const RowPart<T>& part, std::uint64_t seed, std::i
     for (int j = 0; j < kLoads<T>; ++j) {
       const C value = to_compute(part.packs[j].value[v]);
       const bool negated = (word >> (j * kThreads * V / kSignWords) & 1) != 0;
-      sums[place_of<V>((rotated + j * kThreads * V + v) % kSketchValues)] +=
-          negated ? -value : value;
+      sums[place(v, j)] = before[v][j] + (negated ? -value : value);
       squares = fused(value, value, squares);
     }
   }
@@ -114,7 +124,7 @@ struct AddDoubles {
 /// `rows` rows. It also clears the counter of add_sketches_kernel().
 /// @param check  the check that add_sketches_kernel() begins, if it has counters
 template <class T>
-__global__ void __launch_bounds__(kThreads)
+__global__ void __launch_bounds__(kThreads, sizeof(T) < 8 ? 4 : 2)
     sketch_kernel(SketchedView vector, std::int64_t rows, Compute<T>* sketches, double* squares,
                   unsigned* finished, const __grid_constant__ PlanCheck check) {
   using C = Compute<T>;
@@ -183,7 +193,7 @@ __global__ void __launch_bounds__(kAddThreads)
   const int lane = static_cast<int>(threadIdx.x) % kWarp;
   const int value = static_cast<int>(blockIdx.x) * kWarp + lane;
   C sum = 0;
-#pragma unroll 8
+#pragma unroll 16
   for (int k = warp; k < count; k += kAddWarps) sum += sketches[k * kSketchValues + value];
   shared.sums[warp][lane] = sum;
   __syncthreads();
@@ -250,7 +260,8 @@ void summarize(const SketchedView& vector, void* summary, void* scratch, cudaStr
 
 void summarize_for_check(const SketchedView& vector, const PlanCheck& check, const PlanTable& table,
                          void* scratch, cudaStream_t stream) {
-  launch_summary(vector, table.rows + check.rank * table.row_values, scratch, check, table, stream);
+  launch_summary(vector, table.rows + std::int64_t{check.rank} * table.row_values, scratch, check,
+                 table, stream);
 }
 
 }  // namespace byzccl::kernels

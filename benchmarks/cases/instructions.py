@@ -26,8 +26,8 @@ STEPS = {
     "distances": ("pairwise_registers", 512, 1024),
     "fused": ("fused_[a-z_]+", 512, 1024),
     "fused_ring": ("fused_[a-z_]+", 512, 1024),
-    # Eight rows and sixteen, which one block sketches.
-    "sketch": ("sketch_kernel", 8 * 2048, 16 * 2048),
+    # Two rows and four, which one block sketches.
+    "sketch": ("sketch_kernel", 2 * 2048, 4 * 2048),
 }
 """Maps each step to a pattern in its kernels' names, and to the two lengths."""
 

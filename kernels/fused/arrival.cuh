@@ -2,7 +2,7 @@
 // Gathers the vectors of all ranks into this rank's memory.
 //
 //   sharded   ready | strip by strip, the rank reads its shard from the peers' memory
-//   ring      each strip passes around the ring
+//   ring      chunks of several strips pass around the ring
 //   one-shot  the rank stores its whole vector at every peer | it copies what it received
 //
 // "|" marks a barrier across all ranks. A one-shot call has only this one: no peer touches a rank's
@@ -26,15 +26,20 @@ class Arrival {
   /// Must be called first.
   template <class T>
   __device__ bool begin() {
-    if (job_.shape == FusedShape::kRing) return true;
+    if (job_.shape == FusedShape::kRing) {
+      const Strips& strips = job_.columns.strips;
+      ring_.begin<T>({strips.at(job_.first_strip()).begin, strips.at(job_.end_strip()).begin});
+      return true;
+    }
     if (job_.shape == FusedShape::kOneShot) send_to_all<T>();
     return meet_with_check(meeting_, job_.peers, job_.check);
   }
 
-  /// Makes `columns` of all vectors available locally. kTogether is as in copy_rows().
+  /// Makes `columns`, the block's next strip, of all vectors available locally. kTogether is as in
+  /// copy_rows().
   template <class T, int kTogether = 8>
   __device__ bool bring(ColumnRange columns) {
-    if (job_.shape == FusedShape::kRing) return ring_.pass<T>(job_.rows, columns);
+    if (job_.shape == FusedShape::kRing) return ring_.pass_until<T>(job_.rows, columns.end);
     const Peers& peers = job_.peers;
     const bool one_shot = job_.shape == FusedShape::kOneShot;
     const unsigned call = own().one_shots;

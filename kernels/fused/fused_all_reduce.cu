@@ -6,6 +6,7 @@
 
 #include "kernels/device/launch_kernel.cuh"
 #include "kernels/device/shared_memory.cuh"
+#include "kernels/device/warp_sums.cuh"
 #include "kernels/fused/fused_launch.cuh"
 #include "kernels/fused/fused_plan_check.cuh"
 #include "kernels/launch.hpp"
@@ -124,6 +125,10 @@ FusedJob FusedLaunch::job() const {
                .rows = {call.x[call.rank], call.memory, at.stride},
                .outputs = has_all_columns(call.shape) ? 1 : call.plan.ranks,
                .check = call.check};
+  job.all_strips = static_cast<int>(columns.strips.count());
+  // A ring has the tiles of all shards, which are enough to give each block whole ones.
+  const int unit = call.shape == FusedShape::kRing ? columns.strips.per_tile : 1;
+  job.block_strips = (job.all_strips / unit + blocks - 1) / blocks * unit;
   const Pointers vectors = arriving();
   for (int i = 0; i < call.plan.ranks; ++i) {
     job.vectors.x[i] = vectors[i];
@@ -139,14 +144,36 @@ FusedJob FusedLaunch::job() const {
   return job;
 }
 
+bool FusedLaunch::is_long_ring() const {
+  return call.shape == FusedShape::kRing &&
+         static_cast<std::size_t>(call.d) * size_of(call.dtype) > blocks * kSlotBytes;
+}
+
+LaunchShape FusedLaunch::shape(FusedPart part, std::size_t shared_bytes) const {
+  // A block must have enough columns to pay for reading the decision.
+  constexpr std::int64_t kLeastColumns = 4096;
+  constexpr std::int64_t kMostBlocks = 2048;
+  const bool fills = part == FusedPart::kCombine && is_long_ring();
+  return {.blocks = fills ? std::min(call.d / kLeastColumns, kMostBlocks) : blocks,
+          .threads = kStripThreads,
+          .shared = shared_bytes,
+          .together = !fills};
+}
+
 std::size_t control_bytes() { return sizeof(PeerControl) + kMailBytes; }
 
 std::size_t fused_bytes(const FusedCall& call) { return FusedLaunch(call).at.bytes; }
 
 void fused_all_reduce(const FusedCall& call, cudaStream_t stream) {
   const FusedLaunch launch(call);
-  if (call.plan.rows == 0) return launch_fused_columns(launch, stream);
-  if (decides_in_kernel(call.plan)) return launch_fused_sum(launch, FusedPart::kAll, stream);
+  if (call.plan.rows == 0) {
+    if (!launch.is_long_ring()) return launch_fused_columns(launch, FusedPart::kAll, stream);
+    launch_fused_columns(launch, FusedPart::kMeasure, stream);
+    return launch_fused_columns(launch, FusedPart::kCombine, stream);
+  }
+  if (decides_in_kernel(call.plan) && !launch.is_long_ring()) {
+    return launch_fused_sum(launch, FusedPart::kAll, stream);
+  }
   launch_fused_sum(launch, FusedPart::kMeasure, stream);
   decide_between(launch, stream);
   combine(launch, stream);

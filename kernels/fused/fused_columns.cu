@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A whole all-reduce with a coordinate-wise rule, in one kernel.
+// A whole all-reduce with a coordinate-wise rule, in one kernel. A long ring launches it twice.
 //
 //   sharded         ready | pull the shard of every vector, sort, store its part in every output |
 //                   done
@@ -27,7 +27,7 @@ template <class T, class W, int N>
 __global__ void __launch_bounds__(kStripThreads, kResidentBlocks)
     fused_columns(const __grid_constant__ FusedJob common,
                   const __grid_constant__ RowTable<kMaxRows> rows,
-                  const __grid_constant__ ColumnJob job) {
+                  const __grid_constant__ ColumnJob job, FusedPart part) {
   static_assert(ColumnBlock<W, N>::kThreads == kStripThreads);
   auto& shared = shared_memory<FusedColumnShared<W, N>>();
   PeerMeeting meeting(common.peers, shared.meeting);
@@ -36,14 +36,16 @@ __global__ void __launch_bounds__(kStripThreads, kResidentBlocks)
   if (!has_all && blockIdx.x == 0 && threadIdx.x == 0) *job.outcome = {};
   if (!meeting.goes_on()) return;
   Arrival arrival(common, meeting, shared.ring);
-  if (!arrival.begin<T>()) return;
-  if (has_all) {
+  const bool begins = part != FusedPart::kCombine;
+  if (begins && !arrival.begin<T>()) return;
+  if (begins && has_all) {
     const Strips& strips = common.columns.strips;
-    for (std::int64_t strip = blockIdx.x; strip < strips.count(); strip += gridDim.x) {
+    for (int strip = common.first_strip(); strip < common.end_strip(); ++strip) {
       if (!arrival.bring<T>(strips.at(strip))) return;
     }
     if (!arrival.end([] {})) return;
   }
+  if (part == FusedPart::kMeasure) return;
   combine_block<T, W, N, ColumnUse::kWindow>(
       rows, job, [&](const auto& result, std::int64_t column, std::int64_t count) {
         common.deliver(result, column, count);
@@ -54,7 +56,7 @@ __global__ void __launch_bounds__(kStripThreads, kResidentBlocks)
 namespace {
 
 template <class T, class W, int N>
-void launch_network(const FusedLaunch& launch, cudaStream_t stream) {
+void launch_network(const FusedLaunch& launch, FusedPart part, cudaStream_t stream) {
   using Block = ColumnBlock<W, N>;
   const int ranks = launch.call.plan.ranks;
   const FusedLaunch::Pointers rows = launch.arriving();
@@ -69,20 +71,17 @@ void launch_network(const FusedLaunch& launch, cudaStream_t stream) {
   using Access = Pack<T, Block::kWords * W::kColumns>;
   job.is_aligned = are_aligned<Access>(std::span(table.x).first(static_cast<std::size_t>(N)));
   kernels::launch("fused_columns", fused_columns<T, W, N>,
-                  {.blocks = launch.blocks,
-                   .threads = kStripThreads,
-                   .shared = sizeof(FusedColumnShared<W, N>),
-                   .together = true},
-                  stream, launch.job(), table, job);
+                  launch.shape(part, sizeof(FusedColumnShared<W, N>)), stream, launch.job(), table,
+                  job, part);
 }
 
 }  // namespace
 
-void launch_fused_columns(const FusedLaunch& launch, cudaStream_t stream) {
+void launch_fused_columns(const FusedLaunch& launch, FusedPart part, cudaStream_t stream) {
   with_dtype(launch.call.dtype, [&]<class T>(Type<T>) {
     using W = std::conditional_t<sizeof(T) == 2, PairWord<T>, WideWord<Compute<T>>>;
-    if (launch.call.plan.ranks <= 8) return launch_network<T, W, 8>(launch, stream);
-    launch_network<T, W, 16>(launch, stream);
+    if (launch.call.plan.ranks <= 8) return launch_network<T, W, 8>(launch, part, stream);
+    launch_network<T, W, 16>(launch, part, stream);
   });
 }
 

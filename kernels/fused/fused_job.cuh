@@ -38,6 +38,14 @@ struct FusedJob {
   void* out[kFusedRanks] = {};  ///< [outputs] pointers to this rank's first column
   ColumnRange needed[kFusedRanks] = {};  ///< [outputs] relative to that column
   PlanCheck check = {};                  ///< as in FusedCall
+  int block_strips = 0;  ///< each block gathers so many consecutive strips, as far as there are any
+  int all_strips = 0;
+
+  __device__ int first_strip() const { return static_cast<int>(blockIdx.x) * block_strips; }
+  __device__ int end_strip() const {
+    const int end = first_strip() + block_strips;
+    return end < all_strips ? end : all_strips;
+  }
 
   /// Stores columns in all outputs that need any of them. Each rank starts with its own, so that
   /// the ranks do not all write to the same peer at once.

@@ -3,7 +3,7 @@
 // nnm+trimmed_mean. The first half and the barriers ("|") are those of kernels/fused/fused_sum.cu.
 //
 //   sharded         form the rows of the shard, sort, store its part in every output | done
-//   ring, one-shot  form the rows, sort | count
+//   ring, one-shot  form the rows, sort; the last block counts
 
 #include "kernels/combine/combine_columns.cuh"
 #include "kernels/combine/mixed_rows.cuh"
@@ -54,11 +54,8 @@ void launch_network(const FusedLaunch& launch, cudaStream_t stream) {
                       .outcome = fused_decision(launch.call).outcome,
                       .is_aligned = are_aligned<Pack<T, MixedRows<T, N>::kWords>>(vectors)};
   kernels::launch("fused_mixes", fused_mixes<T, N>,
-                  {.blocks = launch.blocks,
-                   .threads = kStripThreads,
-                   .shared = sizeof(FusedMixShared<T, N>),
-                   .together = true},
-                  stream, launch.job(), table, job);
+                  launch.shape(FusedPart::kCombine, sizeof(FusedMixShared<T, N>)), stream,
+                  launch.job(), table, job);
 }
 
 }  // namespace

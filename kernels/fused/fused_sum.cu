@@ -76,25 +76,37 @@ __device__ inline void select_in_block(const Plan& plan, const rules::Distances&
   }
 }
 
-/// Sums this rank's shards and stores the sums at every rank that decides by them. One block calls
-/// it after all strips are done.
+/// [tiles, pairs]
+__device__ inline double* tile_sums(const FusedSumJob& job) {
+  return reinterpret_cast<double*>(static_cast<std::byte*>(job.memory) + job.at.tiles);
+}
+
+/// Sums the strips [first, end), which are whole tiles, tile by tile.
 template <int N>
-__device__ void send_sums(const FusedSumJob& job) {
-  const FusedJob& common = job.common;
-  const Peers& peers = common.peers;
-  const Strips& strips = common.columns.strips;
-  const int lines = common.plan.lines;
-  const int pairs = rules::pair_count(lines);
+__device__ void add_tiles(const FusedSumJob& job, int first, int end) {
+  const Plan& plan = job.common.plan;
+  const int per_tile = job.common.columns.strips.per_tile;
+  const int pairs = rules::pair_count(plan.lines);
   constexpr int kPairs = rules::pair_count(N);
-  auto* const memory = static_cast<std::byte*>(job.memory);
-  const double* const partials = reinterpret_cast<const double*>(memory + job.at.partials);
-  double* const tiles = reinterpret_cast<double*>(memory + job.at.tiles);
-  for (std::int64_t item = threadIdx.x; item < strips.tiles() * pairs; item += kStripThreads) {
-    const std::int64_t strip = item / pairs * strips.per_tile;
-    const int pair = pair_in_kernel(static_cast<int>(item % pairs), lines, peers.ranks, N);
-    tiles[item] = add_in_order(partials + strip * kPairs + pair, strips.per_tile, kPairs);
+  const auto* const partials =
+      reinterpret_cast<const double*>(static_cast<std::byte*>(job.memory) + job.at.partials);
+  __syncthreads();  // every strip has its sums
+  for (std::int64_t item = std::int64_t{first / per_tile} * pairs + threadIdx.x;
+       item < std::int64_t{end / per_tile} * pairs; item += kStripThreads) {
+    const std::int64_t strip = item / pairs * per_tile;
+    const int pair = pair_in_kernel(static_cast<int>(item % pairs), plan.lines, plan.ranks, N);
+    tile_sums(job)[item] = add_in_order(partials + strip * kPairs + pair, per_tile, kPairs);
   }
   __syncthreads();  // every tile has its sums
+}
+
+/// Sums this rank's shards and stores the sums at every rank that decides by them. One block calls
+/// it after all tiles are done.
+__device__ inline void send_sums(const FusedSumJob& job) {
+  const FusedJob& common = job.common;
+  const Peers& peers = common.peers;
+  const int pairs = rules::pair_count(common.plan.lines);
+  const double* const tiles = tile_sums(job);
   const rules::Grid& grid = common.columns.grid;
   const bool has_all = has_all_columns(common.shape);
   const int first_shard = has_all ? 0 : peers.rank;
@@ -144,23 +156,22 @@ __global__ void __launch_bounds__(kStripThreads, N > 8 ? kResidentBlocks : kResi
   const bool measures = common.plan.needs_distances;
   const bool has_all = has_all_columns(common.shape);
   if (begins && (measures || has_all)) {
-    // With other values, ptxas leaves too few registers for the sums of many pairs.
-#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ != 900
-    constexpr int kMany = N != 14 ? 3 : __CUDA_ARCH__ < 900 ? 2 : 4;
-#else
-    constexpr int kMany = 3;
-#endif
-    constexpr int kTogether = N > 8 ? kMany : 8;
-    for (std::int64_t strip = blockIdx.x; strip < strips.count(); strip += gridDim.x) {
+    constexpr int kTogether = N > 8 ? 4 : 8;  // Many pairs need the registers for their sums.
+    for (int strip = common.first_strip(); strip < common.end_strip(); ++strip) {
       const ColumnRange columns = strips.at(strip);
       if (!arrival.bring<T, kTogether>(columns)) return;
       if (!measures) continue;
       auto* const partials = static_cast<std::byte*>(job.memory) + job.at.partials;
-      strip_pairs<T, N>(rows.x, job.rows_aligned, columns,
-                        reinterpret_cast<double*>(partials) + strip * rules::pair_count(N));
+      strip_pairs<T, N>(
+          rows.x, job.rows_aligned, columns,
+          reinterpret_cast<double*>(partials) + std::int64_t{strip} * rules::pair_count(N));
     }
+    // Blocks that have whole tiles sum them, which the last block would otherwise do alone.
+    const bool has_tiles = common.block_strips % strips.per_tile == 0;
+    if (measures && has_tiles) add_tiles<N>(job, common.first_strip(), common.end_strip());
     const auto sums = [&] {
-      if (measures) send_sums<N>(job);
+      if (measures && !has_tiles) add_tiles<N>(job, 0, common.all_strips);
+      if (measures) send_sums(job);
     };
     if (!arrival.end(sums)) return;
   }
@@ -200,11 +211,7 @@ void launch_rows(const FusedLaunch& launch, FusedPart part, cudaStream_t stream)
   const std::span<const void* const> rows(places.data(), N);
   job.rows_aligned = are_aligned_but_zero<Pack<T, kRowColumns<T, N>>>(rows);
 
-  kernels::launch("fused_sum", fused_sum<T, N>,
-                  {.blocks = launch.blocks,
-                   .threads = kStripThreads,
-                   .shared = sizeof(FusedSumShared<T, N>),
-                   .together = true},
+  kernels::launch("fused_sum", fused_sum<T, N>, launch.shape(part, sizeof(FusedSumShared<T, N>)),
                   stream, job, row_table<N>(rows));
 }
 

@@ -34,7 +34,8 @@ __device__ void copy_rows(const KeptRows& rows, int own, int ranks, ColumnRange 
   const auto rank = [&](int pack) { return (own + 1 + pack / packs) % ranks; };
   const auto column = [&](int pack) { return std::int64_t{pack % packs} * V; };
   for (int first = static_cast<int>(threadIdx.x); first < all; first += kTogether * threads) {
-    Pack<T, V> under_way[kTogether];
+    // Without a value, a pack that is not loaded would hold its registers in the outer loops too.
+    Pack<T, V> under_way[kTogether] = {};
 #pragma unroll
     for (int k = 0; k < kTogether; ++k) {
       const int pack = first + k * threads;

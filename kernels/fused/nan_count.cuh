@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The last barrier of a fused all-reduce that sorts columns. In `sharded`, the ranks report to each
+// The end of a fused all-reduce that sorts columns. In `sharded`, the ranks report to each
 // other how many of their columns became NaN.
 
 #pragma once
@@ -15,15 +15,16 @@ namespace byzccl::kernels {
 __device__ inline void count_nan_columns(const FusedJob& job, PeerMeeting& meeting,
                                          rules::Outcome& own) {
   const Peers& peers = job.peers;
-  const bool shares = !has_all_columns(job.shape);
-  unsigned& tallies = peers.control[peers.rank]->tallies;
-  const auto counts_at = [&](int rank) { return nan_counts_of(peers.control[rank], tallies); };
-  const bool done = meeting.meet(WaitPoint::kDone, shares, [&] {
-    const int peer = static_cast<int>(threadIdx.x);
-    if (shares && peer < peers.ranks) counts_at(peer)[peers.rank] = own.nan_columns;
-  });
-  if (!done || blockIdx.x != 0 || threadIdx.x != 0) return;
-  if (shares) {
+  if (has_all_columns(job.shape)) {
+    if (!meeting.leaves_last()) return;
+  } else {
+    unsigned& tallies = peers.control[peers.rank]->tallies;
+    const auto counts_at = [&](int rank) { return nan_counts_of(peers.control[rank], tallies); };
+    const bool done = meeting.meet(WaitPoint::kDone, true, [&] {
+      const int peer = static_cast<int>(threadIdx.x);
+      if (peer < peers.ranks) counts_at(peer)[peers.rank] = own.nan_columns;
+    });
+    if (!done || blockIdx.x != 0 || threadIdx.x != 0) return;
     std::int64_t all = 0;
     for (int peer = 0; peer < peers.ranks; ++peer) all += counts_at(peers.rank)[peer];
     own.nan_columns = all;

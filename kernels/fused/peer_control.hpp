@@ -18,8 +18,8 @@ inline constexpr int kFusedPairs = rules::pair_count(kFusedRanks);
 /// The number of receive slots per ring channel. One slot would deadlock with three or more ranks,
 /// because a chunk can move on only after the next rank has forwarded its own.
 inline constexpr unsigned kRingSlots = 2;
-/// A chunk is a strip of the distance pass.
-inline constexpr std::size_t kSlotBytes = 8192 * sizeof(double);
+/// The largest chunk. Each chunk costs a block one system-wide fence.
+inline constexpr std::size_t kSlotBytes = std::size_t{64} << 10;
 /// The maximum size in bytes of a vector in a one-shot call.
 inline constexpr std::size_t kOneShotBytes = std::size_t{256} << 10;
 

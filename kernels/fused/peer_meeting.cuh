@@ -75,6 +75,14 @@ class PeerMeeting {
     });
   }
 
+  /// Ends a kernel without a wait, so its blocks need not be resident at once. Returns true in one
+  /// thread of the last block, which sees the writes of all the rank's blocks.
+  __device__ bool leaves_last() {
+    if (!arrives_last() || threadIdx.x != 0) return false;
+    own().arrived = 0;
+    return true;
+  }
+
   /// Whether no call has failed so far. Each kernel checks this first, because peers that have not
   /// yet seen the fault would mistake a later call's signals for those of the failed call.
   __device__ bool goes_on() {

@@ -3,7 +3,9 @@
 
 #include <array>
 #include <atomic>
+#include <byzccl/aggregate.hpp>
 #include <byzccl/cuda.hpp>
+#include <cmath>
 #include <deque>
 #include <string>
 #include <thread>
@@ -91,6 +93,45 @@ TEST_CASE("a fused all-reduce takes every type, size and alignment, also in plac
           check_fused(ranks, shapes(turn++), d, dtype, rule, {.in_place = d % 2 == 1}, d % 3);
         }
       }
+    }
+  }
+}
+
+TEST_CASE("a ring of several chunks for each block has the bits of the CPU") {
+  const FusedRanks ranks(3);
+  std::size_t turn = 0;
+  for (const char* text : {"krum(f=0)", "mean", "median", "bulyan(f=0)"}) {
+    for (const DType dtype : test::kEveryDType) {
+      if (turn++ % test::stride(5) != 0) continue;
+      CAPTURE(text, to_text(dtype));
+      const auto d = static_cast<std::int64_t>(2 * kernels::kSlotBytes / size_of(dtype)) + 1027;
+      const auto rows = test::random_stack(3, d, dtype, 11, turn % 2 * size_of(dtype));
+      const std::vector<const void*> x{rows[0].data(), rows[1].data(), rows[2].data()};
+      Row want(d, dtype);
+      aggregate(x, d, dtype, Rule::parse(text), want.data());
+      const FusedRun run(ranks, rows, d, dtype, Rule::parse(text),
+                         {.shape = FusedShape::kRing, .most_blocks = 2, .in_place = turn % 3 == 0});
+      run.enqueue();
+      for (int rank = 0; rank < 3; ++rank) CHECK(run.output(rank).same_bits(want));
+    }
+  }
+}
+
+TEST_CASE("the distances are exact however strips, tiles and chunks fall to the blocks") {
+  const std::int64_t d = 2 * 65536 + 5 * 1024 + 3;  // 67 tiles of two strips
+  const auto rows = test::make_stack(2, d, DType::kFloat32, [](int rank, std::int64_t column) {
+    return static_cast<double>(column % (7 + 4 * rank));
+  });
+  double want = 0;
+  for (std::int64_t c = 0; c < d; ++c) want += std::pow(rows[0].at(c) - rows[1].at(c), 2);
+  const FusedRanks ranks(2);
+  // In `sharded`, the blocks of rank 0 get whole tiles, and those of rank 1 do not.
+  for (const FusedShape shape : {FusedShape::kSharded, FusedShape::kRing}) {
+    const FusedRun run(ranks, rows, d, DType::kFloat32, Rule::parse("mda(f=0)"), {.shape = shape});
+    run.enqueue();
+    for (int rank = 0; rank < 2; ++rank) {
+      const double* const D = kernels::fused_distances(run.calls()[rank]);
+      CHECK(test::download<double>(D, 2, ranks.stream(rank))[1] == want);
     }
   }
 }

@@ -26,7 +26,7 @@ using test::Row;
 
 constexpr int kRanks = 3;
 constexpr int kStopped = 1;
-constexpr std::int64_t kColumns = 3 * 1024 + 7;  // a shard for each rank
+constexpr std::int64_t kColumns = 4 * 1024 + 7;  // a shard for each rank, and two chunks of a ring
 
 /// How far the stopped rank got.
 struct Stop {
@@ -37,10 +37,10 @@ struct Stop {
 };
 
 constexpr Stop kStops[] = {
-    {FusedShape::kSharded, WaitPoint::kReady}, {FusedShape::kSharded, WaitPoint::kSums},
-    {FusedShape::kSharded, WaitPoint::kDone},  {FusedShape::kOneShot, WaitPoint::kReady},
-    {FusedShape::kRing, WaitPoint::kPass},     {FusedShape::kRing, WaitPoint::kPass, 1, 1},
-    {FusedShape::kRing, WaitPoint::kPass, 2}};
+    {FusedShape::kSharded, WaitPoint::kReady},  {FusedShape::kSharded, WaitPoint::kSums},
+    {FusedShape::kSharded, WaitPoint::kDone},   {FusedShape::kOneShot, WaitPoint::kReady},
+    {FusedShape::kRing, WaitPoint::kPass},      {FusedShape::kRing, WaitPoint::kPass, 1, 1},
+    {FusedShape::kRing, WaitPoint::kPass, 2, 1}};
 
 /// One rule that decides inside its kernel, two that decide between kernels, and one with no
 /// decision.
@@ -173,7 +173,8 @@ TEST_CASE("in a ring, nobody is named who only waits for the rank that stopped")
 }
 
 TEST_CASE("in a ring, a rank neither overwrites chunks nor ends before they were taken") {
-  const std::int64_t d = GENERATE(std::int64_t{100}, kColumns);  // fewer chunks than slots, or more
+  constexpr std::int64_t kOverSlots = kernels::kRingSlots * kernels::kSlotBytes / sizeof(float) + 1;
+  const std::int64_t d = GENERATE_COPY(std::int64_t{100}, kOverSlots);
   CAPTURE(d);
   const FusedRanks ranks(2);
   const FusedRun run(
@@ -182,7 +183,7 @@ TEST_CASE("in a ring, a rank neither overwrites chunks nor ends before they were
   control_of(ranks, 0).channels[0].stored = 1000;  // rank 1 sends everything and receives nothing
   run.enqueue(0);
   CHECK(ranks.fault(0).rank == 1);
-  CHECK(control_of(ranks, 1).channels[0].stored == (d == kColumns ? kernels::kRingSlots : 1));
+  CHECK(control_of(ranks, 1).channels[0].stored == (d == kOverSlots ? kernels::kRingSlots : 1));
 }
 
 TEST_CASE("a peer that is a call ahead does not disturb the count of NaN columns") {
@@ -206,7 +207,8 @@ TEST_CASE(
   const auto rows = test::random_stack(kRanks, kColumns, DType::kFloat32);
   for_each_stop(1, [&](const Rule& rule, const Stop& stop) {
     const FusedRanks ranks(kRanks);
-    FusedRun run(ranks, rows, kColumns, DType::kFloat32, rule, {.shape = stop.shape});
+    FusedRun run(ranks, rows, kColumns, DType::kFloat32, rule,
+                 {.shape = stop.shape, .most_blocks = stop.blocks});
     const std::vector<Row> before = outputs(run);
     unsigned abort = 0;
     run.calls()[2].abort = &abort;

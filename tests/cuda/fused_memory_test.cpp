@@ -126,7 +126,6 @@ TEST_CASE("the parts of a call's memory do not overlap, and slots lie behind the
         const FusedMemory at = fused_memory(plan, columns, DType::kFloat32, shape, 5, 100);
         const std::size_t rows = static_cast<std::size_t>(n * at.stride) * sizeof(float);
         CHECK(at.stride >= columns.strips.columns);
-        CHECK(columns.strips.width * sizeof(double) <= kSlotBytes);
         CHECK(at.partials >= rows);
         CHECK(at.tiles >= at.partials);
         CHECK(at.blocks >= at.tiles);

@@ -88,6 +88,22 @@ TEST_CASE("every rank hears how many columns became NaN, whoever combined them")
   }
 }
 
+TEST_CASE("a long ring counts the NaN columns of more blocks than are resident") {
+  const std::int64_t d = 9 * 4096 + 7;
+  auto rows = test::random_stack(2, d, DType::kFloat32, 5);
+  for (Row& row : rows) {
+    for (std::int64_t column = 0; column < d; column += 1000) row.set(column, std::nan(""));
+  }
+  const FusedRanks ranks(2);
+  const FusedRun run(ranks, rows, d, DType::kFloat32,
+                     Rule::parse(GENERATE("median", "bucketing(s=1)+median")),
+                     {.shape = FusedShape::kRing, .most_blocks = 1});
+  for (const int calls : {1, 2}) {
+    run.enqueue();
+    for (int rank = 0; rank < 2; ++rank) CHECK(run.nan_columns(rank) == 37 * calls);
+  }
+}
+
 #endif
 
 }  // namespace

@@ -56,7 +56,19 @@ TEST_CASE("a summary on a device is the reference's for any length, first column
 
 TEST_CASE("blocks share the rows of a long vector") {
   const std::int64_t blocks = test::kInstrumented ? 2 : 10;  // more than 8 are summed in turns
-  check_summary((blocks - 1) * 16 * rules::kSketchValues + 100, DType::kFloat32, 0, 0);
+  check_summary((blocks - 1) * 4 * rules::kSketchValues + 100, DType::kFloat32, 0, 0);
+}
+
+TEST_CASE("a summary of integers, whose sums are exact in any order, has the bits of the CPU") {
+  const std::int64_t d = 5 * rules::kSketchValues + 77;
+  for (const DType dtype : test::kEveryDType) {
+    const auto x = test::make_stack(1, d, dtype, [](int, std::int64_t column) {
+      return static_cast<double>(column * column % 17 - 8);
+    });
+    Row want = test::summary_for(dtype);
+    make_cpu_device()->summarize({x[0].data(), d, dtype, 9, 0}, want.data());
+    CHECK(summary_on_device(x[0], d, dtype, 0).same_bits(want));
+  }
 }
 
 TEST_CASE("a NaN gives a summary an infinite norm on a device") {

@@ -1,6 +1,7 @@
 /* SPDX-License-Identifier: MIT
  * Models the ring of a fused all-reduce (kernels/fused/ring_pass.cuh). One block is enough, because
- * blocks share nothing before their barrier, which sharded.pml covers. Each chunk is one value. */
+ * blocks share nothing before their barrier, which sharded.pml covers. Each chunk is one value,
+ * and the setting `strips` counts the chunks of a row. */
 
 #define MOST 3
 #define SLOTS 2
@@ -127,6 +128,18 @@ inline show_counts() {
   fi
 }
 
+inline tell_left() {
+  use(me, BY_RIGHT(LEFT(me)));
+  RELEASE(me, FREED(LEFT(me)), KEPT(FREED_RELEASE));
+  channel[LEFT(me)].freed = received
+}
+
+inline tell_right() {
+  use(me, BY_LEFT(RIGHT(me)));
+  RELEASE(me, STORED(RIGHT(me)), KEPT(STORED_RELEASE));
+  channel[RIGHT(me)].stored = sent
+}
+
 /* Other processes can run where an atomic sequence blocks. Non-atomic accesses need no step of
  * their own, because a race is detected in either order of the two accesses. */
 proctype Rank(byte me) provided (IS_ALIVE) {
@@ -160,21 +173,16 @@ passes:
     copy();
     show_counts()
   }
+  /* Two lanes tell the neighbours, in either order. */
   if
-  :: d_step { RECEIVES ->
-       use(me, BY_RIGHT(LEFT(me)));
-       RELEASE(me, FREED(LEFT(me)), KEPT(FREED_RELEASE));
-       channel[LEFT(me)].freed = received }
+  :: d_step { RECEIVES -> tell_left() }
+  :: d_step { RECEIVES && SENDS -> tell_right() }
+     atomic { tell_left(); step++; goto passes }
   :: !RECEIVES
   fi;
   atomic {
     if
-    :: SENDS ->
-       use(me, BY_LEFT(RIGHT(me)));
-       RELEASE(me, STORED(RIGHT(me)), KEPT(STORED_RELEASE));
-       channel[RIGHT(me)].stored = sent;
-       step++;
-       goto passes
+    :: SENDS -> tell_right(); step++; goto passes
     :: else -> step = 0; strip++
     fi;
     if
