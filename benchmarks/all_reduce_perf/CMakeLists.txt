@@ -33,7 +33,12 @@ target_link_libraries(all_reduce_perf_on_cpu PRIVATE all_reduce_perf_options gpu
 byzccl_unity_build(16 all_reduce_perf_on_cpu)
 target_compile_options(all_reduce_perf_on_cpu PRIVATE -O0)
 set(run all_reduce_perf_on_cpu --as-threads -w 0)
-foreach(algorithm sharded ring fused)
+foreach(threat faults attackers)
+  set(recipe ${run} -g 4 -b 4 -e 16K -f 2501 -n 2 --byzantine 1 --against ${threat})
+  byzccl_benchmark_test(all_reduce_perf_on_cpu_${threat} ${recipe})
+  byzccl_benchmark_test(all_reduce_perf_on_cpu_${threat}_scatter ${recipe} --reduce-scatter -d bfloat16)
+endforeach()
+foreach(algorithm sharded ring sketched fused)
   byzccl_benchmark_test(all_reduce_perf_on_cpu_${algorithm} ${run}
     -g 4 -b 4 -e 8K -f 2000 -n 1 --byzantine 1 --algorithm ${algorithm})
   set_tests_properties(all_reduce_perf_on_cpu_${algorithm} PROPERTIES ENVIRONMENT CUDA_ON_CPU_DEVICES=4)

@@ -23,8 +23,9 @@ std::vector<std::int64_t> Options::sizes() const {
 Options parse_options(int argc, char** argv) {
   Options options;
   CLI::App app(
-      "Measures byzccl's robust all-reduce on GPUs beside NCCL's plain sum of the same run, in "
-      "place and again and again over the same buffer, as nccl-tests does.");
+      "Measures byzccl's robust all-reduce or reduce-scatter on GPUs beside NCCL's plain sum of "
+      "the "
+      "same run, again and again over the same buffer, as nccl-tests does.");
   const CLI::AsSizeValue bytes(false);
   app.add_option("-b,--minbytes", options.min_bytes, "smallest size, such as 8M")->transform(bytes);
   app.add_option("-e,--maxbytes", options.max_bytes, "largest size")->transform(bytes);
@@ -36,7 +37,7 @@ Options parse_options(int argc, char** argv) {
   app.add_option("-n,--iters", options.iterations, "timed calls")->check(CLI::PositiveNumber);
   app.add_option("-w,--warmup_iters", options.warmup, "calls before")
       ->check(CLI::NonNegativeNumber);
-  app.add_option("-c,--check", options.check, "1: compare the result with the CPU's, bit for bit");
+  app.add_option("-c,--check", options.check, "1: compare the result with the CPU's");
   app.add_flag("--planned", options.planned, "agree on each size once, and then only launch");
   app.add_option(
          "-G,--cudagraph", options.graph_launches,
@@ -54,11 +55,11 @@ Options parse_options(int argc, char** argv) {
   app.add_option("-d,--datatype", options.dtype, "float, half, bfloat16 or double")
       ->transform(CLI::CheckedTransformer(types))
       ->option_text("TYPE");
-  app.add_option("--rule", options.rule, "default: mda(f=BYZANTINE)");
+  app.add_option("--rule", options.rule, "default: that of --against, or mda(f=BYZANTINE)");
   std::string algorithm = "sharded";
   app.add_option("--algorithm", algorithm,
-                 "ring, sharded, or fused: the same as --algorithm sharded --fused require")
-      ->check(CLI::IsMember({"ring", "sharded", "fused"}))
+                 "ring, sharded, sketched, or fused, which is --algorithm sharded --fused require")
+      ->check(CLI::IsMember({"ring", "sharded", "sketched", "fused"}))
       ->option_text("NAME");
   const std::map<std::string, Fused> ways{
       {"never", Fused::kNever}, {"auto", Fused::kAuto}, {"require", Fused::kRequire}};
@@ -74,6 +75,14 @@ Options parse_options(int argc, char** argv) {
   app.add_option("--tune", options.tune,
                  "measure messages, one-shot and kernel, and write into this file from which size "
                  "each is the fastest for these ranks; BYZCCL_FUSED=FILE then uses it");
+  std::string against;
+  app.add_option("--against", against, "faults or attackers: that recipe, with one call per step")
+      ->check(CLI::IsMember({"faults", "attackers"}))
+      ->excludes("--algorithm", "--fused", "--integrity", "--tune")
+      ->option_text("NAME");
+  app.add_flag("--reduce-scatter", options.scatters,
+               "measure reduce-scatters, out of place; the sizes are those of the input")
+      ->excludes("--tune");
   app.add_option("--byzantine", options.byzantine, "how many of the last ranks attack")
       ->check(CLI::NonNegativeNumber);
   app.add_option("--attack", options.attack, "what these send; docs/reference/attacks.md");
@@ -84,7 +93,7 @@ Options parse_options(int argc, char** argv) {
   app.add_option("--commit", options.commit, "written into it");
   try {
     app.parse(argc, argv);
-    if (algorithm == "ring") options.algorithm = Algorithm::kRing;
+    if (algorithm != "fused") options.algorithm = parse_algorithm(algorithm);
     if (algorithm == "fused") options.fused = Fused::kRequire;
     if (options.graph_launches > 0) {
       options.planned = true;
@@ -103,8 +112,20 @@ Options parse_options(int argc, char** argv) {
   BYZCCL_CHECK(options.ranks() <= 256, "at most 256 ranks, got ", options.ranks());
   BYZCCL_CHECK(options.byzantine < options.ranks(), "byzantine must be below the ", options.ranks(),
                " ranks, got ", options.byzantine);
+  BYZCCL_CHECK(options.tune.empty() || options.algorithm != Algorithm::kSketched,
+               "--tune compares fused kernels, which the algorithm sketched does not have");
+  if (!against.empty()) {
+    options.against = parse_threat(against);
+    const Setting setting = options.setting();
+    options.algorithm = setting.options.algorithm;
+    options.fused = setting.options.fused;
+    options.integrity = setting.options.integrity;
+    options.planned = options.planned || setting.options.planned;
+    if (options.rule.empty()) options.rule = to_text(setting.rule);
+  }
   if (options.rule.empty()) options.rule = concat("mda(f=", options.byzantine, ")");
   plan(Rule::parse(options.rule), options.ranks());
+  check_algorithm(Rule::parse(options.rule), options.ranks(), options.algorithm);
   Attack::parse(options.attack);
   return options;
 }

@@ -5,8 +5,10 @@
 
 #include <byzccl/communicator.hpp>
 #include <byzccl/dtype.hpp>
+#include <byzccl/threat.hpp>
 #include <cstdint>
 #include <cstdlib>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -39,8 +41,20 @@ struct Options {
   int timeout_seconds = 60;
   std::string json;
   std::string commit;
+  std::optional<Threat> against;  ///< the recipe from which the options above were taken
+  bool scatters = false;          ///< a reduce-scatter instead of an all-reduce
 
   int ranks() const { return threads * gpus; }
+  const char* collective() const { return scatters ? "reduce_scatter" : "all_reduce"; }
+  /// The elements of each rank's input. A reduce-scatter needs a multiple of the ranks.
+  std::int64_t elements(std::int64_t bytes) const {
+    const std::int64_t d = bytes / static_cast<std::int64_t>(size_of(dtype));
+    return scatters ? d - d % ranks() : d;
+  }
+  /// The recipe's setting, or the default one.
+  Setting setting() const {
+    return against ? setting_against(*against, {.ranks = ranks(), .has_gpus = true}) : Setting{};
+  }
   /// The algorithm, spelled as for --algorithm.
   std::string way() const {
     const bool is_fused = fused == Fused::kRequire && algorithm == Algorithm::kSharded;

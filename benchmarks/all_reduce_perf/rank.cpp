@@ -45,7 +45,7 @@ void choose_device(const Options& options, int rank) {
   setenv("NCCL_IB_DISABLE", "1", 0);
 }
 
-/// NCCL's own all-reduce, a sum, for the same ranks.
+/// NCCL's own sums for the same ranks.
 class PlainSum {
  public:
   PlainSum(const UniqueId& id, int rank, int size) {
@@ -62,6 +62,13 @@ class PlainSum {
     check_nccl(
         ncclAllReduce(x, x, static_cast<std::size_t>(d), type_of(dtype), ncclSum, comm_, stream),
         "ncclAllReduce");
+  }
+
+  /// Sums x [ranks, part] into out [part].
+  void reduce_scatter(const void* x, void* out, std::size_t part, DType dtype,
+                      cudaStream_t stream) const {
+    check_nccl(ncclReduceScatter(x, out, part, type_of(dtype), ncclSum, comm_, stream),
+               "ncclReduceScatter");
   }
 
  private:
@@ -82,6 +89,25 @@ class PlainSum {
   ncclComm_t comm_ = nullptr;
 };
 
+CommunicatorOptions communicator_options(const Options& options) {
+  CommunicatorOptions chosen = options.setting().options;
+  chosen.algorithm = options.algorithm;
+  chosen.fused = options.fused;
+  chosen.fused_table = options.fused_table;
+  chosen.integrity = options.integrity;
+  chosen.timeout = std::chrono::seconds(options.timeout_seconds);
+  chosen.planned = options.planned;
+  return chosen;
+}
+
+/// What a new training job would pass with its gradients.
+Ballot new_ballot(const Setting& setting) {
+  return {.lowers_f = setting.lowers_f,
+          .budget = setting.widens ? std::make_shared<StepBudget>() : nullptr,
+          .widens = setting.widens,
+          .history = setting.history ? std::make_shared<HistoryFilter>() : nullptr};
+}
+
 /// One rank: its communicators, and the measurement of one size.
 class Rank {
  public:
@@ -90,12 +116,7 @@ class Rank {
         meeting_(meeting),
         rank_(rank),
         rule_(Rule::parse(options.rule)),
-        communicator_(connect(), {.algorithm = options.algorithm,
-                                  .fused = options.fused,
-                                  .fused_table = options.fused_table,
-                                  .integrity = options.integrity,
-                                  .timeout = std::chrono::seconds(options.timeout_seconds),
-                                  .planned = options.planned}),
+        communicator_(connect(), communicator_options(options)),
         sum_(id(1), rank, options.ranks()) {
     communicator_.use_stream(stream_.get());
     if (options.registered) {
@@ -105,28 +126,44 @@ class Rank {
 
   /// Measures one size and stores the result in this rank's Meeting::Note.
   void measure(std::int64_t bytes) {
-    const std::int64_t d = bytes / static_cast<std::int64_t>(size_of(options_.dtype));
+    const std::int64_t d = options_.elements(bytes);
+    const DType dtype = options_.dtype;
     const std::vector<Vector> x = make_vectors(options_, d);
     const Vector& own = x[static_cast<std::size_t>(rank_)];
     const std::shared_ptr<void> device =
         registered_ ? registered_ : cuda::allocate(own.size(), stream_.get());
     Meeting::Note& note = meeting_.note(rank_);
+    const bool scatters = options_.scatters;
+    const auto part = static_cast<std::size_t>(scatters ? d / options_.ranks() : d);
+    const std::shared_ptr<void> out =
+        scatters ? cuda::allocate(part * size_of(dtype), stream_.get()) : device;
+    const Ballot ballot = new_ballot(options_.setting());
     const auto robust = [&] {
-      communicator_.all_reduce(device.get(), d, options_.dtype, rule_).wait();
+      if (ballot.budget) ballot.budget->begin_step();
+      Pending call =
+          scatters ? communicator_.reduce_scatter(device.get(), out.get(), d, dtype, rule_, ballot)
+                   : communicator_.all_reduce(device.get(), d, dtype, rule_, nullptr, ballot);
+      call.wait();
+      return call;
     };
     note.wrong = -1;
     if (options_.check) {
       upload(own, device.get());
-      robust();
-      Vector got(own.size());
-      download(device.get(), got);
-      note.wrong = count_wrong(got, aggregate_on_host(options_, x, d), options_.dtype);
+      const Report report = robust().report();
+      Vector got(part * size_of(dtype));
+      download(out.get(), got);
+      note.wrong = count_wrong(options_, x, report, got, scatters ? rank_ * part : 0);
     }
     upload(own, device.get());
     note.seconds = time(robust);
     upload(own, device.get());
-    note.sum_seconds =
-        time([&] { sum_.all_reduce(device.get(), d, options_.dtype, stream_.get()); });
+    note.sum_seconds = time([&] {
+      if (scatters) {
+        sum_.reduce_scatter(device.get(), out.get(), part, dtype, stream_.get());
+      } else {
+        sum_.all_reduce(device.get(), d, dtype, stream_.get());
+      }
+    });
     meeting_.arrive();
   }
 
@@ -139,7 +176,7 @@ class Rank {
 
   std::shared_ptr<Transport> connect() {
     return nccl_transport(id(0), rank_, options_.ranks(), kNcclTimeout,
-                          {.algorithm = options_.algorithm, .fused = options_.fused});
+                          communicator_options(options_));
   }
 
   void upload(const Vector& from, void* to) const {

@@ -49,6 +49,7 @@ std::string time_utc() {
 /// run. With NVLS the switches reduce for NCCL's sum, which they cannot do for a robust rule.
 std::optional<double> goal_ratio(const Options& options, int gpus, bool nvls, std::int64_t bytes) {
   if (gpus == 1 || gpus != options.ranks() || bytes < std::int64_t{64} << 20) return std::nullopt;
+  if (options.scatters || options.against) return std::nullopt;
   if (options.way() == "fused") return nvls ? 1.35 : 1.1;
   if (options.way() == "sharded" && !nvls) return 1.25;
   return std::nullopt;
@@ -78,6 +79,10 @@ Table::Table(const Options& options)
   add_fact("fused", std::string(to_text(options.fused)));
   add_fact("registered", options.registered);
   add_fact("integrity", std::string(to_text(options.integrity)));
+  const std::string against(options.against ? to_text(*options.against) : "");
+  if (options.against) add_fact("against", against);
+  std::printf("# %s%s%s\n", options.collective(), options.against ? " against " : "",
+              against.c_str());
   std::printf("# %d ranks on %d x %s, %s, NCCL %s NVLS, %d of them %s\n", options.ranks(), gpus_,
               machine["device"].get<std::string>().c_str(), options.way().c_str(),
               nvls_ ? "with" : "without", options.byzantine, options.attack.c_str());
@@ -90,9 +95,9 @@ Table::Table(const Options& options)
 
 void Table::add(std::int64_t bytes, const Meeting::Note& note) {
   const std::int64_t element = static_cast<std::int64_t>(size_of(options_.dtype));
-  const std::int64_t d = bytes / element;
+  const std::int64_t d = options_.elements(bytes);
   const double n = options_.ranks();
-  const double per_bus = 2 * (n - 1) / n;  // the bus bandwidth factor of nccl-tests
+  const double per_bus = (options_.scatters ? 1 : 2) * (n - 1) / n;  // as in nccl-tests
   const auto rate = [&](double seconds) {
     return static_cast<double>(d * element) / seconds / 1e9;
   };
@@ -104,7 +109,7 @@ void Table::add(std::int64_t bytes, const Meeting::Note& note) {
       options_.check ? std::to_string(note.wrong).c_str() : "N/A", note.sum_seconds * 1e6,
       rate(note.sum_seconds), rate(note.sum_seconds) * per_bus, note.seconds / note.sum_seconds);
   std::fflush(stdout);
-  Json figure{{"step", "all_reduce"},
+  Json figure{{"step", options_.collective()},
               {"rule", options_.rule},
               {"n", options_.ranks()},
               {"d", d},

@@ -4,7 +4,10 @@
 #include <byzccl/aggregate.hpp>
 #include <byzccl/attack.hpp>
 #include <byzccl/rule.hpp>
+#include <cmath>
 #include <cstring>
+#include <limits>
+#include <type_traits>
 
 namespace byzccl::bench {
 namespace {
@@ -27,6 +30,46 @@ std::vector<const void*> pointers(const std::vector<Vector>& x) {
   std::vector<const void*> rows;
   for (const Vector& vector : x) rows.push_back(vector.data());
   return rows;
+}
+
+Vector aggregate_on_host(const Options& options, const std::vector<Vector>& x, std::int64_t step) {
+  Vector out(x.front().size());
+  const auto d = static_cast<std::int64_t>(out.size() / size_of(options.dtype));
+  const Rule rule = Rule::parse(options.rule);
+  if (options.setting().history) {
+    HistoryFilter history;
+    aggregate_with_history(pointers(x), d, options.dtype, rule, history, out.data(),
+                           {.step = step});
+  } else {
+    aggregate(pointers(x), d, options.dtype, rule, out.data(), {.step = step});
+  }
+  return out;
+}
+
+template <class T>
+long long count_beyond_rounding(const std::vector<Vector>& x, const Report& report,
+                                const Vector& got, std::size_t first) {
+  constexpr double kHalfEpsilon = std::is_same_v<T, Float16> ? 0x1p-10 : 0x1p-7;
+  constexpr double kEpsilon =
+      sizeof(T) == 2 ? kHalfEpsilon : std::numeric_limits<Compute<T>>::epsilon();
+  const auto at = [](const Vector& vector, std::size_t column) {
+    return static_cast<double>(widen(reinterpret_cast<const T*>(vector.data())[column]));
+  };
+  long long wrong = 0;
+  for (std::size_t column = 0; column < got.size() / sizeof(T); ++column) {
+    double sum = 0;
+    double magnitude = 1;  // so that terms may underflow
+    for (std::size_t rank = 0; rank < x.size(); ++rank) {
+      const double weight = report.weights.at(rank);
+      const double term = weight == 0 ? 0 : weight * at(x[rank], first + column);
+      sum += term;
+      magnitude += std::abs(term);
+    }
+    const double error = std::abs(at(got, column) - sum);
+    const double allowed = static_cast<double>(x.size() + 1) * kEpsilon * magnitude;
+    wrong += std::isnan(error) ? !report.failed : error > allowed;
+  }
+  return wrong;
 }
 
 }  // namespace
@@ -54,17 +97,18 @@ std::vector<Vector> make_vectors(const Options& options, std::int64_t d) {
   return x;
 }
 
-Vector aggregate_on_host(const Options& options, const std::vector<Vector>& x, std::int64_t d) {
-  Vector out(static_cast<std::size_t>(d) * size_of(options.dtype));
-  aggregate(pointers(x), d, options.dtype, Rule::parse(options.rule), out.data());
-  return out;
-}
-
-long long count_wrong(const Vector& got, const Vector& expected, DType dtype) {
-  const std::size_t element = size_of(dtype);
+long long count_wrong(const Options& options, const std::vector<Vector>& x, const Report& report,
+                      const Vector& got, std::size_t first) {
+  if (options.algorithm == Algorithm::kSketched) {
+    return with_dtype(options.dtype, [&]<class T>(Type<T>) {
+      return count_beyond_rounding<T>(x, report, got, first);
+    });
+  }
+  const std::size_t element = size_of(options.dtype);
+  const Vector expected = aggregate_on_host(options, x, report.step);
   long long wrong = 0;
   for (std::size_t at = 0; at < got.size(); at += element) {
-    wrong += std::memcmp(got.data() + at, expected.data() + at, element) != 0;
+    wrong += std::memcmp(got.data() + at, expected.data() + first * element + at, element) != 0;
   }
   return wrong;
 }

@@ -4,6 +4,7 @@
 #pragma once
 
 #include <byzccl/dtype.hpp>
+#include <byzccl/report.hpp>
 #include <cstddef>
 #include <cstdint>
 #include <vector>
@@ -18,10 +19,10 @@ using Vector = std::vector<std::byte>;
 /// vector. The last `byzantine` ranks hold what the attack derives from those.
 std::vector<Vector> make_vectors(const Options& options, std::int64_t d);
 
-/// Returns aggregate() of the vectors, computed on the CPU.
-Vector aggregate_on_host(const Options& options, const std::vector<Vector>& x, std::int64_t d);
-
-/// Counts the elements whose bits differ.
-long long count_wrong(const Vector& got, const Vector& expected, DType dtype);
+/// Counts the wrong elements of `got`, the columns of a result from `first` on. They must have the
+/// bits of the CPU's aggregate of x [ranks, d]. `sketched` estimates its distances and lets NCCL
+/// sum, so its result must be the sum with the report's weights, up to rounding.
+long long count_wrong(const Options& options, const std::vector<Vector>& x, const Report& report,
+                      const Vector& got, std::size_t first);
 
 }  // namespace byzccl::bench
