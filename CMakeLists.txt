@@ -59,6 +59,7 @@ if(DEFINED SKBUILD AND NOT BYZCCL_TORCH_ROOT)
     OUTPUT_VARIABLE BYZCCL_TORCH_ROOT OUTPUT_STRIP_TRAILING_WHITESPACE)
 endif()
 
+include(cmake/Highway.cmake)
 add_subdirectory(csrc)
 # pip passes an environment variable here, which users also set to 1 or 0.
 if(NOT BYZCCL_CUDA MATCHES "^(AUTO|auto)?$")

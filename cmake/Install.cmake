@@ -47,12 +47,12 @@ if(TARGET byzccl_torch)
   endif()
   install(TARGETS ${python_libraries} RUNTIME_DEPENDENCY_SET python_needs
     LIBRARY DESTINATION byzccl COMPONENT python NAMELINK_SKIP EXCLUDE_FROM_ALL)
-  if(CMAKE_CROSSCOMPILING)  # CMake would search this machine's folders
+  if(CMAKE_CROSSCOMPILING AND HWY_LIBRARY)  # CMake would search this machine's folders
     file(GLOB highway ${HWY_LIBRARY}.?)  # the file named by its soname
     cmake_path(GET highway FILENAME name)
     file(REAL_PATH ${highway} highway)
     install(FILES ${highway} DESTINATION byzccl RENAME ${name} COMPONENT python EXCLUDE_FROM_ALL)
-  else()
+  elseif(HWY_LIBRARY)
     install(RUNTIME_DEPENDENCY_SET python_needs
       PRE_INCLUDE_REGEXES "^libhwy\\." PRE_EXCLUDE_REGEXES ".*"
       LIBRARY DESTINATION byzccl COMPONENT python EXCLUDE_FROM_ALL)

@@ -1,12 +1,5 @@
 # SPDX-License-Identifier: MIT
 find_package(Threads REQUIRED)
-find_library(HWY_LIBRARY NAMES hwy)
-find_path(HWY_INCLUDE_DIR hwy/highway.h)
-if(NOT HWY_LIBRARY OR NOT HWY_INCLUDE_DIR)
-  message(FATAL_ERROR "Google's SIMD library Highway was not found. Install the package libhwy-dev "
-    "(Debian, Ubuntu) or libhwy (conda-forge), or add its folder to CMAKE_PREFIX_PATH. "
-    "It is not a Python package.")
-endif()
 # For SHA-256. The archive where there is one: then a wheel needs no libcrypto.so, of which Python
 # loads its own. Not by FindOpenSSL, which would ask for zlib and all else that other parts need.
 find_library(CRYPTO_LIBRARY NAMES libcrypto.a crypto)

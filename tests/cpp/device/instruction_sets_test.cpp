@@ -38,16 +38,20 @@ class OnTarget {
   OnTarget& operator=(const OnTarget&) = delete;
 
  private:
-  static void choose(std::int64_t target) {  // 0: all targets that the machine supports
+  static void choose([[maybe_unused]] std::int64_t target) {  // 0: all that the machine supports
+#if !defined(BYZCCL_WITHOUT_HIGHWAY)
     hwy::SetSupportedTargetsForTest(target);
     hwy::GetChosenTarget().Update(hwy::SupportedTargets());
+#endif
   }
 };
 
 /// Calls run(name) on each supported target.
 template <class Run>
 void on_every_target(const Run& run) {
-#if defined(BYZCCL_ONLY_AVX2)
+#if defined(BYZCCL_WITHOUT_HIGHWAY)
+  const std::vector<std::int64_t> targets{HWY_SCALAR};
+#elif defined(BYZCCL_ONLY_AVX2)
   const std::vector<std::int64_t> targets{HWY_AVX2};
 #else
   const std::vector<std::int64_t> targets = hwy::SupportedAndGeneratedTargets();
