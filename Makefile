@@ -21,6 +21,7 @@ export CCACHE_NOHASHDIR ?= 1
 export CCACHE_SLOPPINESS ?= pch_defines,time_macros
 endif
 CONFIGURE := $(BIN)/cmake -DCMAKE_MAKE_PROGRAM=$(BIN)/ninja -DPython_EXECUTABLE=$(BIN)/python \
+  -DBYZCCL_HIGHWAY=$(or $(BYZCCL_HIGHWAY),ON) \
   $(foreach name,CMAKE_CXX_COMPILER_LAUNCHER CMAKE_CUDA_COMPILER_LAUNCHER,-D$(name)=$($(name)))
 GPU := $(wildcard /dev/nvidia[0-9]* /dev/dxg)
 # Two presets share build/, and changing between them compiles only what differs. The one for tests
@@ -75,13 +76,13 @@ FUZZ_SECONDS := 120
 # Of `make nightly`: PARTS=soak does that one, as the workflow does on machines of their own.
 PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations test-aarch64 \
          asan-whole tsan-whole schedules simulate source-install-test ptx simulate-losses battery \
-         soak stalls fuzz tidy
+         soak stalls fuzz tidy gpu-oldest
 
 .PHONY: help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
         slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
         tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
         asan-build asan-whole tsan tsan-build tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
-        models bench wheel wheel-aarch64 gpu-build gpu-bundle gpu-suite clean
+        models bench wheel wheel-aarch64 gpu-build gpu-oldest gpu-bundle gpu-suite gpu-report clean
 
 help:
 	@echo 'make demo       train with Byzantine workers, with and without byzccl; ARGS="--help" for more'
@@ -119,7 +120,9 @@ help:
 	@echo 'make sanitize   quick C++ tests under ASan and UBSan, the parallel ones under TSan'
 	@echo 'make bench      speed against the machine and against peers; ARGS=--quick for a short run'
 	@echo 'make models     every order in which few ranks can act, in a fused all-reduce and after a loss; needs spin'
-	@echo 'make gpu-build  the kernels for all architectures (80, 90, 100, 120)'
+	@echo 'make gpu-build  the kernels for the architectures 80, 90, 100 and 120'
+	@echo 'make gpu-oldest compiles for sm_75 with CUDA 12.8 and g++ 11, and without Highway'
+	@echo 'make gpu-report builds for the GPU at hand, tests and times byzccl, and writes out/gpu/report.md'
 	@echo 'make gpu-suite  builds, tests and measures everything CUDA; without a GPU on the emulator'
 	@echo 'make gpu-bundle the same, built here to be run elsewhere: gpu-suite ARGS="--bundle FOLDER"'
 	@echo 'make clean      remove build folders, demo-out/ and lab-out/'
@@ -416,6 +419,14 @@ gpu-build: setup
 	  -DBYZCCL_CUDA=ON '-DBYZCCL_CUDA_ARCHITECTURES=80;90;100;120'
 	@$(BIN)/cmake --build build-archs --target byzccl_cuda
 
+gpu-oldest:
+	$(call stage,The oldest GPU and compilers)
+	@.ci/build-oldest $(ARGS)
+
+# On a GPU it uses the installed torch, whose CUDA is more likely to match the driver and nvcc.
+gpu-report: $(if $(GPU),,setup)
+	@benchmarks/gpu_suite --install --quick --only tests,python,all_reduce,kernels,steps --budget 3600 $(ARGS)
+
 # Without the setup: on a machine with a GPU there may be nothing to download from.
 gpu-suite:
 	@benchmarks/gpu_suite $(ARGS)
@@ -424,5 +435,5 @@ gpu-bundle: setup
 	@benchmarks/gpu_suite --make-bundle $(ARGS)
 
 clean:
-	rm -rf build build-wheel build-tidy build-asan build-tsan build-fuzz build-aarch64 build-gpu build-archs build-torch-* \
+	rm -rf build build-wheel build-tidy build-asan build-tsan build-fuzz build-aarch64 build-gpu build-archs build-oldest build-torch-* \
 	  demo-out lab-out

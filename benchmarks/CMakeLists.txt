@@ -21,9 +21,9 @@ target_link_libraries(bench_machine PUBLIC byzccl::byzccl Threads::Threads PRIVA
 
 add_subdirectory(all_reduce_perf)
 
-find_package(benchmark 1.7 QUIET)
+find_package(benchmark 1.6.1 QUIET)
 if(NOT benchmark_FOUND)
-  byzccl_leave_out("the kernel benchmarks" "Google Benchmark 1.7 or later (libbenchmark-dev)")
+  byzccl_leave_out("the kernel benchmarks" "Google Benchmark 1.6.1 or later (libbenchmark-dev)")
   return()
 endif()
 

@@ -27,7 +27,7 @@ jobs:
           .venv/bin/torchrun --standalone --nproc-per-node gpu
           -m byzccl doctor --selftest --out out/gpu/selftest.json
       - if: ${{ !cancelled() && steps.build.outcome == 'success' }}
-        run: make gpu-suite ARGS="--torch --architectures native --budget 3600"
+        run: make gpu-suite ARGS="--torch --budget 3600"
       - if: ${{ !cancelled() }}
         uses: actions/upload-artifact@v4
         with:

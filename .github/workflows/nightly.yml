@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # All of PARTS in the Makefile but test-aarch64 and ptx, which are below.
+        # All of PARTS in the Makefile but test-aarch64, ptx and gpu-oldest, which are below.
         part:
           - ctest-whole
           - nightly-pytest
@@ -57,3 +57,14 @@ jobs:
       - uses: actions/checkout@v4
       - run: apt-get update && apt-get install -y --no-install-recommends make python3-venv
       - run: .ci/run gpu-build ptx
+
+  gpu-oldest:
+    runs-on: ubuntu-24.04
+    container: nvidia/cuda:12.8.1-devel-ubuntu22.04
+    timeout-minutes: 120
+    env:
+      BYZCCL_HIGHWAY: 'OFF'
+    steps:
+      - uses: actions/checkout@v4
+      - run: apt-get update && apt-get install -y --no-install-recommends make python3-venv
+      - run: .ci/run gpu-oldest

@@ -40,7 +40,6 @@ void add_from_filter(std::vector<std::int64_t>& values, const std::string& key, 
 }  // namespace
 
 int bench_main(int argc, char** argv, int (*body)()) {
-  benchmark::SetDefaultTimeUnit(benchmark::kMicrosecond);
   benchmark::Initialize(&argc, argv);
   if (benchmark::ReportUnrecognizedArguments(argc, argv)) return 2;
   try {
@@ -80,7 +79,7 @@ void add_case(const Case& which, std::function<void(State&, const Case&)> measur
       state.SkipWithError(error.what());
     }
   };
-  benchmark::RegisterBenchmark(name.c_str(), run)->UseManualTime();
+  benchmark::RegisterBenchmark(name.c_str(), run)->UseManualTime()->Unit(benchmark::kMicrosecond);
 }
 
 int run_cases(const Facts& facts, const std::map<std::string, double>& rates) {
