@@ -180,12 +180,14 @@ class Rank {
   }
 
   void upload(const Vector& from, void* to) const {
+    if (from.empty()) return;
     check(cudaMemcpyAsync(to, from.data(), from.size(), cudaMemcpyHostToDevice, stream_.get()),
           "cudaMemcpyAsync");
     check(cudaStreamSynchronize(stream_.get()), "cudaStreamSynchronize");
   }
 
   void download(const void* from, Vector& to) const {
+    if (to.empty()) return;
     check(cudaMemcpyAsync(to.data(), from, to.size(), cudaMemcpyDeviceToHost, stream_.get()),
           "cudaMemcpyAsync");
     check(cudaStreamSynchronize(stream_.get()), "cudaStreamSynchronize");

@@ -86,10 +86,10 @@ Table::Table(const Options& options)
   std::printf("# %d ranks on %d x %s, %s, NCCL %s NVLS, %d of them %s\n", options.ranks(), gpus_,
               machine["device"].get<std::string>().c_str(), options.way().c_str(),
               nvls_ ? "with" : "without", options.byzantine, options.attack.c_str());
-  std::printf("# %10s %12s %9s %20s | %10s %8s %8s %7s | %10s %8s %8s | %6s\n", "size", "count",
+  std::printf("# %10s %12s %9s %29s | %10s %8s %8s %7s | %10s %8s %8s | %6s\n", "size", "count",
               "type", "rule", "time", "algbw", "busbw", "#wrong", "sum: time", "algbw", "busbw",
               "ratio");
-  std::printf("# %10s %12s %9s %20s | %10s %8s %8s %7s | %10s %8s %8s |\n", "(B)", "(elements)", "",
+  std::printf("# %10s %12s %9s %29s | %10s %8s %8s %7s | %10s %8s %8s |\n", "(B)", "(elements)", "",
               "", "(us)", "(GB/s)", "(GB/s)", "", "(us)", "(GB/s)", "(GB/s)");
 }
 
@@ -103,7 +103,7 @@ void Table::add(std::int64_t bytes, const Meeting::Note& note) {
   };
   const std::string type(to_text(options_.dtype));
   std::printf(
-      "  %10lld %12lld %9s %20s | %10.1f %8.2f %8.2f %7s | %10.1f %8.2f %8.2f | %6.2f\n",
+      "  %10lld %12lld %9s %29s | %10.1f %8.2f %8.2f %7s | %10.1f %8.2f %8.2f | %6.2f\n",
       static_cast<long long>(d * element), static_cast<long long>(d), type.c_str(),
       options_.rule.c_str(), note.seconds * 1e6, rate(note.seconds), rate(note.seconds) * per_bus,
       options_.check ? std::to_string(note.wrong).c_str() : "N/A", note.sum_seconds * 1e6,
