@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// ReducerHook and its helpers: the settings of a step (StepChoices) and worker momentum. The part
+// ReducerHook and its helpers: a step's settings and state, and worker momentum. The part
 // that the Reducer calls runs in the backward pass, so it must not throw, run Python other than
 // the `tamper` callback, or block unless it keeps the launch order or makes a plan. The hook's own
 // thread waits for the reductions. Planned steps on a device need no such wait: they end on the
@@ -7,7 +7,10 @@
 
 #include <ATen/OpMathType.h>
 #include <ATen/core/grad_mode.h>
+#include <ATen/ops/where.h>
+#include <c10/core/Event.h>
 #include <c10/core/StreamGuard.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
 #include <unistd.h>
 
 #include <atomic>
@@ -30,7 +33,6 @@
 #include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/ddp/momentum.hpp"
 #include "torch_ext/csrc/ddp/previous_outputs.hpp"
-#include "torch_ext/csrc/ddp/reducer_step.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
 #include "torch_ext/csrc/ddp/watched_step.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
@@ -102,6 +104,121 @@ class StepChoices {
   Rule rule_;
   Ballot ballot_;
   std::atomic<bool> is_captured_ = false;
+};
+
+/// One step of a Reducer.
+struct ReducerStep {
+  struct PendingBucket {
+    c10::intrusive_ptr<c10::ivalue::Future> done;
+    at::Tensor buffer;
+    std::optional<PreviousOutputs::Room> room;  ///< set if the rule needs its previous output
+    at::Tensor sent;   ///< the exchanged tensor: the buffer or its compressed copy
+    at::Tensor given;  ///< a copy of `sent`, kept to retry after a rank is lost
+
+    /// Sets `sent`: a copy of the buffer in `type` if that is narrower, or else the buffer itself.
+    void compress(std::optional<at::ScalarType> type) {
+      const at::NoGradGuard no_grad;
+      sent = type && buffer.itemsize() > c10::elementSize(*type) ? buffer.to(*type) : buffer;
+    }
+  };
+
+  Rule rule;
+  Ballot ballot;
+  std::vector<PendingBucket> buckets;
+  std::int64_t parameters = 0;  ///< the number passed to the hook so far
+  bool keeps_output = false;    ///< the rule needs its previous output
+  bool participates = true;     ///< the rule sees this rank's gradient
+  bool is_captured = false;     ///< a CUDA graph captures the step
+  std::optional<Exchange> exchange;
+  std::optional<Pending> pending;
+  WatchedStep watched;
+
+  std::optional<c10::Event> retained;  ///< on a device: recorded after the last retain()
+
+  std::exception_ptr failure;   ///< the reduction's error, which fails all buckets
+  std::exception_ptr tampered;  ///< the exception of `tamper`; the reduction continues
+
+  /// Runs `part` of the step. Its error becomes the failure, unless there is one already.
+  template <class Part>
+  void attempt(const Part& part) {
+    try {
+      part();
+    } catch (const std::exception&) {
+      if (!failure) failure = std::current_exception();
+    }
+  }
+  /// Copies the bucket's input for reduce_again(), on the stream of the backward pass.
+  void retain(PendingBucket& bucket) {
+    bucket.given = bucket.sent.clone();
+    const at::Device device = bucket.given.device();
+    if (device.is_cpu()) return;
+    if (!retained) retained.emplace(device.type());
+    retained->record(c10::impl::VirtualGuardImpl(device.type()).getStream(device));
+  }
+  /// The number of communicator calls in each attempt at the step.
+  int calls() const { return watched.measuring ? 2 : 1; }
+  /// Repeats the reduction among the surviving ranks, with copies of the same gradients. It also
+  /// repeats the measurement, because this is the first attempt for ranks that were a step behind.
+  void reduce_again(Communicator& communicator) {
+    watched.measured.reset();
+    if (retained) {  // this thread has a stream of its own
+      const at::Device device = communicator.device();
+      retained->block(c10::impl::VirtualGuardImpl(device.type()).getStream(device));
+    }
+    std::exception_ptr error;
+    try {
+      Exchange retry = communicator.begin(rule, ballot);
+      for (PendingBucket& bucket : buckets) {
+        bucket.sent = bucket.given.clone();  // the failed exchange may still use the old tensor
+        retry.add(bucket.sent, bucket.room ? bucket.room->previous() : std::nullopt);
+      }
+      pending = retry.finish();
+    } catch (const std::exception&) {
+      error = std::current_exception();
+    }
+    watched.finish(communicator, ballot);
+    if (error) std::rethrow_exception(error);
+  }
+  /// Waits for the reduction and for the measurement, if there is one.
+  void wait() {
+    pending->wait();
+    if (watched.measured) watched.measured->wait();
+  }
+  /// Copies the aggregates back to the buckets' buffers.
+  void decompress() const {
+    const at::NoGradGuard no_grad;
+    for (const PendingBucket& bucket : buckets) {
+      if (!bucket.sent.is_same(bucket.buffer)) bucket.buffer.copy_(bucket.sent);
+    }
+  }
+  /// Stores the outputs for the next step, if the rule needs them.
+  void keep_outputs(PreviousOutputs& outputs) const {
+    for (const PendingBucket& bucket : buckets) {
+      if (bucket.room) outputs.keep(bucket.buffer, *bucket.room);
+    }
+  }
+  /// Like keep_outputs(), without the report: the device skips a bucket that is all NaN, as the
+  /// result of a failed step is.
+  void keep_outputs_unless_nan(PreviousOutputs& outputs) const {
+    const at::NoGradGuard no_grad;
+    for (const PendingBucket& bucket : buckets) {
+      if (!bucket.room) continue;
+      at::Tensor kept = bucket.room->flat;
+      at::where_out(kept, bucket.sent.isnan().all(), kept, bucket.sent);
+      outputs.keep(kept, *bucket.room);
+    }
+  }
+  /// Completes the remaining futures with their buffers, or with the failure.
+  void end() {
+    for (PendingBucket& bucket : buckets) {
+      if (bucket.done->completed()) continue;
+      if (failure) {
+        bucket.done->setErrorIfNeeded(for_torch(failure));
+      } else {
+        bucket.done->markCompleted(bucket.buffer);
+      }
+    }
+  }
 };
 
 namespace {
