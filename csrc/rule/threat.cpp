@@ -57,6 +57,13 @@ bool keeps_history(const CommunicatorOptions& options, double momentum) {
          options.fused != Fused::kRequire;
 }
 
+Ballot Setting::make_ballot() const {
+  const bool filters = history && keeps_history(options, momentum);
+  return {.lowers_f = lowers_f,
+          .widens = widens,
+          .history = filters ? std::make_shared<HistoryFilter>() : nullptr};
+}
+
 Setting setting_against(Threat threat, const Cluster& cluster) {
   Setting setting;
   CommunicatorOptions& options = setting.options;

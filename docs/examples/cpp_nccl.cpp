@@ -32,7 +32,8 @@ float reduce(std::shared_ptr<byzccl::Transport> control, int rank, int ranks) {
         byzccl::setting_against(byzccl::Threat::kFaults, {.ranks = ranks, .has_gpus = true});
     // `control` carries a few short messages between the hosts' memories; the vectors go over NCCL.
     byzccl::Communicator communicator(byzccl::nccl_transport(std::move(control)), setting.options);
-    communicator.all_reduce(x, kCount, byzccl::DType::kFloat32, setting.rule)
+    communicator
+        .all_reduce(static_cast<float*>(x), kCount, setting.rule, nullptr, setting.make_ballot())
         .wait();  // what the default stream does from now on sees the result
     cudaMemcpyAsync(host.data(), x, kCount * sizeof(float), cudaMemcpyDeviceToHost, nullptr);
     cudaStreamSynchronize(nullptr);

@@ -5,6 +5,7 @@
 
 #include <byzccl/cpu.hpp>
 #include <byzccl/dtype.hpp>
+#include <byzccl/element.hpp>
 #include <byzccl/report.hpp>
 #include <byzccl/rule.hpp>
 #include <byzccl/vote.hpp>
@@ -67,5 +68,33 @@ Report aggregate_with_history(std::span<const void* const> x, std::int64_t d, DT
 void pre_aggregate(std::span<const void* const> x, std::int64_t d, DType dtype,
                    const PreAggregations& before, std::span<void* const> out,
                    const Caller& caller = {});
+
+// These overloads take the dtype from the pointers, so that a wrong one does not compile.
+
+template <ElementPointers X>
+void aggregate(const X& x, std::int64_t d, const Rule& rule, PointeeOf<X>* out,
+               const Caller& caller = {}) {
+  aggregate(untyped_pointers(x), d, kDTypeOf<PointeeOf<X>>, rule, out, caller);
+}
+
+template <ElementPointers X>
+Report explain(const X& x, std::int64_t d, const Rule& rule, PointeeOf<X>* out = nullptr,
+               const Caller& caller = {}) {
+  return explain(untyped_pointers(x), d, kDTypeOf<PointeeOf<X>>, rule, out, caller);
+}
+
+template <ElementPointers X>
+Report aggregate_with_history(const X& x, std::int64_t d, const Rule& rule, HistoryFilter& history,
+                              PointeeOf<X>* out, const Caller& caller = {}) {
+  return aggregate_with_history(untyped_pointers(x), d, kDTypeOf<PointeeOf<X>>, rule, history, out,
+                                caller);
+}
+
+template <ElementPointers X>
+void pre_aggregate(const X& x, std::int64_t d, const PreAggregations& before,
+                   std::span<PointeeOf<X>* const> out, const Caller& caller = {}) {
+  pre_aggregate(untyped_pointers(x), d, kDTypeOf<PointeeOf<X>>, before,
+                std::vector<void*>(out.begin(), out.end()), caller);
+}
 
 }  // namespace byzccl

@@ -11,6 +11,7 @@
 #include <byzccl/cpu.hpp>
 #include <byzccl/digest.hpp>
 #include <byzccl/dtype.hpp>
+#include <byzccl/element.hpp>
 #include <byzccl/error.hpp>
 #include <byzccl/history_filter.hpp>
 #include <byzccl/limits.hpp>

@@ -4,6 +4,7 @@
 #pragma once
 
 #include <byzccl/dtype.hpp>
+#include <byzccl/element.hpp>
 #include <byzccl/options.hpp>
 #include <byzccl/report.hpp>
 #include <byzccl/rule.hpp>
@@ -83,6 +84,11 @@ class Exchange {
   ///         may access earlier buckets until a later call on the communicator is done or the
   ///         communicator is destroyed
   void add(void* x, std::int64_t d, DType dtype, const void* previous = nullptr);
+  /// The same, with the dtype of the pointer.
+  template <Element T>
+  void add(T* x, std::int64_t d, const std::type_identity_t<T>* previous = nullptr) {
+    add(x, d, kDTypeOf<T>, previous);
+  }
   /// Like add(). If the bucket has its own decision, the communicator's thread calls `on_result`
   /// while later buckets are in flight. It does not for the last bucket, on a CUDA device, with
   /// voters, or if `integrity` has yet to verify the result. The function must not block or throw.
@@ -134,6 +140,22 @@ class Communicator {
   /// does not change.
   Pending reduce_scatter(const void* x, void* out, std::int64_t d, DType dtype, const Rule& rule,
                          const Ballot& ballot = {});
+
+  // These overloads take the dtype from the pointers, so that a wrong one does not compile.
+  template <Element T>
+  Pending all_reduce(T* x, std::int64_t d, const Rule& rule,
+                     const std::type_identity_t<T>* previous = nullptr, const Ballot& ballot = {}) {
+    return all_reduce(x, d, kDTypeOf<T>, rule, previous, ballot);
+  }
+  template <Element T>
+  Pending reduce(T* x, std::int64_t d, const Rule& rule, int root) {
+    return reduce(x, d, kDTypeOf<T>, rule, root);
+  }
+  template <Element T>
+  Pending reduce_scatter(const T* x, T* out, std::int64_t d, const Rule& rule,
+                         const Ballot& ballot = {}) {
+    return reduce_scatter(x, out, d, kDTypeOf<T>, rule, ballot);
+  }
 
   /// Opens an exchange. Finish it before you begin the next one. The ballot applies to all its
   /// buckets.

@@ -54,6 +54,20 @@ void aggregate(std::span<const void* const> x, std::int64_t d, DType dtype, cons
 Explained explain(std::span<const void* const> x, std::int64_t d, DType dtype, const Rule& rule,
                   void* out, CUstream_st* stream, const Caller& caller = {});
 
+// These overloads take the dtype from the pointers, so that a wrong one does not compile.
+
+template <ElementPointers X>
+void aggregate(const X& x, std::int64_t d, const Rule& rule, PointeeOf<X>* out, CUstream_st* stream,
+               const Caller& caller = {}) {
+  cuda::aggregate(untyped_pointers(x), d, kDTypeOf<PointeeOf<X>>, rule, out, stream, caller);
+}
+
+template <ElementPointers X>
+Explained explain(const X& x, std::int64_t d, const Rule& rule, PointeeOf<X>* out,
+                  CUstream_st* stream, const Caller& caller = {}) {
+  return cuda::explain(untyped_pointers(x), d, kDTypeOf<PointeeOf<X>>, rule, out, stream, caller);
+}
+
 /// byzccl::digests for vectors on the stream's device, which must be current. Waits for the stream
 /// once, regardless of the number of vectors. x must be aligned to the size of an element.
 /// @throws CudaError

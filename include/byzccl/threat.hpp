@@ -5,6 +5,7 @@
 
 #include <byzccl/options.hpp>
 #include <byzccl/rule.hpp>
+#include <byzccl/vote.hpp>
 #include <cstdint>
 #include <string_view>
 
@@ -36,6 +37,10 @@ struct Setting {
   bool lowers_f = false;  ///< as in Ballot
   bool widens = false;    ///< as in Ballot
   bool history = false;   ///< whether a training loop should pass a Ballot::history
+
+  /// Returns a Ballot with these three. Each has a new history filter, so a rank makes one for each
+  /// gradient that it reduces, and passes it in every step.
+  Ballot make_ballot() const;
 };
 
 /// Returns the rule against `threat` for so many voters, with f = max(1, voters / 4). One or two
