@@ -45,6 +45,7 @@ struct Tools {
   std::function<void()> drain;
   /// Sends the header of the exchange's next task, if the path allows it and the task is waiting.
   std::function<void()> send_next_header;
+  std::function<bool()> has_next_task;        ///< whether that task is waiting
   const std::int64_t* device_step = nullptr;  ///< PlannedDevice::step(), if there is one
   HistoryFilter* history = nullptr;           ///< Ballot::history
 };
@@ -67,13 +68,16 @@ class Reduction {
   Reduction(const Reduction&) = delete;
   Reduction& operator=(const Reduction&) = delete;
 
+  /// Offers, before the first add(), that so many buckets follow without a header between them.
+  /// Returns whether the reduction accepts that, which it may only if it defers its results.
+  virtual bool expect_buckets(std::size_t /*buckets*/) { return false; }
   virtual void add(const Bucket& bucket) = 0;
   /// Writes the columns of a bucket's x that rules::Grid assigns to `owner`. It may exchange
   /// messages with ranks outside Tools::vectors.
   using WriteShard = std::function<void(int owner)>;
   /// Like add(), on the host, for a vector that is not written yet. An algorithm may send one shard
   /// while it has the next one written. If it defers its results, it may leave the shards in
-  /// flight, so drain() must be the next call.
+  /// flight, so drain() must be the next call, unless it expects more buckets.
   virtual void add_by_shards(const Bucket& bucket, const WriteShard& write);
   /// Treats the whole previous output as zeros, because it is not finite in some bucket. Call it
   /// before finish().
@@ -139,6 +143,9 @@ class Reduction {
                    const rules::Decision& decision, double* sums);
   /// Gives the history filter, if there is one, the columns that this rank holds of a bucket.
   void sketch_for_history(const BucketState& state);
+  void forget_sketches() {
+    if (history_) history_->forget_sketches();
+  }
   /// Whether add() has already measured sums of this kind, and they are still valid.
   bool is_measured(Squares squares) const {
     return squares == first_squares_ && !forgets_previous_;

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/communicator/arguments.hpp"
 
+#include <algorithm>
 #include <byzccl/error.hpp>
 #include <cstddef>
 #include <cstdint>
@@ -30,6 +31,22 @@ std::string find_bucket_error(const Bucket& bucket) {
     return "the previous output overlaps x, which is written over";
   }
   return "";
+}
+
+std::string find_layout_error(std::span<const BucketShape> layout, std::size_t index,
+                              const Bucket& bucket) {
+  if (layout.empty()) return "";
+  const auto is_valid = [](const BucketShape& shape) {
+    constexpr std::int64_t kMaxColumns = std::int64_t{1} << 57;  // Its bytes cannot overflow.
+    return shape.d >= 0 && shape.d <= kMaxColumns && shape.dtype <= DType::kFloat64;
+  };
+  if (index == 0 && !std::ranges::all_of(layout, is_valid)) {
+    return "the layout has a bucket with an invalid d or dtype";
+  }
+  if (index >= layout.size()) return concat("the layout has only ", layout.size(), " buckets");
+  if (layout[index] == BucketShape{bucket.d, bucket.dtype}) return "";
+  return concat("bucket ", index, " has ", bucket.d, " elements of ", to_text(bucket.dtype),
+                ", but the layout has ", layout[index].d, " of ", to_text(layout[index].dtype));
 }
 
 std::string find_misaligned(const Bucket& bucket) {

@@ -59,13 +59,20 @@ Declaration CallAgreement::declare(const Task& task, MessageKind message,
   header.previous = previous;
   if (collective::has_nonce(header.algorithm, header.integrity)) header.nonce = nonce_;
   collective::write_text(header.kind, group_.device->kind());
-  if (message != MessageKind::kAdd) return mine;
-  if (header.algorithm == Algorithm::kSketched) header.place = node_;
-  request.is_zero = request.is_zero && request.ballot.finds_zeros && request.ballot.vote.counts() &&
-                    !mine.refusal && !group_.device->enqueues() &&
-                    is_zero(task.bucket.x, task.bucket.d, task.bucket.dtype);
-  header.zero = request.is_zero ? 1 : 0;
+  if (message == MessageKind::kAdd) {
+    if (header.algorithm == Algorithm::kSketched) header.place = node_;
+    if (mine.refusal) request.is_zero = false;
+    search_for_nonzero(task);
+  }
+  if (message == MessageKind::kAdd || request.follows_layout) header.zero = request.is_zero ? 1 : 0;
   return mine;
+}
+
+void CallAgreement::search_for_nonzero(const Task& task) const {
+  Request& request = *task.request;
+  request.is_zero = request.is_zero && request.ballot.finds_zeros && request.ballot.vote.counts() &&
+                    !group_.device->enqueues() &&
+                    is_zero(task.bucket.x, task.bucket.d, task.bucket.dtype);
 }
 
 const CallPlan* CallAgreement::find_plan(const Request& request, const Header& own) const {

@@ -29,6 +29,8 @@ class CallAgreement {
   /// @param previous  Header::previous
   Declaration declare(const Task& task, collective::MessageKind message,
                       std::uint64_t previous) const;
+  /// Updates Request::is_zero. declare() does that for a bucket that has a header.
+  void search_for_nonzero(const Task& task) const;
   /// Returns the plan of the call that this rank declares by `own`, or null.
   const CallPlan* find_plan(const Request& request, const collective::Header& own) const;
 

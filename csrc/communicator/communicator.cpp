@@ -165,6 +165,8 @@ class Exchange::State {
     check_open();
     if (!row_of(request_->call.rule.kind).needs_previous) bucket.previous = nullptr;
     if (usage_error.empty()) usage_error = find_bucket_error(bucket);
+    if (usage_error.empty() && !finishes)
+      usage_error = find_layout_error(request_->ballot.layout, adds_++, bucket);
     if (usage_error.empty() && executor_->device().enqueues())
       usage_error = find_misaligned(bucket);
     capture_ = executor_->device().capture_of(executor_->stream());
@@ -194,6 +196,11 @@ class Exchange::State {
 
   Pending finish() {
     check_open();
+    if (const std::size_t buckets = request_->ballot.layout.size(); adds_ < buckets) {
+      const std::string error = concat("the layout has ", buckets, " buckets, got ", adds_);
+      refuse(error);
+      throw InvalidArgument(error);
+    }
     open_ = false;
     Pending result = pending();
     executor_->submit({.request = request_, .bucket = {.dtype = dtype_}, .capture = capture()});
@@ -236,6 +243,7 @@ class Exchange::State {
   const std::shared_ptr<Executor> executor_;
   const std::shared_ptr<Request> request_;
   bool open_ = false;
+  std::size_t adds_ = 0;
   std::optional<std::uint64_t> capture_;  // that of the latest bucket
   DType dtype_ = DType::kFloat32;         // the dtype of the latest bucket
 };

@@ -101,6 +101,11 @@ void Executor::carry_out(const Task& task) {
     device().wait_event(*task.ready);
     request.ready = task.ready;
   }
+  if (request.owes_bucket()) {
+    waits.enter(Stage::kTogether);
+    if (task.refusal.empty()) return add_agreed_bucket(task);
+    add_zeros_for_missing_buckets(request);
+  }
   const bool has_previous = task.bucket.previous != nullptr && task.refusal.empty();
   const Digest previous = has_previous ? digest_previous(task) : Digest{};
   const bool all_finish = agree(task, task.message, previous.value);
@@ -114,11 +119,40 @@ void Executor::carry_out(const Task& task) {
     request.reduction->add(bucket);
     if (device().enqueues()) request.outputs.push_back(output_of(task));
     announce_previous_result(task);
-    if (!task.finishes) return;
+    if (!task.finishes) return expect_next_bucket(request);
     if (!all_finish) agree(task, MessageKind::kFinish, 0);
     if (request.error) return;
   }
   finish(task);
+}
+
+void Executor::add_agreed_bucket(const Task& task) {
+  Request& request = *task.request;
+  agreement_.search_for_nonzero(task);
+  ++request.adds;
+  request.reduction->add(task.bucket);
+  if (device().enqueues()) request.outputs.push_back(output_of(task));
+  expect_next_bucket(request);
+}
+
+/// The peers post the messages of all agreed buckets, and cannot cancel them. They learn of this
+/// rank's refusal from the next header, before any result is computed.
+void Executor::add_zeros_for_missing_buckets(Request& request) {
+  while (request.owes_bucket()) {
+    const auto [d, dtype] = request.ballot.layout[request.adds++];
+    void* const x =
+        request.scratch.emplace_back(allocate_zeros(device(), d * size_of(dtype))).get();
+    group_.transport->await_device();
+    request.reduction->add({x, x, d, dtype});
+  }
+}
+
+/// Without a header, a device may wait for a rank that never adds the bucket. So its work needs a
+/// timeout from now on, and a rank that stalls between two buckets must identify itself.
+void Executor::expect_next_bucket(const Request& request) {
+  if (!request.follows_layout || !device().enqueues()) return;
+  track(request);
+  if (request.owes_bucket()) group_.messenger.waits().enter(Stage::kBetweenBuckets);
 }
 
 /// A bucket's sum may stay in flight until the next bucket has been added.
@@ -150,7 +184,7 @@ bool Executor::agree(const Task& task, MessageKind message, std::uint64_t previo
     fail(request, outcome.agreement.error);
     return false;
   }
-  if (adds) request.zeros = agreement_.declared_zeros();
+  if (adds || request.follows_layout) request.zeros = agreement_.declared_zeros();
   // These collective steps of the first call must wait until the ranks have compared their options.
   if (device().enqueues()) {
     group_.parts.split();
@@ -170,7 +204,7 @@ bool Executor::agree(const Task& task, MessageKind message, std::uint64_t previo
 /// Every rank sends one more header after an agreed bucket, so it is safe to send that header
 /// early. A task with a previous output is left out, because its header needs that output's digest.
 void Executor::send_next_header(const Request& request) {
-  if (!path().sends_ahead || agreement_.sent_ahead()) return;
+  if (!path().sends_ahead || agreement_.sent_ahead() || request.owes_bucket()) return;
   const std::optional<Task> next = peek_next_task();
   if (!next || next->request.get() != &request || next->bucket.previous != nullptr) return;
   // With this header, a rank that has all its data may leave, unless it needs an echo too.
@@ -193,6 +227,8 @@ void Executor::prepare_reduction(const Task& task, bool whole) {
   try {
     if (!request.reduction) {
       request.reduction = reductions_.make(tools_for(request), task, whole);
+      request.follows_layout = collective::common_layout(agreement_.headers()) != 0 &&
+                               request.reduction->expect_buckets(request.ballot.layout.size());
     } else if (request.fused != nullptr && task.adds()) {
       fusing_.prepare_add(request, task.bucket);
     }
@@ -277,6 +313,11 @@ collective::Tools Executor::tools_for(Request& request) {
       .budget = request.budget,
       .drain = [this, &request] { drain_device(request); },
       .send_next_header = [this, &request] { send_next_header(request); },
+      .has_next_task =
+          [this, &request] {
+            const std::optional<Task> next = peek_next_task();
+            return next && next->request.get() == &request;
+          },
       .device_step = agreement_.plan_check().device_step(),
       .history = request.ballot.history.get()};
 }

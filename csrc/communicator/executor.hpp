@@ -117,6 +117,9 @@ class Executor {
 
  private:
   bool agree(const Task& task, collective::MessageKind message, std::uint64_t previous);
+  void add_agreed_bucket(const Task& task);
+  void add_zeros_for_missing_buckets(Request& request);
+  void expect_next_bucket(const Request& request);
   void send_next_header(const Request& request);
   void announce_previous_result(const Task& task);
   void drain(const Request& request);

@@ -5,7 +5,9 @@
 #include <cmath>
 
 #include "csrc/communicator/mixed_weights.hpp"
+#include "csrc/integrity/sha256.hpp"
 #include "csrc/path/combinations.hpp"
+#include "csrc/rule/table.hpp"
 
 namespace byzccl {
 
@@ -24,6 +26,20 @@ bool devices_always_vote(const Path& path, const collective::Call& call, const B
   } catch (const InvalidArgument&) {  // The header reports that to all ranks.
     return false;
   }
+}
+
+/// Returns Header::layout. A plan needs no header, and a previous output needs one for its digest.
+std::uint64_t hash_of_layout(const Request& request, const Path& path) {
+  if (request.ballot.layout.size() < 2 || request.call.algorithm != Algorithm::kSharded ||
+      path.uses_plans || row_of(request.call.rule.kind).needs_previous) {
+    return 0;
+  }
+  std::vector<std::int64_t> numbers;
+  for (const auto& [d, dtype] : request.ballot.layout) {
+    numbers.insert(numbers.end(), {d, static_cast<std::int64_t>(dtype)});
+  }
+  const integrity::Sha256 hash = integrity::sha256(std::as_bytes(std::span(numbers)));
+  return std::uint64_t{hash[0]} << 32 | hash[1] | 1;
 }
 
 }  // namespace
@@ -53,6 +69,7 @@ Declaration declare(const Task& task, MessageKind message, const Path& path) {
                    .has_history = request.ballot.history != nullptr});
       check_ballot(request.ballot, request.call.rule, path.voters);
       collective::write_ballot(request.ballot, header);
+      if (!task.last()) header.layout = hash_of_layout(request, path);
     }
   } catch (const InvalidArgument& error) {
     mine.refusal = std::current_exception();
@@ -88,6 +105,7 @@ Declaration declare_for_voter(Declaration mine, const std::vector<collective::He
   header.last = inside.last ? 1 : 0;
   try {
     if (inside.error) std::rethrow_exception(inside.error);
+    header.layout = collective::common_layout(members);
     const std::vector<Vote> votes = votes_of_members(members);
     const Votes counted = count_votes(votes, kWeightCap);  // It throws if only some have a weight.
     double weight = 0;

@@ -75,6 +75,8 @@ struct Request {
 
   /// The step and the call, for error messages.
   std::string context() const;
+  /// Whether the ranks have already agreed on the next bucket.
+  bool owes_bucket() const { return follows_layout && adds < std::ssize(ballot.layout); }
   void free_scratch() noexcept {
     reduction.reset();
     scratch.clear();
@@ -96,6 +98,7 @@ struct Request {
   std::exception_ptr error;
   std::int64_t step = -1;  ///< set when the exchange begins
   std::int64_t adds = 0;
+  bool follows_layout = false;  ///< the first header has stood for all buckets of Ballot::layout
   CallPlans::Position position = 0;
   bool planned = true;                          ///< no headers have been exchanged so far
   collective::FusedReduction* fused = nullptr;  ///< `reduction`, while it is fused

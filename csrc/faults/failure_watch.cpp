@@ -113,7 +113,8 @@ void FailureWatch::poll(Deadline now) {
   if (state.doing == Doing::kWaits && state.peer >= 0) warn(state, now);
   // A worker that hangs in a transport or a device is treated as suspended. On a device, no message
   // shows which rank is late, so only its silence can identify it.
-  const bool hangs = is_late && (state.doing == Doing::kPosts || state.stage == Stage::kLeaving);
+  const bool hangs = is_late && (state.doing == Doing::kPosts || state.stage == Stage::kLeaving ||
+                                 state.stage == Stage::kBetweenBuckets);
   if (!is_silent && !hangs) respond(state, now);
 }
 

@@ -17,9 +17,10 @@ namespace byzccl::collective {
 
 /// The progress of the ranks through an exchange, as far as one rank can know it.
 enum class Stage {
-  kRendezvous,  ///< some ranks may not have entered the exchange yet
-  kTogether,    ///< every live rank is in the exchange, and none has left it
-  kLeaving,     ///< every rank has entered it; those that have all their data may have left
+  kRendezvous,      ///< some ranks may not have entered the exchange yet
+  kTogether,        ///< every live rank is in the exchange, and none has left it
+  kLeaving,         ///< every rank has entered it; those that have all their data may have left
+  kBetweenBuckets,  ///< the other ranks' devices may be waiting for this rank's next bucket
 };
 
 /// The worker writes this state, and its FailureWatch reads it.

@@ -41,6 +41,7 @@ class HistoryStep {
 
   /// Sketches some columns of one bucket, from `first` on. @param rows  those of the voters
   void sketch(Device& device, const Rows& rows, int bucket, std::int64_t first);
+  void forget_sketches() { sketches_.clear(); }
   /// Returns this rank's record. @param shards  among how many ranks the columns are divided
   std::vector<double> record(int shards) const;
 

@@ -96,6 +96,7 @@ class Exchange {
   void add_with_callback(void* x, std::int64_t d, DType dtype, const void* previous,
                          OnResult on_result);
   /// Signals that all buckets were added. Call it once.
+  /// @throws InvalidArgument as add(), if a bucket of Ballot::layout is missing
   Pending finish();
   /// Ends the exchange because of a usage error that the caller found, and notifies the other ranks
   /// at once.

@@ -3,8 +3,10 @@
 
 #pragma once
 
+#include <byzccl/dtype.hpp>
 #include <byzccl/history_filter.hpp>
 #include <byzccl/step_budget.hpp>
+#include <cstdint>
 #include <memory>
 #include <optional>
 #include <vector>
@@ -27,6 +29,14 @@ struct Vote {
 /// The default of weight_cap: a weight counts as at most this many times the lower median of the
 /// participating weights.
 inline constexpr double kWeightCap = 2;
+
+/// The number and type of a bucket's elements.
+struct BucketShape {
+  std::int64_t d = 0;
+  DType dtype = DType::kFloat32;
+
+  bool operator==(const BucketShape&) const = default;
+};
 
 /// What a rank passes to one collective reduction in addition to its vector.
 struct Ballot {
@@ -57,6 +67,11 @@ struct Ballot {
   /// The filter in front of the rule, on all ranks or on none. It needs `Algorithm::kSharded` or
   /// `kRing` without plans, and keeps the reduction from being fused.
   std::shared_ptr<HistoryFilter> history = nullptr;
+  /// The buckets that an Exchange will get, in order, if they are known. Other buckets are then a
+  /// usage error. If all ranks announce the same, and `Algorithm::kSharded` decides over all of
+  /// them, the ranks agree on them and verify them together instead of one by one. No result
+  /// depends on it, and single calls ignore it.
+  std::vector<BucketShape> layout = {};
 };
 
 }  // namespace byzccl

@@ -120,6 +120,7 @@ const Field kFields[] = {
      Agree::kNever},
     {"summary", [](const Header& h) { return with_or_apart(h.has_summary); }, Agree::kNever},
     {"nonce", [](const Header& h) { return std::to_string(h.nonce); }, Agree::kNever},
+    {"layout", [](const Header& h) { return std::to_string(h.layout); }, Agree::kNever},
     {"finish", [](const Header& h) { return with_or_apart(h.last); }, Agree::kNever},
     {"root", [](const Header& h) { return std::to_string(h.root); }, Agree::kIdle},
     {"reason", [](const Header& h) { return std::string(h.reason); }, Agree::kIdle}};

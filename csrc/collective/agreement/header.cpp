@@ -38,6 +38,11 @@ void write_ballot(const Ballot& ballot, Header& header) {
   }
 }
 
+std::uint64_t common_layout(const std::vector<Header>& headers) {
+  const std::uint64_t layout = headers.front().layout;
+  return std::ranges::count(headers, layout, &Header::layout) == std::ssize(headers) ? layout : 0;
+}
+
 std::vector<Vote> own_votes_of(const std::vector<Header>& headers) {
   std::vector<Vote> votes;
   for (const Header& header : headers) {

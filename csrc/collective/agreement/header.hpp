@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The message that precedes every add() and finish(), and describes what a rank is about to do.
+// The message that precedes an add() or a finish(), and describes what a rank is about to do.
 
 #pragma once
 
@@ -55,7 +55,8 @@ struct Header {
   std::uint8_t ignored[32] = {};          ///< Ballot::ignored as one bit per rank, lowest first
   char kind[32] = {};                     ///< Device::kind
   char rule[192] = {};                    ///< canonical text
-  char reason[135] = {};                  ///< truncated to fit
+  std::uint64_t layout = 0;               ///< a hash of Ballot::layout; 0 if there is none
+  char reason[127] = {};                  ///< truncated to fit
   std::uint8_t widens = 0;                ///< Ballot::widens
   std::uint8_t has_history = 0;           ///< 1: Ballot::history is set
   std::uint8_t has_summary = 0;           ///< 1: the bucket's summary travels beside this header
@@ -93,6 +94,8 @@ void write_text(char (&to)[size], std::string_view text) {
 
 /// Only the first header of an exchange carries a ballot; later ones have zeros in its place.
 void write_ballot(const Ballot& ballot, Header& header);
+/// The Header::layout that all of `headers` have, or 0 if they differ.
+std::uint64_t common_layout(const std::vector<Header>& headers);
 /// The vote that each rank cast for its own vector.
 std::vector<Vote> own_votes_of(const std::vector<Header>& headers);
 /// The vote of each vector. Ignored vectors do not participate.

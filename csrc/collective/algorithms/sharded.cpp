@@ -20,10 +20,11 @@
 // A rule without norms or distances decides before the first bucket; 5 then follows 1 in each add.
 // If the rule decides per bucket, 2 to 5 do.
 // A history filter runs 2 to 4 for itself first, and may leave the rule fewer vectors.
+// If the ranks have agreed on all buckets at once, 1 runs for several of them at a time, and their
+// messages are verified after the last. A repair then repeats 2.
 
 #include <algorithm>
 #include <deque>
-#include <optional>
 #include <utility>
 #include <vector>
 
@@ -41,6 +42,9 @@ constexpr std::size_t kGatherBytes = std::size_t{64} << 20;
 constexpr std::size_t kResultGroupBytes = std::size_t{256} << 20;
 /// The transport's all-gather needs a padded copy of a result, which has at most so many chunks.
 constexpr std::size_t kGatheredChunks = 8;
+/// So many buckets may stay in flight while the next is posted. A host sends only once it knows of
+/// the receive, and that notice queues behind a bucket, so a link would idle with fewer.
+constexpr std::size_t kBucketsInFlight = 2;
 
 class Sharded final : public Reduction {
  public:
@@ -48,6 +52,11 @@ class Sharded final : public Reduction {
       : Reduction(tools, call, plan, std::move(votes)),
         audits_(*this),
         measuring_(!tools.device.enqueues()) {}
+
+  bool expect_buckets(std::size_t buckets) override {
+    if (defers_results()) expected_ = buckets;
+    return expected_ > 0;
+  }
 
   void add(const Bucket& bucket) override { add_by_shards(bucket, nullptr); }
 
@@ -57,13 +66,17 @@ class Sharded final : public Reduction {
     {
       const Timed timed(tools_.phases.exchange, add.index);
       const std::size_t end = post_shards(add, write);  // 1.
-      if (write && defers_results()) {
-        in_flight_ = {end, tools_.vectors.suspend()};
-        return;
+      if (defers_results()) {
+        in_flight_.push_back({&add, end, tools_.vectors.suspend()});
+      } else {
+        await_shards(end);
       }
-      await_shards(end);
     }
-    if (defers_results()) return start_measuring(add);  // 2.
+    if (adds_.size() == expected_) return verify_all_shards();
+    if (defers_results()) {
+      while (in_flight_.size() > most_in_flight(write != nullptr)) measure_oldest();  // 2.
+      return;
+    }
     if (decides_per_bucket()) {
       decide([&](Squares squares, const rules::Decision& decision) -> Sums {  // 4.
         measure(add, squares, decision);                                      // 2.
@@ -77,14 +90,7 @@ class Sharded final : public Reduction {
   }
 
   void drain() override {
-    if (!in_flight_) return;
-    const auto [end, messages] = *std::exchange(in_flight_, std::nullopt);
-    tools_.vectors.resume(messages);
-    {
-      const Timed timed(tools_.phases.exchange, adds_.back().index);
-      await_shards(end);
-    }
-    start_measuring(adds_.back());  // 2.
+    while (!in_flight_.empty()) measure_oldest();  // 2.
   }
 
   void finish() override { finish_by_buckets(nullptr); }
@@ -126,8 +132,9 @@ class Sharded final : public Reduction {
     std::size_t sent = 0;            ///< the argument of wait_through() that awaits the result
   };
 
-  /// The shards of the latest bucket, which add_by_shards() has not waited for.
+  /// The shards of a bucket that add_by_shards() has not waited for.
   struct InFlightShards {
+    Add* add;
     std::size_t end;  ///< the argument of wait_through()
     Messenger::Suspended messages;
   };
@@ -148,7 +155,12 @@ class Sharded final : public Reduction {
     const ContentTag tag{Content::kOwn, add.bucket.dtype};
     const std::size_t end =
         write ? post_as_written(tag, transfers, write) : group.post(tag, transfers);
-    checks_.post(tag, transfers, false);
+    if (expected_ > 0) {
+      checks_.add_to_batch(tag, transfers);
+    } else {
+      checks_.post(tag, transfers, false);
+    }
+    if (adds_.size() == expected_) checks_.close_batch();
     tools_.echoes.settle();
     audits_.record(add);
     tools_.send_next_header();
@@ -159,8 +171,40 @@ class Sharded final : public Reduction {
     Subgroup& group = tools_.vectors;
     group.wait_through(end);
     tools_.send_next_header();  // The next task may have been submitted only now.
-    checks_.verify();
+    if (expected_ > 0) {
+      checks_.hash_next_arrivals();
+    } else {
+      checks_.verify();
+    }
     group.clear();
+  }
+
+  std::size_t most_in_flight(bool is_sliced) const {
+    if (expected_ > 0 && !tools_.device.enqueues() && tools_.has_next_task())
+      return kBucketsInFlight;
+    return is_sliced ? 1 : 0;
+  }
+
+  void measure_oldest() {
+    const InFlightShards shards = std::move(in_flight_.front());
+    in_flight_.pop_front();
+    tools_.vectors.resume(shards.messages);
+    {
+      const Timed timed(tools_.phases.exchange, shards.add->index);
+      await_shards(shards.end);
+    }
+    start_measuring(*shards.add);
+  }
+
+  /// No sum has left this rank yet, so it can still discard what it has measured of corrupted data.
+  void verify_all_shards() {
+    drain();
+    {
+      const Timed timed(tools_.phases.exchange, adds_.back().index);
+      if (!checks_.verify_batch([this] { measuring_.wait(); })) return;
+    }
+    forget_sketches();
+    for (Add& add : adds_) start_measuring(add);
   }
 
   /// Sends each shard as soon as it is written. This rank's own comes last, because it stays here.
@@ -396,7 +440,8 @@ class Sharded final : public Reduction {
   }
 
   std::deque<Add> adds_;
-  std::optional<InFlightShards> in_flight_;
+  std::size_t expected_ = 0;  // the number of buckets, if the ranks have agreed on all at once
+  std::deque<InFlightShards> in_flight_;
   Audits audits_;
   // These buffers are members because messages may still arrive in them after a failure.
   std::shared_ptr<void> gathered_;  // sums [buckets of a batch, n, sums_count()] float64

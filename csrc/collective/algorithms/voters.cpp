@@ -50,6 +50,11 @@ class Voters final : public Reduction {
         members.place_of(members_.rank()));
   }
 
+  bool expect_buckets(std::size_t buckets) override {
+    expects_buckets_ = across_->expect_buckets(buckets);
+    return expects_buckets_;
+  }
+
   void add(const Bucket& bucket) override {
     count(bucket);
     const Range own = ring_shard(bucket.d, members_.size(), members_.rank());
@@ -62,7 +67,8 @@ class Voters final : public Reduction {
       const Timed timed(tools_.phases.exchange, static_cast<int>(adds_.size()));
       add_norm(bucket);  // 1.
     }
-    drain();
+    tools_.echoes.settle();
+    if (!expects_buckets_) across_->drain();
     if (!is_sliced) {
       const Timed timed(tools_.phases.exchange, static_cast<int>(adds_.size()));
       average(bucket);  // 2.
@@ -97,6 +103,8 @@ class Voters final : public Reduction {
     if (checks_.on() && spread_ > 0 && any_part_was_repaired()) spread_ = 0;
     while (spread_ < adds_.size()) spread_next();  // 5.
     const Timed timed(tools_.phases.gather);
+    checks_of_parts_.close_batch();
+    checks_of_parts_.verify_batch();
     if (checks_.on()) compare_norms();
     if (plan_.combiner == Combiner::kColumns) gather_nan_counts();  // 6.
     if (checks_.on()) barrier(tools_.vectors);  // A fault in one voter fails the call in all.
@@ -173,7 +181,13 @@ class Voters final : public Reduction {
       parts.send(to, out + own.begin * size, own.size() * size);
     }
     members_.transport().await_device();
-    exchange(members_, checks_of_parts_, {Content::kCombined, bucket.dtype}, parts, false);
+    const ContentTag tag{Content::kCombined, bucket.dtype};
+    if (!expects_buckets_) return exchange(members_, checks_of_parts_, tag, parts, false);
+    const std::size_t end = members_.post(tag, parts);
+    checks_of_parts_.add_to_batch(tag, parts);
+    members_.wait_through(end);
+    checks_of_parts_.hash_next_arrivals();
+    members_.clear();
   }
 
   /// It uses the algorithm's checks, so that the algorithm's comparison covers the norms too.
@@ -218,6 +232,7 @@ class Voters final : public Reduction {
   const std::unique_ptr<Reduction> across_;
   VoterClaims claims_;
   const bool participates_;
+  bool expects_buckets_ = false;  // If so, the spread results are verified as one batch.
   std::vector<Bucket> adds_;
   std::size_t spread_ = 0;              // the number of buckets whose results have been spread
   std::vector<std::int32_t> repaired_;  // [members] whether its part has been repaired

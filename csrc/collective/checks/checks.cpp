@@ -16,6 +16,36 @@ namespace byzccl::collective {
 
 using integrity::Digest;
 
+namespace {
+
+/// Returns the digest of each transfer. `hash` gets consecutive transfers of the same bytes once.
+template <class Transfer, class Hash>
+std::vector<Digest> digests_of(const std::vector<Transfer>& transfers,
+                               const integrity::Digester& digest, std::uint64_t number,
+                               const Hash& hash) {
+  std::vector<MessageReader::Message> messages;
+  std::vector<std::size_t> which;  // for each transfer, its index in `messages`
+  for (const Transfer& transfer : transfers) {
+    const bool again = !messages.empty() && transfer.data == messages.back().data &&
+                       transfer.bytes == messages.back().bytes;
+    if (!again) messages.push_back({digest, number, transfer.data, transfer.bytes});
+    which.push_back(messages.size() - 1);
+  }
+  const std::vector<Digest> distinct = hash(messages);
+  std::vector<Digest> digests(which.size());
+  std::ranges::transform(which, digests.begin(), [&](std::size_t i) { return distinct[i]; });
+  return digests;
+}
+
+template <class Transfer>
+void keep_peers_of(const std::vector<Transfer>& others, std::vector<Transfer>& transfers) {
+  std::erase_if(transfers, [&](const Transfer& transfer) {
+    return std::ranges::find(others, transfer.peer, &Transfer::peer) == others.end();
+  });
+}
+
+}  // namespace
+
 Checks::Checks(Subgroup& group, std::int64_t step, const std::vector<Header>& headers,
                const MessageReader& reader)
     : group_(group), headers_(headers), reader_(reader) {
@@ -59,22 +89,11 @@ void Checks::post(const ContentTag& tag, const Transfers& transfers, bool shared
 
 void Checks::take_digests(Delivery& delivery) const {
   const integrity::Digester& digest = delivery.secret ? *delivery.secret : *digest_;
-  std::vector<MessageReader::Message> messages;  // without consecutive duplicates
-  std::vector<std::size_t> which;                // for each transfer, its index in `messages`
-  for (const Outgoing& transfer : delivery.open.out) {
-    const bool again = !messages.empty() && transfer.data == messages.back().data &&
-                       transfer.bytes == messages.back().bytes;
-    if (!again) {
-      messages.push_back(
-          {digest, number_of(delivery.number, group_.rank()), transfer.data, transfer.bytes});
-    }
-    which.push_back(messages.size() - 1);
-  }
-  const std::vector<Digest> digests = this->digests(delivery, messages);
+  const std::vector<Digest> sent =
+      digests_of(delivery.open.out, digest, number_of(delivery.number, group_.rank()),
+                 [&](const auto& messages) { return digests(delivery, messages); });
   delivery.sent.clear();
-  for (const std::size_t message : which) {
-    delivery.sent.push_back({digests[message], digest.seed()});
-  }
+  for (const Digest& one : sent) delivery.sent.push_back({one, digest.seed()});
 }
 
 /// Acknowledges each incoming message, and waits until all receivers have acknowledged this rank's
@@ -152,6 +171,67 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
   std::vector<int> satisfied = std::move(delivery.satisfied);
   deliveries_.pop_front();
   return satisfied;
+}
+
+template <class Transfer>
+void Checks::extend_by_peer(std::vector<Digest>& running,
+                            const std::vector<Transfer>& transfers) const {
+  running.resize(static_cast<std::size_t>(group_.size()));
+  const std::vector<Digest> digests = digests_of(
+      transfers, *digest_, 0, [&](const auto& messages) { return reader_.digests(messages); });
+  for (std::size_t i = 0; i < transfers.size(); ++i) {
+    Digest& of_peer = running[transfers[i].peer];
+    of_peer = extend(of_peer, std::as_bytes(std::span(digests[i].lanes)));
+  }
+}
+
+void Checks::add_to_batch(const ContentTag& tag, const Transfers& transfers) {
+  if (!on()) return;
+  batch_.posts.emplace_back(tag, transfers);
+  extend_by_peer(batch_.sent, transfers.out);
+}
+
+void Checks::hash_next_arrivals() {
+  if (on()) extend_by_peer(batch_.received, batch_.posts[batch_.arrived++].second.in);
+}
+
+/// The running hashes are checked as if they had been sent, which binds them to the sender's nonce.
+void Checks::close_batch() {
+  if (batch_.posts.empty()) return;
+  batch_.received.resize(batch_.sent.size());
+  Transfers hashes;
+  for (const auto [to, from] : group_.peers()) {
+    hashes.send(to, &batch_.sent[to], sizeof(Digest));
+    hashes.receive(from, &batch_.received[from], sizeof(Digest));
+  }
+  post({Content::kHeld}, hashes, false);
+  const PostedRange posted = deliveries_.back().digests;
+  for (std::size_t i = posted.first; i < posted.end; ++i) group_.detach(i);
+}
+
+bool Checks::verify_batch(const std::function<void()>& before_overwriting) {
+  if (batch_.posts.empty()) return false;
+  group_.wait_for(deliveries_.front().digests);
+  exchange_receipts(deliveries_.front(), 1, nullptr);
+  const Transfers altered = std::move(deliveries_.front().open);
+  deliveries_.pop_front();
+  if (!altered.in.empty()) before_overwriting();
+  for (auto& [tag, transfers] : batch_.posts) {
+    keep_peers_of(altered.out, transfers.out);
+    keep_peers_of(altered.in, transfers.in);
+    if (transfers.out.empty() && transfers.in.empty()) {
+      ++deliveries_before_;  // All ranks must number their later deliveries alike.
+      continue;
+    }
+    group_.transport().await_device();
+    const std::size_t end = group_.post(tag, transfers);
+    post(tag, transfers, false);
+    group_.wait_through(end);
+    verify();
+  }
+  group_.clear();
+  batch_ = {};
+  return !altered.in.empty();
 }
 
 std::vector<Checks::Finding> Checks::gather_findings(const Finding& own,

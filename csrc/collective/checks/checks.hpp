@@ -10,6 +10,7 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "csrc/collective/agreement/header.hpp"
@@ -68,6 +69,20 @@ class Checks {
   /// @throws ContradictionError  if every attempt is corrupted; it blames both ends of the link
   /// @throws PeerError
   std::vector<int> verify(const std::function<bool()>& objects = nullptr);
+
+  // A batch verifies the direct messages of many buckets by one digest and one receipt for each
+  // peer. All ranks add to it equally often, and keep the bytes until verify_batch().
+  /// Adds messages that have just been posted.
+  void add_to_batch(const ContentTag& tag, const Transfers& transfers);
+  /// Call it for each add_to_batch() in turn, once its messages have arrived.
+  void hash_next_arrivals();
+  /// Sends the digests. No other messages may be checked from here to verify_batch().
+  void close_batch();
+  /// Like verify(). All messages of the batch are resent over a link that has corrupted any.
+  /// @param before_overwriting  is called before this rank receives them again
+  /// @return whether it has received any again
+  bool verify_batch(const std::function<void()>& before_overwriting = [] {});
+
   /// The digest of bytes in host memory under a seed that all ranks know.
   integrity::Digest digest(const void* data, std::size_t bytes) const {
     return (*digest_)(0, data, bytes);
@@ -115,6 +130,14 @@ class Checks {
     std::vector<Digest> receipts_in;
   };
 
+  struct Batch {
+    std::vector<std::pair<ContentTag, Transfers>> posts;
+    std::size_t arrived = 0;  // the number of posts whose incoming messages are hashed
+    // [ranks] running hashes of the messages' digests
+    std::vector<Digest> sent;
+    std::vector<Digest> received;
+  };
+
   struct SealedFinding {
     Finding finding;
     Digest seal;
@@ -123,6 +146,8 @@ class Checks {
   std::uint64_t number_of(std::uint64_t delivery, int sender) const;
   std::vector<Digest> digests(const Delivery& delivery,
                               std::span<const MessageReader::Message> messages) const;
+  template <class Transfer>
+  void extend_by_peer(std::vector<Digest>& running, const std::vector<Transfer>& transfers) const;
   void take_digests(Delivery& delivery) const;
   void await_arrivals(Delivery& delivery);
   void post_digests(Delivery& delivery);
@@ -143,6 +168,7 @@ class Checks {
   std::optional<integrity::Digester> digest_;  // empty with Integrity::kNone
   std::uint64_t deliveries_before_ = 0;
   std::deque<Delivery> deliveries_;  // not yet verified
+  Batch batch_;
   std::vector<SealedFinding> findings_;
   std::vector<Digest> broadcasts_;
   std::vector<Digest> hashes_;

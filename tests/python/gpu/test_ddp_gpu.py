@@ -9,7 +9,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from gpu import DDP_WARM_UP, NEEDS_NCCL, held_stream, on_gpus, sized
+from gpu import DDP_WARM_UP, NEEDS_NCCL, held_stream, on_gpus, sized, use_path
 from ranks import await_events, mark
 from replicas import SMALL_BUCKETS, Net, batch, gradients
 
@@ -112,6 +112,26 @@ def test_counts_of_many_steps_are_kept():
         assert robust.state_dict()["steps"] == steps
 
     on_gpus(4, body)
+
+
+@pytest.mark.parametrize("options", [{"against": "attackers"}, {"rule": "mda(f=1)"}], ids=str)
+def test_a_rank_that_stalls_between_buckets_without_headers_is_named(options):
+    def body(rank):
+        use_path("sharded")
+        ddp = DistributedDataParallel(net(), broadcast_buffers=False, **SMALL_BUCKETS)
+        robust = byzccl.robustify(ddp, timeout=8, **options)
+        x = batch(rank, 0).cuda()
+        for _ in range(3):
+            ddp(x).square().mean().backward()
+        assert sum(span.phase == "headers" for span in robust.report().spans) == 2
+        if rank == 1:
+            ddp.module.norm.bias.register_hook(lambda _: await_events("failed0", "failed2"))
+        with pytest.raises(RuntimeError, match="TransportError"):
+            ddp(x).square().mean().backward()
+        mark(f"failed{rank}")
+        return robust.error.suspects
+
+    assert on_gpus(3, body)[::2] == [(1,), (1,)]
 
 
 def test_an_error_comes_out_of_the_backward_pass():

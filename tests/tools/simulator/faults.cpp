@@ -231,7 +231,7 @@ void make_nan(Culprit&, Letter& letter) {
 void lie_in_header(Culprit& culprit, Letter& letter) {
   Header header;
   std::memcpy(&header, letter.bytes.data(), sizeof header);
-  switch (culprit.draw(11)) {
+  switch (culprit.draw(header.layout != 0 ? 13 : 11)) {
     case 0:
       collective::write_text(header.rule, "phocas(f=1)");
       break;
@@ -262,6 +262,12 @@ void lie_in_header(Culprit& culprit, Letter& letter) {
       break;
     case 9:
       header.size = INT32_MAX;
+      break;
+    case 11:
+      header.layout = 0;
+      break;
+    case 12:
+      header.layout += 2;
       break;
     default:
       collective::write_text(header.kind, "abacus");

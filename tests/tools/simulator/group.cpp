@@ -66,7 +66,7 @@ class Member {
  private:
   void make(const Call& call) {
     using How = Call::How;
-    pause_for(call.late);
+    if (call.odd_add == 0) pause_for(call.late);
     if (call.how == How::kNot) return;
     if (call.how == How::kNeverAgain) {
       pause_for(5 * scenario_.options.timeout);
@@ -127,9 +127,15 @@ class Member {
         break;
     }
     if (x.size() == 1) return communicator_->all_reduce(first, d, call.dtype, rule);
-    Exchange exchange = communicator_->begin(rule);
+    Ballot ballot;
+    for (const std::int64_t columns : call.adds) {
+      if (call.has_layout) ballot.layout.push_back({columns, call.dtype});
+    }
+    Exchange exchange = communicator_->begin(rule, ballot);
     for (std::size_t add = 0; add < x.size(); ++add) {
-      exchange.add(add == 0 ? first : x[add].data(), call.adds[add], call.dtype);
+      if (add == call.odd_add && add > 0) pause_for(call.late);
+      const bool is_null = add == call.odd_add && call.how == Call::How::kWithoutVector;
+      exchange.add(is_null ? nullptr : x[add].data(), call.adds[add], call.dtype);
     }
     return exchange.finish();
   }

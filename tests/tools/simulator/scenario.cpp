@@ -177,6 +177,24 @@ void repeat_with_plans(Scenario& scenario) {
   for (Villain& villain : scenario.villains) villain.whim_step += static_cast<int>(calls.size());
 }
 
+/// Lets the ranks agree on several buckets at once, and lets bad callers deviate between them.
+void announce_layouts(Scenario& scenario, Draw& draw) {
+  for (Call& call : scenario.calls) {
+    if (call.of != Call::Of::kAllReduce) continue;
+    call.has_layout = true;
+    call.adds.push_back(scenario.n * draw.of<std::int64_t>({1, 300, 1024}));
+    call.odd_add = static_cast<std::size_t>(draw.below(static_cast<int>(call.adds.size())));
+    if (!draw.one_in(4))
+      call.rule = concat("mda(f=", std::max<std::size_t>(1, scenario.villains.size()), ")");
+  }
+  const Whim* const refuses = std::ranges::find(kWhims, "calls without a vector", &Whim::name);
+  for (Villain& villain : scenario.villains) {
+    if (villain.whim != nullptr && draw.one_in(4)) villain.whim = refuses;
+    // It does not wait for the refused call, so a Culprit could not tell its calls' messages apart.
+    if (villain.whim == refuses) villain.fault = nullptr;
+  }
+}
+
 }  // namespace
 
 std::span<const Whim> all_whims() { return kWhims; }
@@ -229,6 +247,7 @@ Scenario scenario_of(std::uint64_t seed) {
   if (options.algorithm == Algorithm::kSketched && options.parts == 1 && draw.one_in(2)) {
     repeat_with_plans(scenario);
   }
+  if (options.algorithm == Algorithm::kSharded && draw.one_in(2)) announce_layouts(scenario, draw);
   return scenario;
 }
 
@@ -246,6 +265,7 @@ std::string to_text(const Scenario& scenario) {
     text += concat("call ", step, ": ", kOf[static_cast<int>(call.of)], " ", call.rule, " ",
                    to_text(call.dtype), ", d =");
     for (const std::int64_t d : call.adds) text += concat(" ", d);
+    if (call.has_layout) text += concat(", with a layout, odd bucket ", call.odd_add);
     text += call.of == Call::Of::kReduce ? concat(", root ", call.root, "\n") : "\n";
   }
   for (const Villain& villain : scenario.villains) {

@@ -40,6 +40,8 @@ struct Call {
   double scale = 1;                     ///< a factor on the vector's values
   std::chrono::milliseconds late{0};    ///< the delay before the call
   How how = How::kAsPlanned;
+  bool has_layout = false;  ///< whether the ballot announces the buckets
+  std::size_t odd_add = 0;  ///< the bucket to which `late` and kWithoutVector apply
 };
 
 /// A way in which a bad caller differs from the others.
@@ -86,7 +88,7 @@ struct Scenario {
 
 /// Draws 3 to 13 vectors with 0 to (n - 1) / 2 bad ranks. Some scenarios split the vectors into 2
 /// or 3 parts with integrity checks, some are sketched and maybe planned, and some have voters of 2
-/// or 3 ranks.
+/// or 3 ranks. Half of those under `sharded` announce their buckets.
 Scenario scenario_of(std::uint64_t seed);
 
 /// Describes the scenario, for debugging.

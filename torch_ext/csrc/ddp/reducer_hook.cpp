@@ -36,6 +36,7 @@
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
 #include "torch_ext/csrc/ddp/watched_step.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
+#include "torch_ext/csrc/tensor/rows.hpp"
 
 namespace byzccl::torch {
 
@@ -221,6 +222,29 @@ struct ReducerStep {
   }
 };
 
+/// The buckets of the last complete step. The Reducer cannot be asked for them, because it holds
+/// its mutex while it calls the hook. But it allocates new buffers whenever it rebuilds its
+/// buckets.
+class LastLayout {
+ public:
+  void record(const ReducerStep& step) {
+    first_buffer_.emplace(step.buckets.front().buffer.getIntrusivePtr());
+    shapes_.clear();
+    for (const ReducerStep::PendingBucket& bucket : step.buckets) {
+      shapes_.push_back({bucket.sent.numel(), dtype_of(bucket.sent.scalar_type())});
+    }
+  }
+  /// Returns the Ballot::layout of a step that begins with this buffer; empty if it is unknown.
+  std::vector<BucketShape> find(const at::Tensor& buffer) const {
+    const bool repeats = first_buffer_ && first_buffer_->lock() == buffer.getIntrusivePtr();
+    return repeats ? shapes_ : std::vector<BucketShape>();
+  }
+
+ private:
+  std::optional<c10::weak_intrusive_ptr<c10::TensorImpl, c10::UndefinedTensorImpl>> first_buffer_;
+  std::vector<BucketShape> shapes_;
+};
+
 namespace {
 
 /// Counts the parameters whose gradients the Reducer passes to the hook.
@@ -294,7 +318,7 @@ class ReducerHook::Impl {
           ", which was forked from it: there, make a process group and a model of its own"))));
       return done;
     }
-    if (step_.buckets.empty()) begin();
+    if (step_.buckets.empty()) begin(bucket);
     step_.buckets.push_back({done, bucket.getBuffer(), {}, {}, {}});
     add(bucket, step_.buckets.back());
     step_.parameters += static_cast<std::int64_t>(bucket.getParameters().size());
@@ -338,12 +362,13 @@ class ReducerHook::Impl {
     throw InvalidArgument(reason);
   }
 
-  void begin() {
+  void begin(const c10d::GradBucket& first) {
     {
       const std::lock_guard lock(mutex_);
       error_ = nullptr;
     }
     std::tie(step_.rule, step_.ballot) = choices_.now();
+    step_.ballot.layout = layout_.find(first.getBuffer());
     choices_.budget().begin_step();
     step_.keeps_output = row_of(step_.rule.kind).needs_previous;
     step_.watched = watching_.begin(begun_++, reads_late_);
@@ -417,6 +442,7 @@ class ReducerHook::Impl {
     const InCallOrder order(keeps_launch_order_);
     step.attempt([&] {
       if (step.exchange) step.pending = step.exchange->finish();
+      if (!step.failure && !may_skip_) layout_.record(step);
     });
     step.attempt([&] { step.watched.finish(*open(), step.ballot); });
     if (step.tampered && !throw_after_backward(step.tampered)) step.failure = step.tampered;
@@ -501,6 +527,7 @@ class ReducerHook::Impl {
   mutable std::mutex mutex_;  // guards `error_`
   std::exception_ptr error_;
   ReducerStep step_;             // used only by the backward pass
+  LastLayout layout_;            // likewise
   InOrder<ReducerStep> thread_;  // last, so that it ends before the members that it uses
 };
 

@@ -88,7 +88,10 @@ std::string LossFigures::table() const {
 }
 
 std::string play_seed(std::uint64_t seed, bool tells_all, LossFigures& figures) {
-  const LossScenario scenario = loss_scenario_of(seed);
+  LossScenario scenario = loss_scenario_of(seed);
+  for (Call& call : scenario.group.calls) {
+    call.has_layout = seed % 2 == 1 && scenario.group.options.algorithm == Algorithm::kSharded;
+  }
   if (tells_all) std::cout << to_text(scenario) << std::flush;
   const LossPlay result = play(scenario);
   if (tells_all) std::cout << to_text(result);

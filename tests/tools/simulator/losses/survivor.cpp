@@ -62,10 +62,11 @@ class Survivor::Others final : public recovery::Survivors {
     communicator_->begin(Rule::parse("mean")).refuse(reason);
   }
 
-  Report all_reduce(float* x, std::int64_t d, const Rule& rule) {
+  Report all_reduce(float* x, std::int64_t d, const Rule& rule, bool has_layout = false) {
     if (self_.culprit_) self_.culprit_->begin(exchanges_++);
     try {
-      Pending pending = communicator_->all_reduce(x, d, DType::kFloat32, rule);
+      Pending pending = has_layout ? exchange_thirds(x, d, rule)
+                                   : communicator_->all_reduce(x, d, DType::kFloat32, rule);
       return recovery::await_result(pending);
     } catch (const TransportError& error) {
       throw members_.for_callers(error);
@@ -75,6 +76,14 @@ class Survivor::Others final : public recovery::Survivors {
   const std::vector<int>& members() const { return members_.ranks; }
 
  private:
+  Pending exchange_thirds(float* x, std::int64_t d, const Rule& rule) {
+    const Ballot ballot{.layout = {{d / 3}, {d / 3}, {d - d / 3 * 2}}};
+    Exchange exchange = communicator_->begin(rule, ballot);
+    for (const BucketShape& bucket : ballot.layout)
+      exchange.add(std::exchange(x, x + bucket.d), bucket.d);
+    return exchange.finish();
+  }
+
   Survivor& self_;
   recovery::Members members_;
   std::unique_ptr<Communicator> communicator_;
@@ -195,7 +204,7 @@ void Survivor::reduce(recovery::Survival& survival, std::size_t step) {
     if (again) ending.got = ending.given;
     ending.among = others_->members();
     ending.report = others_->all_reduce(reinterpret_cast<float*>(ending.got.front().data()),
-                                        call.adds.front(), rule);
+                                        call.adds.front(), rule, call.has_layout);
   };
   note_end(ending, [&] {
     if (makes(Mistake::Kind::kRefusal)) {
