@@ -17,6 +17,14 @@ RankRange ranks_that_share_memory(const MeetingResult& met, Algorithm algorithm)
   return {met.backend->getRank() / met.ranks_per_voter * met.ranks_per_voter, met.ranks_per_voter};
 }
 
+/// A checked `sharded` call ends with up to six rounds of short payload, whose latency is worth
+/// some memory for each of a few peers.
+bool should_prepost_payload(const MeetingResult& met, const CommunicatorOptions& options) {
+  constexpr int kMostVoters = 16;
+  return options.algorithm == Algorithm::kSharded && options.integrity != Integrity::kNone &&
+         met.backend->getSize() / met.ranks_per_voter <= kMostVoters;
+}
+
 }  // namespace
 
 std::shared_ptr<Transport> transport_of(MeetingResult met,
@@ -25,8 +33,9 @@ std::shared_ptr<Transport> transport_of(MeetingResult met,
                                         const TransportWrapper& wrap) {
   const RankRange sharing =
       device.is_cpu() ? ranks_that_share_memory(met, options.algorithm) : RankRange{};
-  auto transport =
-      preposting_c10d_transport(std::move(met.backend), store, met.store_host, sharing);
+  const bool preposts_payload = should_prepost_payload(met, options);
+  auto transport = preposting_c10d_transport(std::move(met.backend), store, met.store_host, sharing,
+                                             preposts_payload);
   if (wrap) transport = wrap(std::move(transport));
   if (device.is_cpu()) return transport;
   return cuda_transport(std::move(transport), device, options.timeout, options);

@@ -311,11 +311,13 @@ class C10dTransport : public Transport {
  public:
   C10dTransport(c10::intrusive_ptr<c10d::Backend> backend,
                 const c10::intrusive_ptr<c10d::Store>& store, int store_host, bool preposts,
-                RankRange sharing)
+                RankRange sharing, bool preposts_payload = false)
       : backend_(std::move(backend)),
         store_(store),
         timed_(store, kStoreLimit, store_host),
         preposts_(preposts),
+        preposts_payload_(preposts && preposts_payload),
+        sharing_(sharing),
         shared_(std::make_shared<SharedMemory>(backend_->getRank(), sharing)),
         streams_(static_cast<std::size_t>(backend_->getSize())) {}
 
@@ -330,6 +332,9 @@ class C10dTransport : public Transport {
     const Way way{peer, channel, stream_of(peer, channel).sent, &c10d::Backend::send};
     wire::Frame frame = frame_of(rank(), peer, way, bytes);
     if (preposts_ && channel != Channel::kPayload) prepost(peer, channel);
+    if (preposts_payload_ && channel == Channel::kDigests && !sharing_.contains(peer)) {
+      prepost(peer, Channel::kPayload);
+    }
     auto work = std::make_unique<C10dMessage>();
     const std::span message(static_cast<const std::byte*>(data), bytes);
     // Other versions reject a frame that names a segment, so the ranks must have agreed first.
@@ -433,8 +438,8 @@ class C10dTransport : public Transport {
   }
 
   /// Posts the receive for the peer's next piece. Gloo sends a piece only after a notice that its
-  /// receive is posted, and this saves the wait for it. The payload channel is left out, because
-  /// its long messages would keep a megabyte resident in every slot.
+  /// receive is posted, and this saves the wait for it. The payload channel is usually left out,
+  /// because its long messages keep a megabyte resident in every slot.
   ///
   /// Only a send may call it. The peer then reads the notice before that message, whereas a notice
   /// that reaches a closed socket would reset the connection and drop the peer's last message.
@@ -535,6 +540,8 @@ class C10dTransport : public Transport {
   const std::shared_ptr<Slots> short_slots_ = std::make_shared<Slots>();
   const std::shared_ptr<Slots> long_slots_ = std::make_shared<Slots>();
   const bool preposts_;
+  const bool preposts_payload_;
+  const RankRange sharing_;
   const std::shared_ptr<SharedMemory> shared_;
   bool has_sent_payload_ = false;
   std::vector<std::array<Stream, kChannels>> streams_;  // by peer
@@ -555,10 +562,12 @@ std::shared_ptr<Transport> c10d_transport(c10::intrusive_ptr<c10d::Backend> back
 
 std::shared_ptr<Transport> preposting_c10d_transport(c10::intrusive_ptr<c10d::Backend> backend,
                                                      const c10::intrusive_ptr<c10d::Store>& store,
-                                                     int store_host, RankRange sharing) {
+                                                     int store_host, RankRange sharing,
+                                                     bool preposts_payload) {
   // Over several interfaces, a message could overtake the notice that prepost() sends before it.
   const bool preposts = connection_sets(*backend) == 1;
-  return std::make_shared<C10dTransport>(std::move(backend), store, store_host, preposts, sharing);
+  return std::make_shared<C10dTransport>(std::move(backend), store, store_host, preposts, sharing,
+                                         preposts_payload);
 }
 
 }  // namespace byzccl::torch
