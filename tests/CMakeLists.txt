@@ -153,6 +153,10 @@ if(TARGET integrity_cases)
   set_property(TEST altered_messages_on_device checked_parts_on_device APPEND PROPERTY LABELS nightly)
 endif()
 
+if(TARGET byzccl_torch)
+  add_subdirectory(${PROJECT_SOURCE_DIR}/docs/examples/cpp_loop ${PROJECT_BINARY_DIR}/cpp_loop EXCLUDE_FROM_ALL)
+  target_compile_options(cpp_loop PRIVATE -O0)  # The libraries do the work.
+endif()
 if(TARGET byzccl_torch AND TARGET wheel::c10_cuda AND NOT BYZCCL_SANITIZE)
   add_subdirectory(emulators/torch_on_cpu EXCLUDE_FROM_ALL)
 endif()

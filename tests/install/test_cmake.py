@@ -23,9 +23,9 @@ from installed import (
 STRANGER = Path(__file__).parent / "stranger"
 
 
-def configure(prefix: Path, tmp_path: Path, *settings: str) -> str:
+def configure(prefix: Path, tmp_path: Path, *settings: str, project: Path = STRANGER) -> str:
     """Configures a copy of the external project, with no relative path to our sources."""
-    shutil.copytree(STRANGER, tmp_path / "stranger", dirs_exist_ok=True)
+    shutil.copytree(project, tmp_path / "stranger", dirs_exist_ok=True)
     return run(
         "cmake",
         "-G",
@@ -63,6 +63,13 @@ def test_a_stranger_builds_and_runs(prefix: Path, tmp_path: Path) -> None:
     commands = (tmp_path / "build" / "compile_commands.json").read_text()
     assert " -W" not in commands
     assert " -f" not in commands
+
+
+def test_the_training_loop_is_a_project_of_its_own(prefix: Path, tmp_path: Path) -> None:
+    """test_cpp_loop_gpu.py runs the program, which takes long to compile."""
+    configure(prefix, tmp_path, project=ROOT / "docs/examples/cpp_loop")
+    commands = run(cached("CMAKE_MAKE_PROGRAM"), "-C", tmp_path / "build", "-t", "commands")
+    assert str(next(prefix.rglob("libbyzccl_torch.so"))) in commands
 
 
 def library_path() -> str:

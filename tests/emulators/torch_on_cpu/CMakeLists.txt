@@ -39,14 +39,19 @@ foreach(target torch_on_cpu_driver torch_on_cpu_operators)
   set_target_properties(${target} PROPERTIES POSITION_INDEPENDENT_CODE ON)
 endforeach()
 
+add_library(torch_on_cpu_without_python MODULE without_python.cpp)
+target_link_libraries(torch_on_cpu_without_python PRIVATE byzccl_flags ${CMAKE_DL_LIBS})
+
 file(GENERATE OUTPUT run CONTENT
 "#!/bin/sh
 # Runs a command in which torch has emulated GPUs.
 export LD_PRELOAD='$<TARGET_FILE:torch_on_cpu_runtime>'
 export TORCH_ON_CPU_OPERATORS='$<TARGET_FILE:torch_on_cpu_operators>'
 export TORCH_ON_CPU_CUDA_PART='$<TARGET_FILE:torch_on_cpu_cuda_part>'
+export TORCH_ON_CPU_WITHOUT_PYTHON='$<TARGET_FILE:torch_on_cpu_without_python>'
 export PYTHONPATH='${CMAKE_CURRENT_SOURCE_DIR}:${PROJECT_SOURCE_DIR}/torch_ext'\"\${PYTHONPATH:+:$PYTHONPATH}\"
 export CUDA_ON_CPU_DEVICES=\"\${CUDA_ON_CPU_DEVICES:-8}\" OMP_NUM_THREADS=1
 exec \"$@\"
 " FILE_PERMISSIONS OWNER_READ OWNER_WRITE OWNER_EXECUTE)
-add_custom_target(torch_on_cpu DEPENDS byzccl_python torch_on_cpu_operators torch_on_cpu_cuda_part)
+add_custom_target(torch_on_cpu DEPENDS byzccl_python torch_on_cpu_operators torch_on_cpu_cuda_part
+  torch_on_cpu_without_python cpp_loop)

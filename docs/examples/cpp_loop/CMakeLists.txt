@@ -1,0 +1,17 @@
+# SPDX-License-Identifier: MIT
+cmake_minimum_required(VERSION 3.25)
+project(cpp_loop LANGUAGES CXX)
+
+if(NOT TARGET byzccl::torch)  # byzccl's own tests include this project.
+  find_package(byzccl 0.4 REQUIRED COMPONENTS torch)
+endif()
+
+add_executable(cpp_loop main.cpp)
+target_link_libraries(cpp_loop PRIVATE byzccl::torch)
+
+# This library registers torch's CUDA operators. The program uses none of its symbols, so the linker
+# must be told to keep it.
+set(torch_cuda ${BYZCCL_TORCH_ROOT}/lib/libtorch_cuda.so)
+if(EXISTS ${torch_cuda})
+  target_link_libraries(cpp_loop PRIVATE -Wl,--push-state,--no-as-needed,${torch_cuda},--pop-state)
+endif()
