@@ -204,11 +204,14 @@ def test_a_mismatch_of_rules_raises_on_every_rank(rank):
 @on_ranks(3)
 def test_exchange_overlaps_with_backward(rank):
     received = []
-    shard = SMALL_BUCKETS["bucket_cap_mb"] * 2**20 / 3
-    ddp = model()
+    # Every rank owns columns of such a bucket, and a shard is larger than all headers together.
+    layers = torch.nn.Sequential(*(torch.nn.Linear(96, 96) for _ in range(4)))
+    shard, x = layers[0].weight.nbytes / 3, torch.randn(2, 96)
+    ddp = DistributedDataParallel(layers, **SMALL_BUCKETS)
     with inject(delay_ms=5):
         robust = byzccl.ddp.robustify(ddp, "krum(f=0)")
-    train(ddp, rank, 2)  # buckets are rebuilt after the first step
+    for _ in range(2):  # buckets are rebuilt after the first step
+        ddp(x).sum().backward()
     communicator = robust.communicator
     before = communicator.bytes_received
 
@@ -219,8 +222,8 @@ def test_exchange_overlaps_with_backward(rank):
         received.append(communicator.bytes_received - before)
 
     # The first layer's bias is in the bucket that is sent last.
-    ddp.module.norm.bias.register_hook(wait_for_some)
-    ddp(batch(rank, 2)).sum().backward()
+    layers[0].bias.register_hook(wait_for_some)
+    ddp(x).sum().backward()
     total = communicator.bytes_received - before
     assert len(received) == 1
     assert received[0] > shard, "nothing had arrived before the last gradient was there"
