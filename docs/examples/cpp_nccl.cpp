@@ -31,7 +31,9 @@ float reduce(std::shared_ptr<byzccl::Transport> control, int rank, int ranks) {
     const auto setting =
         byzccl::setting_against(byzccl::Threat::kFaults, {.ranks = ranks, .has_gpus = true});
     // `control` carries a few short messages between the hosts' memories; the vectors go over NCCL.
-    byzccl::Communicator communicator(byzccl::nccl_transport(std::move(control)), setting.options);
+    byzccl::Communicator communicator(
+        byzccl::nccl_transport(std::move(control), setting.options.timeout, setting.options),
+        setting.options);
     communicator
         .all_reduce(static_cast<float*>(x), kCount, setting.rule, nullptr, setting.make_ballot())
         .wait();  // what the default stream does from now on sees the result
