@@ -134,6 +134,18 @@ def test_a_rank_that_stalls_between_buckets_without_headers_is_named(options):
     assert on_gpus(3, body)[::2] == [(1,), (1,)]
 
 
+def test_a_job_that_survives_keeps_the_headers_that_show_a_death_at_once():
+    def body(rank):
+        use_path("sharded")
+        ddp = DistributedDataParallel(net(), broadcast_buffers=False, **SMALL_BUCKETS)
+        robust = byzccl.robustify(ddp, against="attackers", survive=True, timeout=SECONDS)
+        for step in range(3):
+            ddp(batch(rank, step).cuda()).square().mean().backward()
+        assert sum(span.phase == "headers" for span in robust.report().spans) > 2
+
+    on_gpus(3, body)
+
+
 def test_an_error_comes_out_of_the_backward_pass():
     def body(rank):
         ddp = DistributedDataParallel(net(), **SMALL_BUCKETS)

@@ -368,7 +368,8 @@ class ReducerHook::Impl {
       error_ = nullptr;
     }
     std::tie(step_.rule, step_.ballot) = choices_.now();
-    step_.ballot.layout = layout_.find(first.getBuffer());
+    // A header shows at once that a rank has died, whereas NCCL may wait for the whole timeout.
+    if (!survival_ || device_.is_cpu()) step_.ballot.layout = layout_.find(first.getBuffer());
     choices_.budget().begin_step();
     step_.keeps_output = row_of(step_.rule.kind).needs_previous;
     step_.watched = watching_.begin(begun_++, reads_late_);
