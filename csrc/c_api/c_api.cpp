@@ -12,10 +12,11 @@
 #include <optional>
 #include <string>
 
+#include <byzccl/rules/share.hpp>
 #include "csrc/c_api/bootstrap.hpp"
-#include "csrc/device/cuda/multiplier.hpp"
 #include "csrc/device/cuda/owners.hpp"
 #include "csrc/path/combinations.hpp"
+#include "kernels/launch.hpp"
 
 namespace byzccl::c_api {
 
@@ -62,6 +63,40 @@ std::string& last_error_of_thread() {
 }
 
 }  // namespace
+
+/// Multiplies vectors on the current device by a fixed factor, which turns an aggregate into the
+/// result of ncclSum.
+class Multiplier {
+ public:
+  explicit Multiplier(double factor) : share_(cuda::allocate(sizeof(rules::Share), stream_.get())) {
+    rules::Share on_host;
+    on_host.outcome.rows = 1;
+    on_host.weights[0] = factor;
+    cuda::check(cudaMemcpyAsync(share_.get(), &on_host, sizeof on_host, cudaMemcpyHostToDevice,
+                                stream_.get()),
+                "cudaMemcpyAsync");
+    wait();
+  }
+
+  /// Enqueues x [count] *= factor on `stream`, as one kernel that a CUDA graph can capture.
+  void multiply(void* x, std::int64_t count, DType dtype, cudaStream_t stream) {
+    const void* const row = x;
+    auto* const share = static_cast<rules::Share*>(share_.get());
+    kernels::weigh_vector({{&row, 1}, count, dtype}, {&share->outcome, share->weights}, x, stream);
+    if (cuda::capture_of(stream) != 0) return;
+    used_.record(stream);
+    used_.hold(stream_.get());
+  }
+
+  /// Waits until the device has finished all multiplications outside graphs.
+  void wait() const { cuda::synchronize(stream_.get()); }
+
+ private:
+  cuda::Stream
+      stream_;  // frees the memory after its last use, when the caller's stream may be gone
+  cuda::Event used_;
+  std::shared_ptr<void> share_;
+};
 
 /// The arguments of a reduction. `count` is that of recvbuff.
 struct Arguments {
@@ -225,7 +260,7 @@ class Rank {
 
   const Setup setup_;
   Communicator communicator_;
-  cuda::Multiplier times_ranks_;
+  Multiplier times_ranks_;
   std::optional<Pending> last_;
   bool is_captured_ = false;              // whether last_ is part of a CUDA graph
   std::optional<Pending> last_launched_;  // the last reduction outside graphs
