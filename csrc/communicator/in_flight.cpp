@@ -60,6 +60,16 @@ void InFlights::drop_finished() {
   }
 }
 
+std::vector<std::shared_ptr<InFlight>> InFlights::take_reached() {
+  std::vector<std::shared_ptr<InFlight>> reached;
+  while (!empty() && front().was_reached()) {
+    reached.push_back(std::move(in_order_.front()));
+    in_order_.pop_front();
+    waits_.note_device_keeps_up(!empty());
+  }
+  return reached;
+}
+
 std::vector<std::shared_ptr<InFlight>> InFlights::all() const {
   std::vector<std::shared_ptr<InFlight>> entries(in_order_.begin(), in_order_.end());
   for (const auto& captured : captured_) {

@@ -49,6 +49,8 @@ class InFlight {
       reached_ = true;
     return reached_;
   }
+  /// Whether reached() has returned true. It does not query the device.
+  bool was_reached() const { return reached_; }
   bool is_ready() const { return ready_ == nullptr || ready_->reached(); }
   /// For example "step 12, all_reduce krum(f=1)".
   const std::string& context() const { return context_; }
@@ -133,6 +135,9 @@ class InFlights {
   void watch(Transport& transport);
   /// Only removes the entries that have completed. @throws as InFlight::reached()
   void drop_finished();
+  /// Removes and returns the entries that are known to have completed. It makes no call of CUDA,
+  /// but the destruction of an entry does.
+  std::vector<std::shared_ptr<InFlight>> take_reached();
   /// Polls until all entries have completed. @throws as watch()
   void watch_all(Transport& transport);
   void mark_all_failing() noexcept;

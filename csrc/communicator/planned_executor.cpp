@@ -1,10 +1,15 @@
 // SPDX-License-Identifier: MIT
 // The executor of planned calls on a device: the calling thread runs each task, and the executor's
 // own thread watches the device. Whichever of them has set `busy_` owns the state.
+//
+// While the device is stalled, any call of CUDA may block until NCCL is aborted. The watching
+// thread therefore makes none before the abort, and a third thread queries the events for it.
 
+#include <deque>
 #include <optional>
 #include <string>
 #include <utility>
+#include <vector>
 
 #include "csrc/communicator/executor.hpp"
 #include "csrc/communicator/plan_watch.hpp"
@@ -16,6 +21,8 @@ namespace {
 constexpr std::chrono::microseconds kDrainInterval{50};
 /// After a failure, a calling thread that has not returned within this time is blocked in CUDA.
 constexpr std::chrono::milliseconds kMaxLaunchTime{100};
+/// After a failure, queries of events that take longer than this are blocked.
+constexpr std::chrono::seconds kMaxQueryTime{1};
 /// The Header::previous of any previous output. The devices compare the outputs themselves.
 constexpr std::uint64_t kHasPrevious = 1;
 
@@ -26,6 +33,7 @@ class PlannedExecutor final : public Executor {
         check_(agreement_.plan_check()),
         planned_(*check_.on_device()) {
     group_.transport->interrupt_by([this] { throw_if_interrupted(); });
+    querying_thread_ = Thread([this] { query_events(); });
     thread_ = Thread([this] { watch(); });
   }
   ~PlannedExecutor() override { stop(); }
@@ -122,6 +130,8 @@ class PlannedExecutor final : public Executor {
     result.in_flight = task.capture != 0
                            ? in_flights_.add_captured(std::move(end))
                            : in_flights_.add(std::move(end), nullptr, request.context());
+    const std::lock_guard lock(mutex_);
+    if (task.capture == 0) to_query_.push_back(result.in_flight);
   }
 
   void throw_if_interrupted() {
@@ -143,14 +153,15 @@ class PlannedExecutor final : public Executor {
         watch.poll();
         if (end && Clock::now() >= *end) throw TransportError("the communicator was destroyed");
         lock.lock();
-        if (busy_) continue;
-        in_flights_.drop_finished();
-        if (end && in_flights_.empty() && watch.is_idle()) break;
+        if (query_error_) std::rethrow_exception(query_error_);
+        if (!busy_ && end && in_flights_.empty() && watch.is_idle()) break;
       } catch (const std::exception&) {
         if (!lock) lock.lock();
         interrupt(lock, std::current_exception());
       }
     }
+    is_watching_ = false;
+    changed_.notify_all();
     if (!stopping_) {
       lock.unlock();
       warn_of_failure();
@@ -159,6 +170,38 @@ class PlannedExecutor final : public Executor {
     changed_.wait(lock, [&] { return stopping_; });
     idle_.wait(lock, [&] { return !busy_; });
     finished_ = true;
+    lock.unlock();
+    querying_thread_.join();
+  }
+
+  /// Events are queried and destroyed outside the mutex.
+  void query_events() {
+    std::deque<std::shared_ptr<const InFlight>> calls;
+    try {
+      device().use_device();
+      while (await_next_query(calls)) {
+        planned_.query_bucket_ends();
+        while (!calls.empty() && calls.front()->reached()) calls.pop_front();
+        std::vector<std::shared_ptr<InFlight>> reached;
+        const std::lock_guard lock(mutex_);
+        if (!busy_) reached = in_flights_.take_reached();
+        ++queries_;
+        queried_.notify_all();
+      }
+    } catch (const std::exception&) {
+      const std::lock_guard lock(mutex_);
+      query_error_ = std::current_exception();
+      queried_.notify_all();
+    }
+  }
+
+  /// Adds the new calls to `calls`. Returns false once the device is no longer watched.
+  bool await_next_query(std::deque<std::shared_ptr<const InFlight>>& calls) {
+    std::unique_lock lock(mutex_);
+    changed_.wait_for(lock, kPollInterval, [&] { return !is_watching_; });
+    calls.insert(calls.end(), to_query_.begin(), to_query_.end());
+    to_query_.clear();
+    return is_watching_;
   }
 
   /// Fails the communicator while the calling thread may be running a call. A launch blocks once
@@ -195,14 +238,15 @@ class PlannedExecutor final : public Executor {
   /// call than `context`. The thread that owns the state calls it.
   void fail_communicator(std::exception_ptr error, const std::string& context) noexcept {
     {
-      const std::lock_guard lock(mutex_);
+      std::unique_lock lock(mutex_);
       is_failing_ = true;
       if (interruption_) error = interruption_;
+      // Calls that have ended by now do not fail. The current query may have begun too early.
+      const std::int64_t enough = queries_ + 2;
+      queried_.wait_for(lock, kMaxQueryTime,
+                        [&] { return queries_ >= enough || query_error_ || !is_watching_; });
     }
-    try {
-      in_flights_.drop_finished();
-    } catch (const CudaError&) {  // The calls in flight then fail too.
-    }
+    const auto kept_until_aborted = in_flights_.take_reached();
     if (planned_.progress().stage == PlanProgress::Stage::kMismatch) {
       error = std::make_exception_ptr(
           MismatchError(agreement_.plans().describe_mismatch(planned_.numbers())));
@@ -213,9 +257,15 @@ class PlannedExecutor final : public Executor {
 
   collective::PlanCheck& check_;
   PlannedDevice& planned_;
+  Thread querying_thread_;
+  Condition queried_;
   // The mutex guards these.
   std::exception_ptr interruption_;  // the failure that watch() has found
   bool is_failing_ = false;          // fail_communicator() has begun.
+  bool is_watching_ = true;
+  std::vector<std::shared_ptr<const InFlight>> to_query_;
+  std::int64_t queries_ = 0;  // the finished rounds of query_events()
+  std::exception_ptr query_error_;
 };
 
 }  // namespace

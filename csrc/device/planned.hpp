@@ -150,7 +150,11 @@ class PlannedDevice {
   /// The step of the current exchange in device memory. It counts the replays of graphs too.
   virtual const std::int64_t* step() const = 0;
 
-  /// It also passes a fault of the fused kernels on to Transport::poll(). Thread-safe.
+  /// Lets progress() see the end_bucket() that the device has reached. One thread calls it
+  /// regularly. It may block for as long as the device is stalled.
+  virtual void query_bucket_ends() = 0;
+  /// It reads only host memory, and also passes a fault of the fused kernels on to
+  /// Transport::poll(). Thread-safe.
   virtual PlanProgress progress() const = 0;
   /// [ranks] The plan of each rank, once progress() has returned Stage::kMismatch.
   virtual std::vector<unsigned> numbers() const = 0;

@@ -3,7 +3,7 @@
 
 #include <algorithm>
 #include <atomic>
-#include <deque>
+#include <list>
 #include <memory>
 #include <mutex>
 #include <span>
@@ -36,19 +36,25 @@ kernels::CountedVotes votes_of(const VotesOnDevice& votes) {
 }
 
 /// The ends of buckets that no kernel reports. The host may be many buckets ahead of the device, so
-/// each has its own event. Thread-safe.
+/// each has its own event. Any call of CUDA may block, so none is made under the mutex.
 class BucketEnds {
  public:
-  /// Records the end of the work that follows so many checks.
+  /// Records the end of the work that follows so many checks. Thread-safe.
   void record(unsigned checks, cudaStream_t stream) {
+    std::list<End> end;
+    end.emplace_back(checks * kernels::kPlanStages).event.record(stream);
     const std::lock_guard lock(mutex_);
-    ends_.emplace_back(checks * kernels::kPlanStages).event.record(stream);
+    recorded_.splice(recorded_.end(), end);
   }
 
   /// Whether the device has finished the work of its progress word. It forgets all earlier work.
+  /// Only one thread may call it.
   bool has_ended(unsigned progress) noexcept {
+    {
+      const std::lock_guard lock(mutex_);
+      ends_.splice(ends_.end(), recorded_);
+    }
     const BesideCaptures beside;
-    const std::lock_guard lock(mutex_);
     const unsigned now = progress - progress % kernels::kPlanStages;
     while (!ends_.empty() && static_cast<int>(now - ends_.front().progress) > 0) ends_.pop_front();
     return !ends_.empty() && ends_.front().progress == now &&
@@ -62,8 +68,9 @@ class BucketEnds {
     Event event;
   };
 
-  std::mutex mutex_;
-  std::deque<End> ends_;
+  std::mutex mutex_;  // guards `recorded_`
+  std::list<End> recorded_;
+  std::list<End> ends_;
 };
 
 /// The ReplayLog of these streams. The object must outlive the replays.
@@ -261,6 +268,10 @@ class CudaPlannedDevice final : public PlannedDevice {
 
   const std::int64_t* step() const override { return &memory_.counters->step; }
 
+  void query_bucket_ends() override {
+    const unsigned word = std::atomic_ref(*memory_.progress).load();
+    if (ends_.has_ended(word)) ended_ = word;
+  }
   PlanProgress progress() const override {
     static_assert(static_cast<unsigned>(PlanProgress::Stage::kMismatch) ==
                   static_cast<unsigned>(kernels::PlanStage::kMismatch));
@@ -268,7 +279,7 @@ class CudaPlannedDevice final : public PlannedDevice {
     if (fault != 0) streams_->peer_kernels()->note_fault(fault);
     const unsigned word = std::atomic_ref(*memory_.progress).load();
     auto stage = static_cast<PlanProgress::Stage>(word % kernels::kPlanStages);
-    if (ends_.has_ended(word) && stage == PlanProgress::Stage::kRunning)
+    if (word == ended_ && stage == PlanProgress::Stage::kRunning)
       stage = PlanProgress::Stage::kIdle;
     return {stage, word / kernels::kPlanStages};
   }
@@ -330,7 +341,8 @@ class CudaPlannedDevice final : public PlannedDevice {
   std::uint64_t last_capture_ = 0;
   bool is_fused_ = false;
   unsigned checks_ = 0;  // It equals PlanCounters::checks until a graph is captured.
-  mutable BucketEnds ends_;
+  BucketEnds ends_;
+  std::atomic<unsigned> ended_{0};  // the latest progress word whose work is known to have ended
 };
 
 }  // namespace

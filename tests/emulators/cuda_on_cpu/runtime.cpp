@@ -330,6 +330,7 @@ cudaError_t cudaEventSynchronize(cudaEvent_t event) {
 }
 
 cudaError_t cudaEventQuery(cudaEvent_t event) {
+  note("cudaEventQuery");
   if (const cudaError_t error = check_unsafe(); error != cudaSuccess) return answer(error);
   if (failing_queries > 0) {
     --failing_queries;
