@@ -122,6 +122,9 @@ struct CommunicatorOptions {
   /// guarded_mean and clipped_mean decide for each bucket. It must be the same on all ranks, and
   /// cannot be combined with `integrity`.
   bool planned = false;
+  /// A hint that the large calls will be reduce_scatter(), as under FSDP. nccl_transport() then
+  /// saves the device memory that only all-reduces need. All calls work either way.
+  bool expects_reduce_scatter = false;
 };
 
 }  // namespace byzccl

@@ -266,6 +266,7 @@ class CommunicatorOptions:
         planned: bool,
     ) -> None: ...
     planned: Final[bool]
+    expects_reduce_scatter: bool
 
 class Communicator:
     def __init__(

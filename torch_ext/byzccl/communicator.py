@@ -62,6 +62,8 @@ class Communicator:
     Threads may share a communicator, but must keep the calls in the same order on all ranks.
     """
 
+    _expects_reduce_scatter = False
+
     @shows(CommunicatorKeywords)
     def __init__(
         self,
@@ -125,10 +127,12 @@ class Communicator:
         """The machine on which each rank runs."""
         self.store = store
         """A store whose keys only the ranks of this communicator share."""
+        core_options = self._options._core()
+        core_options.expects_reduce_scatter = self._expects_reduce_scatter
         self._core: _C.Communicator | None = _C.Communicator(
             met,
             store,
-            self._options._core(),
+            core_options,
             _C.Wire(faults.delay_ms, faults.deceit, faults.before_message, faults.deceit_if),
             self.device,
         )

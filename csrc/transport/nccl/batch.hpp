@@ -21,6 +21,8 @@ struct Link {
   std::chrono::milliseconds timeout;            ///< for connecting to a peer
   std::unique_ptr<GraphStaging> graph_staging;  ///< outlives the communicator
   std::unique_ptr<Comm> comm;
+  /// The number in `comm` of the communicator for sums that overtake others; 0 if there is none.
+  int for_small_sums = 0;
   /// Successive communicators share it, so that one rank can replace its communicator alone.
   std::shared_ptr<FusedReducer> fused;
 

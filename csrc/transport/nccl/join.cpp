@@ -4,8 +4,10 @@
 // scarcest and other NCCL communicators are busy.
 
 #include <algorithm>
+#include <array>
 #include <byzccl/meeting_failure.hpp>
 #include <byzccl/nccl.hpp>
+#include <byzccl/rules/sketch.hpp>
 #include <cstring>
 #include <functional>
 #include <vector>
@@ -110,34 +112,111 @@ void run_self_test(Transport& control, Link& link, const Path& path) {
   });
 }
 
-/// Exchanges one byte with each peer, for which NCCL allocates all buffers of the connection, and
-/// runs a sum like the one that ends each exchange.
-void connect(Link& link, const std::vector<int>& peers) {
-  const cudaStream_t stream = link.streams->comm();
-  const std::shared_ptr<void> memory = cuda::allocate(sizeof(double) + peers.size(), stream);
-  auto* const bytes = static_cast<std::byte*>(memory.get());
-  std::vector<nccl::Transfer> messages;
-  for (std::size_t i = 0; i < peers.size(); ++i) {
-    messages.push_back({false, peers[i], bytes + sizeof(double) + i, 1});
-    messages.push_back({true, peers[i], bytes, 1});
-  }
-  try {
-    cuda::check(cudaMemsetAsync(bytes, 0, sizeof(double), stream), "cudaMemsetAsync");
-    if (!peers.empty()) link.comm->launch(messages, stream, Clock::now() + link.timeout);
-    link.comm->sum(0, {bytes, bytes, 1, DType::kFloat64}, stream, Clock::now() + link.timeout);
-    cuda::Event done;
-    done.record(stream);
-    for (const Deadline deadline = Clock::now() + link.timeout; !done.reached();) {
-      link.comm->poll();
-      if (Clock::now() > deadline) {
-        throw PeerError(PeerError::kAny, true, "some rank did not connect in time");
-      }
-      pause_for(std::chrono::microseconds(100));
+void await_streams(Link& link) {
+  link.streams->comm_after_compute();
+  cuda::Event done;
+  done.record(link.streams->comm());
+  for (const Deadline deadline = Clock::now() + link.timeout; !done.reached();) {
+    link.comm->poll();
+    if (Clock::now() > deadline) {
+      throw PeerError(PeerError::kAny, true, "some rank did not connect in time");
     }
+    pause_for(std::chrono::microseconds(100));
+  }
+}
+
+/// Calls `enqueue` with zeroed device memory, and waits for both streams.
+void run_with_memory(Link& link, std::size_t bytes,
+                     const std::function<void(std::byte*)>& enqueue) {
+  const cudaStream_t stream = link.streams->comm();
+  const std::shared_ptr<void> memory = cuda::allocate(bytes, stream);
+  try {
+    cuda::check(cudaMemsetAsync(memory.get(), 0, bytes, stream), "cudaMemsetAsync");
+    await_streams(link);
+    enqueue(static_cast<std::byte*>(memory.get()));
+    await_streams(link);
   } catch (...) {
     link.ending->keep(memory);
     throw;
   }
+}
+
+/// Exchanges one byte with each peer, for which NCCL allocates all buffers of the connection.
+void connect(Link& link, const std::vector<int>& peers) {
+  run_with_memory(link, 1 + peers.size(), [&](std::byte* bytes) {
+    std::vector<nccl::Transfer> messages;
+    for (std::size_t i = 0; i < peers.size(); ++i) {
+      messages.push_back({false, peers[i], bytes + 1 + i, 1});
+      messages.push_back({true, peers[i], bytes, 1});
+    }
+    link.comm->launch(messages, link.streams->comm(), Clock::now() + link.timeout);
+  });
+}
+
+/// The collectives of NCCL that a communicator will use.
+struct CollectiveUse {
+  int ranks_per_vector = 1;
+  bool across_vectors = false;  ///< Path::splits_transport
+  bool large_sums = false;
+  bool overtaking_sums = false;
+
+  int key() const {
+    return 8 * ranks_per_vector + (across_vectors ? 4 : 0) + (large_sums ? 2 : 0) +
+           (overtaking_sums ? 1 : 0);
+  }
+};
+
+/// All ranks get the same answer, also if their hosts are not all connected: the keys are equal
+/// exactly if their variance is 0. The sum also connects NCCL for the one that ends each exchange.
+bool is_same_on_all_ranks(Link& link, int ranks, double key) {
+  std::array<double, 2> moments{key, key * key};
+  run_with_memory(link, sizeof moments, [&](std::byte* sums) {
+    const cudaStream_t stream = link.streams->comm();
+    const auto copy = [&](void* to, const void* from, cudaMemcpyKind kind) {
+      cuda::check(cudaMemcpyAsync(to, from, sizeof moments, kind, stream), "cudaMemcpyAsync");
+      cuda::synchronize(stream);
+    };
+    copy(sums, moments.data(), cudaMemcpyHostToDevice);
+    link.comm->sum(0, {sums, sums, 2, DType::kFloat64}, stream, Clock::now() + link.timeout);
+    await_streams(link);  // The copy would wait without a timeout.
+    copy(moments.data(), sums, cudaMemcpyDeviceToHost);
+  });
+  return moments[0] == ranks * key && moments[1] == ranks * key * key;
+}
+
+/// The communicator for small sums has one channel for each NIC of a node of eight GPUs. It leaves
+/// room on the device for the sum that runs at the same time, without which the two could deadlock.
+constexpr int kSmallSumCtas = 8;
+
+/// NCCL allocates the buffers of an algorithm when it first chooses it: usually a ring for an
+/// all-gather or a reduce-scatter, a tree for a small sum, and the switches for a large one.
+void connect_collectives(Transport& transport, Link& link, const CollectiveUse& use) {
+  constexpr std::size_t kRowBytes = rules::kSummaryValues * sizeof(float);
+  const int rank = transport.rank();
+  const int size = transport.size();
+  const auto sum = [&](Collectives& group, std::size_t bytes, PlainSum::Overlap overlap) {
+    const auto count = static_cast<std::int64_t>(bytes / sizeof(float));
+    run_with_memory(link, bytes, [&](std::byte* x) {
+      group.sum({.x = x, .out = x, .count = count, .overlap = overlap});
+    });
+  };
+  // The arguments are those of the subgroups in csrc/communicator/group.hpp.
+  const auto connect_subgroup = [&](int first, int stride, int ranks, bool has_large_sums) {
+    if (ranks == 1) return;
+    const auto part = ranks < size ? transport.split(first, stride, ranks) : nullptr;
+    Collectives& group = part ? *part : transport;
+    run_with_memory(link, ranks * kRowBytes,
+                    [&](std::byte* table) { group.all_gather(table, kRowBytes); });
+    if (has_large_sums) sum(group, nccl::warm_up_bytes(), PlainSum::Overlap::kNothing);
+  };
+  const int members = use.ranks_per_vector;
+  connect_subgroup(rank - rank % members, 1, members, false);
+  if (!use.across_vectors) return;
+  connect_subgroup(rank % members, members, size / members, use.large_sums);
+  if (use.overtaking_sums) {
+    link.for_small_sums = link.comm->split(0, rank, Clock::now() + link.timeout, kSmallSumCtas);
+  }
+  if (members == 1) sum(transport, size * kRowBytes, PlainSum::Overlap::kEarlierSums);
 }
 
 void warn_if_blocking(const Path& path) {
@@ -149,10 +228,11 @@ void warn_if_blocking(const Path& path) {
 }
 
 /// Runs the self-test of the fused kernels if the options of all ranks allow fusing, and connects
-/// the ranks that will exchange messages. This is a collective call; the options may differ.
+/// the ranks for their messages and collectives. All ranks call it; the options may differ.
 /// @param transport  the transport over `link`; it is aborted if this throws
 /// @throws PeerError, NcclError, CudaError
 void warm_up(Transport& transport, Link& link, const CommunicatorOptions& options) {
+  const cuda::BesideCaptures beside;
   Transport& control = transport.control();
   const int rank = control.rank();
   const int size = control.size();
@@ -176,7 +256,13 @@ void warm_up(Transport& transport, Link& link, const CommunicatorOptions& option
       if ((both & kWantsConnection) != std::byte{}) peers.push_back(peer);
     }
     if (all_want_test) run_self_test(control, link, path);
-    if (size > 1) connect(link, peers);
+    if (!peers.empty()) connect(link, peers);
+    const bool sums = path.algorithm == Algorithm::kSketched && !options.expects_reduce_scatter;
+    const CollectiveUse use{path.ranks_per_vector(), path.splits_transport, sums,
+                            sums && path.overlaps_sums};
+    if (size > 1 && is_same_on_all_ranks(link, size, use.key())) {
+      connect_collectives(transport, link, use);
+    }
   } catch (...) {
     transport.abort();
     throw;
@@ -243,6 +329,11 @@ int device_of(ncclComm_t comm, const Transport& control) {
 }
 
 }  // namespace
+
+std::size_t& nccl::warm_up_bytes() {
+  static std::size_t bytes = std::size_t{32} << 20;
+  return bytes;
+}
 
 UniqueId unique_id() {
   ncclUniqueId made;

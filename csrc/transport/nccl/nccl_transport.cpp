@@ -3,7 +3,6 @@
 
 #include <functional>
 #include <map>
-#include <optional>
 #include <utility>
 
 #include "csrc/device/cuda/stream_pair.hpp"
@@ -13,10 +12,6 @@ namespace byzccl::nccl {
 namespace {
 
 using Overlap = PlainSum::Overlap;
-
-/// The communicator for small sums has one channel for each NIC of a node of eight GPUs. It leaves
-/// room on the device for the sum that runs at the same time, without which the two could deadlock.
-constexpr int kSmallSumCtas = 8;
 
 /// Waiting does not block the host: the compute stream is ordered after the whole batch.
 class BatchWork final : public Work {
@@ -118,13 +113,13 @@ class NcclTransport final : public Transport {
   /// NCCL runs the calls of one communicator in order, so sums that overtake others need their own.
   void sum(const PlainSum& sum) override {
     if (sum.overlap != Overlap::kEarlierSums) return of_all_.sum(sum);
-    if (!for_small_sums_) {
-      const cuda::DeviceScope scope(link_->streams->device());
-      const int number =
-          link_->comm->split(0, rank(), Clock::now() + link_->timeout, kSmallSumCtas);
-      for_small_sums_.emplace(link_, number, rank(), size());
+    if (link_->for_small_sums != 0) {
+      return NcclCollectives(link_, link_->for_small_sums, rank(), size()).sum(sum);
     }
-    for_small_sums_->sum(sum);
+    PlainSum in_order = sum;
+    in_order.overlap = Overlap::kNothing;
+    await_device();
+    of_all_.sum(in_order);
   }
   void all_gather(void* table, std::size_t row_bytes) override {
     of_all_.all_gather(table, row_bytes);
@@ -172,7 +167,6 @@ class NcclTransport final : public Transport {
   const std::shared_ptr<Transport> control_;
   Batches batches_;
   NcclCollectives of_all_;
-  std::optional<NcclCollectives> for_small_sums_;
   std::map<std::pair<int, int>, std::shared_ptr<Collectives>> splits_;  // by stride and size
 };
 

@@ -14,4 +14,8 @@ namespace byzccl::nccl {
 std::shared_ptr<Transport> make_transport(std::shared_ptr<Link> link,
                                           std::shared_ptr<Transport> control);
 
+/// The size of the sum with which a new transport makes NCCL allocate for large sums: 32 MiB.
+/// Change it only while no transport is being created.
+std::size_t& warm_up_bytes();
+
 }  // namespace byzccl::nccl

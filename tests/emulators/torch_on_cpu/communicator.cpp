@@ -86,6 +86,7 @@ ncclResult_t ncclCommInitRank(ncclComm_t* comm, int size, ncclUniqueId id, int r
 ncclResult_t ncclCommSplit(ncclComm_t comm, int color, int key, ncclComm_t* part,
                            ncclConfig_t* config) {
   if (comm->state() != ncclSuccess) return torch_on_cpu::refuse("the parent is still connecting");
+  cuda_on_cpu::note("ncclCommSplit");
   const Mesh& parent = *comm->mesh;
   const std::string name = parent.name() + "." + std::to_string(comm->splits++);
   comm->last_part = std::make_shared<Mesh>(name);

@@ -94,13 +94,15 @@ class Robust(_robust.Robust):
 
 
 def over_groups(
-    places: Sequence[tuple[dist.ProcessGroup, torch.device]], arguments: Mapping[str, Any]
+    places: Sequence[tuple[dist.ProcessGroup, torch.device]],
+    arguments: Mapping[str, Any],
+    kind: type[Communicator] = Communicator,
 ) -> Robust:
     """Makes each rank one voter, with a communicator for each of the equally large groups."""
     first, device = places[0]
     rule, options, step = chosen = setting.choose(arguments, first.size(), device)
     selections = Selections(rule, first.size(), first.rank(), options, step)
-    communicators = [Communicator(group, device=on, **vars(options)) for group, on in places]
+    communicators = [kind(group, device=on, **vars(options)) for group, on in places]
     selections.budgets = [_C.StepBudget() for _ in places]
     voters = ranks(communicators[0])
     setting.announce(chosen, voters)

@@ -114,6 +114,12 @@ class _Steps:
         self._robust._begin_step()
 
 
+class _ShardCommunicator(Communicator):
+    """FSDP waits for each reduce-scatter, so NCCL needs no memory for overlapping all-reduces."""
+
+    _expects_reduce_scatter = True
+
+
 def _over_shards(groups: list[ParameterGroup], arguments: Mapping[str, Any]) -> Robust:
     """Sets up FSDP: each rank's gradient is a vote, and each rank gets its shard of the result."""
     places = [(g.shard_group, g.device) for g in groups if g.shard_group is not None]
@@ -122,7 +128,7 @@ def _over_shards(groups: list[ParameterGroup], arguments: Mapping[str, Any]) -> 
             f"every parameter must be sharded over as many ranks, got {sorted(sizes)}"
         )
     distinct = list(dict.fromkeys(places))
-    robust = over_groups(distinct, arguments)
+    robust = over_groups(distinct, arguments, _ShardCommunicator)
     for group, index in zip(groups, map(distinct.index, places), strict=True):
         communicator = robust.communicators[index]
         reduction = RobustReduceScatter(group.name, communicator, robust._selections, index)

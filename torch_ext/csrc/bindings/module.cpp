@@ -311,6 +311,7 @@ void bind_module(py::module_& m) {
            py::arg("integrity"), py::arg("audit_rate"), py::arg("sketch_seed"),
            py::arg("ranks_per_voter"), py::arg("chunk_bytes"), py::arg("fused"), py::arg("parts"),
            py::arg("planned"))
+      .def_readwrite("expects_reduce_scatter", &CommunicatorOptions::expects_reduce_scatter)
       .def_readonly("planned", &CommunicatorOptions::planned);
   m.attr("ranks_of_node") = kRanksOfNode;
   m.attr("most_vectors") = kMaxVectors;
