@@ -54,8 +54,13 @@ ScratchCache* ScratchCache::in_use_for(cudaStream_t stream) {
 std::shared_ptr<void> ScratchCache::take(std::size_t bytes) {
   bytes = size_class(bytes);
   Block block = take_cached(bytes);
-  if (!block.memory) block = allocate_block(bytes);
-  block.stays = block.stays || is_repeated_;
+  const bool stays = block.stays || is_repeated_;
+  if (!block.memory || block.bytes < bytes) {
+    block.memory.reset();
+    block = allocate_block(bytes);
+  }
+  block.stays = block.stays || stays;
+  bytes = block.bytes;
   void* const at = block.memory.get();
   return {at, [self = shared_from_this(), capture = capture_, bytes,
                kept = std::move(block)](void*) mutable {
@@ -66,28 +71,38 @@ std::shared_ptr<void> ScratchCache::take(std::size_t bytes) {
           }};
 }
 
+/// Large blocks serve all sizes between two powers of two, so that the cache does not grow with the
+/// number of sizes. If none is large enough, it returns a smaller one, which is to be replaced.
 ScratchCache::Block ScratchCache::take_cached(std::size_t bytes) {
   const std::lock_guard lock(mutex_);
-  auto found = free_[capture_].extract(bytes);
-  return found ? std::move(found.mapped()) : Block();
+  auto& blocks = free_[capture_];
+  const bool is_large = bytes > kLargestInSlab;
+  const std::size_t most = is_large ? std::bit_ceil(bytes) : bytes;
+  auto found = blocks.lower_bound(bytes);
+  if (found == blocks.end() || found->first > most) {
+    if (!is_large || capture_ != 0 || found == blocks.begin()) return {};
+    --found;
+    if (found->first <= most / 2) return {};
+  }
+  return std::move(blocks.extract(found).mapped());
 }
 
 ScratchCache::Block ScratchCache::allocate_block(std::size_t bytes) {
   if (capture_ != 0) {
     // An allocation on a captured stream would belong to the graph, but reports outlive a replay.
     const cudaStream_t side = streams_->side();
-    Block block{allocate_uncached(bytes, side)};
+    Block block{allocate_uncached(bytes, side), bytes};
     check(cudaMemsetAsync(block.memory.get(), 0xff, bytes, side), "cudaMemsetAsync");
     synchronize(side);
     return block;
   }
-  if (bytes > kLargestInSlab) return {allocate_uncached(bytes, streams_->compute())};
+  if (bytes > kLargestInSlab) return {allocate_uncached(bytes, streams_->compute()), bytes};
   if (slab_left_ < bytes) {
     slab_ = allocate_uncached(kSlabBytes, streams_->compute());
     slab_left_ = kSlabBytes;
   }
   slab_left_ -= bytes;
-  return {{slab_, static_cast<std::byte*>(slab_.get()) + slab_left_}, true};
+  return {{slab_, static_cast<std::byte*>(slab_.get()) + slab_left_}, bytes, true};
 }
 
 void ScratchCache::trim() { free_unrepeated(kUnlimited, kMaxUnrepeatedBytes); }

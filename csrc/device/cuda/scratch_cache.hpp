@@ -46,6 +46,7 @@ class ScratchCache : public std::enable_shared_from_this<ScratchCache> {
  private:
   struct Block {
     std::shared_ptr<void> memory;
+    std::size_t bytes = 0;
     bool stays = false;  ///< trim() does not free it
   };
 
