@@ -6,6 +6,7 @@
 
 #include <algorithm>
 #include <byzccl/rules/select.hpp>
+#include <limits>
 
 #include "kernels/device/block.cuh"
 #include "kernels/device/elements.cuh"
@@ -120,6 +121,35 @@ __device__ void spread_measures(const rules::BucketDecision& job, const rules::B
   });
 }
 
+__device__ void write_factor(const rules::Share& share, DType dtype, void* factor) {
+  const double weight = share.outcome.failure == rules::Failure::kNone
+                            ? share.weights[0]
+                            : std::numeric_limits<double>::quiet_NaN();
+  if (dtype == DType::kFloat64) {
+    *static_cast<double*>(factor) = weight;
+  } else if (dtype == DType::kFloat32) {
+    *static_cast<float*>(factor) = static_cast<float>(weight);
+  } else {
+    *static_cast<BFloat16*>(factor) = narrow<BFloat16>(static_cast<float>(weight));
+  }
+}
+
+/// One block is slow to clear a vector, but a kernel for that would delay every healthy bucket.
+__device__ void prepare_premultiplied(const rules::BucketDecision& job, int vectors) {
+  const rules::Premultiplied& own = job.premultiplied;
+  const rules::Share& share = *job.share;
+  if (threadIdx.x == 0) write_factor(share, job.dtype, own.factor);
+  const bool is_finite = job.measures[rules::pair_count(vectors) + own.summary] < rules::kInfinity;
+  if (is_finite || share.weights[0] != 0 || share.outcome.failure != rules::Failure::kNone) return;
+  using Unit = BFloat16;  // It has the least size and alignment of all dtypes.
+  constexpr int V = kWidest<Unit>;
+  const auto count = static_cast<std::int64_t>(own.bytes / sizeof(Unit));
+  for (std::int64_t i = std::int64_t{threadIdx.x} * V; i < count;
+       i += std::int64_t{blockDim.x} * V) {
+    store(Pack<Unit, V>{}, static_cast<Unit*>(own.x) + i, count - i);
+  }
+}
+
 /// The selector and the list of participants take turns in the shared memory.
 /// @param all  scratch for two matrices [n + 1, n], and then for the selector
 template <class R>
@@ -162,6 +192,9 @@ __global__ void __launch_bounds__(kDecideThreads, 1)
   }
   __syncthreads();
   if (threadIdx.x == 0) *job.share = rules::take_share(n, decision, {job.own});
+  if (job.premultiplied.factor == nullptr) return;
+  __syncthreads();
+  prepare_premultiplied(job, call.vectors);
 }
 
 std::size_t matrix_bytes(const Plan& plan) { return sizeof(double) * (plan.n + 1) * plan.n; }

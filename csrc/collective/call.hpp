@@ -60,6 +60,7 @@ struct Bucket {
   std::int64_t d = 0;
   DType dtype = DType::kFloat32;
   const void* previous = nullptr;  ///< [d] the previous output, for rules that need it; or null
+  bool is_discarded = false;       ///< x may be overwritten, as Ballot::discards_input says
 };
 
 }  // namespace byzccl::collective

@@ -302,7 +302,7 @@ Pending Communicator::reduce(void* x, std::int64_t d, DType dtype, const Rule& r
 Pending Communicator::reduce_scatter(const void* x, void* out, std::int64_t d, DType dtype,
                                      const Rule& rule, const Ballot& ballot) {
   const auto state = impl_->begin(rule, Operation::kReduceScatter, 0, ballot);
-  const Bucket bucket{x, out, d, dtype};
+  const Bucket bucket{x, out, d, dtype, nullptr, ballot.discards_input};
   return state->add_and_finish(bucket, find_scatter_error(bucket, rank(), size()));
 }
 

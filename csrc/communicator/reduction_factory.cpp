@@ -71,10 +71,10 @@ Votes ReductionFactory::count_votes_of(Request& request, const std::vector<int>&
   request.votes_on_device = true;
   // The cap limits the weights that ranks claim, and not the number of ranks in a voter.
   Ballot ballot = request.ballot;
-  if (std::ranges::none_of(headers, [](const auto& header) { return header.weighs != 0; })) {
-    ballot.weight_cap = group_.path.ranks_per_voter;
-  }
-  return voting_->exchange(rule, ballot, agreement_.plan_check().weights());
+  const bool is_weighted =
+      std::ranges::any_of(headers, [](const auto& header) { return header.weighs != 0; });
+  if (!is_weighted) ballot.weight_cap = group_.path.ranks_per_voter;
+  return voting_->exchange(rule, ballot, agreement_.plan_check().weights(), is_weighted);
 }
 
 /// Among ranks that trust each other, mixed weights are a bug. With integrity checks the majority

@@ -131,7 +131,7 @@ class Communicator {
   Pending reduce(void* x, std::int64_t d, DType dtype, const Rule& rule, int root);
   /// Writes columns [rank d / n, (rank + 1) d / n) of the aggregate to out [d / n]. d must be a
   /// multiple of n. `out` must lie outside x, or exactly at this rank's columns of x; the rest of x
-  /// does not change.
+  /// does not change, except with Ballot::discards_input.
   Pending reduce_scatter(const void* x, void* out, std::int64_t d, DType dtype, const Rule& rule,
                          const Ballot& ballot = {});
 

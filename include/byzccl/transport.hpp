@@ -78,6 +78,9 @@ struct PlainSum {
   DType dtype = DType::kFloat32;
   bool scatters = false;                ///< reduce-scatter: rank k gets the sum of all ranks' row k
   Overlap overlap = Overlap::kNothing;  ///< kEarlierSums must be given on all ranks or none.
+  /// One element of `dtype` in device memory, by which this rank's x is multiplied as the sum reads
+  /// it. It must be given on all ranks or none.
+  const void* factor = nullptr;
 };
 
 /// The collectives that a library such as NCCL has itself, among some ranks.

@@ -57,6 +57,9 @@ struct Ballot {
   /// The filter in front of the rule, on all ranks or on none. It needs `Algorithm::kSharded` or
   /// `kRing` without plans, and keeps the reduction from being fused.
   std::shared_ptr<HistoryFilter> history = nullptr;
+  /// If true, a reduce_scatter may overwrite all of its input. With `Algorithm::kSketched` on a
+  /// device, that saves a copy of it. No result depends on it, and it may differ between ranks.
+  bool discards_input = false;
 };
 
 }  // namespace byzccl

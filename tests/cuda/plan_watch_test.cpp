@@ -78,10 +78,10 @@ TEST_CASE("a lost peer ends a planned call although CUDA blocks a call for an ev
     blocks_queries = is_query;
     const std::string said = test::message_of<TransportError>([&] { pending.report(); });
     failed.count_down();
+    expect(!gave_up, "nothing has aborted NCCL");
     expect(said.starts_with("rank 1 did not answer") && test::contracts::is_nan(x), said);
   };
-  test::run_nccl(3, body, test::Way::kControl, kNcclTimeout, options);
-  CHECK(!gave_up);
+  CHECK_NOTHROW(test::run_nccl(3, body, test::Way::kControl, kNcclTimeout, options));
 }
 
 }  // namespace byzccl::plan_watch_test

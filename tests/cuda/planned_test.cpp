@@ -830,6 +830,64 @@ TEST_CASE("the timeout releases a caller that is blocked in a launch") {
   });
 }
 
+TEST_CASE("a reduce_scatter of sketched applies the weight in the sum, and keeps NaN out of it") {
+  const DType dtype =
+      test::kTsan ? kFloat : GENERATE(kFloat, DType::kBFloat16, DType::kFloat16, DType::kFloat64);
+  CAPTURE(to_text(dtype));
+  constexpr std::int64_t kPart = 101;
+  CommunicatorOptions options = options_of("sketched");
+  options.expects_reduce_scatter = true;
+  run_ranks(options, [&](const Rank& rank) {
+    const Ballot ballot{.lowers_f = true, .discards_input = rank.number != 0};
+    Bytes x(3 * kPart * size_of(dtype));
+    Bytes out(kPart * size_of(dtype));
+    const auto call = [&] {
+      const Rule rule = Rule::parse("guarded_mean(f=1)");
+      rank.communicator.reduce_scatter(x.data(), out.data(), 3 * kPart, dtype, rule, ballot).wait();
+    };
+    std::optional<Graph> graph;
+    const auto reduce = [&](const std::vector<double>& values) {
+      const Bytes own = test::constant_vector(values[rank.number], 3 * kPart, dtype);
+      std::ranges::copy(own, x.begin());
+      graph ? graph->launch(rank.stream) : call();
+      cuda::synchronize(rank.stream);
+      const bool may_change = dtype == DType::kFloat16 || !std::isfinite(values[rank.number]);
+      expect(x == own || (ballot.discards_input && may_change), "the input has changed");
+      return out;
+    };
+    const double nan = std::nan("");
+    expect(reduce({nan, 4, 6}) == test::constant_vector(5, kPart, dtype), "a copy with NaN");
+    expect(reduce({4, 8, 6e4}) == test::constant_vector(6, kPart, dtype), "an outlier");
+    graph.emplace(rank.stream, call);
+    expect(reduce({6, HUGE_VAL, 8}) == test::constant_vector(7, kPart, dtype), "an infinity");
+    reduce({1, nan, nan});
+    with_dtype(dtype, [&]<class T>(Type<T>) {
+      T first{};
+      std::memcpy(&first, out.data(), sizeof first);
+      expect(std::isnan(widen(first)), "too many are broken, but the output is not NaN");
+    });
+  });
+}
+
+TEST_CASE("ranks whose transports expect different calls can still reduce") {
+  auto ends = local_transports(3);
+  test::run(3, [&](int rank) {
+    CommunicatorOptions options = options_of("sketched");
+    options.expects_reduce_scatter = rank == 1;
+    Communicator communicator(nccl_transport(std::move(ends[rank]), kNcclTimeout, options),
+                              options);
+    const cuda::Stream stream;
+    communicator.use_stream(stream.get());
+    ControlCounts counts;
+    for (int step = 0; step < 2; ++step) {
+      Bytes x = test::constant_vector(3 * rank, 30, kFloat);
+      Rank{communicator, counts, stream.get(), rank}.reduce(x, "mean", 3).report();
+      expect(x == test::constant_vector(3, 30, kFloat), "the mean");
+    }
+  });
+  REQUIRE(test::communicators_end());
+}
+
 TEST_CASE("a fused reduce_scatter gives the bits of the message path, and keeps its input") {
   const std::string path = GENERATE("fused sharded", "fused one-shot", "fused ring");
   CAPTURE(path);

@@ -144,6 +144,7 @@ class Ballot:
         widens: bool = False,
         history: HistoryFilter | None = None,
     ) -> None: ...
+    discards_input: bool
 
 class Wire:
     def __init__(

@@ -16,8 +16,8 @@ bool can_vote_on_device(const std::vector<Header>& headers) {
   return std::ranges::all_of(headers, has_weight);
 }
 
-Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot,
-                             std::shared_ptr<void> weights) {
+Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot, std::shared_ptr<void> weights,
+                             bool is_weighted) {
   // The parts of a vector have equal weights, so their sums keep the ratios.
   const int members = everybody_.path().ranks_per_vector();
   Votes votes = plain_votes(everybody_.size() / members);
@@ -37,8 +37,12 @@ Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot,
     everybody_.transport().await_device();
     everybody_.sum({all, all, everybody_.size(), DType::kFloat64});
   }
-  votes.on_device = {&planned_, planned_.count_votes(all, votes.voters, members, ballot.weight_cap),
-                     of_rule, of_mean};
+  // Weights of 0 and 1 for the voters themselves need no launch to be added up and capped.
+  const bool is_counted = !is_weighted && most == everybody_.size();
+  votes.on_device = {
+      &planned_,
+      is_counted ? weights_ : planned_.count_votes(all, votes.voters, members, ballot.weight_cap),
+      of_rule, of_mean};
   return votes;
 }
 

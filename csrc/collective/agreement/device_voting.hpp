@@ -31,8 +31,10 @@ class DeviceVoting {
 
   /// Enqueues the count of all ranks' weights, and returns the votes of the voters.
   /// @param weights  CheckTable::weights. If it is null, the weights take a sum of their own
+  /// @param is_weighted  false if no rank has given a weight
   /// @throws PeerError
-  Votes exchange(const Rule& rule, const Ballot& ballot, std::shared_ptr<void> weights);
+  Votes exchange(const Rule& rule, const Ballot& ballot, std::shared_ptr<void> weights,
+                 bool is_weighted);
   /// The votes of the last exchange() among the ranks of this rank's voter.
   Votes of_members(double weight_cap);
 

@@ -372,15 +372,25 @@ void RingSum::drain() {
   unwanted_.reset();
 }
 
-void RingSum::reduce_scatter(const Bucket& bucket) {
+void RingSum::reduce_scatter(const Bucket& bucket, const void* factor) {
   if (bucket.d == 0) return;
   if (group_.size() == 1) return add_term(own_share(), bucket, {0, bucket.d}, nullptr, bucket.out);
   if (!group_.has_sum()) return run(group_, Steps::kScatter, own_share(), bucket, nullptr);
-  // NCCL could multiply by a weight itself, but would turn 0 times NaN into NaN.
-  partial_ = device_.allocate(bytes_of(bucket, bucket.d));
-  add_term(own_share(), bucket, {0, bucket.d}, nullptr, partial_.get());
+  void* x = const_cast<void*>(bucket.x);
+  if (factor == nullptr) {
+    if (!bucket.is_discarded) {
+      partial_ = device_.allocate(bytes_of(bucket, bucket.d));
+      x = partial_.get();
+    }
+    add_term(own_share(), bucket, {0, bucket.d}, nullptr, x);
+  }
   group_.transport().await_device();
-  group_.sum({partial_.get(), bucket.out, bucket.d / group_.size(), bucket.dtype, true});
+  group_.sum({.x = x,
+              .out = bucket.out,
+              .count = bucket.d / group_.size(),
+              .dtype = bucket.dtype,
+              .scatters = true,
+              .factor = factor});
   partial_.reset();
 }
 

@@ -60,8 +60,9 @@ class RingSum {
   void all_reduce(const Bucket& bucket, const std::function<void()>& between_messages,
                   const std::function<void()>& after_previous);
   void drain();
-  /// out = this rank's ring_shard() of the sum. The rest of x does not change.
-  void reduce_scatter(const Bucket& bucket);
+  /// out = this rank's ring_shard() of the sum. The rest of x changes only if it is discarded.
+  /// @param factor  as PlainSum::factor, in place of the weight; only if the transport sums
+  void reduce_scatter(const Bucket& bucket, const void* factor = nullptr);
   /// The first half of all_reduce() in place: this rank's ring_shard() of x gets the sum, and the
   /// rest of x may be overwritten.
   void scatter_in_place(const Bucket& bucket);

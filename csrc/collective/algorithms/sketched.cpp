@@ -132,7 +132,9 @@ class Sketched final : public Reduction {
     rules::SketchedView view;
     /// [ranks + 1] the summary of each rank, then that of the previous output if there is one
     CheckTable summaries = {};
-    std::shared_ptr<void> share = nullptr;  ///< rules::Share, if the decision has included it
+    std::shared_ptr<void> share = nullptr;   ///< rules::Share, if the decision has included it
+    std::shared_ptr<void> factor = nullptr;  ///< PlainSum::factor, if the decision has included it
+    std::shared_ptr<void> copy = nullptr;    ///< of a vector that the decision must not clear
   };
 
   bool has_previous(const Add& add) const {
@@ -258,6 +260,26 @@ class Sketched final : public Reduction {
     of_adds_.push_back({selection().without_distances(), add.bucket.d});
   }
 
+  /// Lets the transport's reduce-scatter apply the weight, which saves a pass over the vector. An
+  /// all-reduce would lose its sum in the switches, and a small weight would underflow in float16.
+  /// All ranks must choose alike, so the choice does not depend on Bucket::is_discarded.
+  rules::Premultiplied premultiply(Add& add) {
+    Bucket& bucket = add.bucket;
+    if (call_.operation != Operation::kReduceScatter || !call_.enforces || checks_.on() ||
+        bucket.dtype == DType::kFloat16 || bucket.d == 0 || tools_.vectors.size() == 1 ||
+        !tools_.vectors.has_sum()) {
+      return {};
+    }
+    const std::size_t bytes = static_cast<std::size_t>(bucket.d) * size_of(bucket.dtype);
+    if (!bucket.is_discarded) {
+      add.copy = tools_.device.allocate(bytes);
+      tools_.device.copy(add.copy.get(), bucket.x, bytes);
+      bucket.x = add.copy.get();
+    }
+    add.factor = tools_.device.allocate(sizeof(double));
+    return {add.factor.get(), const_cast<void*>(bucket.x), bytes, tools_.vectors.rank()};
+  }
+
   /// Like decide_for(), in two launches. In this mode total_ is rules::BucketDecision::totals.
   void decide_on_device(Add& add) {
     Device& device = tools_.device;
@@ -286,7 +308,8 @@ class Sketched final : public Reduction {
          .totals = static_cast<double*>(total_.get()),
          .is_first = is_first,
          .own = votes_.place_of(tools_.vectors.rank()),
-         .share = static_cast<rules::Share*>(add.share.get())},
+         .share = static_cast<rules::Share*>(add.share.get()),
+         .premultiplied = premultiply(add)},
         tools_.budget.next(plan_, votes_, selection.budget_record).value_or(list_voters(votes_)));
     of_adds_.push_back({selection, add.bucket.d});
     take_decision(std::move(selection));
@@ -317,7 +340,7 @@ class Sketched final : public Reduction {
     if (!has_previous(add)) bucket.previous = nullptr;
     const SumChecks::Sum checked{bucket, add.view.seed, add.summaries, weights};
     if (call_.operation == Operation::kReduceScatter) {
-      sum_.reduce_scatter(bucket);
+      sum_.reduce_scatter(bucket, add.factor.get());
     } else {
       if (call_.operation == Operation::kReduce && rank != call_.root) bucket.out = nullptr;
       sum_.all_reduce(bucket, tools_.send_next_header, [this] { sum_checks_.post_row(); });

@@ -182,14 +182,24 @@ int Comm::split(int color, int key, Deadline deadline, int max_ctas) {
   return number;
 }
 
+/// NCCL's operators live on the host. That of a failed call ends with the communicator.
 void Comm::sum(int number, const PlainSum& sum, cudaStream_t stream, Deadline deadline) {
+  ncclRedOp_t op = ncclSum;
   const auto enqueue = [&](ncclComm_t comm) {
+    if (sum.factor != nullptr) {
+      check_remote(ncclRedOpCreatePreMulSum(&op, const_cast<void*>(sum.factor), type_of(sum.dtype),
+                                            ncclScalarDevice, comm),
+                   "ncclRedOpCreatePreMulSum", comm);
+    }
     return (sum.scatters ? ncclReduceScatter : ncclAllReduce)(
-        sum.x, sum.out, static_cast<std::size_t>(sum.count), type_of(sum.dtype), ncclSum, comm,
-        stream);
+        sum.x, sum.out, static_cast<std::size_t>(sum.count), type_of(sum.dtype), op, comm, stream);
   };
   launch_collective(sum.scatters ? "ncclReduceScatter" : "ncclAllReduce", number, enqueue,
                     deadline);
+  if (sum.factor == nullptr) return;
+  const std::lock_guard lock(mutex_);
+  if (comms_.empty()) throw aborted();
+  check(ncclRedOpDestroy(op, comms_[number]), "ncclRedOpDestroy", comms_[number]);
 }
 
 void Comm::all_gather(int number, const void* own, void* table, std::size_t row_bytes,

@@ -7,12 +7,23 @@
 #include <byzccl/rules/decision.hpp>
 #include <byzccl/rules/grid.hpp>
 #include <byzccl/rules/share.hpp>
+#include <cstddef>
 
 namespace byzccl::rules {
 
 /// The measures of so many summaries are the squared distance of each pair of sketches, in the
 /// order of pair_index(), and then the squared norm of each vector.
 BYZCCL_HD constexpr int measure_count(int vectors) { return pair_count(vectors) + vectors; }
+
+/// A vector that a collective multiplies by its weight as it reads it.
+struct Premultiplied {
+  /// It receives the weight in the vector's dtype, which is not float16, or NaN if the decision has
+  /// failed. If it is null, there is no such vector.
+  void* factor = nullptr;
+  void* x = nullptr;  ///< is cleared if its weight is 0 and it is not finite: 0 times NaN is NaN
+  std::size_t bytes = 0;
+  int summary = 0;  ///< the index of its summary; the vector has one part
+};
 
 /// It is passed to a kernel by value, beside a BudgetCall that lists the voters. All pointers refer
 /// to device memory.
@@ -33,6 +44,7 @@ struct BucketDecision {
   bool is_first = false;   ///< `totals` is overwritten instead
   int own = -1;            ///< as ShareOf::vector
   Share* share = nullptr;  ///< receives the share of that vector
+  Premultiplied premultiplied = {};
 };
 
 }  // namespace byzccl::rules

@@ -51,12 +51,16 @@ void add_up(const std::vector<std::byte>& x, std::size_t count, void* to) {
 
 /// @param scatters  `from` has one row of `count` elements per rank, instead of a single row
 ncclResult_t sum(bool scatters, const void* from, void* to, std::size_t count, ncclDataType_t type,
-                 ncclComm_t comm, cudaStream_t stream) {
+                 ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
   const std::optional<DType> dtype = dtype_of(type);
   if (comm == nullptr || !dtype) {
     return cuda_on_cpu::refuse(ncclInvalidArgument, "the emulator sums floating-point types alone");
   }
   if (const ncclResult_t state = comm->ready("a sum"); state != ncclSuccess) return state;
+  const void* const scalar = comm->pre_mul_sums.scalar_of(op, type);
+  if (op >= ncclNumOps && scalar == nullptr) {
+    return cuda_on_cpu::refuse(ncclInvalidArgument, "the operator is unknown for this type");
+  }
   const std::size_t bytes = count * byzccl::size_of(*dtype);
   const auto size = static_cast<std::size_t>(comm->clique->size());
   const auto sent = std::make_shared<std::vector<std::byte>>(scatters ? size * bytes : bytes);
@@ -72,6 +76,9 @@ ncclResult_t sum(bool scatters, const void* from, void* to, std::size_t count, n
     if (const auto& observe = cuda_on_cpu::nccl_world().before_sum) observe(count);
     if (bytes == 0) return;
     std::memcpy(sent->data(), from, sent->size());
+    byzccl::with_dtype(*dtype, [&]<class T>(byzccl::Type<T>) {
+      if (scalar != nullptr) cuda_on_cpu::premultiply<T>(*sent, scalar);
+    });
     std::memcpy(received->data() + rank * bytes, row_for(rank), bytes);
   };
   group.after = [=] {
@@ -83,11 +90,21 @@ ncclResult_t sum(bool scatters, const void* from, void* to, std::size_t count, n
 }  // namespace
 
 ncclResult_t ncclAllReduce(const void* from, void* to, std::size_t count, ncclDataType_t type,
-                           ncclRedOp_t /*op*/, ncclComm_t comm, cudaStream_t stream) {
-  return sum(false, from, to, count, type, comm, stream);
+                           ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
+  return sum(false, from, to, count, type, op, comm, stream);
 }
 
 ncclResult_t ncclReduceScatter(const void* from, void* to, std::size_t count, ncclDataType_t type,
-                               ncclRedOp_t /*op*/, ncclComm_t comm, cudaStream_t stream) {
-  return sum(true, from, to, count, type, comm, stream);
+                               ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
+  return sum(true, from, to, count, type, op, comm, stream);
+}
+
+ncclResult_t ncclRedOpCreatePreMulSum(ncclRedOp_t* op, void* scalar, ncclDataType_t type,
+                                      ncclScalarResidence_t /*residence*/, ncclComm_t comm) {
+  if (const ncclResult_t state = comm->ready("an operator"); state != ncclSuccess) return state;
+  return comm->pre_mul_sums.create(op, scalar, type);
+}
+
+ncclResult_t ncclRedOpDestroy(ncclRedOp_t op, ncclComm_t comm) {
+  return comm->pre_mul_sums.destroy(op);
 }

@@ -15,6 +15,7 @@
 #include <vector>
 
 #include "cuda_on_cpu/nccl_clique.hpp"
+#include "cuda_on_cpu/pre_mul_sums.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 
 namespace cuda_on_cpu {
@@ -86,6 +87,7 @@ struct ncclComm {
   const std::shared_ptr<cuda_on_cpu::Outstanding> captured =
       std::make_shared<cuda_on_cpu::Outstanding>();
   std::string last_error;
+  cuda_on_cpu::PreMulSums pre_mul_sums;
 
  private:
   struct Split {

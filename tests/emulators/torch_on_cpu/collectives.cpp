@@ -75,15 +75,23 @@ struct Reduction {
   bool scatters;  ///< `from` has a row for each rank
 
   template <class T>
-  void run(Mesh& mesh) const {
+  void run(Mesh& mesh, const void* scalar) const {
     const int n = mesh.size();
     const std::size_t bytes = count * sizeof(T);
     const bool receives = root == kAllRanks || root == mesh.rank();
+    std::vector<std::byte> products;
+    if constexpr (!std::is_integral_v<T>) {
+      if (scalar != nullptr) {
+        products.assign(row_of(from, 0, bytes), row_of(from, scatters ? n : 1, bytes));
+        cuda_on_cpu::premultiply<T>(products, scalar);
+      }
+    }
+    const void* const sent = products.empty() ? from : products.data();
     std::vector<T> rows(receives ? n * count : 0);
     std::vector<Message> messages;
     for (int peer = 0; peer < n; ++peer) {
       if (root == kAllRanks || root == peer)
-        messages.push_back({true, peer, row_of(from, scatters ? peer : 0, bytes), bytes});
+        messages.push_back({true, peer, row_of(sent, scatters ? peer : 0, bytes), bytes});
       if (receives) messages.push_back({false, peer, row_of(rows.data(), peer, bytes), bytes});
     }
     mesh.move(messages);
@@ -97,9 +105,11 @@ struct Reduction {
   }
 
   ncclResult_t launch(const char* call, int type, ncclComm_t comm, cudaStream_t stream) const {
-    if (type > ncclBfloat16 || op > kAverage) return refuse("the emulator lacks this reduction");
-    return comm->launch(call, stream, [*this, type](Mesh& mesh) {
-      with_type(type, [&]<class T>(byzccl::Type<T>) { run<T>(mesh); });
+    const void* const scalar = comm->pre_mul_sums.scalar_of(op, type);
+    if (type > ncclBfloat16 || (op > kAverage && scalar == nullptr))
+      return refuse("the emulator lacks this reduction");
+    return comm->launch(call, stream, [*this, type, scalar](Mesh& mesh) {
+      with_type(type, [&]<class T>(byzccl::Type<T>) { run<T>(mesh, scalar); });
     });
   }
 };
@@ -213,4 +223,13 @@ ncclResult_t ncclReduceScatter(const void* from, void* to, std::size_t count, nc
                                ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
   return Reduction{from, to, count, op, kAllRanks, true}.launch("ncclReduceScatter", type, comm,
                                                                 stream);
+}
+
+ncclResult_t ncclRedOpCreatePreMulSum(ncclRedOp_t* op, void* scalar, ncclDataType_t type,
+                                      ncclScalarResidence_t /*residence*/, ncclComm_t comm) {
+  return comm->pre_mul_sums.create(op, scalar, type);
+}
+
+ncclResult_t ncclRedOpDestroy(ncclRedOp_t op, ncclComm_t comm) {
+  return comm->pre_mul_sums.destroy(op);
 }

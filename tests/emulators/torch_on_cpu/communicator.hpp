@@ -9,6 +9,7 @@
 #include <future>
 #include <memory>
 
+#include "cuda_on_cpu/pre_mul_sums.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 #include "torch_on_cpu/mesh.hpp"
 
@@ -26,6 +27,7 @@ struct ncclComm {
   std::shared_ptr<torch_on_cpu::Mesh> last_part = nullptr;
   int splits = 0;
   std::shared_future<void> last_call = {};
+  cuda_on_cpu::PreMulSums pre_mul_sums = {};
 };
 
 namespace torch_on_cpu {

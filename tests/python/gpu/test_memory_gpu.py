@@ -1,19 +1,25 @@
 # SPDX-License-Identifier: MIT
-"""The memory of a backward pass under FSDP2, by the statistics of torch's allocator."""
+"""How much device memory a training step takes, and when."""
+
+from itertools import pairwise
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from gpu import NEEDS_NCCL, check_path, held_stream, on_gpus, sized, use_path
+from bucket_cost import traced
+from gpu import NEEDS_EMULATOR, NEEDS_NCCL, check_path, held_stream, on_gpus, sized, use_path
+from shards import batch, net, sharded
 
 pytestmark = NEEDS_NCCL
 
 N, LAYERS = 3, 12
 RULE = "clipped_mean(f=1)"
+SMALL_BLOCKS = 2 << 20
 
 
 def peak_of(width, group, protect=lambda model: None):
@@ -71,8 +77,75 @@ def test_fsdp_needs_at_most_two_buckets_more_than_without_a_rule(path, planned):
                 lambda model: byzccl.robustify(model, RULE, planned=planned, **options),
             )
             check_path(path, robust.report())
-        small_blocks = 2 << 20 if planned else 0
+        small_blocks = SMALL_BLOCKS if planned else 0
         assert plain < LAYERS * layer  # Otherwise the whole gradient could hide below it.
         assert (peak - plain - small_blocks) / layer <= 2.5
 
     on_gpus(N, body, nccl=True)
+
+
+def allocated():
+    torch.cuda.synchronize()
+    torch.cuda.empty_cache()
+    return torch.cuda.memory_allocated()
+
+
+def test_the_recipe_keeps_no_unsharded_gradient_between_steps_of_fsdp():
+    widths = [sized(16, 1) * width for width in (240, 270, 300, 330)]
+
+    def kept_by(protect):
+        before = allocated()
+        model = torch.nn.Sequential(*(torch.nn.Linear(a, b, False) for a, b in pairwise(widths)))
+        for module in (*model, model):
+            fully_shard(module)
+        protect(model)
+        for _ in range(2):
+            model(torch.randn(2, widths[0]).cuda()).square().mean().backward()
+            model.zero_grad()
+        return allocated() - before, model
+
+    def body(rank):
+        # The first model also allocates the workspaces of cuBLAS.
+        _first, plain = kept_by(lambda model: None), kept_by(lambda model: None)
+        robust = kept_by(lambda model: byzccl.robustify(model, against="faults"))
+        assert robust[0] - plain[0] - SMALL_BLOCKS < 4 * widths[0] * widths[1]
+
+    on_gpus(N, body, nccl=True)
+
+
+def test_repeated_calls_of_similar_sizes_share_their_scratch():
+    sizes = (6000, 8000, 10_000, 7000)
+
+    def body(rank):
+        communicator = byzccl.Communicator(device="cuda", algorithm="sketched", planned=True)
+        x, out = torch.full((N * max(sizes),), 3.0 * rank).cuda(), torch.empty(max(sizes)).cuda()
+        before = allocated()
+        for size in 2 * sizes:
+            communicator.reduce_scatter(out[:size], x[: N * size], "mean").wait()
+        assert allocated() - before - SMALL_BLOCKS < 1.25 * x.nbytes
+        assert x.eq(3 * rank).all() and out.eq(3).all()
+
+    on_gpus(N, body)
+
+
+@NEEDS_EMULATOR
+def test_nccl_is_set_up_before_the_first_backward_pass():
+    """NCCL allocates outside of torch's cache, which is largest during that pass."""
+
+    def splits(model, **options):
+        with traced() as before:
+            byzccl.robustify(model, against="faults", **options)
+            torch.cuda.synchronize()
+        with traced() as during:
+            model(batch(0, 0).cuda()).square().mean().backward()
+            torch.cuda.synchronize()
+        return before["ncclCommSplit"], during["ncclCommSplit"]
+
+    def body(rank):
+        return (
+            splits(DistributedDataParallel(net().cuda())),
+            splits(DistributedDataParallel(net().cuda()), ranks_per_voter=2),
+            splits(sharded()),
+        )
+
+    assert on_gpus(4, body, nccl=True) == [((1, 0), (2, 0), (0, 0))] * 4

@@ -146,3 +146,20 @@ def test_a_bucket_of_the_recipe_launches_what_the_cost_model_assumes():
     for kind, name in (("kernels", "kernels"), ("NCCL calls", "nccl_groups")):
         assert per_bucket(kind) == model[name][2] - model[name][1], calls
     assert per_bucket("blocking reads") == 0, calls
+
+
+@NEEDS_EMULATOR
+def test_a_group_of_fsdp_takes_nine_kernels_and_only_the_sketch_reads_it():
+    def body(rank):
+        model = sharded()
+        robust, step = byzccl.robustify(model, against="faults"), step_of(model)
+        step()
+        with traced() as calls:
+            step()
+        launches = ("kernel ", "ncclAllReduce", "ncclReduceScatter")
+        groups = len(robust.reports())
+        return {call: count / groups for call, count in calls.items() if call.startswith(launches)}
+
+    own = ("sketch", "add_sketches", "measure_summaries", "decide_bucket")
+    wanted = {f"kernel {name}_kernel": 1 for name in (*own, "begin_completion", "end_planned")}
+    assert on_gpus(N, body, nccl=True)[0] == wanted | {"ncclAllReduce": 2, "ncclReduceScatter": 1}

@@ -57,7 +57,10 @@ class RobustReduceScatter(ReduceScatter):
         op: _ReduceOp,
         async_op: bool = False,
     ) -> None:
-        """Returns when the result is ready, on a GPU in the order of the current stream."""
+        """Returns when the result is ready, on a GPU in the order of the current stream.
+
+        `input_tensor` may be overwritten, because FSDP discards it.
+        """
         self._selections.begin(input_tensor)
         self._reduce(output_tensor, input_tensor, group.rank(), _factor(op, self._selections.n))
 
@@ -66,7 +69,7 @@ class RobustReduceScatter(ReduceScatter):
         # After record_stream() each layer that the host is ahead would take a new one.
         wait = self._selections.start(
             self._name, self._communicator, whole, factor, shard,
-            index=self._index, records_stream=False,
+            index=self._index, records_stream=False, discards_input=True,
         )  # fmt: skip
         wait()
 

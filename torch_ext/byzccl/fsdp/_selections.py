@@ -175,11 +175,13 @@ class Selections:
         *,
         index: int = 0,
         records_stream: bool = True,
+        discards_input: bool = False,
     ) -> Wait:
         """Starts an all-reduce of `gradient`, or a reduce-scatter into `shard`, which may be in it.
 
         The result is `factor` times the aggregate, or NaN if the reduction fails. `index` is that
-        of the communicator among the model's. `records_stream` is as in Pending._wait().
+        of the communicator among the model's. `records_stream` is as in Pending._wait(). With
+        `discards_input`, a reduce-scatter may overwrite all of `gradient`.
         """
         result = gradient if shard is None else shard
         is_overwritten = result.untyped_storage() is gradient.untyped_storage()
@@ -189,12 +191,14 @@ class Selections:
         def reduce(rule: str, ballot: _C.Ballot) -> Pending:
             if shard is None:
                 return communicator._all_reduce(gradient, rule, None, ballot)
+            ballot.discards_input = discards_input and self.watched.measuring() is None
             return communicator._reduce_scatter(shard, gradient, rule, ballot)
 
         def measure(rule: str) -> Pending:
             ballot = self.measuring_ballot()
             if shard is None:
                 return communicator._all_reduce(copy, rule, None, ballot)
+            ballot.discards_input = discards_input
             return communicator._reduce_scatter(torch.empty_like(shard), copy, rule, ballot)
 
         started: Future[Pending] = Future()

@@ -218,7 +218,8 @@ void bind_communicator(py::module_& m) {
            py::arg("weight_cap") = kWeightCap, py::arg("enforce") = true, py::arg("exact") = false,
            py::arg("finds_zeros") = false, py::arg("ignored") = std::vector<int>(),
            py::arg("lowers_f") = false, py::arg("budget") = py::none(), py::arg("widens") = false,
-           py::arg("history") = py::none());
+           py::arg("history") = py::none())
+      .def_readwrite("discards_input", &Ballot::discards_input);
 
   py::class_<Job>(m, "Job").def_readonly("ranks", &Job::ranks);
   py::class_<JobGroup, std::shared_ptr<JobGroup>>(m, "JobGroup")

@@ -345,6 +345,7 @@ Pending Communicator::reduce_scatter(at::Tensor out, at::Tensor in, const Rule& 
   });
   const std::int64_t d = in.numel();
   mark_written(out);
+  if (ballot.discards_input) mark_written(in);
   const DType dtype = dtype_of(in.scalar_type());
   auto flight = launch();
   const void* from = flight->keep(std::move(in));

@@ -45,7 +45,8 @@ enum ncclDataType_t {
   ncclFloat64 = 8,
   ncclBfloat16 = 9,
 };
-enum ncclRedOp_t { ncclSum = 0, ncclMax = 2, ncclAvg = 4 };
+enum ncclRedOp_t { ncclSum = 0, ncclMax = 2, ncclAvg = 4, ncclNumOps = 5, ncclMaxRedOp = INT_MAX };
+enum ncclScalarResidence_t { ncclScalarDevice = 0 };
 
 struct ncclConfig_t {
   std::size_t size;
@@ -75,6 +76,10 @@ ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* error);
 ncclResult_t ncclCommCount(const ncclComm_t comm, int* count);
 ncclResult_t ncclCommUserRank(const ncclComm_t comm, int* rank);
 ncclResult_t ncclCommCuDevice(const ncclComm_t comm, int* device);
+
+ncclResult_t ncclRedOpCreatePreMulSum(ncclRedOp_t* op, void* scalar, ncclDataType_t type,
+                                      ncclScalarResidence_t residence, ncclComm_t comm);
+ncclResult_t ncclRedOpDestroy(ncclRedOp_t op, ncclComm_t comm);
 
 ncclResult_t ncclGroupStart();
 ncclResult_t ncclGroupEnd();
