@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.scaling import tables
-from benchmarks.scaling.seconds import CLUSTERS, GB, US, Cluster
+from benchmarks.scaling.seconds import CLUSTERS, DEVICES, GB, US, Cluster
 
 
 def main() -> None:
@@ -28,6 +28,7 @@ def main() -> None:
     parser.add_argument(
         "--message", type=float, metavar="US", help="a processor's time for a small message"
     )
+    parser.add_argument("--device", choices=DEVICES, default="H100")
     parser.add_argument("--unplanned", action="store_true", help="without the option planned")
     parser.add_argument("--picture", type=Path, metavar="FILE", help="a PNG, and no tables")
     parser.add_argument("--json", action="store_true")
@@ -38,7 +39,10 @@ def main() -> None:
         clusters = (Cluster("yours", int(gpus), int(cards), rate * GB),)
     if options.message is not None:
         clusters = tuple(replace(one, message=options.message * US) for one in clusters)
-    clusters = tuple(replace(one, planned=not options.unplanned) for one in clusters)
+    clusters = tuple(
+        replace(one, planned=not options.unplanned, memory=DEVICES[options.device])
+        for one in clusters
+    )
     if options.picture:
         from benchmarks.scaling.picture import draw  # This needs the built package.
 

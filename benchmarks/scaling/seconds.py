@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Models the time of an all-reduce on a cluster as a sequence of hops.
+"""Models the time of one call on a cluster as a sequence of hops.
 
 A hop takes its latency plus its bytes divided by the link's bandwidth. docs/internals/scaling.md
 gives the source of each number.
@@ -27,6 +27,8 @@ from benchmarks.scaling.traffic import (
 
 US = 1e-6
 GB = 1e9
+DEVICES = {"H100": 3.0e12, "H200": 4.3e12}
+"""The bytes per second of each device's memory."""
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,7 @@ class Cluster:
     card: float  # bytes per second of one NIC, in each direction
     message: float = 0.06e-3  # CPU seconds for a small message between hosts
     planned: bool = True
+    memory: float = DEVICES["H100"]
 
     def job(self, n: int, d: float, *, ends: bool = True) -> Job:
         return Job(n, ELEMENT * d, self.gpus, planned=self.planned, ends=ends)
@@ -95,6 +98,9 @@ KERNEL = 7.8 * US  # a kernel launch with a barrier among the ranks
 # device. A stream that waits for another loses as much.
 LAUNCH, GAP = 3 * US, 2 * US
 EVENT = 1 * US  # the host's time to record an event, or to make a stream wait for it
+WAIT = 20 * US  # what the host loses when it waits for the device
+# The fused ring measures the last chunks of its blocks, so many bytes, after its links fall idle.
+LAST_CHUNKS, LAST_DISTANCES = 4 << 20, 30 * US
 # One block selects, in about 40 steps that each wait for the L2 cache and in passes over D.
 SELECTION, ENTRY = 12 * US, 1.3e-3 * US
 
@@ -109,7 +115,7 @@ LAUNCHES["fused sharded, in place"] = LAUNCHES["fused sharded"] | {
 CHECK_CHANNELS = 8 / 16
 HEAD_PARTS = 8  # kHeadParts in csrc/collective/algorithms/ring_sum.cpp
 
-MEMORY, OPERATIONS = 4.3e12, 33.5e12  # a device's bytes and float32 operations per second
+OPERATIONS = 33.5e12  # a device's float32 operations per second
 
 
 def through_card(cluster: Cluster, hop: Hop) -> float:
@@ -133,7 +139,7 @@ def moving(cluster: Cluster, hop: Hop, peers: float = NCCL_PEERS) -> float:
 
 def nccl_ring(cluster: Cluster, job: Job, passes: int = 2) -> float:
     """Seconds of NCCL's sum with NCCL_ALGO=Ring, or with one pass those of its all-gather."""
-    (hop,) = nccl_ring_sum(job)
+    (hop,) = nccl_ring_sum(replace(job, scatters=False))
     between = passes * (job.nodes - 1)
     inside = passes * (job.n - 1) - between
     return min(
@@ -144,7 +150,12 @@ def nccl_ring(cluster: Cluster, job: Job, passes: int = 2) -> float:
 
 
 def nccl_default(cluster: Cluster, job: Job) -> float:
-    """Seconds of NCCL's default sum: the fastest of ring, tree and in-switch reduction."""
+    """Seconds of NCCL's default sum: the fastest of ring, tree and in-switch reduction.
+
+    The reduce-scatter of FSDP2 averages, for which NCCL uses its ring.
+    """
+    if job.scatters:
+        return nccl_ring(cluster, job, passes=1)
     (hop,) = nccl_ring_sum(job)
     levels = math.log2(job.nodes)
     wire = moving(cluster, hop)
@@ -174,9 +185,9 @@ def over_nccl(cluster: Cluster, job: Job, hop: Hop) -> Duration:
     return Duration(wire, GROUP + START + way + max(0, hop.messages * POST - wire))
 
 
-def computing(job: Job, vectors: float) -> tuple[float, float]:
+def computing(cluster: Cluster, job: Job, vectors: float) -> tuple[float, float]:
     """Returns the seconds for distances and for combining, if a rank holds `vectors` bytes."""
-    read = vectors / MEMORY
+    read = vectors / cluster.memory
     pairs = (job.n - 1) * vectors / ELEMENT / OPERATIONS if job.distances else 0
     return (max(read, pairs) if job.distances else 0), read
 
@@ -194,14 +205,17 @@ def split_collective(cluster: Cluster, job: Job, hop: Hop) -> Duration:
 def weighted_nccl_sum(cluster: Cluster, job: Job) -> Duration:
     """NCCL's own sum, after one read and one write of the vector for this rank's weight.
 
-    A long vector is summed in two calls, and its tail is weighted while its head is summed.
+    A long vector is summed in two calls, and its tail is weighted while its head is summed. A
+    reduce-scatter applies the weight itself.
     """
-    is_long = job.bytes >= HEAD_PARTS * CHUNK
+    is_long = job.bytes >= HEAD_PARTS * CHUNK and not job.scatters
     head = job.bytes / HEAD_PARTS if is_long else job.bytes
     parts = [head, job.bytes - head] if is_long else [head]
     sums = [nccl_default(cluster, replace(job, bytes=part)) for part in parts]
     latency = len(parts) * nccl_default(cluster, replace(job, bytes=0))
-    weigh = 2 * head / MEMORY + max(0, 2 * (job.bytes - head) / MEMORY - sums[0])
+    weigh = 2 * head / cluster.memory + max(0, 2 * (job.bytes - head) / cluster.memory - sums[0])
+    if job.scatters:
+        weigh = 0
     return Duration(sum(sums) - latency, latency + (0 if job.planned else GROUP), weigh)
 
 
@@ -210,19 +224,21 @@ def nccl_collective(cluster: Cluster, job: Job, hop: Hop) -> Duration:
         return weighted_nccl_sum(cluster, job)
     if hop.what == "plans":
         table = job.n * hop.bytes / (CHECK_CHANNELS if hop.bytes > SUMMARY else 1)
-        return Duration(latency=nccl_default(cluster, replace(job, bytes=table)))
+        return Duration(latency=nccl_default(cluster, replace(job, bytes=table, scatters=False)))
     latency = nccl_ring(cluster, replace(job, bytes=0), passes=1)
     # The result of the all-gather is copied once, to remove its padding.
     pieces = max(1, math.ceil(job.bytes / MOST_GATHERED))
     wire = nccl_ring(cluster, replace(job, bytes=job.bytes / pieces), passes=1) - latency
     copies = job.n * GAP if pieces > 1 else 0  # A piece has a copy for each shard.
-    return Duration(pieces * wire, pieces * (latency + copies), 2 * job.bytes / MEMORY)
+    return Duration(pieces * wire, pieces * (latency + copies), 2 * job.bytes / cluster.memory)
 
 
 def counted(algorithm: str, job: Job, *kinds: str) -> int:
     """Returns the count for a whole call, or what one more bucket adds to it."""
     row = LAUNCHES[algorithm if job.near else algorithm.removesuffix(BY_NODE)]
-    return sum(row[kind][0] if job.ends else row[kind][2] - row[kind][1] for kind in kinds)
+    count: int = sum(row[kind][0] if job.ends else row[kind][2] - row[kind][1] for kind in kinds)
+    # That reduce-scatter needs no kernel for the weight.
+    return count - (job.scatters and algorithm == "sketched" and "kernels" in kinds)
 
 
 def checks_completion(algorithm: str, job: Job) -> bool:
@@ -258,8 +274,8 @@ def overlapped(cluster: Cluster, job: Job, alone: Duration) -> Duration:
     on_links = 2 * moving(
         cluster, *nccl_ring_sum(replace(job, bytes=job.n * (SUMMARY + CACHE_LINE)))
     )
-    measure, _ = computing(job, job.n * SUMMARY)
-    summing = own + Duration(on_links, GAP, job.bytes / MEMORY + measure)
+    measure, _ = computing(cluster, job, job.n * SUMMARY)
+    summing = own + Duration(on_links, GAP, job.bytes / cluster.memory + measure)
     return summing + Duration(latency=max(0, preparation - summing.total))
 
 
@@ -282,7 +298,7 @@ def device_duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
     gaps = counted(algorithm, job, "kernels", "copies") - barriers + 2 * nccl_groups(algorithm, job)
     moved = Duration(latency=barriers * KERNEL + gaps * GAP)
     if checks_completion(algorithm, job):
-        moved += Duration(latency=nccl_default(cluster, replace(job, bytes=0)))
+        moved += Duration(latency=nccl_default(cluster, replace(job, bytes=0, scatters=False)))
     for hop in hops:
         if hop.passes:
             moved += split_collective(cluster, job, hop)
@@ -294,23 +310,26 @@ def device_duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
             moved += over_nccl(cluster, job, hop)
     by_node = algorithm.endswith(BY_NODE) and job.near > 0
     if by_node:  # The rank reads its vector for the norm, and weights it for the node's mean.
-        moved += Duration(computing=3 * job.bytes / MEMORY)
+        moved += Duration(computing=3 * job.bytes / cluster.memory)
         job = job.of_rail()
     if job.distances:
         moved += Duration(latency=SELECTION, computing=job.n**2 * ENTRY)
     if algorithm.startswith("sketched"):
-        weigh = 2 * job.bytes / MEMORY if by_node else 0
-        measure, _ = computing(job, job.n * SUMMARY)
-        sketch = job.bytes / MEMORY
+        weigh = 2 * job.bytes / cluster.memory if by_node else 0
+        measure, _ = computing(cluster, job, job.n * SUMMARY)
+        sketch = job.bytes / cluster.memory
         return moved + Duration(computing=sketch + measure + weigh)
     whole = algorithm in ("ring", "fused ring")  # A rank holds all columns, not a shard.
-    measure, combine = computing(job, job.bytes * (job.n if whole else 1))
+    measure, combine = computing(cluster, job, job.bytes * (job.n if whole else 1))
     # The time for which the distance computation overlaps with communication.
     beside = moved.bytes if fused else moved.total if whole else 0
     if fused and not whole:
         combine = 0  # Each column is sent as soon as it is computed.
+    if fused and whole and job.distances:
+        combine += LAST_DISTANCES * min(1, job.bytes / LAST_CHUNKS)
     # The vector is copied to peer-accessible memory and back. Each copy reads and writes it.
-    copies = 4 * job.bytes / MEMORY if algorithm == "fused sharded" else 0
+    copied = job.bytes + job.bytes / (job.n if job.scatters else 1)
+    copies = 2 * copied / cluster.memory if algorithm == "fused sharded" else 0
     return moved + Duration(computing=max(0, measure - beside) + combine + copies)
 
 

@@ -20,6 +20,7 @@ from benchmarks.scaling.seconds import (
     seconds,
     through_card,
 )
+from benchmarks.scaling.steps import DDP, FSDP2, SETTINGS, of_nccl
 from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, ELEMENT, Job
 
 MOST_VECTORS, MOST_FUSED = 256, 16
@@ -78,6 +79,24 @@ def figures(clusters: Iterable[Cluster]) -> list[dict[str, Any]]:
         for cluster in clusters for n in (2, 4, 8, *RANKS) for d in sorted((*SIZES, BUCKET))
         for algorithm in (OVER_NODES if n > cluster.gpus else IN_NODE)
     ]  # fmt: skip
+
+
+def whole_steps(cluster: Cluster) -> str:
+    """Tabulates a step's time as a multiple of NCCL's, and its largest extra memory."""
+    sizes = (max(3, cluster.gpus), 8 * cluster.gpus)
+    head, baseline = ["modelled step"], ["NCCL"]
+    rows = {name: [name] for name in SETTINGS}
+    for step in (DDP, FSDP2):
+        head += [*(f"{step.name}, {n} GPUs" for n in sizes), "extra memory"]
+        baseline += [*(f"{number(1e3 * of_nccl(cluster, n, step))} ms" for n in sizes), "-"]
+        for name, setting in SETTINGS.items():
+            costs = {n: one for n in sizes if (one := setting(cluster, n, step))}
+            rows[name] += [
+                number(costs[n].seconds / of_nccl(cluster, n, step)) if n in costs else "-"
+                for n in sizes
+            ]
+            rows[name].append(size(max(one.memory for one in costs.values())) if costs else "-")
+    return table(head, [baseline, *rows.values()])
 
 
 def in_a_node(cluster: Cluster) -> str:
@@ -188,6 +207,7 @@ def selection(cluster: Cluster) -> str:
 def page_tables(clusters: Sequence[Cluster]) -> list[str]:
     first = clusters[0]
     return [
+        whole_steps(first),
         overview(clusters),
         *([in_a_node(first)] if first.gpus > 1 else []),
         selection(first),

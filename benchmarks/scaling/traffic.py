@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Counts the messages and bytes that one rank sends in an all-reduce.
+"""Counts the messages and bytes that one rank sends in an all-reduce or a reduce-scatter.
 
 The counts follow docs/internals/collectives.md, and tests/cpp/collective/message_count_test.cpp
 checks them on the real collectives. tests/cuda/planned_test.cpp counts the launches of planned
@@ -40,6 +40,7 @@ class Job:
     distances: bool = True  # whether the rule is distance-based rather than coordinate-wise
     planned: bool = True  # whether it is a repeated call with the option `planned`
     ends: bool = True  # whether it is a whole call, rather than a bucket amid a step
+    scatters: bool = False  # whether it is a reduce-scatter whose input may be overwritten
 
     @property
     def nodes(self) -> int:
@@ -114,7 +115,7 @@ def shards(job: Job) -> list[Hop]:
     return [
         Hop("vectors", job.near, job.far, shard),
         Hop("sums", job.near, job.far, job.sums),
-        Hop("results", job.near, job.far, shard),
+        *[Hop("results", job.near, job.far, shard)] * (not job.scatters),
     ]
 
 
@@ -124,10 +125,10 @@ def around(job: Job, transfers: int) -> tuple[int, int]:
 
 
 def sharded(job: Job) -> list[Hop]:
-    vectors, sums, results = shards(job)
-    if job.planned:
-        results = Hop("results", *around(job, job.n - 1), results.bytes, "neighbour, by NCCL")
-    return [*check_plans(job), *agree(job), vectors, sums, results]
+    vectors, sums, *results = shards(job)
+    if job.planned and results:
+        results = [Hop("results", *around(job, job.n - 1), vectors.bytes, "neighbour, by NCCL")]
+    return [*check_plans(job), *agree(job), vectors, sums, *results]
 
 
 def ring(job: Job) -> list[Hop]:
@@ -204,7 +205,7 @@ def sketched_by_node(job: Job) -> list[Hop]:
 
 def nccl_ring_sum(job: Job) -> list[Hop]:
     """The baseline for all the others."""
-    transfers = around(job, 2 * (job.n - 1))
+    transfers = around(job, (1 if job.scatters else 2) * (job.n - 1))
     return [Hop("sum", *transfers, job.bytes / job.n, "neighbour, by NCCL")]
 
 

@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.scaling import tables, traffic
+from benchmarks.scaling import steps, tables, traffic
 from benchmarks.scaling.seconds import (
     CLUSTERS,
+    DEVICES,
     counted,
     duration,
     nccl_default,
@@ -85,6 +86,28 @@ def test_bytes_take_longer_for_more_of_them_and_latency_does_not(algorithm: str)
         short, long = (duration(cluster, algorithm, cluster.job(n, d)) for d in (10**4, 10**6))
         assert 0 < short.bytes < long.bytes
         assert short.latency >= long.latency > 0  # A longer transfer hides more of the host's work.
+
+
+@pytest.mark.parametrize("algorithm", ["sketched", "sharded", "fused sharded"])
+def test_a_reduce_scatter_sends_each_foreign_shard_once(algorithm: str) -> None:
+    hops = ALGORITHMS[algorithm](Job(8, 8e9, 8, scatters=True))
+    assert sum(hop.total for hop in hops) == pytest.approx(7e9, rel=1e-4)
+
+
+@pytest.mark.parametrize("memory", DEVICES.values())
+def test_a_long_group_of_fsdp_costs_one_read_more_than_with_nccl(memory: float) -> None:
+    cluster, step = replace(CLUSTERS[0], memory=memory), replace(steps.FSDP2, bytes=1e12)
+    more = steps.against_faults(cluster, 8, step).seconds - steps.of_nccl(cluster, 8, step)
+    assert more == pytest.approx(step.buckets * step.bytes / memory, rel=1e-3)
+
+
+def test_the_hosts_of_ddp_send_no_more_for_more_buckets_against_attackers() -> None:
+    def of_messages(buckets):
+        step, free = replace(steps.DDP, buckets=buckets), replace(CLUSTERS[0], message=0)
+        real, ideal = (steps.against_attackers(one, 64, step) for one in (CLUSTERS[0], free))
+        return real.seconds - ideal.seconds
+
+    assert 0 < of_messages(4) == pytest.approx(of_messages(40))
 
 
 def test_the_page_has_the_tables() -> None:

@@ -1,0 +1,187 @@
+# SPDX-License-Identifier: MIT
+"""Models the gradient reduction of a whole training step among healthy ranks, and its memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+
+from benchmarks.scaling.seconds import (
+    GAP,
+    GROUP,
+    KERNEL,
+    LAUNCH,
+    ROUND,
+    SELECTION,
+    WAIT,
+    Cluster,
+    computing,
+    counted,
+    device_duration,
+    nccl_default,
+    over_nccl,
+    seconds,
+    split_collective,
+)
+from benchmarks.scaling.traffic import SUMMARY, Hop, Job, shards
+
+MIB = 2**20
+SMALL_BLOCKS = 2 * MIB  # kSlabBytes in csrc/device/cuda/scratch_cache.cpp
+SKETCHES = 4 * MIB  # the scratch of kernels/sketch.cu
+CONTROL = 8 * MIB  # the memory that peers write in a fused kernel
+AUDIT_RATE = 0.05
+
+# The following counts are read from csrc/collective/. In a round, a host sends one small message to
+# each peer. These are the rounds of an exchange with the history filter, beside its agreements.
+ROUNDS = {"none": 1, "audited": 22}
+# By node, so many more run across the nodes, and inside each.
+NODE_ROUNDS = {"none": (0, 0), "audited": (6, 8)}
+# For each bucket the host waits so often for the device, which reads what the rank holds so often,
+# beside the pass for the distances.
+WAITS = {"none": 1, "audited": 7}
+PASSES = {"none": 2, "audited": 7}
+
+
+@dataclass(frozen=True)
+class Step:
+    """DDP reduces its buckets in one exchange, and FSDP2 each group in a call of its own."""
+
+    name: str
+    buckets: int
+    bytes: float  # of a bucket
+    scatters: bool
+
+    def job(self, cluster: Cluster, n: int) -> Job:
+        return Job(n, self.bytes, cluster.gpus, planned=cluster.planned, scatters=self.scatters)
+
+    @property
+    def exchanges(self) -> int:
+        return self.buckets if self.scatters else 1
+
+    @property
+    def exchanged(self) -> float:
+        """The bytes of one exchange."""
+        return self.bytes * self.buckets / self.exchanges
+
+    def total(self, job: Job, time: Callable[[Job], float]) -> float:
+        amid = self.buckets - self.exchanges
+        return self.exchanges * time(job) + amid * time(replace(job, ends=False))
+
+
+DDP = Step("DDP", 40, 25e6, scatters=False)
+FSDP2 = Step("FSDP2", 32, 872e6, scatters=True)
+
+
+@dataclass(frozen=True)
+class Cost:
+    seconds: float
+    memory: float  # bytes on each GPU, without NCCL's buffers
+
+
+def of_nccl(cluster: Cluster, n: int, step: Step) -> float:
+    return step.buckets * nccl_default(cluster, step.job(cluster, n))
+
+
+def against_faults(cluster: Cluster, n: int, step: Step, *, queued: bool = False) -> Cost | None:
+    """With `queued`, each bucket is ready before the sum of the one before has ended."""
+    if queued and step.scatters:
+        return None
+
+    def time(job: Job) -> float:
+        in_series = seconds(cluster, "sketched", job)
+        alone = device_duration(cluster, "sketched", job).total
+        return in_series if queued else max(in_series, alone)
+
+    return Cost(step.total(step.job(cluster, n), time), SMALL_BLOCKS + SKETCHES + n * SUMMARY)
+
+
+def round_among(cluster: Cluster, ranks: int) -> float:
+    return ROUND + (ranks - 1) * cluster.message
+
+
+def inside_node(cluster: Cluster, job: Job, integrity: str) -> float:
+    """The seconds in which a node averages one bucket, and spreads its result."""
+    part = job.of_rail().bytes
+    passes = 3 * job.bytes / cluster.memory  # for the norm and the weight
+    if integrity == "none":
+        half = split_collective(cluster, job, Hop("sum", job.near, 0, part, passes=1))
+        return passes + 2 * half.total
+    # Each step of the ring has a checksum and a receipt, and both ends read what they exchange.
+    ring_step = over_nccl(cluster, job, Hop("sum", 1, 0, part)).total
+    ring_step += 2 * (WAIT + round_among(cluster, 2) + part / cluster.memory)
+    results = over_nccl(cluster, job, Hop("results", job.near, 0, part)).total
+    return passes + job.near * ring_step + results
+
+
+def against_attackers(
+    cluster: Cluster, n: int, step: Step, *, by_node: bool = False, integrity: str = "audited"
+) -> Cost | None:
+    """The filter finds the data IID, so the plain mean takes the place of the rule."""
+    job = replace(step.job(cluster, n), planned=False)
+    if by_node and (step.scatters or job.nodes < 3 or not job.near):
+        return None
+    voters = job.of_rail() if by_node else job
+    is_audited = integrity == "audited"
+
+    # Each agreement has headers and echoes. An exchange has one for its buckets and one to finish.
+    agreements = 1 if step.scatters else 2
+    once = (2 * agreements + ROUNDS[integrity]) * round_among(cluster, voters.n)
+    once += GROUP + WAIT + nccl_default(cluster, replace(job, bytes=0, scatters=False))
+    vectors, sums, *results = shards(voters)
+    all_sums = replace(sums, bytes=sums.bytes * step.buckets / step.exchanges)
+    once += over_nccl(cluster, voters, all_sums).total
+
+    there = over_nccl(cluster, voters, vectors).total
+    back = sum(over_nccl(cluster, voters, hop).total for hop in results)
+    measure, read = computing(cluster, voters, voters.bytes)
+    # The filter sketches each voter's columns in two kernels.
+    kernels = counted("sharded", replace(job, ends=False), "kernels", "copies") + 2 * voters.n
+    each = there + back + measure + PASSES[integrity] * read
+    each += kernels * LAUNCH + WAITS[integrity] * WAIT
+    each += is_audited * AUDIT_RATE * (there + measure + read)
+    if by_node:
+        across, inside = NODE_ROUNDS[integrity]
+        once += across * round_among(cluster, voters.n)
+        once += ((2 + is_audited) * agreements + inside) * round_among(cluster, job.near + 1)
+        each += inside_node(cluster, job, integrity)
+    # An auditor holds another owner's columns beside its own.
+    held = (1 + is_audited) * step.exchanged * voters.bytes / job.bytes
+    return Cost(step.exchanges * once + step.buckets * each, held)
+
+
+def fused(cluster: Cluster, n: int, step: Step, *, algorithm: str, rule: str) -> Cost | None:
+    """The rule decides once for each exchange, with f = 1."""
+    job = step.job(cluster, n)
+    if job.far or n < (7 if rule == "bulyan" else 5):
+        return None
+    is_ring = algorithm == "fused ring"
+
+    def time(bucket: Job) -> float:
+        took = seconds(cluster, algorithm, bucket)
+        if is_ring:  # That time has a read of all vectors, but only the selected ones are read.
+            took -= (2 if rule == "bulyan" else n - 1) * job.bytes / cluster.memory
+        return took if bucket.ends else took - SELECTION
+
+    total = step.total(job, time)
+    if rule == "bulyan":  # It runs Krum for each of n - 2 vectors, in a kernel of its own.
+        total += step.exchanges * ((n - 3) * SELECTION + GAP + KERNEL)
+    memory = n * step.exchanged if is_ring else step.exchanged + 2 * step.bytes
+    return Cost(total, CONTROL + memory)
+
+
+SETTINGS: dict[str, Callable[[Cluster, int, Step], Cost | None]] = {
+    '`against="faults"`': against_faults,
+    "the same, buckets back to back": partial(against_faults, queued=True),
+    '`against="attackers"`': against_attackers,
+    "the same, by node": partial(against_attackers, by_node=True),
+    'the same, by node, `integrity="none"`': partial(
+        against_attackers, by_node=True, integrity="none"
+    ),
+    **{
+        f"{rule.title()}, {algorithm}": partial(fused, algorithm=algorithm, rule=rule)
+        for algorithm in ("fused sharded", "fused ring")
+        for rule in ("krum", "bulyan")
+    },
+}
+"""Each returns None where the setting is not available."""
