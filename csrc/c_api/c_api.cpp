@@ -14,9 +14,9 @@
 
 #include <byzccl/rules/share.hpp>
 #include "csrc/c_api/bootstrap.hpp"
+#include "csrc/device/cuda/cuda_device.hpp"
 #include "csrc/device/cuda/owners.hpp"
 #include "csrc/path/combinations.hpp"
-#include "kernels/launch.hpp"
 
 namespace byzccl::c_api {
 
@@ -82,7 +82,10 @@ class Multiplier {
   void multiply(void* x, std::int64_t count, DType dtype, cudaStream_t stream) {
     const void* const row = x;
     auto* const share = static_cast<rules::Share*>(share_.get());
-    kernels::weigh_vector({{&row, 1}, count, dtype}, {&share->outcome, share->weights}, x, stream);
+    Plan of_one;
+    of_one.ranks = of_one.n = of_one.rows = 1;
+    cuda::make_device(stream)->combine(of_one, {&share->outcome, share->weights},
+                                       {{&row, 1}, count, dtype}, x);
     if (cuda::capture_of(stream) != 0) return;
     used_.record(stream);
     used_.hold(stream_.get());

@@ -832,7 +832,8 @@ TEST_CASE("the timeout releases a caller that is blocked in a launch") {
 
 TEST_CASE("a reduce_scatter of sketched applies the weight in the sum, and keeps NaN out of it") {
   const DType dtype =
-      test::kTsan ? kFloat : GENERATE(kFloat, DType::kBFloat16, DType::kFloat16, DType::kFloat64);
+      test::kTsan ? kFloat
+                  : GENERATE(DType::kFloat32, DType::kBFloat16, DType::kFloat16, DType::kFloat64);
   CAPTURE(to_text(dtype));
   constexpr std::int64_t kPart = 101;
   CommunicatorOptions options = options_of("sketched");

@@ -7,7 +7,6 @@
 #include <array>
 #include <byzccl/meeting_failure.hpp>
 #include <byzccl/nccl.hpp>
-#include <byzccl/rules/sketch.hpp>
 #include <cstring>
 #include <functional>
 #include <vector>
@@ -191,7 +190,7 @@ constexpr int kSmallSumCtas = 8;
 /// NCCL allocates the buffers of an algorithm when it first chooses it: usually a ring for an
 /// all-gather or a reduce-scatter, a tree for a small sum, and the switches for a large one.
 void connect_collectives(Transport& transport, Link& link, const CollectiveUse& use) {
-  constexpr std::size_t kRowBytes = rules::kSummaryValues * sizeof(float);
+  constexpr std::size_t kRowBytes = 8192;  // about one summary
   const int rank = transport.rank();
   const int size = transport.size();
   const auto sum = [&](Collectives& group, std::size_t bytes, PlainSum::Overlap overlap) {
