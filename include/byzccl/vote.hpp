@@ -72,6 +72,9 @@ struct Ballot {
   /// them, the ranks agree on them and verify them together instead of one by one. No result
   /// depends on it, and single calls ignore it.
   std::vector<BucketShape> layout = {};
+  /// If true, a reduce_scatter may overwrite all of its input. With `Algorithm::kSketched` on a
+  /// device, that saves a copy of it. No result depends on it, and it may differ between ranks.
+  bool discards_input = false;
 };
 
 }  // namespace byzccl

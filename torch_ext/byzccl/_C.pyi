@@ -144,6 +144,7 @@ class Ballot:
         widens: bool = False,
         history: HistoryFilter | None = None,
     ) -> None: ...
+    discards_input: bool
 
 class Wire:
     def __init__(
@@ -287,6 +288,7 @@ class CommunicatorOptions:
         planned: bool,
     ) -> None: ...
     planned: Final[bool]
+    expects_reduce_scatter: bool
 
 class Communicator:
     def __init__(

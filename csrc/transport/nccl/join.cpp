@@ -1,19 +1,26 @@
 // SPDX-License-Identifier: MIT
-// The rendezvous in which ranks create a common NCCL communicator.
+// The rendezvous in which ranks create a common NCCL communicator, and the work that it does ahead
+// of the first reduction. That reduction usually runs in a backward pass, when device memory is
+// scarcest and other NCCL communicators are busy.
 
 #include <algorithm>
+#include <array>
 #include <byzccl/meeting_failure.hpp>
 #include <byzccl/nccl.hpp>
 #include <cstring>
 #include <functional>
 #include <vector>
 
+#include <cstdlib>
+#include <memory>
+#include <span>
+#include <string_view>
 #include "csrc/device/cuda/load_kernels.hpp"
 #include "csrc/faults/failure_poller.hpp"
+#include "csrc/path/resolve.hpp"
 #include "csrc/transport/nccl/all_to_all.hpp"
 #include "csrc/transport/nccl/nccl_transport.hpp"
 #include "csrc/transport/nccl/staged_control.hpp"
-#include "csrc/transport/nccl/warm_up.hpp"
 
 namespace byzccl {
 namespace {
@@ -63,13 +70,211 @@ std::shared_ptr<Link> make_link(milliseconds timeout) {
   return link;
 }
 
+// The bits of the byte that a rank sends to each peer.
+constexpr std::byte kWantsConnection{1};
+constexpr std::byte kWantsSelfTest{2};
+
+/// Invalid options get any path, because the communicator's constructor refuses them.
+Path path_of(const CommunicatorOptions& options, int ranks) {
+  try {
+    return resolve(options, {.ranks = ranks, .on_device = true});
+  } catch (const InvalidArgument&) {
+    return {};
+  }
+}
+
+/// Whether a communicator on this path sends point-to-point messages between the two ranks. Only
+/// checked messages are sent where NCCL has a collective.
+bool exchanges_payload(int rank, int peer, int size, const Path& path) {
+  const int stride = path.ranks_per_vector();
+  if (rank / stride == peer / stride) return path.is_checked();
+  if (path.algorithm == Algorithm::kSketched && !path.is_checked()) return false;
+  const int distance = std::abs(rank - peer);
+  if (path.algorithm == Algorithm::kRing) return distance == stride || distance == size - stride;
+  return distance % stride == 0;
+}
+
+bool wants_self_test(const Transport& control, const Path& path) {
+  for (int peer = 0; peer < control.size(); ++peer) {
+    if (peer != control.rank() && !control.reaches(peer)) return false;
+  }
+  return path.may_fuse;
+}
+
+/// The FusedReducer keeps the outcome, which is the same on all ranks.
+void run_self_test(Transport& control, Link& link, const Path& path) {
+  std::vector<std::byte> gathered;
+  cuda::self_test(*link.fused, path.timeout, [&](std::span<const std::byte> own) {
+    gathered =
+        nccl::all_gather(control, own, Clock::now() + link.timeout + cuda::self_test_limit());
+    return std::span<const std::byte>(gathered);
+  });
+}
+
+void await_streams(Link& link) {
+  link.streams->comm_after_compute();
+  cuda::Event done;
+  done.record(link.streams->comm());
+  for (const Deadline deadline = Clock::now() + link.timeout; !done.reached();) {
+    link.comm->poll();
+    if (Clock::now() > deadline) {
+      throw PeerError(PeerError::kAny, true, "some rank did not connect in time");
+    }
+    pause_for(std::chrono::microseconds(100));
+  }
+}
+
+/// Calls `enqueue` with zeroed device memory, and waits for both streams.
+void run_with_memory(Link& link, std::size_t bytes,
+                     const std::function<void(std::byte*)>& enqueue) {
+  const cudaStream_t stream = link.streams->comm();
+  const std::shared_ptr<void> memory = cuda::allocate(bytes, stream);
+  try {
+    cuda::check(cudaMemsetAsync(memory.get(), 0, bytes, stream), "cudaMemsetAsync");
+    await_streams(link);
+    enqueue(static_cast<std::byte*>(memory.get()));
+    await_streams(link);
+  } catch (...) {
+    link.ending->keep(memory);
+    throw;
+  }
+}
+
+/// Exchanges one byte with each peer, for which NCCL allocates all buffers of the connection.
+void connect(Link& link, const std::vector<int>& peers) {
+  run_with_memory(link, 1 + peers.size(), [&](std::byte* bytes) {
+    std::vector<nccl::Transfer> messages;
+    for (std::size_t i = 0; i < peers.size(); ++i) {
+      messages.push_back({false, peers[i], bytes + 1 + i, 1});
+      messages.push_back({true, peers[i], bytes, 1});
+    }
+    link.comm->launch(messages, link.streams->comm(), Clock::now() + link.timeout);
+  });
+}
+
+/// The collectives of NCCL that a communicator will use.
+struct CollectiveUse {
+  int ranks_per_vector = 1;
+  bool across_vectors = false;  ///< Path::splits_transport
+  bool large_sums = false;
+  bool overtaking_sums = false;
+
+  int key() const {
+    return 8 * ranks_per_vector + (across_vectors ? 4 : 0) + (large_sums ? 2 : 0) +
+           (overtaking_sums ? 1 : 0);
+  }
+};
+
+/// All ranks get the same answer, also if their hosts are not all connected: the keys are equal
+/// exactly if their variance is 0. The sum also connects NCCL for the one that ends each exchange.
+bool is_same_on_all_ranks(Link& link, int ranks, double key) {
+  std::array<double, 2> moments{key, key * key};
+  run_with_memory(link, sizeof moments, [&](std::byte* sums) {
+    const cudaStream_t stream = link.streams->comm();
+    const auto copy = [&](void* to, const void* from, cudaMemcpyKind kind) {
+      cuda::check(cudaMemcpyAsync(to, from, sizeof moments, kind, stream), "cudaMemcpyAsync");
+      cuda::synchronize(stream);
+    };
+    copy(sums, moments.data(), cudaMemcpyHostToDevice);
+    link.comm->sum(0, {sums, sums, 2, DType::kFloat64}, stream, Clock::now() + link.timeout);
+    await_streams(link);  // The copy would wait without a timeout.
+    copy(moments.data(), sums, cudaMemcpyDeviceToHost);
+  });
+  return moments[0] == ranks * key && moments[1] == ranks * key * key;
+}
+
+/// The communicator for small sums has one channel for each NIC of a node of eight GPUs. It leaves
+/// room on the device for the sum that runs at the same time, without which the two could deadlock.
+constexpr int kSmallSumCtas = 8;
+
+/// NCCL allocates the buffers of an algorithm when it first chooses it: usually a ring for an
+/// all-gather or a reduce-scatter, a tree for a small sum, and the switches for a large one.
+void connect_collectives(Transport& transport, Link& link, const CollectiveUse& use) {
+  constexpr std::size_t kRowBytes = 8192;  // about one summary
+  const int rank = transport.rank();
+  const int size = transport.size();
+  const auto sum = [&](Collectives& group, std::size_t bytes, PlainSum::Overlap overlap) {
+    const auto count = static_cast<std::int64_t>(bytes / sizeof(float));
+    run_with_memory(link, bytes, [&](std::byte* x) {
+      group.sum({.x = x, .out = x, .count = count, .overlap = overlap});
+    });
+  };
+  // The arguments are those of the subgroups in csrc/communicator/group.hpp.
+  const auto connect_subgroup = [&](int first, int stride, int ranks, bool has_large_sums) {
+    if (ranks == 1) return;
+    const auto part = ranks < size ? transport.split(first, stride, ranks) : nullptr;
+    Collectives& group = part ? *part : transport;
+    run_with_memory(link, ranks * kRowBytes,
+                    [&](std::byte* table) { group.all_gather(table, kRowBytes); });
+    if (has_large_sums) sum(group, nccl::warm_up_bytes(), PlainSum::Overlap::kNothing);
+  };
+  const int members = use.ranks_per_vector;
+  connect_subgroup(rank - rank % members, 1, members, false);
+  if (!use.across_vectors) return;
+  connect_subgroup(rank % members, members, size / members, use.large_sums);
+  if (use.overtaking_sums) {
+    link.for_small_sums = link.comm->split(0, rank, Clock::now() + link.timeout, kSmallSumCtas);
+  }
+  if (members == 1) sum(transport, size * kRowBytes, PlainSum::Overlap::kEarlierSums);
+}
+
+void warn_if_blocking(const Path& path) {
+  const char* const blocking = std::getenv("NCCL_COMM_BLOCKING");
+  if (blocking == nullptr || std::string_view(blocking) != "1") return;
+  path.warn(
+      "NCCL_COMM_BLOCKING=1 makes NCCL's calls block, so byzccl's timeout does not apply while "
+      "ranks connect, and a lost rank can hang the others: unset it");
+}
+
+/// Runs the self-test of the fused kernels if the options of all ranks allow fusing, and connects
+/// the ranks for their messages and collectives. All ranks call it; the options may differ.
+/// @param transport  the transport over `link`; it is aborted if this throws
+/// @throws PeerError, NcclError, CudaError
+void warm_up(Transport& transport, Link& link, const CommunicatorOptions& options) {
+  const cuda::BesideCaptures beside;
+  Transport& control = transport.control();
+  const int rank = control.rank();
+  const int size = control.size();
+  const Path path = path_of(options, size);
+  if (rank == 0) warn_if_blocking(path);
+  try {
+    std::vector<std::byte> own(static_cast<std::size_t>(size),
+                               wants_self_test(control, path) ? kWantsSelfTest : std::byte{});
+    for (int peer = 0; peer < size; ++peer) {
+      if (peer != rank && control.reaches(peer) && exchanges_payload(rank, peer, size, path)) {
+        own[peer] |= kWantsConnection;
+      }
+    }
+    const std::vector<std::byte> theirs =
+        nccl::all_to_all(control, own, Clock::now() + link.timeout);
+    bool all_want_test = true;
+    std::vector<int> peers;
+    for (int peer = 0; peer < size; ++peer) {
+      const std::byte both = own[peer] & theirs[peer];
+      all_want_test = all_want_test && (both & kWantsSelfTest) != std::byte{};
+      if ((both & kWantsConnection) != std::byte{}) peers.push_back(peer);
+    }
+    if (all_want_test) run_self_test(control, link, path);
+    if (!peers.empty()) connect(link, peers);
+    const bool sums = path.algorithm == Algorithm::kSketched && !options.expects_reduce_scatter;
+    const CollectiveUse use{path.ranks_per_vector(), path.splits_transport, sums,
+                            sums && path.overlaps_sums};
+    if (size > 1 && is_same_on_all_ranks(link, size, use.key())) {
+      connect_collectives(transport, link, use);
+    }
+  } catch (...) {
+    transport.abort();
+    throw;
+  }
+}
+
 /// Creates the transport over a link whose communicator has just been made, and warms it up.
 std::shared_ptr<Transport> open_transport(const std::shared_ptr<Link>& link,
                                           std::shared_ptr<Transport> control,
                                           const CommunicatorOptions& options) {
   auto transport = nccl::make_transport(link, std::move(control));
   cuda::load_kernels();
-  nccl::warm_up(*transport, *link, options);
+  warm_up(*transport, *link, options);
   return transport;
 }
 
@@ -123,6 +328,11 @@ int device_of(ncclComm_t comm, const Transport& control) {
 }
 
 }  // namespace
+
+std::size_t& nccl::warm_up_bytes() {
+  static std::size_t bytes = std::size_t{32} << 20;
+  return bytes;
+}
 
 UniqueId unique_id() {
   ncclUniqueId made;

@@ -218,7 +218,8 @@ void bind_communicator(py::module_& m) {
            py::arg("weight_cap") = kWeightCap, py::arg("enforce") = true, py::arg("exact") = false,
            py::arg("finds_zeros") = false, py::arg("ignored") = std::vector<int>(),
            py::arg("lowers_f") = false, py::arg("budget") = py::none(), py::arg("widens") = false,
-           py::arg("history") = py::none());
+           py::arg("history") = py::none())
+      .def_readwrite("discards_input", &Ballot::discards_input);
 
   py::class_<Job>(m, "Job").def_readonly("ranks", &Job::ranks);
   py::class_<JobGroup, std::shared_ptr<JobGroup>>(m, "JobGroup")
@@ -311,6 +312,7 @@ void bind_module(py::module_& m) {
            py::arg("integrity"), py::arg("audit_rate"), py::arg("sketch_seed"),
            py::arg("ranks_per_voter"), py::arg("chunk_bytes"), py::arg("fused"), py::arg("parts"),
            py::arg("planned"))
+      .def_readwrite("expects_reduce_scatter", &CommunicatorOptions::expects_reduce_scatter)
       .def_readonly("planned", &CommunicatorOptions::planned);
   m.attr("ranks_of_node") = kRanksOfNode;
   m.attr("most_vectors") = kMaxVectors;
