@@ -17,7 +17,11 @@ _FACTS = {
     "compiler": "{}", "versions": "{}", "torch": "torch {}", "byzccl": "byzccl {}",
 }  # fmt: skip
 """How a summary names the facts of the context that its results have."""
-_CASES = {"recipes": ("hosts", "sites", "one_host"), "features": ("integrity", "watch", "node")}
+_CASES = {
+    "recipes": ("hosts", "sites", "one_host"),
+    "verification": ("verify_cost", "verify_delay"),
+    "features": ("integrity", "watch", "node"),
+}
 """The summaries that are not named after their only case."""
 
 

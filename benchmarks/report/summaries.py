@@ -48,6 +48,24 @@ def recipes(rows: list[Row]) -> str:
 hosts = sites = one_host = recipes
 
 
+def verification(rows: list[Row]) -> str:
+    costs = []
+    for row in where(rows, variant="verified step"):
+        (other,) = where(rows, variant="other step", dtype=row["dtype"])
+        extra = (row["ratio"] - other["ratio"]) / 100
+        whole, share = other["ratio"] + extra, extra / other["ratio"]
+        costs.append([row["dtype"], _time(other), _time(row), f"{whole:.2f}", f"{100 * share:.1f}"])
+    delays = [
+        [row["variant"], *(f"{row[key]:,.0f}" for key in ("runs", "warned", "named", "slowest"))]
+        for row in rows
+        if "named" in row
+    ]
+    return "\n\n".join([
+        table(["", "other step", "verified step", "the whole line", "verification, %"], costs),
+        table(["fault", "runs", "median steps to a warning", 'to `"device"`', "at most"], delays),
+    ])  # fmt: skip
+
+
 def step_memory(rows: list[Row]) -> str:
     gradient = rows[0]["gradient_bytes"]
     extra = {row["variant"]: row["extra_bytes"] for row in rows[1:]}

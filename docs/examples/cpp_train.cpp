@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: MIT
 // Data-parallel training in C++ alone: five processes learn Fashion-MNIST, and one of them sends
 // gradients of the wrong sign, ten times too large. They train with each of the two recipes, with
-// the plain mean, and with a recipe that only reports.
+// the plain mean, and with a recipe that only reports. Then verification names a defective kernel.
 //
 //     cpp_train [FOLDER]
 //
 // FOLDER has the four idx files of Fashion-MNIST or MNIST, packed or not.
 
+#include <torch/library.h>
 #include <torch/torch.h>
 
 #include <algorithm>
@@ -80,6 +81,25 @@ double train(const c10::intrusive_ptr<c10d::ProcessGroup>& group, const Data& da
       .item<double>();
 }
 
+/// Returns whether all ranks name the one whose ReLU is wrong, and leave its gradient out.
+bool finds_defect(int rank, const example::Store& store) {
+  torch::Library kernels(torch::Library::IMPL, "aten", c10::DispatchKey::CPU, __FILE__, __LINE__);
+  if (rank == kByzantineRank) {
+    kernels.impl("relu", [](const torch::Tensor& x) { return x.clamp_min(torch::rand({}) / 100); });
+  }
+  const auto group =
+      byzccl::torch::make_process_group(store, rank, kRanks, std::chrono::seconds(20));
+  torch::nn::Linear model(16, 16);
+  auto options =
+      byzccl::torch::DataParallelOptions::against(byzccl::Threat::kFaults, *model, group);
+  options.verify = {.every = 100};
+  byzccl::torch::RobustDataParallel replica(*model, group, options);
+  for (int step = 0; step < 5; ++step) replica.backward(model(torch::randn({64, 16})).relu().sum());
+  const auto& verdicts = replica.verdicts();
+  return verdicts.size() == 1 && verdicts[0].rank == kByzantineRank &&
+         verdicts[0].outcome == "device" && replica.hook().counts().excluded[kByzantineRank] == 3;
+}
+
 /// The work of one process. Returns false unless the enforced rules, and only they, keep the
 /// Byzantine rank out.
 bool run(int rank, const example::Store& store, const Data& data) {
@@ -101,7 +121,8 @@ bool run(int rank, const example::Store& store, const Data& data) {
   options.compress = torch::kBFloat16;  // Any part of a recipe may be changed.
   const double attackers = accuracy("attackers", options);
   const double plain = accuracy("mean", {.rule = byzccl::Rule::parse("mean")});
-  return std::min(faults, attackers) > 0.6 && std::max(plain, reporting) < faults - 0.2;
+  return finds_defect(rank, store) && std::min(faults, attackers) > 0.6 &&
+         std::max(plain, reporting) < faults - 0.2;
 }
 
 }  // namespace

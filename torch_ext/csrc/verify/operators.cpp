@@ -134,11 +134,12 @@ bool is_pointwise(const std::string& base, const std::string& overload) {
          !op->hasTag(at::Tag::nondeterministic_bitwise);
 }
 
+/// That includes the initialization of a model, which precedes the first step.
 bool only_moves_data(const std::string& base) {
   static const auto& names = *new Names(
       words("_chunk_cat _foreach_zero _fused_sdp_choice _index_put_impl _local_scalar_dense cat "
             "clone equal fill flip gather index index_select is_pinned record_stream resize roll "
-            "set split_with_sizes_copy tril triu zero"));
+            "set split_with_sizes_copy tril triu zero arange normal uniform"));
   return names.contains(base);
 }
 
