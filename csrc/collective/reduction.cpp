@@ -275,11 +275,11 @@ void Reduction::gather_nan_columns(const std::function<bool(int rank)>& combines
   }
 }
 
-void keep_forever(std::unique_ptr<Reduction> exchange) {
+void keep_forever(std::shared_ptr<void> memory) {
   static std::mutex mutex;
-  static auto& kept = *new std::vector<std::unique_ptr<Reduction>>;
+  static auto& kept = *new std::vector<std::shared_ptr<void>>;
   const std::lock_guard lock(mutex);
-  kept.push_back(std::move(exchange));
+  kept.push_back(std::move(memory));
 }
 
 std::unique_ptr<Reduction> make_reduction(const Tools& tools, const Call& call, const Plan& plan,

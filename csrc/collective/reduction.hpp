@@ -232,8 +232,8 @@ rules::SketchedView sketched_view(const Bucket& bucket, int index,
                                   const std::vector<Header>& headers, int part, std::int64_t step,
                                   const std::int64_t* device_step);
 
-/// Deliberately leaks a reduction whose memory the device may still access.
-void keep_forever(std::unique_ptr<Reduction> exchange);
+/// Deliberately leaks a reduction or other memory that the device may still access.
+void keep_forever(std::shared_ptr<void> memory);
 
 std::unique_ptr<Reduction> make_sharded(const Tools& tools, const Call& call, const Plan& plan,
                                         Votes votes);

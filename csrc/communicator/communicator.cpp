@@ -257,7 +257,10 @@ void Exchange::add_with_callback(void* x, std::int64_t d, DType dtype, const voi
   state_->add({x, x, d, dtype, previous}, "", false, std::move(on_result));
 }
 Pending Exchange::finish() { return state_->finish(); }
-void Exchange::refuse(std::string_view mistake) { state_->refuse(std::string(mistake)); }
+void Exchange::refuse(std::string_view mistake) {
+  // A task without a reason would not count as a refusal.
+  state_->refuse(std::string(mistake.empty() ? "no reason was given" : mistake));
+}
 
 void check_algorithm(const Rule& rule, int n, Algorithm algorithm) {
   // Such a rule suits no algorithm, but only a call refuses it.

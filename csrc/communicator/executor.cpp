@@ -87,8 +87,9 @@ void Executor::carry_out(const Task& task) {
   Request& request = *task.request;
   collective::Waits& waits = group_.messenger.waits();
   if (const std::exception_ptr error = failure_.error()) {
-    if (request.reduction) request.reduction->drain();  // The abort ends its messages.
-    return fail(request, error);
+    if (!request.reduction) return fail(request, error);
+    request.reduction->drain();  // The abort ends its messages.
+    return request.follows_layout ? abandon(request) : fail(request, error);
   }
   if (request.step < 0) {
     request.step = agreement_.step();
@@ -293,6 +294,7 @@ void Executor::abandon(Request& request) noexcept {
   const std::exception_ptr error = failure_.error();
   if (!group_.transport->let_go()) {
     collective::keep_forever(std::move(request.reduction));
+    for (const std::shared_ptr<void>& memory : request.scratch) collective::keep_forever(memory);
     const auto in_flight = std::make_shared<InFlight>(nullptr, nullptr, request.context());
     in_flight->fail(error, group_.transport);
     request.result = {group_.device, in_flight, {}, {}};
