@@ -97,6 +97,7 @@ CommunicatorOptions communicator_options(const Options& options) {
   chosen.integrity = options.integrity;
   chosen.timeout = std::chrono::seconds(options.timeout_seconds);
   chosen.planned = options.planned;
+  chosen.expects_reduce_scatter = options.scatters;
   return chosen;
 }
 
@@ -137,7 +138,8 @@ class Rank {
     const auto part = static_cast<std::size_t>(scatters ? d / options_.ranks() : d);
     const std::shared_ptr<void> out =
         scatters ? cuda::allocate(part * size_of(dtype), stream_.get()) : device;
-    const Ballot ballot = new_ballot(options_.setting());
+    Ballot ballot = new_ballot(options_.setting());
+    ballot.discards_input = scatters;  // as under FSDP2
     const auto robust = [&] {
       if (ballot.budget) ballot.budget->begin_step();
       Pending call =
