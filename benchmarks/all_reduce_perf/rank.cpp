@@ -103,10 +103,9 @@ CommunicatorOptions communicator_options(const Options& options) {
 
 /// What a new training job would pass with its gradients.
 Ballot new_ballot(const Setting& setting) {
-  return {.lowers_f = setting.lowers_f,
-          .budget = setting.widens ? std::make_shared<StepBudget>() : nullptr,
-          .widens = setting.widens,
-          .history = setting.history ? std::make_shared<HistoryFilter>() : nullptr};
+  Ballot ballot = setting.make_ballot();
+  if (setting.widens) ballot.budget = std::make_shared<StepBudget>();
+  return ballot;
 }
 
 /// One rank: its communicators, and the measurement of one size.

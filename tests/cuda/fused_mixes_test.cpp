@@ -98,7 +98,7 @@ TEST_CASE("a long ring counts the NaN columns of more blocks than are resident")
   const FusedRun run(ranks, rows, d, DType::kFloat32,
                      Rule::parse(GENERATE("median", "bucketing(s=1)+median")),
                      {.shape = FusedShape::kRing, .most_blocks = 1});
-  for (const int calls : {1, 2}) {
+  for (const std::int64_t calls : {1, 2}) {
     run.enqueue();
     for (int rank = 0; rank < 2; ++rank) CHECK(run.nan_columns(rank) == 37 * calls);
   }

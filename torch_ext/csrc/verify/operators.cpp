@@ -100,7 +100,7 @@ std::unordered_map<std::string, Traits> make_table() {
   add({.rows = Rows::kElements},
       "_prelu_kernel elu_backward hardshrink_backward hardsigmoid_backward hardswish "
       "hardswish_backward hardtanh_backward leaky_relu leaky_relu_backward masked_fill "
-      "mish_backward softplus_backward softshrink_backward");
+      "mish_backward softplus_backward softshrink_backward where");
 
   add({.rows = Rows::kLists},
       "_fused_adam _fused_adamw _fused_sgd _fused_adagrad _foreach_copy "
