@@ -91,6 +91,8 @@ def main() -> None:
     saved = checkpoints(args.out)
     state = torch.load(saved[max(saved)], map_location="cpu") if saved else {}
     if state:
+        if state["byzccl"].get("faulty_devices") and not args.report_only:
+            sys.exit(f"{saved[max(saved)]} may be damaged: `byzccl report` names a clean step")
         model.load_state_dict(state["model"])
     if args.fsdp:
         fully_shard(model, mesh=init_device_mesh(device.type, (dist.get_world_size(),)))

@@ -34,7 +34,10 @@ class Machine(NamedTuple):
 
 
 def _given_name() -> str:
-    names = ["BYZCCL_NODE_NAME", "SLURMD_NODENAME"]
+    names = ["BYZCCL_NODE_NAME"]
+    # Without srun, a launcher may copy the variables of the batch script's node to all others.
+    if "SLURM_STEP_ID" in os.environ or os.environ.get("SLURM_JOB_NUM_NODES", "1") == "1":
+        names.append("SLURMD_NODENAME")
     if "KUBERNETES_SERVICE_HOST" in os.environ:  # Manifests commonly give spec.nodeName as these.
         names += ["NODE_NAME", "K8S_NODE_NAME", "MY_NODE_NAME"]
     return next(filter(None, ("-".join(os.environ.get(name, "").split()) for name in names)), "")

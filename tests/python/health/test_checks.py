@@ -178,6 +178,33 @@ def test_two_ranks_heal_only_a_faulty_device():
         byzccl.check_replicas(ddp.module[0])
 
 
+@on_ranks(3, limit=150)
+def test_a_kernel_that_fails_everywhere_clears_the_first_device(rank):
+    ddp, robust = started("verify_every", 1)
+    for bad, outcome in ((BAD, "device"), (rank, "software")):
+        with fault("verify_every", ddp.module, bad):
+            train(ddp, 3)
+        record = robust.watch.ranks()[BAD]
+        assert (record.verdict, record.ignored) == (outcome, outcome == "device")
+
+
+@on_ranks(3, limit=150)
+def test_the_advice_knows_of_accumulation_and_of_a_sharded_optimizer():
+    ddp, _ = started("verify_every", 4, on_fault="raise")
+    optimizer = ZeroRedundancyOptimizer(ddp.parameters(), torch.optim.SGD)
+
+    def take_steps():
+        for step in range(12):
+            ddp(batch(step)).square().mean().backward()
+            if step % 2:
+                optimizer.step()
+
+    take_steps()
+    words = "owns a shard .* step 8 .* about 2 for each step of its optimizer"
+    with fault("verify_every", ddp.module), pytest.raises(byzccl.FaultyDeviceError, match=words):
+        take_steps()
+
+
 def trained(way, rank, **options):
     net = mlp()
     net.average = nn.Parameter(torch.zeros(4), requires_grad=False)

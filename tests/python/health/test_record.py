@@ -63,6 +63,17 @@ def test_a_restart_warns_only_if_the_device_is_still_there(memory, tmp_path, cap
         assert ("checkpoint may be damaged" in caplog.text) == (memory == "state")
 
 
+def test_a_clean_step_needs_equal_replicas():
+    health = record(range(2))
+    health.note_replicas(100, {}, False)
+    health.passed(135)
+    assert health.last_clean_step == 100
+    health.note_tie(200, [0, 1])
+    health.note_replicas(200, {}, False)
+    health.passed(200)
+    assert health.publish(300, {0: DEVICE})[0].last_clean_step == 100
+
+
 def test_bad_options_and_states_are_refused():
     with pytest.raises(byzccl.InvalidArgument, match="on_fault must be"):
         record(on_fault="stop")
@@ -78,6 +89,8 @@ def test_a_node_has_the_name_that_its_scheduler_knows(monkeypatch, tmp_path, cap
     for variable in ("NODE_NAME", "SLURMD_NODENAME", "BYZCCL_NODE_NAME"):
         environment[variable] = variable.lower()
         assert node_name() == variable.lower()
+    monkeypatch.setattr("os.environ", {"SLURMD_NODENAME": "batch", "SLURM_JOB_NUM_NODES": "2"})
+    assert node_name() != "batch"
 
 
 def test_writes_are_repeated_after_a_full_disk(tmp_path):

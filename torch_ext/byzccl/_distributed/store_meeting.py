@@ -5,9 +5,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 
 from byzccl import _C
 from byzccl._health.interrupts import is_interrupt
+from byzccl.errors import Error
 
 PATIENCE = 5.0
 """The seconds for which a rank waits for the others before the work is postponed."""
@@ -38,5 +40,6 @@ def meet(
         interrupts.append(error)
     finally:  # A rank that is interrupted withdraws.
         has_met = store.put_first(key, "yes" if is_complete else "no") == "yes"
-    store.remove([own])
+    with suppress(Error):  # The others rely on the answer.
+        store.remove([own])
     return has_met

@@ -10,7 +10,9 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 import torch
@@ -72,6 +74,12 @@ class ReplicaGuard:
         self._votes = [Vote() for _ in self._columns]
         self._repair: _Repair | None = None
         self._tried: set[int] = set()
+        self._trained = {name for name, each in model().parameters.items() if each.requires_grad}
+        """A discriminator is frozen in the pass of its generator, which may be a step's first."""
+
+    def has_sharded_optimizer(self) -> bool:
+        zero = getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())
+        return any(isinstance(each, zero) for each in coverage.optimizers())
 
     def _tensors(self) -> dict[Key, torch.Tensor]:
         """Leaves out what a program may change on each rank: buffers, and frozen parameters."""
@@ -81,7 +89,7 @@ class ReplicaGuard:
         renormed = {path for path, each in modules if isinstance(each, kinds) and each.max_norm}
         optimizers = coverage.optimizers()
         for name, parameter in model.parameters.items():
-            if not parameter.requires_grad or name.rpartition(".")[0] in renormed:
+            if name not in self._trained or name.rpartition(".")[0] in renormed:
                 continue
             held = {"": parameter}
             for optimizer in optimizers:
@@ -121,7 +129,10 @@ class ReplicaGuard:
             if details.keys().isdisjoint(column):
                 continue
             table = {rank: parsed[summaries[rank]] for rank in column if rank in summaries}
+            shared = [key for key in table[min(table)] if not key.state and vote.is_shared(key)]
             damaged = vote.damaged(table, faulty)
+            if len(table) == 2 and not all(map(vote.is_shared, shared)):
+                health.note_tie(step, table)
             for rank, keys in damaged.items():
                 places[rank] = f"{keys[0]}" + f" and {len(keys) - 1} more" * (len(keys) > 1)
             if damaged and heals and self._communicator.rank in column:
@@ -145,20 +156,25 @@ class ReplicaGuard:
             return
         self._tried.add(step)
         interrupts: list[Exception] = []
-        if has_met or self._meet(_hash((health.resumptions, step, repair)), interrupts):
+        key = f"repair/{_hash((health.resumptions, step, repair))}"
+        if has_met or self._meet(key, interrupts):
             self._repair = None
             (self._outvote if self._communicator.survives else self._broadcast)(repair)
+            with suppress(Error):  # The store may outlive this run, and the next may repeat it.
+                self._store().remove([key])
         elif len(self._tried) == _TRIES:
             self._give_up(repair, "the ranks did not begin a step at about the same time")
         if interrupts:
             raise interrupts[0]
 
+    def _store(self) -> _C.TimedStore:
+        return _C.TimedStore(self._communicator.store, _STORE_LIMIT_MS)
+
     def _meet(self, key: str, interrupts: list[Exception]) -> bool:
         communicator = self._communicator
         ranks = [rank for rank in communicator.left if rank in self._columns[self._own]]
-        store = _C.TimedStore(communicator.store, _STORE_LIMIT_MS)
         try:
-            return meet(store, f"repair/{key}", communicator.rank, ranks, interrupts)
+            return meet(self._store(), key, communicator.rank, ranks, interrupts)
         except Error:
             return False
 
@@ -180,7 +196,7 @@ class ReplicaGuard:
         """Only damaged ranks take the values, so a bad source cannot harm the others."""
         communicator, tensors = self._communicator, self._tensors()
         source, device = communicator.global_ranks[repair.source], communicator.device
-        # The program may have frozen a parameter or reset its state since the check.
+        # The program may have reset an optimizer's state since the check.
         present = torch.tensor([key in tensors for key in repair.keys], device=device).int()
         dist.all_reduce(present, dist.ReduceOp.MIN, self._group)
         for key, is_present in zip(repair.keys, present.tolist(), strict=True):

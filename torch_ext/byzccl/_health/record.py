@@ -19,7 +19,7 @@ from byzccl._health.log_file import LogFile
 from byzccl._health.save_warning import before_save
 from byzccl._health.saved import Saved
 from byzccl._health.settings import Settings
-from byzccl._health.verdict import LEFT_OUT, OWNS_SHARD, Finding, Verdict, advice
+from byzccl._health.verdict import LEFT_OUT, OWNS_SHARD, UNIT, Finding, Verdict, advice
 from byzccl.errors import FaultyDeviceError, InvalidArgument
 from byzccl.machine import Machine, is_unknown_node
 
@@ -54,11 +54,16 @@ class Owner(Protocol):
     def _write(self, event: str, **content: Any) -> None: ...
     def _row(self, rank: int) -> int: ...
     def _leave_out(self, row: int) -> bool: ...
+    def _count_again(self, row: int) -> None: ...
     def _metrics(self) -> dict[str, int]: ...
+    def _reductions_per_update(self) -> int: ...
+    def _may_join(self) -> bool: ...
 
 
 class Replicas(Protocol):
     """Compares and heals the replicas of a model. Its ranks are those of the record."""
+
+    def has_sharded_optimizer(self) -> bool: ...
 
     def checksums(self) -> tuple[str, str]:
         """Returns a short summary of this rank's replica, and details. Waits for the device."""
@@ -92,6 +97,8 @@ class Health:
         self.has_shards = False
         """Whether ranks update parameters that others use."""
         self.last_clean_step: int | None = None
+        self.last_equal_step: int | None = None
+        """When the replicas were last found equal; None if they are not compared."""
         self.resumptions = 0
         """Grows when a state is loaded or the ranks change. A check is then due at once."""
         self.releases: Counter[int] = Counter()
@@ -176,6 +183,8 @@ class Health:
         among, news = among or self.ranks, defaultdict[Finding, list[int]](list)
         for rank in [*subjects, *(rank for rank in sorted(findings) if rank not in subjects)]:
             finding, job_rank = findings[rank], among.job_ranks[rank]
+            if finding.outcome == "software" and finding.operator and self.is_faulty(rank):
+                self._retract(step, rank)
             if finding.outcome in _ERRORS:
                 before = self._clean_before.setdefault(job_rank, self.last_clean_step)
                 # The checks that it has passed since its first error prove nothing.
@@ -192,6 +201,28 @@ class Health:
             self.note_check(step, passed=False)
         return verdicts
 
+    def _retract(self, step: int, rank: int) -> None:
+        """A kernel with a bug may fail on one rank long before it does on the others."""
+        verdict, _ = self._verdicts.pop(self.ranks.job_ranks[rank])
+        self._uncalled = [each for each in self._uncalled if each != verdict]
+        row = self._row(verdict)
+        if row is not None and row not in map(self._row, self.faulty()):
+            if (owner := self.owner()) is not None:
+                owner._count_again(row)
+            self.write("released", step=step, rank=row)
+        if self.ranks.speaks():
+            _logger.warning(
+                "step %d: %s is not faulty after all, so remove it from any exclude file",
+                step,
+                self.ranks.name([rank]),
+            )
+
+    def _advice(self) -> str:
+        said, owner = advice(self.last_clean_step), self.owner()
+        if self.last_clean_step and owner and (count := owner._reductions_per_update()) > 1:
+            said += f"{UNIT} this job has about {count} for each step of its optimizer"
+        return said
+
     def _outcome(self, job_rank: int) -> str:
         return self._verdicts[job_rank][0].outcome if job_rank in self._verdicts else ""
 
@@ -207,8 +238,9 @@ class Health:
         verdicts = [self.verdict_of(step, rank, finding, among) for rank in ranks]
         said = f'the verdict on {among.name(ranks)} is "{finding.outcome}": {finding.reason}'
         if finding.outcome == "device":
+            self.has_shards |= self.replicas is not None and self.replicas.has_sharded_optimizer()
             said += self._leave_out(verdicts) + OWNS_SHARD * self.has_shards
-            said += f". {advice(self.last_clean_step)}"
+            said += f". {self._advice()}"
             if (among.own in ranks or self.has_shards) and (model := self.model()) is not None:
                 before_save(model, self._warn_of_save)
         for verdict in verdicts:
@@ -234,6 +266,8 @@ class Health:
         """Returns the clause of the warning that says whether that was possible."""
         if not self.settings.enforces or (owner := self.owner()) is None:
             return ""
+        if verdicts[0].operator and owner._may_join():
+            return "; its gradient still counts, because ranks that have joined learn of this late"
         done = [row is not None and owner._leave_out(row) for row in map(self._row, verdicts)]
         if all(done):
             return LEFT_OUT
@@ -273,6 +307,17 @@ class Health:
         self._damaged = set(places)
         if places:
             self.note_check(step, passed=False)
+        else:
+            self.last_equal_step = step
+
+    def note_tie(self, step: int, ranks: Collection[int]) -> None:
+        """Records that the only two replicas differ. That is damage if either proves faulty."""
+        for rank in ranks:
+            self._clean_before.setdefault(self.ranks.job_ranks[rank], self.last_clean_step)
+        said = "the two replicas differ, and no majority can tell whether one is damaged"
+        if self.ranks.speaks():
+            _logger.info("step %d: %s", step, said)
+        self.write("tie", step=step, said=said)
 
     def _warn_of_save(self) -> None:
         own = self.ranks.own
@@ -283,14 +328,15 @@ class Health:
                 "the checkpoint that %s is saving may be damaged, because it has values from a "
                 "faulty device. Keep the older ones. %s",
                 self.ranks.name([own]),
-                advice(self.last_clean_step),
+                self._advice(),
             )
 
     def passed(self, step: int) -> None:
         """Records that every rank has passed a check. A faulty device may do so by chance."""
         is_clean = not (self.faulty() or self._damaged)
         if is_clean:
-            self.last_clean_step = step
+            equal = self.last_equal_step
+            self.last_clean_step = step if equal is None else min(step, equal)
         self.note_check(step, is_clean)
 
     def note_check(self, step: int, passed: bool) -> None:
@@ -394,6 +440,7 @@ class Health:
 
     def resume(self, saved: Saved) -> None:
         self.last_clean_step, self._checked = saved.last_clean_step, None
+        self.last_equal_step = None
         self._earlier |= saved.faulty
         self.resumptions += 1
         self._warn_of_present(saved.faulty)

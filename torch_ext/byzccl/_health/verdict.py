@@ -9,6 +9,7 @@ from typing import NamedTuple
 # Clauses of the warning about a faulty device, which the readers of the run log look for.
 LEFT_OUT = "; its gradient no longer counts"
 OWNS_SHARD = "; it still owns a shard of the parameters, and can destroy the model"
+UNIT = ". These steps count reductions, of which"
 
 
 @dataclass(frozen=True)

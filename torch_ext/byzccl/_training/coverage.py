@@ -72,6 +72,7 @@ class _Stepped:
     counts_by_id: dict[int, _Counts] = field(default_factory=dict)
     """The same for each parameter, as an optimizer may step its parameters in several calls."""
     is_stepping: bool = False
+    updates: int = 0
 
 
 # These are shared by all calls of robustify, because each may guard one part of a model. They do
@@ -131,6 +132,13 @@ def before_pass(reducer: object, module: torch.nn.Module, *, is_reduced: bool) -
 def optimizers() -> list[torch.optim.Optimizer]:
     """Returns the optimizers that have taken a step outside of torch.compile, the newest last."""
     return list(_stepped)
+
+
+def updates_of(model: torch.nn.Module) -> int:
+    """Returns the steps of the model's optimizer, or of any if that steps copies of parameters."""
+    ids, known = set(map(id, model.parameters())), list(_stepped.values())
+    own = [each for each in known if not ids.isdisjoint(each.ids)]
+    return max((each.updates for each in own or known), default=0)
 
 
 def _guarded_ids() -> list[set[int]]:
@@ -204,6 +212,7 @@ def _before_step(optimizer: torch.optim.Optimizer, args: object, keywords: objec
         return
     stepped = _stepped.setdefault(optimizer, _Stepped())
     stepped.is_stepping = True
+    stepped.updates += 1
     ids = [id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
     if ids != stepped.ids:
         stepped.ids = ids

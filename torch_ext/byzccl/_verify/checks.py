@@ -78,7 +78,9 @@ class Checks:
             elif not verdicts:
                 health.note_check(checked, passed=False)
         if problem:
-            health.missed(step, problem)
+            owner = health.owner()  # A rank that has joined reports when it trains again.
+            if not (owner and owner._may_join() and "has not reported" in problem):
+                health.missed(step, problem)
             self._warn_of_own_errors(health)
 
     def finish(self, health: Health) -> None:

@@ -39,6 +39,11 @@ class ReplicaExchange:
 
     def before_step(self, step: int) -> None:
         if (replicas := self._replicas()) is None:
+            if self._voters.may_join():
+                self._health.last_equal_step = None
+                self._health.ended(
+                    step, "replicas are not compared once a model has been in a Join"
+                )
             return
         health, prefix = self._health, self._prefix(step)
         replicas.heal(health, step)

@@ -25,7 +25,7 @@ from byzccl._health.record import Health
 from byzccl._inputs.user_input import user_path
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
-from byzccl._training import capture
+from byzccl._training import capture, coverage
 from byzccl._training.voters import Voters
 from byzccl._watch.alterations import Alterations
 from byzccl._watch.equal_gradients import EqualGradients
@@ -423,6 +423,21 @@ class Watch:
             "lost": len(self.voters.machines) - len(self.voters.left()),
             "altered_gradients": self._suspicion.flagged(),
         }
+
+    def _may_join(self) -> bool:
+        return self.voters.may_join()
+
+    def _reductions_per_update(self) -> int:
+        """Returns 0 if no optimizer is known."""
+        model = self._health.model()
+        updates = 0 if model is None else coverage.updates_of(model)
+        return updates and round(self.source.begun / updates)
+
+    def _count_again(self, row: int) -> None:
+        if row in self._ignored and (owner := self._owner()) is not None:
+            self.source.ignore(sorted(self._ignored - {row}))
+            self._ignored.discard(row)
+            owner._count_as_excluded(row, False)
 
     def _leave_out(self, row: int) -> bool:
         """Leaves out a row's gradient until it is released. Returns False if the rule cannot."""

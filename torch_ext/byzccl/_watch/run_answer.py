@@ -24,7 +24,7 @@ def date(seconds: float) -> str:
 def _of_fault(view: RunView, fault: Fault) -> Notice:
     who = f"rank {fault.rank} ({fault.machine.text.strip()})"
     when, evidence = f"step {fault.step}, {date(fault.time)}", f"Evidence: {fault.reason}."
-    action = f"To do: Drain {fault.machine.host}. {advice(fault.last_clean_step)}."
+    action = f"To do: Drain {fault.machine.host}. {advice(fault.last_clean_step)}{fault.unit}."
     if fault.run == view.run:
         now = (
             "Its gradient no longer counts." if fault.is_left_out else "Its gradient still counts."

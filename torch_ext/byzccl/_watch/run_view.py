@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from byzccl._health.verdict import LEFT_OUT, OWNS_SHARD
+from byzccl._health.verdict import LEFT_OUT, OWNS_SHARD, UNIT
 from byzccl._watch.run_log import Entry
 from byzccl.machine import Machine
 
@@ -83,6 +83,8 @@ class Fault:
     last_clean_step: int | None
     is_left_out: bool
     owns_shard: bool
+    unit: str
+    """A remark, if the optimizer takes fewer steps than the log counts."""
     resumed_at: int | None = None
     """The earliest step at which a later run began."""
 
@@ -226,7 +228,7 @@ class RunView:
         clean = None if entry.get("last_clean_step") is None else int(entry["last_clean_step"])
         self.faults.append(Fault(
             self.run, row, number, machine, entry["step"], float(entry["time"]), entry["reason"],
-            clean, LEFT_OUT in said, OWNS_SHARD in said,
+            clean, LEFT_OUT in said, OWNS_SHARD in said, "".join(said.partition(UNIT)[1:]),
         ))  # fmt: skip
 
     def _release(self, row: int) -> None:

@@ -259,6 +259,7 @@ class Robust(_robust.Robust):
         self.watch._job.first = step - self._hook.counts().passes
         if step:
             self.watch._health.resume(saved or self.watch._health.saved())
+        self.watch._health.resumptions = int(step > 0)  # Only some ranks may have loaded a state.
 
     def _before_forward(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         model = self._replicas.model()
