@@ -120,6 +120,7 @@ std::int64_t OperatorCheck::needed_bytes() const {
     bytes += (is_copied ? 3 : 1) * bytes_of({x});
   }
   const at::Tensor first = tensors_in(tested_->operands).front();
+  if (tested_->name().ends_with("_loss")) bytes += 2 * bytes_of({first});  // before its reduction
   if (traits.cancels && is_real(own_[0].defined() ? own_[0] : first) &&
       !(is_real(first) && first.is_non_overlapping_and_dense())) {
     bytes += first.numel() * std::max<std::int64_t>(4, first.element_size());

@@ -36,7 +36,7 @@ std::unordered_map<std::string, Traits> make_table() {
   add({.rounding = kLibrary, .rows = Rows::kScaledMatrix}, "_scaled_mm _int_mm");
   add({.rounding = kLibrary, .rows = Rows::kGroupedMatrix},
       "_grouped_mm _scaled_grouped_mm _scaled_grouped_mm_v2");
-  add({.rounding = kLibrary}, "_scaled_mm_v2 _addmm_activation addbmm addmv addr dot vdot");
+  add({.rounding = kLibrary}, "_scaled_mm_v2 _addmm_activation addbmm addmv dot vdot");
 
   // These two choose among cuDNN, oneDNN and torch's own kernels.
   add({.rounding = kLibrary, .rows = Rows::kSamples, .rotates = true}, "convolution");
@@ -86,7 +86,7 @@ std::unordered_map<std::string, Traits> make_table() {
   add({.rounding = kSum, .results = 1}, "nll_loss_forward");
   // So is the gradient of an embedding, whose CUDA kernel has a race (PyTorch PR 187687).
   add({},
-      "embedding glu glu_backward nll_loss_backward mse_loss_backward smooth_l1_loss_backward "
+      "addr embedding glu glu_backward nll_loss_backward mse_loss_backward smooth_l1_loss_backward "
       "huber_loss_backward");
 
   // A CPU kernel computes the last elements with other instructions than the rest. Only for smooth
