@@ -63,20 +63,22 @@ class Sharded final : public Reduction {
   void add_by_shards(const Bucket& bucket, const WriteShard& write) override {
     count(bucket);
     Add& add = adds_.emplace_back(static_cast<int>(adds_.size()), bucket, votes_.ranks);
+    const bool overlaps = defers_results() && (write || expected_ > 0 || !in_flight_.empty());
     {
       const Timed timed(tools_.phases.exchange, add.index);
       const std::size_t end = post_shards(add, write);  // 1.
-      if (defers_results()) {
+      if (overlaps) {
         in_flight_.push_back({&add, end, tools_.vectors.suspend()});
       } else {
         await_shards(end);
       }
     }
     if (adds_.size() == expected_) return verify_all_shards();
-    if (defers_results()) {
+    if (overlaps) {
       while (in_flight_.size() > most_in_flight(write != nullptr)) measure_oldest();  // 2.
       return;
     }
+    if (defers_results()) return start_measuring(add);  // 2.
     if (decides_per_bucket()) {
       decide([&](Squares squares, const rules::Decision& decision) -> Sums {  // 4.
         measure(add, squares, decision);                                      // 2.

@@ -10,6 +10,7 @@
 #include <ATen/ops/empty_like.h>
 #include <ATen/ops/empty_strided.h>
 #include <ATen/ops/from_blob.h>
+#include <ATen/record_function.h>
 #include <c10/core/InferenceMode.h>
 #include <c10/cuda/CUDAGuard.h>
 #include <c10/util/hash.h>
@@ -118,6 +119,7 @@ bool synchronizes(const c10::OperatorHandle& op, const Stack& arguments) {
 /// Returns CPU tensors like the operator's results, and resizes its `out` arguments. The input may
 /// not be ready, so this runs the CPU kernel on zeros.
 Stack rehearse(const c10::OperatorHandle& op, const Stack& arguments, bool reads_input) {
+  const at::DisableRecordFunctionGuard hidden;  // On a GPU, a callback would see no such call.
   Stack stand_ins = convert(arguments, [&](const Tensor& tensor) {
     if (tensor.is_cpu()) return argument_of(tensor);
     if (reads_input) return view_of(tensor).clone();
