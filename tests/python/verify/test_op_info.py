@@ -24,10 +24,10 @@ def with_nan(x):
     return torch.where(picks < 5, odd[picks % 5], x.detach()).requires_grad_(x.requires_grad)
 
 
-def calls_of(info, dtype, samples, inputs):
+def calls_of(info, dtype, samples):
     """Yields functions with their arguments. The samples include empty tensors."""
     has_gradient = dtype.is_floating_point and info.supports_autograd
-    for sample in itertools.islice(getattr(info, inputs)("cpu", dtype, has_gradient), samples):
+    for sample in itertools.islice(info.sample_inputs("cpu", dtype, has_gradient), samples):
         args = (sample.input, *sample.args)
         yield info.op, args, sample.kwargs
         with contextlib.suppress(RuntimeError):  # Sparse tensors have no strides.
@@ -39,7 +39,7 @@ def calls_of(info, dtype, samples, inputs):
             yield info.inplace_variant, (first, *args[1:]), sample.kwargs
 
 
-def sweep(inputs, dtypes, samples, threads, max_bytes):
+def sweep(dtypes, samples, threads, max_bytes):
     from torch.testing._internal import common_methods_invocations as databases
 
     warnings.simplefilter("ignore")
@@ -47,14 +47,12 @@ def sweep(inputs, dtypes, samples, threads, max_bytes):
     infos = [*databases.op_db]
     for kind in ("unary", "binary", "pointwise", "reduce", "other"):
         infos += getattr(databases, f"foreach_{kind}_op_db")
-    if inputs == "reference_inputs":  # These have extreme values, and sizes with several vectors.
-        infos = [info for info in infos if info.reference_inputs_func and "grid" not in info.name]
     core, steps = _C.Verifier(1, max_bytes, ""), itertools.count()
     for info, dtype in itertools.product(infos, dtypes):
         # LAPACK may crash on NaN, and none of its operators is verified.
         if not info.supports_dtype(dtype, "cpu") or info.name.startswith(("linalg.eig", "jiter")):
             continue
-        for function, args, keywords in calls_of(info, dtype, samples, inputs):
+        for function, args, keywords in calls_of(info, dtype, samples):
             core.begin_step(next(steps))
             with contextlib.suppress(Exception):  # An operator may refuse a variant of its sample.
                 results = tree_leaves(function(*args, **keywords))
@@ -65,21 +63,19 @@ def sweep(inputs, dtypes, samples, threads, max_bytes):
 
 
 @pytest.mark.parametrize(
-    ("inputs", "dtypes", "samples", "threads", "max_bytes", "least"),
+    ("dtypes", "samples", "threads", "max_bytes", "least"),
     [
-        pytest.param("sample_inputs", DTYPES[:1], 2, 1, 1 << 20, 10_000, marks=pytest.mark.slow),
+        pytest.param(DTYPES[:1], 2, 1, 1 << 20, 10_000, marks=pytest.mark.slow),
         # These three verify more than a million operators together.
-        pytest.param("sample_inputs", DTYPES[:2], 6, 3, 4096, 135_000, marks=pytest.mark.nightly),
-        pytest.param("sample_inputs", DTYPES, 60, 1, 1 << 26, 770_000, marks=pytest.mark.nightly),
-        pytest.param(
-            "reference_inputs", DTYPES[:2], 30, 1, 1 << 26, 100_000, marks=pytest.mark.nightly
-        ),
+        pytest.param(DTYPES[2:4], 5, 1, 4096, 100_000, marks=pytest.mark.nightly),
+        pytest.param(DTYPES[:2], 6, 3, 4096, 135_000, marks=pytest.mark.nightly),
+        pytest.param(DTYPES, 60, 1, 1 << 26, 770_000, marks=pytest.mark.nightly),
     ],
 )
-def test_no_sample_causes_an_alarm(inputs, dtypes, samples, threads, max_bytes, least):
+def test_no_sample_causes_an_alarm(dtypes, samples, threads, max_bytes, least):
     # Importing the samples changes global settings of torch, so it has a process of its own.
     (verified,) = run(
-        1, lambda _: sweep(inputs, dtypes, samples, threads, max_bytes), init=False, limit=3600
+        1, lambda _: sweep(dtypes, samples, threads, max_bytes), init=False, limit=3600
     )
     print(verified, len(verified.verified), verified.skipped)
     assert verified.evidence == {}

@@ -2,6 +2,7 @@
 """What the verifier finds in single operators, and what it leaves alone."""
 
 import threading
+from itertools import product
 
 import pytest
 import torch
@@ -125,6 +126,23 @@ def test_operands_that_overlap_or_stay_unwritten_cause_no_alarm():
     verified = verify_once(work)
     assert (verified.evidence, verified.skipped, verified.in_part) == ({}, {}, 4)
     assert {"aten::_grouped_mm", "aten::_scaled_mm"} <= verified.verified.keys()
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32, torch.float64])
+def test_elements_that_move_between_vector_and_scalar_code_cause_no_alarm(dtype):
+    def work():
+        results = [
+            f(x) for f in (F.gelu, F.silu, torch.tanh, torch.sigmoid, torch.exp, torch.rsqrt)
+        ]
+        results += [x.add(y, alpha=-0.999), x.lerp(-y, 0.5), x.addcdiv(y, y, value=-0.1), x / 3]
+        results += [x.softmax(0), x.log_softmax(0), x.mean(0), F.layer_norm(x, [37]), x.half()]
+        torch.autograd.backward(results, [torch.randn_like(each) for each in results])
+
+    torch.manual_seed(0)
+    for scale, shift in product([1e-30, 1e-6, 1e-3, 1, 10, 1e4, 1e30], [0, -6, 6, 100]):
+        x = (torch.randn(5, 37) * scale + shift).to(dtype).requires_grad_()
+        y = x.detach().clone()
+        assert verify_once(work).evidence == {}, (scale, shift)
 
 
 def test_sums_that_cancel_cause_no_alarm():
