@@ -97,7 +97,8 @@ bool finds_defect(int rank, const example::Store& store) {
   for (int step = 0; step < 5; ++step) replica.backward(model(torch::randn({64, 16})).relu().sum());
   const auto& verdicts = replica.verdicts();
   return verdicts.size() == 1 && verdicts[0].rank == kByzantineRank &&
-         verdicts[0].outcome == "device" && replica.hook().counts().excluded[kByzantineRank] == 3;
+         verdicts[0].outcome == "device" &&
+         replica.hook().report()->participating == std::vector{0, 1, 2, 3};
 }
 
 /// The work of one process. Returns false unless the enforced rules, and only they, keep the
