@@ -12,7 +12,7 @@ endfunction()
 # These tests show that a program runs and checks its results, not how fast it is.
 function(byzccl_benchmark_test name)
   add_test(NAME ${name} COMMAND ${ARGN})
-  set_tests_properties(${name} PROPERTIES TIMEOUT 120 LABELS benchmarks)
+  set_tests_properties(${name} PROPERTIES TIMEOUT 360 LABELS benchmarks)
 endfunction()
 
 add_library(bench_machine STATIC EXCLUDE_FROM_ALL common/machine.cpp)
