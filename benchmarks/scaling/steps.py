@@ -49,7 +49,7 @@ class Step:
 
     name: str
     buckets: int
-    bytes: float  # of a bucket
+    bytes: float  # Each bucket has this size.
     scatters: bool
 
     def job(self, cluster: Cluster, n: int) -> Job:

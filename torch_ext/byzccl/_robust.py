@@ -191,7 +191,7 @@ class Robust(ABC):
     def verdicts(self) -> tuple[Verdict, ...]:
         """Returns the last verdict that was not "healthy" of each rank that has one.
 
-        "device" stays until the rank is released.
+        "device" stays until the rank is released, or "software" replaces it.
         """
         self.watch._take_in()
         return self.watch._health.verdicts()
