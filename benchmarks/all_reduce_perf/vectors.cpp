@@ -46,6 +46,24 @@ Vector aggregate_on_host(const Options& options, const std::vector<Vector>& x, s
   return out;
 }
 
+/// Whether a decision on sketches agrees with the CPU's exact one as far as it must. Sketches may
+/// choose differently among vectors that are about equally far apart.
+bool decides_alike(const Options& options, const std::vector<Vector>& x, const Report& report) {
+  const auto d = static_cast<std::int64_t>(x.front().size() / size_of(options.dtype));
+  const Report exact = explain(pointers(x), d, options.dtype, Rule::parse(options.rule), nullptr,
+                               {.step = report.step});
+  if (exact.failed || report.failed) return exact.failed == report.failed;
+  const bool stands_out = options.attack == "sign_flip" && d >= 1000;
+  double difference = 0;
+  for (int rank = 0; rank < options.ranks(); ++rank) {
+    const bool attacks = rank >= options.ranks() - options.byzantine;
+    difference += report.weights.at(rank) - exact.weights.at(rank);
+    if (attacks && stands_out && exact.weights[rank] == 0 && report.weights[rank] != 0)
+      return false;
+  }
+  return std::abs(difference) <= 0.25;
+}
+
 template <class T>
 long long count_beyond_rounding(const std::vector<Vector>& x, const Report& report,
                                 const Vector& got, std::size_t first) {
@@ -99,12 +117,14 @@ std::vector<Vector> make_vectors(const Options& options, std::int64_t d) {
 
 long long count_wrong(const Options& options, const std::vector<Vector>& x, const Report& report,
                       const Vector& got, std::size_t first) {
+  if (got.empty()) return 0;
+  const std::size_t element = size_of(options.dtype);
   if (options.algorithm == Algorithm::kSketched) {
+    if (!decides_alike(options, x, report)) return static_cast<long long>(got.size() / element);
     return with_dtype(options.dtype, [&]<class T>(Type<T>) {
       return count_beyond_rounding<T>(x, report, got, first);
     });
   }
-  const std::size_t element = size_of(options.dtype);
   const Vector expected = aggregate_on_host(options, x, report.step);
   long long wrong = 0;
   for (std::size_t at = 0; at < got.size(); at += element) {

@@ -21,7 +21,8 @@ std::vector<Vector> make_vectors(const Options& options, std::int64_t d);
 
 /// Counts the wrong elements of `got`, the columns of a result from `first` on. They must have the
 /// bits of the CPU's aggregate of x [ranks, d]. `sketched` estimates its distances and lets NCCL
-/// sum, so its result must be the sum with the report's weights, up to rounding.
+/// sum, so its result must be the sum with the report's weights, up to rounding. All elements
+/// are wrong if that decision clearly differs from the CPU's.
 long long count_wrong(const Options& options, const std::vector<Vector>& x, const Report& report,
                       const Vector& got, std::size_t first);
 
