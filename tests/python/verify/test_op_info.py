@@ -24,6 +24,12 @@ def with_nan(x):
     return torch.where(picks < 5, odd[picks % 5], x.detach()).requires_grad_(x.requires_grad)
 
 
+@torch.no_grad()
+def with_out(function, /, *args, **keywords):
+    out = tree_map_only(torch.Tensor, torch.empty_like, function(*args, **keywords))
+    return function(*args, **keywords, out=tuple(out) if isinstance(out, tuple) else out)
+
+
 def calls_of(info, dtype, samples):
     """Yields functions with their arguments. The samples include empty tensors."""
     has_gradient = dtype.is_floating_point and info.supports_autograd
@@ -34,6 +40,8 @@ def calls_of(info, dtype, samples):
             strided = sample.noncontiguous()
             yield info.op, (strided.input, *strided.args), strided.kwargs
         yield info.op, (tree_map_only(torch.Tensor, with_nan, args[0]), *args[1:]), sample.kwargs
+        if info.supports_out:
+            yield with_out, (info.op, *args), sample.kwargs
         if info.inplace_variant is not None:
             first = tree_map_only(torch.Tensor, torch.clone, args[0])
             yield info.inplace_variant, (first, *args[1:]), sample.kwargs

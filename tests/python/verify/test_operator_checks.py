@@ -68,6 +68,32 @@ def test_partial_sums_may_be_rounded_and_added_in_any_order(values, splits):
     assert (verified.verified, verified.failed) == ({"aten::mm": 20}, {})
 
 
+def fused_sgd(x):
+    x.grad, optimizer = x.clone(), torch.optim.SGD([x], momentum=0.9, fused=True)
+    for _ in range(5):
+        optimizer.step()
+
+
+IRREGULAR = {
+    "several outs": lambda x: torch.max(x, 1, out=(x.new_empty(0), x.new_empty(0).long())),
+    "a scalar before the list": lambda x: torch._foreach_pow(2.0, [x, x]),
+    "polynomial": lambda x: torch.special.chebyshev_polynomial_t(x.log(), 5),
+    "fused SGD": lambda x: fused_sgd(x.bfloat16()),
+    "one channel": lambda x: F.group_norm((x + 100).half()[..., None].permute(0, 3, 1, 2), 1),
+    "no product": lambda x: torch.baddbmm(*[x.bfloat16()] * 3, beta=0, alpha=0),
+    "transposed out": lambda x: torch.ops.aten.gelu.out(x, out=torch.ones_like(x).mT),
+}
+
+
+@pytest.mark.parametrize("name", IRREGULAR)
+def test_an_irregular_kernel_of_torch_causes_no_crash_and_no_alarm(name):
+    def body(rank):
+        x = torch.randn(3, 40, 40)
+        return [verify_once(lambda: IRREGULAR[name](x), size).evidence for size in (8192, 1 << 20)]
+
+    assert run(1, body, init=False) == [[{}, {}]]
+
+
 @pytest.mark.parametrize("max_bytes", [8192, 1 << 20])
 @pytest.mark.parametrize("options", [{}, *OPTIMIZERS.values()])
 def test_healthy_training_keeps_its_bits(options, max_bytes):

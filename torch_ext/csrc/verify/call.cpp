@@ -144,6 +144,8 @@ Tensors Call::run() const {
   for (std::size_t i = 0; i < stack.size(); ++i) {
     if (argument(i).is_out()) stack[i] = map_tensors(stack[i], allocate_like);
   }
+  // Torch clears the stack before it copies a returned tuple of references to its entries.
+  const Tensors alive = tensors_in(stack);
   op.callBoxed(stack);
   return results(stack);
 }

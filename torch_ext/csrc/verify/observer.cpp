@@ -106,6 +106,17 @@ bool converts_on_one_device(const Call& call, const Tensors& tensors) {
          (device.isNone() || device.toDevice() == x.device());
 }
 
+/// Some operators are pure only for some operands.
+bool is_repeatable(const Call& call, const at::Tensor& first) {
+  const c10::IValue dropout = call.operand("dropout_p"), alpha = call.operand("alpha");
+  if (dropout.isDouble() && dropout.toDouble() != 0) return false;
+  if (!first.is_cpu()) return true;
+  // This kernel reads a momentum of 16 bits as float32, and so beyond its end.
+  if (call.name().starts_with("aten::_fused_sgd") && first.element_size() == 2) return false;
+  // oneDNN then writes no result.
+  return call.traits.rows != Rows::kMatrix || !alpha.isScalar() || alpha.toScalar().toBool();
+}
+
 /// One operator between the two callbacks.
 class Observed : public at::ObserverContext {
  public:
@@ -247,10 +258,9 @@ std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function) 
   if (is_cast(*op) && !converts_on_one_device(call, tensors)) return nullptr;
 
   auto observed = std::make_unique<Observed>(std::move(steps), *op, device, bytes_of(tensors));
-  const c10::IValue dropout = call.operand("dropout_p");
   const bool has_one_gpu =
       std::ranges::all_of(tensors, [&](auto& x) { return x.is_cpu() || x.device() == device; });
-  if (!traits || !has_one_gpu || (dropout.isDouble() && dropout.toDouble() != 0)) {
+  if (!traits || !has_one_gpu || !is_repeatable(call, tensors.front())) {
     observed->count_unknown();
     return nullptr;
   }

@@ -143,6 +143,15 @@ bool only_moves_data(const std::string& base) {
   return names.contains(base);
 }
 
+/// Whether torch's own kernel does not repeat, or cannot take a new `out`.
+bool is_irregular(const std::string& base, const std::string& overload) {
+  // For NaN, the polynomials return an uninitialized value.
+  if (base.find("_polynomial_") != std::string::npos) return true;
+  // These depend on the size or the layout that `out` had before.
+  return overload.ends_with("out") &&
+         (base == "gelu" || base == "huber_loss" || base.find("batch_norm") != std::string::npos);
+}
+
 /// The calls that such an operator makes are verified instead.
 bool is_composite(const c10::OperatorHandle& op, c10::DispatchKey backend) {
   return op.hasKernelForDispatchKey(c10::DispatchKey::CompositeImplicitAutograd) &&
@@ -157,6 +166,7 @@ std::optional<Traits> traits_of(const c10::OperatorHandle& op, c10::DispatchKey 
   const std::string& overload = op.operator_name().overload_name;
   if (!base.empty()) {
     if (is_composite(op, backend) || only_moves_data(base)) return std::nullopt;
+    if (is_irregular(base, overload)) return std::nullopt;
     if (const auto found = table.find(base); found != table.end()) {
       Traits traits = found->second;
       if (overload.ends_with("_mode")) traits.rotates = false;  // The division rounds to integers.

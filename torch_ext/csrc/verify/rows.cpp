@@ -66,8 +66,9 @@ Axis attention_axis(const Call& call) {
   const at::Tensor query = call.tensor("query"), mask = call.tensor("attn_mask");
   // A copy of the bias would lack the padding that the CUDA kernels need.
   if (call.tensor("attn_bias").defined() || call.tensor("q_descale").defined()) return {};
-  // Torch's cache of cuDNN's graphs assumes that the query's strides determine the gradient's.
-  if (call.name().ends_with("cudnn_attention_backward")) return {};
+  // Torch's cache of cuDNN's graphs assumes that the query's strides determine the gradient's. It
+  // also keeps a null entry if it fails to build one for other shapes.
+  if (call.name().find("cudnn_attention") != std::string::npos) return {};
   const std::int64_t dim = query.size(0) > 1 ? 0 : 1;  // samples, or else heads
   for (const char* const name : {"key", "value"}) {
     if (call.tensor(name).size(dim) != query.size(dim)) return {};
@@ -77,6 +78,11 @@ Axis attention_axis(const Call& call) {
                      mask.defined() && mask.dim() == 4 ? "attn_mask" : ""});
   axis.results = call.traits.results;
   return axis;
+}
+
+/// A tensor with one channel is contiguous in both formats.
+bool is_channels_first(const at::Tensor& x) {
+  return x.is_contiguous() && x.suggest_memory_format() == at::MemoryFormat::Contiguous;
 }
 
 Axis any_axis(const Call& call, const at::Tensor& result, bool is_second) {
@@ -112,7 +118,7 @@ Axis any_axis(const Call& call, const at::Tensor& result, bool is_second) {
         return along(call, first, 0, {"grad_out", "grad_output", "input"});
       }
       // With channels last, the variance cancels, and its order depends on the sample's thread.
-      if (!call.tensor("input").is_contiguous()) return {};
+      if (!is_channels_first(call.tensor("input"))) return {};
       return along(call, first, 0, {"grad_out", "input", "mean", "rstd"});
     case Rows::kAttention:
       return attention_axis(call);
@@ -129,7 +135,8 @@ std::int64_t share_of(std::int64_t count, double share) {
 
 /// Takes consecutive entries of all lists, and cuts the last one short.
 void shorten_lists(Call& call, double share, std::uint64_t seed) {
-  const Tensors leading = tensors_in(call.operands[0]);
+  const Tensors leading = tensors_in(call.operands[call.operands[0].isList() ? 0 : 1]);
+  TORCH_CHECK(!leading.empty(), "it has no list to shorten");
   std::int64_t left = share_of(bytes_of(leading), share);
   const std::size_t begin = seed % leading.size();
   std::size_t end = begin;
