@@ -23,6 +23,9 @@ struct VerifierOptions {
   /// A folder for the operands of the first failed operators, or empty. With a folder, a CUDA
   /// device that has had an error is awaited after each verified operator until three are saved.
   std::string save_operands = {};
+  /// The steps that are verified after an error or for a suspect may take this long, plus 5 % of
+  /// the time since the verifier was made.
+  double extra_seconds = 600;
 };
 
 /// What one rank has verified. The maps count calls by the name of the operator.

@@ -327,11 +327,12 @@ void bind_module(py::module_& m) {
         py::arg("global_rank") = -1);
   // For short messages between ranks outside their collectives. Every call has a timeout.
   py::class_<TimedStore, Holder<TimedStore>>(m, "TimedStore")
-      .def(py::init([](c10::intrusive_ptr<c10d::Store> store, std::int64_t limit_ms) {
-             return Holder<TimedStore>(
-                 new TimedStore(std::move(store), std::chrono::milliseconds(limit_ms)));
-           }),
-           py::arg("store"), py::arg("limit_ms"))
+      .def(py::init(
+               [](c10::intrusive_ptr<c10d::Store> store, std::int64_t limit_ms, bool may_connect) {
+                 return Holder<TimedStore>(new TimedStore(
+                     std::move(store), std::chrono::milliseconds(limit_ms), -1, may_connect));
+               }),
+           py::arg("store"), py::arg("limit_ms"), py::arg("may_connect") = true)
       .def("put", &TimedStore::put, py::arg("key"), py::arg("value"), NoGil())
       .def("put_first", &TimedStore::put_first, py::arg("key"), py::arg("value"), NoGil())
       .def("get_all", &TimedStore::get_all, py::arg("keys"), NoGil())

@@ -36,10 +36,12 @@ py::dict verified_operators(const Verifier& verifier) {
 
 void bind_verifier(py::module_& m) {
   py::class_<Verifier, Holder<Verifier>>(m, "Verifier")
-      .def(py::init([](std::int64_t every, std::int64_t max_bytes, const std::string& folder) {
-             return Holder<Verifier>(new Verifier({every, max_bytes, folder}));
+      .def(py::init([](std::int64_t every, std::int64_t max_bytes, const std::string& folder,
+                       double extra_seconds) {
+             return Holder<Verifier>(new Verifier({every, max_bytes, folder, extra_seconds}));
            }),
-           py::arg("every"), py::arg("max_bytes"), py::arg("save_operands"))
+           py::arg("every"), py::arg("max_bytes"), py::arg("save_operands"),
+           py::arg("extra_seconds") = VerifierOptions().extra_seconds)
       .def("connect", &Verifier::connect, py::arg("store"), py::arg("rank"), py::arg("size"),
            NoGil())
       .def("begin_step", &Verifier::begin_step, py::arg("step"), NoGil())

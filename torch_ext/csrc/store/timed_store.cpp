@@ -59,8 +59,8 @@ struct TimedStore::Call {
 };
 
 TimedStore::TimedStore(c10::intrusive_ptr<c10d::Store> store, std::chrono::milliseconds limit,
-                       int host)
-    : lines_(std::make_shared<Lines>()), limit_(limit), host_(host) {
+                       int host, bool may_connect)
+    : lines_(std::make_shared<Lines>()), limit_(limit), host_(host), may_connect_(may_connect) {
   lines_->name = name_of(*store);
   lines_->shared = std::move(store);
 }
@@ -91,7 +91,7 @@ TimedStore::Answer TimedStore::ask(Question question) {
   try {
     if (!busy_) {
       start(lines_, false, call);
-      settled = call->await(std::min(end, begin + kBusyAfter));
+      settled = call->await(may_connect_ ? std::min(end, begin + kBusyAfter) : end);
     }
     if (!settled && Clock::now() < end) {
       busy_ = true;

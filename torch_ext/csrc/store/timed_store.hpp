@@ -25,7 +25,7 @@ namespace byzccl::torch {
 /// Requests use the existing connection of `store`. A second one would cost a descriptor, and both
 /// ends of a TCPStore resolve each other's name when they connect, during which a slow name server
 /// stalls the host for all clients. The wrapper opens its own connection only when another thread
-/// keeps the shared one busy by waiting for a key.
+/// keeps the shared one busy by waiting for a key, and only with `may_connect`.
 ///
 /// A request may reach the store twice, and late, so it must be idempotent. Do not remove a key
 /// that another process may be reading: its get() would then block the shared connection for the
@@ -33,7 +33,8 @@ namespace byzccl::torch {
 class TimedStore : public recovery::KeyStore {
  public:
   /// `host` is the value that host() returns.
-  TimedStore(c10::intrusive_ptr<c10d::Store> store, std::chrono::milliseconds limit, int host = -1);
+  TimedStore(c10::intrusive_ptr<c10d::Store> store, std::chrono::milliseconds limit, int host = -1,
+             bool may_connect = true);
 
   void put(const std::string& key, const std::string& value) override;
   std::optional<std::string> get(const std::string& key) override;
@@ -60,6 +61,7 @@ class TimedStore : public recovery::KeyStore {
   std::shared_ptr<Lines> lines_;
   std::chrono::milliseconds limit_;
   const int host_;
+  const bool may_connect_;
   std::atomic<bool> busy_ = false;
   std::mutex mutex_;
   std::shared_ptr<Call> unanswered_;  ///< the last call that timed out; guarded by mutex_

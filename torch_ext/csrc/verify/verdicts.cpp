@@ -23,13 +23,14 @@ void Summary::merge(const Summary& other) {
   if (other.step < step) slowest = other.slowest;
   step = std::min(step, other.step);
   failed_step = std::max(failed_step, other.failed_step);
+  spent_percent = std::max(spent_percent, other.spent_percent);
   entries.insert(entries.end(), other.entries.begin(), other.entries.end());
 }
 
 std::string Summary::text() const {
   std::ostringstream out;
   out.imbue(std::locale::classic());
-  out << step << ' ' << slowest << ' ' << failed_step;
+  out << step << ' ' << slowest << ' ' << failed_step << ' ' << spent_percent;
   for (const auto& [rank, name, errors, evidence, since] : entries) {
     out << '\n'
         << rank << ' ' << name << ' ' << errors << ' ' << std::quoted(evidence) << ' ' << since;
@@ -41,7 +42,9 @@ Summary Summary::parse(const std::string& text) {
   std::istringstream in(text);
   in.imbue(std::locale::classic());
   Summary summary;
-  if (!(in >> summary.step >> summary.slowest >> summary.failed_step)) return {};
+  if (!(in >> summary.step >> summary.slowest >> summary.failed_step >> summary.spent_percent)) {
+    return {};
+  }
   for (Entry each;
        in >> each.rank >> each.name >> each.errors >> std::quoted(each.evidence) >> each.since;) {
     each.errors = std::clamp<std::int64_t>(each.errors, 0, 1'000'000'000);

@@ -27,6 +27,7 @@ struct Summary {
   int slowest = 0;         ///< a rank that has verified no later one
   /// The latest step in which one of them had an error, or verified nothing.
   std::int64_t failed_step = -1;
+  int spent_percent = 0;  ///< the most that one of them has used of its time for extra checks
   std::vector<Entry> entries;
 
   void merge(const Summary& other);

@@ -25,6 +25,7 @@ namespace byzccl::torch {
 namespace {
 
 using verify::Summary;
+using Seconds = std::chrono::duration<double>;
 
 constexpr std::chrono::seconds kStoreTimeout{5};
 constexpr std::int64_t kStoreAttempts = 3;
@@ -38,6 +39,9 @@ constexpr std::size_t kKeptSummaries = 64;
 constexpr std::int64_t kStepsAfterError = 100, kStepsForSuspect = 20;
 /// Such steps come from a reserve, which grows by one in kRefillEvery steps up to kReserve.
 constexpr std::int64_t kReserve = 200, kRefillEvery = 50;
+/// They also take at most this share of the job's time, beyond VerifierOptions::extra_seconds.
+constexpr double kExtraShare = 0.05;
+constexpr int kPercentForSuspects = 50;
 
 }  // namespace
 
@@ -53,6 +57,11 @@ struct Verifier::State {
 
   bool is_followed(std::int64_t step) const { return step <= std::max(error_until, suspect_until); }
 
+  void end_step() {
+    observer.reset();
+    if (const auto begin = std::exchange(extra_begin, {})) extra_time += Clock::now() - *begin;
+  }
+
   void observe() {
     checks.push_back(
         std::make_shared<verify::StepCheck>(options, *begun, verify::total(operators.failed)));
@@ -61,7 +70,7 @@ struct Verifier::State {
   }
 
   void take_results(bool wait) {
-    observer.reset();
+    end_step();
     if (!checks.empty()) saved = checks.back()->saved;
     for (; !checks.empty(); checks.pop_front()) {
       const std::optional<VerifiedOperators> results = checks.front()->results(wait);
@@ -86,6 +95,8 @@ struct Verifier::State {
 
   Summary own_summary() const {
     Summary summary = own;
+    const Seconds allowed = Seconds(options.extra_seconds) + kExtraShare * (Clock::now() - made);
+    summary.spent_percent = static_cast<int>(std::min(100.0, 100 * extra_time / allowed));
     for (const auto& [name, evidence] : operators.evidence) {
       const auto errors = operators.failed.find(name);
       summary.entries.push_back({rank, name, errors == operators.failed.end() ? 0 : errors->second,
@@ -157,6 +168,10 @@ struct Verifier::State {
       awaited.clear();
     }
     judge(all, static_cast<int>(present.size()), results);
+    // The clocks differ, so only the merged summary can end the extra checks on all ranks at once.
+    spent_percent = all.spent_percent;
+    if (spent_percent >= 100) error_until = -1;
+    if (spent_percent >= kPercentForSuspects) suspect_until = -1;
     return results;
   }
 
@@ -194,9 +209,12 @@ struct Verifier::State {
   std::string published_run;                  ///< under which the summary is in the store
   bool is_published = true;
   int saved = 0;
+  const Clock::time_point made = Clock::now();
+  std::optional<Clock::time_point> extra_begin;  ///< of this step, if it is an extra check
+  Seconds extra_time{0};
 
   // These are equal on all ranks.
-  int restarts = 0;
+  int restarts = 0, spent_percent = 0;
   std::optional<std::int64_t> collected;
   std::deque<std::int64_t> awaited;  ///< the verified steps for which summaries are missing
   std::int64_t complete = -1;
@@ -208,6 +226,8 @@ Verifier::Verifier(VerifierOptions options) : state_(std::make_unique<State>()) 
   BYZCCL_CHECK(options.every > 0, "every must be positive, got ", options.every);
   BYZCCL_CHECK(options.max_bytes >= 1 << 12 && options.max_bytes <= 1 << 30,
                "max_bytes must be from 4 KiB to 1 GiB, got ", options.max_bytes);
+  BYZCCL_CHECK(options.extra_seconds >= 0, "extra_seconds must be at least 0, got ",
+               options.extra_seconds);
   state_->options = std::move(options);
 }
 
@@ -218,12 +238,16 @@ void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size
   BYZCCL_CHECK(store || size == 1, "several ranks need a store");
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
-  s.store = size > 1 ? std::make_unique<TimedStore>(std::move(store), kStoreTimeout) : nullptr;
+  s.store.reset();
+  if (size > 1) {
+    s.store =
+        std::make_unique<TimedStore>(std::move(store), kStoreTimeout, -1, /*may_connect=*/false);
+  }
   s.rank = rank;
   s.size = size;
   s.is_published = false;
   // The ranks of a new group may have different histories.
-  s.restarts = 0;
+  s.restarts = s.spent_percent = 0;
   s.reserve = kReserve;
   s.complete = s.error_until = s.suspect_until = -1;
   s.collected.reset();
@@ -237,7 +261,10 @@ bool Verifier::begin_step(std::int64_t step) {
   State& s = *state_;
   s.take_results(false);
   s.publish();
-  if (!s.begins_period(std::exchange(s.begun, step), step) && !s.is_followed(step)) return false;
+  if (!s.begins_period(std::exchange(s.begun, step), step)) {
+    if (!s.is_followed(step)) return false;
+    s.extra_begin = Clock::now();
+  }
   s.observe();
   return true;
 }
@@ -249,7 +276,7 @@ void Verifier::verify_rest() {
 
 void Verifier::end_step(bool wait) {
   const std::lock_guard lock(state_->mutex);
-  state_->observer.reset();
+  state_->end_step();
   if (wait) state_->take_results(true);
 }
 
@@ -281,7 +308,8 @@ VerifierResults Verifier::collect(std::int64_t step, const std::vector<int>& los
 void Verifier::follow_suspect() {
   const std::lock_guard lock(state_->mutex);
   // Unusual data make suspects too, and must not use up the steps that an error needs.
-  if (state_->reserve >= kStepsAfterError + kStepsForSuspect) {
+  if (state_->reserve >= kStepsAfterError + kStepsForSuspect &&
+      state_->spent_percent < kPercentForSuspects) {
     state_->follow(state_->suspect_until, kStepsForSuspect);
   }
 }
@@ -302,7 +330,7 @@ void Verifier::release(int rank) {
 void Verifier::restart() {
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
-  s.observer.reset();
+  s.end_step();
   ++s.restarts;
   s.outdated = s.checks.size();
   s.own = {};
