@@ -172,9 +172,12 @@ def test_a_private_name_is_recognized(line):
 
 
 def test_only_the_boundary_patches_or_searches_the_process():
-    ways = r"(import|from) (gc|unittest)\b|\b(walk_stack|extract_stack|f_back|inspect\.stack)\b"
+    frames = r"walk_stack|extract_stack|f_back|f_locals|_getframe|currentframe|inspect\.stack"
+    ways = rf"(import|from) (gc|unittest)\b|\b({frames})\b"
     found = {name for name in OUTSIDE if re.search(ways, MODULES[name].read_text())}
     # The lab owns its processes. Under torchft, only a program that passes no model is searched.
     assert {name for name in found if layer(name) != LAYER["lab"]} == {
-        "byzccl.integrations._torchft.counts"
+        "byzccl.integrations._torchft.counts",
+        "byzccl._health.interrupts",  # It reads the traceback of an exception.
+        "byzccl.backend._sums",  # Only DeepSpeed's frame tells where its padding lies.
     }

@@ -18,7 +18,7 @@ from byzccl._elastic import drift
 from byzccl._elastic.outline import Outline
 from byzccl._elastic.replica_parts import Part, is_optimizer, parts_of
 from byzccl._inputs.arguments import type_name
-from byzccl._torch.optim import forget_step
+from byzccl._torch.optim import check_scaler, forget_step
 from byzccl.errors import DriftError, InvalidArgument, MismatchError
 
 
@@ -133,7 +133,9 @@ class Replica:
                 self._holders += _of_optimizer(value, name)
             elif hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
                 self._holders.append(_Holder(name, value.state_dict, value.load_state_dict))
-                self._scalers += [value] if isinstance(value, GradScaler) else []
+                if isinstance(value, GradScaler):
+                    check_scaler(value)
+                    self._scalers.append(value)
             else:
                 raise InvalidArgument(
                     f"{name} must have state_dict() and load_state_dict(), got {type_name(value)}"

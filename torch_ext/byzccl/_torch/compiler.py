@@ -15,6 +15,8 @@ import torch
 from torch._compile import _disable_dynamo
 from torch._library.effects import EffectType
 
+from byzccl._torch.requirements import require
+
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 _WRAPPER = "compile_wrapper"
@@ -44,6 +46,16 @@ def has_compiled_part(model: torch.nn.Module) -> bool:
     names = ("forward", "_compiled_call_impl")
     calls: list[Any] = [getattr(part, name, None) for part in model.modules() for name in names]
     return any(hasattr(call, "__code__") and call.__code__.co_name == _WRAPPER for call in calls)
+
+
+def check_callbacks() -> None:
+    """Raises InvalidArgument if this torch lacks what the next two functions need."""
+    require(
+        torch,
+        """torch._dynamo.utils:counters
+        torch._dynamo.callback:callback_handler.register_start_callback
+        torch._dynamo.callback:callback_handler.remove_end_callback""",
+    )
 
 
 def has_compiled() -> bool:

@@ -16,6 +16,8 @@ from typing import Any
 
 import torch
 
+from byzccl._torch.requirements import require
+
 _ALWAYS_SAVED = ("version", "rule", "steps", "excluded", "broken")
 _SAVED_LATER = (
     "altered",
@@ -37,6 +39,7 @@ def allow_missing_state() -> None:
 
 @functools.cache
 def _wrap(planner_class: Any) -> None:
+    require(torch, "torch.distributed.checkpoint._traverse:set_element")
     original = planner_class.create_local_plan
 
     @functools.wraps(original)

@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: MIT
 """Makes a probe's pass independent of the contexts in which the training has started it.
 
-The patches pass the calls of other threads on. Only the compiler's stance applies to all threads.
+The patches pass the calls of other threads on. The compiler's stance applies to all threads, as do
+the global generators that a probe seeds.
 """
 
 from __future__ import annotations

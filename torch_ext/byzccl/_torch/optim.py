@@ -18,6 +18,8 @@ from torch.optim.optimizer import (
 )
 from torch.utils.hooks import RemovableHandle
 
+from byzccl._torch.requirements import require
+
 _Hook = Callable[[Optimizer, object, object], None]
 
 
@@ -54,6 +56,12 @@ def _can_remove_hooks() -> bool:
         for innermost in sys._current_frames().values()
         for frame, _ in traceback.walk_stack(innermost)
     )
+
+
+def check_scaler(scaler: GradScaler) -> None:
+    """Raises InvalidArgument if this torch lacks what forget_step() needs."""
+    if scaler.is_enabled():
+        require(scaler, "_per_optimizer_states")
 
 
 def forget_step(scaler: GradScaler) -> None:

@@ -91,13 +91,16 @@ def is_gradient(caller: FrameType | None, stack: Stack) -> bool:
             return False
         edges: list[Any] = [edge for edge, _ in node.next_functions if _is_accumulator(edge)]
         return any(isinstance(edge.variable, torch.nn.Parameter) for edge in edges)
-    # DDP's reducer is C++ code. It runs in the hook of a parameter, or at the end of the backward
-    # pass. On a GPU's autograd thread there is no Python frame at all.
-    if caller is None:
+    return is_ddp_reducer(caller) or bool(stack.nearest & _GRADIENTS)
+
+
+def is_ddp_reducer(caller: FrameType | None) -> bool:
+    """It is C++ code, which runs in the hook of a parameter or at the end of the backward pass."""
+    node = torch._C._current_autograd_node()
+    if caller is None:  # A GPU's autograd thread has no Python frame at all.
         return _is_accumulator(node)
-    if caller.f_code.co_name == "_engine_run_backward":
-        return node is None or _is_accumulator(node)
-    return bool(stack.nearest & _GRADIENTS)
+    is_engine = caller.f_code.co_name == "_engine_run_backward"
+    return is_engine and (node is None or _is_accumulator(node))
 
 
 def _is_accumulator(node: torch.autograd.graph.Node | None) -> bool:

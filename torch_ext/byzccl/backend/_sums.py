@@ -49,6 +49,9 @@ def review(caller: FrameType | None, reason: str, assume_gradients: bool) -> boo
         reason: a key of _REASONS if the sum is plain in any case, and otherwise empty.
         assume_gradients: as in byzccl.Options.
     """
+    if not reason and sum_callers.is_ddp_reducer(caller):
+        coverage.guard_by_backend()
+        return True
     stack = sum_callers.read_stack(caller)
     if stack.is_exact():
         return False

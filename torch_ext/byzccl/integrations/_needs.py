@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: MIT
-"""The error for a framework that is not installed."""
+"""The error for a framework that is not installed, or lacks a name."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+
+from byzccl._torch.requirements import UnsupportedVersion
 
 
 @contextmanager
@@ -11,6 +13,11 @@ def needs(package: str) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
+        if not isinstance(error, ModuleNotFoundError):
+            raise UnsupportedVersion(
+                f"byzccl does not support this installation of {package} ({error}). Upgrade "
+                f"byzccl, or install a version of {package} that its manual names"
+            ) from error
         raise ImportError(
             f"this part of byzccl.integrations needs the package {package}: pip install {package} "
             f"({error})",
