@@ -112,6 +112,8 @@ def entry(name: str, item: griffe.Object, seen: dict[str, str]) -> Iterator[str]
     yield f"### `{name}`"
     if item.is_class and (bases := [str(base) for base in item.bases if str(base)[0] != "_"]):
         yield f"Bases: `{'`, `'.join(bases)}`"
+    if item.is_class and "__init__" in item.attributes:  # It names that of a base class.
+        item.del_member("__init__")
     has_fields = "dataclass" in item.labels
     is_made_by_library = any("_C." in str(one.annotation) for one in item.parameters)
     if item.is_function or (item.parameters and not has_fields and not is_made_by_library):

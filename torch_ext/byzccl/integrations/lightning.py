@@ -14,9 +14,8 @@ from byzccl._training import robust_state
 from byzccl._watch import watching
 from byzccl.ddp import Robust, robustify
 from byzccl.errors import FaultyDeviceError, InvalidArgument
+from byzccl.integrations import _strategy
 from byzccl.integrations._needs import needs
-from byzccl.options import DEFAULT_RULE
-from byzccl.rule import RuleLike
 
 with needs("lightning"):
     from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy, Strategy
@@ -62,7 +61,7 @@ class _LogsMetrics(Strategy):
                 logger.save()
 
 
-class RobustDDPStrategy(_LogsMetrics, DDPStrategy):
+class RobustDDPStrategy(_strategy.Arguments, _LogsMetrics, DDPStrategy):
     """Lightning's DDPStrategy, with the robust aggregate of `rule` in place of the mean.
 
         trainer = Trainer(strategy=RobustDDPStrategy(against="faults"), devices=8)
@@ -74,26 +73,9 @@ class RobustDDPStrategy(_LogsMetrics, DDPStrategy):
 
     robust: Robust | None = None
     """Reports and counts, once the model is set up for training."""
-
-    def __init__(
-        self,
-        rule: RuleLike = DEFAULT_RULE,
-        options: Mapping[str, Any] | None = None,
-        *,
-        against: str | None = None,
-        watch: Mapping[str, Any] | None = None,
-        **strategy: Any,
-    ) -> None:
-        """`rule`, `against` and `options` go to robustify, and `watch` to byzccl.watch.
-
-        All other keywords go to DDPStrategy.
-        """
-        super().__init__(**strategy)
-        self._rule = rule
-        self._options = {"against": against, **(options or {})}
-        self._watch = watch
-        self._state: Mapping[str, Any] | None = None
-        self._own: Mapping[str, Any] | None = None
+    _state: Mapping[str, Any] | None = None
+    _own: Mapping[str, Any] | None = None
+    __init__ = _strategy.Arguments.__init__
 
     def configure_ddp(self) -> None:
         super().configure_ddp()
@@ -142,7 +124,7 @@ class RobustDDPStrategy(_LogsMetrics, DDPStrategy):
         return os.path.join(folder, f"byzccl_rank_{self.global_rank}", name)
 
 
-class RobustModelParallelStrategy(_LogsMetrics, ModelParallelStrategy):
+class RobustModelParallelStrategy(_strategy.Arguments, _LogsMetrics, ModelParallelStrategy):
     """Lightning's ModelParallelStrategy, with the robust aggregate of `rule` in place of the mean.
 
         strategy = RobustModelParallelStrategy(
@@ -155,25 +137,8 @@ class RobustModelParallelStrategy(_LogsMetrics, ModelParallelStrategy):
 
     robust: fsdp.Robust | None = None
     """Reports and counts, once the model is set up for training."""
-
-    def __init__(
-        self,
-        rule: RuleLike = DEFAULT_RULE,
-        options: Mapping[str, Any] | None = None,
-        *,
-        against: str | None = None,
-        watch: Mapping[str, Any] | None = None,
-        **strategy: Any,
-    ) -> None:
-        """`rule`, `against` and `options` go to robustify, and `watch` to byzccl.watch.
-
-        All other keywords go to ModelParallelStrategy.
-        """
-        super().__init__(**strategy)
-        self._rule = rule
-        self._options = {"against": against, **(options or {})}
-        self._watch = watch
-        self._guarded: object = None
+    _guarded: object = None
+    __init__ = _strategy.Arguments.__init__
 
     def setup(self, trainer: Any) -> None:
         super().setup(trainer)
