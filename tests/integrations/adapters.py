@@ -325,7 +325,7 @@ def with_torchft(mode, how, job, group, n):
     net, _ = restored(job)
     # With init_sync, the groups would copy a model that their source is still training.
     manager = test_torchft.manager_of(group, net, min_replica_size=n, init_sync=False)
-    robust = job.guard and robustify_torchft(manager, **how | job.guard)
+    robust = job.guard and robustify_torchft(manager, model=net, **how | job.guard)
     model, optimizer = net, torch.optim.SGD(net.parameters(), lr=0.1)
     context, local_steps = nullcontext(), 1 if mode == "DDP" else 2
     if mode == "DDP":

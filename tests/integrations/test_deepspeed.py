@@ -222,3 +222,16 @@ def test_the_backend_clears_the_padding_of_stage_3():
 
 def test_the_example():
     check_example(torchrun(lambda rank: output("deepspeed_zero")))
+
+
+@pytest.mark.parametrize("precision", [{}, BF16])
+def test_a_damaged_replica_is_healed_with_its_master_weights(precision):
+    def body(rank):
+        engine = engine_of(zero(0) | precision)
+        robust = robustify(engine, against="faults", verify_every=3)
+        train(engine, range(2))
+        engine.optimizer.param_groups[0]["params"][0].data.view(-1)[0] += 0.1 * (rank == BAD)
+        return train(engine).tolist(), robust.metrics()["byzccl/damaged_replicas"]
+
+    first, *others = torchrun(body)
+    assert first[1] == 1 and others == [first] * (N - 1)

@@ -323,5 +323,28 @@ def test_an_optimizer_of_master_weights_without_finish_grad_sync_causes_a_warnin
     on_ranks(body)
 
 
+def test_a_damaged_replica_is_healed_with_its_master_weights():
+    def body(rank):
+        robust = robustify(model := model_of(torch.bfloat16), against="faults", verify_every=3)
+        for parameter in model.parameters():
+            parameter.main_param = parameter.detach().float()
+        optimizer = torch.optim.Adam([parameter.main_param for parameter in model.parameters()])
+        for step in range(8):
+            model.zero_grad_buffer()
+            loss_of(model, 100 * step + rank).backward()
+            model.finish_grad_sync()
+            for parameter in model.parameters():
+                parameter.main_param.grad = parameter.main_grad.float()
+            optimizer.step()
+            for parameter in model.parameters():
+                parameter.data.copy_(parameter.main_param)
+            if (rank, step) == (BAD, 2):
+                optimizer.state[parameter.main_param]["exp_avg"] += 100
+        return flat(model.parameters()).tolist(), robust.metrics()["byzccl/damaged_replicas"]
+
+    first, *others = on_ranks(body)
+    assert first[1] == 1 and others == [first] * (N - 1)
+
+
 def test_the_example():
     check_example(on_ranks(lambda rank: output("megatron_ddp"), init=False))

@@ -12,7 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torchft.manager
-from regression import loss_of, network
+from regression import flat, loss_of, network
 from torchft import Manager, ProcessGroupGloo
 from torchft.coordination import LighthouseServer
 from torchft.ddp import PureDistributedDataParallel
@@ -542,3 +542,23 @@ def test_what_torchft_or_sketches_cannot_do_is_refused():
         assert step(manager, 1) == pytest.approx(1, abs=0.02)
 
     groups(body)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_damaged_group_recovers_from_another(is_async):
+    def body(group):
+        manager = manager_of(group, net := network(), init_sync=False, use_async_quorum=is_async)
+        robust = robustify(manager, against="faults", verify_every=3, model=net)
+        model = torchft.DistributedDataParallel(manager, net)
+        optimizer = torchft.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        while (step := manager.current_step()) < 9:
+            net[0].weight.data[0, 0] += 0.01 * ((group, step) == (1, 2))
+            optimizer.zero_grad()
+            loss_of(model, 100 * step + group).backward()
+            optimizer.step()
+        metrics = robust.metrics()
+        assert (metrics["byzccl/damaged_replicas"], metrics["byzccl/last_clean_step"]) == (1, 6)
+        return flat(net.parameters()).tolist()
+
+    first, *others = groups(body)
+    assert others == [first] * (N - 1)

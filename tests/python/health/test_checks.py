@@ -205,6 +205,81 @@ def test_the_advice_knows_of_accumulation_and_of_a_sharded_optimizer():
         take_steps()
 
 
+@pytest.mark.parametrize("stops", [False, True])
+@on_ranks(N, limit=150, fresh=True)
+def test_ranks_that_have_joined_act_on_a_verdict_with_the_others(rank, stops):
+    called = []
+    ddp, robust = started("verify_every", 2, on_fault="raise" if stops else called.append)
+    with pytest.raises(byzccl.FaultyDeviceError) if stops else nullcontext(), Join([ddp]):
+        optimizer = train(ddp, 2)
+        with fault("verify_every", ddp.module):
+            train(ddp, (0, 2, 6, 6)[rank], optimizer=optimizer)
+    assert len(called) == (not stops) and robust.watch.ranks()[BAD].ignored
+    assert (BAD in robust.report().participating) == stops
+    return robust.state_dict()["passes"], robust.verdicts()
+
+
+@on_ranks(N, limit=150)
+def test_a_repair_is_postponed_while_one_rank_runs_a_pass_alone(rank):
+    ddp, robust = started("verify_every")
+    optimizer = train(ddp, 3)
+    flip(ddp.module[0].weight)
+    train(ddp, 1, optimizer=optimizer)
+    if rank == 0:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(store_meeting, "PATIENCE", 0.01)
+            robust.watch.look()
+    dist.barrier()
+    train(ddp, 2, optimizer=optimizer)
+    assert robust.check_replicas(optimizer) == ()
+
+
+@on_ranks(3, limit=150, fresh=True)
+def test_a_compiled_optimizer_and_a_model_that_is_frozen_at_times_are_healed():
+    ddp, robust = started("verify_every", 2)
+    optimizer = torch.optim.SGD(ddp.parameters(), momentum=0.9)
+    update = torch.compile(optimizer.step, backend="eager")
+    for step in range(5):
+        with ddp.no_sync():  # This is how a generator's pass uses its discriminator.
+            ddp.requires_grad_(False)(batch(step))
+        ddp.requires_grad_()(batch(step)).square().mean().backward()
+        update()
+        if step == 1:
+            flip(optimizer.state[ddp.module[0].weight]["momentum_buffer"])
+    assert robust.metrics()["byzccl/damaged_replicas"] == 1
+    assert robust.check_replicas(optimizer) == ()
+
+
+@pytest.mark.parametrize("layout", ["DDP", "HSDP", "FSDP"])
+@on_ranks(6, limit=150)
+def test_an_observer_finds_the_replicas_and_a_damaged_one(rank, layout):
+    net, mesh = mlp(), init_device_mesh("cpu", (3, 2), mesh_dim_names=("replicate", "shard"))
+    if layout != "DDP":
+        fully_shard(net, mesh=mesh if layout == "HSDP" else init_device_mesh("cpu", (6,)))
+    model, said = DistributedDataParallel(net) if layout == "DDP" else net, listen()
+    with byzccl.verify(3) as verifier:
+        optimizer = train(model, 5)
+        assert said == []
+        flip(optimizer.state[net[0].weight]["exp_avg"])
+        train(model, 3, optimizer=optimizer)
+        assert verifier.state_dict()["last_clean_step"] == (6 if layout == "FSDP" else 3)
+        assert (f"replica of rank {BAD}" in str(said)) == (rank == 0 and layout != "FSDP")
+        with fault("verify_every", net):
+            train(model, 3, optimizer=optimizer)
+    assert ("owns a shard" in str(said)) == (rank == 0 and layout != "DDP")
+
+
+@on_ranks(N, limit=150)
+def test_an_observer_takes_no_rank_with_fewer_steps_for_damaged(rank):
+    ddp = DistributedDataParallel(mlp())
+    with byzccl.verify(3) as verifier:
+        with Join([ddp]):
+            optimizer = train(ddp, 4 if rank == BAD else 5)
+        train(ddp, 10, optimizer=optimizer)
+    metrics = verifier.metrics()
+    assert metrics["byzccl/damaged_replicas"] == 0 and metrics["byzccl/last_clean_step"] >= 9
+
+
 def trained(way, rank, **options):
     net = mlp()
     net.average = nn.Parameter(torch.zeros(4), requires_grad=False)

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 import byzccl
-from byzccl._probe.saved_state import digests
+from byzccl._health.checksums import digests
 from byzccl._probe.tensor_tree import TensorTree
 
 CPU = torch.device("cpu")

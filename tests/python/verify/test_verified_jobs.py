@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 import byzccl.fsdp
 from byzccl import _C
+from byzccl._health.replica_comparison import timed
 from byzccl.attack import DefectiveKernels
 from ranks import listen, run
 from verified import BAD, mixed, outcomes, state_of, take_steps
@@ -98,13 +100,15 @@ def test_a_suspect_is_verified_at_once_and_an_accumulating_optimizer_too():
     assert run(3, body, limit=LIMIT) == [({BAD: "device"}, True)] * 3
 
 
-def play(n, steps, defect, every=10, store=None, absent=()):
+def play(n, steps, defect, every=10, store=None, absent=(), **options):
     """Plays n ranks in turn. `defect(rank, step)` gives the kind of defect and its number of calls.
 
     Returns the verdicts with their steps, the verified steps, and the problems.
     """
     store, x = store or dist.HashStore(), torch.linspace(1, 2, 256).view(16, 16).bfloat16()
-    cores = {rank: _C.Verifier(every, 1 << 20, "") for rank in range(n) if rank not in absent}
+    cores = {
+        rank: _C.Verifier(every, 1 << 20, "", **options) for rank in range(n) if rank not in absent
+    }
     for rank, core in cores.items():
         core.connect(store, rank, n)
     verdicts, verified, problems = [], set(), []
@@ -137,6 +141,29 @@ def test_one_error_is_transient_and_is_followed_for_100_steps():
     verdicts, verified, problems = play(2, 150, lambda *at: ("bit", at == (BAD, 10)))
     assert (verdicts, problems) == ([(11, BAD, "transient")], [])
     assert verified == {*range(0, 150, 10), *range(12, 112)}
+
+
+def test_extra_checks_end_on_all_ranks_when_their_share_of_the_time_is_spent():
+    def defect(rank, step):
+        time.sleep(0.05 * (step > 1))
+        return "bit", (rank, step) == (BAD, 0)
+
+    verdicts, verified, problems = play(2, 100, defect, 100, extra_seconds=0)
+    assert (verdicts, problems) == ([(1, BAD, "transient")], [])
+    assert 2 in verified and 99 not in verified
+
+
+def test_a_busy_store_gets_no_second_connection():
+    class Busy(dist.Store):
+        def check(self, keys):
+            time.sleep(1.2)
+            return False
+
+        def clone(self):
+            raise AssertionError
+
+    store = Busy()
+    assert not timed(store).has(["key"])
 
 
 def test_three_errors_confirm_a_device_and_end_the_extra_checks():
@@ -254,6 +281,44 @@ def test_run_verifies_an_unchanged_script_under_torchrun(tmp_path):
     entries = [json.loads(line) for line in (tmp_path / "run.jsonl").read_text().splitlines()]
     checks = [(each["step"], each["passed"]) for each in entries if each["event"] == "check"]
     assert checks == [(0, True), (5, True), (10, False)]
+
+
+RESUMED = """
+import torch
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
+optimizer = torch.optim.Adam(model.parameters())
+for step in [0, *range(57, 63)]:  # torch.distributed.checkpoint takes a step before it loads.
+    model(torch.randn(8, 8)).square().mean().backward()
+    optimizer.step()
+    for state in optimizer.state.values() if step == 0 else ():
+        state["step"].fill_(57)
+"""
+
+
+def test_run_continues_with_the_steps_of_a_loaded_optimizer(cli, tmp_path):
+    script, log = tmp_path / "train.py", tmp_path / "run.jsonl"
+    script.write_text(RESUMED)
+    assert run(2, lambda _: cli("run", "--log", log, "--every", 5, script)[0], limit=LIMIT) == [
+        0,
+        0,
+    ]
+    entries = [json.loads(line) for line in log.read_text().splitlines()]
+    assert [each["last_clean_step"] for each in entries if each["event"] == "check"] == [58, 60]
+    assert {each["event"] for each in entries} == {"start", "verified", "check"}
+
+
+@pytest.mark.nightly
+def test_a_model_that_inductor_has_compiled_keeps_its_bits():
+    def trained(steps):
+        model.load_state_dict(mixed().state_dict())
+        take_steps(compiled, torch.optim.AdamW(model.parameters()), steps, bfloat16=False)
+        return state_of(model)
+
+    compiled = torch.compile(model := mixed(), fullgraph=True)
+    with byzccl.verify(1) as verifier:
+        state = trained(3)
+    assert state == trained(3) and verifier.verdicts() == ()
+    assert {"aten::mm", "aten::convolution_backward"} <= verifier.verified().verified.keys()
 
 
 def test_run_refuses_a_missing_script(cli, monkeypatch):

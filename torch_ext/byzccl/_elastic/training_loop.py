@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from byzccl._health.record import Health
 from byzccl._health.saved import Saved
 from byzccl._torch.ddp import remove_autograd_hooks
 from byzccl._torch.gloo import is_connection_error
@@ -92,6 +93,13 @@ def _blame_in(robust: Robust | None) -> TransportError | None:
     return None
 
 
+def _share_clean_step(health: Health) -> None:
+    """A restarted process knows of no clean step, or of an older one."""
+    clean = torch.tensor(-1 if health.last_clean_step is None else health.last_clean_step)
+    dist.all_reduce(clean, dist.ReduceOp.MAX)
+    health.last_clean_step = None if clean < 0 else int(clean)
+
+
 class _Members(Protocol):
     """The processes of a job, as Rendezvous knows them."""
 
@@ -161,6 +169,8 @@ class Loop:
             if self.on_join is not None:
                 self.on_join(robust, self.progress.step)
             robust._continue_at(self.progress.step, self._health)  # on_join may have loaded counts
+            if self.progress.step:
+                _share_clean_step(robust.watch._health)
             while self.progress.step < steps:
                 self._take_step(ddp, self.progress.step)
                 self.after_step(self.progress.step)

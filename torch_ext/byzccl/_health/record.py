@@ -57,7 +57,6 @@ class Owner(Protocol):
     def _count_again(self, row: int) -> None: ...
     def _metrics(self) -> dict[str, int]: ...
     def _reductions_per_update(self) -> int: ...
-    def _may_join(self) -> bool: ...
 
 
 class Replicas(Protocol):
@@ -266,8 +265,6 @@ class Health:
         """Returns the clause of the warning that says whether that was possible."""
         if not self.settings.enforces or (owner := self.owner()) is None:
             return ""
-        if verdicts[0].operator and owner._may_join():
-            return "; its gradient still counts, because ranks that have joined learn of this late"
         done = [row is not None and owner._leave_out(row) for row in map(self._row, verdicts)]
         if all(done):
             return LEFT_OUT

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import torch
 
+from byzccl._health.checksums import values_of
 from byzccl._probe.peers import Peers
-from byzccl._probe.saved_state import values_of
 from byzccl._probe.trial import Model
 
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Collection, Hashable
 from contextlib import suppress
 
-from byzccl._probe.saved_state import digests
+from byzccl._health.checksums import digests
 from byzccl._probe.tensor_tree import TensorTree
 
 

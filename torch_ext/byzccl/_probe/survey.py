@@ -11,11 +11,11 @@ from typing import Any, NamedTuple
 
 import torch
 
+from byzccl._health.checksums import digests, values_of
 from byzccl._health.verdict import Finding
 from byzccl._probe.loan import Loan
 from byzccl._probe.local_state import Constants
 from byzccl._probe.peers import Peers
-from byzccl._probe.saved_state import digests, values_of
 from byzccl._probe.trial import Model
 from byzccl._torch.compiler import has_compiled, has_compiled_part
 

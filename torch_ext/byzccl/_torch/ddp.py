@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
@@ -106,6 +107,37 @@ def may_join(model: DistributedDataParallel) -> bool:
     return bool(model._join_config.enable)
 
 
+_TELL_JOINED = "_check_global_requires_backward_grad_sync"
+"""The method in which all ranks of a Join learn whether a pass will reduce its gradients."""
+
+
+class _TellJoined:
+    def __init__(self, model: DistributedDataParallel, call: Callable[[bool], None]) -> None:
+        self._model, self._call = weakref.ref(model), call
+        self._method = getattr(type(model), _TELL_JOINED)
+
+    def __reduce__(self) -> tuple[object, tuple[object, ...]]:
+        return partial, (self._method, self._model())
+
+    def __call__(self, is_joined_rank: bool) -> object:
+        model = self._model()
+        assert model is not None  # It is the caller.
+        answer = self._method(model, is_joined_rank)
+        if (
+            answer
+            if is_joined_rank
+            else model.require_backward_grad_sync and torch.is_grad_enabled()
+        ):
+            self._call(is_joined_rank)
+        return answer
+
+
+def before_reduction_in_join(model: DistributedDataParallel, call: Callable[[bool], None]) -> None:
+    """All ranks then run `call(has_joined)` between the same two collectives."""
+    require(model, _TELL_JOINED)
+    vars(model)[_TELL_JOINED] = _TellJoined(model, call)
+
+
 def comm_hooks(model: DistributedDataParallel) -> list[object]:
     return [hook for hook, _ in model._comm_hooks]
 
@@ -151,6 +183,7 @@ def silence(model: DistributedDataParallel) -> None:
 
 def reset_copy(model: DistributedDataParallel) -> None:
     vars(model).pop("_pre_forward", None)  # a shallow copy has the original's
+    vars(model).pop(_TELL_JOINED, None)
     # Otherwise a copy with static_graph mistakes its first step for a later one, and reduces
     # nothing.
     model._static_graph_delay_allreduce_enqueued = False

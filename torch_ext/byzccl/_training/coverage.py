@@ -129,8 +129,14 @@ def before_pass(reducer: object, module: torch.nn.Module, *, is_reduced: bool) -
         ]
 
 
+def note_optimizer(optimizer: torch.optim.Optimizer) -> None:
+    """Records a step that this module's hooks may have missed, as they do under torch.compile."""
+    if optimizer not in _stepped:
+        _stepped[optimizer] = _Stepped()
+
+
 def optimizers() -> list[torch.optim.Optimizer]:
-    """Returns the optimizers that have taken a step outside of torch.compile, the newest last."""
+    """Returns the optimizers that are known to have taken a step, the newest last."""
     return list(_stepped)
 
 

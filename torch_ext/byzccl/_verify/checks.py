@@ -16,7 +16,12 @@ from byzccl import _C
 from byzccl._health.record import Health
 from byzccl._health.verdict import Finding
 from byzccl._torch.autograd import is_in_backward
-from byzccl._torch.compiler import follow_compilations, has_compiled, outside_compiler
+from byzccl._torch.compiler import (
+    check_callbacks,
+    follow_compilations,
+    has_compiled,
+    outside_compiler,
+)
 from byzccl._torch.optim import StepHooks
 from byzccl._verify.verified import Verified
 
@@ -35,8 +40,11 @@ class Checks:
 
     def __init__(self, every: int, max_bytes: int, save_operands: str) -> None:
         """Raises InvalidArgument."""
+        check_callbacks()
         self.core = _C.Verifier(every, max_bytes, save_operands)
         self.after_optimizer: Callable[[Optimizer], None] = lambda _: None
+        self.after_check: Callable[[Health, int], None] = lambda *_: None
+        """Gets each step that all ranks have verified, before it can count as clean."""
         self._thread: tuple[int, int] | None = None
         self._lacks_optimizer = False
         """Whether no optimizer has stepped since the last verified step began."""
@@ -73,14 +81,13 @@ class Checks:
             health.publish(step if checked is None else checked, findings)
         if checked is not None:
             self._report(checked, health)
+            self.after_check(health, checked)
             if has_passed:
                 health.passed(checked)
             elif not verdicts:
                 health.note_check(checked, passed=False)
         if problem:
-            owner = health.owner()  # A rank that has joined reports when it trains again.
-            if not (owner and owner._may_join() and "has not reported" in problem):
-                health.missed(step, problem)
+            health.missed(step, problem)
             self._warn_of_own_errors(health)
 
     def finish(self, health: Health) -> None:

@@ -10,6 +10,7 @@ import sys
 from importlib.util import find_spec
 
 from byzccl._inputs.user_input import error_line, user_path
+from byzccl._verify.resumption import Resumption
 from byzccl._verify.verifier import verify
 from byzccl.errors import FaultyDeviceError, InvalidArgument
 
@@ -43,6 +44,7 @@ def main(args: argparse.Namespace) -> int:
     except (ValueError, OSError) as error:
         print(f"run: {error_line(error)}", file=sys.stderr)
         return 2
+    verifier._resumption = Resumption()
     process = os.getpid()
     try:
         if args.module:

@@ -20,6 +20,7 @@ from typing_extensions import Self
 from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._health.record import Health, Ranks
+from byzccl._health.replica_comparison import timed
 from byzccl._health.settings import OnFault, Settings, settings_of, steps_of
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, text_of, type_name
@@ -28,13 +29,14 @@ from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl._torch.compiler import outside_compiler
 from byzccl._verify.checks import Checks, is_capturing
+from byzccl._verify.observed_replicas import ObservedReplicas
+from byzccl._verify.resumption import Resumption
 from byzccl._verify.verified import Verified
 from byzccl.errors import Error, InvalidArgument
 from byzccl.machine import Machine, this_machine, with_index
 
 _logger = logging.getLogger("byzccl")
 
-_STORE_LIMIT_MS = 5000
 _MOST_STEPS_AHEAD = 16
 """An optimizer counts the steps once it has taken this many since the one that did so far."""
 
@@ -107,6 +109,10 @@ class Verifier:
         self._group: Callable[[], dist.ProcessGroup | None] = lambda: None
         self._read_ranks: Callable[[], Ranks] | None = _alone
         """Gives the ranks of a new record, if one is due."""
+        self._store: _C.TimedStore | None = None
+        self._replicas: ObservedReplicas | None = None
+        self._resumption: Resumption | None = None
+        """It is for a script that cannot call load_state_dict()."""
         self._counter: Callable[[], Optimizer | None] = lambda: None
         self._ahead = weakref.WeakKeyDictionary[Optimizer, int]()
         self._step, self._has_stepped, self._process = 0, False, os.getpid()
@@ -148,9 +154,8 @@ class Verifier:
             raise WrongType(f"state must be a dict, got {type_name(state)}")
         step = count_of(state.get("step"), "step")
         self._health.load_state_dict(state)
-        self._step = step
+        self._restart(step)
         if self._checks is not None:
-            self._core.restart()
             self._checks.begin_step(step)
 
     def close(self) -> None:
@@ -176,6 +181,15 @@ class Verifier:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _optimizer(self) -> Optimizer | None:
+        return self._counter()
+
+    def _restart(self, step: int) -> None:
+        self._step = step
+        self._core.restart()
+        if self._replicas is not None:
+            self._replicas.exchange.restart()
+
     def _after_optimizer(self, optimizer: Optimizer) -> None:
         self._ahead[optimizer] = ahead = self._ahead.get(optimizer, 0) + 1
         if self._counter() in (None, optimizer) or ahead > _MOST_STEPS_AHEAD:
@@ -190,13 +204,26 @@ class Verifier:
         group = dist.group.WORLD if dist.is_initialized() else None
         is_new = group is not None and group is not self._group()
         if group is not None and is_new:
-            self._join(group)
+            self._join(checks, group)
+        checks.end_step()
+        if (resumed := self._resumed_step()) > self._step:
+            self._health.last_clean_step = None
+            self._restart(resumed)
+            checks.begin_step(resumed)
+            return
+        if self._replicas is not None:
+            self._replicas.after_step(self._step - 1)
         checks.begin_step(self._step)
         if is_new and dist.get_world_size() > 1:
             self._core.collect(self._step - 1, ())  # No results can be there before the next step.
         else:
             self._collect(checks, self._step - 1)
         self._health.act()
+
+    def _resumed_step(self) -> int:
+        if self._resumption is None or (optimizer := self._counter()) is None:
+            return 0
+        return self._resumption.after_step(optimizer, self._store)
 
     def _collect(self, checks: Checks, step: int) -> None:
         if self._read_ranks is not None:
@@ -208,21 +235,27 @@ class Verifier:
                 _logger.warning("%s is not written: %s", self._log, error)
                 self._health = Health(ranks, self._settings)
             self._health.resume(old.saved())
+            self._health.replicas = self._replicas
         checks.collect(step, self._health)
 
-    def _join(self, group: dist.ProcessGroup) -> None:
+    def _join(self, checks: Checks, group: dist.ProcessGroup) -> None:
         """Publishes this rank's machine. The others read it after the next step's all-reduce."""
         rank, size = dist.get_rank(), dist.get_world_size()
         store = _C.next_store(group, store_of(group), "byzccl/verify")
-        self._group, timed = weakref.ref(group), _C.TimedStore(store, _STORE_LIMIT_MS)
+        self._group = weakref.ref(group)
+        self._store = shared = timed(store)
         self._core.connect(store, rank, size)
+        if not self._is_manual:
+            every = self._settings.verify_every
+            self._replicas = ObservedReplicas(self._optimizer, store, rank, size, every)
+            checks.after_check = self._replicas.after_check
         with suppress(Error):  # The next check reports a store that has failed.
-            timed.put(f"machine/{rank}", _own_machine().text)
+            shared.put(f"machine/{rank}", _own_machine().text)
 
         def read_ranks() -> Ranks:
             texts: list[str | None] = [None] * size
             with suppress(Error):
-                texts = timed.get_all([f"machine/{other}" for other in range(size)])
+                texts = shared.get_all([f"machine/{other}" for other in range(size)])
             return Ranks([Machine.parse(text or "") for text in texts], range(size), rank)
 
         self._read_ranks = read_ranks

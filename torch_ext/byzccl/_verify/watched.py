@@ -12,8 +12,9 @@ from torch.distributed import PrefixStore
 from byzccl import _C
 from byzccl._health.record import Ranks
 from byzccl._torch.autograd import is_in_backward
+from byzccl._training import coverage
 from byzccl._verify.checks import Checks, is_capturing
-from byzccl._verify.replicas import ReplicaExchange
+from byzccl._verify.replica_exchange import ReplicaExchange
 from byzccl._watch.rank_watch import Watch
 
 
@@ -29,7 +30,8 @@ class WatchedChecks:
         self._health = health = watch._health
         settings = health.settings
         self.checks = Checks(settings.verify_every, _C.MAX_VERIFIED_BYTES, settings.save_operands)
-        self._exchange = ReplicaExchange(health, watch.voters)
+        self.checks.after_optimizer = coverage.note_optimizer
+        self._exchange: ReplicaExchange
         self._step: int | None = None
         self._ranks: Ranks | None = None
         self._resumptions = -1
@@ -52,9 +54,18 @@ class WatchedChecks:
         if step != self._step:
             self.checks.end_step()
             if torch.is_grad_enabled():
-                self._exchange.before_step(step)
+                self._post_replica(watch, step)
                 self._step = step
                 self.checks.begin_step(step)
+
+    def _post_replica(self, watch: Watch, step: int) -> None:
+        health = self._health
+        if watch.voters.may_join():  # A rank that has run out of data keeps older parameters.
+            health.last_equal_step = None
+            health.ended(step, "replicas are not compared once a model has been in a Join")
+        elif health.replicas is not None and len(health.ranks.machines) > 1:
+            health.replicas.heal(health, step)
+            self._exchange.post_if_due(health.replicas, step)
 
     def _after_step(self, step: int) -> None:
         watch = self._health.owner()
@@ -70,7 +81,8 @@ class WatchedChecks:
         gone = () if len(left) == len(rows) else set(rows).difference(left)
         lost = [rank for row in gone for rank in watch._members(row)]
         self.checks.collect(step, self._health, lost)
-        self._exchange.after_step(step, lost)
+        if self._health.replicas is not None:
+            self._exchange.compare(self._health.replicas, self._health, step, lost)
         suspects = {(each.rank, each.suspect_since) for each in watch._unconfirmed_suspects()}
         if suspects - self._suspects:
             self.checks.core.follow_suspect()
@@ -80,10 +92,13 @@ class WatchedChecks:
         health, core = self._health, self.checks.core
         if self._ranks is not health.ranks:
             self._ranks = ranks = health.ranks
-            core.connect(PrefixStore("verify", watch.voters.store), ranks.own, len(ranks.machines))
+            store = PrefixStore("verify", watch.voters.store)
+            core.connect(store, ranks.own, len(ranks.machines))
+            self._exchange = ReplicaExchange(store, ranks.own, health.settings.verify_every)
         if self._resumptions != health.resumptions:
             self._resumptions, self._step = health.resumptions, None
             core.restart()
+            self._exchange.restart()
         if released := health.releases - self._releases:
             self._releases = health.releases.copy()
             for rank, job_rank in enumerate(health.ranks.job_ranks):

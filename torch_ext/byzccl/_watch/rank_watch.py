@@ -300,12 +300,25 @@ class Watch:
 
     def _look(self) -> None:
         self._take_in()
-        if torch.is_grad_enabled() or is_in_backward():  # One rank may be evaluating alone.
+        is_training = torch.is_grad_enabled() or is_in_backward()  # One rank may evaluate alone.
+        if is_training and not self.voters.may_join():
             self._health.act()
         if self.policy != "warn" and not self._excess:
             self._act()
         if self._excess:
             raise SuspectError(*self._excess)
+
+    def _look_in_join(self, has_joined: bool) -> None:
+        """Runs before each reduction under Join, also on the ranks that have run out of data.
+
+        Only here can all ranks raise: at the time of look(), those ranks wait in a collective.
+        """
+        if has_joined and self._health.settings.verify_every:
+            self._take_in()
+            for starter in self._job.starters:
+                starter(self)
+        if not self._closed:
+            self._health.act()
 
     def suspects(self) -> tuple[RankRecord, ...]:
         """Returns the records of the current suspects, in rank order.
@@ -423,9 +436,6 @@ class Watch:
             "lost": len(self.voters.machines) - len(self.voters.left()),
             "altered_gradients": self._suspicion.flagged(),
         }
-
-    def _may_join(self) -> bool:
-        return self.voters.may_join()
 
     def _reductions_per_update(self) -> int:
         """Returns 0 if no optimizer is known."""

@@ -15,7 +15,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
-from byzccl._probe.saved_state import digests, values_of
+from byzccl._health.checksums import digests, values_of
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.ddp import named_buffers, register_buffer_hook
 from byzccl._torch.modules import remove_forward_hooks

@@ -174,6 +174,7 @@ class Robust(_robust.Robust):
         self._probe_with(model, [], prober.Settings())
         coverage.guard(model.reducer, managed, self._reductions)
         connect(model, self._before_forward)
+        torch_ddp.before_reduction_in_join(model, self._before_reduction_in_join)
 
     def _use_rule(self, rule: _C.Rule) -> None:
         if self._split is not None:
@@ -289,6 +290,9 @@ class Robust(_robust.Robust):
             self._prober.before_forward(self.watch, root, args, kwargs)
         if self._split is not None:
             self._split.before_forward(model)
+
+    def _before_reduction_in_join(self, has_joined: bool) -> None:
+        self.watch._look_in_join(has_joined)
 
     def _before_capture(self, model: DistributedDataParallel) -> None:
         if not model.require_backward_grad_sync:

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -26,18 +26,35 @@ def connect(
     return BucketReducer(over_groups([(group, device)], arguments))
 
 
-def describe(robust: fsdp.Robust, module: torch.nn.Module, has_shards: bool) -> None:
-    """Tells the record of health about the model. `has_shards` if each rank updates only a part."""
+def describe(
+    robust: fsdp.Robust,
+    module: torch.nn.Module,
+    group: dist.ProcessGroup,
+    stepped: Callable[[torch.nn.Module], Iterable[torch.Tensor]],
+    *,
+    has_shards: bool,
+) -> None:
+    """Tells the record of health about the model. `has_shards` if each rank updates only a part.
+
+    `stepped(module)` gives the tensors that the optimizer updates, which may be master weights.
+    """
     health, root = robust.watch._health, weakref.ref(module)
     health.model, health.has_shards = root, has_shards
 
     def model() -> Model:
         found = root()
         assert found is not None  # Only its own steps are checked.
-        return Model(found, dict(found.named_parameters()))
+        parameters: dict[str, torch.Tensor] = dict(found.named_parameters())
+        ids = set(map(id, parameters.values()))
+        masters = enumerate(each for each in stepped(found) if id(each) not in ids)
+        return Model(
+            found, parameters | {f"{k} of the master weights": each for k, each in masters}
+        )
 
-    if not has_shards:  # The framework's master weights would undo a repair, so there is none.
-        health.replicas = ReplicaGuard(model, robust.communicators[0], None)
+    if not has_shards:
+        health.replicas = ReplicaGuard(
+            model, robust.communicators[0], group, has_master_weights=True
+        )
 
 
 def before_each_pass(model: torch.nn.Module, call: Callable[[], None]) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -163,6 +164,11 @@ def _size(parameter: torch.Tensor) -> int:
     return getattr(parameter, "ds_numel", parameter.numel())
 
 
+def _stepped(engine: Callable[[], Any], module: torch.nn.Module) -> list[torch.Tensor]:
+    groups = getattr(engine().optimizer, "param_groups", ())
+    return [parameter for group in groups for parameter in group["params"]]
+
+
 class _Steps:
     """Runs the watch between steps, and refuses to apply gradients that no rule has seen.
 
@@ -291,7 +297,9 @@ def robustify(
 
     group = engine.seq_data_parallel_group
     reducer = connect(group, engine.device, arguments)
-    describe(reducer.robust, engine.module, isinstance(engine.optimizer, ZeROOptimizer))
+    is_zero = isinstance(engine.optimizer, ZeROOptimizer)
+    stepped = partial(_stepped, weakref.ref(engine))
+    describe(reducer.robust, engine.module, group, stepped, has_shards=is_zero)
     backend = _RobustBackend(group, reducer)
     # The aggregate is a mean already. Without DeepSpeed's division, nothing has to scale it.
     factor = 1 if engine.gradient_average else group.size()

@@ -127,6 +127,11 @@ def _is_guarded(bucket_group: Any) -> bool:
     return isinstance(bucket_group.start_grad_sync, _Reduction)
 
 
+def _master_weights(module: torch.nn.Module) -> list[torch.Tensor]:
+    copies = (getattr(parameter, "main_param", None) for parameter in module.parameters())
+    return [each for each in copies if each is not None]
+
+
 def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> None:
     """Runs the watch before each step, and refuses to finish gradients that no rule has seen."""
     coverage.guard(model, model.params_with_grad)
@@ -137,9 +142,7 @@ def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> N
     @functools.cache
     def guard_master_weights() -> None:
         """The optimizer makes them, and may be built after robustify."""
-        parameters = model.params_with_grad
-        copies = [p.main_param for p in parameters if getattr(p, "main_param", None) is not None]
-        coverage.guard(model, parameters, reducer.reductions, copies)
+        coverage.guard(model, model.params_with_grad, reducer.reductions, _master_weights(model))
 
     warn_of_late_pass = functools.cache(coverage.warn_of_late_pass)
 
@@ -250,7 +253,8 @@ def robustify(
     if is_per_token and against != "attackers" and weight_cap == StepOptions.weight_cap:
         arguments["weight_cap"] = WEIGHT_CAP if weights is None else weight_cap
     reducer = connect(group, model.buffers[0].grad_data.device, arguments)
-    describe(reducer.robust, model.module, model.ddp_config.use_distributed_optimizer)
+    is_sharded = model.ddp_config.use_distributed_optimizer
+    describe(reducer.robust, model.module, group, _master_weights, has_shards=is_sharded)
     tokens = Tokens(model, reducer.robust) if is_per_token else None
     first = 0
     for bucket_group in model.bucket_groups:

@@ -18,7 +18,9 @@ import torch
 from torch.distributed import AllreduceOptions, HashStore, ReduceOp, Work
 
 from byzccl import _C, _robust
+from byzccl._elastic.replica_guard import replicated
 from byzccl._health.settings import OnFault, settings_of
+from byzccl._probe.trial import Model
 from byzccl._training import coverage, setting
 from byzccl._training.voters import Voters
 from byzccl._watch.rank_watch import Selected, Watch
@@ -50,6 +52,7 @@ with needs("torchft"):
         request,
         route_sums,
     )
+    from byzccl.integrations._torchft.replicas import GroupReplicas
 
 _IDLE_STEPS = 3
 """So many commits in a row without a rule cause a warning. A single one may only heal a group."""
@@ -76,7 +79,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
         check_manager(manager)
         super().__init__(pg=manager._pg)
         self._manager = manager
-        self._counts = Counts(model)
+        self._model, self._counts = model, Counts(model)
         self._rules = Rules(rule, against)
         self._announced = 0
         """The size of the quorum whose setting was logged last."""
@@ -261,6 +264,13 @@ class Robust(_robust.Robust):
 
     def _follow(self, manager: Manager) -> None:
         """Runs the watch before each quorum, and gives it the selections of each committed step."""
+        model, health = self._group._model, self.watch._health
+        health.model = lambda: model
+        tensors = (
+            None
+            if model is None
+            else replicated(lambda: Model(model, dict(model.named_parameters())))
+        )
 
         @around(manager, "start_quorum")
         def watched_start(start_quorum: Any, *arguments: Any, **keywords: Any) -> None:
@@ -278,6 +288,11 @@ class Robust(_robust.Robust):
                     self.watch.limits = Limits(OUTER_THRESHOLD)
                 self._restart_watch(quorum.voters, reopens=not self.watch._closed)
                 self._selections.renumber(quorum.members)
+                # Under DiLoCo and LocalSGD, the replicas differ whenever a quorum begins.
+                if tensors is not None and self._group._sums.content == "gradients":
+                    health.replicas = GroupReplicas(manager, tensors, health.ranks)
+            if isinstance(health.replicas, GroupReplicas):
+                health.replicas.before_commit()
             commits: bool = should_commit(*arguments, **keywords)
             if commits:
                 self._selections.commit()
@@ -358,6 +373,7 @@ def robustify(
     Reports and the watch cover the committed steps, and restart when the quorum's members change.
     If a group has several ranks, each selects and watches separately, and the first logs.
     byzccl.ddp.robustify describes `verify_every`, `save_operands`, `exclude_file` and `on_fault`.
+    Replicas are compared only with `model`. A damaged group skips a commit, and torchft heals it.
 
     `against` chooses the rule for the size of each quorum, without momentum. Against "faults" the
     algorithm is "sketched", and outer steps of DiLoCo and LocalSGD with a `sync_every` of 10 or

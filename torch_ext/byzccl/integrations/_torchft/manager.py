@@ -27,8 +27,8 @@ def check_manager(manager: Manager) -> None:
     """Raises InvalidArgument if this version of torchft lacks what the adapter needs."""
     require(
         manager,
-        """_group_rank _init_sync _min_replica_size _pg _store _timeout _use_async_quorum
-        torchft.local_sgd:LocalSGD._average torchft.manager:IS_TRITON_AVAILABLE
+        """_group_rank _init_sync _max_retries _min_replica_size _pg _store _timeout
+        _use_async_quorum torchft.local_sgd:LocalSGD._average torchft.manager:IS_TRITON_AVAILABLE
         torchft.local_sgd:_StreamingDiLoCoFragment._average_grads""",
         "torchft",
     )

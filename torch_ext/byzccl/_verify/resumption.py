@@ -1,0 +1,48 @@
+# SPDX-License-Identifier: MIT
+"""Finds the step at which an unchanged script has resumed, from the count of its optimizer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+import torch
+from torch.optim import Optimizer
+
+from byzccl import _C
+from byzccl.errors import Error
+
+_KEYS = "resumed/1", "resumed/2"
+"""The count is read twice, because torch.distributed.checkpoint takes a step before it loads."""
+_REMOVED_AT = 4
+"""The store may outlive this run, so the keys are removed after this many steps."""
+
+
+def _steps_of(optimizer: Optimizer) -> int:
+    """Returns 0 for an optimizer that keeps no count, as SGD."""
+    states = [*optimizer.state.values(), *optimizer.param_groups]
+    counts = (each.get("step") for each in states if isinstance(each, Mapping))
+    numbers = (
+        each.item() if type(each) is torch.Tensor and each.numel() == 1 else each for each in counts
+    )
+    return max(
+        (int(each) for each in numbers if isinstance(each, (int, float)) and 0 <= each < 2**53),
+        default=0,
+    )
+
+
+class Resumption:
+    def __init__(self) -> None:
+        self._calls = 0
+
+    def after_step(self, optimizer: Optimizer, store: _C.TimedStore | None) -> int:
+        """Returns the job's steps so far, as the first rank that asks has counted them, or 0."""
+        self._calls += 1
+        is_early = self._calls <= len(_KEYS)
+        steps = _steps_of(optimizer) if is_early else 0
+        with suppress(Error):
+            if store is not None and is_early:
+                return int(store.put_first(_KEYS[self._calls - 1], str(steps)))
+            if store is not None and self._calls == _REMOVED_AT:
+                store.remove(list(_KEYS))
+        return steps
