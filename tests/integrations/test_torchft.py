@@ -551,12 +551,14 @@ def test_a_damaged_group_recovers_from_another(is_async):
         robust = robustify(manager, against="faults", verify_every=3, model=net)
         model = torchft.DistributedDataParallel(manager, net)
         optimizer = torchft.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
+        robust.watch._job.listeners.append((seen := set()).add)
         while (step := manager.current_step()) < 9:
             net[0].weight.data[0, 0] += 0.01 * ((group, step) == (1, 2))
             optimizer.zero_grad()
             loss_of(model, 100 * step + group).backward()
             optimizer.step()
         metrics = robust.metrics()
+        assert 4 in seen  # The damaged group has skipped that commit.
         assert (metrics["byzccl/damaged_replicas"], metrics["byzccl/last_clean_step"]) == (1, 6)
         return flat(net.parameters()).tolist()
 

@@ -40,10 +40,11 @@ struct TimedStore::Lines {
 };
 
 TimedStore::TimedStore(c10::intrusive_ptr<c10d::Store> store, std::chrono::milliseconds limit,
-                       int host)
+                       int host, bool may_connect)
     : lines_(std::make_shared<Lines>(dynamic_cast<const test::EmulatedStore&>(*store))),
       limit_(limit),
-      host_(host) {}
+      host_(host),
+      may_connect_(may_connect) {}
 
 void TimedStore::put(const std::string& key, const std::string& value) {
   lines_->keys->put(lines_->prefix + key, value);

@@ -269,6 +269,20 @@ def test_an_observer_finds_the_replicas_and_a_damaged_one(rank, layout):
     assert ("owns a shard" in str(said)) == (rank == 0 and layout != "DDP")
 
 
+@pytest.mark.parametrize("is_damaged", [False, True])
+@on_ranks(3, limit=150)
+def test_an_observer_tells_damage_at_the_start_from_differences_by_design(rank, is_damaged):
+    net = nn.Sequential(nn.Embedding(2, 4, max_norm=0.1), nn.Linear(4, 4), nn.Linear(4, 4))
+    ddp, own = DistributedDataParallel(net), nn.Parameter(torch.full((4,), float(rank)))
+    optimizer = torch.optim.SGD([*net.parameters(), own])
+    net[1].bias.data += is_damaged and rank == 0
+    with byzccl.verify(3) as verifier:
+        for step in range(8):
+            (ddp(torch.tensor([int((rank, step) == (1, 2))])) * own).sum().backward()
+            optimizer.step()
+    assert verifier.state_dict()["last_clean_step"] == (None if is_damaged else 6)
+
+
 @on_ranks(N, limit=150)
 def test_an_observer_takes_no_rank_with_fewer_steps_for_damaged(rank):
     ddp = DistributedDataParallel(mlp())

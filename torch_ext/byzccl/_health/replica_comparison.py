@@ -81,12 +81,14 @@ class ReplicaComparison:
         return False
 
     def checksums(self) -> tuple[str, str]:
-        tensors, vote = self._tensors(), self._votes[self._own]
+        tensors = self._tensors()
         # The order of memory needs no copy of a tensor in channels_last.
         flat = [t if t.is_contiguous() else t.permute(t.dim_order()) for t in tensors.values()]
         sums = list(zip(tensors, digests(flat), strict=True))
-        summary = short_hash([each for each in sums if vote.is_shared(each[0])])
-        return summary, json.dumps([(*key, value) for key, value in sums])
+        return self._summary(sums), json.dumps([(*key, value) for key, value in sums])
+
+    def _summary(self, sums: Sequence[tuple[Key, int]]) -> str:
+        return short_hash([each for each in sums if self._votes[self._own].is_shared(each[0])])
 
     def differ(self, summaries: Mapping[int, str]) -> list[int]:
         columns = ([rank for rank in column if rank in summaries] for column in self._columns)

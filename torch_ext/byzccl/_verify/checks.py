@@ -45,6 +45,8 @@ class Checks:
         self.after_optimizer: Callable[[Optimizer], None] = lambda _: None
         self.after_check: Callable[[Health, int], None] = lambda *_: None
         """Gets each step that all ranks have verified, before it can count as clean."""
+        self.may_idle: Callable[[], bool] = lambda: False
+        """Whether this rank may have had no data yet, as under Join."""
         self._thread: tuple[int, int] | None = None
         self._lacks_optimizer = False
         """Whether no optimizer has stepped since the last verified step began."""
@@ -112,6 +114,8 @@ class Checks:
     def _report(self, step: int, health: Health) -> None:
         """Says once what was verified. Every rank warns if its own checks are being skipped."""
         verified, ranks = self.verified(), health.ranks
+        if self.may_idle() and not verified.in_backward and not verified.skipped:
+            return
         said = str(verified)
         if has_compiled():
             said += "; the kernels that torch.compile has generated are not seen"

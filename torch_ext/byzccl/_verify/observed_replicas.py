@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+import logging
 from collections.abc import Callable, Mapping, Sequence
 
 import torch
@@ -11,18 +11,36 @@ from torch.distributed import Store
 from torch.optim import Optimizer
 
 from byzccl._health.record import Health
-from byzccl._health.replica_comparison import Repair, ReplicaComparison, Tensors, with_state
+from byzccl._health.replica_comparison import (
+    Repair,
+    ReplicaComparison,
+    Tensors,
+    short_hash,
+    with_state,
+)
+from byzccl._health.replica_vote import Key
 from byzccl._torch.tensors import local_part
+from byzccl._verify.checks import Checks
 from byzccl._verify.replica_exchange import ReplicaExchange
 
 _MOST_RANKS = 256
 """Each rank reads the checksums of all, which would overload the store of a larger job."""
+_SAMPLES = 9
 _MOST_UNREAD = 2
 """Later checks compare nothing until these are read, so no rank removes a key that is needed."""
 
 
+def _columns_of(summaries: Mapping[int, str]) -> list[list[int]]:
+    columns: dict[int, list[int]] = {}
+    samples = {rank: set(summary.split("-")[1:]) for rank, summary in summaries.items()}
+    for rank, own in samples.items():
+        alike = (first for first in columns if 2 * len(own & samples[first]) > len(own))
+        columns.setdefault(next(alike, rank), []).append(rank)
+    return list(columns.values())
+
+
 class ObservedReplicas(ReplicaComparison):
-    """Ranks are replicas of each other if they agree in every bit in the first check."""
+    """Ranks are replicas if most of the sampled parameters agree in the first check."""
 
     def __init__(
         self,
@@ -31,10 +49,11 @@ class ObservedReplicas(ReplicaComparison):
         rank: int,
         size: int,
         every: int,
+        checks: Checks,
     ) -> None:
         super().__init__(self._held, rank, [[rank]])
         self.exchange = ReplicaExchange(store, rank, every)
-        self._optimizer = optimizer
+        self._optimizer, self._verified = optimizer, checks.core.operators
         self._is_on, self._has_columns = 1 < size <= _MOST_RANKS, False
 
     def _parameters(self) -> dict[str, torch.Tensor]:
@@ -48,7 +67,10 @@ class ObservedReplicas(ReplicaComparison):
 
     def _held(self) -> Tensors:
         optimizer = self._optimizer()
-        return {} if optimizer is None else with_state(self._parameters(), [optimizer])
+        held = {} if optimizer is None else with_state(self._parameters(), [optimizer])
+        # An embedding with max_norm rewrites the rows of its batch, and any matrix may be that one.
+        renorms = "aten::embedding_renorm_" in self._verified()["unknown"]
+        return {key: x for key, x in held.items() if key.state or x.dim() != 2 or not renorms}
 
     def has_sharded_optimizer(self) -> bool:
         return any(local_part(each).shape != each.shape for each in self._parameters().values())
@@ -66,19 +88,24 @@ class ObservedReplicas(ReplicaComparison):
         if not self._is_on:
             health.last_equal_step = None
 
-    def compare(
-        self, health: Health, step: int, summaries: Mapping[int, str], details: Mapping[int, str]
-    ) -> bool:
+    def _summary(self, sums: Sequence[tuple[Key, int]]) -> str:
+        names = [] if self._has_columns else [key.parameter for key, _ in sums if not key.state]
+        sampled = names[:: len(names) // _SAMPLES + 1]
+        hashes = (
+            short_hash([each for each in sums if each[0].parameter == name]) for name in sampled
+        )
+        return "-".join([super()._summary(sums), *hashes])
+
+    def differ(self, summaries: Mapping[int, str]) -> list[int]:
         if not self._has_columns:
-            alike = defaultdict[str, list[int]](list)
-            for rank, summary in summaries.items():
-                alike[summary].append(rank)
-            self._arrange(list(alike.values()))
-            self._is_on, self._has_columns = len(alike) < len(summaries), True
-        return super().compare(health, step, summaries, details)
+            self._arrange(_columns_of(summaries))
+            self._is_on, self._has_columns = len(self._columns) < len(summaries), True
+            if not self._is_on and self._rank == 0:
+                logging.getLogger("byzccl").info("no two ranks are replicas, so none are compared")
+        return super().differ(summaries)
 
     def _record(self, health: Health, step: int, repairs: Sequence[Repair]) -> None:
-        """Only a faulty optimizer damages most parameters, and verification sees that itself."""
+        """Without an error of its device, a rank that differs widely may have taken other steps."""
         apart = [
             rank
             for repair in repairs
@@ -94,5 +121,6 @@ class ObservedReplicas(ReplicaComparison):
         health.ended(
             step,
             f"replicas are no longer compared, because {health.ranks.name(apart)} has other values "
-            "in most parameters. That is expected under Join; otherwise use check_replicas()",
+            "in most parameters. That is expected under Join. Otherwise, use no checkpoint that it "
+            f"saves after step {health.last_equal_step or 0}, and call byzccl.check_replicas()",
         )

@@ -33,16 +33,23 @@ def _steps_of(optimizer: Optimizer) -> int:
 
 class Resumption:
     def __init__(self) -> None:
-        self._calls = 0
+        self._calls, self._has_keys = 0, False
 
     def after_step(self, optimizer: Optimizer, store: _C.TimedStore | None) -> int:
         """Returns the job's steps so far, as the first rank that asks has counted them, or 0."""
         self._calls += 1
         is_early = self._calls <= len(_KEYS)
         steps = _steps_of(optimizer) if is_early else 0
-        with suppress(Error):
-            if store is not None and is_early:
+        if store is not None and is_early:
+            self._has_keys = True
+            with suppress(Error):
                 return int(store.put_first(_KEYS[self._calls - 1], str(steps)))
-            if store is not None and self._calls == _REMOVED_AT:
-                store.remove(list(_KEYS))
+        if self._calls == _REMOVED_AT:
+            self.end(store)
         return steps
+
+    def end(self, store: _C.TimedStore | None) -> None:
+        if store is not None and self._has_keys:
+            self._has_keys = False
+            with suppress(Error):
+                store.remove(list(_KEYS))

@@ -168,6 +168,8 @@ class Verifier:
         if self.verified().failed and len(self._health.ranks.machines) == 1 and not self._group():
             self._collect(checks, self._step)
         checks.finish(self._health)
+        if self._resumption is not None:
+            self._resumption.end(self._store)
         self._health.close()
         if not self._has_stepped and not self._is_manual and _job_rank() == 0:
             _logger.warning(
@@ -247,7 +249,7 @@ class Verifier:
         self._core.connect(store, rank, size)
         if not self._is_manual:
             every = self._settings.verify_every
-            self._replicas = ObservedReplicas(self._optimizer, store, rank, size, every)
+            self._replicas = ObservedReplicas(self._optimizer, store, rank, size, every, checks)
             checks.after_check = self._replicas.after_check
         with suppress(Error):  # The next check reports a store that has failed.
             shared.put(f"machine/{rank}", _own_machine().text)

@@ -31,6 +31,7 @@ class WatchedChecks:
         settings = health.settings
         self.checks = Checks(settings.verify_every, _C.MAX_VERIFIED_BYTES, settings.save_operands)
         self.checks.after_optimizer = coverage.note_optimizer
+        self.checks.may_idle = watch.voters.may_join
         self._exchange: ReplicaExchange
         self._step: int | None = None
         self._ranks: Ranks | None = None

@@ -291,10 +291,9 @@ class Robust(_robust.Robust):
                 # Under DiLoCo and LocalSGD, the replicas differ whenever a quorum begins.
                 if tensors is not None and self._group._sums.content == "gradients":
                     health.replicas = GroupReplicas(manager, tensors, health.ranks)
-            if isinstance(health.replicas, GroupReplicas):
-                health.replicas.before_commit()
+            heals = isinstance(health.replicas, GroupReplicas) and health.replicas.prevent_commit()
             commits: bool = should_commit(*arguments, **keywords)
-            if commits:
+            if commits or heals:  # All watches must get the verdicts in the same step.
                 self._selections.commit()
                 self._check_bypass()
             return commits

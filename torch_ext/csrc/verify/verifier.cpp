@@ -6,6 +6,8 @@
 // ranks learn the same in the same step without waiting for each other. If a summary is late, they
 // all see that too, and collect again in the next step.
 
+#include <ATen/ops/ones.h>
+
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <chrono>
@@ -229,6 +231,8 @@ Verifier::Verifier(VerifierOptions options) : state_(std::make_unique<State>()) 
   BYZCCL_CHECK(options.extra_seconds >= 0, "extra_seconds must be at least 0, got ",
                options.extra_seconds);
   state_->options = std::move(options);
+  // If several threads make MKL's first call, one may get a coarse kernel (PyTorch issue 188792).
+  at::ones({1}, at::kFloat).sqrt_();
 }
 
 Verifier::~Verifier() = default;

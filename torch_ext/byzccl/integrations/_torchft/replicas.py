@@ -23,7 +23,10 @@ class GroupReplicas(ReplicaComparison):
         """The step in which a group recovers may fail too, for lack of participants."""
         return self._manager._max_retries not in (0, 1)
 
-    def before_commit(self) -> None:
+    def prevent_commit(self) -> bool:
+        """Returns whether this group is damaged, and so skips a step that the others commit."""
         repair, self._repair = self._repair, None
-        if repair is not None and self._rank in repair.damaged:
-            self._manager.report_error(Error("this group's replica is damaged"))
+        if repair is None or self._rank not in repair.damaged or self._manager.errored():
+            return False
+        self._manager.report_error(Error("this group's replica is damaged"))
+        return True
