@@ -10,6 +10,7 @@ namespace byzccl {
 using std::chrono::milliseconds;
 
 void InFlights::watch(Transport& transport) {
+  ++polls_;
   transport.poll();
   std::size_t ended = 0;
   while (ended < in_order_.size() && in_order_[ended]->reached()) ++ended;

@@ -6,6 +6,7 @@
 #include <atomic>
 #include <byzccl/transport.hpp>
 #include <chrono>
+#include <cstdint>
 #include <deque>
 #include <exception>
 #include <memory>
@@ -107,7 +108,8 @@ class InFlight {
   std::shared_ptr<const Transport> held_;
 };
 
-/// A queue of InFlight objects in order of completion. Only mark_aborted() is thread-safe.
+/// A queue of InFlight objects in order of completion. Only mark_aborted() and polls() are
+/// thread-safe.
 class InFlights {
  public:
   InFlights(std::chrono::milliseconds timeout, collective::Waits& waits)
@@ -133,6 +135,8 @@ class InFlights {
   /// @throws PeerError  if the oldest remaining entry timed out, the transport failed, or a rank
   ///     reported a failure in the store
   void watch(Transport& transport);
+  /// The number of calls of watch() so far.
+  std::uint64_t polls() const { return polls_; }
   /// Only removes the entries that have completed. @throws as InFlight::reached()
   void drop_finished();
   /// Removes and returns the entries that are known to have completed. It makes no call of CUDA,
@@ -155,6 +159,7 @@ class InFlights {
   collective::FailurePoller poller_;
   collective::Waits& waits_;
   bool has_seen_failure_ = false;
+  std::atomic<std::uint64_t> polls_{0};
 };
 
 }  // namespace byzccl

@@ -1,7 +1,10 @@
 // SPDX-License-Identifier: MIT
 // The executor whose own thread runs the tasks from a queue, and watches the device between them.
 
+#include <algorithm>
 #include <byzccl/in_call_order.hpp>
+#include <chrono>
+#include <cstdint>
 #include <deque>
 #include <optional>
 #include <utility>
@@ -18,6 +21,7 @@ class QueuedExecutor final : public Executor {
       : Executor(std::move(transport), std::move(device), std::move(path)),
         poller_(group_.path.timeout) {
     group_.transport->interrupt_by([this] { poller_.poll(*group_.transport); });
+    if (group_.device->enqueues()) watchdog_ = Thread([this] { release_blocked_thread(); });
     thread_ = Thread([this] { loop(); });
   }
   ~QueuedExecutor() override { stop(); }
@@ -47,6 +51,7 @@ class QueuedExecutor final : public Executor {
         if (tasks_.empty()) break;
       } else {
         changed_.wait_for(lock, kPollInterval, [&] { return !tasks_.empty(); });
+        is_polling_ = true;
         lock.unlock();
         poll_device();
         if (end && Clock::now() >= *end && !in_flights_.empty()) {
@@ -55,13 +60,38 @@ class QueuedExecutor final : public Executor {
               std::make_exception_ptr(TransportError("the communicator was destroyed")));
         }
         lock.lock();
+        is_polling_ = false;
         if (tasks_.empty()) continue;
       }
       Task task = std::move(tasks_.front());
       tasks_.pop_front();
+      ++begun_;
       run_as_busy(lock, std::move(task));
     }
     finished_ = true;
+    ended_.notify_all();
+    lock.unlock();
+    if (watchdog_.joinable()) watchdog_.join();
+  }
+
+  /// Any call of CUDA can block on a stalled device, and loop() then enforces no timeout. This
+  /// thread aborts once a task or a poll has taken three timeouts. It counts intervals instead of
+  /// reading the clock, because the whole job may have been suspended.
+  void release_blocked_thread() {
+    constexpr int kIntervals = 6;
+    const auto interval = std::clamp<std::chrono::milliseconds>(
+        path().timeout / 2, std::chrono::seconds(1), std::chrono::hours(24));
+    std::unique_lock lock(mutex_);
+    std::uint64_t seen = 0;
+    for (int stalled = 0; stalled < kIntervals;) {
+      if (ended_.wait_for(lock, interval, [&] { return finished_; })) return;
+      const std::uint64_t progress = begun_ + in_flights_.polls();
+      stalled =
+          std::exchange(seen, progress) == progress && (busy_ || is_polling_) ? stalled + 1 : 0;
+    }
+    lock.unlock();
+    in_flights_.mark_aborted();
+    group_.transport->abort();
   }
 
   /// Calls Device::free_unused_buffers() without the lock, because an allocator may block.
@@ -112,7 +142,12 @@ class QueuedExecutor final : public Executor {
   }
 
   collective::FailurePoller poller_;  // It is polled while a call waits for peers.
-  std::deque<Task> tasks_;            // The mutex guards it.
+  Thread watchdog_;
+  Condition ended_;
+  // The mutex guards these.
+  std::deque<Task> tasks_;
+  std::uint64_t begun_ = 0;  // the number of tasks so far
+  bool is_polling_ = false;
 };
 
 }  // namespace

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The timeout of planned calls holds while threads are blocked in CUDA.
+// The timeout holds while threads are blocked in CUDA.
 
 #include <atomic>
 #include <byzccl/byzccl.hpp>
@@ -82,6 +82,23 @@ TEST_CASE("a lost peer ends a planned call although CUDA blocks a call for an ev
     expect(said.starts_with("rank 1 did not answer") && test::contracts::is_nan(x), said);
   };
   CHECK_NOTHROW(test::run_nccl(3, body, test::Way::kControl, kNcclTimeout, options));
+}
+
+TEST_CASE("a stalled device ends a call without a plan although CUDA blocks each query") {
+  blocks_queries = was_aborted = gave_up = false;
+  cuda_on_cpu::set_observer(&block);
+  const std::shared_ptr<void> reset(nullptr, [](void*) { cuda_on_cpu::set_observer(nullptr); });
+  const auto body = [&](test::NcclRank& end) {
+    Communicator communicator(
+        test::scripted(end.transport, {.after_abort = [] { was_aborted = true; }}),
+        {.timeout = milliseconds(2000)});
+    test::Bytes x(40);
+    blocks_queries = true;
+    test::message_of<TransportError>(
+        [&] { communicator.all_reduce(x.data(), 10, DType::kFloat32, Rule()).report(); });
+    expect(was_aborted && !gave_up, "nothing has aborted NCCL");
+  };
+  CHECK_NOTHROW(test::run_nccl(1, body, test::Way::kControl));
 }
 
 }  // namespace byzccl::plan_watch_test
