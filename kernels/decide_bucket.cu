@@ -226,7 +226,9 @@ void decide_bucket(const rules::BucketDecision& job, rules::BudgetCall call, voi
   const int n = job.plan.n;
   auto* const all = static_cast<double*>(scratch);
   call.norms = all + std::int64_t{n} * n;
-  const int threads = std::min((n * (n + 1) + kWarp - 1) / kWarp * kWarp, kDecideThreads);
+  // A block that may have to clear the vector needs all threads.
+  const int items = job.premultiplied.factor != nullptr ? kDecideThreads : n * (n + 1);
+  const int threads = std::min((items + kWarp - 1) / kWarp * kWarp, kDecideThreads);
   launch("decide_bucket",
          job.plan.kind == RuleKind::kClippedMean ? decide_bucket_kernel<rules::ClippedMean>
                                                  : decide_bucket_kernel<rules::GuardedMean>,

@@ -30,6 +30,7 @@
 #include "csrc/collective/algorithms/ring_sum.hpp"
 #include "csrc/collective/checks/sum_checks.hpp"
 #include "csrc/collective/reduction.hpp"
+#include "csrc/transport/sum_factors.hpp"
 
 namespace byzccl::collective {
 namespace {
@@ -267,7 +268,7 @@ class Sketched final : public Reduction {
     Bucket& bucket = add.bucket;
     if (call_.operation != Operation::kReduceScatter || !call_.enforces || checks_.on() ||
         bucket.dtype == DType::kFloat16 || bucket.d == 0 || tools_.vectors.size() == 1 ||
-        !tools_.vectors.has_sum()) {
+        !tools_.vectors.has_sum() || !transport::sums_take_factors) {
       return {};
     }
     const std::size_t bytes = static_cast<std::size_t>(bucket.d) * size_of(bucket.dtype);

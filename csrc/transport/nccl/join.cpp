@@ -189,6 +189,7 @@ constexpr int kSmallSumCtas = 8;
 
 /// NCCL allocates the buffers of an algorithm when it first chooses it: usually a ring for an
 /// all-gather or a reduce-scatter, a tree for a small sum, and the switches for a large one.
+/// With one GPU per node the all-gather may take PAT, whose connections the ring then shares.
 void connect_collectives(Transport& transport, Link& link, const CollectiveUse& use) {
   constexpr std::size_t kRowBytes = 8192;  // about one summary
   const int rank = transport.rank();

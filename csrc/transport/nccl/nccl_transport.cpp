@@ -7,11 +7,19 @@
 
 #include "csrc/device/cuda/stream_pair.hpp"
 #include "csrc/transport/endpoint.hpp"
+#include "csrc/transport/sum_factors.hpp"
 
 namespace byzccl::nccl {
 namespace {
 
 using Overlap = PlainSum::Overlap;
+
+/// From 2.31 on, NCCL may give a ncclRedOpCreatePreMulSum reduce-scatter among single GPUs to the
+/// algorithm PAT, which does not multiply (its src/tuning/pat.cc). An outlier would count in full.
+bool applies_factors() {
+  int version = 0;
+  return ncclGetVersion(&version) == ncclSuccess && version < 23100;
+}
 
 /// Waiting does not block the host: the compute stream is ordered after the whole batch.
 class BatchWork final : public Work {
@@ -40,6 +48,7 @@ class NcclCollectives final : public Collectives {
       : link_(std::move(link)), number_(number), rank_(rank), size_(size) {}
 
   void sum(const PlainSum& sum) override {
+    BYZCCL_CHECK(sum.factor == nullptr || applies_factors(), "this NCCL may ignore a sum's factor");
     const std::size_t bytes = static_cast<std::size_t>(sum.count) * size_of(sum.dtype);
     const auto launch = [&](const void* x, void* out, cudaStream_t stream, Deadline deadline) {
       PlainSum staged = sum;
@@ -174,6 +183,7 @@ class NcclTransport final : public Transport {
 
 std::shared_ptr<Transport> make_transport(std::shared_ptr<Link> link,
                                           std::shared_ptr<Transport> control) {
+  transport::sums_take_factors = applies_factors();
   return std::make_shared<NcclTransport>(std::move(link), std::move(control));
 }
 

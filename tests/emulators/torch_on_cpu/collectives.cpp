@@ -227,6 +227,9 @@ ncclResult_t ncclReduceScatter(const void* from, void* to, std::size_t count, nc
 
 ncclResult_t ncclRedOpCreatePreMulSum(ncclRedOp_t* op, void* scalar, ncclDataType_t type,
                                       ncclScalarResidence_t /*residence*/, ncclComm_t comm) {
+  int version = 0;
+  ncclGetVersion(&version);
+  if (version >= 23100) return ncclInvalidUsage;  // The real one may silently ignore the scalar.
   return comm->pre_mul_sums.create(op, scalar, type);
 }
 

@@ -4,6 +4,7 @@
 #include "torch_on_cpu/communicator.hpp"
 
 #include <cstdio>
+#include <cstdlib>
 #include <random>
 #include <string>
 #include <thread>
@@ -56,7 +57,8 @@ ncclResult_t ncclComm::launch(const char* call, cudaStream_t stream,
 }
 
 ncclResult_t ncclGetVersion(int* version) {
-  *version = NCCL_VERSION_CODE;
+  const char* const other = std::getenv("TORCH_ON_CPU_NCCL_VERSION");
+  *version = other != nullptr ? std::stoi(other) : NCCL_VERSION_CODE;
   return ncclSuccess;
 }
 

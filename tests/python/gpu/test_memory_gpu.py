@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """How much device memory a training step takes, and when."""
 
+import os
 from itertools import pairwise
 
 import pytest
@@ -90,7 +91,9 @@ def allocated():
     return torch.cuda.memory_allocated()
 
 
-def test_the_recipe_keeps_no_unsharded_gradient_between_steps_of_fsdp():
+@pytest.mark.parametrize("nccl", ["22809", "23207"])
+def test_the_recipe_keeps_no_unsharded_gradient_between_steps_of_fsdp(nccl):
+    """With the later NCCL, byzccl must apply the weights itself."""
     widths = [sized(16, 1) * width for width in (240, 270, 300, 330)]
 
     def kept_by(protect):
@@ -105,6 +108,7 @@ def test_the_recipe_keeps_no_unsharded_gradient_between_steps_of_fsdp():
         return allocated() - before, model
 
     def body(rank):
+        os.environ["TORCH_ON_CPU_NCCL_VERSION"] = nccl
         # The first model also allocates the workspaces of cuBLAS.
         _first, plain = kept_by(lambda model: None), kept_by(lambda model: None)
         robust = kept_by(lambda model: byzccl.robustify(model, against="faults"))
@@ -139,7 +143,8 @@ def test_nccl_is_set_up_before_the_first_backward_pass():
         with traced() as during:
             model(batch(0, 0).cuda()).square().mean().backward()
             torch.cuda.synchronize()
-        return before["ncclCommSplit"], during["ncclCommSplit"]
+        assert during["ncclCommSplit"] == 0
+        return before["ncclCommSplit"], before["ncclAllReduce"], before["ncclAllGather"]
 
     def body(rank):
         return (
@@ -148,4 +153,4 @@ def test_nccl_is_set_up_before_the_first_backward_pass():
             splits(sharded()),
         )
 
-    assert on_gpus(4, body, nccl=True) == [((1, 0), (2, 0), (0, 0))] * 4
+    assert on_gpus(4, body, nccl=True) == [((1, 3, 1), (2, 2, 2), (0, 2, 1))] * 4
