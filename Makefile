@@ -82,7 +82,7 @@ FUZZ_SECONDS := 120
 # Of `make nightly`: PARTS=soak does that one, as the workflow does on machines of their own.
 PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations test-aarch64 \
          asan-whole tsan-whole schedules simulate source-install-test ptx simulate-losses battery \
-         soak stalls fuzz tidy gpu-oldest
+         soak stalls fuzz tidy gpu-report gpu-oldest
 
 .PHONY: docs-setup reference help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
         slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
@@ -91,7 +91,7 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
         models bench wheel wheel-aarch64 gpu-build gpu-oldest gpu-bundle gpu-suite gpu-report clean
 
 help:
-	@echo 'make demo       train beside an attacker, and then name a faulty device; ARGS="--help" for more'
+	@echo 'make demo       train beside an attacker, and then name a faulty device; ARGS replaces its --tour'
 	@echo 'make test       build, the C++, emulated CUDA and Python tests, and earlier releases'
 	@echo 'make ci         make test, then lint, docs, slow tests, test-torch-cuda, nvcc, all instruction sets, benchmarks, examples, clang-tidy, the install test and sanitizers'
 	@echo 'make ctest-whole'

@@ -37,6 +37,7 @@ jobs:
           - stalls
           - fuzz
           - tidy
+          - gpu-report
         include:
           - { part: schedules, container: 'nvidia/cuda:13.0.0-devel-ubuntu24.04' }
           - { part: tidy, container: 'nvidia/cuda:13.0.0-devel-ubuntu24.04' }
