@@ -64,6 +64,10 @@ if(nvcc_path)
     string(JOIN : folders ${links} ${libraries} $ENV{LIBRARY_PATH})
     set(ENV{LIBRARY_PATH} ${folders})  # for CMake's checks of the compiler
     add_link_options(-L${links} -L${libraries})
+  elseif(runtime)
+    set(runtime ${libraries}/libcudart.so)
+  endif()
+  if(runtime)  # CMake would prefer the runtime of another toolkit in a system folder.
     set(CUDA_CUDART ${runtime} CACHE FILEPATH "The CUDA runtime")
     set(CUDA_cudart_LIBRARY ${runtime} CACHE FILEPATH "The CUDA runtime")
   endif()
