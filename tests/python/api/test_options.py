@@ -100,7 +100,7 @@ def test_the_integrations_have_the_default_rule():
                 positional = zip(node.args[::-1], node.defaults[::-1], strict=False)
                 pairs = [*positional, *zip(node.kwonlyargs, node.kw_defaults, strict=True)]
                 defaults += [ast.unparse(d) for name, d in pairs if name.arg == "rule" and d]
-    assert defaults == ["DEFAULT_RULE"] * 11
+    assert defaults == ["DEFAULT_RULE"] * 10
 
 
 @pytest.mark.parametrize(

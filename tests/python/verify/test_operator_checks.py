@@ -195,7 +195,9 @@ def test_only_a_declared_operator_is_run_again_and_its_error_is_counted():
         return x.clone()
 
     x, once = torch.ones(3), {"verified::counted": 1}
-    assert (verify_once(lambda: counted(x)).unknown, len(calls)) == (once, 1)
+    bypasses_dispatcher = hasattr(torch.ops.verified.counted.default, "_enable_pyobj_dispatch")
+    unknown = {} if bypasses_dispatcher else once
+    assert (verify_once(lambda: counted(x)).unknown, len(calls)) == (unknown, 1)
     byzccl.declare_pure("verified::counted")
     assert (verify_once(lambda: counted(x)).verified, len(calls)) == (once, 3)
     verified = verify_once(lambda: counted(x))

@@ -93,3 +93,10 @@ def is_traced() -> bool:
 def keep_in_order(operator: str) -> None:
     """Makes compiled graphs keep every call of an operator, in the order of the program."""
     torch.library._register_effectful_op(operator, EffectType.ORDERED)
+
+
+def use_dispatcher(packet: Any) -> None:
+    """Makes a custom operator visible to callbacks. Newer versions of torch call it from Python."""
+    for name in packet.overloads():
+        if enable := getattr(getattr(packet, name), "_enable_pyobj_dispatch", None):
+            enable(False)

@@ -27,7 +27,7 @@ from byzccl._inputs.arguments import count_of, text_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
-from byzccl._torch.compiler import outside_compiler
+from byzccl._torch.compiler import outside_compiler, use_dispatcher
 from byzccl._verify.checks import Checks, is_capturing
 from byzccl._verify.observed_replicas import ObservedReplicas
 from byzccl._verify.resumption import Resumption
@@ -91,6 +91,7 @@ def declare_pure(name: str) -> None:
     parts = re.fullmatch(r"(\w+)::(\w+)", text_of(name, "name"))
     if parts is None or not hasattr(getattr(torch.ops, parts[1]), parts[2]):
         raise InvalidArgument(f'name must be a registered operator, as "mylib::op", got {name!r}')
+    use_dispatcher(getattr(getattr(torch.ops, parts[1]), parts[2]))
     _C.declare_pure(name)
 
 
