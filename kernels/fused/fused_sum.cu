@@ -141,8 +141,15 @@ __device__ inline void decide(const FusedSumJob& job, const BlockDecision& own) 
   __syncthreads();  // the list is complete
 }
 
+constexpr int least_resident_blocks(int rows) {
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ / 100 == 10
+  if (rows == 14) return 0;  // ptxas spills under any bound, and kResidentBlocks fit without one.
+#endif
+  return rows > 8 ? kResidentBlocks : kResidentBlocks + 1;
+}
+
 template <class T, int N>
-__global__ void __launch_bounds__(kStripThreads, N > 8 ? kResidentBlocks : kResidentBlocks + 1)
+__global__ void __launch_bounds__(kStripThreads, least_resident_blocks(N))
     fused_sum(const __grid_constant__ FusedSumJob job, const __grid_constant__ RowTable<N> rows) {
   const FusedJob& common = job.common;
   const Strips& strips = common.columns.strips;

@@ -255,6 +255,8 @@ Table make_table() {
     add_conversions<T>(table, type);
     table["min." + type] = lanewise<T, T>(Lower());
     table["max." + type] = lanewise<T, T>(Higher());
+    table["setp.nan." + type] =
+        lanewise<T, T>([](T a, T b) { return uint8_t{std::isunordered(a, b)}; });
   };
   add_float(0.0f, "f32");
   add_float(0.0, "f64");
