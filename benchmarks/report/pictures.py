@@ -39,7 +39,8 @@ def _timeline(axes: Axes, ranks: list[Spans], title: str) -> None:
             left, width = 1e3 * (begin - start), 1e3 * (end - begin)
             tall = 0.9 if phase != "gather" else 0.45
             axes.barh(y, width, tall, left, color=_COLOURS[phase], edgecolor="white", lw=0.4)
-            if phase == "exchange":
+            longest = max(to - since for *which, since, to in spans if which == [phase, add])
+            if phase == "exchange" and end - begin == longest:
                 axes.text(left + width / 2, y, str(add), ha="center", va="center", size=7)
     middles = [rank * _RANK + _LANE for rank in range(len(ranks))]
     axes.set_yticks(middles, [f"rank {rank}" for rank in range(len(ranks))])
