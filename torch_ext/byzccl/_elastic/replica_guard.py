@@ -42,21 +42,18 @@ _PIECE = 2**22
 def replicated(model: Callable[[], Model]) -> Callable[[], Tensors]:
     """Leaves out what a program may change on each rank: buffers, and frozen parameters."""
     # A discriminator is frozen in the pass of its generator, which may be a step's first.
-    frozen = {
-        name
-        for name, each in model().parameters.items()
-        if isinstance(each, torch.nn.Parameter) and not each.requires_grad
-    }
+    reduced = {name for name, each in model().parameters.items() if each.requires_grad}
 
     def tensors() -> Tensors:
         root, parameters, *_ = model()
         kinds = torch.nn.Embedding, torch.nn.EmbeddingBag  # max_norm rewrites the rows of a batch.
         modules = root.named_modules()
         renormed = {path for path, each in modules if isinstance(each, kinds) and each.max_norm}
-        trained = {
+        trained = {  # Master weights are plain tensors, and may be made later.
             name: each
             for name, each in parameters.items()
-            if name not in frozen and name.rpartition(".")[0] not in renormed
+            if (name in reduced or not isinstance(each, torch.nn.Parameter))
+            and name.rpartition(".")[0] not in renormed
         }
         return with_state(trained, coverage.optimizers())
 

@@ -93,11 +93,13 @@ def _blame_in(robust: Robust | None) -> TransportError | None:
     return None
 
 
-def _share_clean_step(health: Health) -> None:
-    """A restarted process knows of no clean step, or of an older one."""
-    clean = torch.tensor(-1 if health.last_clean_step is None else health.last_clean_step)
-    dist.all_reduce(clean, dist.ReduceOp.MAX)
-    health.last_clean_step = None if clean < 0 else int(clean)
+def _share_clean_step(health: Health, has_survived: bool) -> None:
+    """Takes the survivors' step. A restarted process may have loaded one from before a verdict."""
+    unknown, own = 2**62, -1 if health.last_clean_step is None else health.last_clean_step
+    clean = torch.tensor(own if has_survived else unknown)
+    dist.all_reduce(clean, dist.ReduceOp.MIN)
+    if clean != unknown:
+        health.last_clean_step = None if clean < 0 else int(clean)
 
 
 class _Members(Protocol):
@@ -170,7 +172,7 @@ class Loop:
                 self.on_join(robust, self.progress.step)
             robust._continue_at(self.progress.step, self._health)  # on_join may have loaded counts
             if self.progress.step:
-                _share_clean_step(robust.watch._health)
+                _share_clean_step(robust.watch._health, self._health is not None)
             while self.progress.step < steps:
                 self._take_step(ddp, self.progress.step)
                 self.after_step(self.progress.step)

@@ -45,8 +45,7 @@ def describe(
         found = root()
         assert found is not None  # Only its own steps are checked.
         parameters: dict[str, torch.Tensor] = dict(found.named_parameters())
-        ids = set(map(id, parameters.values()))
-        masters = enumerate(each for each in stepped(found) if id(each) not in ids)
+        masters = enumerate(x for x in stepped(found) if not isinstance(x, torch.nn.Parameter))
         return Model(
             found, parameters | {f"{k} of the master weights": each for k, each in masters}
         )
