@@ -10,6 +10,7 @@
 #include <string_view>
 #include <thread>
 
+#include "cuda_on_cpu/device.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 #include "support/catch.hpp"
 #include "support/contracts.hpp"
@@ -43,6 +44,23 @@ void block(const char* call, const void* /*kernel*/) {
   }
 }
 
+/// TSan can need more than kTimeout to create the lanes of the first kernels. As fibers they
+/// outlive their streams, so a call with the default timeout creates them. The result resets the
+/// emulator.
+std::shared_ptr<void> prepare_lanes(CommunicatorOptions options) {
+  cuda_on_cpu::Device& device = cuda_on_cpu::device();
+  std::shared_ptr<void> reset(nullptr, [&device, saved = device](void*) { device = saved; });
+  device.os_threads = false;
+  device.resident = 1;
+  options.timeout = CommunicatorOptions().timeout;
+  const auto body = [&](test::NcclRank& end) {
+    test::Bytes x(40);
+    Communicator(end.transport, options).all_reduce(x.data(), 10, DType::kFloat32, Rule()).report();
+  };
+  test::run_nccl(3, body, test::Way::kControl, kNcclTimeout, options);
+  return reset;
+}
+
 }  // namespace
 
 TEST_CASE("a lost peer ends a planned call although CUDA blocks a call for an event") {
@@ -53,6 +71,7 @@ TEST_CASE("a lost peer ends a planned call although CUDA blocks a call for an ev
   const std::shared_ptr<void> reset(nullptr, [](void*) { cuda_on_cpu::set_observer(nullptr); });
   const CommunicatorOptions options{
       .algorithm = Algorithm::kSketched, .timeout = kTimeout, .planned = true};
+  const auto lanes = prepare_lanes(options);
   std::latch warmed_up(3);
   std::latch failed(2);
   std::latch launched(2);
