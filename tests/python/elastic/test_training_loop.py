@@ -102,6 +102,29 @@ def test_too_few_survivors_wait_for_the_restarted_processes(port):
     assert ends == [([0, 1, 2, 3, 4, 5], STEPS), ([3, 4, 5], STEPS), ([3, 4, 5], STEPS)]
 
 
+def test_a_restarted_process_takes_the_clean_step_of_the_survivors(port):
+    def body(process):
+        if process == 3:
+            await_loss(0)
+        groups, clean = [], []
+
+        def take_step(ddp, optimizer, step):
+            if process == 0 and step == 5:
+                die()
+            clean.append(groups[-1].state_dict()["last_clean_step"])
+            descend(ddp, optimizer)
+            dist.barrier()
+
+        def on_join(robust, step):
+            groups.append(robust)
+
+        rendezvous = rendezvous_at(port, process % 3, 3, least=3)
+        rendezvous.train(*replica(), take_step, STEPS, on_join=on_join, verify_every=3)
+        return clean[-1]
+
+    assert run(4, body, lost={0}, init=False, limit=90)[1:] == [3, 3, 3]
+
+
 def test_the_partner_of_a_lost_process_waits_until_their_voter_is_whole(port):
     def body(process):
         store, groups = dist.TCPStore("127.0.0.1", port), []

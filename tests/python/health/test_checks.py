@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl._distributed import store_meeting
+from byzccl._health import replica_comparison
 from byzccl._inputs.arguments import to_local
 from byzccl._watch.run_view import follow
 from ranks import await_events, die, listen, mark, on_ranks
@@ -164,6 +165,60 @@ def test_survivors_of_rank_0_heal_a_replica_and_list_a_host(rank, tmp_path):
     ]
 
 
+@on_ranks(8, limit=150, lost=[0, 1])
+def test_voters_that_have_survived_a_loss_are_healed(rank):
+    ddp, robust = started("verify_every", survive=True, ranks_per_voter=2)
+    optimizer, weight = train(ddp, 2), ddp.module[0].weight
+    if rank < 2:
+        die()
+    flip(optimizer.state[weight]["exp_avg"], rank=3)
+    train(ddp, 6, optimizer=optimizer)
+    assert robust.metrics()["byzccl/damaged_replicas"] == 1
+    return weight.tolist(), optimizer.state[weight]["exp_avg"].tolist()
+
+
+@on_ranks(5, limit=150, lost=[0])
+def test_a_repair_whose_source_is_lost_waits_for_the_next_check(rank):
+    said, (ddp, robust) = listen(), started("verify_every", survive=True)
+    optimizer = train(ddp, 2)
+    flip(ddp.module[0].weight)
+    if rank == 0:
+        robust._guard._broadcast = lambda *_: die()
+    train(ddp, 7, optimizer=optimizer)
+    assert ("sending its values is lost" in str(said)) == (rank == BAD)
+    assert robust.check_replicas(optimizer) == ()
+
+
+@pytest.mark.parametrize("short", [2, 3, 8], ids=["before the check", "before the repair", "never"])
+@on_ranks(5, limit=150)
+def test_replicas_are_healed_in_and_after_a_join_in_which_a_rank_runs_out(rank, short):
+    ddp, robust = started("verify_every")
+    with Join([ddp]):
+        optimizer = train(ddp, 2)
+        flip(optimizer.state[ddp.module[0].weight]["exp_avg"])
+        train(ddp, short - 2 if rank == 0 else 6, optimizer=optimizer)
+    flip(ddp.module[2].weight, rank=3)
+    train(ddp, 6, optimizer=optimizer)
+    assert optimizer.state[ddp.module[0].weight]["step"] == 6 + (short if rank == 0 else 8)
+    assert robust.metrics()["byzccl/checks_ended"] == (short < 8)
+    assert robust.metrics()["byzccl/last_clean_step"] == 12
+    assert [each.rank for each in robust.check_replicas(optimizer)] == [0] * (short < 8)
+
+
+@on_ranks(6, limit=150, fresh=True)
+def test_a_few_replicas_show_what_differs_on_all(rank):
+    replica_comparison._MOST_READS = 1
+    ddp, robust = started("verify_every")
+    own = ddp.module[5].bias
+    own.data += rank / 100
+    flip(ddp.module[0].weight)
+    optimizer = train(ddp, 3)
+    assert robust.metrics()["byzccl/damaged_replicas"] == 0
+    train(ddp, 3, optimizer=optimizer)
+    assert robust.metrics()["byzccl/damaged_replicas"] == 1
+    assert byzccl.check_replicas(ddp.module[0]) == ()
+
+
 @on_ranks(2, limit=150)
 def test_two_ranks_heal_only_a_faulty_device():
     ddp, robust = started("verify_every", 1)
@@ -266,7 +321,20 @@ def test_an_observer_finds_the_replicas_and_a_damaged_one(rank, layout):
         assert (f"replica of rank {BAD}" in str(said)) == (rank == 0 and layout != "FSDP")
         with fault("verify_every", net):
             train(model, 3, optimizer=optimizer)
+        optimizer.state_dict()
     assert ("owns a shard" in str(said)) == (rank == 0 and layout != "DDP")
+    assert ("is saving may be damaged" in str(said)) == (rank == BAD or "owns a shard" in str(said))
+
+
+@on_ranks(N, limit=150)
+def test_an_observer_calls_no_step_clean_after_damage_to_all_parameters(rank):
+    ddp = DistributedDataParallel(mlp())
+    with byzccl.verify(3) as verifier:
+        optimizer = train(ddp, 5)
+        for parameter in ddp.parameters():
+            parameter.data *= 1 + (rank == BAD) / 100
+        train(ddp, 7, optimizer=optimizer)
+    assert verifier.state_dict()["last_clean_step"] == 3
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
@@ -322,6 +390,36 @@ def trained(way, rank, **options):
 @on_ranks(N, limit=150)
 def test_what_differs_by_design_is_left_alone(rank, check, way):
     assert trained(way, rank, **{check: 2}) == trained(way, rank)
+
+
+@each_check
+@pytest.mark.parametrize("way", ["clamped", "untrained", "unfrozen later"])
+@on_ranks(N, limit=150)
+def test_what_one_rank_changes_on_purpose_is_left_alone_beside_damage(rank, check, way):
+    def values(**options):
+        net = mlp()
+        net.average = nn.Parameter(torch.zeros(4), requires_grad=way != "unfrozen later")
+        net.unused = nn.Parameter(torch.zeros(2, 2))
+        ddp = DistributedDataParallel(net, find_unused_parameters=True)
+        robust = byzccl.robustify(ddp, against="faults", **options)
+        optimizer = torch.optim.AdamW(net.requires_grad_().parameters())
+        for step in range(8):
+            # No other value depends on this parameter, so its repair restores the whole training.
+            net.unused.grad = torch.ones(2, 2)
+            optimizer.step()
+            train(ddp, 1, optimizer=optimizer)
+            if options and step == 4:
+                flip(net.unused, rank=0)
+            if rank == 0 and way == "clamped":
+                net[5].bias.detach().clamp_(-0.01, 0.01)
+            elif rank == 0:
+                net.average.data.lerp_(net[5].bias.data, 0.1)
+        assert robust.metrics()["byzccl/damaged_replicas"] == bool(options)
+        return [each.tolist() for each in net.parameters()]
+
+    said = listen()
+    assert values(**{check: 3}) == values()
+    assert str(said).count("It is left alone") == (rank == 0 and way != "unfrozen later")
 
 
 @on_ranks(3, limit=150, fresh=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import logging
 import sys
+import zlib
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
@@ -12,52 +13,50 @@ import torch
 import torch.distributed as dist
 
 from byzccl import _C
-from byzccl._distributed.reduction_sequence import ReductionSequence
+from byzccl._distributed.reduction_sequence import reduce_without_lost
 from byzccl._distributed.store_meeting import meet
-from byzccl._elastic import drift
-from byzccl._elastic.replica_parts import Part
 from byzccl._health.record import Health
 from byzccl._health.replica_comparison import (
     Repair,
+    Replica,
     ReplicaComparison,
-    Tensors,
     short_hash,
     timed,
-    with_state,
 )
 from byzccl._health.replica_vote import Key
 from byzccl._probe.trial import Model
 from byzccl._training import coverage
 from byzccl.communicator import Communicator
-from byzccl.errors import DriftError, Error, MismatchError
+from byzccl.errors import Error
 
 _logger = logging.getLogger("byzccl")
 
 _TRIES = 3
 """If the ranks do not meet before so many steps, the repair waits for the next check."""
 _PIECE = 2**22
-"""The number of elements in one broadcast."""
+"""The number of bytes in one broadcast."""
 
 
-def replicated(model: Callable[[], Model]) -> Callable[[], Tensors]:
+def replicated(model: Callable[[], Model]) -> Callable[[], Replica]:
     """Leaves out what a program may change on each rank: buffers, and frozen parameters."""
     # A discriminator is frozen in the pass of its generator, which may be a step's first.
     reduced = {name for name, each in model().parameters.items() if each.requires_grad}
 
-    def tensors() -> Tensors:
-        root, parameters, *_ = model()
+    def replica() -> Replica:
+        root, parameters, ddp, *_ = model()
         kinds = torch.nn.Embedding, torch.nn.EmbeddingBag  # max_norm rewrites the rows of a batch.
         modules = root.named_modules()
         renormed = {path for path, each in modules if isinstance(each, kinds) and each.max_norm}
-        trained = {  # Master weights are plain tensors, and may be made later.
+        compared = {  # Master weights are plain tensors, and may be made later.
             name: each
             for name, each in parameters.items()
             if (name in reduced or not isinstance(each, torch.nn.Parameter))
             and name.rpartition(".")[0] not in renormed
         }
-        return with_state(trained, coverage.optimizers())
+        trained = () if ddp is None else coverage.trained_ids()  # Others may train copies.
+        return Replica(compared, coverage.optimizers(), trained)
 
-    return tensors
+    return replica
 
 
 class ReplicaGuard(ReplicaComparison):
@@ -78,6 +77,22 @@ class ReplicaGuard(ReplicaComparison):
         self._communicator, self._group = communicator, group
         self._has_master_weights = has_master_weights
         self._tried: set[int] = set()
+        self._skipped = 0
+        """A checksum of the steps in which this rank had run out of data."""
+        self._has_skipped_since_check = False
+
+    def skip(self, step: int) -> None:
+        """Records that this rank will not take the step, because it has joined."""
+        self._skipped = zlib.crc32(f"{step},".encode(), self._skipped)
+        self._has_skipped_since_check = True
+
+    def _position(self) -> int:
+        """The end of a Join equalizes the parameters, but no optimizer or scheduler."""
+        return self._skipped
+
+    def checksums(self) -> tuple[str, str]:
+        self._has_skipped_since_check = False
+        return super().checksums()
 
     def has_sharded_optimizer(self) -> bool:
         zero = getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())
@@ -93,10 +108,9 @@ class ReplicaGuard(ReplicaComparison):
         return [key for key in repair.shared if self._has_master_weights or key.parameter in names]
 
     def _can_heal(self) -> bool:
-        communicator = self._communicator
-        if self._group is None or (communicator.survives and communicator.ranks_per_voter > 1):
+        if self._group is None:
             return False
-        column = {communicator.global_ranks[rank] for rank in self._columns[self._own]}
+        column = {self._communicator.global_ranks[rank] for rank in self._columns[self._own]}
         return column == set(dist.get_process_group_ranks(self._group))
 
     def heal(self, health: Health, step: int, has_met: bool = False) -> None:
@@ -107,7 +121,7 @@ class ReplicaGuard(ReplicaComparison):
         key = f"repair/{short_hash((health.resumptions, step, repair))}"
         if has_met or self._meet(key, interrupts):
             self._repair = None
-            (self._outvote if self._communicator.survives else self._broadcast)(repair)
+            self._copy(repair)
             with suppress(Error):  # The store may outlive this run, and the next may repeat it.
                 self._store().remove([key])
         elif len(self._tried) == _TRIES:
@@ -126,34 +140,50 @@ class ReplicaGuard(ReplicaComparison):
         except Error:
             return False
 
-    def _give_up(self, repair: Repair, reason: object) -> None:
+    def _give_up(self, repair: Repair, reason: str) -> None:
         self._repair = None
         if self._communicator.rank in repair.damaged:
             _logger.warning("this rank's replica stays damaged until the next check: %s", reason)
 
-    def _outvote(self, repair: Repair) -> None:
-        """The groups of torch do not survive the loss of a rank, unlike the communicator."""
-        keys = set(self._keys(repair))
-        parts = [Part(str(key), each) for key, each in self._tensors().items() if key in keys]
-        try:
-            drift.check(ReductionSequence(self._communicator), parts, True)
-        except (DriftError, MismatchError) as error:
-            self._give_up(repair, error)
-
-    def _broadcast(self, repair: Repair) -> None:
+    def _copy(self, repair: Repair) -> None:
         """Only damaged ranks take the values, so a bad source cannot harm the others."""
-        communicator, tensors, keys = self._communicator, self._tensors(), self._keys(repair)
-        source, device = communicator.global_ranks[repair.source], communicator.device
+        rank, tensors, keys = self._rank, self._replica().tensors(), self._keys(repair)
+        is_behind = self._has_skipped_since_check and rank in (repair.source, *repair.damaged)
         # The program may have reset an optimizer's state since the check.
-        present = torch.tensor([key in tensors for key in keys], device=device).int()
-        dist.all_reduce(present, dist.ReduceOp.MIN, self._group)
-        for key, is_present in zip(keys, present.tolist(), strict=True):
-            if not is_present:
-                continue
+        is_behind, *absent = self._on_any_rank([is_behind, *(key not in tensors for key in keys)])
+        if is_behind:
+            self._give_up(repair, "a rank has run out of data")
+            return
+        for key in (key for key, is_absent in zip(keys, absent, strict=True) if not is_absent):
             dense = tensors[key].contiguous()
-            for piece in dense.view(-1).split(_PIECE):
-                received = piece.to(device, copy=True)
-                dist.broadcast(received.view(torch.uint8), source, self._group)
-                if communicator.rank in repair.damaged:
+            for piece in dense.view(-1).view(torch.uint8).split(_PIECE):
+                if (received := self._broadcast(piece, repair.source)) is None:
+                    self._give_up(repair, "the rank that was sending its values is lost")
+                    return
+                if rank in repair.damaged:
                     piece.copy_(received)
             tensors[key].copy_(dense)
+
+    def _on_any_rank(self, flags: list[bool]) -> list[bool]:
+        marks = torch.tensor(flags, dtype=torch.float32, device=self._communicator.device)
+        if self._communicator.survives:
+            self._average(marks)
+        else:
+            dist.all_reduce(marks, dist.ReduceOp.MAX, self._group)
+        return [mark > 0 for mark in marks.tolist()]
+
+    def _broadcast(self, own: torch.Tensor, source: int) -> torch.Tensor | None:
+        """Returns the source's `own` [k] uint8, or None if the source is lost."""
+        communicator = self._communicator
+        received = own.to(communicator.device, copy=True)
+        if not communicator.survives:
+            dist.broadcast(received, communicator.global_ranks[source], self._group)
+            return received
+        # Only the source adds to this mean, whose last element is then the source's weight.
+        values = torch.cat([received, received.new_ones(1)]).float().mul_(self._rank == source)
+        self._average(values)
+        return (values[:-1] / values[-1]).round_().to(torch.uint8) if values[-1] > 0 else None
+
+    def _average(self, values: torch.Tensor) -> None:
+        """The groups of torch do not survive the loss of a rank, unlike the communicator."""
+        reduce_without_lost(self._communicator, values, "mean", _C.Ballot(exact=True))

@@ -92,6 +92,8 @@ class Health:
         self.ranks = ranks
         self.owner: Callable[[], Owner | None] = lambda: None
         self.model: Callable[[], torch.nn.Module | None] = lambda: None
+        self.optimizer: Callable[[], torch.optim.Optimizer | None] = lambda: None
+        """It shows when a checkpoint is saved, if no model is known."""
         self.replicas: Replicas | None = None
         self.has_shards = False
         """Whether ranks update parameters that others use."""
@@ -116,6 +118,7 @@ class Health:
         self._misses = 0
         self._why_missed = ""
         self._damaged: Collection[int] = ()
+        self._intended: set[str] = set()
         self._has_warned_of_save = False
         self._ends: set[str] = set()
         self._log = LogFile(log) if log is not None and ranks.speaks() else None
@@ -240,8 +243,8 @@ class Health:
             self.has_shards |= self.replicas is not None and self.replicas.has_sharded_optimizer()
             said += self._leave_out(verdicts) + OWNS_SHARD * self.has_shards
             said += f". {self._advice()}"
-            if (among.own in ranks or self.has_shards) and (model := self.model()) is not None:
-                before_save(model, self._warn_of_save)
+            if among.own in ranks or self.has_shards:
+                before_save(self.model(), self.optimizer(), self._warn_of_save)
         for verdict in verdicts:
             job_rank = among.job_ranks[verdict.rank]
             if finding.outcome != "healthy" and self._outcome(job_rank) != "device":
@@ -306,6 +309,21 @@ class Health:
             self.note_check(step, passed=False)
         else:
             self.last_equal_step = step
+
+    def note_intended(self, step: int, rank: int, names: Sequence[str]) -> None:
+        """Records parameters that differ by design. Each is reported once, as that may be a bug."""
+        if not (new := [name for name in names if name not in self._intended]):
+            return
+        self._intended.update(new)
+        said = (
+            f"the replica of {self.ranks.name([rank])} differs from most in the values of the "
+            f"parameter {new[0]}{f' and {len(new) - 1} more' * (len(new) > 1)}. It is left alone, "
+            "because that rank's program changes it or no optimizer trains it. If the replicas "
+            "should be equal, byzccl.check_replicas() can heal it"
+        )
+        if self.ranks.speaks():
+            _logger.warning("step %d: %s", step, said)
+        self.write("differs", step=step, said=said)
 
     def note_tie(self, step: int, ranks: Collection[int]) -> None:
         """Records that the only two replicas differ. That is damage if either proves faulty."""

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from statistics import mode
 from typing import NamedTuple
 
 import torch
@@ -17,9 +19,15 @@ import torch
 from byzccl import _C
 from byzccl._health.checksums import digests, values_of
 from byzccl._health.record import Health
-from byzccl._health.replica_vote import Checksums, Key, Vote
+from byzccl._health.replica_vote import Checksums, Key, Vote, Writes, is_intended
+from byzccl._torch.autograd import version_of
+from byzccl._torch.tensors import without_torch_function
 
 Tensors = dict[Key, torch.Tensor]
+
+_MOST_READS = 4096
+"""All ranks read the details of each distinct replica, so this bounds the load on the store."""
+_LEAST_READ = 3
 
 
 def timed(store: torch.distributed.Store) -> _C.TimedStore:
@@ -31,27 +39,61 @@ def short_hash(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
 
 
-def with_state(
-    parameters: Mapping[str, torch.Tensor], optimizers: Sequence[torch.optim.Optimizer]
-) -> Tensors:
-    """Returns the local values of the parameters, and of what the optimizers keep for them."""
-    found = {}
-    for name, parameter in parameters.items():
-        held = {"": parameter}
-        for optimizer in optimizers:
-            # Use get(), because indexing this defaultdict would create an entry.
-            if isinstance(state := optimizer.state.get(parameter), Mapping):
-                held |= {str(key): value for key, value in state.items()}
-        for key, value in sorted(held.items()):
-            if isinstance(value, torch.Tensor) and (values := values_of(value)) is not None:
-                found[Key(name, key, values.nbytes)] = values
-    return found
+class Replica(NamedTuple):
+    """What this rank compares."""
+
+    parameters: Mapping[str, torch.Tensor]
+    optimizers: Sequence[torch.optim.Optimizer]
+    trained: Collection[int] = ()
+    """The ids of the parameters to which a gradient has been applied, if that is known."""
+
+    def tensors(self) -> Tensors:
+        """Returns the local values of the parameters, and of what the optimizers keep for them."""
+        found = {}
+        for name, parameter in self.parameters.items():
+            held = {"": parameter}
+            for optimizer in self.optimizers:
+                # Use get(), because indexing this defaultdict would create an entry.
+                if isinstance(state := optimizer.state.get(parameter), Mapping):
+                    held |= {str(key): value for key, value in state.items()}
+            for key, value in sorted(held.items()):
+                if isinstance(value, torch.Tensor) and (values := values_of(value)) is not None:
+                    found[Key(name, key, values.nbytes)] = values
+        return found
+
+    def versions(self) -> dict[str, int]:
+        with without_torch_function():  # A lazy parameter refuses most calls.
+            return {name: version_of(each) for name, each in self.parameters.items()}
+
+    def untrained(self) -> list[str]:
+        """Returns none unless some other parameter is known to be trained."""
+        others = {name: p for name, p in self.parameters.items() if id(p) not in self.trained}
+        if len(others) == len(self.parameters):
+            return []
+        states = [optimizer.state for optimizer in self.optimizers]
+        return [name for name, p in others.items() if all(p not in state for state in states)]
 
 
-def _parse(text: str) -> Checksums:
+class _Details(NamedTuple):
+    checksums: Checksums
+    writes: Writes
+
+
+def _parse(text: str) -> _Details:
     """The text is untrusted. Raises ValueError and TypeError."""
-    rows = json.loads(text)
-    return {Key(str(name), str(state), int(size)): int(sum_) for name, state, size, sum_ in rows}
+    rows, writes = json.loads(text)
+    return _Details(
+        {Key(str(name), str(state), int(size)): int(sum_) for name, state, size, sum_ in rows},
+        {str(name): None if count is None else int(count) for name, count in writes},
+    )
+
+
+def _in_step(column: Sequence[int], summaries: Mapping[int, str]) -> dict[int, str]:
+    """Returns the hash of each rank's replica, unless other steps than those of most explain it."""
+    parts = {rank: summaries[rank].partition("-") for rank in column if rank in summaries}
+    usual = dict(Counter(position for position, _, _ in parts.values()).most_common(1))
+    hashes = {own for position, _, own in parts.values() if position in usual}
+    return {rank: own for rank, (_, _, own) in parts.items() if own in hashes}
 
 
 class Repair(NamedTuple):
@@ -61,14 +103,60 @@ class Repair(NamedTuple):
     """All tensors that should be equal."""
 
 
+def _odd_tensors(
+    health: Health, step: int, vote: Vote, table: Mapping[int, _Details]
+) -> dict[int, list[Key]]:
+    """Returns the tensors in which each rank differs from most, and records a tie."""
+    sums = {rank: each.checksums for rank, each in table.items()}
+    shared = [key for key in sums[min(sums)] if not key.state and vote.is_shared(key)]
+    odd = vote.damaged(sums, set(filter(health.is_faulty, sums)))
+    if len(sums) == 2 and not all(map(vote.is_shared, shared)):
+        health.note_tie(step, sums)
+    return odd
+
+
+def _repair_of(
+    health: Health,
+    step: int,
+    vote: Vote,
+    table: Mapping[int, _Details],
+    odd: Mapping[int, Sequence[Key]],
+) -> Repair:
+    """Leaves out the parameters that the program of a sound rank changes itself."""
+    sound = [rank for rank in table if not health.is_faulty(rank)]
+    majority = [rank for rank in sound if rank not in odd]
+    intended: set[str] = set()
+    for rank in filter(odd.__contains__, sound):
+        names = [
+            name
+            for name in dict.fromkeys(key.parameter for key in odd[rank])
+            if is_intended(
+                table[rank].writes.get(name, 0),
+                mode(table[other].writes.get(name, 0) for other in majority),
+            )
+        ]
+        health.note_intended(step, rank, names)
+        intended.update(names)
+
+    def shared(keys: Iterable[Key]) -> list[Key]:
+        return [key for key in keys if vote.is_shared(key) and key.parameter not in intended]
+
+    damaged = {rank: found for rank, keys in odd.items() if (found := shared(keys))}
+    return Repair(majority[0], damaged, shared(table[majority[0]].checksums))
+
+
 class ReplicaComparison:
     """Implements byzccl._health.record.Replicas. Only subclasses can heal."""
 
     def __init__(
-        self, tensors: Callable[[], Tensors], rank: int, columns: Sequence[Sequence[int]]
+        self, replica: Callable[[], Replica], rank: int, columns: Sequence[Sequence[int]]
     ) -> None:
         """The ranks of each column hold the same part of the model."""
-        self._tensors, self._rank = tensors, rank
+        self._replica, self._rank = replica, rank
+        self._versions = replica().versions()
+        """Those of the parameters at the last checksums()."""
+        self._agreed_versions = dict(self._versions)
+        """Those at the last check in which the replicas agreed on each parameter."""
         self._repair: Repair | None = None
         """What the last comparison has left to heal in this rank's column."""
         self._arrange(columns)
@@ -80,44 +168,75 @@ class ReplicaComparison:
     def has_sharded_optimizer(self) -> bool:
         return False
 
+    def _tensors(self, replica: Replica) -> Tensors:
+        return replica.tensors()
+
+    def _position(self) -> int:
+        """Returns a number that is equal on ranks that have taken the same steps."""
+        return 0
+
     def checksums(self) -> tuple[str, str]:
-        tensors = self._tensors()
+        replica, vote = self._replica(), self._votes[self._own]
+        tensors, self._versions = self._tensors(replica), replica.versions()
         # The order of memory needs no copy of a tensor in channels_last.
         flat = [t if t.is_contiguous() else t.permute(t.dim_order()) for t in tensors.values()]
         sums = list(zip(tensors, digests(flat), strict=True))
-        return self._summary(sums), json.dumps([(*key, value) for key, value in sums])
+        writes: dict[str, int | None] = {
+            name: version - self._agreed_versions.setdefault(name, version)
+            for name, version in self._versions.items()
+        }
+        writes |= dict.fromkeys(replica.untrained())
+        shared = [(key, value, writes[key.parameter]) for key, value in sums if vote.is_shared(key)]
+        summary = "-".join([str(self._position()), short_hash(shared), *self._samples(sums)])
+        return summary, json.dumps([[(*key, value) for key, value in sums], list(writes.items())])
 
-    def _summary(self, sums: Sequence[tuple[Key, int]]) -> str:
-        return short_hash([each for each in sums if self._votes[self._own].is_shared(each[0])])
+    def _samples(self, sums: Sequence[tuple[Key, int]]) -> list[str]:
+        """Returns further hashes for the summary."""
+        return []
 
     def differ(self, summaries: Mapping[int, str]) -> list[int]:
-        columns = ([rank for rank in column if rank in summaries] for column in self._columns)
-        firsts = ({summaries[rank]: rank for rank in reversed(column)} for column in columns)
-        return [rank for first in firsts if len(first) > 1 for rank in first.values()]
+        columns = [_in_step(column, summaries) for column in self._columns]
+        columns = [hashes for hashes in columns if len(set(hashes.values())) > 1]
+        needed: list[int] = []
+        for hashes in columns:
+            most = max(_LEAST_READ, _MOST_READS // (len(summaries) * len(columns)))
+            first = {own: rank for rank, own in reversed(hashes.items())}
+            needed += (first[own] for own, _ in Counter(hashes.values()).most_common(most))
+        return needed
 
     def compare(
         self, health: Health, step: int, summaries: Mapping[int, str], details: Mapping[int, str]
     ) -> bool:
         self._repair = None
         try:
-            parsed = {summaries[rank]: _parse(text) for rank, text in details.items()}
+            parsed = {rank: _parse(text) for rank, text in details.items()}
         except (ValueError, TypeError, OverflowError, RecursionError):
             health.missed(step, "the checksums of a replica could not be read")
             return False
-        faulty, repairs = set(filter(health.is_faulty, summaries)), []
+        repairs = []
         for column, vote in zip(self._columns, self._votes, strict=True):
-            if details.keys().isdisjoint(column):
-                continue
-            table = {rank: parsed[summaries[rank]] for rank in column if rank in summaries}
-            shared = [key for key in table[min(table)] if not key.state and vote.is_shared(key)]
-            damaged = vote.damaged(table, faulty)
-            if len(table) == 2 and not all(map(vote.is_shared, shared)):
-                health.note_tie(step, table)
-            if damaged:
-                source = min(table.keys() - damaged.keys() - faulty)
-                repairs.append(Repair(source, damaged, list(filter(vote.is_shared, table[source]))))
+            hashes = _in_step(column, summaries)
+            if any(rank in summaries and rank not in hashes for rank in column):
+                health.ended(
+                    step,
+                    "some ranks have taken other steps than most, as under Join, so their replicas "
+                    "are no longer compared",
+                )
+            read = {own: parsed[rank] for rank, own in hashes.items() if rank in parsed}
+            table = {rank: read[own] for rank, own in hashes.items() if own in read}
+            odd = _odd_tensors(health, step, vote, table) if table else {}
+            if self._rank in column:
+                self._note_agreement([each.checksums for each in read.values()])
+            # A minority of the replicas can only show which tensors are each rank's own.
+            if odd and 2 * len(table) > len(hashes):
+                repairs.append(_repair_of(health, step, vote, table, odd))
+        repairs = [each for each in repairs if each.damaged]
         self._record(health, step, repairs)
         return not repairs
+
+    def _note_agreement(self, distinct: Sequence[Checksums]) -> None:
+        odd = {key.parameter for each in distinct for key, _ in each.items() - distinct[0].items()}
+        self._agreed_versions |= {k: count for k, count in self._versions.items() if k not in odd}
 
     def _record(self, health: Health, step: int, repairs: Sequence[Repair]) -> None:
         heals, places = health.settings.enforces and self._can_heal(), {}

@@ -22,6 +22,18 @@ class Key(NamedTuple):
 
 
 Checksums = Mapping[Key, int]
+Writes = Mapping[str, int | None]
+"""How often the program has changed each parameter in place since the replicas last agreed on it.
+None if no optimizer trains it."""
+
+
+def is_intended(own: int | None, usual: int | None) -> bool:
+    """Returns whether a rank's count of writes explains why its parameter differs from most.
+
+    A fault changes values, but adds no operation. A skipped step is taken for an accident. So is a
+    single statement, such as `x[0] += 1` in a drill, which writes twice.
+    """
+    return own is None or usual is None or own - usual > 2
 
 
 class Vote:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Notices when a model, or any part of it, is about to be saved."""
+"""Notices when any part of a model, or an optimizer, is about to be saved."""
 
 from __future__ import annotations
 
@@ -24,8 +24,14 @@ class _Hook:
             method()
 
 
-def before_save(model: torch.nn.Module, method: Callable[[], None]) -> None:
-    """Makes each module call `method`, which is held weakly, in its state_dict()."""
-    for module in model.modules():
+def before_save(
+    model: torch.nn.Module | None,
+    optimizer: torch.optim.Optimizer | None,
+    method: Callable[[], None],
+) -> None:
+    """Makes each module and the optimizer call `method`, which is held weakly, in state_dict()."""
+    if optimizer is not None:
+        optimizer.register_state_dict_pre_hook(_Hook(method))
+    for module in () if model is None else model.modules():
         # A ScriptModule refuses the method, but its state_dict() runs the hooks.
         torch.nn.Module.register_state_dict_pre_hook(module, _Hook(method))

@@ -32,6 +32,15 @@ def all_groups() -> list[dist.ProcessGroup]:
     return list(c10d._world.pg_map)
 
 
+def count_collectives() -> int:
+    """Returns how many the default group has begun; 0 if there is none, or it keeps no count."""
+    group: Any = dist.group.WORLD
+    try:
+        return 0 if group is None else int(group._get_sequence_number_for_group())
+    except RuntimeError:
+        return 0
+
+
 def restart_group_names() -> None:
     """torch names groups by a count, which it keeps if init_process_group fails."""
     if c10d._world.group_count:

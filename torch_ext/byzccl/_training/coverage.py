@@ -140,6 +140,11 @@ def optimizers() -> list[torch.optim.Optimizer]:
     return list(_stepped)
 
 
+def trained_ids() -> set[int]:
+    """Returns the ids of the guarded parameters to which an optimizer has applied a gradient."""
+    return set[int]().union(*(each.counts_by_id for each in _stepped.values()))
+
+
 def updates_of(model: torch.nn.Module) -> int:
     """Returns the steps of the model's optimizer, or of any if that steps copies of parameters."""
     ids, known = set(map(id, model.parameters())), list(_stepped.values())

@@ -12,16 +12,18 @@ from torch.optim import Optimizer
 
 from byzccl._health.record import Health
 from byzccl._health.replica_comparison import (
-    Repair,
+    Replica,
     ReplicaComparison,
     Tensors,
     short_hash,
-    with_state,
 )
 from byzccl._health.replica_vote import Key
+from byzccl._torch.c10d import count_collectives
 from byzccl._torch.tensors import local_part
 from byzccl._verify.checks import Checks
 from byzccl._verify.replica_exchange import ReplicaExchange
+
+_logger = logging.getLogger("byzccl")
 
 _MOST_RANKS = 256
 """Each rank reads the checksums of all, which would overload the store of a larger job."""
@@ -32,7 +34,7 @@ _MOST_UNREAD = 2
 
 def _columns_of(summaries: Mapping[int, str]) -> list[list[int]]:
     columns: dict[int, list[int]] = {}
-    samples = {rank: set(summary.split("-")[1:]) for rank, summary in summaries.items()}
+    samples = {rank: set(summary.split("-")[2:]) for rank, summary in summaries.items()}
     for rank, own in samples.items():
         alike = (first for first in columns if 2 * len(own & samples[first]) > len(own))
         columns.setdefault(next(alike, rank), []).append(rank)
@@ -51,10 +53,15 @@ class ObservedReplicas(ReplicaComparison):
         every: int,
         checks: Checks,
     ) -> None:
-        super().__init__(self._held, rank, [[rank]])
         self.exchange = ReplicaExchange(store, rank, every)
         self._optimizer, self._verified = optimizer, checks.core.operators
+        super().__init__(self._held, rank, [[rank]])
         self._is_on, self._has_columns = 1 < size <= _MOST_RANKS, False
+        if size > _MOST_RANKS and rank == 0:
+            _logger.warning(
+                "verify() compares no replicas among more than %d ranks, unlike robustify",
+                _MOST_RANKS,
+            )
 
     def _parameters(self) -> dict[str, torch.Tensor]:
         optimizer = self._optimizer()
@@ -65,9 +72,17 @@ class ObservedReplicas(ReplicaComparison):
             if parameter.requires_grad
         }
 
-    def _held(self) -> Tensors:
-        optimizer = self._optimizer()
-        held = {} if optimizer is None else with_state(self._parameters(), [optimizer])
+    def _held(self) -> Replica:
+        optimizer, parameters = self._optimizer(), self._parameters()
+        trained = {id(each) for each in parameters.values() if each.grad is not None}
+        return Replica(parameters, [] if optimizer is None else [optimizer], trained)
+
+    def _position(self) -> int:
+        """A rank that has run out of data under Join takes no steps, but runs the collectives."""
+        return count_collectives()
+
+    def _tensors(self, replica: Replica) -> Tensors:
+        held = replica.tensors()
         # An embedding with max_norm rewrites the rows of its batch, and any matrix may be that one.
         renorms = "aten::embedding_renorm_" in self._verified()["unknown"]
         return {key: x for key, x in held.items() if key.state or x.dim() != 2 or not renorms}
@@ -88,39 +103,15 @@ class ObservedReplicas(ReplicaComparison):
         if not self._is_on:
             health.last_equal_step = None
 
-    def _summary(self, sums: Sequence[tuple[Key, int]]) -> str:
+    def _samples(self, sums: Sequence[tuple[Key, int]]) -> list[str]:
         names = [] if self._has_columns else [key.parameter for key, _ in sums if not key.state]
         sampled = names[:: len(names) // _SAMPLES + 1]
-        hashes = (
-            short_hash([each for each in sums if each[0].parameter == name]) for name in sampled
-        )
-        return "-".join([super()._summary(sums), *hashes])
+        return [short_hash([x for x in sums if x[0].parameter == name]) for name in sampled]
 
     def differ(self, summaries: Mapping[int, str]) -> list[int]:
         if not self._has_columns:
             self._arrange(_columns_of(summaries))
             self._is_on, self._has_columns = len(self._columns) < len(summaries), True
             if not self._is_on and self._rank == 0:
-                logging.getLogger("byzccl").info("no two ranks are replicas, so none are compared")
+                _logger.info("no two ranks are replicas, so none are compared")
         return super().differ(summaries)
-
-    def _record(self, health: Health, step: int, repairs: Sequence[Repair]) -> None:
-        """Without an error of its device, a rank that differs widely may have taken other steps."""
-        apart = [
-            rank
-            for repair in repairs
-            for rank, keys in repair.damaged.items()
-            if health.verdict(rank) is None
-            and len({key.parameter for key in keys})
-            > max(1, len({key.parameter for key in repair.shared}) / 2)
-        ]
-        if not apart:
-            super()._record(health, step, repairs)
-            return
-        self._is_on = False
-        health.ended(
-            step,
-            f"replicas are no longer compared, because {health.ranks.name(apart)} has other values "
-            "in most parameters. That is expected under Join. Otherwise, use no checkpoint that it "
-            f"saves after step {health.last_equal_step or 0}, and call byzccl.check_replicas()",
-        )

@@ -238,7 +238,7 @@ class Verifier:
                 _logger.warning("%s is not written: %s", self._log, error)
                 self._health = Health(ranks, self._settings)
             self._health.resume(old.saved())
-            self._health.replicas = self._replicas
+            self._health.replicas, self._health.optimizer = self._replicas, self._optimizer
         checks.collect(step, self._health)
 
     def _join(self, checks: Checks, group: dist.ProcessGroup) -> None:

@@ -61,11 +61,9 @@ class WatchedChecks:
 
     def _post_replica(self, watch: Watch, step: int) -> None:
         health = self._health
-        if watch.voters.may_join():  # A rank that has run out of data keeps older parameters.
-            health.last_equal_step = None
-            health.ended(step, "replicas are not compared once a model has been in a Join")
-        elif health.replicas is not None and len(health.ranks.machines) > 1:
-            health.replicas.heal(health, step)
+        if health.replicas is not None and len(health.ranks.machines) > 1:
+            if not watch.voters.may_join():  # DDP's hook for Join heals once all ranks are there.
+                health.replicas.heal(health, step)
             self._exchange.post_if_due(health.replicas, step)
 
     def _after_step(self, step: int) -> None:

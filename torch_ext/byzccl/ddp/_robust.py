@@ -253,7 +253,8 @@ class Robust(_robust.Robust):
         self._root = weakref.ref(self._prober.model().root)
         health = self.watch._health
         health.model = self._root
-        health.replicas = ReplicaGuard(self._prober.model, self.communicator, model.process_group)
+        self._guard = ReplicaGuard(self._prober.model, self.communicator, model.process_group)
+        health.replicas = self._guard
 
     def _continue_at(self, step: int, saved: Saved | None = None) -> None:
         """Gives the first backward pass this number. `saved` is from the job's last group."""
@@ -293,6 +294,10 @@ class Robust(_robust.Robust):
 
     def _before_reduction_in_join(self, has_joined: bool) -> None:
         self.watch._look_in_join(has_joined)
+        step = self.watch._next_step()
+        self._guard.heal(self.watch._health, step)
+        if has_joined:
+            self._guard.skip(step)
 
     def _before_capture(self, model: DistributedDataParallel) -> None:
         if not model.require_backward_grad_sync:

@@ -266,7 +266,7 @@ class Robust(_robust.Robust):
         """Runs the watch before each quorum, and gives it the selections of each committed step."""
         model, health = self._group._model, self.watch._health
         health.model = lambda: model
-        tensors = (
+        replica = (
             None
             if model is None
             else replicated(lambda: Model(model, dict(model.named_parameters())))
@@ -289,8 +289,8 @@ class Robust(_robust.Robust):
                 self._restart_watch(quorum.voters, reopens=not self.watch._closed)
                 self._selections.renumber(quorum.members)
                 # Under DiLoCo and LocalSGD, the replicas differ whenever a quorum begins.
-                if tensors is not None and self._group._sums.content == "gradients":
-                    health.replicas = GroupReplicas(manager, tensors, health.ranks)
+                if replica is not None and self._group._sums.content == "gradients":
+                    health.replicas = GroupReplicas(manager, replica, health.ranks)
             heals = isinstance(health.replicas, GroupReplicas) and health.replicas.prevent_commit()
             commits: bool = should_commit(*arguments, **keywords)
             if commits or heals:  # All watches must get the verdicts in the same step.

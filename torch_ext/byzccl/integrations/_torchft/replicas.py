@@ -8,15 +8,15 @@ from collections.abc import Callable
 from torchft.manager import Manager
 
 from byzccl._health.record import Ranks
-from byzccl._health.replica_comparison import ReplicaComparison, Tensors
+from byzccl._health.replica_comparison import Replica, ReplicaComparison
 from byzccl.errors import Error
 
 
 class GroupReplicas(ReplicaComparison):
     """A damaged group skips a commit. It is then behind, and torchft sends it another's state."""
 
-    def __init__(self, manager: Manager, tensors: Callable[[], Tensors], ranks: Ranks) -> None:
-        super().__init__(tensors, ranks.own, [range(len(ranks.machines))])
+    def __init__(self, manager: Manager, replica: Callable[[], Replica], ranks: Ranks) -> None:
+        super().__init__(replica, ranks.own, [range(len(ranks.machines))])
         self._manager = manager
 
     def _can_heal(self) -> bool:
