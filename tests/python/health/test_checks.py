@@ -22,6 +22,7 @@ import byzccl
 from byzccl._distributed import store_meeting
 from byzccl._health import replica_comparison
 from byzccl._inputs.arguments import to_local
+from byzccl._verify import replica_exchange
 from byzccl._watch.run_view import follow
 from ranks import await_events, die, listen, mark, on_ranks
 
@@ -206,8 +207,8 @@ def test_replicas_are_healed_in_and_after_a_join_in_which_a_rank_runs_out(rank, 
 
 
 @on_ranks(6, limit=150, fresh=True)
-def test_a_few_replicas_show_what_differs_on_all(rank):
-    replica_comparison._MOST_READS = 1
+def test_a_large_job_learns_from_a_few_replicas_what_differs_on_all(rank):
+    replica_comparison._MOST_DETAILS = replica_exchange._MOST_READERS = 1
     ddp, robust = started("verify_every")
     own = ddp.module[5].bias
     own.data += rank / 100

@@ -25,9 +25,8 @@ from byzccl._torch.tensors import without_torch_function
 
 Tensors = dict[Key, torch.Tensor]
 
-_MOST_READS = 4096
-"""All ranks read the details of each distinct replica, so this bounds the load on the store."""
-_LEAST_READ = 3
+_MOST_DETAILS, _LEAST_PER_COLUMN = 64, 3
+"""The distinct replicas that a check examines, the most common first. That bounds its time."""
 
 
 def timed(store: torch.distributed.Store) -> _C.TimedStore:
@@ -36,7 +35,8 @@ def timed(store: torch.distributed.Store) -> _C.TimedStore:
 
 
 def short_hash(value: object) -> str:
-    return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
+    """The mark lets byzccl._verify.shared_reading find a hash in a text."""
+    return "#" + hashlib.sha256(repr(value).encode()).hexdigest()[:16]
 
 
 class Replica(NamedTuple):
@@ -83,7 +83,7 @@ def _parse(text: str) -> _Details:
     """The text is untrusted. Raises ValueError and TypeError."""
     rows, writes = json.loads(text)
     return _Details(
-        {Key(str(name), str(state), int(size)): int(sum_) for name, state, size, sum_ in rows},
+        {Key(str(name), str(state), int(size)): str(sum_) for name, state, size, sum_ in rows},
         {str(name): None if count is None else int(count) for name, count in writes},
     )
 
@@ -180,7 +180,7 @@ class ReplicaComparison:
         tensors, self._versions = self._tensors(replica), replica.versions()
         # The order of memory needs no copy of a tensor in channels_last.
         flat = [t if t.is_contiguous() else t.permute(t.dim_order()) for t in tensors.values()]
-        sums = list(zip(tensors, digests(flat), strict=True))
+        sums = list(zip(tensors, map(short_hash, digests(flat)), strict=True))
         writes: dict[str, int | None] = {
             name: version - self._agreed_versions.setdefault(name, version)
             for name, version in self._versions.items()
@@ -190,7 +190,7 @@ class ReplicaComparison:
         summary = "-".join([str(self._position()), short_hash(shared), *self._samples(sums)])
         return summary, json.dumps([[(*key, value) for key, value in sums], list(writes.items())])
 
-    def _samples(self, sums: Sequence[tuple[Key, int]]) -> list[str]:
+    def _samples(self, sums: Sequence[tuple[Key, str]]) -> list[str]:
         """Returns further hashes for the summary."""
         return []
 
@@ -199,7 +199,7 @@ class ReplicaComparison:
         columns = [hashes for hashes in columns if len(set(hashes.values())) > 1]
         needed: list[int] = []
         for hashes in columns:
-            most = max(_LEAST_READ, _MOST_READS // (len(summaries) * len(columns)))
+            most = max(_LEAST_PER_COLUMN, _MOST_DETAILS // len(columns))
             first = {own: rank for rank, own in reversed(hashes.items())}
             needed += (first[own] for own, _ in Counter(hashes.values()).most_common(most))
         return needed

@@ -21,7 +21,7 @@ class Key(NamedTuple):
         return f"{self.state} of {own}" if self.state else own
 
 
-Checksums = Mapping[Key, int]
+Checksums = Mapping[Key, str]
 Writes = Mapping[str, int | None]
 """How often the program has changed each parameter in place since the replicas last agreed on it.
 None if no optimizer trains it."""
@@ -55,13 +55,17 @@ class Vote:
         """Returns the tensors in which each rank differs from most. `faulty` ranks have no vote."""
         voters = {rank for rank in table if rank not in faulty}
         odd: dict[Key, set[int]] = {}
-        for key in dict.fromkeys(key for own in table.values() for key in own) if voters else ():
+        distinct = {id(own): own for own in table.values()}.values()  # Equal ranks share an entry.
+        keys = dict.fromkeys(key for own in distinct for key in own)
+        for key in filter(self.is_shared, keys) if voters else ():
+            if len({own.get(key) for own in distinct}) == 1:
+                continue
             usual, count = Counter(table[rank].get(key) for rank in voters).most_common(1)[0]
-            if 2 * count <= len(voters) or any(key not in own for own in table.values()):
+            if 2 * count <= len(voters) or any(key not in own for own in distinct):
                 self._own.add(key[:2])
             else:
                 odd[key] = {rank for rank, own in table.items() if own[key] != usual}
-        names = {key.parameter for own in table.values() for key in own}
+        names = {key.parameter for key in keys}
         if 2 * sum((name, "") in self._own for name in names) > len(names):
             self._own.update((name, "") for name in names)  # The ranks take steps of their own.
         odd = {key: ranks for key, ranks in odd.items() if self.is_shared(key)}

@@ -4,7 +4,9 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 
 import torch
 from torch.distributed import Store
@@ -23,10 +25,6 @@ from byzccl._torch.tensors import local_part
 from byzccl._verify.checks import Checks
 from byzccl._verify.replica_exchange import ReplicaExchange
 
-_logger = logging.getLogger("byzccl")
-
-_MOST_RANKS = 256
-"""Each rank reads the checksums of all, which would overload the store of a larger job."""
 _SAMPLES = 9
 _MOST_UNREAD = 2
 """Later checks compare nothing until these are read, so no rank removes a key that is needed."""
@@ -34,10 +32,14 @@ _MOST_UNREAD = 2
 
 def _columns_of(summaries: Mapping[int, str]) -> list[list[int]]:
     columns: dict[int, list[int]] = {}
-    samples = {rank: set(summary.split("-")[2:]) for rank, summary in summaries.items()}
-    for rank, own in samples.items():
-        alike = (first for first in columns if 2 * len(own & samples[first]) > len(own))
-        columns.setdefault(next(alike, rank), []).append(rank)
+    holders = defaultdict[str, list[int]](list)  # By sample: the first ranks of their columns.
+    for rank, summary in summaries.items():
+        own = summary.split("-")[2:]
+        counts = Counter(chain.from_iterable(holders[sample] for sample in own))
+        first = next((k for k, count in counts.most_common(1) if 2 * count > len(own)), rank)
+        columns.setdefault(first, []).append(rank)
+        for sample in own if first == rank else ():
+            holders[sample].append(rank)
     return list(columns.values())
 
 
@@ -53,15 +55,10 @@ class ObservedReplicas(ReplicaComparison):
         every: int,
         checks: Checks,
     ) -> None:
-        self.exchange = ReplicaExchange(store, rank, every)
+        self.exchange = ReplicaExchange(store, rank, size, every)
         self._optimizer, self._verified = optimizer, checks.core.operators
         super().__init__(self._held, rank, [[rank]])
-        self._is_on, self._has_columns = 1 < size <= _MOST_RANKS, False
-        if size > _MOST_RANKS and rank == 0:
-            _logger.warning(
-                "verify() compares no replicas among more than %d ranks, unlike robustify",
-                _MOST_RANKS,
-            )
+        self._is_on, self._has_columns = size > 1, False
 
     def _parameters(self) -> dict[str, torch.Tensor]:
         optimizer = self._optimizer()
@@ -103,15 +100,22 @@ class ObservedReplicas(ReplicaComparison):
         if not self._is_on:
             health.last_equal_step = None
 
-    def _samples(self, sums: Sequence[tuple[Key, int]]) -> list[str]:
+    def _samples(self, sums: Sequence[tuple[Key, str]]) -> list[str]:
         names = [] if self._has_columns else [key.parameter for key, _ in sums if not key.state]
         sampled = names[:: len(names) // _SAMPLES + 1]
         return [short_hash([x for x in sums if x[0].parameter == name]) for name in sampled]
 
     def differ(self, summaries: Mapping[int, str]) -> list[int]:
+        if not self._has_columns:  # They are final only in compare(), which all ranks reach alike.
+            self._arrange(_columns_of(summaries))
+        return super().differ(summaries)
+
+    def compare(
+        self, health: Health, step: int, summaries: Mapping[int, str], details: Mapping[int, str]
+    ) -> bool:
         if not self._has_columns:
             self._arrange(_columns_of(summaries))
             self._is_on, self._has_columns = len(self._columns) < len(summaries), True
             if not self._is_on and self._rank == 0:
-                _logger.info("no two ranks are replicas, so none are compared")
-        return super().differ(summaries)
+                logging.getLogger("byzccl").info("no two ranks are replicas, so none are compared")
+        return super().compare(health, step, summaries, details)

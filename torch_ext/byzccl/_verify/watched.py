@@ -92,8 +92,9 @@ class WatchedChecks:
         if self._ranks is not health.ranks:
             self._ranks = ranks = health.ranks
             store = PrefixStore("verify", watch.voters.store)
-            core.connect(store, ranks.own, len(ranks.machines))
-            self._exchange = ReplicaExchange(store, ranks.own, health.settings.verify_every)
+            size = len(ranks.machines)
+            core.connect(store, ranks.own, size)
+            self._exchange = ReplicaExchange(store, ranks.own, size, health.settings.verify_every)
         if self._resumptions != health.resumptions:
             self._resumptions, self._step = health.resumptions, None
             core.restart()
