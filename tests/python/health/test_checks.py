@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """What follows from the checks of a training, for probes and for verification."""
 
+import copy
 import json
 import math
 import os
@@ -206,6 +207,32 @@ def test_replicas_are_healed_in_and_after_a_join_in_which_a_rank_runs_out(rank, 
     assert [each.rank for each in robust.check_replicas(optimizer)] == [0] * (short < 8)
 
 
+@on_ranks(N, limit=150)
+def test_no_replica_gets_the_older_values_of_a_rank_that_has_joined(rank):
+    ddp, _ = started("verify_every", 1)
+    with Join([ddp]):
+        optimizer = train(ddp, 3)
+        flip(ddp.module[0].weight)
+        train(ddp, 2 * (rank > 0), optimizer=optimizer)
+    assert optimizer.state[ddp.module[0].weight]["step"] == (5 if rank else 3)
+
+
+@on_ranks(N, limit=150)
+def test_a_resumed_job_keeps_the_momentum_that_each_rank_had_after_a_join(rank):
+    def values(every):
+        net = mlp()
+        optimizer = torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
+        for steps in (3 if rank == 0 else 5, 5):
+            net, optimizer = copy.deepcopy((net, optimizer))
+            ddp = DistributedDataParallel(net)
+            byzccl.robustify(ddp, against="faults", verify_every=every)
+            with Join([ddp]):
+                train(ddp, steps, optimizer=optimizer)
+        return [state["momentum_buffer"].tolist() for state in optimizer.state.values()]
+
+    assert values(3) == values(0)
+
+
 @on_ranks(6, limit=150, fresh=True)
 def test_a_large_job_learns_from_a_few_replicas_what_differs_on_all(rank):
     replica_comparison._MOST_DETAILS = replica_exchange._MOST_READERS = 1
@@ -215,6 +242,7 @@ def test_a_large_job_learns_from_a_few_replicas_what_differs_on_all(rank):
     flip(ddp.module[0].weight)
     optimizer = train(ddp, 3)
     assert robust.metrics()["byzccl/damaged_replicas"] == 0
+    assert robust.state_dict()["last_clean_step"] is None
     train(ddp, 3, optimizer=optimizer)
     assert robust.metrics()["byzccl/damaged_replicas"] == 1
     assert byzccl.check_replicas(ddp.module[0]) == ()
@@ -316,6 +344,7 @@ def test_an_observer_finds_the_replicas_and_a_damaged_one(rank, layout):
     with byzccl.verify(3) as verifier:
         optimizer = train(model, 5)
         assert said == []
+        dist.monitored_barrier()  # The ranks now differ in their counts of calls, as after a Join.
         flip(optimizer.state[net[0].weight]["exp_avg"])
         train(model, 3, optimizer=optimizer)
         assert verifier.state_dict()["last_clean_step"] == (6 if layout == "FSDP" else 3)
@@ -352,12 +381,15 @@ def test_an_observer_tells_damage_at_the_start_from_differences_by_design(rank, 
     assert verifier.state_dict()["last_clean_step"] == (None if is_damaged else 6)
 
 
+@pytest.mark.parametrize("catches_up", [False, True])
 @on_ranks(N, limit=150)
-def test_an_observer_takes_no_rank_with_fewer_steps_for_damaged(rank):
+def test_an_observer_takes_no_rank_with_fewer_steps_for_damaged(rank, catches_up):
     ddp = DistributedDataParallel(mlp())
     with byzccl.verify(3) as verifier:
         with Join([ddp]):
             optimizer = train(ddp, 4 if rank == BAD else 5)
+        with Join([ddp]):
+            train(ddp, int(catches_up and rank == BAD), optimizer=optimizer)
         train(ddp, 10, optimizer=optimizer)
     metrics = verifier.metrics()
     assert metrics["byzccl/damaged_replicas"] == 0 and metrics["byzccl/last_clean_step"] >= 9
@@ -421,6 +453,20 @@ def test_what_one_rank_changes_on_purpose_is_left_alone_beside_damage(rank, chec
     said = listen()
     assert values(**{check: 3}) == values()
     assert str(said).count("It is left alone") == (rank == 0 and way != "unfrozen later")
+
+
+@on_ranks(5, limit=150)
+def test_a_parameter_that_one_rank_keeps_is_still_healed_on_another(rank):
+    ddp, robust = started("verify_every")
+    optimizer, weight = train(ddp, 2), ddp.module[0].weight
+    for row in range(3 * (rank == 0)):
+        weight.detach()[row] = 0
+    flip(weight)
+    flip(ddp.module[2].weight, rank=0)
+    train(ddp, 4, optimizer=optimizer)
+    assert [(each.rank, each.first, each.tensors) for each in robust.check_replicas(optimizer)] == [
+        (0, "0.weight", 1)
+    ]
 
 
 @on_ranks(3, limit=150, fresh=True)

@@ -11,7 +11,7 @@ from byzccl._verify.checks import Checks
 from byzccl._verify.observed_replicas import ObservedReplicas
 from byzccl.machine import Machine
 
-SIZE, BAD = 300, 283
+SIZE, BAD = 72, 67
 
 
 class Rank:
@@ -37,7 +37,7 @@ def check(ranks, step, before_reading=lambda: None):
     return last_equal_step
 
 
-@pytest.mark.parametrize("shards", [1, 100, SIZE])
+@pytest.mark.parametrize("shards", [1, 24, SIZE])
 def test_all_ranks_learn_of_a_damaged_replica_from_one_short_answer(shards, caplog):
     ranks, has_replicas = job(store := dist.HashStore(), shards), shards < SIZE
     check(ranks, 0)

@@ -6,8 +6,9 @@ from __future__ import annotations
 import logging
 import sys
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from statistics import multimode
 
 import torch
 import torch.distributed as dist
@@ -20,6 +21,7 @@ from byzccl._health.replica_comparison import (
     Repair,
     Replica,
     ReplicaComparison,
+    positions,
     short_hash,
     timed,
 )
@@ -79,28 +81,38 @@ class ReplicaGuard(ReplicaComparison):
         self._tried: set[int] = set()
         self._skipped = 0
         """A checksum of the steps in which this rank had run out of data."""
-        self._has_skipped_since_check = False
+        self._checked_position: str | None = None
+        self._has_seen_join = False
 
-    def skip(self, step: int) -> None:
-        """Records that this rank will not take the step, because it has joined."""
-        self._skipped = zlib.crc32(f"{step},".encode(), self._skipped)
-        self._has_skipped_since_check = True
+    def before_reduction_in_join(self, health: Health, step: int, has_joined: bool) -> None:
+        """Only here can the ranks that have run out of data take part in a repair."""
+        self._has_seen_join = True
+        self.heal(health, step)
+        if has_joined:
+            self._skipped = zlib.crc32(f"{step},".encode(), self._skipped)
 
     def _position(self) -> int:
-        """The end of a Join equalizes the parameters, but no optimizer or scheduler."""
         return self._skipped
 
-    def checksums(self) -> tuple[str, str]:
-        self._has_skipped_since_check = False
-        return super().checksums()
+    def _may_join(self, summaries: Mapping[int, str]) -> bool:
+        return self._has_seen_join  # Steps may also have been skipped before a restart.
+
+    def _hashes(self, column: Sequence[int], summaries: Mapping[int, str]) -> dict[int, str]:
+        """The end of a Join equalizes the parameters, but no optimizer or scheduler."""
+        hashes = super()._hashes(column, summaries)
+        skipped = positions({rank: summaries[rank] for rank in hashes})
+        usual = multimode(skipped.values())[:1]
+        return {rank: own for rank, own in hashes.items() if skipped[rank] in usual}
+
+    def compare(
+        self, health: Health, step: int, summaries: Mapping[int, str], details: Mapping[int, str]
+    ) -> bool:
+        self._tried, self._checked_position = set(), positions(summaries).get(self._rank)
+        return super().compare(health, step, summaries, details)
 
     def has_sharded_optimizer(self) -> bool:
         zero = getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())
         return any(isinstance(each, zero) for each in coverage.optimizers())
-
-    def _record(self, health: Health, step: int, repairs: Sequence[Repair]) -> None:
-        self._tried = set()
-        super()._record(health, step, repairs)
 
     def _keys(self, repair: Repair) -> list[Key]:
         """Until the repair, damage spreads between a parameter, its state and master weights."""
@@ -148,7 +160,8 @@ class ReplicaGuard(ReplicaComparison):
     def _copy(self, repair: Repair) -> None:
         """Only damaged ranks take the values, so a bad source cannot harm the others."""
         rank, tensors, keys = self._rank, self._replica().tensors(), self._keys(repair)
-        is_behind = self._has_skipped_since_check and rank in (repair.source, *repair.damaged)
+        has_skipped = self._checked_position != str(self._skipped)
+        is_behind = has_skipped and rank in (repair.source, *repair.damaged)
         # The program may have reset an optimizer's state since the check.
         is_behind, *absent = self._on_any_rank([is_behind, *(key not in tensors for key in keys)])
         if is_behind:
@@ -160,7 +173,7 @@ class ReplicaGuard(ReplicaComparison):
                 if (received := self._broadcast(piece, repair.source)) is None:
                     self._give_up(repair, "the rank that was sending its values is lost")
                     return
-                if rank in repair.damaged:
+                if rank in repair.damaged and key.parameter not in repair.intended.get(rank, ()):
                     piece.copy_(received)
             tensors[key].copy_(dense)
 

@@ -118,7 +118,8 @@ class Health:
         self._misses = 0
         self._why_missed = ""
         self._damaged: Collection[int] = ()
-        self._intended: set[str] = set()
+        self._is_uncompared = False
+        self._intended: set[tuple[int, str]] = set()
         self._has_warned_of_save = False
         self._ends: set[str] = set()
         self._log = LogFile(log) if log is not None and ranks.speaks() else None
@@ -304,17 +305,24 @@ class Health:
                 _logger.warning("step %d: %s", step, said)
             row = rank if (owner := self.owner()) is None else owner._row(rank)
             self.write("damaged", step=step, said=said, rank=row, heals=heals)
-        self._damaged = set(places)
+        self._damaged, self._is_uncompared = set(places), False
         if places:
             self.note_check(step, passed=False)
         else:
             self.last_equal_step = step
 
+    def note_uncompared(self, step: int, reason: str) -> None:
+        """No step is clean until the replicas have been compared again."""
+        self._is_uncompared = True
+        self.missed(step, f"the replicas could not be compared: {reason}")
+
     def note_intended(self, step: int, rank: int, names: Sequence[str]) -> None:
         """Records parameters that differ by design. Each is reported once, as that may be a bug."""
-        if not (new := [name for name in names if name not in self._intended]):
+        if not (new := [name for name in names if (rank, name) not in self._intended]):
             return
-        self._intended.update(new)
+        self._intended.update((rank, name) for name in new)
+        # If the rank proves faulty, its program's writes may have hidden damage.
+        self._clean_before.setdefault(self.ranks.job_ranks[rank], self.last_clean_step)
         said = (
             f"the replica of {self.ranks.name([rank])} differs from most in the values of the "
             f"parameter {new[0]}{f' and {len(new) - 1} more' * (len(new) > 1)}. It is left alone, "
@@ -349,7 +357,7 @@ class Health:
     def passed(self, step: int) -> None:
         """Records that every rank has passed a check. A faulty device may do so by chance."""
         is_clean = not (self.faulty() or self._damaged)
-        if is_clean:
+        if is_clean and not self._is_uncompared:
             equal = self.last_equal_step
             self.last_clean_step = step if equal is None else min(step, equal)
         self.note_check(step, is_clean)
@@ -455,7 +463,7 @@ class Health:
 
     def resume(self, saved: Saved) -> None:
         self.last_clean_step, self._checked = saved.last_clean_step, None
-        self.last_equal_step = None
+        self.last_equal_step, self._is_uncompared = None, False
         self._earlier |= saved.faulty
         self.resumptions += 1
         self._warn_of_present(saved.faulty)

@@ -10,7 +10,8 @@ from __future__ import annotations
 import hashlib
 import json
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import filterfalse
 from statistics import mode
 from typing import NamedTuple
 
@@ -27,6 +28,10 @@ Tensors = dict[Key, torch.Tensor]
 
 _MOST_DETAILS, _LEAST_PER_COLUMN = 64, 3
 """The distinct replicas that a check examines, the most common first. That bounds its time."""
+_OTHER_STEPS = (
+    "some ranks seem to have taken other steps than most, as under Join, so their replicas are not "
+    "compared, and the last clean step says nothing about them"
+)
 
 
 def timed(store: torch.distributed.Store) -> _C.TimedStore:
@@ -88,12 +93,9 @@ def _parse(text: str) -> _Details:
     )
 
 
-def _in_step(column: Sequence[int], summaries: Mapping[int, str]) -> dict[int, str]:
-    """Returns the hash of each rank's replica, unless other steps than those of most explain it."""
-    parts = {rank: summaries[rank].partition("-") for rank in column if rank in summaries}
-    usual = dict(Counter(position for position, _, _ in parts.values()).most_common(1))
-    hashes = {own for position, _, own in parts.values() if position in usual}
-    return {rank: own for rank, (_, _, own) in parts.items() if own in hashes}
+def positions(summaries: Mapping[int, str]) -> dict[int, str]:
+    """Returns what ReplicaComparison._position() gave on each rank."""
+    return {rank: summary.partition("-")[0] for rank, summary in summaries.items()}
 
 
 class Repair(NamedTuple):
@@ -101,6 +103,8 @@ class Repair(NamedTuple):
     damaged: Mapping[int, Sequence[Key]]
     shared: Sequence[Key]
     """All tensors that should be equal."""
+    intended: Mapping[int, Sequence[str]]
+    """The parameters that each rank keeps, because its program changes them."""
 
 
 def _odd_tensors(
@@ -115,19 +119,28 @@ def _odd_tensors(
     return odd
 
 
+def _differs_widely(own: _Details, odd: Sequence[Key]) -> bool:
+    trained = sum(count is not None for count in own.writes.values())
+    return 2 * len({key.parameter for key in odd}) > trained
+
+
 def _repair_of(
     health: Health,
     step: int,
     vote: Vote,
     table: Mapping[int, _Details],
     odd: Mapping[int, Sequence[Key]],
+    may_join: bool,
 ) -> Repair:
-    """Leaves out the parameters that the program of a sound rank changes itself."""
-    sound = [rank for rank in table if not health.is_faulty(rank)]
-    majority = [rank for rank in sound if rank not in odd]
-    intended: set[str] = set()
-    for rank in filter(odd.__contains__, sound):
-        names = [
+    """Leaves out the differences that the program explains, except on a confirmed device."""
+    majority = [rank for rank in table if rank not in odd and not health.is_faulty(rank)]
+    damaged, intended = dict(odd), {}
+    for rank in filterfalse(health.is_faulty, odd):
+        if may_join and _differs_widely(table[rank], odd[rank]):
+            health.ended(step, _OTHER_STEPS)
+            del damaged[rank]
+            continue
+        intended[rank] = [
             name
             for name in dict.fromkeys(key.parameter for key in odd[rank])
             if is_intended(
@@ -135,14 +148,10 @@ def _repair_of(
                 mode(table[other].writes.get(name, 0) for other in majority),
             )
         ]
-        health.note_intended(step, rank, names)
-        intended.update(names)
-
-    def shared(keys: Iterable[Key]) -> list[Key]:
-        return [key for key in keys if vote.is_shared(key) and key.parameter not in intended]
-
-    damaged = {rank: found for rank, keys in odd.items() if (found := shared(keys))}
-    return Repair(majority[0], damaged, shared(table[majority[0]].checksums))
+        health.note_intended(step, rank, intended[rank])
+        damaged[rank] = [key for key in odd[rank] if key.parameter not in intended[rank]]
+    shared = list(filter(vote.is_shared, table[majority[0]].checksums))
+    return Repair(majority[0], {k: keys for k, keys in damaged.items() if keys}, shared, intended)
 
 
 class ReplicaComparison:
@@ -175,6 +184,14 @@ class ReplicaComparison:
         """Returns a number that is equal on ranks that have taken the same steps."""
         return 0
 
+    def _may_join(self, summaries: Mapping[int, str]) -> bool:
+        """Returns whether a whole replica may differ, because its rank has had fewer batches."""
+        return False
+
+    def _hashes(self, column: Sequence[int], summaries: Mapping[int, str]) -> dict[int, str]:
+        """Returns a hash of each replica in the column that is compared."""
+        return {rank: summaries[rank].partition("-")[2] for rank in column if rank in summaries}
+
     def checksums(self) -> tuple[str, str]:
         replica, vote = self._replica(), self._votes[self._own]
         tensors, self._versions = self._tensors(replica), replica.versions()
@@ -195,7 +212,7 @@ class ReplicaComparison:
         return []
 
     def differ(self, summaries: Mapping[int, str]) -> list[int]:
-        columns = [_in_step(column, summaries) for column in self._columns]
+        columns = [self._hashes(column, summaries) for column in self._columns]
         columns = [hashes for hashes in columns if len(set(hashes.values())) > 1]
         needed: list[int] = []
         for hashes in columns:
@@ -211,26 +228,27 @@ class ReplicaComparison:
         try:
             parsed = {rank: _parse(text) for rank, text in details.items()}
         except (ValueError, TypeError, OverflowError, RecursionError):
-            health.missed(step, "the checksums of a replica could not be read")
+            health.note_uncompared(step, "the checksums of one could not be read")
             return False
-        repairs = []
+        repairs, is_partial, may_join = [], False, self._may_join(summaries)
         for column, vote in zip(self._columns, self._votes, strict=True):
-            hashes = _in_step(column, summaries)
+            hashes = self._hashes(column, summaries)
             if any(rank in summaries and rank not in hashes for rank in column):
-                health.ended(
-                    step,
-                    "some ranks have taken other steps than most, as under Join, so their replicas "
-                    "are no longer compared",
-                )
+                health.ended(step, _OTHER_STEPS)
             read = {own: parsed[rank] for rank, own in hashes.items() if rank in parsed}
             table = {rank: read[own] for rank, own in hashes.items() if own in read}
             odd = _odd_tensors(health, step, vote, table) if table else {}
-            if self._rank in column:
+            if 0 < len(table) < len(hashes):
+                is_partial = True
+            elif self._rank in column:
                 self._note_agreement([each.checksums for each in read.values()])
             # A minority of the replicas can only show which tensors are each rank's own.
             if odd and 2 * len(table) > len(hashes):
-                repairs.append(_repair_of(health, step, vote, table, odd))
+                repairs.append(_repair_of(health, step, vote, table, odd, may_join))
         repairs = [each for each in repairs if each.damaged]
+        if is_partial and not repairs:
+            health.note_uncompared(step, "too many differ, so it takes several checks to learn why")
+            return False
         self._record(health, step, repairs)
         return not repairs
 

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import logging
+import zlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
@@ -17,6 +18,7 @@ from byzccl._health.replica_comparison import (
     Replica,
     ReplicaComparison,
     Tensors,
+    positions,
     short_hash,
 )
 from byzccl._health.replica_vote import Key
@@ -59,6 +61,8 @@ class ObservedReplicas(ReplicaComparison):
         self._optimizer, self._verified = optimizer, checks.core.operators
         super().__init__(self._held, rank, [[rank]])
         self._is_on, self._has_columns = size > 1, False
+        self._collectives = 0
+        """A checksum of how many had begun at the end of each step."""
 
     def _parameters(self) -> dict[str, torch.Tensor]:
         optimizer = self._optimizer()
@@ -75,8 +79,11 @@ class ObservedReplicas(ReplicaComparison):
         return Replica(parameters, [] if optimizer is None else [optimizer], trained)
 
     def _position(self) -> int:
-        """A rank that has run out of data under Join takes no steps, but runs the collectives."""
-        return count_collectives()
+        return self._collectives
+
+    def _may_join(self, summaries: Mapping[int, str]) -> bool:
+        """A rank without data runs collectives, but takes no steps. Gloo also counts send()."""
+        return len(set(positions(summaries).values())) > 1
 
     def _tensors(self, replica: Replica) -> Tensors:
         held = replica.tensors()
@@ -89,6 +96,7 @@ class ObservedReplicas(ReplicaComparison):
 
     def after_step(self, step: int) -> None:
         """Call it before the verifier publishes the step's results."""
+        self._collectives = zlib.crc32(f"{count_collectives()},".encode(), self._collectives)
         if self._is_on and len(self.exchange.unread) < _MOST_UNREAD:
             self.exchange.post_if_due(self, step)
 

@@ -82,7 +82,7 @@ class ReplicaExchange:
         except (Error, ValueError, TypeError) as error:
             if is_interrupt(error):
                 raise
-            health.missed(step, f"the replicas could not be compared: {problem or error}")
+            health.note_uncompared(step, problem or str(error))
         else:
             replicas.compare(health, step, summaries, details)
 

@@ -293,11 +293,9 @@ class Robust(_robust.Robust):
             self._split.before_forward(model)
 
     def _before_reduction_in_join(self, has_joined: bool) -> None:
-        self.watch._look_in_join(has_joined)
-        step = self.watch._next_step()
-        self._guard.heal(self.watch._health, step)
-        if has_joined:
-            self._guard.skip(step)
+        watch = self.watch
+        watch._look_in_join(has_joined)
+        self._guard.before_reduction_in_join(watch._health, watch._next_step(), has_joined)
 
     def _before_capture(self, model: DistributedDataParallel) -> None:
         if not model.require_backward_grad_sync:
