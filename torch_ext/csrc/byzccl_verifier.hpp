@@ -5,6 +5,8 @@
 #pragma once
 
 #include <cstdint>
+#include <exception>
+#include <functional>
 #include <map>
 #include <memory>
 #include <optional>
@@ -26,6 +28,8 @@ struct VerifierOptions {
   /// The steps that are verified after an error or for a suspect may take this long, plus 5 % of
   /// the time since the verifier was made.
   double extra_seconds = 600;
+  /// Gets each error for which a check is skipped, on the operator's thread. It must not throw.
+  std::function<void(const std::exception&)> on_error = {};
 };
 
 /// What one rank has verified. The maps count calls by the name of the operator.

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """What the verifier finds in single operators, and what it leaves alone."""
 
+import signal
 import threading
 from itertools import product
 
@@ -204,6 +205,30 @@ def test_only_a_declared_operator_is_run_again_and_its_error_is_counted():
     assert verified.skipped == once and "no memory" in str(verified)
     with pytest.raises(byzccl.InvalidArgument, match="registered operator"):
         byzccl.declare_pure("verified::missing")
+
+
+@pytest.mark.parametrize("kind", [LookupError, SystemExit])
+def test_a_signal_in_the_second_run_of_an_operator_reaches_the_program(kind):
+    def preempt(number, frame):
+        raise kind
+
+    def body(_):
+        calls = []
+
+        @torch.library.custom_op("verified::preempted", mutates_args=())
+        def preempted(x: torch.Tensor) -> torch.Tensor:
+            calls.append(x)
+            if len(calls) == 2:
+                signal.raise_signal(signal.SIGTERM)
+            return x + 1
+
+        signal.signal(signal.SIGTERM, preempt)
+        byzccl.declare_pure("verified::preempted")
+        with pytest.raises(kind):
+            verify_once(lambda: preempted(torch.ones(4)))
+        return len(calls)
+
+    assert run(1, body, init=False) == [2]
 
 
 def test_an_operator_that_raises_is_not_judged():

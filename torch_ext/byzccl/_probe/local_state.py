@@ -7,9 +7,9 @@ import functools
 import inspect
 from collections import Counter
 from collections.abc import Collection, Hashable
-from contextlib import suppress
 
 from byzccl._health.checksums import digests
+from byzccl._health.interrupts import is_interrupt
 from byzccl._probe.tensor_tree import TensorTree
 
 
@@ -37,13 +37,16 @@ def closure_checksum(tree: TensorTree, limit: int) -> int | None:
     Returns None if they cannot be read, or take more than `limit` bytes.
     """
     checksum, seen = 0, dict[int, object]()
-    with suppress(Exception):  # A closure may hold anything.
+    try:
         while new := {id(f): f for f in tree.objects() if callable(f) and id(f) not in seen}:
             seen |= new
             tree = TensorTree([_bound_data(function) for function in new.values()])
             checksum += digests([tree.to_bytes(limit)])[0]
-        return checksum
-    return None
+    except Exception as error:  # A closure may hold anything.
+        if is_interrupt(error):
+            raise
+        return None
+    return checksum
 
 
 def _bound_data(function: object) -> object:

@@ -3,10 +3,11 @@
 
 from __future__ import annotations
 
+import re
 import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -135,9 +136,8 @@ class Trial:
             modules.register_module_forward_pre_hook(self._before_module),
             modules.register_module_forward_hook(self._after_module),
             instead_of_backward(_refuse_backward),
-            warnings.catch_warnings(),
+            _without_warning_of_hooks(),
         ):
-            warnings.filterwarnings("ignore", ".*global hooks on modules")
             yield
 
     def _before_module(self, module: torch.nn.Module, args: object) -> None:
@@ -198,6 +198,18 @@ class Trial:
             return None
         self.summary.add(row, gradient)
         return torch.zeros((), dtype=gradient.dtype, device=gradient.device).expand(gradient.shape)
+
+
+@contextmanager
+def _without_warning_of_hooks() -> Iterator[None]:
+    """Unlike warnings.catch_warnings(), it keeps the filters that other threads add meanwhile."""
+    filters: Any = warnings.filters
+    filters.insert(0, own := ("ignore", re.compile(".*global hooks on modules"), Warning, None, 0))
+    try:
+        yield
+    finally:
+        with suppress(ValueError):
+            filters.remove(own)
 
 
 def _has_cudnn_dropout(module: torch.nn.Module) -> bool:

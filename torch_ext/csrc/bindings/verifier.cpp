@@ -8,6 +8,29 @@
 namespace byzccl::torch {
 namespace {
 
+int raise_pending(void* pending) {
+  const auto error = py::reinterpret_steal<py::object>(static_cast<PyObject*>(pending));
+  py::set_error(py::type::of(error), error);
+  return -1;
+}
+
+/// A signal handler may raise while an operator that is written in Python runs again. No exception
+/// leaves torch's callbacks, so the interpreter raises it afterwards, as it would for a signal.
+void forward_interrupt(const std::exception& error) {
+  const auto* const raised = dynamic_cast<const py::error_already_set*>(&error);
+  if (raised == nullptr) return;
+  const py::gil_scoped_acquire gil;
+  py::object value = raised->value();
+  try {
+    if (raised->trace()) value.attr("__traceback__") = raised->trace();
+    const py::object test = py::module_::import("byzccl._health.interrupts").attr("is_interrupt");
+    if (!test(value).cast<bool>()) return;
+  } catch (const py::error_already_set& later) {  // A handler has raised during the test.
+    value = later.value();
+  }
+  Py_AddPendingCall(&raise_pending, value.release().ptr());
+}
+
 py::tuple collect_results(Verifier& verifier, std::int64_t step, const std::vector<int>& lost) {
   VerifierResults results;
   {
@@ -38,7 +61,8 @@ void bind_verifier(py::module_& m) {
   py::class_<Verifier, Holder<Verifier>>(m, "Verifier")
       .def(py::init([](std::int64_t every, std::int64_t max_bytes, const std::string& folder,
                        double extra_seconds) {
-             return Holder<Verifier>(new Verifier({every, max_bytes, folder, extra_seconds}));
+             return Holder<Verifier>(
+                 new Verifier({every, max_bytes, folder, extra_seconds, &forward_interrupt}));
            }),
            py::arg("every"), py::arg("max_bytes"), py::arg("save_operands"),
            py::arg("extra_seconds") = VerifierOptions().extra_seconds)

@@ -216,6 +216,7 @@ class Observed : public at::ObserverContext {
       counts_.skipped[name()] = 1;
       counts_.other_bytes = bytes_;
       counts_.skip_reason = name() + ": " + message.substr(0, message.find('\n'));
+      step().note_error(error);
     }
   }
 

@@ -48,6 +48,9 @@ class StepCheck {
   /// Returns how to test the next call of an operator, or nullopt if it has been tested enough.
   std::optional<CheckOptions> admit(const std::string& name, bool is_training);
   void add(const VerifiedOperators& counts, const std::shared_ptr<const PendingCheck>& pending);
+  void note_error(const std::exception& error) const {
+    if (options_.on_error) options_.on_error(error);
+  }
   /// Returns the results, or nullopt if a device has not finished them and `wait` is false.
   std::optional<VerifiedOperators> results(bool wait);
 
