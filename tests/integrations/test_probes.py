@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 from trainers import hugging_face_trainer, lightning_trainer
 from transformers import GPT2Config, GPT2LMHeadModel
 
+import byzccl
 from byzccl.integrations import accelerate as robust_accelerate
 from byzccl.integrations.lightning import RobustDDPStrategy, RobustModelParallelStrategy
 from byzccl.integrations.transformers import RobustCallback
@@ -140,3 +141,16 @@ def test_probes_keep_the_bits_and_name_a_faulty_device(train, mode, tmp_path):
         return [record.rank for record in robust.watch.ranks() if record.verdict == "device"]
 
     assert torchrun(body, limit=240) == [[BAD]] * N
+
+
+def test_the_loggers_of_a_trainer_get_the_fault_that_stops_it(tmp_path):
+    def body(rank):
+        corrupt((net := gpt()).transformer.h[1].mlp.c_fc, slightly)
+        rows = [{"input_ids": row, "labels": row} for row in torch.randint(64, (64, 12))]
+        trainer = hugging_face_trainer(net, rows, tmp_path, max_steps=STEPS, logging_steps=100)
+        trainer.add_callback(RobustCallback(trainer, RULE, probe_every=1, on_fault="raise"))
+        with pytest.raises(byzccl.FaultyDeviceError):
+            trainer.train()
+        return trainer.state.log_history[-1]["byzccl/faulty_devices"]
+
+    assert torchrun(body, limit=240) == [1] * N

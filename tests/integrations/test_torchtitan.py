@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+import torch.distributed.checkpoint as dcp
 import torchtitan.distributed.parallel_dims
 from torch.distributed.fsdp import FSDPModule
 from torchtitan.config import JobConfig
@@ -40,9 +41,9 @@ def model_part(replicas: int = N, shards: int = 1, tp: int = 1) -> torch.nn.Modu
     return model
 
 
-def test_the_trainer_of_the_example(monkeypatch):
+def test_the_trainer_of_the_example(monkeypatch, tmp_path):
     def build(trainer: Trainer, job_config: JobConfig) -> None:
-        trainer.model_parts = [model_part()]
+        trainer.model_parts, trainer.step, trainer.ntokens_seen = [model_part()], 0, 0
 
     monkeypatch.setattr(Trainer, "__init__", build)
 
@@ -50,6 +51,11 @@ def test_the_trainer_of_the_example(monkeypatch):
         trainer = load("torchtitan_train").RobustTrainer(JobConfig())
         for _ in range(3):
             trainer.model_parts[0](torch.randint(64, (2, 16))).sum().backward()
+        resumed = type(trainer)(JobConfig())
+        for passes, state in ((0, Trainer.state_dict(trainer)), (3, trainer)):
+            dcp.save({"train_state": state}, checkpoint_id=tmp_path / str(passes))
+            dcp.load({"train_state": resumed}, checkpoint_id=tmp_path / str(passes))
+            assert resumed.robust[0].state_dict()["passes"] == passes
         trainer.model_parts[0].register_state_dict_pre_hook(Mock(side_effect=byzccl.Error("NaN")))
         with pytest.raises(byzccl.Error, match="NaN"):  # On a GPU, robustify adds such a hook.
             trainer.state_dict()

@@ -25,7 +25,7 @@ def robustify(
 ) -> list[ddp.Robust | fsdp.Robust]:
     """Replaces the mean of gradients by the robust aggregate of `rule` in a Trainer's model parts.
 
-    The keywords are those of byzccl.robustify. The returned objects skip a state of another number
-    of ranks, with a warning.
+    The keywords are those of byzccl.robustify. Save the state of the returned objects in the
+    Trainer's, so that their steps continue after a restart.
     """
     return [_robustify(part, rule, against=against, **options) for part in model_parts]

@@ -20,7 +20,7 @@ from byzccl._torch.requirements import require
 from byzccl._training import coverage
 from byzccl._training.voters import MeshCommunicator
 from byzccl._watch import watching
-from byzccl.errors import InvalidArgument
+from byzccl.errors import FaultyDeviceError, InvalidArgument
 from byzccl.integrations._buckets import BucketReducer, joined
 from byzccl.integrations._context_parallel import warn_of_split_sequences
 from byzccl.integrations._needs import needs
@@ -169,6 +169,15 @@ class RobustCallback(TrainerCallback):
             if self.robust is not None and "loss" in logs:
                 logs = logs | self.robust.metrics()
             log(logs, *more, **keywords)
+
+        @around(trainer, "training_step")
+        def log_fault(training_step: Any, *arguments: Any, **keywords: Any) -> Any:
+            try:
+                return training_step(*arguments, **keywords)
+            except FaultyDeviceError:  # The job ends before the next interval of the loggers.
+                if self.robust is not None:
+                    trainer.log(self.robust.metrics())
+                raise
 
     def on_train_begin(self, args: object, state: Any, control: object, **event: Any) -> None:
         model = self._trainer.model_wrapped
