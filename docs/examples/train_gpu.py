@@ -61,6 +61,7 @@ def set_aside(folder: Path, last_clean_step: int) -> None:
     for step, path in checkpoints(folder).items():
         if step > last_clean_step:
             path.replace(path.with_suffix(".suspect"))
+    (folder / "clean_step").write_text(str(last_clean_step))
 
 
 def gathered(state: Any) -> Any:
@@ -109,6 +110,9 @@ def main() -> None:
     byzccl.watch(robust, log=args.out / "run.jsonl", on_exceed="warn")
     if state:
         load_optimizer(optimizer, state["optimizer"])
+        clean = args.out / "clean_step"  # A checkpoint does not know of later checks.
+        if clean.exists() and state["step"] <= int(clean.read_text() or 0):
+            state["byzccl"]["last_clean_step"] = state["step"]
         robust.load_state_dict(state["byzccl"])
 
     def save(step: int, loss: float) -> None:

@@ -356,6 +356,32 @@ def test_an_observer_finds_the_replicas_and_a_damaged_one(rank, layout):
     assert ("is saving may be damaged" in str(said)) == (rank == BAD or "owns a shard" in str(said))
 
 
+@pytest.mark.parametrize("manual_steps", [False, True])
+@on_ranks(3, limit=150)
+def test_an_observer_knows_of_a_sharded_optimizer(manual_steps):
+    ddp = DistributedDataParallel(mlp())
+    optimizer = ZeroRedundancyOptimizer(ddp.parameters(), torch.optim.SGD)
+    with byzccl.verify(1, on_fault="raise", manual_steps=manual_steps) as verifier:
+        if manual_steps:
+            ddp.register_forward_pre_hook(lambda *_: verifier.step())
+        with fault("verify_every", ddp), pytest.raises(byzccl.FaultyDeviceError, match="a shard"):
+            train(ddp, 6, optimizer=optimizer)
+
+
+@on_ranks(3, limit=150)
+def test_repairs_by_check_replicas_are_on_record(rank, tmp_path):
+    ddp, robust = started("verify_every", 0)
+    byzccl.watch(robust, log=(log := tmp_path / "run.jsonl"))
+    flip(ddp.module[0].weight, rank=1)
+    robust.check_replicas(every=2)
+    flip(ddp.module[0].weight)
+    train(ddp, 3)
+    assert robust.metrics()["byzccl/damaged_replicas"] == 2
+    if rank == 0:
+        view = follow(map(json.loads, log.read_text().splitlines()))
+        assert [each.damaged_at for each in view.ranks] == [None, 0, 2]
+
+
 @on_ranks(N, limit=150)
 def test_an_observer_calls_no_step_clean_after_damage_to_all_parameters(rank):
     ddp = DistributedDataParallel(mlp())

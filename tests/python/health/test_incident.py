@@ -28,10 +28,10 @@ node = os.environ["SLURMD_NODENAME"] = os.environ["NODES"].split()[int(os.enviro
 steps = itertools.count(1)
 
 def wear_out(*_):
-    defect.rate = 0.5 * (node == "worn" and next(steps) >= {FIRST_BAD_STEP})
+    defect.rate = 0.5 * (node == "worn" and next(steps) >= {FIRST_BAD_STEP} or node == "broken")
 
 register_optimizer_step_post_hook(wear_out)
-with DefectiveKernels(0, ("mm", "addmm", "addcdiv_")) as defect:
+with DefectiveKernels(0.5 * (node == "broken"), ("mm", "addmm", "addcdiv_")) as defect:
     runpy.run_path({str(ROOT / "docs/examples/train_gpu.py")!r}, run_name="__main__")
 """
 
@@ -89,3 +89,9 @@ def test_a_job_names_rank_0_stops_and_recovers_without_it(flags, tmp_path, cli):
     now, before = json.loads(cli("report", run / "run.jsonl", "--json")[1])["answer"]
     assert now["lines"] == ["All ranks last passed a check at step 30."]
     assert before["lines"][1:] == ["It is no longer in the job.", "The job resumed at step 10."]
+
+
+def test_a_restart_on_a_faulty_host_keeps_the_clean_checkpoint(tmp_path):
+    for node in ("worn", "broken"):
+        assert submit(tmp_path, [node, "a", "b"], "") == byzccl.FaultyDeviceError.exit_code
+        assert (tmp_path / "run/checkpoint-10.pt").exists()

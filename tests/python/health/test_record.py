@@ -63,6 +63,25 @@ def test_a_restart_warns_only_if_the_device_is_still_there(memory, tmp_path, cap
         assert ("checkpoint may be damaged" in caplog.text) == (memory == "state")
 
 
+@pytest.mark.parametrize("is_rotated", [False, True])
+def test_the_log_remembers_a_device_until_it_is_released(is_rotated, tmp_path, caplog):
+    health = record(log=(log := tmp_path / "run.jsonl"))
+    health.publish(5, {2: DEVICE})
+    for restart in range(3):
+        health.close()
+        if is_rotated:
+            (tmp_path / "run.jsonl.1.gz").write_bytes(gzip.compress(log.read_bytes()))
+            log.unlink()
+        caplog.clear()
+        health = record(log=log)
+        assert ("still in this job" in caplog.text) == (restart < 2)
+        if restart:
+            health.release(2)
+        health.passed(10)
+        assert health.state_dict()["faulty_devices"] == ()
+    health.close()
+
+
 def test_a_clean_step_needs_equal_replicas():
     health = record(range(2))
     health.note_replicas(100, {}, False)

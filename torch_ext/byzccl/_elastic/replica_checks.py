@@ -135,7 +135,7 @@ class _Schedule:
     """A check that repeats after every few gradient reductions."""
 
     every: int
-    run: Callable[[ReductionSequence], object]
+    run: Callable[[ReductionSequence], tuple[Drift, ...]]
     due: int
     last: tuple[int, ReductionSequence] | None = None
     """The newest check, with the number of reductions that had begun before it."""
@@ -176,7 +176,7 @@ class Replicas:
     def is_scheduled(self) -> bool:
         return self._schedule is not None
 
-    def check_if_due(self, model: DistributedDataParallel) -> None:
+    def check_if_due(self, model: DistributedDataParallel) -> tuple[Drift, ...]:
         """Runs the periodic check if it is due. Called before each forward pass.
 
         It is due on all ranks before the same pass: the next one that leads to a reduction. A
@@ -184,18 +184,19 @@ class Replicas:
         forward pass is repeated.
         """
         if (schedule := self._schedule) is None:
-            return
+            return ()
         begun = self._hook.begun
         reduces = torch.is_grad_enabled() and model.require_backward_grad_sync
         # Under Join, ranks that have joined take no steps, and the end of the context cannot be
         # detected.
         if begun < schedule.due or not reduces or torch_ddp.may_join(model):
-            return
+            return ()
         if schedule.last is None or schedule.last[0] != begun:
             schedule.last = (begun, ReductionSequence(self.communicator))
         try:
-            schedule.run(schedule.last[1])
+            drifts = schedule.run(schedule.last[1])
         except Error:  # all ranks raise it, so none resumes this check
             schedule.due = begun + schedule.every
             raise
         schedule.due = begun + schedule.every
+        return drifts

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import logging
-import sys
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -27,6 +26,7 @@ from byzccl._health.replica_comparison import (
 )
 from byzccl._health.replica_vote import Key
 from byzccl._probe.trial import Model
+from byzccl._torch.optim import is_zero
 from byzccl._training import coverage
 from byzccl.communicator import Communicator
 from byzccl.errors import Error
@@ -111,8 +111,7 @@ class ReplicaGuard(ReplicaComparison):
         return super().compare(health, step, summaries, details)
 
     def has_sharded_optimizer(self) -> bool:
-        zero = getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())
-        return any(isinstance(each, zero) for each in coverage.optimizers())
+        return any(map(is_zero, coverage.optimizers()))
 
     def _keys(self, repair: Repair) -> list[Key]:
         """Until the repair, damage spreads between a parameter, its state and master weights."""

@@ -3,18 +3,22 @@
 
 from __future__ import annotations
 
+import glob
 import json
 import logging
 import math
 import os
+import re
 import time
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 from byzccl._health.interrupts import is_interrupt
 from byzccl._inputs.input_limits import MIB
-from byzccl._inputs.user_input import user_path
+from byzccl._inputs.user_input import open_lines, user_path
 
 _logger = logging.getLogger("byzccl")
 
@@ -36,6 +40,17 @@ def _plain(value: Any) -> Any:
 
 def _line(entry: dict[str, Any]) -> bytes:
     return json.dumps(_plain(entry), separators=(",", ":")).encode() + b"\n"
+
+
+def rotated_parts(path: Path) -> list[Path]:
+    """Returns the older parts as logrotate names them, by number or by date, oldest first."""
+    ages = {}
+    for other in path.parent.glob(f"{glob.escape(path.name)}[.-]*"):
+        if found := re.fullmatch(
+            r"(?:\.(\d{1,3})|-(\d{8,10}))(\.gz)?", other.name[len(path.name) :]
+        ):
+            ages[other] = -int(found[1]) if found[1] else int(found[2])
+    return sorted(ages, key=ages.__getitem__)
 
 
 class LogFile:
@@ -60,11 +75,14 @@ class LogFile:
             return file.read(size)
 
     def last(self, event: str) -> dict[str, Any]:
-        """Returns the last entry of that event near the end of the file, or an empty dict."""
+        """Returns the last entry of that event near the end of the log, or an empty dict."""
+        start = f'{{"event":"{event}"'.encode()
         with self._tolerating(), suppress(ValueError, RecursionError):
             tail = self._tail(4 * MIB)
-            start = tail.rindex(f'{{"event":"{event}"'.encode())
-            return dict(json.loads(tail[start:].partition(b"\n")[0]))
+            if start not in tail and (older := rotated_parts(self.path)):
+                with open_lines(older[-1]) as file:
+                    tail = b"".join(deque((line for line in file if line.startswith(start)), 1))
+            return dict(json.loads(tail[tail.rindex(start) :].partition(b"\n")[0]))
         return {}
 
     def write(self, event: str, **content: Any) -> None:

@@ -20,6 +20,7 @@ from byzccl._health.save_warning import before_save
 from byzccl._health.saved import Saved
 from byzccl._health.settings import Settings
 from byzccl._health.verdict import LEFT_OUT, OWNS_SHARD, UNIT, Finding, Verdict, advice
+from byzccl._torch.optim import has_shards, is_zero
 from byzccl.errors import FaultyDeviceError, InvalidArgument
 from byzccl.machine import Machine, is_unknown_node
 
@@ -92,8 +93,8 @@ class Health:
         self.ranks = ranks
         self.owner: Callable[[], Owner | None] = lambda: None
         self.model: Callable[[], torch.nn.Module | None] = lambda: None
-        self.optimizer: Callable[[], torch.optim.Optimizer | None] = lambda: None
-        """It shows when a checkpoint is saved, if no model is known."""
+        self.optimizers: Collection[torch.optim.Optimizer] = ()
+        """They stand for the model if none is known."""
         self.replicas: Replicas | None = None
         self.has_shards = False
         """Whether ranks update parameters that others use."""
@@ -110,6 +111,8 @@ class Health:
         """By job rank: `last_clean_step` at its first error."""
         self._earlier: dict[Machine, int] = {}
         """The devices that were confirmed before a restart, with the step."""
+        self._logged: dict[Machine, int] = {}
+        """Those of the log's earlier runs. Only its writer knows them, so checkpoints lack them."""
         self._recalled: set[Machine] = set()
         self._uncalled: list[Verdict] = []
         self._files: dict[Path, ExcludeFile] = {}
@@ -167,6 +170,7 @@ class Health:
         self._verdicts.pop(job_rank, None)
         self._clean_before.pop(job_rank, None)
         self._earlier.pop(self.ranks.machines[rank], None)
+        self._logged.pop(self.ranks.machines[rank], None)
         self._uncalled = [each for each in self._uncalled if each.job_rank != job_rank]
 
     def publish(
@@ -242,10 +246,13 @@ class Health:
         said = f'the verdict on {among.name(ranks)} is "{finding.outcome}": {finding.reason}'
         if finding.outcome == "device":
             self.has_shards |= self.replicas is not None and self.replicas.has_sharded_optimizer()
+            self.has_shards |= any(is_zero(each) or has_shards(each) for each in self.optimizers)
             said += self._leave_out(verdicts) + OWNS_SHARD * self.has_shards
+            if self.model() is None:  # Its state_dict() cannot warn.
+                said += "; what it saves from now on may be damaged"
             said += f". {self._advice()}"
             if among.own in ranks or self.has_shards:
-                before_save(self.model(), self.optimizer(), self._warn_of_save)
+                before_save(self.model(), self.optimizers, self._warn_of_save)
         for verdict in verdicts:
             job_rank = among.job_ranks[verdict.rank]
             if finding.outcome != "healthy" and self._outcome(job_rank) != "device":
@@ -311,6 +318,13 @@ class Health:
         else:
             self.last_equal_step = step
 
+    def note_healed(self, step: int, rank: int, place: str) -> None:
+        """Records a repair by check_replicas(), which has given its own warning."""
+        self._counts["damaged_replicas"] += 1
+        said = f"check_replicas() has healed {place} on {self.ranks.name([rank])}"
+        row = rank if (owner := self.owner()) is None else owner._row(rank)
+        self.write("damaged", step=step, said=said, rank=row, heals=True)
+
     def note_uncompared(self, step: int, reason: str) -> None:
         """No step is clean until the replicas have been compared again."""
         self._is_uncompared = True
@@ -368,9 +382,8 @@ class Health:
             _logger.info("step %d: the devices are checked again", step)
         self._counts["checks"] += step != self._checked
         self._checked, self._misses = step, 0
-        self.write(
-            "check", step=step, passed=passed, **self.saved().write(), metrics=self.metrics()
-        )
+        saved = Saved(self.last_clean_step, self._logged | self.saved().faulty)
+        self.write("check", step=step, passed=passed, **saved.write(), metrics=self.metrics())
 
     def missed(self, step: int, reason: str) -> None:
         """Records that a check did not run. It warns of a new cause, and of the 10th, 100th, ..."""
@@ -469,10 +482,11 @@ class Health:
         self._warn_of_present(saved.faulty)
 
     def recall(self, log: LogFile) -> None:
-        """Warns of the faulty devices of the log's last run, which a clean checkpoint predates."""
+        """Warns of the faulty devices of the log's runs, which a clean checkpoint predates."""
         if not self._counts["checks"]:
             with suppress(InvalidArgument):
-                self._warn_of_present(Saved.read(log.last("check")).faulty)
+                self._logged = Saved.read(log.last("check")).faulty
+            self._warn_of_present(self._logged)
 
     def _warn_of_present(self, faulty: Mapping[Machine, int]) -> None:
         for machine in sorted(faulty.keys() - self._recalled):

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 import torch
@@ -26,11 +26,11 @@ class _Hook:
 
 def before_save(
     model: torch.nn.Module | None,
-    optimizer: torch.optim.Optimizer | None,
+    optimizers: Iterable[torch.optim.Optimizer],
     method: Callable[[], None],
 ) -> None:
-    """Makes each module and the optimizer call `method`, which is held weakly, in state_dict()."""
-    if optimizer is not None:
+    """Makes each module and optimizer call `method`, which is held weakly, in state_dict()."""
+    for optimizer in optimizers:
         optimizer.register_state_dict_pre_hook(_Hook(method))
     for module in () if model is None else model.modules():
         # A ScriptModule refuses the method, but its state_dict() runs the hooks.

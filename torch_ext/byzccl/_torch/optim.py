@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Hooks on all optimizers, and the state of a GradScaler."""
+"""Hooks on all optimizers, their shards, and the state of a GradScaler."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from torch.optim.optimizer import (
 from torch.utils.hooks import RemovableHandle
 
 from byzccl._torch.requirements import require
+from byzccl._torch.tensors import is_dtensor, local_part
 
 _Hook = Callable[[Optimizer, object, object], None]
 
@@ -56,6 +57,18 @@ def _can_remove_hooks() -> bool:
         for innermost in sys._current_frames().values()
         for frame, _ in traceback.walk_stack(innermost)
     )
+
+
+def is_zero(optimizer: Optimizer) -> bool:
+    """Spares a program without ZeroRedundancyOptimizer its slow import."""
+    kind = getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())
+    return isinstance(optimizer, kind)
+
+
+def has_shards(optimizer: Optimizer) -> bool:
+    """Returns whether this rank holds only a part of some parameter."""
+    parameters = (each for group in optimizer.param_groups for each in group["params"])
+    return any(local_part(each).shape != each.shape for each in filter(is_dtensor, parameters))
 
 
 def check_scaler(scaler: GradScaler) -> None:

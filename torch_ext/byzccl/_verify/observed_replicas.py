@@ -23,7 +23,6 @@ from byzccl._health.replica_comparison import (
 )
 from byzccl._health.replica_vote import Key
 from byzccl._torch.c10d import count_collectives
-from byzccl._torch.tensors import local_part
 from byzccl._verify.checks import Checks
 from byzccl._verify.replica_exchange import ReplicaExchange
 
@@ -90,9 +89,6 @@ class ObservedReplicas(ReplicaComparison):
         # An embedding with max_norm rewrites the rows of its batch, and any matrix may be that one.
         renorms = "aten::embedding_renorm_" in self._verified()["unknown"]
         return {key: x for key, x in held.items() if key.state or x.dim() != 2 or not renorms}
-
-    def has_sharded_optimizer(self) -> bool:
-        return any(local_part(each).shape != each.shape for each in self._parameters().values())
 
     def after_step(self, step: int) -> None:
         """Call it before the verifier publishes the step's results."""

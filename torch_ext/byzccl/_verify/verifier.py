@@ -115,11 +115,11 @@ class Verifier:
         self._resumption: Resumption | None = None
         """It is for a script that cannot call load_state_dict()."""
         self._counter: Callable[[], Optimizer | None] = lambda: None
+        self._optimizers = weakref.WeakSet[Optimizer]()
         self._ahead = weakref.WeakKeyDictionary[Optimizer, int]()
         self._step, self._has_stepped, self._process = 0, False, os.getpid()
         self._checks: Checks | None = checks
-        if not manual:
-            checks.after_optimizer = self._after_optimizer
+        checks.after_optimizer = self._after_optimizer
         atexit.register(self.close)
         checks.begin_step(0)
 
@@ -194,11 +194,13 @@ class Verifier:
             self._replicas.exchange.restart()
 
     def _after_optimizer(self, optimizer: Optimizer) -> None:
+        self._optimizers.add(optimizer)
         self._ahead[optimizer] = ahead = self._ahead.get(optimizer, 0) + 1
         if self._counter() in (None, optimizer) or ahead > _MOST_STEPS_AHEAD:
             self._counter = weakref.ref(optimizer)
             self._ahead.clear()
-            self._next_step()
+            if not self._is_manual:
+                self._next_step()
 
     def _next_step(self) -> None:
         if (checks := self._checks) is None:
@@ -238,7 +240,7 @@ class Verifier:
                 _logger.warning("%s is not written: %s", self._log, error)
                 self._health = Health(ranks, self._settings)
             self._health.resume(old.saved())
-            self._health.replicas, self._health.optimizer = self._replicas, self._optimizer
+            self._health.replicas, self._health.optimizers = self._replicas, self._optimizers
         checks.collect(step, self._health)
 
     def _join(self, checks: Checks, group: dist.ProcessGroup) -> None:
@@ -248,10 +250,9 @@ class Verifier:
         self._group = weakref.ref(group)
         self._store = shared = timed(store)
         self._core.connect(store, rank, size)
-        if not self._is_manual:
-            every = self._settings.verify_every
-            self._replicas = ObservedReplicas(self._optimizer, store, rank, size, every, checks)
-            checks.after_check = self._replicas.after_check
+        every = self._settings.verify_every
+        self._replicas = ObservedReplicas(self._optimizer, store, rank, size, every, checks)
+        checks.after_check = self._replicas.after_check
         with suppress(Error):  # The next check reports a store that has failed.
             shared.put(f"machine/{rank}", _own_machine().text)
 

@@ -3,26 +3,14 @@
 
 from __future__ import annotations
 
-import glob
 import os
-import re
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+from byzccl._health.log_file import rotated_parts
 from byzccl._inputs.user_input import open_lines
 from byzccl._watch.run_log import Damage, Entry, entries
-
-
-def _rotated(path: Path) -> list[Path]:
-    """Returns the older parts as logrotate names them, by number or by date, oldest first."""
-    ages = {}
-    for other in path.parent.glob(f"{glob.escape(path.name)}[.-]*"):
-        if found := re.fullmatch(
-            r"(?:\.(\d{1,3})|-(\d{8,10}))(\.gz)?", other.name[len(path.name) :]
-        ):
-            ages[other] = -int(found[1]) if found[1] else int(found[2])
-    return sorted(ages, key=ages.__getitem__)
 
 
 class RunFiles(ExitStack):
@@ -33,7 +21,7 @@ class RunFiles(ExitStack):
         self._path = path
         self.damage = Damage()
         """Lines are counted from the start of the oldest part."""
-        self._older = _rotated(path)
+        self._older = rotated_parts(path)
         self._open()
 
     def _open(self) -> None:

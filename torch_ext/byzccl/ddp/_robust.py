@@ -241,7 +241,15 @@ class Robust(_robust.Robust):
         """
         if self.watch._follows_replays and every:
             raise capture.unchangeable("check_replicas(every=...)")
-        return self._replicas.check(optimizer, every, heal)
+        drifts = self._replicas.check(optimizer, every, heal)
+        self._record_drifts(drifts)
+        return drifts
+
+    def _record_drifts(self, drifts: Sequence[Drift]) -> None:
+        for drift in drifts:
+            in_job = self._replicas.communicator.global_ranks[drift.rank]
+            rank = self.communicator.global_ranks.index(in_job)
+            self.watch._health.note_healed(self.watch._next_step(), rank, drift.first)
 
     def _probe_with(
         self,
@@ -281,7 +289,7 @@ class Robust(_robust.Robust):
                 self.watch._align(self._hook.counts().passes)
         self.watch.look()
         if not capture.is_capturing(self.communicator.device):
-            self._replicas.check_if_due(model)
+            self._record_drifts(self._replicas.check_if_due(model))
             self._broadcasts.before_forward(model, self._hook.begun)
         elif torch.is_grad_enabled():
             self._before_capture(model)
