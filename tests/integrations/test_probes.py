@@ -145,9 +145,9 @@ def test_probes_keep_the_bits_and_name_a_faulty_device(train, mode, tmp_path):
 
 def test_the_loggers_of_a_trainer_get_the_fault_that_stops_it(tmp_path):
     def body(rank):
-        corrupt((net := gpt()).transformer.h[1].mlp.c_fc, slightly)
         rows = [{"input_ids": row, "labels": row} for row in torch.randint(64, (64, 12))]
-        trainer = hugging_face_trainer(net, rows, tmp_path, max_steps=STEPS, logging_steps=100)
+        trainer = hugging_face_trainer(gpt(), rows, tmp_path, max_steps=STEPS, logging_steps=100)
+        corrupt(trainer.model.transformer.h[1].mlp.c_fc, slightly)
         trainer.add_callback(RobustCallback(trainer, RULE, probe_every=1, on_fault="raise"))
         with pytest.raises(byzccl.FaultyDeviceError):
             trainer.train()

@@ -191,20 +191,22 @@ def test_a_repair_whose_source_is_lost_waits_for_the_next_check(rank):
     assert robust.check_replicas(optimizer) == ()
 
 
-@pytest.mark.parametrize("short", [2, 3, 8], ids=["before the check", "before the repair", "never"])
+@pytest.mark.parametrize(
+    "short", [5, 6, 11], ids=["before the check", "before the repair", "never"]
+)
 @on_ranks(5, limit=150)
 def test_replicas_are_healed_in_and_after_a_join_in_which_a_rank_runs_out(rank, short):
     ddp, robust = started("verify_every")
     with Join([ddp]):
-        optimizer = train(ddp, 2)
+        optimizer = train(ddp, 5)
         flip(optimizer.state[ddp.module[0].weight]["exp_avg"])
-        train(ddp, short - 2 if rank == 0 else 6, optimizer=optimizer)
+        train(ddp, short - 5 if rank == 0 else 6, optimizer=optimizer)
     flip(ddp.module[2].weight, rank=3)
     train(ddp, 6, optimizer=optimizer)
-    assert optimizer.state[ddp.module[0].weight]["step"] == 6 + (short if rank == 0 else 8)
-    assert robust.metrics()["byzccl/checks_ended"] == (short < 8)
-    assert robust.metrics()["byzccl/last_clean_step"] == 12
-    assert [each.rank for each in robust.check_replicas(optimizer)] == [0] * (short < 8)
+    assert optimizer.state[ddp.module[0].weight]["step"] == 6 + (short if rank == 0 else 11)
+    assert robust.metrics()["byzccl/checks_ended"] == (short < 11)
+    assert robust.metrics()["byzccl/last_clean_step"] == 15
+    assert [each.rank for each in robust.check_replicas(optimizer)] == [0] * (short < 11)
 
 
 @on_ranks(N, limit=150)
@@ -221,7 +223,8 @@ def test_no_replica_gets_the_older_values_of_a_rank_that_has_joined(rank):
 def test_a_resumed_job_keeps_the_momentum_that_each_rank_had_after_a_join(rank):
     def values(every):
         net = mlp()
-        optimizer = torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
+        optimizer = torch.optim.SGD(net[1:].parameters(), 0.1)
+        optimizer.add_param_group({"params": net[0].parameters(), "momentum": 0.9})
         for steps in (3 if rank == 0 else 5, 5):
             net, optimizer = copy.deepcopy((net, optimizer))
             ddp = DistributedDataParallel(net)
@@ -246,6 +249,15 @@ def test_a_large_job_learns_from_a_few_replicas_what_differs_on_all(rank):
     train(ddp, 3, optimizer=optimizer)
     assert robust.metrics()["byzccl/damaged_replicas"] == 1
     assert byzccl.check_replicas(ddp.module[0]) == ()
+
+
+@on_ranks(5, limit=150, fresh=True)
+def test_a_large_job_with_a_sharded_optimizer_misses_no_check():
+    replica_comparison._MOST_DETAILS = 1
+    ddp, robust = started("verify_every")
+    train(ddp, 8, optimizer=ZeroRedundancyOptimizer(ddp.parameters(), torch.optim.AdamW))
+    metrics = robust.metrics()
+    assert (metrics["byzccl/missed_checks"], metrics["byzccl/last_clean_step"]) == (0, 6)
 
 
 @on_ranks(2, limit=150)
@@ -382,11 +394,15 @@ def test_repairs_by_check_replicas_are_on_record(rank, tmp_path):
         assert [each.damaged_at for each in view.ranks] == [None, 0, 2]
 
 
+@pytest.mark.parametrize("manual_steps", [False, True])
 @on_ranks(N, limit=150)
-def test_an_observer_calls_no_step_clean_after_damage_to_all_parameters(rank):
+def test_an_observer_calls_no_step_clean_after_damage_to_all_parameters(rank, manual_steps):
     ddp = DistributedDataParallel(mlp())
-    with byzccl.verify(3) as verifier:
+    with byzccl.verify(3, manual_steps=manual_steps) as verifier:
+        if manual_steps:
+            ddp.register_forward_pre_hook(lambda *_: verifier.step())
         optimizer = train(ddp, 5)
+        dist.monitored_barrier()
         for parameter in ddp.parameters():
             parameter.data *= 1 + (rank == BAD) / 100
         train(ddp, 7, optimizer=optimizer)

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from statistics import multimode
 
@@ -56,7 +56,9 @@ def replicated(model: Callable[[], Model]) -> Callable[[], Replica]:
             and name.rpartition(".")[0] not in renormed
         }
         trained = () if ddp is None else coverage.trained_ids()  # Others may train copies.
-        return Replica(compared, coverage.optimizers(), trained)
+        optimizers = coverage.optimizers()
+        sharded = [getattr(each, "optim", None) for each in filter(is_zero, optimizers)]
+        return Replica(compared, [each for each in optimizers if each not in sharded], trained)
 
     return replica
 
@@ -94,8 +96,9 @@ class ReplicaGuard(ReplicaComparison):
     def _position(self) -> int:
         return self._skipped
 
-    def _may_join(self, summaries: Mapping[int, str]) -> bool:
-        return self._has_seen_join  # Steps may also have been skipped before a restart.
+    def _may_join(self, summaries: Mapping[int, str]) -> Collection[int]:
+        """Any rank may have skipped steps before a restart."""
+        return summaries.keys() if self._has_seen_join else ()
 
     def _hashes(self, column: Sequence[int], summaries: Mapping[int, str]) -> dict[int, str]:
         """The end of a Join equalizes the parameters, but no optimizer or scheduler."""

@@ -321,6 +321,7 @@ class Health:
     def note_healed(self, step: int, rank: int, place: str) -> None:
         """Records a repair by check_replicas(), which has given its own warning."""
         self._counts["damaged_replicas"] += 1
+        self._clean_before.setdefault(self.ranks.job_ranks[rank], self.last_clean_step)
         said = f"check_replicas() has healed {place} on {self.ranks.name([rank])}"
         row = rank if (owner := self.owner()) is None else owner._row(rank)
         self.write("damaged", step=step, said=said, rank=row, heals=True)
@@ -371,7 +372,9 @@ class Health:
     def passed(self, step: int) -> None:
         """Records that every rank has passed a check. A faulty device may do so by chance."""
         is_clean = not (self.faulty() or self._damaged)
-        if is_clean and not self._is_uncompared:
+        if is_clean and self._is_uncompared:  # The check is on record as missed.
+            return
+        if is_clean:
             equal = self.last_equal_step
             self.last_clean_step = step if equal is None else min(step, equal)
         self.note_check(step, is_clean)

@@ -12,7 +12,6 @@ import json
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import filterfalse
-from statistics import mode
 from typing import NamedTuple
 
 import torch
@@ -130,28 +129,19 @@ def _repair_of(
     vote: Vote,
     table: Mapping[int, _Details],
     odd: Mapping[int, Sequence[Key]],
-    may_join: bool,
+    out_of_step: Collection[int],
 ) -> Repair:
     """Leaves out the differences that the program explains, except on a confirmed device."""
-    majority = [rank for rank in table if rank not in odd and not health.is_faulty(rank)]
-    damaged, intended = dict(odd), {}
-    for rank in filterfalse(health.is_faulty, odd):
-        if may_join and _differs_widely(table[rank], odd[rank]):
-            health.ended(step, _OTHER_STEPS)
-            del damaged[rank]
-            continue
-        intended[rank] = [
-            name
-            for name in dict.fromkeys(key.parameter for key in odd[rank])
-            if is_intended(
-                table[rank].writes.get(name, 0),
-                mode(table[other].writes.get(name, 0) for other in majority),
-            )
-        ]
+    source = min(rank for rank in table if rank not in odd and not health.is_faulty(rank))
+    damaged, intended = {k: keys for k, keys in odd.items() if k not in out_of_step}, {}
+    for rank in filterfalse(health.is_faulty, list(damaged)):
+        own, usual = table[rank].writes, table[source].writes
+        names = dict.fromkeys(key.parameter for key in odd[rank])
+        intended[rank] = [k for k in names if is_intended(own.get(k, 0), usual.get(k, 0))]
         health.note_intended(step, rank, intended[rank])
         damaged[rank] = [key for key in odd[rank] if key.parameter not in intended[rank]]
-    shared = list(filter(vote.is_shared, table[majority[0]].checksums))
-    return Repair(majority[0], {k: keys for k, keys in damaged.items() if keys}, shared, intended)
+    shared = list(filter(vote.is_shared, table[source].checksums))
+    return Repair(source, {k: keys for k, keys in damaged.items() if keys}, shared, intended)
 
 
 class ReplicaComparison:
@@ -166,6 +156,8 @@ class ReplicaComparison:
         """Those of the parameters at the last checksums()."""
         self._agreed_versions = dict(self._versions)
         """Those at the last check in which the replicas agreed on each parameter."""
+        self._agreements: Counter[tuple[int, int]] = Counter()
+        """By rank and number of resumptions: the checks in which its replica agreed with most."""
         self._repair: Repair | None = None
         """What the last comparison has left to heal in this rank's column."""
         self._arrange(columns)
@@ -184,13 +176,14 @@ class ReplicaComparison:
         """Returns a number that is equal on ranks that have taken the same steps."""
         return 0
 
-    def _may_join(self, summaries: Mapping[int, str]) -> bool:
-        """Returns whether a whole replica may differ, because its rank has had fewer batches."""
-        return False
+    def _may_join(self, summaries: Mapping[int, str]) -> Collection[int]:
+        """Returns the ranks of a column that may have had more or fewer batches than most."""
+        return ()
 
     def _hashes(self, column: Sequence[int], summaries: Mapping[int, str]) -> dict[int, str]:
-        """Returns a hash of each replica in the column that is compared."""
-        return {rank: summaries[rank].partition("-")[2] for rank in column if rank in summaries}
+        """Returns a hash of the values of each replica in the column that is compared."""
+        present = filter(summaries.__contains__, column)
+        return {rank: summaries[rank].partition("-")[2].partition("-")[0] for rank in present}
 
     def checksums(self) -> tuple[str, str]:
         replica, vote = self._replica(), self._votes[self._own]
@@ -203,8 +196,11 @@ class ReplicaComparison:
             for name, version in self._versions.items()
         }
         writes |= dict.fromkeys(replica.untrained())
-        shared = [(key, value, writes[key.parameter]) for key, value in sums if vote.is_shared(key)]
-        summary = "-".join([str(self._position()), short_hash(shared), *self._samples(sums)])
+        values = short_hash([each for each in sums if vote.is_shared(each[0])])
+        # Equal replicas may differ in their writes, and details are stored under their summary.
+        summary = "-".join(
+            [str(self._position()), values, short_hash(writes), *self._samples(sums)]
+        )
         return summary, json.dumps([[(*key, value) for key, value in sums], list(writes.items())])
 
     def _samples(self, sums: Sequence[tuple[Key, str]]) -> list[str]:
@@ -217,8 +213,10 @@ class ReplicaComparison:
         needed: list[int] = []
         for hashes in columns:
             most = max(_LEAST_PER_COLUMN, _MOST_DETAILS // len(columns))
-            first = {own: rank for rank, own in reversed(hashes.items())}
-            needed += (first[own] for own, _ in Counter(hashes.values()).most_common(most))
+            counts = Counter(summaries[rank] for rank in hashes)
+            # Among equal replicas, one with the usual writes comes last, and so stands for all.
+            usual = {hashes[k]: k for k in sorted(hashes, key=lambda k: counts[summaries[k]])}
+            needed += (usual[own] for own, _ in Counter(hashes.values()).most_common(most))
         return needed
 
     def compare(
@@ -230,27 +228,48 @@ class ReplicaComparison:
         except (ValueError, TypeError, OverflowError, RecursionError):
             health.note_uncompared(step, "the checksums of one could not be read")
             return False
-        repairs, is_partial, may_join = [], False, self._may_join(summaries)
+        repairs, is_partial = [], False
         for column, vote in zip(self._columns, self._votes, strict=True):
             hashes = self._hashes(column, summaries)
-            if any(rank in summaries and rank not in hashes for rank in column):
-                health.ended(step, _OTHER_STEPS)
             read = {own: parsed[rank] for rank, own in hashes.items() if rank in parsed}
             table = {rank: read[own] for rank, own in hashes.items() if own in read}
             odd = _odd_tensors(health, step, vote, table) if table else {}
+            self._agreements.update((k, health.resumptions) for k in (table or hashes).keys() - odd)
+            out_of_step = self._out_of_step(health, summaries, table, odd) if odd else []
+            if out_of_step or any(rank in summaries and rank not in hashes for rank in column):
+                health.ended(step, _OTHER_STEPS)
             if 0 < len(table) < len(hashes):
                 is_partial = True
             elif self._rank in column:
                 self._note_agreement([each.checksums for each in read.values()])
             # A minority of the replicas can only show which tensors are each rank's own.
             if odd and 2 * len(table) > len(hashes):
-                repairs.append(_repair_of(health, step, vote, table, odd, may_join))
+                repairs.append(_repair_of(health, step, vote, table, odd, out_of_step))
         repairs = [each for each in repairs if each.damaged]
         if is_partial and not repairs:
             health.note_uncompared(step, "too many differ, so it takes several checks to learn why")
             return False
         self._record(health, step, repairs)
         return not repairs
+
+    def _out_of_step(
+        self,
+        health: Health,
+        summaries: Mapping[int, str],
+        table: Mapping[int, _Details],
+        odd: Mapping[int, Sequence[Key]],
+    ) -> list[int]:
+        """A Join explains a wide difference, and one in the state that an optimizer has loaded.
+
+        The first check does not see that state, because no optimizer has stepped yet.
+        """
+        return [
+            rank
+            for rank in odd.keys() & self._may_join({k: summaries[k] for k in table})
+            if not health.is_faulty(rank)
+            if _differs_widely(table[rank], odd[rank])
+            or (self._agreements[rank, health.resumptions] < 2 and any(k.state for k in odd[rank]))
+        ]
 
     def _note_agreement(self, distinct: Sequence[Checksums]) -> None:
         odd = {key.parameter for each in distinct for key, _ in each.items() - distinct[0].items()}

@@ -6,8 +6,9 @@ from __future__ import annotations
 import logging
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import chain
+from statistics import mode
 
 import torch
 from torch.distributed import Store
@@ -31,11 +32,15 @@ _MOST_UNREAD = 2
 """Later checks compare nothing until these are read, so no rank removes a key that is needed."""
 
 
+def _samples_in(summary: str) -> list[str]:
+    return summary.split("-")[3:]
+
+
 def _columns_of(summaries: Mapping[int, str]) -> list[list[int]]:
     columns: dict[int, list[int]] = {}
     holders = defaultdict[str, list[int]](list)  # By sample: the first ranks of their columns.
     for rank, summary in summaries.items():
-        own = summary.split("-")[2:]
+        own = _samples_in(summary)
         counts = Counter(chain.from_iterable(holders[sample] for sample in own))
         first = next((k for k, count in counts.most_common(1) if 2 * count > len(own)), rank)
         columns.setdefault(first, []).append(rank)
@@ -60,8 +65,9 @@ class ObservedReplicas(ReplicaComparison):
         self._optimizer, self._verified = optimizer, checks.core.operators
         super().__init__(self._held, rank, [[rank]])
         self._is_on, self._has_columns = size > 1, False
+        self._earlier_collectives = count_collectives()
         self._collectives = 0
-        """A checksum of how many had begun at the end of each step."""
+        """A checksum of how many more had begun at the end of each step."""
 
     def _parameters(self) -> dict[str, torch.Tensor]:
         optimizer = self._optimizer()
@@ -80,9 +86,11 @@ class ObservedReplicas(ReplicaComparison):
     def _position(self) -> int:
         return self._collectives
 
-    def _may_join(self, summaries: Mapping[int, str]) -> bool:
+    def _may_join(self, summaries: Mapping[int, str]) -> Collection[int]:
         """A rank without data runs collectives, but takes no steps. Gloo also counts send()."""
-        return len(set(positions(summaries).values())) > 1
+        calls = positions(summaries)
+        usual = mode(calls.values())
+        return [rank for rank, own in calls.items() if own != usual]
 
     def _tensors(self, replica: Replica) -> Tensors:
         held = replica.tensors()
@@ -92,7 +100,8 @@ class ObservedReplicas(ReplicaComparison):
 
     def after_step(self, step: int) -> None:
         """Call it before the verifier publishes the step's results."""
-        self._collectives = zlib.crc32(f"{count_collectives()},".encode(), self._collectives)
+        count = count_collectives() - self._earlier_collectives
+        self._collectives = zlib.crc32(f"{count},".encode(), self._collectives)
         if self._is_on and len(self.exchange.unread) < _MOST_UNREAD:
             self.exchange.post_if_due(self, step)
 
@@ -117,7 +126,8 @@ class ObservedReplicas(ReplicaComparison):
     def compare(
         self, health: Health, step: int, summaries: Mapping[int, str], details: Mapping[int, str]
     ) -> bool:
-        if not self._has_columns:
+        # With manual steps, a check may precede the optimizer's first step.
+        if not self._has_columns and any(map(_samples_in, summaries.values())):
             self._arrange(_columns_of(summaries))
             self._is_on, self._has_columns = len(self._columns) < len(summaries), True
             if not self._is_on and self._rank == 0:
