@@ -61,7 +61,12 @@ def set_aside(folder: Path, last_clean_step: int) -> None:
     for step, path in checkpoints(folder).items():
         if step > last_clean_step:
             path.replace(path.with_suffix(".suspect"))
-    (folder / "clean_step").write_text(str(last_clean_step))
+
+
+def is_marked_clean(checkpoint: Path) -> bool:
+    """A mark does not cover a file that a later run has saved under the same name."""
+    mark = checkpoint.with_suffix(".clean")
+    return mark.exists() and mark.stat().st_mtime >= checkpoint.stat().st_mtime
 
 
 def gathered(state: Any) -> Any:
@@ -110,8 +115,7 @@ def main() -> None:
     byzccl.watch(robust, log=args.out / "run.jsonl", on_exceed="warn")
     if state:
         load_optimizer(optimizer, state["optimizer"])
-        clean = args.out / "clean_step"  # A checkpoint does not know of later checks.
-        if clean.exists() and state["step"] <= int(clean.read_text() or 0):
+        if is_marked_clean(saved[max(saved)]):  # A checkpoint does not know of later checks.
             state["byzccl"]["last_clean_step"] = state["step"]
         robust.load_state_dict(state["byzccl"])
 
@@ -137,6 +141,9 @@ def main() -> None:
     except byzccl.FaultyDeviceError as error:
         if dist.get_rank() == 0:
             set_aside(args.out, first if error.last_clean_step is None else error.last_clean_step)
+            for step, path in checkpoints(args.out).items():
+                if 0 < step <= (error.last_clean_step or 0):
+                    path.with_suffix(".clean").touch()
         exit_code = error.exit_code
 
     robust.watch.close()  # On a GPU, this reads the reports of the last steps.

@@ -119,10 +119,10 @@ def test_a_restarted_process_takes_the_clean_step_of_the_survivors(port):
             groups.append(robust)
 
         rendezvous = rendezvous_at(port, process % 3, 3, least=3)
-        rendezvous.train(*replica(), take_step, STEPS, on_join=on_join, verify_every=3)
+        rendezvous.train(*replica(), take_step, STEPS, on_join=on_join, verify_every=2)
         return clean[-1]
 
-    assert run(4, body, lost={0}, init=False, limit=90)[1:] == [3, 3, 3]
+    assert run(4, body, lost={0}, init=False, limit=90)[1:] == [2, 2, 2]
 
 
 def test_the_partner_of_a_lost_process_waits_until_their_voter_is_whole(port):

@@ -95,3 +95,6 @@ def test_a_restart_on_a_faulty_host_keeps_the_clean_checkpoint(tmp_path):
     for node in ("worn", "broken"):
         assert submit(tmp_path, [node, "a", "b"], "") == byzccl.FaultyDeviceError.exit_code
         assert (tmp_path / "run/checkpoint-10.pt").exists()
+    (tmp_path / "run/checkpoint-10.pt").touch()  # The verdict says nothing about a newer file.
+    assert submit(tmp_path, ["broken", "a", "b"], "") == byzccl.FaultyDeviceError.exit_code
+    assert (tmp_path / "run/checkpoint-10.suspect").exists()

@@ -26,7 +26,7 @@ from byzccl._health.replica_comparison import (
 )
 from byzccl._health.replica_vote import Key
 from byzccl._probe.trial import Model
-from byzccl._torch.optim import is_zero
+from byzccl._torch.optim import is_zero_redundancy
 from byzccl._training import coverage
 from byzccl.communicator import Communicator
 from byzccl.errors import Error
@@ -57,7 +57,7 @@ def replicated(model: Callable[[], Model]) -> Callable[[], Replica]:
         }
         trained = () if ddp is None else coverage.trained_ids()  # Others may train copies.
         optimizers = coverage.optimizers()
-        sharded = [getattr(each, "optim", None) for each in filter(is_zero, optimizers)]
+        sharded = [getattr(each, "optim", None) for each in filter(is_zero_redundancy, optimizers)]
         return Replica(compared, [each for each in optimizers if each not in sharded], trained)
 
     return replica
@@ -114,7 +114,7 @@ class ReplicaGuard(ReplicaComparison):
         return super().compare(health, step, summaries, details)
 
     def has_sharded_optimizer(self) -> bool:
-        return any(map(is_zero, coverage.optimizers()))
+        return any(map(is_zero_redundancy, coverage.optimizers()))
 
     def _keys(self, repair: Repair) -> list[Key]:
         """Until the repair, damage spreads between a parameter, its state and master weights."""

@@ -20,7 +20,7 @@ from byzccl._health.save_warning import before_save
 from byzccl._health.saved import Saved
 from byzccl._health.settings import Settings
 from byzccl._health.verdict import LEFT_OUT, OWNS_SHARD, UNIT, Finding, Verdict, advice
-from byzccl._torch.optim import has_shards, is_zero
+from byzccl._torch.optim import has_shards, is_zero_redundancy
 from byzccl.errors import FaultyDeviceError, InvalidArgument
 from byzccl.machine import Machine, is_unknown_node
 
@@ -246,7 +246,9 @@ class Health:
         said = f'the verdict on {among.name(ranks)} is "{finding.outcome}": {finding.reason}'
         if finding.outcome == "device":
             self.has_shards |= self.replicas is not None and self.replicas.has_sharded_optimizer()
-            self.has_shards |= any(is_zero(each) or has_shards(each) for each in self.optimizers)
+            self.has_shards |= any(
+                is_zero_redundancy(each) or has_shards(each) for each in self.optimizers
+            )
             said += self._leave_out(verdicts) + OWNS_SHARD * self.has_shards
             if self.model() is None:  # Its state_dict() cannot warn.
                 said += "; what it saves from now on may be damaged"

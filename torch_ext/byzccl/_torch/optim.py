@@ -59,7 +59,7 @@ def _can_remove_hooks() -> bool:
     )
 
 
-def is_zero(optimizer: Optimizer) -> bool:
+def is_zero_redundancy(optimizer: Optimizer) -> bool:
     """Spares a program without ZeroRedundancyOptimizer its slow import."""
     kind = getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())
     return isinstance(optimizer, kind)

@@ -26,7 +26,7 @@ from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, text_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._torch.autograd import is_in_backward
-from byzccl._torch.c10d import store_of
+from byzccl._torch.c10d import check_count, store_of
 from byzccl._torch.compiler import outside_compiler, use_dispatcher
 from byzccl._verify.checks import Checks, is_capturing
 from byzccl._verify.observed_replicas import ObservedReplicas
@@ -101,6 +101,7 @@ class Verifier:
     def __init__(
         self, settings: Settings, log: str | os.PathLike[str] | None, max_bytes: int, manual: bool
     ) -> None:
+        check_count()
         checks = Checks(settings.verify_every, max_bytes, settings.save_operands)
         self._core, self._settings, self._is_manual = checks.core, settings, manual
         self._log = None if log is None else user_path(log).absolute()
