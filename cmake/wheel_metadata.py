@@ -2,8 +2,8 @@
 """The metadata of a wheel: it requires the torch that it was compiled against, and no other.
 
 torch's C++ interface changes with each minor version. So a wheel built beside torch 2.15 requires
-torch 2.15.*, and says so in its version: 0.4.0+torch2.15. A source distribution knows no torch yet,
-and pip requires a wheel that is built from one to have its version. So that wheel is plain 0.4.0.
+torch 2.15.*, and says so in its version: 0.5.0+torch2.15. A source distribution knows no torch yet,
+and pip requires a wheel that is built from one to have its version. So that wheel is plain 0.5.0.
 
 Run as a script, this prints the folder of that torch for CMake.
 """
