@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from byzccl import _C
+from byzccl._health.may_differ import MayDiffer
 from byzccl._health.settings import OnFault
 from byzccl._inputs.arguments import count_of, integer_of, shortened, text_of
 from byzccl._inputs.timeouts import Timeout, in_milliseconds, resolve
@@ -388,6 +389,7 @@ class TrainingKeywords(_ProtocolKeywords, VoteKeywords, total=False):
     history_seed: int | None
     verify_every: int
     save_operands: str | os.PathLike[str] | None
+    may_differ: MayDiffer
     exclude_file: str | os.PathLike[str] | None
     on_fault: OnFault
 
@@ -413,6 +415,7 @@ _DEFAULTS: dict[str, Any] = {
 } | {
     "verify_every": 0,
     "save_operands": None,
+    "may_differ": None,
     "probe_every": 0,
     "exclude_file": None,
     "on_fault": "warn",

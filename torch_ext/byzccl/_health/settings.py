@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
+from byzccl._health.may_differ import Declaration, declarations_of
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, shortened, type_name
 from byzccl._inputs.user_input import user_path
@@ -27,6 +28,7 @@ class Settings(NamedTuple):
     verify_every: int = 0
     save_operands: str = ""
     """An absolute folder, or empty."""
+    may_differ: tuple[Declaration, ...] = ()
 
 
 def steps_of(value: object, name: str) -> int:
@@ -55,4 +57,6 @@ def settings_of(arguments: Mapping[str, Any]) -> Settings:
     enforce = bool(arguments.get("enforce", True))
     path = user_path(file).absolute() if file is not None and enforce else None
     folder = "" if folder is None else str(user_path(folder).absolute())
-    return Settings(path, on_fault, enforce and arguments.get("against") == "faults", every, folder)
+    enforces = enforce and arguments.get("against") == "faults"
+    may_differ = declarations_of(arguments.get("may_differ"))
+    return Settings(path, on_fault, enforces, every, folder, may_differ)

@@ -19,6 +19,7 @@ from typing_extensions import Self
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
+from byzccl._health.may_differ import MayDiffer
 from byzccl._health.record import Health, Ranks
 from byzccl._health.replica_comparison import timed
 from byzccl._health.settings import OnFault, Settings, settings_of, steps_of
@@ -48,6 +49,7 @@ def verify(
     exclude_file: str | os.PathLike[str] | None = None,
     on_fault: OnFault = "warn",
     save_operands: str | os.PathLike[str] | None = None,
+    may_differ: MayDiffer = None,
     max_bytes: int = _C.MAX_VERIFIED_BYTES,
     manual_steps: bool = False,
 ) -> Verifier:
@@ -67,6 +69,9 @@ def verify(
             ("warn"), FaultyDeviceError ("raise"), or one call of this function with the Verdict.
         save_operands: a folder in which a rank saves the operands of its first three failed
             operators, for `byzccl doctor --operands`. They contain weights and training data.
+        may_differ: the parameters that may differ between replicas, as in byzccl.ddp.robustify.
+            Their names are those that the optimizer has, or else like "AdamW.0.3", with the indices
+            of the group and of the parameter.
         max_bytes: the limit for the tensors that verification allocates at one time, from 4 KiB to
             1 GiB. A larger operator is verified in part.
         manual_steps: whether the program ends each step with Verifier.step(), because it has no
@@ -76,7 +81,7 @@ def verify(
         raise WrongType(f"log must be a path or None, got {type_name(log)}")
     settings = settings_of({
         "verify_every": steps_of(every, "every"), "exclude_file": exclude_file,
-        "on_fault": on_fault, "save_operands": save_operands,
+        "on_fault": on_fault, "save_operands": save_operands, "may_differ": may_differ,
     })  # fmt: skip
     return Verifier(settings, log, count_of(max_bytes, "max_bytes"), bool(manual_steps))
 

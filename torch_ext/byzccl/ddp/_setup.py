@@ -75,6 +75,8 @@ def robustify(
             `against="faults"`, up to f confirmed devices no longer count.
         save_operands: a folder in which a rank saves the operands of its first three failed
             operators, for `byzccl doctor --operands`. They contain weights and training data.
+        may_differ: what checks neither compare nor heal (docs/guide/drift.md): a parameter, a
+            module, the name of either, or a list of those. In a name, `*` stands for any text.
         probe_every: tests all devices with a probe once in this many steps, and whenever a rank
             becomes a suspect (docs/guide/probe.md); 0 for never. With `against="faults"`, up to f
             confirmed devices no longer count. It takes three ranks, or else has no effect.
