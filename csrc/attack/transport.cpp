@@ -6,7 +6,9 @@
 
 #include "csrc/attack/columns.hpp"
 #include "csrc/attack/table.hpp"
+#include "csrc/communicator/device_of.hpp"
 #include "csrc/device/cpu/float_mode.hpp"
+#include "csrc/device/device.hpp"
 
 namespace byzccl {
 namespace {
@@ -16,9 +18,9 @@ using Bytes = std::vector<std::byte>;
 // Owns the altered copy of a message for as long as the send may read it.
 class AlteredWork final : public Work {
  public:
-  AlteredWork(Bytes message, Transport& transport, int peer)
+  AlteredWork(Bytes message, Transport& transport, int peer, const ContentTag& tag)
       : message_(std::move(message)),
-        inner_(transport.send(peer, message_.data(), message_.size())) {}
+        inner_(transport.send_tagged(peer, message_.data(), message_.size(), tag)) {}
   void wait(Deadline deadline) override { inner_->wait(deadline); }
   bool is_lost() override { return inner_->is_lost(); }
   bool is_done() override { return inner_->is_done(); }
@@ -73,7 +75,7 @@ class DeceivingTransport final : public Transport {
     const auto* const begin = static_cast<const std::byte*>(data);
     Bytes message(begin, begin + bytes);
     multiply(factor_, tag.dtype, message);
-    return std::make_unique<AlteredWork>(std::move(message), *inner_, peer);
+    return std::make_unique<AlteredWork>(std::move(message), *inner_, peer, tag);
   }
 
  private:
@@ -91,7 +93,115 @@ class DeceivingTransport final : public Transport {
   const std::function<bool()> is_active_;
 };
 
+class DefectiveLink final : public Transport {
+ public:
+  DefectiveLink(std::shared_ptr<Transport> inner, LinkDefect defect)
+      : inner_(std::move(inner)), defect_(std::move(defect)) {}
+
+  std::unique_ptr<Work> send_tagged(int peer, const void* data, std::size_t bytes,
+                                    const ContentTag& tag) override {
+    const bool is_forwarded = tag.content == Content::kCombined || tag.content == Content::kRelayed;
+    const bool applies = tag.content == Content::kOwn || (is_forwarded && defect_.alters_results);
+    const std::size_t element = size_of(tag.dtype);
+    if (!applies || device_->enqueues() || bytes % element != 0 ||
+        !defect_.strikes(static_cast<std::int64_t>(bytes / element))) {
+      return inner_->send_tagged(peer, data, bytes, tag);
+    }
+    return std::make_unique<AlteredWork>(altered(data, bytes, tag.dtype), *inner_, peer, tag);
+  }
+  void sum(const PlainSum& sum) override { sum_among(*inner_, size(), sum); }
+  std::shared_ptr<Collectives> split(int first, int stride, int size) override {
+    auto group = inner_->split(first, stride, size);
+    return group ? std::make_shared<Split>(*this, std::move(group), size) : nullptr;
+  }
+
+  int rank() const override { return inner_->rank(); }
+  int size() const override { return inner_->size(); }
+  std::unique_ptr<Work> send(int peer, const void* data, std::size_t bytes,
+                             Channel channel) override {
+    return inner_->send(peer, data, bytes, channel);
+  }
+  std::unique_ptr<Work> recv(int peer, void* data, std::size_t bytes, Channel channel) override {
+    return inner_->recv(peer, data, bytes, channel);
+  }
+  void all_gather(void* table, std::size_t bytes) override { inner_->all_gather(table, bytes); }
+  bool reaches(int peer) const override { return inner_->reaches(peer); }
+  Store& store() override { return inner_->store(); }
+  void abort() noexcept override { inner_->abort(); }
+  void stay_for_others(const std::vector<int>& suspects) noexcept override {
+    inner_->stay_for_others(suspects);
+  }
+  void start_batch() override { inner_->start_batch(); }
+  void end_batch() override { inner_->end_batch(); }
+  void await_device() override { inner_->await_device(); }
+  bool has_sum() const override { return inner_->has_sum(); }
+  Transport& control() override {
+    return &inner_->control() == inner_.get() ? *this : inner_->control();
+  }
+  void poll() override { inner_->poll(); }
+  bool let_go() const noexcept override { return inner_->let_go(); }
+  void interrupt_by(std::function<void()> check) override {
+    inner_->interrupt_by(std::move(check));
+  }
+
+ private:
+  /// The protocol's own sums overtake the others, or have at most so many bytes for each rank.
+  static constexpr std::size_t kProtocolBytes = 64;
+
+  struct Split final : Collectives {
+    Split(DefectiveLink& whole, std::shared_ptr<Collectives> inner, int size)
+        : link(whole), group(std::move(inner)), ranks(size) {}
+    void sum(const PlainSum& sum) override { link.sum_among(*group, ranks, sum); }
+    void all_gather(void* table, std::size_t bytes) override { group->all_gather(table, bytes); }
+
+    DefectiveLink& link;
+    const std::shared_ptr<Collectives> group;
+    const int ranks;
+  };
+
+  std::shared_ptr<Device> make_device() override { return device_ = device_of(*inner_); }
+
+  Bytes altered(const void* data, std::size_t bytes, DType dtype) {
+    Bytes copy(bytes);
+    device_->read(copy.data(), data, bytes);
+    defect_.alter(copy, dtype);
+    return copy;
+  }
+
+  void sum_among(Collectives& group, int ranks, PlainSum sum) {
+    const std::int64_t elements = sum.scatters ? sum.count * ranks : sum.count;
+    const std::size_t in_bytes = static_cast<std::size_t>(elements) * size_of(sum.dtype);
+    const std::size_t out_bytes = static_cast<std::size_t>(sum.count) * size_of(sum.dtype);
+    if (sum.overlap == PlainSum::Overlap::kEarlierSums ||
+        in_bytes <= kProtocolBytes * static_cast<std::size_t>(size()) || device_->capture() != 0 ||
+        !defect_.strikes(elements)) {
+      return group.sum(sum);
+    }
+    sum.overlap = PlainSum::Overlap::kNothing;  // The device's next work needs the sum's end.
+    if (defect_.alters_results) {
+      group.sum(sum);
+      return device_->write(sum.out, altered(sum.out, out_bytes, sum.dtype).data(), out_bytes);
+    }
+    const std::shared_ptr<void> sent = device_->allocate(in_bytes);
+    device_->write(sent.get(), altered(sum.x, in_bytes, sum.dtype).data(), in_bytes);
+    inner_->await_device();
+    sum.x = sent.get();
+    group.sum(sum);
+  }
+
+  const std::shared_ptr<Transport> inner_;
+  std::shared_ptr<Device> device_;  // The communicator creates it before the first message.
+  const LinkDefect defect_;
+};
+
 }  // namespace
+
+std::shared_ptr<Transport> defective_transport(std::shared_ptr<Transport> inner,
+                                               LinkDefect defect) {
+  BYZCCL_CHECK(inner && defect.strikes && defect.alter,
+               "a defective transport needs a transport and both functions");
+  return std::make_shared<DefectiveLink>(std::move(inner), std::move(defect));
+}
 
 std::shared_ptr<Transport> deceiving_transport(std::shared_ptr<Transport> inner,
                                                const Attack& attack) {

@@ -34,7 +34,7 @@ SECTIONS = {
     "Errors": " ".join(name for name in PACKAGE.members if re.search("Error$|^InvalidArg", name)),
     "Attacks": """
         attack.attacks attack.craft attack.inject attack.Adversary attack.canonical
-        attack.DefectiveKernels""",
+        attack.DefectiveKernels attack.DefectiveCollectives""",
     "Rules": """
         Rule rules steps RuleInfo StepInfo ParameterInfo distance_rules column_rules
         pre_aggregations Step Steps""",

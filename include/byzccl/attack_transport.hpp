@@ -1,12 +1,16 @@
 // SPDX-License-Identifier: MIT
-// Attacks on messages, in which a malicious rank sends different data to different peers.
+// Attacks on messages, in which a malicious rank sends different data to different peers, and
+// a simulated link that alters them.
 
 #pragma once
 
 #include <byzccl/attack.hpp>
 #include <byzccl/transport.hpp>
+#include <cstddef>
+#include <cstdint>
 #include <functional>
 #include <memory>
+#include <span>
 
 namespace byzccl {
 
@@ -35,5 +39,22 @@ std::shared_ptr<Transport> deceiving_transport(std::shared_ptr<Transport> inner,
 std::shared_ptr<Transport> deceiving_transport(std::shared_ptr<Transport> inner,
                                                const Attack& attack,
                                                std::function<bool()> is_active);
+
+/// What a defective link does. The communicator's threads call both functions.
+struct LinkDefect {
+  /// Whether a message or sum of so many elements goes wrong.
+  std::function<bool(std::int64_t elements)> strikes;
+  /// Changes a copy of those elements in host memory.
+  std::function<void(std::span<std::byte>, DType)> alter;
+  /// If false, only the terms of a sum are altered, so all ranks get the same wrong result.
+  bool alters_results = false;
+};
+
+/// Wraps `inner` in a transport that silently alters vectors, for drills. On the CPU it alters the
+/// columns that this rank sends. On a device it alters the transport's own sums, except in CUDA
+/// graphs, and waits for the device each time. The protocol's own messages stay intact. Pass the
+/// transport directly to a Communicator.
+/// @throws InvalidArgument if `inner` or a function is null
+std::shared_ptr<Transport> defective_transport(std::shared_ptr<Transport> inner, LinkDefect defect);
 
 }  // namespace byzccl

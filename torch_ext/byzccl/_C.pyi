@@ -154,6 +154,12 @@ class Wire:
         before_message: Callable[[int], object] | None = None,
         deceit_if: Callable[[], bool] | None = None,
     ) -> None: ...
+    def set_defect(
+        self,
+        strikes: Callable[[int], bool],
+        alter: Callable[[memoryview, str], None],
+        alters_results: bool,
+    ) -> None: ...
 
 class Adversary:
     def __init__(self, attack: str) -> None: ...

@@ -10,6 +10,7 @@ from numbers import Real
 import torch
 
 from byzccl import _C
+from byzccl._distributed.defective_collectives import DefectiveCollectives
 from byzccl._distributed.defects import DefectiveKernels
 from byzccl._distributed.injection import inject
 from byzccl._inputs.arguments import integer_of, text_of, type_name
@@ -20,6 +21,7 @@ from byzccl.rule import RuleLike, rule_text
 __all__ = [
     "Adversary",
     "AttackInfo",
+    "DefectiveCollectives",
     "DefectiveKernels",
     "ParameterInfo",
     "attacks",

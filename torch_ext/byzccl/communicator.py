@@ -18,6 +18,7 @@ from typing_extensions import Unpack
 
 from byzccl import _C
 from byzccl._distributed import injection, jobs, launch_order
+from byzccl._distributed.defective_collectives import add_defect
 from byzccl._distributed.lifetime import Closable, check_process, close_at_exit
 from byzccl._inputs.arguments import (
     contiguous,
@@ -128,11 +129,13 @@ class Communicator:
         """A store whose keys only the ranks of this communicator share."""
         core_options = self._options._core()
         core_options.expects_reduce_scatter = self._expects_reduce_scatter
+        wire = _C.Wire(faults.delay_ms, faults.deceit, faults.before_message, faults.deceit_if)
+        add_defect(wire, self.global_ranks)
         self._core: _C.Communicator | None = _C.Communicator(
             met,
             store,
             core_options,
-            _C.Wire(faults.delay_ms, faults.deceit, faults.before_message, faults.deceit_if),
+            wire,
             self.device,
         )
         self._left = tuple(range(size))

@@ -31,7 +31,7 @@ MAY_INCLUDE = {
     "communicator": "scheduler rule device path pipeline transport faults integrity collective",
     "c_api": "scheduler rule device device/cuda path transport transport/nccl communicator",
     "watch": "",
-    "attack": "rule device/cpu pipeline transport",
+    "attack": "rule device device/cpu pipeline transport communicator",
     "node": "scheduler transport device/cpu",
     "recovery": "scheduler rule path transport communicator",
 }

@@ -11,6 +11,7 @@
 #include <byzccl/rule.hpp>
 #include <chrono>
 #include <optional>
+#include <span>
 #include <stdexcept>
 #include <string>
 #include <type_traits>
@@ -38,6 +39,17 @@ std::function<Result(Arguments...)> caller_of(py::object function) {
   };
 }
 
+void set_defect(Wire& wire, py::object strikes, py::object alter, bool alters_results) {
+  const auto call = caller_of<void, py::handle, std::string>(std::move(alter));
+  const auto alter_bytes = [call](std::span<std::byte> bytes, DType dtype) {
+    const py::gil_scoped_acquire gil;
+    call(py::memoryview::from_memory(bytes.data(), std::ssize(bytes), false),
+         std::string(to_text(dtype)));
+  };
+  wire.defect =
+      LinkDefect{caller_of<bool, std::int64_t>(std::move(strikes)), alter_bytes, alters_results};
+}
+
 }  // namespace
 
 std::shared_ptr<Transport> over(const Wire& wire, std::shared_ptr<Transport> transport) {
@@ -49,19 +61,23 @@ std::shared_ptr<Transport> over(const Wire& wire, std::shared_ptr<Transport> tra
     transport = reporting_transport(std::move(transport), wire.before_message);
   }
   const Attack attack = Attack::parse(wire.deceit);
-  if (attack.kind == AttackKind::kNone) return transport;
-  return deceiving_transport(std::move(transport), attack, wire.deceit_if);
+  if (attack.kind != AttackKind::kNone) {
+    transport = deceiving_transport(std::move(transport), attack, wire.deceit_if);
+  }
+  return wire.defect ? defective_transport(std::move(transport), *wire.defect) : transport;
 }
 
 void bind_wire(py::module_& m) {
-  py::class_<Wire>(m, "Wire").def(
-      py::init([](std::int64_t delay_ms, const std::string& deceit, py::object function,
-                  py::object deceit_if) {
-        return Wire{delay_ms, deceit, caller_of<void, std::int64_t>(std::move(function)),
-                    caller_of<bool>(std::move(deceit_if))};
-      }),
-      py::arg("delay_ms") = 0, py::arg("deceit") = "none", py::arg("before_message") = py::none(),
-      py::arg("deceit_if") = py::none());
+  py::class_<Wire>(m, "Wire")
+      .def(py::init([](std::int64_t delay_ms, const std::string& deceit, py::object function,
+                       py::object deceit_if) {
+             return Wire{delay_ms, deceit, caller_of<void, std::int64_t>(std::move(function)),
+                         caller_of<bool>(std::move(deceit_if))};
+           }),
+           py::arg("delay_ms") = 0, py::arg("deceit") = "none",
+           py::arg("before_message") = py::none(), py::arg("deceit_if") = py::none())
+      .def("set_defect", &set_defect, py::arg("strikes"), py::arg("alter"),
+           py::arg("alters_results"));
 }
 
 namespace {

@@ -8,6 +8,7 @@
 
 #include <torch/csrc/utils/pybind.h>
 #include <algorithm>
+#include <byzccl/attack_transport.hpp>
 #include <byzccl/transport.hpp>
 #include <chrono>
 #include <cstdint>
@@ -98,7 +99,8 @@ struct Wire {
   std::string deceit = "none";  ///< an attack on messages
   /// Called before each send with the number of messages sent so far; may be null.
   std::function<void(std::int64_t sent)> before_message = nullptr;
-  std::function<bool()> deceit_if = nullptr;  ///< whether `deceit` applies now; null: always
+  std::function<bool()> deceit_if = nullptr;        ///< whether `deceit` applies now; null: always
+  std::optional<LinkDefect> defect = std::nullopt;  ///< the only fault that a device supports
 };
 
 /// Wraps `transport` so that it has the faults in `wire`.

@@ -63,12 +63,12 @@ std::unique_ptr<Communicator> communicator_of(const MeetingTuple& met,
                                               const c10::intrusive_ptr<c10d::Store>& store,
                                               const CommunicatorOptions& options, const Wire& wire,
                                               const at::Device& device) {
+  BYZCCL_CHECK(
+      device.is_cpu() || (wire.delay_ms == 0 && wire.deceit == "none" && !wire.before_message),
+      "delay_ms, deceit and before_message are for tensors on the CPU, the device is ",
+      device.str());
   const auto with_faults = [&](std::shared_ptr<Transport> transport) {
-    if (device.is_cpu()) return over(wire, std::move(transport));
-    BYZCCL_CHECK(wire.delay_ms == 0 && wire.deceit == "none" && !wire.before_message,
-                 "delay_ms, deceit and before_message are for tensors on the CPU, the device is ",
-                 device.str());
-    return transport;
+    return over(wire, std::move(transport));
   };
   const auto& [backend, store_host, machines, ranks_per_voter] = met;
   return make_communicator(MeetingResult{backend, store_host, machines, ranks_per_voter}, store,

@@ -36,9 +36,10 @@ std::shared_ptr<Transport> transport_of(MeetingResult met,
   const bool preposts_payload = should_prepost_payload(met, options);
   auto transport = preposting_c10d_transport(std::move(met.backend), store, met.store_host, sharing,
                                              preposts_payload);
-  if (wrap) transport = wrap(std::move(transport));
-  if (device.is_cpu()) return transport;
-  return cuda_transport(std::move(transport), device, options.timeout, options);
+  if (!device.is_cpu()) {
+    transport = cuda_transport(std::move(transport), device, options.timeout, options);
+  }
+  return wrap ? wrap(std::move(transport)) : transport;
 }
 
 std::unique_ptr<Communicator> make_communicator(MeetingResult met,

@@ -54,7 +54,7 @@ struct MeetingResult {
 ///         InvalidArgument if the ranks cannot form such voters
 MeetingResult meet(const MeetingOptions& meeting);
 
-/// Wraps the transport for messages in host memory, for example to inject faults.
+/// Wraps the transport of a communicator, for example to inject faults.
 using TransportWrapper = std::function<std::shared_ptr<Transport>(std::shared_ptr<Transport>)>;
 
 /// Returns a transport for tensors on `device`, for the ranks that have met in `store`.
