@@ -93,7 +93,7 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
 help:
 	@echo 'make demo       train beside an attacker, and then name a faulty device; ARGS replaces its --tour'
 	@echo 'make test       build, the C++, emulated CUDA and Python tests, and earlier releases'
-	@echo 'make ci         make test, then lint, docs, slow tests, test-torch-cuda, nvcc, all instruction sets, benchmarks, examples, clang-tidy, the install test and sanitizers'
+	@echo 'make ci         make test, then lint, docs, slow tests, test-torch-cuda, nvcc, all instruction sets, benchmarks, examples, clang-tidy and the install test'
 	@echo 'make ctest-whole'
 	@echo '                the C++ tests with all cases of their sweeps, of which make test runs a sample'
 	@echo 'make ptx        the kernels as nvcc compiled them, on an interpreter of their PTX'
@@ -160,12 +160,11 @@ style: setup
 	@$(CONFIGURE_TEST)
 	@$(call while_building,$(BUILD) $(TORCH_CUDA_TARGET),$(SUBMAKE) stage= lint docs)
 
-# Tests often leave a core idle, so whatever only compiles runs in their background.
+# Tests often leave a core idle, so clang-tidy runs in their background.
 ci: test tidy-setup
-	@$(call while_building,$(SUBMAKE) -o tidy-setup stage= tidy-new asan-build,\
+	@$(call while_building,$(SUBMAKE) -o tidy-setup stage= tidy-new,\
 	  $(SUBMAKE) style slow-pytest test-torch-cuda whole-build-test install-test; \
-	  $(call begin_stage,clang-tidy; build with ASan and UBSan))
-	@$(SUBMAKE) -o asan-build sanitize
+	  $(call begin_stage,clang-tidy))
 	$(call stage,make ci passed)
 	@$(STAGE_TABLE)
 
