@@ -111,6 +111,11 @@ CASES = {
         {"ranks": 4, "width": 512, "batch": 8, "dtype": ["bfloat16", "float32"], "turns": 25},
         {"width": 32, "turns": 1},
     ),
+    "verify_compiled": Case(
+        "verify", "the steps of verify_cost, for a GPT that Inductor has compiled",
+        {"ranks": 4, "width": 512, "batch": 8, "dtype": "float32", "turns": 25},
+        {"width": 32, "turns": 1},
+    ),
     "verify_delay": Case(
         "verify", "the steps until verification names a device with a rare fault",
         {"passes": [10, 100], "runs": 11},

@@ -37,12 +37,23 @@ def _step_of(model: torch.nn.Module, batch: int, dtype: str) -> Callable[[], Non
 
 
 @on_ranks
-def verify_cost(width: int, batch: int, dtype: str, turns: int) -> Iterable[Row]:
+def verify_cost(**options: Any) -> Iterable[Row]:
+    return _cost(**options, compiles=False)
+
+
+@on_ranks
+def verify_compiled(**options: Any) -> Iterable[Row]:
+    return [row | {"compiled": True} for row in _cost(**options, compiles=True)]
+
+
+def _cost(width: int, batch: int, dtype: str, turns: int, compiles: bool) -> Iterable[Row]:
     """Times single steps, because the noise of 100 steps would hide the one that is verified."""
 
     def variant(**options: Any) -> Callable[[], None]:
         with patch.object(train_gpt, "WIDTH", width):
             model = DistributedDataParallel(train_gpt.GPT())
+        if compiles:
+            model.module.compile(options={"compile_threads": 1})
         robust = byzccl.robustify(model, against="faults", **options) if options else None
         step = _step_of(model, batch, dtype)
 

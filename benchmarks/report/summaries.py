@@ -50,11 +50,12 @@ hosts = sites = one_host = recipes
 
 def verification(rows: list[Row]) -> str:
     costs = []
-    for row in where(rows, variant="verified step"):
-        (other,) = where(rows, variant="other step", dtype=row["dtype"])
+    pairs = where(rows, variant="verified step"), where(rows, variant="other step")
+    for row, other in zip(*pairs, strict=True):
+        name = row["dtype"] + ", compiled" * ("compiled" in row)
         extra = (row["ratio"] - other["ratio"]) / 100
         whole, share = other["ratio"] + extra, extra / other["ratio"]
-        costs.append([row["dtype"], _time(other), _time(row), f"{whole:.2f}", f"{100 * share:.1f}"])
+        costs.append([name, _time(other), _time(row), f"{whole:.2f}", f"{100 * share:.1f}"])
     delays = [
         [row["variant"], *(f"{row[key]:,.0f}" for key in ("runs", "warned", "named", "slowest"))]
         for row in rows
