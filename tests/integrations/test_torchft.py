@@ -551,7 +551,8 @@ def test_a_damaged_group_recovers_from_another(is_async):
         robust = robustify(manager, against="faults", verify_every=3, model=net)
         model = torchft.DistributedDataParallel(manager, net)
         optimizer = torchft.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
-        robust.watch._job.listeners.append((seen := set()).add)
+        seen = set()
+        robust._job.after_step.append(lambda job, step, suspects: seen.add(step))
         while (step := manager.current_step()) < 9:
             net[0].weight.data[0, 0] += 0.01 * ((group, step) == (1, 2))
             optimizer.zero_grad()

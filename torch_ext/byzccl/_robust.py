@@ -17,9 +17,11 @@ from byzccl._health.settings import settings_of
 from byzccl._health.verdict import Verdict
 from byzccl._probe.prober import NEEDS, Prober
 from byzccl._training import robust_state
+from byzccl._training.job import Job
+from byzccl._training.voters import Voters
 from byzccl._verify.verified import Verified
 from byzccl._verify.watched import WatchedChecks
-from byzccl._watch.rank_watch import Watch
+from byzccl._watch.rank_watch import Source, Watch
 from byzccl._watch.rule_traits import tolerated
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
@@ -59,11 +61,18 @@ class Robust(ABC):
         self._step = step
         self._voters = voters
         self._watch: Watch | None = None
+        self._job: Job
+        """It exists if `_watch` does."""
         self._prober: Prober | None = None
         self._verification: WatchedChecks | None = None
         self._left_out: dict[int, int] = {}
         """For each voter that is left out as faulty: the selections before that."""
         self._once_left_out: Counter[int] = Counter()
+
+    def _begin_job(self, source: Source, voters: Voters) -> None:
+        """Starts the record of health, the count of steps and the default watch."""
+        self._job = Job(voters, lambda: source.begun)
+        self._watch = Watch(self, source, voters, on_exceed="warn")
 
     @property
     def rule(self) -> str:
@@ -194,7 +203,7 @@ class Robust(ABC):
         "device" stays until the rank is released, or "software" replaces it.
         """
         self.watch._take_in()
-        return self.watch._health.verdicts()
+        return self._job.health.verdicts()
 
     def metrics(self) -> dict[str, float]:
         """Returns finite numbers for a dashboard, under keys that never change during a job.
@@ -205,7 +214,7 @@ class Robust(ABC):
         if self._watch is None:
             return {}
         self._watch._take_in()
-        return self._watch._health.metrics()
+        return self._job.health.metrics()
 
     def verified(self) -> Verified:
         """Returns what this rank has verified in the steps whose results have arrived.
@@ -220,9 +229,9 @@ class Robust(ABC):
         """Takes the settings for the ranks' health from the `arguments` of robustify."""
         settings = settings_of(arguments)
         if self._watch is not None:
-            self._watch._health.configure(settings)
+            self._job.health.configure(settings)
             if settings.verify_every:
-                self._verification = WatchedChecks(self, self._watch)
+                self._verification = WatchedChecks(self, self._job)
         elif settings.verify_every:
             raise InvalidArgument(
                 "verify_every needs all parameters sharded over the same ranks; call "
@@ -231,7 +240,7 @@ class Robust(ABC):
         return self
 
     def _health_state(self) -> dict[str, Any]:
-        return Saved(None, {}).write() if self._watch is None else self._watch._health.state_dict()
+        return Saved(None, {}).write() if self._watch is None else self._job.health.state_dict()
 
     def probe(
         self, loss: Callable[[Any], object] | None = None, batch: object = None
@@ -273,8 +282,8 @@ class Robust(ABC):
         self._left_out, self._once_left_out = dict.fromkeys(self._left_out, counts.steps), Counter()
         if self._watch is not None:
             self._watch.begin_anew()
-            self._watch._align(counts.passes)
-            self._watch._health.load_state_dict(state)
+            self._job.align(counts.passes)
+            self._job.health.load_state_dict(state)
 
     @abstractmethod
     def _load(self, state: Mapping[str, Any]) -> None:

@@ -172,7 +172,7 @@ class Loop:
                 self.on_join(robust, self.progress.step)
             robust._continue_at(self.progress.step, self._health)  # on_join may have loaded counts
             if self.progress.step:
-                _share_clean_step(robust.watch._health, self._health is not None)
+                _share_clean_step(robust._job.health, self._health is not None)
             while self.progress.step < steps:
                 self._take_step(ddp, self.progress.step)
                 self.after_step(self.progress.step)
@@ -195,7 +195,7 @@ class Loop:
             raise _GroupFailed(error, named, blame) from error
         finally:
             if robust is not None:
-                self._health = robust.watch._health.saved()
+                self._health = robust._job.health.saved()
             if ddp is not None:  # the program may still refer to it
                 remove_autograd_hooks(ddp)
 

@@ -37,6 +37,7 @@ from byzccl._torch.compiler import is_in_compiled_call, outside_compiler
 from byzccl._torch.isolation import is_isolated
 from byzccl._torch.tensors import is_transformed
 from byzccl._training import capture
+from byzccl._training.job import Job
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
@@ -126,10 +127,11 @@ class Prober:
         layout: Layout,
         model: Callable[[], Model],
         steps: Steps,
+        job: Job,
         settings: Settings,
     ) -> None:
         self._communicator, self.model, self.settings = communicator, model, settings
-        self._steps = steps
+        self._steps, self._job, self._health = steps, job, job.health
         ranks = communicator.global_ranks
         names = jobs.ranks_in_job(ranks)
         self.site = Site(
@@ -196,14 +198,14 @@ class Prober:
             self._probe_if_due(watch, call, step)
         self._forwarded = step
 
-    def expect_forward(self, watch: Watch) -> None:
+    def expect_forward(self) -> None:
         """Called in each backward pass of a model whose forward passes may bypass its hooks."""
         is_due = 0 < self.settings.every <= self._steps.begun
         if is_due and self._call is None and not self._why_stopped:
-            self._unschedule(watch, "the training does not call the model's forward()")
+            self._unschedule("the training does not call the model's forward()")
 
     def _probe_if_due(self, watch: Watch, call: _Call, step: int) -> None:
-        period = watch._health.resumptions, watch._next_step() // self.settings.every
+        period = self._health.resumptions, self._job.next_step() // self.settings.every
         suspects = self._suspects.due(watch) if self._is_watched_alike(watch) else []
         if period == self._period and not suspects:
             return
@@ -212,32 +214,30 @@ class Prober:
             return  # A discriminator is frozen while the generator trains.
         self._next_try = step + 1
         if model.ddp is not None and torch_ddp.may_join(model.ddp):
-            self._unschedule(
-                watch, "the model is in a Join context, in which ranks run out of batches"
-            )
-        elif self._meet(watch, f"{step} {[record.rank for record in suspects]}"):
+            self._unschedule("the model is in a Join context, in which ranks run out of batches")
+        elif self._meet(f"{step} {[record.rank for record in suspects]}"):
             self._period = period
             self._run(watch, self._work_of(call), suspects)
-            watch._health.act()
+            self._health.act()
 
-    def _unschedule(self, watch: Watch, reason: str) -> None:
+    def _unschedule(self, reason: str) -> None:
         self.settings = self.settings._replace(every=0)
-        watch._health.ended(
-            watch._next_step(),
+        self._health.ended(
+            self._job.next_step(),
             f"probe_every has no effect from now on, because {reason}. Call "
             "robust.probe(loss, batch) on all ranks between two steps instead",
         )
 
-    def _meet(self, watch: Watch, key: str) -> bool:
+    def _meet(self, key: str) -> bool:
         has_met = False
-        with self._stopping_on_error(watch):
+        with self._stopping_on_error():
             has_met = self.site.peers.meet(key, self._interrupts)
         self._misses = 0 if has_met or self._why_stopped else self._misses + 1
         if self._misses == _MAX_MISSES:
             self._misses -= 2
             self._next_try += max(self.settings.every, _MAX_MISSES)
             reason = "the ranks did not begin a step at about the same time, which a probe needs"
-            watch._health.missed(watch._next_step(), reason)
+            self._health.missed(self._job.next_step(), reason)
         if not has_met:
             self.raise_interrupt()
         return has_met
@@ -280,28 +280,28 @@ class Prober:
         return Work(function, inputs.passes(self.site.device), call.autocast, inputs.why_missing)
 
     def _run(self, watch: Watch, work: Work, suspects: Sequence[RankRecord]) -> tuple[Verdict, ...]:
-        step, subjects = self.next_step(watch), dict[int, RankRecord]()
+        step, subjects = self.next_step(), dict[int, RankRecord]()
         for record in suspects:
             self._suspects.mark(watch, record)
             subjects |= dict.fromkeys(self.ranks_of(watch, record), record)
         sources = [self._probes * self.site.layout.computing]
         if subjects:
             sources = (list(subjects) * _SOME_BATCHES)[:_SOME_BATCHES]
-        findings, gradients = self.examine(watch, step, work, sources, MAX_BYTES)
+        findings, gradients = self.examine(step, work, sources, MAX_BYTES)
         for record in suspects:
             finding = without_replay(record, watch.limits.k)
             is_first = subjects[sources[0]] is record and sources[0] in gradients
             if is_first and not gradients[sources[0]].isfinite().all():
                 finding = Finding("data", "no rank gets a finite gradient from its batch")
             self.explain(findings, watch, record, finding)
-        self.publish(watch, step, findings, subjects)
+        self.publish(step, findings, subjects)
         self.raise_interrupt()
-        verdict_of = partial(watch._health.verdict_of, step, among=self._ranks)
+        verdict_of = partial(self._health.verdict_of, step, among=self._ranks)
         return tuple(verdict_of(rank, findings[rank]) for rank in sorted(findings))
 
-    def next_step(self, watch: Watch) -> int:
+    def next_step(self) -> int:
         """Returns the job's number of the step that follows. Waits for a CUDA device."""
-        return watch._job.first + self._steps.counts().passes
+        return self._job.first + self._steps.counts().passes
 
     def _is_watched_alike(self, watch: Watch) -> bool:
         """With enforce=False, DDP has one watch for each part of a tensor-parallel model."""
@@ -324,7 +324,7 @@ class Prober:
 
     @outside_compiler
     def examine(
-        self, watch: Watch, number: int, work: Work, sources: Sequence[int], max_bytes: int
+        self, number: int, work: Work, sources: Sequence[int], max_bytes: int
     ) -> tuple[dict[int, Finding], dict[int, torch.Tensor]]:
         """Runs the batches of `sources`, and those of the next ranks while a result is wrong.
 
@@ -332,7 +332,7 @@ class Prober:
         `number` is the job's step.
         """
         site, evidence, size = self.site, self._evidence, self.site.peers.size
-        released, self._has_passed = watch._health.releases - self._releases, False
+        released, self._has_passed = self._health.releases - self._releases, False
         self._releases += released
         for rank in map(site.names.index, released):
             for member in site.layout.team(rank):
@@ -340,7 +340,7 @@ class Prober:
         self._probes += 1
         if self._probes % _TOLERANCE_LIFE == 0:
             self._tolerances.clear()
-        with self._stopping_on_error(watch), torch.inference_mode(False), torch.enable_grad():
+        with self._stopping_on_error(), torch.inference_mode(False), torch.enable_grad():
             if self._why_stopped:
                 raise Impossible(self._why_stopped)
             model = self.model()._replace(has_compiled_caller=self._has_compiled_caller)
@@ -348,7 +348,7 @@ class Prober:
                 step = self._steps.begun
                 awaits = self._forwarded == step or (model.ddp.static_graph and step == 0)
                 model = model._replace(awaits_backward=awaits)
-            are_equal = self._compare_replicas(watch, number)
+            are_equal = self._compare_replicas(number)
             examination = Examination(
                 site, model, work, evidence.confirmed, max_bytes, self._interrupts
             )
@@ -360,9 +360,9 @@ class Prober:
         stopped = Finding("inconclusive", self._why_stopped, is_quiet=True)
         return dict.fromkeys(range(size), stopped) | evidence.confirmed, {}
 
-    def _compare_replicas(self, watch: Watch, step: int) -> bool:
+    def _compare_replicas(self, step: int) -> bool:
         """Returns whether no replica of any rank was damaged."""
-        health, peers = watch._health, self.site.peers
+        health, peers = self._health, self.site.peers
         if (replicas := health.replicas) is None:
             return True
 
@@ -403,29 +403,29 @@ class Prober:
         return findings | wrong | self._evidence.confirmed, results[0].gradients
 
     @contextmanager
-    def _stopping_on_error(self, watch: Watch) -> Iterator[None]:
+    def _stopping_on_error(self) -> Iterator[None]:
         """No failure of a probe ends the training. If a rank is lost, the next step names it."""
         try:
             yield
         except Impossible as error:
-            self._stop(watch, str(error), False)
+            self._stop(str(error), False)
         except BaseException as error:  # Only this rank may know of it.
             self.site.peers.close("a probe was interrupted")
-            self._stop(watch, f"one ended with {type(error).__name__}: {error_line(error)}", True)
+            self._stop(f"one ended with {type(error).__name__}: {error_line(error)}", True)
             if is_interrupt(error):
                 raise
 
-    def _stop(self, watch: Watch, reason: str, is_local: bool) -> None:
+    def _stop(self, reason: str, is_local: bool) -> None:
         if not self._why_stopped:
             said = f"no more probes run, because {reason}"
-            watch._health.ended(watch._next_step(), said, is_local)
+            self._health.ended(self._job.next_step(), said, is_local)
         self._why_stopped, self._call = reason, None
 
     def publish(
-        self, watch: Watch, step: int, findings: Mapping[int, Finding], subjects: Collection[int]
+        self, step: int, findings: Mapping[int, Finding], subjects: Collection[int]
     ) -> list[Verdict]:
         """Records and returns the verdicts on `subjects`, and those on others that are news."""
-        verdicts = watch._health.publish(step, findings, subjects, self._ranks, self._has_passed)
+        verdicts = self._health.publish(step, findings, subjects, self._ranks, self._has_passed)
         if not verdicts and self._ranks.speaks():
             healthy = sum(finding.outcome == "healthy" for finding in findings.values())
             _logger.info(

@@ -141,7 +141,7 @@ class Replay:
             return loss
         passes, self._passes = self._passes, []
         watch._take_in(all=True)
-        step, replayed = self._prober.next_step(watch) - 1, list[int]()
+        step, replayed = self._prober.next_step() - 1, list[int]()
         for record in self._suspects.due(watch):
             self._suspects.mark(watch, record)
             replayed += self._replay(step, passes, self._prober.ranks_of(watch, record), record)
@@ -175,14 +175,14 @@ class Replay:
             self._loss, [one.inputs for one in passes], autocast_of(self._device),
             "it was changed in place" if is_changed else "",
         )  # fmt: skip
-        findings, gradients = prober.examine(watch, step, work, ranks[:1], self._max_bytes)
+        findings, gradients = prober.examine(step, work, ranks[:1], self._max_bytes)
         if record is not None and len(ranks) == 1 and ranks[0] in gradients:
             finding = self._against_step(record, ranks[0], gradients[ranks[0]], passes)
             prober.explain(findings, watch, record, finding)
         elif record is not None:
             prober.explain(findings, watch, record, without_replay(record, watch.limits.k))
-        verdicts = prober.publish(watch, step, findings, ranks)
-        watch._health.exclude(verdicts, self._exclude_file)
+        verdicts = prober.publish(step, findings, ranks)
+        self._robust._job.health.exclude(verdicts, self._exclude_file)
         for verdict in verdicts:
             if self._on_verdict:
                 self._on_verdict(verdict)

@@ -50,8 +50,19 @@ class Voters(NamedTuple):
     def ranks(self) -> Ranks:
         """Returns the processes behind the rows."""
         devices, own = self.devices or self.machines, self.own if self.rank is None else self.rank
-        width, job_ranks = len(devices) // len(self.machines), self.job_ranks or range(len(devices))
+        width, job_ranks = len(self.ranks_of(0)), self.job_ranks or range(len(devices))
         return Ranks(devices, job_ranks, own, lambda: width * min(self.left()))
+
+    def ranks_of(self, row: int) -> range:
+        """Returns the ranks of the communicator that share a row."""
+        width = len(self.devices or self.machines) // len(self.machines)
+        return range(row * width, (row + 1) * width)
+
+    def lost_ranks(self) -> list[int]:
+        """Returns the ranks of the communicator without which training has continued."""
+        left, rows = self.left(), range(len(self.machines))
+        gone = () if len(left) == len(rows) else set(rows).difference(left)
+        return [rank for row in gone for rank in self.ranks_of(row)]
 
     def job_rank(self, rank: int) -> int:
         """Returns the number under which messages show a rank of the communicator."""

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Verification under robustify, where the watch counts the steps and knows the suspects."""
+"""Verification under robustify, where a step is one reduction of the gradients."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from byzccl import _C
 from byzccl._health.record import Ranks
 from byzccl._torch.autograd import is_in_backward
 from byzccl._training import coverage
+from byzccl._training.job import Job, Suspects
 from byzccl._verify.checks import Checks, is_capturing
 from byzccl._verify.replica_exchange import ReplicaExchange
-from byzccl._watch.rank_watch import Watch
 
 
 class WatchedChecks:
@@ -25,73 +25,67 @@ class WatchedChecks:
     the results of the step before by then, unless a GPU lags behind.
     """
 
-    def __init__(self, owner: object, watch: Watch) -> None:
-        """`watch` is the first of `owner`. Its record of health has the settings."""
-        self._health = health = watch._health
+    def __init__(self, owner: object, job: Job) -> None:
+        """It ends when `owner` is destroyed. The job's record of health has the settings."""
+        self._health = health = job.health
         settings = health.settings
         self.checks = Checks(settings.verify_every, _C.MAX_VERIFIED_BYTES, settings.save_operands)
         self.checks.after_optimizer = coverage.note_optimizer
-        self.checks.may_idle = watch.voters.may_join
+        self.checks.may_idle = job.voters.may_join
         self._exchange: ReplicaExchange
         self._step: int | None = None
         self._ranks: Ranks | None = None
         self._resumptions = -1
         self._releases: Counter[int] = Counter()
-        self._suspects: set[tuple[int, int | None]] = set()
-        watch._job.starters.append(self._before_step)
-        watch._job.listeners.append(self._after_step)
+        self._suspects: Suspects = set()
+        job.before_step.append(self._before_step)
+        job.after_step.append(self._after_step)
         weakref.finalize(owner, self.checks.finish, health)
 
-    def _before_step(self, watch: Watch) -> None:
-        step = watch._next_step()
+    def _before_step(self, job: Job) -> None:
+        step = job.next_step()
         if is_in_backward():
             return
-        if watch._closed or watch._follows_replays or is_capturing():
+        if not job.is_watched or job.is_replayed or is_capturing():
             self.checks.end_step()
-            if watch._closed and torch.is_grad_enabled():
+            if not job.is_watched and torch.is_grad_enabled():
                 self._health.ended(step, "no more steps are verified, because the watch is closed")
             return
-        self._follow_record(watch)
+        self._follow_record(job)
         if step != self._step:
             self.checks.end_step()
             if torch.is_grad_enabled():
-                self._post_replica(watch, step)
+                self._post_replica(job, step)
                 self._step = step
                 self.checks.begin_step(step)
 
-    def _post_replica(self, watch: Watch, step: int) -> None:
+    def _post_replica(self, job: Job, step: int) -> None:
         health = self._health
         if health.replicas is not None and len(health.ranks.machines) > 1:
-            if not watch.voters.may_join():  # DDP's hook for Join heals once all ranks are there.
+            if not job.voters.may_join():  # DDP's hook for Join heals once all ranks are there.
                 health.replicas.heal(health, step)
             self._exchange.post_if_due(health.replicas, step)
 
-    def _after_step(self, step: int) -> None:
-        watch = self._health.owner()
-        if not isinstance(watch, Watch):
-            return
-        if watch._follows_replays:
+    def _after_step(self, job: Job, step: int, suspects: Suspects) -> None:
+        if job.is_replayed:
             self._health.ended(
                 step, "no more steps are verified, because a CUDA graph replays them"
             )
             return
-        self._follow_record(watch)
-        left, rows = watch.voters.left(), range(len(watch.voters.machines))
-        gone = () if len(left) == len(rows) else set(rows).difference(left)
-        lost = [rank for row in gone for rank in watch._members(row)]
+        self._follow_record(job)
+        lost = job.voters.lost_ranks()
         self.checks.collect(step, self._health, lost)
         if self._health.replicas is not None:
             self._exchange.compare(self._health.replicas, self._health, step, lost)
-        suspects = {(each.rank, each.suspect_since) for each in watch._unconfirmed_suspects()}
         if suspects - self._suspects:
             self.checks.core.follow_suspect()
         self._suspects = suspects
 
-    def _follow_record(self, watch: Watch) -> None:
+    def _follow_record(self, job: Job) -> None:
         health, core = self._health, self.checks.core
         if self._ranks is not health.ranks:
             self._ranks = ranks = health.ranks
-            store = PrefixStore("verify", watch.voters.store)
+            store = PrefixStore("verify", job.voters.store)
             size = len(ranks.machines)
             core.connect(store, ranks.own, size)
             self._exchange = ReplicaExchange(store, ranks.own, size, health.settings.verify_every)

@@ -13,7 +13,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, replace
 from itertools import groupby
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
@@ -21,11 +21,11 @@ import torch
 
 from byzccl import _C
 from byzccl._health.interrupts import is_interrupt
-from byzccl._health.record import Health
 from byzccl._inputs.user_input import user_path
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
 from byzccl._training import capture, coverage
+from byzccl._training.job import Job
 from byzccl._training.voters import Voters
 from byzccl._watch.alterations import Alterations
 from byzccl._watch.equal_gradients import EqualGradients
@@ -180,20 +180,6 @@ class Source(Protocol):
         """Leaves out these ranks' gradients from the next step on."""
 
 
-@dataclass
-class JobSteps:
-    """The job's numbers for the steps of a source. It outlasts a watch."""
-
-    first: int = 0
-    """The job's number of the step that the source numbers 0."""
-    earlier: int = 0
-    """The source's number of its next step, minus `begun`."""
-    starters: list[Callable[[Watch], object]] = field(default_factory=list)
-    """They run at the end of each look(), which precedes each forward pass."""
-    listeners: list[Callable[[int], object]] = field(default_factory=list)
-    """They get each step that the watch has processed, and must not keep its owner alive."""
-
-
 class Watch:
     """Keeps a record of each rank. byzccl.watch() gives `robust.watch` other settings."""
 
@@ -218,47 +204,55 @@ class Watch:
         """It becomes a real lock when a second thread starts to follow replays."""
         self._is_relative = getattr(owner, "against", None) is not None
         """Under a recipe, what happens to all ranks is no evidence against one."""
-        self._job = JobSteps()
-        self.begin_anew()
+        job = getattr(owner, "_job", None)
+        self._job = job if isinstance(job, Job) else Job(voters, lambda: source.begun)
+        self._health = self._job.health
+        self._forget_steps()
         self._alterations = Alterations(len(voters.machines))
         witness = voters.own if voters.member is None else voters.member
         self._self_reports = SelfReports(voters.store, witness)
-        self._log = RunLog(log) if log is not None and voters.speaks() else None
-        self._spare_log = None if log is None or self._log else user_path(log).absolute()
-        """The file that this rank continues if all lower ranks are lost."""
+        self._open_log(log)
         self._has_failed_to_open = False
         self._began = time.time()
         self._on_suspect = on_suspect
         self._on_exceed = on_exceed
         self._rule = ""
         self._ignored: set[int] = set()
-        self._health = Health(voters.ranks())
-        self._health.owner = weakref.ref(self)
+        self._health.owner, self._job.is_watched = weakref.ref(self), True
         self._has_started = False
         """Whether the log has its start entry."""
         self._logged_metrics: dict[str, float] = {}
         self._closed = False
         self._measure_every = 0
-        self._follows_replays = False
         self._is_in_callback = False
         self._maker = os.getpid()
         self._owner: Callable[[], Any] = weakref.ref(owner)
         self._end = weakref.finalize(owner, self.close)
         source.watch(True)
 
-    def _continue(self, health: Health, job: JobSteps) -> None:
-        """Takes over from an earlier watch of the same model."""
-        self._health, self._job, health.owner = health, job, weakref.ref(self)
+    def _open_log(self, log: str | os.PathLike[str] | None) -> None:
+        """Raises OSError."""
+        self._log = RunLog(log) if log is not None and self.voters.speaks() else None
+        self._spare_log = None if log is None or self._log else user_path(log).absolute()
+        """The file that this rank continues if all lower ranks are lost."""
         if self._log:
-            health.recall(self._log)
+            self._health.recall(self._log)
 
-    def _next_step(self) -> int:
-        """Returns the job's number of the next step, without a wait for the device."""
-        return self._job.first + self._job.earlier + self.source.begun
+    def _take_over(self, old: Watch, measure_every: int, rule: str) -> None:
+        """Continues for a closed watch of the same model."""
+        self._ignored |= old._ignored
+        self._alterations = old._alterations
+        self._measure(measure_every, rule)
+        if self._job.is_replayed:
+            self._start_thread()
 
-    def _align(self, passes: int) -> None:
-        """Takes the source's count of steps, after it has loaded one or a step has failed."""
-        self._job.earlier = passes - self.source.begun
+    def _reopen(self) -> None:
+        """Starts again after close(), with the same settings and the job's current voters."""
+        Watch.__init__(
+            self, self._owner(), self.source, self._job.voters, limits=self.limits,
+            policy=self.policy, on_exceed=self._on_exceed, on_suspect=self._on_suspect,
+            log=self._log.path if self._log else self._spare_log,
+        )  # fmt: skip
 
     def _measure(self, every: int, rule: str) -> None:
         """Measures distances once in `every` steps, with the f of `rule`."""
@@ -269,13 +263,17 @@ class Watch:
 
     def begin_anew(self) -> None:
         """Forgets all steps, as after a checkpoint was loaded. Ignored ranks stay ignored."""
+        with self._lock:
+            self._job.first = 0
+            self._forget_steps()
+
+    def _forget_steps(self) -> None:
         n, limits = len(self.voters.machines), self.limits
         with self._lock:
             self._suspicion = Suspicion(n, limits, self.voters.kind, self._is_relative)
             later = limits.settled if self._is_relative else limits.k
             self._equal_gradients = EqualGradients(limits.k, later)
             self._order_test = OrderTest(n, limits.threshold, self.voters.momentum)
-            self._job.first = 0
             self._reported: dict[int, RankRecord] = {}
             """The record of each suspect at the step at which it became one."""
             self._warned: set[int] = set()
@@ -295,8 +293,8 @@ class Watch:
         """
         if not self._closed:
             self._look()
-        for starter in self._job.starters:
-            starter(self)
+        for starter in self._job.before_step:
+            starter(self._job)
 
     def _look(self) -> None:
         self._take_in()
@@ -315,8 +313,8 @@ class Watch:
         """
         if has_joined and self._health.settings.verify_every:
             self._take_in()
-            for starter in self._job.starters:
-                starter(self)
+            for starter in self._job.before_step:
+                starter(self._job)
         if not self._closed:
             self._health.act()
 
@@ -328,7 +326,7 @@ class Watch:
         outlier can be identified because no distances are measured.
         """
         with self._lock:
-            self._take_in(all=self._follows_replays)
+            self._take_in(all=self._job.is_replayed)
             if self._suspicion.is_blind():
                 warnings.warn(blindness(self._rule), UserWarning, stacklevel=2)
             return tuple(self._record(rank) for rank in self._suspicion.suspects())
@@ -336,7 +334,7 @@ class Watch:
     def ranks(self) -> tuple[RankRecord, ...]:
         """Returns the records of all ranks, whether they are suspects or not."""
         with self._lock:
-            self._take_in(all=self._follows_replays)
+            self._take_in(all=self._job.is_replayed)
             return tuple(self._record(rank) for rank in range(len(self.voters.machines)))
 
     def release(self, rank: int) -> None:
@@ -348,14 +346,14 @@ class Watch:
         if rank not in range(n):
             raise InvalidArgument(f"there is no {kind} {rank}, only {n} {kind}s")
         with self._lock:
-            self._take_in(all=self._follows_replays)
+            self._take_in(all=self._job.is_replayed)
             self.source.ignore(sorted(self._ignored - {rank}))
             self._suspicion.forgive(rank)
             self._order_test.forget(rank)
             self._reported.pop(rank, None)
             if self._is_faulty(rank) and (owner := self._owner()) is not None:
                 owner._count_as_excluded(rank, False)
-            for member in self._members(rank):
+            for member in self.voters.ranks_of(rank):
                 self._health.release(member)
             self._raised.discard(rank)
             self._ignored.discard(rank)
@@ -372,7 +370,7 @@ class Watch:
             return
         with self._lock:
             self._take_in(all=True)
-            self._closed = True
+            self._closed, self._job.is_watched = True, False
         self._end.detach()
         self.source.watch(False)
         self._health.flush()
@@ -384,12 +382,15 @@ class Watch:
 
         Raises InvalidArgument if the settings do not allow that.
         """
-        if self._follows_replays:
+        if self._job.is_replayed:
             return
         if not self._closed:
             capture.check_watch(self.policy, self._on_exceed, self._measure_every)
+        self._start_thread()
+
+    def _start_thread(self) -> None:
         self._take_in(all=True)
-        self._lock, self._follows_replays = threading.RLock(), True
+        self._lock, self._job.is_replayed = threading.RLock(), True
         threading.Thread(target=self._follow, name="byzccl-watch", daemon=True).start()
 
     def _follow(self) -> None:
@@ -412,15 +413,10 @@ class Watch:
         return [suspicion.record(row, machines[row], False) for row in unconfirmed]
 
     def _row(self, rank: int) -> int:
-        return rank // len(self._members(0))
-
-    def _members(self, row: int) -> range:
-        """Returns the ranks of the communicator that share a row."""
-        width = len(self._health.ranks.machines) // len(self.voters.machines)
-        return range(row * width, (row + 1) * width)
+        return rank // len(self.voters.ranks_of(0))
 
     def _is_faulty(self, row: int) -> bool:
-        return any(map(self._health.is_faulty, self._members(row)))
+        return any(map(self._health.is_faulty, self.voters.ranks_of(row)))
 
     def _write(self, event: str, **content: Any) -> None:
         """Writes an entry that may precede the first step."""
@@ -454,7 +450,7 @@ class Watch:
         if (owner := self._owner()) is None:
             return False
         ignored, rule = self._ignored | {row}, owner.rule
-        is_allowed = can_ignore(rule) and not self._follows_replays
+        is_allowed = can_ignore(rule) and not self._job.is_replayed
         if not is_allowed or len(ignored) > tolerated(rule, len(self.voters.machines)):
             return False
         self.source.ignore(sorted(ignored))
@@ -472,7 +468,7 @@ class Watch:
 
     def _call_back(self, on_suspect: Callable[[RankRecord], object], record: RankRecord) -> None:
         """Replays arrive in batches, which the callback must neither cut short nor repeat."""
-        if not self._follows_replays:
+        if not self._job.is_replayed:
             on_suspect(record)
             return
         self._is_in_callback = True
@@ -516,8 +512,9 @@ class Watch:
             self._count_lasting()
             for equal in self._equal_gradients.observe(reports):
                 self._report_equal(step, equal)
-            for listener in self._job.listeners:
-                listener(step)
+            for listener in self._job.after_step:
+                unconfirmed = self._unconfirmed_suspects()
+                listener(self._job, step, {(each.rank, each.suspect_since) for each in unconfirmed})
 
     def _log_step(
         self, log: RunLog, step: int, sights: Sequence[Sight], reports: Sequence[Reported]
@@ -692,7 +689,7 @@ class Watch:
         record = self._suspicion.record(rank, self.voters.machines[rank], rank in self._ignored)
         if rank in self._reported:
             record = replace(record, reason=self._reported[rank].reason)
-        if verdicts := list(filter(None, map(self._health.verdict, self._members(rank)))):
+        if verdicts := list(filter(None, map(self._health.verdict, self.voters.ranks_of(rank)))):
             worst = max(verdicts, key=lambda each: (each.outcome == "device", each.step))
             record = replace(record, verdict=worst.outcome)
         witness = rank

@@ -99,7 +99,7 @@ def watch(
     if on_suspect is not None and not callable(on_suspect):
         raise WrongType(f"on_suspect must be callable, got {type_name(on_suspect)}")
     old = robust.watch
-    if old._follows_replays:
+    if old._job.is_replayed:
         capture.check_watch(policy, on_exceed, every)
     n = len(old.voters.machines)
     if every == 0 and not measures_ranks(robust.rule, n):
@@ -109,12 +109,7 @@ def watch(
         robust, old.source, old.voters,
         limits=limits, policy=policy, on_exceed=on_exceed, log=log, on_suspect=on_suspect,
     )  # fmt: skip
-    new._ignored |= old._ignored
-    new._alterations = old._alterations
-    new._continue(old._health, old._job)
-    new._measure(every, robust.rule)
-    if old._follows_replays:
-        new._follow_replays()
+    new._take_over(old, every, robust.rule)
     robust.watch = new
     return new
 

@@ -24,8 +24,8 @@ from byzccl._probe.survey import Layout
 from byzccl._probe.trial import Model
 from byzccl._torch import ddp as torch_ddp
 from byzccl._training import capture, checkpoints, coverage, robust_state
+from byzccl._training.job import Job
 from byzccl._training.voters import MeshCommunicator, ranks
-from byzccl._watch.rank_watch import Watch
 from byzccl.communicator import Communicator
 from byzccl.ddp import _buffers, _tensor_parallel
 from byzccl.ddp._copies import Copied, connect
@@ -46,6 +46,7 @@ def _prober_of(
     holders: Sequence[torch.nn.Module],
     communicator: Communicator,
     hook: _C.ReducerHook,
+    job: Job,
     settings: prober.Settings,
 ) -> prober.Prober:
     """Describes a DDP model and its ranks to the probe.
@@ -72,7 +73,7 @@ def _prober_of(
         communicator._dependents.add(of_mesh)
         communicator = of_mesh
     parts = communicator._options.parts
-    return prober.Prober(communicator, Layout(parts, parts), describe, hook, settings)
+    return prober.Prober(communicator, Layout(parts, parts), describe, hook, job, settings)
 
 
 class Robust(_robust.Robust):
@@ -170,7 +171,7 @@ class Robust(_robust.Robust):
         torch_ddp.log_hook_name(model, "byzccl")
         may_join = partial(_may_join, self._replicas.model)
         voters = ranks(communicator)._replace(momentum=step.momentum, may_join=may_join)
-        self._watch = Watch(self, self._hook, voters, on_exceed="warn")
+        self._begin_job(self._hook, voters)
         self._probe_with(model, [], prober.Settings())
         coverage.guard(model.reducer, managed, self._reductions)
         connect(model, self._before_forward)
@@ -194,7 +195,7 @@ class Robust(_robust.Robust):
         error = self._hook.error()
         if isinstance(error, TransportError) and not isinstance(error, QuorumLostError):
             self.communicator.failure = error
-        if error is not None and self.watch._follows_replays:  # Replays do not advance `begun`.
+        if error is not None and self._job.is_replayed:  # Replays do not advance `begun`.
             return error
         if self._assigned_error is not None and self._assigned_error[0] == self._hook.begun:
             return self._assigned_error[1]
@@ -206,7 +207,7 @@ class Robust(_robust.Robust):
 
     def _reductions(self) -> int | None:
         """The replays of a CUDA graph are not counted, so the number is then unknown."""
-        return None if self.watch._follows_replays else self._hook.begun
+        return None if self._job.is_replayed else self._hook.begun
 
     def _wait_for_failure(self) -> BaseException | None:
         self._hook.report()  # stores the error of a step that fails on the device
@@ -239,7 +240,7 @@ class Robust(_robust.Robust):
         checked only by explicit calls: ranks that have joined hold older values until the context
         ends.
         """
-        if self.watch._follows_replays and every:
+        if self._job.is_replayed and every:
             raise capture.unchangeable("check_replicas(every=...)")
         drifts = self._replicas.check(optimizer, every, heal)
         self._record_drifts(drifts)
@@ -249,7 +250,7 @@ class Robust(_robust.Robust):
         for drift in drifts:
             in_job = self._replicas.communicator.global_ranks[drift.rank]
             rank = self.communicator.global_ranks.index(in_job)
-            self.watch._health.note_healed(self.watch._next_step(), rank, drift.first)
+            self._job.health.note_healed(self._job.next_step(), rank, drift.first)
 
     def _probe_with(
         self,
@@ -257,19 +258,21 @@ class Robust(_robust.Robust):
         holders: list[torch.nn.Module],
         settings: prober.Settings,
     ) -> None:
-        self._prober = _prober_of(model, holders, self.communicator, self._hook, settings)
+        self._prober = _prober_of(
+            model, holders, self.communicator, self._hook, self._job, settings
+        )
         self._root = weakref.ref(self._prober.model().root)
-        health = self.watch._health
+        health = self._job.health
         health.model = self._root
         self._guard = ReplicaGuard(self._prober.model, self.communicator, model.process_group)
         health.replicas = self._guard
 
     def _continue_at(self, step: int, saved: Saved | None = None) -> None:
         """Gives the first backward pass this number. `saved` is from the job's last group."""
-        self.watch._job.first = step - self._hook.counts().passes
+        self._job.first = step - self._hook.counts().passes
         if step:
-            self.watch._health.resume(saved or self.watch._health.saved())
-        self.watch._health.resumptions = int(step > 0)  # Only some ranks may have loaded a state.
+            self._job.health.resume(saved or self._job.health.saved())
+        self._job.health.resumptions = int(step > 0)  # Only some ranks may have loaded a state.
 
     def _before_forward(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         model = self._replicas.model()
@@ -284,9 +287,9 @@ class Robust(_robust.Robust):
             is_reduced = model.require_backward_grad_sync
             coverage.before_pass(model.reducer, model.module, is_reduced=is_reduced)
         error = self._hook.error()
-        if error is not None and not self.watch._follows_replays:  # That step has got no number.
+        if error is not None and not self._job.is_replayed:  # That step has got no number.
             with suppress(Error):  # The next reduction raises it.
-                self.watch._align(self._hook.counts().passes)
+                self._job.align(self._hook.counts().passes)
         self.watch.look()
         if not capture.is_capturing(self.communicator.device):
             self._record_drifts(self._replicas.check_if_due(model))
@@ -301,9 +304,8 @@ class Robust(_robust.Robust):
             self._split.before_forward(model)
 
     def _before_reduction_in_join(self, has_joined: bool) -> None:
-        watch = self.watch
-        watch._look_in_join(has_joined)
-        self._guard.before_reduction_in_join(watch._health, watch._next_step(), has_joined)
+        self.watch._look_in_join(has_joined)
+        self._guard.before_reduction_in_join(self._job.health, self._job.next_step(), has_joined)
 
     def _before_capture(self, model: DistributedDataParallel) -> None:
         if not model.require_backward_grad_sync:

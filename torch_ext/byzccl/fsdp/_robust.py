@@ -15,7 +15,6 @@ from byzccl import _C, _robust
 from byzccl._torch.fsdp_groups import ParameterGroup
 from byzccl._training import robust_state, setting
 from byzccl._training.voters import MeshCommunicator, Voters, ranks
-from byzccl._watch.rank_watch import Watch
 from byzccl.communicator import Communicator
 from byzccl.errors import Error
 from byzccl.fsdp._selections import Selections
@@ -48,7 +47,7 @@ class Robust(_robust.Robust):
         """One communicator for each mesh whose ranks share parameters."""
         self._selections = selections
         if voters is not None:
-            self._watch = Watch(self, selections.watched, voters, on_exceed="warn")
+            self._begin_job(selections.watched, voters)
 
     @property
     def error(self) -> Exception | None:

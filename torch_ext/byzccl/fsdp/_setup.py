@@ -30,7 +30,6 @@ from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
 from byzccl.fsdp._reduce_scatter import RobustReduceScatter, SplitReduceScatter
 from byzccl.fsdp._robust import Robust, over_groups, over_rows
-from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import TensorParallel
 from byzccl.options import DEFAULT_RULE, FsdpKeywords, shows
 from byzccl.rule import RuleLike
@@ -113,7 +112,7 @@ class _Steps:
             self._replicas.forget()
         self._coverage.check()
         if self._robust._prober is not None:
-            self._robust._prober.expect_forward(self._robust.watch)
+            self._robust._prober.expect_forward()
         self._robust._begin_step()
 
 
@@ -179,14 +178,13 @@ def _check_probes(groups: Sequence[ParameterGroup]) -> None:
 
 def _prober_of(
     model: torch.nn.Module,
-    communicator: Communicator,
-    selections: Selections,
+    robust: Robust,
     split: TensorParallel | None,
     has_replicas: bool,
     settings: prober.Settings,
 ) -> prober.Prober:
     """Describes a model under FSDP2 or HSDP, and its ranks, to the probe."""
-    reference = weakref.ref(model)
+    reference, communicator = weakref.ref(model), robust.communicators[0]
 
     def describe() -> trial.Model:
         if (root := reference()) is None:
@@ -195,8 +193,8 @@ def _prober_of(
 
     computing = 1 if split is None else split.layout.peers.size()
     holding = communicator._options.parts if has_replicas else communicator.size
-    layout = Layout(computing, holding)
-    return prober.Prober(communicator, layout, describe, selections.watched, settings)
+    layout, steps = Layout(computing, holding), robust._selections.watched
+    return prober.Prober(communicator, layout, describe, steps, robust._job, settings)
 
 
 @shows(FsdpKeywords, unsupported=True)
@@ -269,17 +267,15 @@ def robustify(
     else:
         robust = _over_shards(groups, arguments)
     if robust._watch is not None:
-        robust._prober = _prober_of(
-            model, robust.communicators[0], robust._selections, split, reduction is not None, probes
-        )
+        robust._prober = _prober_of(model, robust, split, reduction is not None, probes)
     _Steps(model, groups, robust, reduction, split)
     shards = [group.shard_group.size() for group in groups if group.shard_group is not None]
     if robust._watch is not None:
-        robust.watch._health.has_shards = max(shards, default=1) > 1
-        robust.watch._health.model = weakref.ref(model)
+        robust._job.health.has_shards = max(shards, default=1) > 1
+        robust._job.health.model = weakref.ref(model)
     if robust._prober is not None and reduction is not None:
         guard = ReplicaGuard(robust._prober.model, robust.communicators[0], of_replicas)
-        robust.watch._health.replicas = guard
+        robust._job.health.replicas = guard
     is_first = robust.communicators[0].rank == 0
     if robust.against == "attackers" and max(shards, default=1) > 1 and is_first:
         logging.getLogger("byzccl").warning(

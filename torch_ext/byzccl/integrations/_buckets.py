@@ -38,7 +38,7 @@ def describe(
 
     `stepped(module)` gives the tensors that the optimizer updates, which may be master weights.
     """
-    health, root = robust.watch._health, weakref.ref(module)
+    health, root = robust._job.health, weakref.ref(module)
     health.model, health.has_shards = root, has_shards
 
     def model() -> Model:

@@ -23,7 +23,7 @@ from byzccl._health.settings import OnFault, settings_of
 from byzccl._probe.trial import Model
 from byzccl._training import coverage, setting
 from byzccl._training.voters import Voters
-from byzccl._watch.rank_watch import Selected, Watch
+from byzccl._watch.rank_watch import Selected
 from byzccl._watch.rule_traits import measures_ranks
 from byzccl._watch.suspicion import Limits, RankRecord
 from byzccl.errors import InvalidArgument, TransportError
@@ -225,7 +225,7 @@ class Robust(_robust.Robust):
         super().__init__(self._selections, [], rule, group._rules.step, len(rows))
         unknown = tuple(Machine.parse("") for _ in rows)
         before_quorum = Voters(0, False, lambda: rows, unknown, HashStore(), "replica")
-        self.watch = Watch(self, self._selections, before_quorum, on_exceed="warn")
+        self._begin_job(self._selections, before_quorum)
         self._default_watch = weakref.ref(self.watch)
         self._is_first_commit = self._has_warned = False
         self._follow(manager)
@@ -264,7 +264,7 @@ class Robust(_robust.Robust):
 
     def _follow(self, manager: Manager) -> None:
         """Runs the watch before each quorum, and gives it the selections of each committed step."""
-        model, health = self._group._model, self.watch._health
+        model, health = self._group._model, self._job.health
         health.model = lambda: model
         replica = (
             None
@@ -286,7 +286,7 @@ class Robust(_robust.Robust):
             if quorum is not None and quorum.members != self._selections.members:
                 if self._group._rules.has_low_threshold() and self.watch is self._default_watch():
                     self.watch.limits = Limits(OUTER_THRESHOLD)
-                self._restart_watch(quorum.voters, reopens=not self.watch._closed)
+                self._restart_watch(quorum.voters, reopens=self._job.is_watched)
                 self._selections.renumber(quorum.members)
                 # Under DiLoCo and LocalSGD, the replicas differ whenever a quorum begins.
                 if replica is not None and self._group._sums.content == "gradients":
@@ -325,20 +325,13 @@ class Robust(_robust.Robust):
 
     def _restart_watch(self, voters: Voters, reopens: bool) -> None:
         """The user may hold the watch, so it keeps its identity."""
-        watch, selections = self.watch, self._selections
-        log = watch._log.path if watch._log else watch._spare_log
-        health, job = watch._health, watch._job
-        watch.close()
-        selections.ignored = ()
+        self.watch.close()
+        self._selections.ignored = ()
         self._left_out.clear()
         self._once_left_out.clear()
         if reopens:
-            Watch.__init__(
-                watch, self, selections, voters, limits=watch.limits, policy=watch.policy,
-                on_exceed=watch._on_exceed, log=log, on_suspect=watch._on_suspect,
-            )  # fmt: skip
-            health.regroup(voters.ranks())
-            watch._continue(health, job)
+            self._job.regroup(voters)
+            self.watch._reopen()
 
 
 def robustify(
