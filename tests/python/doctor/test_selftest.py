@@ -15,8 +15,9 @@ import pytest
 import torch
 
 from byzccl import _C, aggregate
-from byzccl._doctor import doctor, paths, selftest, timing
+from byzccl._doctor import doctor, links, paths, selftest, timing
 from byzccl._doctor.selftest import Job, first_host, job_of
+from byzccl.attack import DefectiveCollectives
 from ranks import free_port, listen, run
 
 
@@ -31,6 +32,8 @@ def quick(monkeypatch):
     """The ranks are forked from this process, so they inherit these settings."""
     monkeypatch.setattr(selftest, "SIZES", (1, 300))
     monkeypatch.setattr(timing, "BYTES", (1000, 4000))
+    for sizes in (links.BYTES, links.PAIR_BYTES):
+        monkeypatch.setitem(sizes, "cpu", [1024])
     for names in (("RANK", "WORLD_SIZE"), ("MASTER_ADDR", "MASTER_PORT")):
         for name in names:
             monkeypatch.delenv(name, raising=False)
@@ -159,10 +162,24 @@ def test_a_rank_that_computes_wrongly_is_reported_by_all(monkeypatch):
     (status, said), (other_status, nothing), (good_status, _) = run(3, body, init=False)
     assert (status, other_status, good_status, nothing) == (1, 1, 0, "")
     findings = json.loads(said)["findings"]
-    assert [finding["broken"] for finding in findings] == [False, True, False]
+    assert [finding["broken"] for finding in findings] == [False, True, False, False]
+    assert findings[3]["section"] == "torch's collectives"
     problem = findings[1]["problem"]
     assert "mean of 1 float32 on cpu, sharded: 1 wrong, first element 0, -98 for -99" in problem
     assert "(and 71 more)" in problem and "troubleshooting" in findings[1]["remedy"]
+
+
+def test_a_bad_link_is_named_with_the_settings_to_try() -> None:
+    port = free_port()
+
+    def body(rank: int) -> tuple[int, str]:
+        start(rank, 3, port, BYZCCL_NODE_NAME=f"node{rank}")
+        with DefectiveCollectives(rank == 2, peer=1):
+            return printed()
+
+    (status, said), *others = run(3, body, init=False)
+    assert status == 1 and others == [(1, "")] * 2
+    assert "between rank 1 (node1) and rank 2 (node2)" in said and "NCCL_P2P_DISABLE=1" in said
 
 
 def pretend_gpu(error: str = "", **build: object) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from byzccl._doctor import doctor, selftest, timing
+from byzccl._doctor import doctor, links, selftest, timing
 from gpu import EMULATED, LIMIT, NEEDS_NCCL, sized
 from ranks import free_port, run
 
@@ -70,6 +70,8 @@ def test_train_gpt_names_a_device_whose_gradient_is_never_an_outlier():
 def test_the_selftest_passes_on_every_path(monkeypatch):
     monkeypatch.setattr(selftest, "SIZES", sized(selftest.SIZES, (1, 300)))
     monkeypatch.setattr(timing, "BYTES", sized(timing.BYTES, (1000,)))
+    for sizes in (links.BYTES, links.PAIR_BYTES):
+        monkeypatch.setitem(sizes, "cuda", sized(sizes["cuda"], [1024]))
     monkeypatch.setitem(timing.CALLS, "cuda", sized(20, 1))
 
     def main():
@@ -78,5 +80,6 @@ def test_the_selftest_passes_on_every_path(monkeypatch):
 
     said = printed_by(main, 4 * LIMIT)
     assert "Nothing is broken" in said and "NCCL's sum" in said
+    assert re.search(r"NCCL .* 3 of 3 pairs", said)
     assert all(f"cpu and cuda:{rank}" in said for rank in range(N))
     assert not EMULATED or said.count("by fused kernels") == N

@@ -23,6 +23,7 @@ from torch.distributed import PrefixStore, Store, TCPStore
 from byzccl import _C
 from byzccl._doctor import cuda
 from byzccl._doctor.finding import Finding
+from byzccl._doctor.links import examine_links
 from byzccl._doctor.paths import Path, Ranks, paths
 from byzccl._doctor.timing import timings
 from byzccl.errors import InvalidArgument
@@ -33,7 +34,7 @@ RULES = ("mean", "median", "medoid")  # a sum, a coordinate-wise rule and a dist
 LOCAL_RANKS = 4
 TIMEOUT = timedelta(seconds=30)
 """How long a rank may keep the others waiting."""
-SECONDS = 100
+SECONDS = 180
 """The self-test starts no timing after this many seconds, but it always checks every path."""
 WRONG_BITS = "the result differs from that of the message path"
 """This text marks a wrong result of the fused kernels. Other reasons for a fallback pass."""
@@ -292,10 +293,15 @@ def _take_part(job: Job, machine: Sequence[Finding]) -> tuple[list[Finding], boo
         if job.rank == 0:
             findings = _of_all_ranks(store, job)
             wrong = any(f.broken for f in findings if f.section == "selftest")
-            store.set("verdict", "broken" if wrong else "passed")
+            answered = store.check([f"finding/{rank}" for rank in range(job.size)])
+            store.set("verdict", "absent" if not answered else "broken" if wrong else "passed")
         store.wait(["verdict"], 2 * TIMEOUT)
-        if store.get("verdict") == b"passed":
-            findings += timings(Ranks(store, job.rank, job.size, devices[-1], TIMEOUT), deadline)
+        ranks = Ranks(store, job.rank, job.size, devices[-1], TIMEOUT)
+        # A bad link also spoils byzccl's reductions, and only torch's collectives locate it.
+        if (verdict := store.get("verdict")) != b"absent":
+            findings.append(links := examine_links(ranks))
+            if verdict == b"passed" and not links.broken:
+                findings += timings(ranks, deadline)
         with suppress(Exception):
             _leave(store, job)
         return findings if job.rank == 0 else [], any(finding.broken for finding in findings)

@@ -3,17 +3,16 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable
 from functools import partial
 
 import torch
 import torch.distributed as dist
-from torch.distributed import PrefixStore
 
 from byzccl import _C
 from byzccl._doctor.finding import Finding, tried
+from byzccl._doctor.known_collectives import BACKENDS, default_group
 from byzccl._doctor.paths import Path, Ranks, paths
 from byzccl.errors import InvalidArgument
 
@@ -38,24 +37,6 @@ def _seconds(ranks: Ranks, reduce: Callable[[torch.Tensor], object], size: int) 
 
     run(1)
     return run(CALLS[ranks.device.type])
-
-
-def _plain_seconds(ranks: Ranks, backend: str) -> list[float]:
-    # By default a timeout in NCCL ends the process, which would lose the findings.
-    os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "2"
-    store = PrefixStore("plain", ranks.store)
-    dist.init_process_group(
-        backend, store=store, rank=ranks.rank, world_size=ranks.size, timeout=ranks.timeout
-    )
-    try:
-        seconds = [_seconds(ranks, dist.all_reduce, size) for size in BYTES]
-        count = torch.ones(1, device=ranks.device)
-        dist.all_reduce(count)
-        if count.item() != ranks.size:
-            raise RuntimeError(f"the sum of {ranks.size} ones came out as {count.item()}")
-        return seconds
-    finally:
-        dist.destroy_process_group()
 
 
 def _text(seconds: list[float], plain: list[float] | None = None) -> str:
@@ -94,11 +75,12 @@ def timings(ranks: Ranks, deadline: float) -> list[Finding]:
 
     No path is begun once time.monotonic() has passed `deadline`.
     """
-    backend, name = ("nccl", "NCCL") if ranks.device.type == "cuda" else ("gloo", "Gloo")
+    name = BACKENDS[ranks.device.type]
     plain: list[float] = []
 
     def time_plain() -> str:
-        plain.extend(_plain_seconds(ranks, backend))
+        with default_group(ranks, "plain"):
+            plain.extend(_seconds(ranks, dist.all_reduce, size) for size in BYTES)
         return _text(plain)
 
     section = f"time of {RULE} on {ranks.device.type}"
