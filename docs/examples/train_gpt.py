@@ -1,9 +1,10 @@
 # SPDX-License-Identifier: MIT
-"""Trains a small byte-level GPT with DDP while one rank computes wrong gradients.
+"""Trains a small byte-level GPT with DDP or FSDP2 while one rank or its link is faulty.
 
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike --rule none
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault kernel --bfloat16
+    torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault link --fsdp
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault sign-flip --against attackers
 
 The second command is plain DDP. On several hosts, add torchrun's --nnodes and --rdzv-endpoint.
@@ -25,6 +26,7 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
@@ -48,7 +50,11 @@ FAULTS = {
     "device": "one activation's gradient is 0.01 % too large",
 }
 """Python code causes these. A probe repeats that code, and verification does not see it."""
-ALL_FAULTS = FAULTS | {"kernel": "one matrix product in 10 has four wrong elements"}
+HARDWARE_FAULTS = {
+    "kernel": "one matrix product in 10 has four wrong elements",
+    "link": "what the rank sends in a collective arrives as zeros",
+}
+ALL_FAULTS = FAULTS | HARDWARE_FAULTS
 FAULTY_MATRIX = "blocks.1.mlp.1.weight"
 
 
@@ -150,9 +156,15 @@ def update(model: nn.Module, optimizer: torch.optim.Optimizer, step: int, steps:
 
 def build(
     args: argparse.Namespace, device: torch.device
-) -> tuple[DistributedDataParallel, torch.optim.Optimizer, byzccl.ddp.Robust | None]:
+) -> tuple[nn.Module, torch.optim.Optimizer, byzccl.ddp.Robust | byzccl.fsdp.Robust | None]:
     torch.manual_seed(args.seed)
-    model = DistributedDataParallel(GPT().to(device))
+    model = GPT().to(device)
+    if args.fsdp:
+        mesh = dist.init_device_mesh(device.type, (dist.get_world_size(),))
+        for part in (*model.blocks, model):
+            fully_shard(part, mesh=mesh)
+    else:
+        model = DistributedDataParallel(model)
     optimizer = optimizer_of(model)
     if args.rule == "none":
         return model, optimizer, None
@@ -165,7 +177,7 @@ def build(
 
 def train(
     args: argparse.Namespace,
-    model: DistributedDataParallel,
+    model: nn.Module,
     optimizer: torch.optim.Optimizer,
     rows: Tensor,
     steps: range,
@@ -175,8 +187,9 @@ def train(
     The fault begins after the middle step. With the defaults, it thus just misses a check.
     """
     rank, world_size = dist.get_rank(), dist.get_world_size()
-    fault = Fault(args.fault, model.module)
-    kernels = byzccl.attack.DefectiveKernels(rate=0.1, device=model.device, seed=args.seed)
+    device = next(model.parameters()).device
+    fault = Fault(args.fault, getattr(model, "module", model))
+    kernels = byzccl.attack.DefectiveKernels(rate=0.1, device=device, seed=args.seed)
     period = 10 if args.fault == "rare-spike" else 1
     for step in steps:
         fault.active = rank == args.faulty_rank and step > args.steps // 2 and step % period == 0
@@ -187,16 +200,17 @@ def train(
 
         optimizer.zero_grad()
         with kernels if fault.active and fault.kind == "kernel" else nullcontext():
-            with torch.autocast(model.device.type, torch.bfloat16, args.bfloat16):
-                loss = model(tokens.to(model.device))
+            with torch.autocast(device.type, torch.bfloat16, args.bfloat16):
+                loss = model(tokens.to(device))
             loss.backward()
         update(model, optimizer, step, args.steps)
         yield step, loss.detach()
 
 
 @torch.no_grad()
-def validate(model: DistributedDataParallel, rows: Tensor) -> float:
-    return float(model.module(rows.to(model.device)))
+def validate(model: nn.Module, rows: Tensor) -> float:
+    """Under FSDP2, all ranks must call it."""
+    return float(getattr(model, "module", model)(rows.to(next(model.parameters()).device)))
 
 
 def show_progress(done: int, total: int, loss: Tensor) -> None:
@@ -221,7 +235,8 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     add("--ranks-per-voter", type=lambda text: text if text == "node" else int(text),
         metavar="N", help='how many consecutive ranks vote as one, or "node"')  # fmt: skip
     add("--verify-every", type=int, metavar="STEPS", help="default: 100, unless probes are chosen")
-    add("--probe-every", type=int, metavar="STEPS", help="default: 100 for any fault but kernel")
+    add("--probe-every", type=int, metavar="STEPS", help="default: 100 for a fault in Python code")
+    add("--fsdp", action="store_true", help="shard the model with FSDP2 instead of using DDP")
     add("--bfloat16", action="store_true", help="compute under autocast")
     add("--no-enforce", dest="enforce", action="store_false", help="only report; use the mean")
     add("--fault", default="none", choices=ALL_FAULTS, metavar="FAULT", help="begins halfway")
@@ -239,8 +254,11 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         parser.error("--steps and --batch must be positive")
     if args.text and not args.text.is_file():
         parser.error(f"{args.text} is not a file")
+    is_verified = args.fault in ("none", *HARDWARE_FAULTS)
+    if args.fsdp and not is_verified:
+        parser.error(f"--fsdp takes only the faults {' and '.join(HARDWARE_FAULTS)}")
     if args.verify_every is None and args.probe_every is None:
-        setattr(args, "verify_every" if args.fault in ("none", "kernel") else "probe_every", 100)
+        setattr(args, "verify_every" if is_verified else "probe_every", 100)
     args.verify_every = args.verify_every or 0
     return args
 
@@ -255,18 +273,22 @@ def main() -> None:
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
     training_rows, validation_rows = read_text(args.text)
-    model, optimizer, robust = build(args, device)
-
-    start = time.perf_counter()
-    for step, loss in train(args, model, optimizer, training_rows, range(args.steps)):
-        if dist.get_rank() == 0:
-            show_progress(step + 1, args.steps, loss)
+    link = byzccl.attack.DefectiveCollectives(rate=0)
+    with link if args.fault == "link" else nullcontext():
+        model, optimizer, robust = build(args, device)
+        start = time.perf_counter()
+        for step, loss in train(args, model, optimizer, training_rows, range(args.steps)):
+            if dist.get_rank() == 0:
+                show_progress(step + 1, args.steps, loss)
+            if dist.get_rank() == args.faulty_rank and step == args.steps // 2:
+                link.rate = 1
     seconds = time.perf_counter() - start
 
     if robust:
         robust.watch.close()  # On a GPU, this reads the reports of the last steps.
+    validation_loss = validate(model, validation_rows)
     if dist.get_rank() == 0:
-        print(f"validation loss: {validate(model, validation_rows):.3f} nats per byte")
+        print(f"validation loss: {validation_loss:.3f} nats per byte")
         print(f"time per step: {1000 * seconds / args.steps:.1f} ms")
         if robust:
             suspects = [f"{suspect} {suspect.reason}" for suspect in robust.suspects()]
