@@ -442,7 +442,7 @@ gpu-oldest:
 
 # On a GPU it uses the installed torch, whose CUDA is more likely to match the driver and nvcc.
 gpu-report: $(if $(GPU),,setup)
-	@benchmarks/gpu_suite --install --quick --only tests,python,all_reduce,kernels,steps --budget 3600 $(ARGS)
+	@benchmarks/gpu_suite --install --quick --only tests,python,all_reduce,kernels,steps --budget 5400 $(ARGS)
 
 # Without the setup: on a machine with a GPU there may be nothing to download from.
 gpu-suite:

@@ -159,13 +159,14 @@ def test_an_error_of_the_device_comes_with_each_look():
 DRIVER = r"""
 #include <stdio.h>
 #include <string.h>
-int cuInit(unsigned flags) { return puts("started"), 100; }
+int cuInit(unsigned flags) { return puts("started"), fflush(stdout), 100; }
 int cuDriverGetVersion(int* version) { return *version = 13000, 0; }
 int cuGetExportTable(const void** table, const void* id) { return 1; }
 static int other(void) { return 100; }
 int cuGetProcAddress_v2(const char* name, void** found, int version, long flags, void* status) {
   *found = strcmp(name, "cuInit") == 0               ? (void*)cuInit
            : strcmp(name, "cuDriverGetVersion") == 0 ? (void*)cuDriverGetVersion
+           : strcmp(name, "cuGetProcAddress") == 0   ? (void*)cuGetProcAddress_v2
            : strcmp(name, "cuGetExportTable") == 0   ? (void*)cuGetExportTable
                                                      : (void*)other;
   return 0;
@@ -186,6 +187,8 @@ import torch, byzccl
 print("driver", byzccl._C.build_info()["cuda_driver"])
 for line in open("/proc/self/maps"):
     print(line.split()[-1])
+print("starting", flush=True)
+torch._C._cuda_getDeviceCount() if torch.version.cuda else None
 """
     environment = {
         **os.environ,
@@ -195,8 +198,8 @@ for line in open("/proc/self/maps"):
     done = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True
     )
-    words = done.stdout.split()
-    assert "started" not in words
+    words, later = (part.split() for part in done.stdout.split("\nstarting\n"))
+    assert "started" not in words and ("started" in later) == bool(torch.version.cuda)
     assert int(words[words.index("driver") + 1]) == (13000 if WITH_CUDA else 0)
     paths = set(words)
     site = str(Path(torch.__file__).parents[1])

@@ -43,3 +43,28 @@ def test_a_reduction_that_lags_keeps_its_memory():
         torch.testing.assert_close(step(rank, 50_000_000), step(rank, 0), rtol=0, atol=0)
 
     on_gpus(3, body, nccl=True)
+
+
+def test_a_verified_reduce_scatter_gives_the_plain_gradients_and_no_alarm() -> None:
+    def last_gradients(rank: int, is_robust: bool) -> torch.Tensor:
+        torch.manual_seed(3)
+        model = torch.nn.Sequential(*[torch.nn.Linear(WIDTH, WIDTH) for _ in range(2)])
+        for part in (*model, model):
+            fully_shard(part)
+        robust = is_robust and byzccl.robustify(model, against="faults", verify_every=2)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        torch.manual_seed(rank)
+        for _ in range(6):
+            optimizer.zero_grad()
+            model(torch.randn(16, WIDTH)).square().mean().backward()
+            optimizer.step()
+            torch.cuda.synchronize()
+        if robust:
+            verified = robust.verified()
+            assert verified.in_backward and not verified.evidence and not robust.verdicts()
+        return gradients(model).cpu()
+
+    def body(rank: int) -> None:
+        torch.testing.assert_close(last_gradients(rank, False), last_gradients(rank, True))
+
+    on_gpus(3, body, nccl=True)

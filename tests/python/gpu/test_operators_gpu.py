@@ -1,0 +1,106 @@
+# SPDX-License-Identifier: MIT
+"""The CUDA kernels of the verifier's table cause no alarm. The GPU report shows the output."""
+
+import re
+import textwrap
+from collections import Counter
+from collections.abc import Iterable
+from functools import partial
+from pathlib import Path
+
+import torch
+
+import byzccl
+from byzccl import _C
+from gpu import EMULATED, NEEDS_GPU, by_itself, sized
+from op_samples import cases_of, verify_samples
+from ranks import run
+from verified import state_of, verify_once
+
+pytestmark = NEEDS_GPU
+
+DTYPES = sized((torch.float16, torch.bfloat16, torch.float32, torch.float8_e4m3fn), (torch.half,))
+ON_EMULATOR = ("mm", "tanh", "softmax")
+# Their later samples choose other kernels, such as flash attention.
+WITH_MANY_KERNELS = re.compile("attention|conv|batch_norm|mm$")
+
+
+def table_of_operators() -> set[str]:
+    source = Path(__file__).parents[3] / "torch_ext/csrc/verify/operators.cpp"
+    table = source.read_text().partition("make_table() {")[2].partition("return table;")[0]
+    return set(" ".join(re.findall('"(.*?)"', re.sub("//.*", "", table))).split())
+
+
+def sweep(first: int, _rank: int) -> tuple[byzccl.Verified, list[str], int | None]:
+    """Returns the results, the cases that have raised an error, and where to resume.
+
+    A kernel may assert that its input is finite, after which only a new process can use CUDA.
+    """
+    cases = [
+        case for case in cases_of(DTYPES, "cuda") if not EMULATED or case[0].name in ON_EMULATOR
+    ]
+    core, errors = _C.Verifier(1, 1 << 26, ""), []
+    for index, (info, dtype) in enumerate(cases[first:], first):
+        before = byzccl.Verified(**core.operators())
+        try:
+            samples = sized(30 if WITH_MANY_KERNELS.search(info.name) else 3, 2)
+            verify_samples(core, info, dtype, samples, "cuda")
+            torch.cuda.synchronize()
+        except Exception as error:
+            errors.append(f"{info.name} in {dtype}: {str(error).partition(chr(10))[0]:.60}")
+            try:
+                torch.cuda.synchronize()
+            except RuntimeError:
+                return before, errors, index + sum(one is info for one, _ in cases[index:])
+    return byzccl.Verified(**core.operators()), errors, None
+
+
+def show(label: str, items: Iterable[str]) -> None:
+    for line in textwrap.wrap(", ".join(items), 160):
+        print(f"sweep, {label}: {line}")
+
+
+def test_a_float16_step_with_a_scaler_keeps_its_bits_also_when_it_overflows() -> None:
+    def train(states: list[list[bytes]], fused: bool) -> None:
+        torch.manual_seed(0)
+        nn, width = torch.nn, sized(512, 16)
+        model = nn.Sequential(nn.Linear(width, width), nn.GELU(), nn.Linear(width, 8)).cuda()
+        optimizer = torch.optim.AdamW(model.parameters(), fused=fused or None)
+        scaler = torch.GradScaler(init_scale=2.0**40, backoff_factor=2.0**-32)
+        for _ in range(2):
+            optimizer.zero_grad()
+            with torch.autocast("cuda", torch.float16):
+                loss = model(torch.randn(width, width).cuda()).float().square().mean()
+            scaler.scale(loss).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        assert scaler.get_scale() == 2.0**8  # Only the first step has overflowed.
+        states.append(state_of(model))
+
+    def body() -> None:
+        for fused in (False, True):
+            states: list[list[bytes]] = []
+            train(states, fused)
+            verified = verify_once(partial(train, states, fused))
+            assert states[0] == states[1] and (verified.evidence, verified.skipped) == ({}, {})
+            assert "aten::_amp_foreach_non_finite_check_and_unscale_" in verified.verified
+
+    by_itself(body)
+
+
+def test_no_sample_causes_an_alarm() -> None:
+    calls, evidence, errors, first = Counter(), {}, [], 0
+    while first is not None:
+        [(verified, raised, first)] = run(1, partial(sweep, first), init=False, limit=1000)
+        calls.update(verified.verified)
+        evidence |= verified.evidence
+        errors += raised
+        show("alarm", (f"{name}: {text}" for name, text in verified.evidence.items()))
+        show("skipped", verified.skipped)
+        show("interrupted", raised)
+    table = table_of_operators()
+    reached = {name.removeprefix("aten::").removesuffix("_") for name in calls}
+    print(f"sweep: {calls.total()} verified calls of {len(calls)} operators")
+    show("not reached", sorted(table - reached))
+    assert evidence == {} and [error for error in errors if "illegal" in error] == []
+    assert {"mm", "tanh_backward", "_softmax"} <= table & reached and len(reached) > sized(200, 3)
