@@ -13,6 +13,8 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from byzccl._run import early as _early  # noqa: F401  # isort: skip
+
 import torch  # torch's shared libraries must be loaded before the extension
 
 try:

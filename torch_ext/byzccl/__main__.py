@@ -12,8 +12,9 @@ import textwrap
 from typing import Any, NoReturn
 
 from byzccl import catalog
-from byzccl._inputs.user_input import error_line, printable, user_path
-from byzccl._verify import command as run_command
+from byzccl._inputs.parser import Parser
+from byzccl._inputs.user_input import error_line, user_path
+from byzccl._run import command as run_command
 
 
 def _signature(name: str, parameters: tuple[catalog.ParameterInfo, ...]) -> str:
@@ -60,13 +61,6 @@ def list_rules(width: int) -> int:
     )
     print("\n" + textwrap.fill(notes, width))
     return 0
-
-
-class Parser(argparse.ArgumentParser):
-    """Reports a usage error in one line. The parsers of the subcommands are of this class too."""
-
-    def error(self, message: str) -> NoReturn:
-        self.exit(2, f"{self.prog}: {printable(message)} (--help lists what there is)\n")
 
 
 def main(prog: str = "python -m byzccl") -> int:

@@ -22,7 +22,7 @@ LAYERS = [  # from the bottom up
     "attack backend collectives functional node _doctor _training",
     "_watch",
     "_probe _verify",
-    "_robust",
+    "_robust _run",
     "ddp fsdp _elastic",
     "models integrations",
     "lab",

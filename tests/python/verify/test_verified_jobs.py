@@ -1,10 +1,7 @@
 # SPDX-License-Identifier: MIT
-"""Verification under robustify, byzccl.verify() and `byzccl run`: its schedule and verdicts."""
+"""Verification under robustify and byzccl.verify(): its schedule and verdicts."""
 
-import json
 import os
-import subprocess
-import sys
 import time
 
 import pytest
@@ -248,65 +245,6 @@ def test_invalid_options_are_refused(options):
         byzccl.verify(**options)
 
 
-SCRIPT = """
-import sys, torch, byzccl, beside
-assert __name__ == "__main__" and sys.argv[1:] == ["--lr", "3e-4", "--every", "--", "x"], sys.argv
-torch.distributed.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
-optimizer = torch.optim.SGD(model.parameters())
-for step in range(30):
-    with byzccl.attack.DefectiveKernels(torch.distributed.get_rank() == 1 and step > 5):
-        model(torch.randn(8, 8)).square().mean().backward()
-    optimizer.step()
-"""
-
-
-@pytest.mark.slow
-def test_run_verifies_an_unchanged_script_under_torchrun(tmp_path):
-    (tmp_path / "code").mkdir()
-    (tmp_path / "code/train.py").write_text(SCRIPT)
-    (tmp_path / "code/beside.py").touch()
-    command = (
-        "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2 -m byzccl "
-        "run --run-log run.jsonl --every 5 --on-fault raise code/train.py --lr 3e-4 --every -- x"
-    )
-    environment = os.environ | {"PYTHONPATH": os.path.dirname(byzccl.__path__[0])}
-    done = subprocess.run(
-        [sys.executable, *command.split()],
-        cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=300, check=False,
-    )  # fmt: skip
-    cause = done.stderr.partition("Root Cause")[2]
-    assert "FaultyDeviceError: step 10: the verdict on rank 1" in cause, done.stderr
-    assert "exitcode: 86" in done.stderr
-    entries = [json.loads(line) for line in (tmp_path / "run.jsonl").read_text().splitlines()]
-    checks = [(each["step"], each["passed"]) for each in entries if each["event"] == "check"]
-    assert checks == [(0, True), (5, True), (10, False)]
-
-
-RESUMED = """
-import torch
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
-optimizer = torch.optim.Adam(model.parameters())
-for step in [0, *range(57, 63)]:  # torch.distributed.checkpoint takes a step before it loads.
-    model(torch.randn(8, 8)).square().mean().backward()
-    optimizer.step()
-    for state in optimizer.state.values() if step == 0 else ():
-        state["step"].fill_(57)
-"""
-
-
-def test_run_continues_with_the_steps_of_a_loaded_optimizer(cli, tmp_path):
-    script, log = tmp_path / "train.py", tmp_path / "run.jsonl"
-    script.write_text(RESUMED)
-    assert run(2, lambda _: cli("run", "--log", log, "--every", 5, script)[0], limit=LIMIT) == [
-        0,
-        0,
-    ]
-    entries = [json.loads(line) for line in log.read_text().splitlines()]
-    assert [each["last_clean_step"] for each in entries if each["event"] == "check"] == [58, 60]
-    assert {each["event"] for each in entries} == {"start", "verified", "check"}
-
-
 @pytest.mark.nightly
 def test_a_model_that_inductor_has_compiled_keeps_its_bits():
     def trained(steps):
@@ -319,8 +257,3 @@ def test_a_model_that_inductor_has_compiled_keeps_its_bits():
         state = trained(3)
     assert state == trained(3) and verifier.verdicts() == ()
     assert {"aten::mm", "aten::convolution_backward"} <= verifier.verified().verified.keys()
-
-
-def test_run_refuses_a_missing_script(cli, monkeypatch):
-    monkeypatch.setattr(sys, "path", sys.path[:])
-    assert cli("run", "missing.py") == (2, "", "run: there is no file missing.py\n")

@@ -10,6 +10,7 @@ import re
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -27,19 +28,22 @@ from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, text_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._torch.autograd import is_in_backward
-from byzccl._torch.c10d import check_count, store_of
+from byzccl._torch.c10d import store_of
 from byzccl._torch.compiler import outside_compiler, use_dispatcher
+from byzccl._torch.progress import check_progress
 from byzccl._verify.checks import Checks, is_capturing
 from byzccl._verify.observed_replicas import ObservedReplicas
 from byzccl._verify.resumption import Resumption
+from byzccl._verify.steps import StepEnd, Steps
+from byzccl._verify.updates import Updates
 from byzccl._verify.verified import Verified
 from byzccl.errors import Error, InvalidArgument
 from byzccl.machine import Machine, this_machine, with_index
 
 _logger = logging.getLogger("byzccl")
 
-_MOST_STEPS_AHEAD = 16
-"""An optimizer counts the steps once it has taken this many since the one that did so far."""
+_MOST_UNENDED = 1024
+"""With `manual_steps`, a warning follows this many updates before the first call of step()."""
 
 
 def verify(
@@ -57,8 +61,9 @@ def verify(
 
     It only observes: the training keeps its bits and its all-reduce. Call it on every rank, in the
     thread that trains, before or after init_process_group(). It works without a process group too.
-    A step ends when a torch.optim.Optimizer has stepped; of several, the first one counts. Rank 0
-    logs the verdicts to the logger "byzccl". docs/guide/verify.md has the method and its limits.
+    A step is one update of the model by its torch.optim.Optimizer, however many calls that takes
+    (docs/reference/steps.md). Rank 0 logs the verdicts to the logger "byzccl".
+    docs/guide/verify.md has the method and its limits.
 
     Raises InvalidArgument for invalid types and values, and OSError if `log` cannot be written.
 
@@ -75,7 +80,7 @@ def verify(
         max_bytes: the limit for the tensors that verification allocates at one time, from 4 KiB to
             1 GiB. A larger operator is verified in part.
         manual_steps: whether the program ends each step with Verifier.step(), because it has no
-            such optimizer or runs it in the backward pass.
+            such optimizer or counts its steps in another way.
     """
     if log is not None and not isinstance(log, (str, os.PathLike)):
         raise WrongType(f"log must be a path or None, got {type_name(log)}")
@@ -106,7 +111,7 @@ class Verifier:
     def __init__(
         self, settings: Settings, log: str | os.PathLike[str] | None, max_bytes: int, manual: bool
     ) -> None:
-        check_count()
+        check_progress()
         checks = Checks(settings.verify_every, max_bytes, settings.save_operands)
         self._core, self._settings, self._is_manual = checks.core, settings, manual
         self._log = None if log is None else user_path(log).absolute()
@@ -120,12 +125,17 @@ class Verifier:
         self._replicas: ObservedReplicas | None = None
         self._resumption: Resumption | None = None
         """It is for a script that cannot call load_state_dict()."""
-        self._counter: Callable[[], Optimizer | None] = lambda: None
-        self._optimizers = weakref.WeakSet[Optimizer]()
-        self._ahead = weakref.WeakKeyDictionary[Optimizer, int]()
+        self._optimizers = weakref.WeakKeyDictionary[Optimizer, None]()
+        """All that have stepped, in the order of their first steps."""
         self._step, self._has_stepped, self._process = 0, False, os.getpid()
+        self._rank, self._unended = _job_rank(), 0
+        self._cause = ""
+        """Why no step ends, once a warning has said so."""
         self._checks: Checks | None = checks
-        checks.after_optimizer = self._after_optimizer
+        self._steps = Steps(partial(self._warn, is_local=True))
+        self._updates: Updates | None = Updates(
+            self._note, self._after_update, self._warn, follows_passes=not manual
+        )
         atexit.register(self.close)
         checks.begin_step(0)
 
@@ -137,7 +147,8 @@ class Verifier:
         if is_in_backward():
             raise InvalidArgument("step() cannot be called in a backward pass")
         if not is_capturing():
-            self._next_step()
+            is_new_group = self._follow_group()
+            self._end_step(StepEnd(self._step + 1), is_new_group)
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Returns the last verdict of each rank that has one."""
@@ -153,7 +164,8 @@ class Verifier:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the number of steps, the last clean step and the confirmed devices."""
-        return {"step": self._step, **self._health.state_dict()}
+        step = self._step if self._is_manual else self._steps.count()
+        return {"step": step, **self._health.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a state_dict() of any number of ranks, on every rank. Raises InvalidArgument."""
@@ -161,28 +173,27 @@ class Verifier:
             raise WrongType(f"state must be a dict, got {type_name(state)}")
         step = count_of(state.get("step"), "step")
         self._health.load_state_dict(state)
+        self._steps.restart(step)
         self._restart(step)
         if self._checks is not None:
             self._checks.begin_step(step)
 
     def close(self) -> None:
         """Stops verifying. It waits for a CUDA device, and for no other rank."""
-        checks, self._checks = self._checks, None
-        if checks is None or os.getpid() != self._process:
+        checks, updates, self._checks, self._updates = self._checks, self._updates, None, None
+        if checks is None or updates is None or os.getpid() != self._process:
             return
         atexit.unregister(self.close)
+        updates.close()
+        self._follow_rank()
         checks.end_step(wait=not is_capturing())
-        if self.verified().failed and len(self._health.ranks.machines) == 1 and not self._group():
+        if self.verified().failed and len(self._health.ranks.machines) == 1 and not self._store:
             self._collect(checks, self._step)
         checks.finish(self._health)
-        if self._resumption is not None:
+        if self._resumption is not None and self._rank == 0:  # The store may have gone with rank 0.
             self._resumption.end(self._store)
         self._health.close()
-        if not self._has_stepped and not self._is_manual and _job_rank() == 0:
-            _logger.warning(
-                "verification has seen no step of an optimizer in its thread, so it has checked "
-                "only the beginning of the job: use byzccl.verify(manual_steps=True)"
-            )
+        self._report_end("" if self._is_manual else updates.cause())
 
     def __enter__(self) -> Self:
         return self
@@ -191,7 +202,7 @@ class Verifier:
         self.close()
 
     def _optimizer(self) -> Optimizer | None:
-        return self._counter()
+        return next(iter(self._optimizers), None) if self._is_manual else self._steps.optimizer()
 
     def _restart(self, step: int) -> None:
         self._step = step
@@ -199,40 +210,70 @@ class Verifier:
         if self._replicas is not None:
             self._replicas.exchange.restart()
 
-    def _after_optimizer(self, optimizer: Optimizer) -> None:
-        self._optimizers.add(optimizer)
-        self._ahead[optimizer] = ahead = self._ahead.get(optimizer, 0) + 1
-        if self._counter() in (None, optimizer) or ahead > _MOST_STEPS_AHEAD:
-            self._counter = weakref.ref(optimizer)
-            self._ahead.clear()
-            if not self._is_manual:
-                self._next_step()
+    def _warn(self, cause: str, is_local: bool = False) -> None:
+        """Says once why no step ends. `is_local` if rank 0 may not know it."""
+        self._follow_rank()
+        if not self._cause:
+            self._cause = cause
+            if self._rank == 0 or is_local:
+                _logger.warning("verification completes no check, because %s", cause)
 
-    def _next_step(self) -> None:
+    def _report_end(self, cause: str) -> None:
+        if cause:
+            self._warn(cause)
+
+    def _follow_rank(self) -> None:
+        """A spawned process may know its rank only while it has a process group."""
+        if dist.is_initialized():
+            self._rank = dist.get_rank()
+
+    def _note(self, optimizer: Optimizer) -> None:
+        self._optimizers[optimizer] = None
+        if self._resumption is not None:
+            self._resumption.note(optimizer)
+
+    def _after_update(self, optimizer: Optimizer, has_pass: bool) -> None:
+        if not self._is_manual:
+            is_new_group = self._follow_group()
+            if (end := self._steps.after_update(optimizer, has_pass)) is not None:
+                self._end_step(end, is_new_group)
+        elif not self._has_stepped:
+            self._unended += 1
+            if self._unended == _MOST_UNENDED:
+                self._warn("manual_steps is set, and the program does not call step()")
+
+    def _follow_group(self) -> bool:
+        """Returns whether the default process group is new."""
+        group = dist.group.WORLD if dist.is_initialized() else None
+        if group is None or group is self._group() or self._checks is None:
+            return False
+        self._join(self._checks, group)
+        return True
+
+    def _end_step(self, end: StepEnd, is_new_group: bool) -> None:
         if (checks := self._checks) is None:
             return
-        self._step, self._has_stepped = self._step + 1, True
-        group = dist.group.WORLD if dist.is_initialized() else None
-        is_new = group is not None and group is not self._group()
-        if group is not None and is_new:
-            self._join(checks, group)
+        ended, self._step, self._has_stepped = self._step, end.steps, True
         checks.end_step()
         if (resumed := self._resumed_step()) > self._step:
-            self._health.last_clean_step = None
-            self._restart(resumed)
-            checks.begin_step(resumed)
+            self._steps.restart(resumed)
+        if resumed > self._step or end.goes_back:
+            clean = self._health.last_clean_step if resumed <= self._step else None
+            self._health.last_clean_step = clean and min(clean, self._step - 1)
+            self._restart(self._steps.count())
+            checks.begin_step(self._step)
             return
         if self._replicas is not None:
-            self._replicas.after_step(self._step - 1)
+            self._replicas.after_step(ended)
         checks.begin_step(self._step)
-        if is_new and dist.get_world_size() > 1:
-            self._core.collect(self._step - 1, ())  # No results can be there before the next step.
+        if is_new_group and dist.get_world_size() > 1:
+            self._core.collect(ended, ())  # No results can be there before the next step.
         else:
-            self._collect(checks, self._step - 1)
+            self._collect(checks, ended)
         self._health.act()
 
     def _resumed_step(self) -> int:
-        if self._resumption is None or (optimizer := self._counter()) is None:
+        if self._resumption is None or (optimizer := self._steps.optimizer()) is None:
             return 0
         return self._resumption.after_step(optimizer, self._store)
 
@@ -241,7 +282,7 @@ class Verifier:
             ranks, self._read_ranks, old = self._read_ranks(), None, self._health
             old.close()
             try:
-                self._health = Health(ranks, self._settings, None if _job_rank() else self._log)
+                self._health = Health(ranks, self._settings, None if self._rank else self._log)
             except OSError as error:  # It must not end the training.
                 _logger.warning("%s is not written: %s", self._log, error)
                 self._health = Health(ranks, self._settings)
@@ -255,7 +296,13 @@ class Verifier:
         store = _C.next_store(group, store_of(group), "byzccl/verify")
         self._group = weakref.ref(group)
         self._store = shared = timed(store)
+        self._rank = rank
+        if starts_again := self._steps.connect(shared, rank, size):
+            self._health.last_clean_step = None
+            self._restart(self._steps.count())
         self._core.connect(store, rank, size)
+        if starts_again:
+            checks.begin_step(self._step)
         every = self._settings.verify_every
         self._replicas = ObservedReplicas(self._optimizer, store, rank, size, every, checks)
         checks.after_check = self._replicas.after_check

@@ -1,0 +1,159 @@
+# SPDX-License-Identifier: MIT
+"""`byzccl run` changes nothing about a script, and verifies the ranks that it starts."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+import byzccl
+
+
+@pytest.fixture
+def python(tmp_path):
+    """Returns a function that writes code/train.py, and runs Python with these words."""
+    (tmp_path / "code").mkdir()
+    (tmp_path / "site").mkdir()
+    path = f"{tmp_path}/site:{os.path.dirname(byzccl.__path__[0])}"
+    environment = os.environ | {"PYTHONPATH": path, "TMPDIR": str(tmp_path), "OMP_NUM_THREADS": "1"}
+
+    def run(script, words):
+        (tmp_path / "code/train.py").write_text(script)
+        return subprocess.run(
+            [sys.executable, *words.split()], env=environment | {"GLOO_SOCKET_IFNAME": "lo"},
+            cwd=tmp_path, capture_output=True, text=True, timeout=600, check=False,
+        )  # fmt: skip
+
+    return run
+
+
+def checks_in(folder):
+    entries = map(json.loads, (folder / "run.jsonl").read_text().splitlines())
+    return [(each["step"], each["passed"]) for each in entries if each["event"] == "check"]
+
+
+SELF_PORTRAIT = """
+import atexit, sys, sitecustomize
+print(__name__, __file__, sys.argv, sys.path, sys.flags, sorted(sys.modules), sitecustomize.OWN)
+atexit.register(lambda: print(vars(sys.modules["__main__"]) is globals()))
+raise KeyError(7)
+"""
+
+
+@pytest.mark.parametrize("script", ["code/train.py", "-m started"])
+def test_a_script_sees_what_it_sees_under_python(python, tmp_path, script):
+    (tmp_path / "site/sitecustomize.py").write_text("OWN = 1")
+    (tmp_path / "started.py").write_text(SELF_PORTRAIT)
+    plain = python(SELF_PORTRAIT, f"-Bb -X utf8 {script} --local_rank=0 --every -- x")
+    done = python(SELF_PORTRAIT, f"-X utf8 -Bbm byzccl --local_rank=0 run {script} --every -- x")
+    assert (done.returncode, done.stdout) == (1, plain.stdout) and "'torch'" not in done.stdout
+    assert done.stderr.startswith(f"{plain.stderr}byzccl: nothing was verified")
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ("missing.py", "there is no file missing.py"),
+        ("-m missing.train", "there is no module missing.train"),
+        ("--every 0 code/train.py", "every must be positive"),
+        ("--log missing/run.jsonl code/train.py", "No such file"),
+        ("--on-fault stop code/train.py", "invalid choice"),
+    ],
+)
+def test_a_mistake_is_refused_before_the_script_begins(python, words, error):
+    done = python("print(1)", f"-m byzccl run {words}")
+    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
+    assert error in done.stderr
+
+
+def test_a_program_runs_in_place_of_a_script(python):
+    for program in sys.executable, f"env {sys.executable}":
+        assert (
+            python("raise SystemExit(5)", f"-m byzccl run {program} code/train.py").returncode == 5
+        )
+
+
+RANKS = """
+import os, sys, torch, torch.distributed as dist
+assert not {"byzccl", "torch._dynamo"} & sys.modules.keys()
+
+def collate(_):
+    x = torch.randn(8, 8, requires_grad=True)
+    x.sum().backward()
+    torch.optim.SGD([x]).step()
+    return x.detach()
+
+def train(rank, store):
+    dist.init_process_group("gloo", store, rank=rank, world_size=2)
+    os.chdir("code")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
+    optimizer = torch.optim.Adam(model.parameters())
+    if "resumed" in sys.argv:  # torch.distributed.checkpoint takes a step before it loads.
+        model(torch.ones(8)).sum().backward()
+        optimizer.step()
+        for state in optimizer.state.values():
+            state["step"].fill_(57)
+    from byzccl.attack import DefectiveKernels
+    options = dict(collate_fn=collate, num_workers=1, multiprocessing_context="fork")
+    for step, x in enumerate(torch.utils.data.DataLoader(range(22), **options)):
+        with DefectiveKernels(rank == 1 and step > 5 and "faulty" in sys.argv):
+            model(x).square().mean().backward()
+        optimizer.step()
+    dist.barrier()
+    dist.destroy_process_group()
+
+if "RANK" in os.environ:
+    train(int(os.environ["RANK"]), "env://")
+elif __name__ == "__main__":
+    torch.optim.SGD([torch.ones(1)])
+    store = f"file://{os.getcwd()}/store"
+    torch.multiprocessing.start_processes(train, (store,), 2, start_method=sys.argv[1])
+"""
+RUN = "-m byzccl run --run-log run.jsonl --every 5 --on-fault raise code/train.py"
+
+
+def test_forked_ranks_are_verified_from_the_step_of_a_loaded_optimizer(python, tmp_path):
+    done = python(RANKS, f"{RUN} fork resumed")
+    (line,) = done.stderr.splitlines()
+    assert done.returncode == 0 and "operators were verified" in line
+    assert checks_in(tmp_path) == [(step, True) for step in (58, 60, 65, 70, 75)]
+    assert not list(tmp_path.glob("byzccl-run-*"))
+
+
+@pytest.mark.slow
+def test_spawned_ranks_end_the_job_with_the_exit_code_of_a_fault(python, tmp_path):
+    done = python(RANKS, f"{RUN} spawn faulty")
+    assert done.returncode == byzccl.FaultyDeviceError.exit_code, done.stderr
+    assert checks_in(tmp_path)[:3] == [(0, True), (5, True), (10, False)]
+
+
+@pytest.mark.slow
+def test_torchrun_shows_a_fault_as_the_root_cause(python, tmp_path):
+    torchrun = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+    done = python(RANKS, f"{torchrun} {RUN} faulty")
+    cause = done.stderr.partition("Root Cause")[2]
+    assert "FaultyDeviceError: step 1" in cause and "the verdict on rank 1" in cause, done.stderr
+    assert "exitcode: 86" in done.stderr
+    assert checks_in(tmp_path)[:3] == [(0, True), (5, True), (10, False)]
+
+
+WITHOUT_OPTIMIZER = """
+import sys, torch
+x, state = torch.ones(8, requires_grad=True), torch.get_rng_state()
+for step in range(20):
+    x.square().sum().backward()
+    x.data -= 0.1 * x.grad
+assert torch.equal(state, torch.get_rng_state())
+print("the end", file=sys.stderr)
+(child := torch.multiprocessing.get_context("fork").Process(target=x.sum().backward)).start()
+child.join()
+"""
+
+
+@pytest.mark.slow
+def test_a_job_without_checks_is_told_why(python):
+    early, end, child, last = python(WITHOUT_OPTIMIZER, RUN).stderr.splitlines()
+    assert "16 backward passes" in early and "manual_steps" in early and end == "the end"
+    assert "no process group" in child and "No check was completed" in last

@@ -1,0 +1,92 @@
+# SPDX-License-Identifier: MIT
+"""Shows how far a training loop has come: its passes, its collectives and its optimizers."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from types import FrameType
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from byzccl._torch.c10d import all_groups
+from byzccl._torch.requirements import require
+
+
+def check_progress() -> None:
+    """Raises InvalidArgument if this torch lacks what this module needs."""
+    require(
+        torch,
+        """autograd._get_sequence_nr autograd._engine_run_backward optim.Optimizer.profile_hook_step
+        distributed.ProcessGroup._get_sequence_number_for_group
+        torch._dynamo.eval_frame:skip_code""",
+    )
+
+
+def count_nodes() -> int:
+    """Returns how many nodes autograd has recorded in this thread. A forward pass adds some."""
+    return torch._C._autograd._get_sequence_nr()
+
+
+def count_communication() -> int:
+    """Returns a number that changes when this rank begins a collective with any other rank."""
+    groups: list[Any] = all_groups()
+    total = 0
+    for group in groups:
+        with suppress(RuntimeError):  # Its backend keeps no count.
+            total += group._get_sequence_number_for_group() if group.size() > 1 else 0
+    return total
+
+
+def has_built_optimizer(kind: type[Optimizer] = Optimizer) -> bool:
+    """Returns whether this process has ever built an optimizer whose step() runs hooks."""
+    return hasattr(kind.step, "hooked") or any(map(has_built_optimizer, kind.__subclasses__()))
+
+
+@functools.cache
+def _code_of_step() -> object:
+    return Optimizer.profile_hook_step(lambda: None).__code__
+
+
+def is_inner_step() -> bool:
+    """Returns whether the step() whose hook is running was called by another step()."""
+    frame: FrameType | None = sys._getframe()
+    steps, code = 0, _code_of_step()
+    while frame is not None:
+        steps, frame = steps + (frame.f_code is code), frame.f_back
+    return steps > 1
+
+
+def around_backward(call: Callable[[bool], None]) -> Callable[[], None]:
+    """Calls `call(False)` before each backward() and `call(True)` after it, in the caller's thread.
+
+    Returns the function that ends this. No hook of torch can serve, because they all run inside the
+    pass, which discards changes to the thread's state, and on CUDA in another thread.
+    """
+    from torch._dynamo.eval_frame import skip_code
+
+    autograd: Any = torch.autograd
+    inner, calls = autograd._engine_run_backward, [call]
+
+    def run_backward(*args: Any, **kwargs: Any) -> Any:
+        if not kwargs.get("accumulate_grad"):
+            return inner(*args, **kwargs)
+        for each in calls:
+            each(False)
+        result = inner(*args, **kwargs)
+        for each in calls:
+            each(True)
+        return result
+
+    def remove() -> None:
+        calls.clear()
+        if autograd._engine_run_backward is run_backward:  # A later wrapper must stay.
+            autograd._engine_run_backward = inner
+
+    skip_code(run_backward.__code__)
+    autograd._engine_run_backward = run_backward
+    return remove

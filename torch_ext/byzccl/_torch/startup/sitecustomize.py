@@ -1,0 +1,145 @@
+# SPDX-License-Identifier: MIT
+"""Python loads this file at the start of every process under `byzccl run`.
+
+It imports neither torch nor byzccl. Once the script has imported torch, it waits for an optimizer
+to be built or for a backward pass, so a launcher or a loader's worker is left alone. No other file
+may lie in this folder, and an older Python that the script starts must be able to run it.
+"""
+
+import atexit
+import os
+import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+_FOLDER = os.path.dirname(__file__)
+_JOB = os.environ.get("BYZCCL_RUN", "")
+_FIRST, _STATUS, _ON_FAULT, _OPTIONS = [*_JOB.split("|", 3), "", "", ""][:4]
+_starts: "list[Any]" = []
+
+
+def _say(text: str) -> None:
+    print("byzccl: " + text, file=sys.stderr)
+
+
+def _start(is_training: bool) -> None:
+    if not _starts:
+        # `python -m byzccl` may have found the package in a folder that the script does not search.
+        root = os.path.normpath(os.path.join(_FOLDER, "../../.."))
+        sys.path.append(root)
+        try:
+            _starts.append(__import__("byzccl._run.process", fromlist=["start"]).start)
+        except ImportError as error:  # The script has started the Python of another environment.
+            _starts.append(lambda *_: None)
+            _say(f"process {os.getpid()} is not verified: {error}")
+        finally:
+            del sys.path[-1 - sys.path[::-1].index(root)]
+    _starts[0](_OPTIONS, _STATUS, is_training)
+
+
+def _follow(torch: "Any") -> None:
+    try:
+        start = torch._disable_dynamo(_start)
+        patch_step = torch.optim.Optimizer._patch_step_function
+        run_engine = torch.autograd._engine_run_backward
+    except AttributeError as error:
+        _say(f"process {os.getpid()} is not verified, because its torch is not supported: {error}")
+        return
+
+    def build_optimizer(optimizer: object) -> None:
+        patch_step(optimizer)
+        if not torch.compiler.is_compiling():
+            start(False)
+            torch._dynamo.eval_frame.skip_code(run_backward.__code__)
+
+    def run_backward(*args: object, **kwargs: object) -> object:
+        if kwargs.get("accumulate_grad"):
+            start(True)
+        return run_engine(*args, **kwargs)
+
+    torch.optim.Optimizer._patch_step_function = build_optimizer
+    torch.autograd._engine_run_backward = run_backward
+
+
+class _TorchFinder:
+    """Lets the other finders find torch, and acts when its import has ended."""
+
+    is_searching = False
+
+    def find_spec(self, name: str, *_: object) -> "Any":
+        if name != "torch" or self.is_searching:
+            return None
+        from importlib.util import find_spec
+
+        self.is_searching = True
+        try:
+            spec: Any = find_spec(name)
+        finally:
+            self.is_searching = False
+        if spec is None or spec.loader is None:
+            return spec
+        loader, execute = spec.loader, spec.loader.exec_module
+
+        def exec_module(module: "Any") -> None:
+            execute(module)
+            if module.__name__ == name and self in sys.meta_path:
+                vars(loader).pop("exec_module", None)
+                sys.meta_path = [each for each in sys.meta_path if each is not self]
+                _follow(module)
+
+        loader.exec_module = exec_module
+        return spec
+
+
+def _report_at_exit() -> None:
+    """Each process that trains creates the status file, and writes the exit code of a fault."""
+    if str(os.getpid()) != _FIRST:
+        return
+    try:
+        os.remove(_STATUS)
+    except OSError:
+        if os.environ.get("RANK", "0") == "0":
+            _say(
+                "nothing was verified, because neither this process nor one that inherited its "
+                "environment has trained with torch"
+            )
+
+
+def _exit_like_ranks() -> None:
+    """torch.multiprocessing.spawn turns the error of a rank into one of its own."""
+    show = sys.excepthook
+
+    def excepthook(*error: "Any") -> None:
+        show(*error)
+        if os.path.exists(_STATUS):
+            with open(_STATUS, "rb") as file:
+                for code in file.read(1):
+                    sys.exit(code)
+
+    sys.excepthook = excepthook
+
+
+def _load_hidden_module() -> None:
+    """Runs the sitecustomize that this file hides, if there is one."""
+    sys.path[:] = [each for each in sys.path if each != _FOLDER]
+    own = sys.modules.pop(__name__)
+    try:
+        __import__(__name__)
+    except ImportError as error:
+        if error.name != __name__:
+            raise
+    finally:
+        sys.modules.setdefault(__name__, own)
+
+
+if __name__ == "sitecustomize":
+    if _JOB and "torch" in sys.modules:  # A .pth file has imported it.
+        _follow(sys.modules["torch"])
+    elif _JOB:
+        sys.meta_path.insert(0, _TorchFinder())
+    atexit.register(_report_at_exit)
+    _load_hidden_module()
+    if _ON_FAULT == "raise" and str(os.getpid()) == _FIRST:
+        _exit_like_ranks()
