@@ -43,6 +43,7 @@ SECTIONS = {
 DEFAULTS = {
     "probe_every": "0",
     "verify_every": "0",
+    "log": "None",
     "exclude_file": "None",
     "weight_cap": "2.0",
     "save_operands": "None",

@@ -200,7 +200,8 @@ class Robust(ABC):
     def verdicts(self) -> tuple[Verdict, ...]:
         """Returns the last verdict that was not "healthy" of each rank that has one.
 
-        "device" stays until the rank is released, or "software" replaces it.
+        "device" stays until the rank is released, or "software" replaces it. If a collective was
+        wrong, the verdict "collective" comes last.
         """
         self.watch._take_in()
         return self._job.health.verdicts()
@@ -230,11 +231,13 @@ class Robust(ABC):
         settings = settings_of(arguments)
         if self._watch is not None:
             self._job.health.configure(settings)
+            self._watch._open_log(settings.log)
             if settings.verify_every:
                 self._verification = WatchedChecks(self, self._job)
-        elif settings.verify_every:
+        elif settings.verify_every or settings.log:
+            option = "verify_every" if settings.verify_every else "log"
             raise InvalidArgument(
-                "verify_every needs all parameters sharded over the same ranks; call "
+                f"{option} needs all parameters sharded over the same ranks; call "
                 "byzccl.verify() instead"
             )
         return self

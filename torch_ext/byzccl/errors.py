@@ -121,18 +121,32 @@ class FaultyDeviceError(Error, RuntimeError):
 
     Every rank raises it before the same step, and before each later one until the rank is
     released. `verdicts` has a Verdict for each such device. Resume without them, from a checkpoint
-    of at most `last_clean_step` steps, which is None if no check was passed.
+    of at most `last_clean_step` steps, which is None if no check was passed. A checkpoint that was
+    saved before the Unix time `last_clean_time` has no more steps than that.
     """
 
     exit_code = 86
     """The exit code with which `byzccl run` then ends."""
 
     def __init__(
-        self, message: str, verdicts: Sequence[Any] = (), last_clean_step: int | None = None
+        self,
+        message: str,
+        verdicts: Sequence[Any] = (),
+        last_clean_step: int | None = None,
+        last_clean_time: float | None = None,
     ) -> None:
         super().__init__(message)
         self.verdicts = tuple(verdicts)
         self.last_clean_step = last_clean_step
+        self.last_clean_time = last_clean_time
+
+
+class CollectiveError(FaultyDeviceError):
+    """With `on_fault="raise"`: collectives have given wrong results in several checks.
+
+    `verdicts` has one Verdict, which names no host, because a wrong result does not show its
+    cause. `byzccl doctor --selftest` looks for that. Resume as after a FaultyDeviceError.
+    """
 
 
 class TransportError(Error, RuntimeError):

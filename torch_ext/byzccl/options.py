@@ -390,6 +390,7 @@ class TrainingKeywords(_ProtocolKeywords, VoteKeywords, total=False):
     verify_every: int
     save_operands: str | os.PathLike[str] | None
     may_differ: MayDiffer
+    log: str | os.PathLike[str] | None
     exclude_file: str | os.PathLike[str] | None
     on_fault: OnFault
 
@@ -417,6 +418,7 @@ _DEFAULTS: dict[str, Any] = {
     "save_operands": None,
     "may_differ": None,
     "probe_every": 0,
+    "log": None,
     "exclude_file": None,
     "on_fault": "warn",
     "mesh": None,

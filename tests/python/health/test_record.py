@@ -45,7 +45,7 @@ def test_the_last_clean_step_precedes_the_first_error_of_a_faulty_device():
     health.release(2)
     health.act()
     health.passed(400)
-    assert health.state_dict() == {"last_clean_step": 400, "faulty_devices": ()}
+    assert health.state_dict() == record().state_dict() | {"last_clean_step": 400}
 
 
 @pytest.mark.parametrize("memory", ["log", "exclude_file", "state"])

@@ -128,7 +128,9 @@ def test_probes_keep_the_bits_with_accumulation_and_mixed_precision(kind):
             with torch.no_grad():
                 loss(9)
             net.reshard()
-        return bits(net), str(robust.state_dict() | {"last_clean_step": None})
+        return bits(net), str(
+            robust.state_dict() | dict.fromkeys(("last_clean_step", "last_clean_time"))
+        )
 
     def body(rank):
         with logged(logging.INFO) as said:

@@ -122,6 +122,7 @@ def restless_training(every, passes, no_sync, reentrant, scaled, options):
             forward(step)
     state = robust.state_dict()
     assert (state.pop("last_clean_step") is None) == (every == 0)
+    assert (state.pop("last_clean_time") is None) == (every == 0)
     kept = {k: str(v) for k, v in state.items()}, str(optimizer.state_dict())
     return bits(net), net.calls, net.losses, net.total.item(), scaler.state_dict(), kept
 

@@ -95,11 +95,17 @@ def _blame_in(robust: Robust | None) -> TransportError | None:
 
 def _share_clean_step(health: Health, has_survived: bool) -> None:
     """Takes the survivors' step. A restarted process may have loaded one from before a verdict."""
-    unknown, own = 2**62, -1 if health.last_clean_step is None else health.last_clean_step
-    clean = torch.tensor(own if has_survived else unknown)
-    dist.all_reduce(clean, dist.ReduceOp.MIN)
-    if clean != unknown:
-        health.last_clean_step = None if clean < 0 else int(clean)
+    saved, unknown = health.saved(), 2**62
+    own = [
+        -1 if saved.last_clean_step is None else saved.last_clean_step,
+        -1 if saved.last_clean_time is None else int(1000 * saved.last_clean_time),
+        unknown if saved.wrong_collective_step is None else saved.wrong_collective_step,
+    ]
+    least = torch.tensor(own if has_survived else [unknown, unknown, own[2]])
+    dist.all_reduce(least, dist.ReduceOp.MIN)
+    if least[0] != unknown:
+        step, ms, wrong = (None if each in (-1, unknown) else each for each in least.tolist())
+        health.take_clean_step(Saved(step, {}, ms and ms / 1000, wrong))
 
 
 class _Members(Protocol):

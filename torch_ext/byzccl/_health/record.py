@@ -19,14 +19,25 @@ from byzccl._health.log_file import LogFile
 from byzccl._health.save_warning import before_save
 from byzccl._health.saved import Saved
 from byzccl._health.settings import Settings
-from byzccl._health.verdict import LEFT_OUT, OWNS_SHARD, UNIT, Finding, Verdict, advice
+from byzccl._health.verdict import (
+    NO_RANK,
+    SELFTEST,
+    Finding,
+    Verdict,
+    WrongCollective,
+    advice,
+    unit,
+)
+from byzccl._torch.dcp_planner import allow_missing_state
 from byzccl._torch.optim import has_shards, is_zero_redundancy
-from byzccl.errors import FaultyDeviceError, InvalidArgument
+from byzccl.errors import CollectiveError, FaultyDeviceError, InvalidArgument
 from byzccl.machine import Machine, is_unknown_node
 
 _logger = logging.getLogger("byzccl")
 
 _ERRORS = ("transient", "device")
+_KEPT_TIMES = 128
+"""The times of this many checks are kept, besides those that may become the last clean one."""
 
 
 class Ranks(NamedTuple):
@@ -107,6 +118,14 @@ class Health:
         """How often each job rank was released. A check then forgets its errors."""
         self._verdicts: dict[int, tuple[Verdict, str]] = {}
         """By job rank: the last verdict that was not "healthy", with its warning."""
+        self._left_out: set[int | None] = set()
+        """The job ranks whose verdict "device" has left their gradient out."""
+        self._times: dict[int, float] = {}
+        self._wrong_since: int | None = None
+        """The first step with a wrong collective, also before a restart. No later one is clean."""
+        self._collective: tuple[Verdict, str] | None = None
+        self._collective_recurs = False
+        self._has_stopped = False
         self._clean_before: dict[int, int | None] = {}
         """By job rank: `last_clean_step` at its first error."""
         self._earlier: dict[Machine, int] = {}
@@ -116,7 +135,9 @@ class Health:
         self._recalled: set[Machine] = set()
         self._uncalled: list[Verdict] = []
         self._files: dict[Path, ExcludeFile] = {}
-        self._counts = dict.fromkeys(("checks", "missed_checks", "damaged_replicas"), 0)
+        self._counts = dict.fromkeys(
+            ("checks", "missed_checks", "damaged_replicas", "wrong_collectives"), 0
+        )
         self._checked: int | None = None
         self._misses = 0
         self._why_missed = ""
@@ -129,7 +150,10 @@ class Health:
         if self._log:
             self.recall(self._log)
             machines = [machine._asdict() for machine in ranks.machines]
-            self._log.write("start", rule="", policy="warn", kind="rank", ranks=machines)
+            self._log.write(
+                "start", rule="", policy="warn", kind="rank", ranks=machines,
+                verify_every=settings.verify_every,
+            )  # fmt: skip
         self.configure(settings)
 
     def configure(self, settings: Settings) -> None:
@@ -146,6 +170,19 @@ class Health:
             names = ", ".join(sorted(hosts))
             _logger.warning("%s is still in this job, although %s lists it as faulty", names, path)
 
+    @property
+    def last_clean_time(self) -> float | None:
+        """A checkpoint that was saved before this Unix time has at most `last_clean_step` steps."""
+        clean = -1 if self.last_clean_step is None else self.last_clean_step
+        return max((time for step, time in self._times.items() if step <= clean), default=None)
+
+    def note_time(self, step: int, time: float) -> None:
+        """Takes a Unix time before the update of a checked step, ahead of that check's results."""
+        self._times[step] = time
+        needed = {self.last_clean_step, *self._clean_before.values()}
+        for old in set(list(self._times)[:-_KEPT_TIMES]) - needed:
+            del self._times[old]
+
     def verdict(self, rank: int) -> Verdict | None:
         """Returns the rank's last verdict that was not "healthy". "device" stays until released."""
         found = self._verdicts.get(self.ranks.job_ranks[rank])
@@ -155,8 +192,9 @@ class Health:
         return (verdict := self.verdict(rank)) is not None and verdict.outcome == "device"
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Returns verdict() of all ranks that have one."""
-        return tuple(self._verdicts[rank][0] for rank in sorted(self._verdicts))
+        """Returns verdict() of all ranks that have one, and then that on a wrong collective."""
+        of_ranks = tuple(self._verdicts[rank][0] for rank in sorted(self._verdicts))
+        return (*of_ranks, self._collective[0]) if self._collective else of_ranks
 
     def faulty(self) -> tuple[Verdict, ...]:
         return tuple(each for each in self.verdicts() if each.outcome == "device")
@@ -172,6 +210,35 @@ class Health:
         self._earlier.pop(self.ranks.machines[rank], None)
         self._logged.pop(self.ranks.machines[rank], None)
         self._uncalled = [each for each in self._uncalled if each.job_rank != job_rank]
+
+    def release_collective(self) -> bool:
+        """Lets the job go on, without clean steps. Returns whether a collective was ever wrong."""
+        self._collective, self._collective_recurs = None, False
+        return self._wrong_since is not None
+
+    def note_collective(self, wrong: WrongCollective) -> None:
+        """Records a wrong collective, ahead of its check. It warns once, and once if it recurs."""
+        self._counts["wrong_collectives"] += 1
+        if self._wrong_since is None:
+            self._wrong_since = wrong.step
+            before_save(self.model(), self.optimizers, self._warn_of_save)
+        verdict = Verdict(
+            wrong.step, NO_RANK, "", "", "collective", wrong.reason, "", NO_RANK, wrong.name,
+            self.last_clean_step, self.last_clean_time, tuple(wrong.job_ranks),
+        )  # fmt: skip
+        said = ""
+        if self._collective is None or (wrong.recurs and not self._collective_recurs):
+            said = (
+                f'the verdict is "collective"{" again" * wrong.recurs}: {wrong.reason}. No device '
+                f"is blamed, and no later step is clean. {SELFTEST}. {self._advice()}"
+            )
+            self._collective, self._collective_recurs = (verdict, said), wrong.recurs
+            if self.ranks.speaks():
+                _logger.warning("step %d: %s", wrong.step, said)
+        self.write(
+            "collective", said=said, **asdict(verdict), group=wrong.group, dtype=wrong.dtype,
+            elements=wrong.elements, recurs=wrong.recurs, reductions=self._reductions(),
+        )  # fmt: skip
 
     def publish(
         self,
@@ -224,11 +291,12 @@ class Health:
                 self.ranks.name([rank]),
             )
 
-    def _advice(self) -> str:
-        said, owner = advice(self.last_clean_step), self.owner()
-        if self.last_clean_step and owner and (count := owner._reductions_per_update()) > 1:
-            said += f"{UNIT} this job has about {count} for each step of its optimizer"
-        return said
+    def _advice(self, has_device: bool = False) -> str:
+        step, time = self.last_clean_step, self.last_clean_time
+        return advice(step, time, has_device=has_device) + unit(step, self._reductions())
+
+    def _reductions(self) -> int:
+        return 0 if (owner := self.owner()) is None else owner._reductions_per_update()
 
     def _outcome(self, job_rank: int) -> str:
         return self._verdicts[job_rank][0].outcome if job_rank in self._verdicts else ""
@@ -236,7 +304,7 @@ class Health:
     def verdict_of(self, step: int, rank: int, finding: Finding, among: Ranks) -> Verdict:
         return Verdict(
             step, rank, *among.machines[rank], *finding[:3], among.job_ranks[rank],
-            finding.operator, self.last_clean_step,
+            finding.operator, self.last_clean_step, self.last_clean_time,
         )  # fmt: skip
 
     def _announce(
@@ -249,10 +317,12 @@ class Health:
             self.has_shards |= any(
                 is_zero_redundancy(each) or has_shards(each) for each in self.optimizers
             )
-            said += self._leave_out(verdicts) + OWNS_SHARD * self.has_shards
+            said += self._leave_out(verdicts)
+            if self.has_shards:
+                said += "; it still owns a shard of the parameters, and can destroy the model"
             if self.model() is None:  # Its state_dict() cannot warn.
                 said += "; what it saves from now on may be damaged"
-            said += f". {self._advice()}"
+            said += f". {self._advice(has_device=True)}"
             if among.own in ranks or self.has_shards:
                 before_save(self.model(), self.optimizers, self._warn_of_save)
         for verdict in verdicts:
@@ -278,19 +348,28 @@ class Health:
         """Returns the clause of the warning that says whether that was possible."""
         if not self.settings.enforces or (owner := self.owner()) is None:
             return ""
-        done = [row is not None and owner._leave_out(row) for row in map(self._row, verdicts)]
-        if all(done):
-            return LEFT_OUT
+        for verdict in verdicts:
+            self._left_out.discard(verdict.job_rank)
+            if (row := self._row(verdict)) is not None and owner._leave_out(row):
+                self._left_out.add(verdict.job_rank)
+        if all(verdict.job_rank in self._left_out for verdict in verdicts):
+            return "; its gradient no longer counts"
         return "; its gradient still counts, because the rule can leave out no more ranks"
 
     def _write_verdict(self, verdict: Verdict, said: str) -> None:
         if (row := self._row(verdict)) is not None:
-            self.write("verdict", said=said, **asdict(verdict), row=row)
+            left_out = verdict.outcome == "device" and verdict.job_rank in self._left_out
+            self.write(
+                "verdict", said=said, **asdict(verdict), row=row, left_out=left_out,
+                owns_shard=self.has_shards, reductions=self._reductions(),
+            )  # fmt: skip
 
     def repeat_verdicts(self) -> None:
         """Writes the current verdicts to a run log that has begun after them."""
         for verdict, said in self._verdicts.values():
             self._write_verdict(verdict, said)
+        if self._collective:
+            self.write("collective", said=self._collective[1], **asdict(self._collective[0]))
 
     def exclude(self, verdicts: Sequence[Verdict], path: Path | None) -> None:
         """Adds the hosts of the faulty devices among `verdicts` to an exclude file."""
@@ -362,18 +441,21 @@ class Health:
     def _warn_of_save(self) -> None:
         own = self.ranks.own
         is_affected = self.is_faulty(own) or (self.has_shards and self.ranks.speaks())
-        if is_affected and self.faulty() and not self._has_warned_of_save:
+        has_device = is_affected and bool(self.faulty())
+        is_wrong = self._wrong_since is not None and self.ranks.speaks()
+        if (has_device or is_wrong) and not self._has_warned_of_save:
             self._has_warned_of_save = True
             _logger.warning(
                 "the checkpoint that %s is saving may be damaged, because it has values from a "
-                "faulty device. Keep the older ones. %s",
+                "%s. Keep the older ones. %s",
                 self.ranks.name([own]),
-                self._advice(),
+                "faulty device" if has_device else "wrong collective",
+                self._advice(has_device),
             )
 
     def passed(self, step: int) -> None:
         """Records that every rank has passed a check. A faulty device may do so by chance."""
-        is_clean = not (self.faulty() or self._damaged)
+        is_clean = self._wrong_since is None and not (self.faulty() or self._damaged)
         if is_clean and self._is_uncompared:  # The check is on record as missed.
             return
         if is_clean:
@@ -387,7 +469,8 @@ class Health:
             _logger.info("step %d: the devices are checked again", step)
         self._counts["checks"] += step != self._checked
         self._checked, self._misses = step, 0
-        saved = Saved(self.last_clean_step, self._logged | self.saved().faulty)
+        saved = self.saved()
+        saved = saved._replace(faulty=self._logged | saved.faulty)
         self.write("check", step=step, passed=passed, **saved.write(), metrics=self.metrics())
 
     def missed(self, step: int, reason: str) -> None:
@@ -426,17 +509,32 @@ class Health:
             self._log.flush()
 
     def act(self) -> None:
-        """Applies `on_fault`. Call it on all ranks before each step. Raises FaultyDeviceError."""
+        """Applies `on_fault`. Call it on all ranks before each step. Raises FaultyDeviceError.
+
+        A function gets only confirmed devices, because it may drain a host or leave out a rank.
+        """
         self.flush()
         on_fault, self._has_warned_of_save = self.settings.on_fault, False
         while callable(on_fault) and self._uncalled:
             on_fault(self._uncalled.pop(0))
-        if on_fault == "raise" and (faulty := self.faulty()):
-            if self._uncalled:
-                self._uncalled = []
-                self.write("stopped", step=max(each.step for each in faulty))
-            lines = (f"step {v.step}: {said}" for v, said in self._verdicts.values() if v in faulty)
-            raise FaultyDeviceError("\n".join(dict.fromkeys(lines)), faulty, self.last_clean_step)
+        error = self._error() if on_fault == "raise" else None
+        was_stopped, self._has_stopped = self._has_stopped, error is not None
+        if error is not None:
+            if not was_stopped:
+                last = max(error.verdicts, key=lambda each: each.step)
+                self.write("stopped", step=last.step, outcome=last.outcome)
+            raise error
+
+    def _error(self) -> FaultyDeviceError | None:
+        kind = FaultyDeviceError
+        causes = [each for _, each in sorted(self._verdicts.items()) if each[0].outcome == "device"]
+        if not causes and self._collective and self._collective_recurs:
+            kind, causes = CollectiveError, [self._collective]
+        if not causes:
+            return None
+        lines = dict.fromkeys(f"step {verdict.step}: {said}" for verdict, said in causes)
+        verdicts = [verdict for verdict, _ in causes]
+        return kind("\n".join(lines), verdicts, self.last_clean_step, self.last_clean_time)
 
     def metrics(self) -> dict[str, float]:
         outcomes, owner = Counter(each.outcome for each in self.verdicts()), self.owner()
@@ -452,9 +550,12 @@ class Health:
 
     def saved(self) -> Saved:
         faulty = {Machine(each.host, each.gpu): each.step for each in self.faulty()}
-        return Saved(self.last_clean_step, self._earlier | faulty)
+        return Saved(
+            self.last_clean_step, self._earlier | faulty, self.last_clean_time, self._wrong_since
+        )
 
     def state_dict(self) -> dict[str, Any]:
+        allow_missing_state()
         self._warn_of_save()
         return self.saved().write()
 
@@ -468,7 +569,14 @@ class Health:
                 "this checkpoint may be damaged, because it was saved after a device of %s was "
                 "confirmed as faulty. %s",
                 ", ".join(late),
-                advice(clean),
+                advice(clean, saved.last_clean_time),
+            )
+        if saved.wrong_collective_step is not None and self.ranks.speaks():
+            _logger.warning(
+                "this checkpoint may be damaged, because it was saved after a collective was wrong "
+                "at step %d, so no step of this run is clean. %s",
+                saved.wrong_collective_step,
+                advice(clean, saved.last_clean_time, has_device=False),
             )
         self.resume(saved)
 
@@ -476,11 +584,21 @@ class Health:
         """Continues among other processes, as a restarted job would."""
         saved, self.ranks = self.saved(), ranks
         self._verdicts, self._clean_before = {}, {}
+        self.release_collective()
         self.resume(saved)
         self.configure(self.settings)
 
+    def take_clean_step(self, saved: Saved) -> None:
+        """Takes the last clean step with its time. A wrong collective of this run stays."""
+        step, time = saved.last_clean_step, saved.last_clean_time
+        self.last_clean_step = step
+        self._times = {} if step is None or time is None else {step: time}
+        if self._wrong_since is None:
+            self._wrong_since = saved.wrong_collective_step
+
     def resume(self, saved: Saved) -> None:
-        self.last_clean_step, self._checked = saved.last_clean_step, None
+        self.take_clean_step(saved)
+        self._checked = None
         self.last_equal_step, self._is_uncompared = None, False
         self._earlier |= saved.faulty
         self.resumptions += 1

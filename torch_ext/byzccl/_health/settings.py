@@ -29,6 +29,8 @@ class Settings(NamedTuple):
     save_operands: str = ""
     """An absolute folder, or empty."""
     may_differ: tuple[Declaration, ...] = ()
+    log: Path | None = None
+    """The run log of robustify."""
 
 
 def steps_of(value: object, name: str) -> int:
@@ -44,8 +46,8 @@ def settings_of(arguments: Mapping[str, Any]) -> Settings:
     Raises InvalidArgument.
     """
     file, on_fault = arguments.get("exclude_file"), arguments.get("on_fault", "warn")
-    folder = arguments.get("save_operands")
-    for name, value in ("exclude_file", file), ("save_operands", folder):
+    folder, log = arguments.get("save_operands"), arguments.get("log")
+    for name, value in ("exclude_file", file), ("save_operands", folder), ("log", log):
         if value is not None and not isinstance(value, (str, os.PathLike)):
             raise InvalidArgument(f"{name} must be a path, got {type_name(value)}")
     every = steps_of(arguments.get("verify_every", 0), "verify_every")
@@ -59,4 +61,5 @@ def settings_of(arguments: Mapping[str, Any]) -> Settings:
     folder = "" if folder is None else str(user_path(folder).absolute())
     enforces = enforce and arguments.get("against") == "faults"
     may_differ = declarations_of(arguments.get("may_differ"))
-    return Settings(path, on_fault, enforces, every, folder, may_differ)
+    log = None if log is None else user_path(log).absolute()
+    return Settings(path, on_fault, enforces, every, folder, may_differ, log)

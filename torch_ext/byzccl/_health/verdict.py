@@ -1,20 +1,26 @@
 # SPDX-License-Identifier: MIT
-"""What a check says about a rank."""
+"""What a check says about a rank or a collective, and the advice that follows."""
 
 from __future__ import annotations
 
+import time
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
-# Clauses of the warning about a faulty device, which the readers of the run log look for.
-LEFT_OUT = "; its gradient no longer counts"
-OWNS_SHARD = "; it still owns a shard of the parameters, and can destroy the model"
-UNIT = ". These steps count reductions, of which"
+NO_RANK = -1
+"""The rank of a verdict on a collective."""
+
+SELFTEST = "Run `byzccl doctor --selftest` on the same hosts, under the same launcher"
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """The outcome of a verification, probe or replay for one rank. All ranks have the same."""
+    """The outcome of a verification, probe or replay for one rank. All ranks have the same.
+
+    The verdict "collective" blames no device. Its `rank` and `job_rank` are -1, and its `host` and
+    `gpu` are empty.
+    """
 
     step: int
     rank: int
@@ -23,8 +29,8 @@ class Verdict:
     gpu: str
     """The GPU's UUID, as `nvidia-smi -L` lists it; empty on the CPU."""
     outcome: str
-    """One of "healthy", "data", "software", "transient", "device" and "inconclusive", as
-    docs/guide/probe.md describes them."""
+    """One of "healthy", "data", "software", "transient", "device", "collective" and
+    "inconclusive". docs/guide/rollout.md says what to do about each."""
     reason: str
     """The evidence, as written in the log."""
     parameter: str = ""
@@ -32,10 +38,36 @@ class Verdict:
     job_rank: int | None = None
     """The rank in the whole job, as messages show it."""
     operator: str = ""
-    """The operator whose result was wrong, if verification has found the error."""
+    """The operator or collective whose result was wrong, if verification has found the error."""
     last_clean_step: int | None = None
     """The last step at which every rank passed a check, before the first error of any faulty
     device; None if there is none. docs/guide/rollout.md says what that proves."""
+    last_clean_time: float | None = None
+    """A Unix time before that step's update, to compare with a checkpoint's; None if unknown."""
+    differing_ranks: tuple[int, ...] = ()
+    """The ranks of the job whose result of a collective differs from most. The cause may be on
+    another rank."""
+
+
+class WrongCollective(Protocol):
+    """What the verifier reports about a collective."""
+
+    @property
+    def step(self) -> int: ...
+    @property
+    def name(self) -> str: ...
+    @property
+    def group(self) -> str: ...
+    @property
+    def dtype(self) -> str: ...
+    @property
+    def elements(self) -> int: ...
+    @property
+    def job_ranks(self) -> Sequence[int]: ...
+    @property
+    def reason(self) -> str: ...
+    @property
+    def recurs(self) -> bool: ...
 
 
 class Finding(NamedTuple):
@@ -49,9 +81,26 @@ class Finding(NamedTuple):
     operator: str = ""
 
 
-def advice(last_clean_step: int | None) -> str:
-    """Says what to do about a faulty device."""
-    restart = "Restart without it, from a checkpoint"
-    if last_clean_step is None:
-        return f"{restart} that is older than its work in the job: no passed check is on record"
-    return f"{restart} of step {last_clean_step} or earlier, when all ranks last passed a check"
+def date(seconds: float) -> str:
+    """Rounds down, so that the text is never later than the time."""
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(max(0, seconds), 2**35)))
+
+
+def advice(step: int | None, seconds: float | None, *, has_device: bool = True) -> str:
+    """Says where to restart, given the last clean step and its time."""
+    said = "Restart without it, from a checkpoint" if has_device else "Restart from a checkpoint"
+    if step is None:
+        start = "its work in the job" if has_device else "the job's work on these hosts"
+        return f"{said} that is older than {start}: no passed check is on record"
+    said += f" of step {step} or earlier, when all ranks last passed a check"
+    return said if seconds is None else f"{said} (saved before {date(seconds)})"
+
+
+def unit(step: int | None, reductions: int) -> str:
+    """Returns a remark to follow advice(), if a step of the optimizer has several reductions."""
+    if not step or reductions <= 1:
+        return ""
+    return (
+        f". These steps count reductions, of which this job has about {reductions} for each step "
+        "of its optimizer"
+    )

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import logging
+import time
 import weakref
 import zlib
 from collections import Counter
@@ -348,6 +349,7 @@ class Prober:
                 step = self._steps.begun
                 awaits = self._forwarded == step or (model.ddp.static_graph and step == 0)
                 model = model._replace(awaits_backward=awaits)
+            self._health.note_time(number, float(site.peers.gather_json(time.time())[0]))
             are_equal = self._compare_replicas(number)
             examination = Examination(
                 site, model, work, evidence.confirmed, max_bytes, self._interrupts

@@ -4,7 +4,7 @@
 DCP's default planner fails if the checkpoint lacks any key of the state that it loads into, and
 state_dict() is not told which keys the checkpoint has. torch has no hook for optional keys, so this
 module wraps DefaultLoadPlanner.create_local_plan. The wrapper touches only the keys of a Robust's
-state. All other keys stay as strict as the program has asked for.
+or a Verifier's state. All other keys stay as strict as the program has asked for.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ _SAVED_LATER = (
     "last_clean_step",
     "faulty_devices",
 )
+_HEALTH_SAVED_LATER = ("last_clean_time", "wrong_collective_step")
+"""The state of a Verifier has these too."""
 
 
 def allow_missing_state() -> None:
@@ -44,23 +46,32 @@ def _wrap(planner_class: Any) -> None:
 
     @functools.wraps(original)
     def create_local_plan(self: Any) -> Any:
-        for prefix in _prefixes(self.state_dict):
+        for prefix in _prefixes(self.state_dict, ("faulty_devices", *_HEALTH_SAVED_LATER)):
+            for name in _HEALTH_SAVED_LATER:
+                if prefix + name not in self.metadata.state_dict_metadata:
+                    _reset(self, prefix + name, None)
+                    del self.state_dict[prefix + name]
+        for prefix in _prefixes(self.state_dict, _ALWAYS_SAVED):
             _drop_missing(self, prefix)
         return original(self)
 
     planner_class.create_local_plan = create_local_plan
 
 
-def _prefixes(flattened: dict[str, Any]) -> list[str]:
-    """Returns the prefix of the keys of each Robust's state, such as "app.robust."."""
-    found = [key.removesuffix("broken") for key in map(str, flattened) if key.endswith("broken")]
-    return [each for each in found if all(each + name in flattened for name in _ALWAYS_SAVED)]
+def _prefixes(flattened: dict[str, Any], names: tuple[str, ...]) -> list[str]:
+    """Returns the prefix of the keys of each state that has all `names`, such as "app.robust."."""
+    found = [key.removesuffix(names[-1]) for key in map(str, flattened) if key.endswith(names[-1])]
+    return [each for each in found if all(each + name in flattened for name in names)]
+
+
+def _reset(planner: Any, key: str, value: object) -> None:
+    from torch.distributed.checkpoint._traverse import set_element
+
+    set_element(planner.original_state_dict, planner.mappings[key], value)
 
 
 def _drop_missing(planner: Any, prefix: str) -> None:
     """Removes those keys of one state from the plan that the checkpoint need not have."""
-    from torch.distributed.checkpoint._traverse import set_element
-
     saved, wanted = planner.metadata.state_dict_metadata, planner.state_dict
 
     def missing(entry: str) -> list[str]:
@@ -85,6 +96,6 @@ def _drop_missing(planner: Any, prefix: str) -> None:
             restarted |= {key: torch.zeros_like(wanted[key]) for key in outputs}
             dropped += outputs
         for key, value in restarted.items():
-            set_element(planner.original_state_dict, planner.mappings[key], value)
+            _reset(planner, key, value)
     for key in dropped:
         del wanted[key]

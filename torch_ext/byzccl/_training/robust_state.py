@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl import _C
+from byzccl._health.saved import Saved
 from byzccl._inputs.arguments import count_of, tensor_of, type_name
 from byzccl._torch import dcp_planner
 from byzccl.errors import InvalidArgument
@@ -127,7 +128,7 @@ def resized(state: object, size: int) -> Mapping[str, Any]:
         len(excluded),
         size,
     )
-    of_job = ("version", "steps", "passes", "last_clean_step", "faulty_devices")
+    of_job = ("version", "steps", "passes", *Saved(None, {}).write())
     fresh = {"excluded": [0] * size, "broken": [0] * size, "parameters": {}}
     return {name: entries[name] for name in of_job if name in entries} | fresh
 

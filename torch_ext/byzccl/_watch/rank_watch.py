@@ -21,6 +21,7 @@ import torch
 
 from byzccl import _C
 from byzccl._health.interrupts import is_interrupt
+from byzccl._health.verdict import NO_RANK
 from byzccl._inputs.user_input import user_path
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
@@ -340,8 +341,12 @@ class Watch:
     def release(self, rank: int) -> None:
         """Clears the rank's record. If it was ignored, it counts again from the next step on.
 
-        Call it on every rank, between the same two steps.
+        Call it on every rank, between the same two steps. The rank -1, which the verdict
+        "collective" has, clears that verdict; later steps are still not clean.
         """
+        if rank == NO_RANK and self._health.release_collective():
+            self._write("continued", step=self._suspicion.next_step)
+            return
         n, kind = len(self.voters.machines), self.voters.kind
         if rank not in range(n):
             raise InvalidArgument(f"there is no {kind} {rank}, only {n} {kind}s")

@@ -1,13 +1,11 @@
 # SPDX-License-Identifier: MIT
-"""What `top` and `report` say first: which device, on what evidence, since when, and what to do."""
+"""What `top` and `report` say first: the fault, its evidence, since when, and what to do."""
 
 from __future__ import annotations
 
-import time
-
-from byzccl._health.verdict import advice
+from byzccl._health.verdict import SELFTEST, advice, date
 from byzccl._page import Notice
-from byzccl._watch.run_view import Fault, RunView
+from byzccl._watch.run_view import Fault, RunView, WrongCollectives
 
 _MAX_NAMED = 4
 _ADVICE = {
@@ -17,14 +15,11 @@ _ADVICE = {
 }
 
 
-def date(seconds: float) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(max(0, seconds), 2**35)))
-
-
 def _of_fault(view: RunView, fault: Fault) -> Notice:
     who = f"rank {fault.rank} ({fault.machine.text.strip()})"
     when, evidence = f"step {fault.step}, {date(fault.time)}", f"Evidence: {fault.reason}."
-    action = f"To do: Drain {fault.machine.host}. {advice(fault.last_clean_step)}{fault.unit}."
+    restart = advice(fault.last_clean_step, fault.last_clean_time)
+    action = f"To do: Drain {fault.machine.host}. {restart}{fault.unit}."
     if fault.run == view.run:
         now = (
             "Its gradient no longer counts." if fault.is_left_out else "Its gradient still counts."
@@ -36,27 +31,53 @@ def _of_fault(view: RunView, fault: Fault) -> Notice:
     if fault.machine in view.devices:
         what = "It" if fault.machine.gpu else "Its host"
         return Notice(title, [evidence, f"{what} is still in the job.", action], bad=True)
-    lines, clean = [evidence], fault.last_clean_step
-    if view.devices:
-        lines.append("It is no longer in the job.")
-    if fault.resumed_at is None:
+    gone = ["It is no longer in the job."] if view.devices else []
+    return _of_earlier_run(title, [evidence, *gone], fault)
+
+
+def _of_collectives(view: RunView, wrong: WrongCollectives) -> Notice:
+    count = "1 check" if wrong.checks == 1 else f"{wrong.checks} checks"
+    when, evidence = f"step {wrong.step}, {date(wrong.time)}", f"Evidence: {wrong.reason}."
+    if wrong.run != view.run:
+        return _of_earlier_run(f"Wrong collective in run {wrong.run}, at {when}", [evidence], wrong)
+    now = "The job has stopped." if view.has_stopped else "No later step is clean."
+    restart = advice(wrong.last_clean_step, wrong.last_clean_time, has_device=False)
+    lines = [evidence, f"No device is blamed. {now}", f"To do: {SELFTEST}. {restart}{wrong.unit}."]
+    return Notice(f"Wrong collective: in {count} since {when}", lines, bad=True)
+
+
+def _of_earlier_run(title: str, lines: list[str], incident: Fault | WrongCollectives) -> Notice:
+    if incident.resumed_at is None:
         return Notice(title, lines)
-    is_late = clean is not None and fault.resumed_at > clean
-    lines.append(f"The job resumed at step {fault.resumed_at}.")
+    clean = incident.last_clean_step
+    is_late = clean is not None and incident.resumed_at > clean
+    lines.append(f"The job resumed at step {incident.resumed_at}.")
     if is_late:
-        lines.append(f"That checkpoint may be damaged: all ranks last passed at step {clean}.")
+        lines.append(
+            f"That checkpoint may be damaged: all ranks last passed at {_clean(incident)}."
+        )
     return Notice(title, lines, is_late)
+
+
+def _clean(known: RunView | Fault | WrongCollectives) -> str:
+    time = "" if known.last_clean_time is None else f", {date(known.last_clean_time)}"
+    return f"step {known.last_clean_step}{time}"
 
 
 def _of_checks(view: RunView) -> str:
     if view.last_clean_step is None:
         return "No passed check of the devices is on record; verify_every turns checks on."
-    return f"All ranks last passed a check at step {view.last_clean_step}."
+    return f"All ranks last passed a check at {_clean(view)}."
 
 
 def answer(view: RunView) -> list[Notice]:
     """Returns a few notices, the most urgent first."""
     notices = [_of_fault(view, fault) for fault in reversed(view.faults)]
+    notices += [_of_collectives(view, wrong) for wrong in reversed(view.collectives)]
+    if view.wrong_collective_step is not None and not any(notice.bad for notice in notices):
+        title = f"The model has values from a wrong collective at step {view.wrong_collective_step}"
+        restart = advice(view.last_clean_step, view.last_clean_time, has_device=False)
+        notices.append(Notice(title, [f"To do: {restart}."], bad=True))
     for k, rank in view.worst_first():
         if rank.state and rank.verdict != "device":
             lines = [f"Evidence: {rank.evidence}."] if rank.evidence else []

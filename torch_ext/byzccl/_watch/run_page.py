@@ -14,9 +14,11 @@ import numpy as np
 from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
 
+from byzccl._health.verdict import date
 from byzccl._inputs.user_input import printable
-from byzccl._page import Cell, Picture, Section, Table, html, literal, picture
-from byzccl._watch.run_answer import answer, date
+from byzccl._page import Cell, Notice, Picture, Section, Table, html, literal, picture
+from byzccl._watch.clean_checkpoints import Checkpoint, checkpoints_in
+from byzccl._watch.run_answer import answer
 from byzccl._watch.run_files import RunFiles
 from byzccl._watch.run_log import Entry
 from byzccl._watch.run_view import RunView, far, follow
@@ -119,6 +121,38 @@ def history_table(view: RunView) -> Table:
     return Table(f"{title} of all runs", ["time", "run", "step", "event"], rows)
 
 
+def checkpoint_table(found: list[Checkpoint]) -> Table:
+    rows = [
+        [Cell(str(path)), Cell(date(time)), Cell(status, bad=status == "may be damaged")]
+        for path, time, status in found
+    ]
+    return Table("The newest first", ["checkpoint", "saved", "status"], rows)
+
+
+def checkpoint_notice(folder: Path, found: list[Checkpoint], clean: Checkpoint | None) -> Notice:
+    if not found:
+        return Notice(f"No checkpoint was found in {folder}", ["Give their names with --pattern."])
+    newer = found if clean is None else found[: found.index(clean)]
+    lines = [] if clean is None else [f"It was saved at {date(clean.time)}."]
+    if damaged := sum(each.status == "may be damaged" for each in newer):
+        lines.append(f"{damaged} of the {'newer ' * bool(clean)}checkpoints may be damaged.")
+    if unchecked := [each.path for each in newer if each.status == "unchecked"]:
+        lines.append(f"Nothing is known against {unchecked[0]}, but no check covers it.")
+    if clean is None:
+        return Notice(f"No checkpoint in {folder} is known to be clean", lines, bad=not unchecked)
+    return Notice(f"Newest clean checkpoint: {clean.path}", lines)
+
+
+def log_in(folder: Path) -> Path:
+    """Returns the run log of a job's folder. Raises ValueError."""
+    if len(logs := list(folder.glob("*.jsonl"))) != 1:
+        raise ValueError(
+            f"{folder} is a directory with {len(logs)} files *.jsonl: give the run log, and the "
+            "directory as --checkpoints"
+        )
+    return logs[0]
+
+
 def read(files: RunFiles) -> tuple[RunView | None, list[Run]]:
     """Returns the view, with the steps of the newest run and of the last one with a fault."""
     runs: list[Run] = []
@@ -133,11 +167,23 @@ def read(files: RunFiles) -> tuple[RunView | None, list[Run]]:
     return follow(files.entries(), on_step=keep), runs
 
 
-def report(log: Path, out: Path, as_json: bool) -> int:
-    """Writes the page of the log, and prints a summary.
+def report(
+    log: Path,
+    out: Path | None,
+    as_json: bool,
+    folder: Path | None = None,
+    pattern: str | None = None,
+) -> int:
+    """Writes the page of the log and of the checkpoints in `folder`, and prints a summary.
 
-    Raises ValueError if there is nothing to show, or if `out` is the log itself.
+    `log` may be a folder with both. Raises ValueError if there is nothing to show, or if `out` is
+    the log itself.
     """
+    if log.is_dir():
+        log, folder = log_in(log), folder or log
+    if pattern is not None and folder is None:
+        raise ValueError("--pattern needs --checkpoints")
+    out = out or log.with_suffix(".html")
     if out.exists() and out.samefile(log):
         raise ValueError(f"the page would replace the log {log}: give another --out")
     with RunFiles(log) as files:
@@ -147,7 +193,11 @@ def report(log: Path, out: Path, as_json: bool) -> int:
     if view.first_step is None and not view.faults:
         raise ValueError(f"the newest run in {log} has no step yet")
     measured = [run for run in runs if not np.isnan(run.rows).all()]
+    found = [] if folder is None else checkpoints_in(folder, pattern, view)
+    clean = next((each for each in found if each.status == "clean"), None)
+    chosen = [] if folder is None else [checkpoint_notice(folder, found, clean)]
     sections = [
+        Section("Checkpoints", [checkpoint_table(found)] if found else []),
         Section("History", [history_table(view)] if view.history else []),
         Section(
             "Heat map", [heat_map(*run) for run in measured],
@@ -169,14 +219,18 @@ def report(log: Path, out: Path, as_json: bool) -> int:
         sentences.append("The result was the plain mean. This page says what the rule would do.")
     if view.steps and not any(run.view is view for run in measured):
         sentences.append(f"{view.rule} measured no distances between ranks: no outlier is named.")
-    notices = answer(view)
+    notices = answer(view) + chosen
     text = html(f"byzccl: {log.name}", sentences, sections, notices)
     out.write_text(text, encoding="utf-8", errors="backslashreplace")
     if as_json:
         content = {"page": str(out), "steps": view.steps, "suspects": view.said}
+        if folder is not None:
+            content["newest_clean_checkpoint"] = None if clean is None else str(clean.path)
+            content["checkpoints"] = [each._asdict() | {"path": str(each.path)} for each in found]
         print(json.dumps({**content, **damage.content(), "answer": list(map(asdict, notices))}))
         return 0
-    print(*map(printable, (notices[0].title, *notices[0].lines)), sep="\n  ")
+    for notice in notices[0], *chosen:
+        print(*map(printable, (notice.title, *notice.lines)), sep="\n  ")
     print(f"{view.steps} steps: {out}" if view.steps else f"{span}: {out}")
     if damage.count:
         print(damage.sentence())

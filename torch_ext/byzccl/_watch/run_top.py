@@ -79,7 +79,8 @@ def content(view: RunView) -> dict[str, Any]:
         "said": view.said, "kind": view.kind, "enforced": view.enforced,
         "answer": list(map(asdict, answer(view))), "last_clean_step": view.last_clean_step,
         "faults": [vars(each) | {"machine": each.machine._asdict()} for each in view.faults],
-        "metrics": view.metrics,
+        "metrics": view.metrics, "last_clean_time": view.last_clean_time,
+        "collectives": list(map(asdict, view.collectives)),
     }  # fmt: skip
 
 

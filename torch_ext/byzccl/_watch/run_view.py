@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from byzccl._health.verdict import LEFT_OUT, OWNS_SHARD, UNIT
+from byzccl._health.verdict import unit
+from byzccl._watch.run_checks import RunChecks
 from byzccl._watch.run_log import Entry
 from byzccl.machine import Machine
 
@@ -87,6 +88,24 @@ class Fault:
     """A remark, if the optimizer takes fewer steps than the log counts."""
     resumed_at: int | None = None
     """The earliest step at which a later run began."""
+    last_clean_time: float | None = None
+
+
+@dataclass
+class WrongCollectives:
+    """The first wrong collective of a run, and the number of checks that have found one."""
+
+    run: int
+    step: int
+    time: float
+    reason: str
+    differing_ranks: list[int]
+    last_clean_step: int | None
+    last_clean_time: float | None
+    unit: str
+    checks: int = 0
+    last_step: int | None = None
+    resumed_at: int | None = None
 
 
 class Event(NamedTuple):
@@ -123,6 +142,10 @@ class RunView:
     run: int = 1
     first_step: int | None = None
     last_clean_step: int | None = None
+    last_clean_time: float | None = None
+    wrong_collective_step: int | None = None
+    """It may come from the checkpoint that the run has loaded."""
+    checks: RunChecks = field(default_factory=lambda: RunChecks({}, (), []))
     ended: str = ""
     missed: str = ""
     """Why the newest check did not run."""
@@ -130,7 +153,8 @@ class RunView:
     metrics: dict[str, float] = field(default_factory=dict)
     suspected: set[int] = field(default_factory=set)
     faults: list[Fault] = field(default_factory=list)
-    """Like `history`, it covers the earlier runs too."""
+    """Like `collectives` and `history`, it covers the earlier runs too."""
+    collectives: list[WrongCollectives] = field(default_factory=list)
     history: list[Event] = field(default_factory=list)
     is_whole: bool = True
     """False if the run began in a file that was rotated away."""
@@ -158,11 +182,17 @@ class RunView:
         self.metrics = entry.get("metrics", self.metrics)
         if self.first_step is None:
             self._begin(entry)
+        self.checks.add(entry)
         match entry["event"]:
             case "step":
                 self._add_step(entry)
             case "check":
                 self.last_clean_step, self.missed = entry["last_clean_step"], ""
+                self.last_clean_time = _clean_time(entry)
+                self.wrong_collective_step = entry.get("wrong_collective_step")
+            case "collective":
+                self._add_collective(entry)
+                self.said += [line] * bool(said)
             case "suspect":
                 rank = self.ranks[entry["rank"]]
                 state = "ignored" if self.policy == "ignore" else "suspect"
@@ -180,7 +210,11 @@ class RunView:
             case "exceeded" | "ended" | "missed" as event:
                 setattr(self, event, line)
             case "stopped":
-                self.has_stopped, said = True, "the job stops, because a device is faulty"
+                is_device = entry.get("outcome", "device") == "device"
+                cause = "a device is faulty" if is_device else "collectives are wrong"
+                self.has_stopped, said = True, f"the job stops, because {cause}"
+            case "continued":
+                self.has_stopped, said = False, "the job continues after a wrong collective"
             case "well":
                 self.ranks[entry["rank"]].suspicion = ""
             case "released":
@@ -201,7 +235,8 @@ class RunView:
         if self.run > 1 and self.is_whole:
             self._note(entry, f"run {self.run} begins: {self.title}")
             # Without a rule, steps are those of the process, unless the program restores them.
-            for fault in self.faults if self.rule or step else ():
+            incidents: list[Fault | WrongCollectives] = [*self.faults, *self.collectives]
+            for fault in incidents if self.rule or step else ():
                 fault.resumed_at = step if fault.resumed_at is None else min(step, fault.resumed_at)
 
     def _row(self, verdict: Entry) -> int:
@@ -214,7 +249,7 @@ class RunView:
         return min(int(verdict["rank"]) // width, len(self.ranks) - 1)
 
     def _add_verdict(self, entry: Entry) -> None:
-        row, machine, said = self._row(entry), _machine(entry), entry["said"]
+        row, machine = self._row(entry), _machine(entry)
         rank = self.ranks[row]
         if rank.verdict != "device":
             rank.verdict, rank.verdict_step = str(entry["outcome"]), entry["step"]
@@ -224,12 +259,32 @@ class RunView:
         is_known = any((each.run, each.rank) == (self.run, number) for each in self.faults)
         if entry["outcome"] != "device" or is_known:
             return
-        rank.left_out |= LEFT_OUT in said
-        clean = None if entry.get("last_clean_step") is None else int(entry["last_clean_step"])
+        facts = entry if "left_out" in entry else _facts_of_old_warning(entry["said"])
+        rank.left_out |= bool(facts["left_out"])
+        clean, time = self._last_clean(entry)
         self.faults.append(Fault(
             self.run, row, number, machine, entry["step"], float(entry["time"]), entry["reason"],
-            clean, LEFT_OUT in said, OWNS_SHARD in said, "".join(said.partition(UNIT)[1:]),
+            clean, bool(facts["left_out"]), bool(facts["owns_shard"]),
+            unit(clean, facts["reductions"]), last_clean_time=time,
         ))  # fmt: skip
+
+    def _add_collective(self, entry: Entry) -> None:
+        if not self.collectives or self.collectives[-1].run != self.run:
+            clean, time = self._last_clean(entry)
+            self.collectives.append(WrongCollectives(
+                self.run, entry["step"], float(entry["time"]), entry["reason"],
+                entry["differing_ranks"], clean, time, unit(clean, entry.get("reductions", 0)),
+            ))  # fmt: skip
+        wrong = self.collectives[-1]
+        wrong.checks += entry["step"] != wrong.last_step
+        wrong.last_step = entry["step"]
+
+    def _last_clean(self, verdict: Entry) -> tuple[int | None, float | None]:
+        """A checkpoint knows only the checks before it, whereas the log also has the later ones."""
+        step = None if verdict.get("last_clean_step") is None else int(verdict["last_clean_step"])
+        if (parent := self.checks.clean_parent()) and (step or 0) < (self.first_step or 0):
+            return parent.clean_step, parent.clean_time if parent.clean_time > 0 else None
+        return step, _clean_time(verdict)
 
     def _release(self, row: int) -> None:
         rank, width = self.ranks[row], len(self.devices) // len(self.ranks)
@@ -264,6 +319,20 @@ class RunView:
                 self._note(entry, f"{self.kind} {k} ({self.ranks[k].machine}) is lost")
 
 
+def _clean_time(entry: Entry) -> float | None:
+    return None if entry.get("last_clean_time") is None else float(entry["last_clean_time"])
+
+
+def _facts_of_old_warning(said: str) -> Entry:
+    """Up to 0.4.0, a log has these facts only in the text of the warning."""
+    count = re.search(r"reductions, of which this job has about (\d+)", said)
+    return {
+        "left_out": "; its gradient no longer counts" in said,
+        "owns_shard": "; it still owns a shard" in said,
+        "reductions": int(count[1]) if count else 0,
+    }
+
+
 def _machine(fields: Entry) -> Machine:
     return Machine(str(fields["host"]), str(fields["gpu"]))
 
@@ -277,8 +346,11 @@ def _started(entry: Entry, before: RunView | None) -> RunView:
     view.kind, view.enforced = entry.get("kind", "rank"), entry.get("enforced", True)
     view.devices = machines if view.kind == "rank" else [*map(_machine, entry.get("devices", ()))]
     view.began, view.is_whole = entry.get("time"), not is_repeated
+    earlier: list[RunChecks] = []
     if before is not None and not (is_repeated and before.began is None):
         view.run, view.faults, view.history = before.run + 1, before.faults, before.history
+        view.collectives, earlier = before.collectives, before.checks.runs
+    view.checks = RunChecks(entry, view.devices, earlier)
     return view
 
 

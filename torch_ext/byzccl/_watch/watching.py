@@ -62,7 +62,7 @@ def watch(
     Args:
         log: a file to which rank 0 appends one JSON object for each step and for each suspect.
             `python -m byzccl top FILE` and `python -m byzccl report FILE` show it. If rank 0 is
-            lost, the lowest surviving rank continues the file.
+            lost, the lowest surviving rank continues the file. The default is robustify's `log`.
         policy: "warn" only logs the suspect. "ignore" leaves the suspect's gradient out from the
             next step on, until `Watch.release(rank)`. "raise" raises SuspectError.
         on_exceed: what happens if there are more suspects than the rule tolerates. With "raise",
@@ -104,6 +104,7 @@ def watch(
     n = len(old.voters.machines)
     if every == 0 and not measures_ranks(robust.rule, n):
         warnings.warn(blindness(robust.rule), UserWarning, stacklevel=2)
+    log = old._job.health.settings.log if log is None else log
     old.close()
     new = Watch(
         robust, old.source, old.voters,

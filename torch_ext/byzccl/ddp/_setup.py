@@ -80,10 +80,13 @@ def robustify(
         probe_every: tests all devices with a probe once in this many steps, and whenever a rank
             becomes a suspect (docs/guide/probe.md); 0 for never. With `against="faults"`, up to f
             confirmed devices no longer count. It takes three ranks, or else has no effect.
+        log: a file to which rank 0 appends the steps, checks and verdicts, for `byzccl top`,
+            `byzccl report` and newest_clean_checkpoint(). Rank 0 raises OSError if it cannot.
         exclude_file: a file to which rank 0 adds the host of each device that is confirmed as
             faulty, one per line, unless `enforce` is False.
         on_fault: what else happens then, on all ranks before the next step: nothing ("warn"),
-            FaultyDeviceError ("raise"), or one call of this function with the Verdict.
+            FaultyDeviceError ("raise"), or one call of this function with the Verdict. "raise"
+            also stops the job once a wrong collective recurs; a function is not called for that.
     """
     arguments = setting.arguments_of(rule, DdpKeywords, keywords)
     probes = prober.settings_of(arguments)

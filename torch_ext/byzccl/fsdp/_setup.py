@@ -218,7 +218,7 @@ def robustify(
     parameters that are not sharded among them count as copies.
 
     byzccl.options describes the keywords, and byzccl.ddp.robustify `verify_every`,
-    `save_operands`, `probe_every`, `exclude_file` and `on_fault`.
+    `save_operands`, `probe_every`, `log`, `exclude_file` and `on_fault`.
 
     Raises InvalidArgument if
 
@@ -230,7 +230,8 @@ def robustify(
     - the rule is unknown, needs more voters, cannot run with the algorithm, or needs its previous
       output (centered_clipping)
     - an option of DDP is given: robust_buffers, compress, survive, momentum or ranks_per_voter
-    - `verify_every` or `probe_every` is given, and parameters are sharded over different groups
+    - `verify_every`, `probe_every` or `log` is given, and parameters are sharded over different
+      groups
 
     Args:
         mesh: the two-dimensional mesh (replicate, shard), for HSDP in which fully_shard was given

@@ -344,6 +344,7 @@ def robustify(
     model: torch.nn.Module | None = None,
     verify_every: int = 0,
     save_operands: str | os.PathLike[str] | None = None,
+    log: str | os.PathLike[str] | None = None,
     exclude_file: str | os.PathLike[str] | None = None,
     on_fault: OnFault = "warn",
 ) -> Robust:
@@ -364,7 +365,7 @@ def robustify(
 
     Reports and the watch cover the committed steps, and restart when the quorum's members change.
     If a group has several ranks, each selects and watches separately, and the first logs.
-    byzccl.ddp.robustify describes `verify_every`, `save_operands`, `exclude_file` and `on_fault`.
+    byzccl.ddp.robustify describes the keywords from `verify_every` on.
     Replicas are compared only with `model`. A damaged group skips a commit, and torchft heals it.
 
     `against` chooses the rule for the size of each quorum, without momentum. Against "faults" the
@@ -396,7 +397,7 @@ def robustify(
         )
     health = {
         "against": against, "verify_every": verify_every, "save_operands": save_operands,
-        "exclude_file": exclude_file, "on_fault": on_fault,
+        "exclude_file": exclude_file, "on_fault": on_fault, "log": log,
     }  # fmt: skip
     settings_of(health)  # It must fail before the manager is changed.
     manager._pg = group = RobustProcessGroup(

@@ -1,0 +1,187 @@
+# SPDX-License-Identifier: MIT
+"""The verdict on a collective, and the checkpoint to resume from, on a simulated clock."""
+
+import json
+import os
+import pickle
+from types import SimpleNamespace
+
+import pytest
+import torch.distributed.checkpoint as dcp
+
+import byzccl
+from byzccl._health.record import Health, Ranks
+from byzccl._health.settings import settings_of
+from byzccl._health.verdict import Finding
+from byzccl._watch.clean_checkpoints import newest_clean_checkpoint
+from byzccl.errors import CollectiveError
+from byzccl.machine import Machine
+
+START = 1_800_000_000  # 2027-01-15 08:00:00 UTC
+
+
+class Job:
+    """A step takes a minute. Every 10th is a check, and a checkpoint is saved after every 5th."""
+
+    def __init__(self, folder):
+        self.folder, self.log, self.now = folder, folder / "run.jsonl", START
+
+    def run(self, first, end, faults=(), hosts="abc", state=None, **options):
+        """`faults` has the outcome of each check that fails."""
+        ranks, faults = Ranks([Machine(host, "") for host in hosts], range(3), 0), dict(faults)
+        health = Health(ranks, settings_of({"verify_every": 10, **options}), self.log)
+        health.load_state_dict(state or {})
+        for step in range(first, end):
+            if step % 10 == 0 or step == first:
+                health.note_time(step, self.now)
+                self._check(health, step, faults)
+            self.now += 60
+            if (step + 1) % 5 == 0:
+                (path := self.folder / f"{step + 1}.pt").touch()
+                os.utime(path, (self.now - 1, self.now - 1))
+        health.close()
+        return health
+
+    def _check(self, health, step, faults):
+        if faults.get(step) in ("device", "transient"):
+            health.publish(step, {0: Finding(faults[step], "mm was wrong")})
+            return
+        if step in faults:
+            health.note_collective(SimpleNamespace(
+                step=step, name="all_reduce", group="ranks 0-2", dtype="float32", elements=8,
+                job_ranks=[1], reason="a sum was wrong", recurs=step > min(faults),
+            ))  # fmt: skip
+        health.passed(step)
+
+    def choices(self):
+        """Returns the step of the newest clean checkpoint, and that with `allow_unchecked`."""
+        found = (
+            newest_clean_checkpoint(self.folder, self.log, allow_unchecked=allows)
+            for allows in (False, True)
+        )
+        return tuple(path and int(path.stem) for path in found)
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    job = Job(tmp_path)
+    clock = SimpleNamespace(time=lambda: job.now, monotonic=lambda: job.now)
+    monkeypatch.setattr("byzccl._health.log_file.time", clock)
+    return job
+
+
+def test_a_wrong_collective_warns_twice_and_blames_no_host(job, caplog, cli):
+    called, hosts = [], job.folder / "hosts"
+    wrong = dict.fromkeys((20, 30, 40), "collective")
+    health = job.run(0, 60, wrong, on_fault=called.append, exclude_file=hosts)
+    health.act()
+    assert not called and not hosts.exists() and len(caplog.messages) == 2
+    (verdict,) = health.verdicts()
+    assert (verdict.outcome, verdict.host, verdict.differing_ranks) == ("collective", "", (1,))
+    shown = json.loads(cli("top", job.log, "--json")[1])
+    assert shown["faults"] == [] and not any(rank["state"] for rank in shown["ranks"])
+    names = "wrong_collectives", "faulty_devices", "last_clean_step"
+    assert [shown["metrics"][f"byzccl/{name}"] for name in names] == [3, 0, 10]
+    report = cli("report", job.log)[1]
+    assert report.startswith("Wrong collective: in 3 checks since step 20")
+    for said in *caplog.messages, report:
+        assert "--selftest" in said and "step 10 or" in said and "2027-01-15 08:10:00" in said
+
+
+def test_only_a_wrong_collective_that_recurs_stops_the_job(job):
+    job.run(0, 40, {20: "collective"}, on_fault="raise").act()
+    began = job.now
+    health = job.run(0, 40, {20: "collective", 30: "collective"}, on_fault="raise")
+    with pytest.raises(byzccl.FaultyDeviceError) as raised:
+        health.act()
+    error = pickle.loads(pickle.dumps(raised.value))
+    assert (type(error), error.exit_code, error.verdicts[0].host) == (CollectiveError, 86, "")
+    assert (error.last_clean_step, error.last_clean_time) == (10, began + 600)
+
+
+def test_no_step_is_clean_after_a_checkpoint_with_wrong_data(job, caplog, cli):
+    state = job.run(0, 30, {20: "collective"}).state_dict()
+    assert "is saving may be damaged" in caplog.text
+    job.log.unlink()
+    health = job.run(30, 60, state=state, on_fault="raise")
+    health.act()
+    assert "saved after a collective was wrong at step 20" in caplog.text
+    assert health.state_dict() == state and state["last_clean_time"] == START + 600
+    assert "wrong collective at step 20" in cli("report", job.log)[1]
+
+
+def test_the_clean_time_goes_back_with_the_clean_step(job):
+    health = job.run(0, 2001, {20: "transient", 2000: "device"})
+    assert health.verdicts()[0].last_clean_time == START + 600
+    assert job.choices() == (10, 10)
+
+
+@pytest.mark.parametrize("fault", ["device", "collective"])
+def test_the_choice_follows_the_restarts(job, fault, cli):
+    assert job.choices() == (None, None)
+    job.run(0, 60, {20: fault})
+    assert job.choices() == (10, 10)
+    job.run(10, 16, {10: fault})
+    assert job.choices() == (10, 10) and "step 10 or earlier" in cli("report", job.log)[1]
+    job.run(10, 26, hosts="bcd")
+    assert job.choices() == (20, 25)
+    job.run(60, 75, hosts="bcd")  # Only the first run has saved that step.
+    job.run(70, 95, hosts="bcd")
+    assert job.choices() == (25, 25)
+    job.run(25, 36, hosts="bcd")
+    assert job.choices() == (30, 35)
+
+
+@pytest.mark.parametrize(("hosts", "expected"), [("abc", (10, 10)), ("dbc", (10, 15))])
+def test_a_device_that_fails_at_once_puts_its_last_run_in_doubt(job, hosts, expected):
+    job.run(0, 15)
+    job.run(15, 21, {15: "device"}, hosts)
+    assert job.choices() == expected
+
+
+def test_a_folder_is_as_new_as_its_last_file(job):
+    job.run(0, 25, {20: "device"})
+    for name, minutes in {"step-1/a": 1, "step-2/a": 2, "step-2/b/c": 12, "logs/a": 3}.items():
+        (path := job.folder / "saved" / name).parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+        os.utime(path, (START, START + 60 * minutes))
+    assert newest_clean_checkpoint(job.folder / "saved", job.log).name == "step-1"
+    assert newest_clean_checkpoint(job.folder, job.log, pattern="saved/l*").name == "logs"
+
+
+def test_bad_arguments_are_refused(job):
+    job.log.write_text("loss 0.3\n")
+    for log, pattern, words in (
+        (job.log, None, "no run log"),
+        (3, None, "path"),
+        ("x", "", "relative"),
+    ):
+        with pytest.raises(byzccl.InvalidArgument, match=words):
+            newest_clean_checkpoint(job.folder, log, pattern=pattern)
+
+
+def test_the_facts_of_a_log_do_not_depend_on_its_wording(job, cli):
+    job.run(0, 21, {20: "device"})
+    *entries, verdict, _ = map(json.loads, job.log.read_text().splitlines())
+    fields = {"left_out": True, "owns_shard": True, "reductions": 4}
+    old = {name: value for name, value in verdict.items() if name not in fields}
+    old["said"] = (
+        "wrong; its gradient no longer counts; it still owns a shard of the parameters. These "
+        "steps count reductions, of which this job has about 4 for each step of its optimizer"
+    )
+    assert fields.keys() <= verdict.keys()
+    for entry in old, verdict | fields:
+        job.log.write_text("".join(json.dumps(each) + "\n" for each in [*entries, entry]))
+        (fault,) = json.loads(cli("top", job.log, "--json")[1])["faults"]
+        assert fault["is_left_out"] and fault["owns_shard"] and "about 4" in fault["unit"]
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_a_distributed_checkpoint_of_a_verifier_may_lack_the_newer_entries(tmp_path):
+    old = {"step": 7, "last_clean_step": 5, "faulty_devices": ()}
+    new = old | {"last_clean_time": 1.5, "wrong_collective_step": 6}
+    for name, state in ("old", old), ("new", new):
+        dcp.save({"verifier": state}, checkpoint_id=tmp_path / name)
+        with byzccl.verify(manual_steps=True) as verifier:
+            dcp.load({"verifier": verifier}, checkpoint_id=tmp_path / name)
+            assert verifier.state_dict() == dict.fromkeys(new) | state
