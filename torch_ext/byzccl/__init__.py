@@ -43,6 +43,7 @@ from byzccl._health.verdict import Verdict
 from byzccl._probe.replay import Replay
 from byzccl._verify.verified import Verified
 from byzccl._verify.verifier import Verifier, declare_pure, verify
+from byzccl._watch.clean_checkpoints import newest_clean_checkpoint
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl._watch.watching import watch
@@ -53,6 +54,7 @@ from byzccl.column_rules import *  # noqa: F403
 from byzccl.communicator import Communicator
 from byzccl.distance_rules import *  # noqa: F403
 from byzccl.errors import (
+    CollectiveError,
     CudaError,
     Drift,
     DriftError,
@@ -80,6 +82,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Collected",
+    "CollectiveError",
     "Communicator",
     "CudaError",
     "Drift",
@@ -126,6 +129,7 @@ __all__ = [
     "forget",
     "fsdp",
     "functional",
+    "newest_clean_checkpoint",
     "pre_aggregate",
     "robustify",
     "rules",

@@ -136,16 +136,23 @@ def main(prog: str = "python -m byzccl") -> int:
 
 
 def add_log_commands(commands: Any) -> None:
-    """Adds the commands that read the file that byzccl.watch(log=) writes."""
+    """Adds the commands that read a run log."""
     top = commands.add_parser("top", help="show live which ranks of a run are bad or late")
     report = commands.add_parser("report", help="make a page about which ranks were bad, and when")
     for command in (top, report):
-        command.add_argument("log", type=user_path, help="the file given to byzccl.watch(log=)")
+        command.add_argument("log", type=user_path, help="the file given as log= or --run-log")
         command.add_argument("--json", action="store_true", help="print JSON and nothing else")
     top.add_argument("--once", action="store_true", help="print it once, and end")
     report.add_argument(
         "--out", type=user_path, metavar="PAGE", help="default: beside the log, as .html"
     )
+    report.add_argument(
+        "--checkpoints",
+        type=user_path,
+        metavar="FOLDER",
+        help="name its newest clean checkpoint; a folder that also has the log can stand for both",
+    )
+    report.add_argument("--pattern", metavar="GLOB", help="the checkpoints' names in that folder")
 
 
 def show_log(args: argparse.Namespace) -> int:
@@ -156,7 +163,7 @@ def show_log(args: argparse.Namespace) -> int:
             return show(args.log, args.once, args.json)
         from byzccl._watch.run_page import report
 
-        return report(args.log, args.out or args.log.with_suffix(".html"), args.json)
+        return report(args.log, args.out, args.json, args.checkpoints, args.pattern)
     except ModuleNotFoundError as error:
         return missing(args.command, error)
     except (ValueError, OSError) as error:

@@ -10,11 +10,10 @@ import pytest
 import torch.distributed.checkpoint as dcp
 
 import byzccl
+from byzccl import CollectiveError, newest_clean_checkpoint
 from byzccl._health.record import Health, Ranks
 from byzccl._health.settings import settings_of
 from byzccl._health.verdict import Finding
-from byzccl._watch.clean_checkpoints import newest_clean_checkpoint
-from byzccl.errors import CollectiveError
 from byzccl.machine import Machine
 
 START = 1_800_000_000  # 2027-01-15 08:00:00 UTC
@@ -130,6 +129,8 @@ def test_the_choice_follows_the_restarts(job, fault, cli):
     assert job.choices() == (25, 25)
     job.run(25, 36, hosts="bcd")
     assert job.choices() == (30, 35)
+    for arguments in [job.folder], [job.log, "--checkpoints", job.folder]:
+        assert f"Newest clean checkpoint: {job.folder / '30.pt'}" in cli("report", *arguments)[1]
 
 
 @pytest.mark.parametrize(("hosts", "expected"), [("abc", (10, 10)), ("dbc", (10, 15))])

@@ -213,7 +213,13 @@ def test_two_optimizers_make_one_step_and_a_loaded_state_is_verified_at_once():
         for _ in range(3):
             take_steps(model, first, 1)
             second.step()
-        assert verifier.state_dict() == {"step": 60, "last_clean_step": 57, "faulty_devices": ()}
+        assert verifier.state_dict() | {"last_clean_time": None} == {
+            "step": 60,
+            "last_clean_step": 57,
+            "last_clean_time": None,
+            "faulty_devices": (),
+            "wrong_collective_step": None,
+        }
         with pytest.raises(byzccl.InvalidArgument, match="manual_steps"):
             verifier.step()
 

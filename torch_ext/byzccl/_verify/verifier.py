@@ -72,6 +72,7 @@ def verify(
         exclude_file: a file to which rank 0 adds the host of each confirmed device.
         on_fault: what else happens then, on all ranks at the end of the same step: nothing
             ("warn"), FaultyDeviceError ("raise"), or one call of this function with the Verdict.
+            "raise" also stops the job once a wrong collective recurs; a function is not called.
         save_operands: a folder in which a rank saves the operands of its first three failed
             operators, for `byzccl doctor --operands`. They contain weights and training data.
         may_differ: the parameters that may differ between replicas, as in byzccl.ddp.robustify.
@@ -125,6 +126,8 @@ class Verifier:
         self._replicas: ObservedReplicas | None = None
         self._resumption: Resumption | None = None
         """It is for a script that cannot call load_state_dict()."""
+        self._resumed_at: int | None = None
+        """The steps of that script's checkpoint, until the run log has them."""
         self._optimizers = weakref.WeakKeyDictionary[Optimizer, None]()
         """All that have stepped, in the order of their first steps."""
         self._step, self._has_stepped, self._process = 0, False, os.getpid()
@@ -151,7 +154,7 @@ class Verifier:
             self._end_step(StepEnd(self._step + 1), is_new_group)
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Returns the last verdict of each rank that has one."""
+        """Returns the last verdict of each rank that has one, and then that on a collective."""
         return self._health.verdicts()
 
     def verified(self) -> Verified:
@@ -256,6 +259,7 @@ class Verifier:
         ended, self._step, self._has_stepped = self._step, end.steps, True
         checks.end_step()
         if (resumed := self._resumed_step()) > self._step:
+            self._resumed_at = (self._resumed_at or 0) + resumed - self._step
             self._steps.restart(resumed)
         if resumed > self._step or end.goes_back:
             clean = self._health.last_clean_step if resumed <= self._step else None
@@ -288,6 +292,9 @@ class Verifier:
                 self._health = Health(ranks, self._settings)
             self._health.resume(old.saved())
             self._health.replicas, self._health.optimizers = self._replicas, self._optimizers
+        if self._resumed_at is not None:
+            self._health.write("resumed", step=self._resumed_at)
+            self._resumed_at = None
         checks.collect(step, self._health)
 
     def _join(self, checks: Checks, group: dist.ProcessGroup) -> None:

@@ -46,7 +46,7 @@ class RunChecks:
     def add(self, entry: Entry) -> None:
         """Takes an entry that has a step."""
         step = int(entry["step"])
-        if self.first_step is None:
+        if self.first_step is None or entry["event"] == "resumed":
             self._begin(step)
         self._last_step = max(self._last_step, step)
         match entry["event"]:
