@@ -62,7 +62,7 @@ class _ScriptVerifier(Verifier):
             cause = cause or self._cause or "the job ended before all ranks had reported one"
             said += f". No check was completed, because {cause}"
         verdicts = ", ".join(
-            f"rank {each.job_rank} " * (each.job_rank is not None) + f'"{each.outcome}"'
+            f"rank {each.job_rank} " * (each.outcome != "collective") + f'"{each.outcome}"'
             for each in self.verdicts()
         )
         _say(f"{said}. Verdicts: {verdicts or 'none'}")
