@@ -2,9 +2,11 @@
 #include "csrc/collective/pending_report.hpp"
 
 #include <algorithm>
+#include <byzccl/rules/share.hpp>
 #include <byzccl/transport.hpp>
 #include <cstddef>
 #include <iterator>
+#include <limits>
 #include <map>
 #include <span>
 #include <utility>
@@ -158,6 +160,26 @@ std::int64_t PendingReport::count_nan_columns(Device& device) const {
     sum += counts[r];
   }
   return sum;
+}
+
+std::vector<double> PendingReport::read_own_weights(Device& device) const {
+  if (shares.empty()) return {};
+  std::vector<std::span<const std::byte>> pieces;
+  const auto include = [&](const std::shared_ptr<void>& share) {
+    pieces.emplace_back(static_cast<const std::byte*>(share.get()), sizeof(rules::Share));
+  };
+  std::ranges::for_each(shares, include);
+  if (share_in_voter) include(share_in_voter);
+  std::vector<rules::Share> on_host(pieces.size());
+  device.read_all(reinterpret_cast<std::byte*>(on_host.data()), pieces);
+
+  std::vector<double> weights(shares.size(), std::numeric_limits<double>::quiet_NaN());
+  for (std::size_t i = 0; i < weights.size(); ++i) {
+    const rules::Outcome& outcome = on_host[i].outcome;
+    if (outcome.failure != rules::Failure::kNone || outcome.previous_weight != 0) continue;
+    weights[i] = on_host[i].weights[0] * (share_in_voter ? on_host.back().weights[0] : 1);
+  }
+  return weights;
 }
 
 void PendingReport::log_replays(PlannedDevice& device) {

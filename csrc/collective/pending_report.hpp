@@ -49,6 +49,9 @@ struct PendingReport {
   std::shared_ptr<ReplayLog> replays = nullptr;  ///< set by log_replays()
   /// If it is set, `selection` covers only the voters that the history filter has kept.
   std::shared_ptr<const Filtered> filtered = nullptr;
+  /// Under `sketched`, this rank's rules::Share of each bucket's sum, and of its voter's mean.
+  std::vector<std::shared_ptr<void>> shares = {};
+  std::shared_ptr<void> share_in_voter = nullptr;
 
   /// Waits for the device and fills in `report` from the decision. An impossible NaN count does not
   /// throw here, because ranks read reports independently and one would fail alone.
@@ -57,6 +60,8 @@ struct PendingReport {
   /// Waits for the device and sums the counts of all ranks.
   /// @throws ProtocolError if a rank's count is impossible
   std::int64_t count_nan_columns(Device& device) const;
+  /// Waits for the device, and returns Pending::own_weights().
+  std::vector<double> read_own_weights(Device& device) const;
 
   /// Makes every replay of the graph that is being captured keep a copy of these contents.
   void log_replays(PlannedDevice& device);

@@ -121,6 +121,13 @@ std::vector<Report> Pending::take_replay_reports() {
   });
 }
 
+std::vector<double> Pending::own_weights() {
+  return with_result(*state_->outcome, [](const Result& result) {
+    await_end(result);
+    return result.pending_report.read_own_weights(result.device->reader());
+  });
+}
+
 bool Pending::wait_for(std::chrono::milliseconds time) const {
   // A longer time could overflow the clock.
   constexpr std::chrono::milliseconds kYear = std::chrono::hours(24 * 366);

@@ -54,6 +54,10 @@ class Pending {
   /// empty unless a CUDA graph has captured the call.
   /// @throws the error of the call, or of a failed replay
   std::vector<Report> take_replay_reports();
+  /// Waits as report() does, and returns the factor by which each bucket of this rank has entered
+  /// the sum of `Algorithm::kSketched`. It is NaN if that sum has failed closed or this rank has
+  /// added a previous output. For other algorithms the result is empty.
+  std::vector<double> own_weights();
 
  private:
   std::shared_ptr<State> state_;

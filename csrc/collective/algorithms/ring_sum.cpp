@@ -232,10 +232,10 @@ void RingSum::use_weight(const Selection& selection, int vector, std::shared_ptr
   share_ = std::move(share);
 }
 
-void* RingSum::own_share() {
+const std::shared_ptr<void>& RingSum::applied_share() {
   // The previous output is the same on all ranks, so one of them adds its term.
   if (!share_) share_ = share_of(selection_, {vector_, group_.rank() == 0});
-  return share_.get();
+  return share_;
 }
 
 void RingSum::use_nodes(int ranks_per_node) {

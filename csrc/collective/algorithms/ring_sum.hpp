@@ -42,6 +42,8 @@ class RingSum {
   /// @param vector  as rules::ShareOf
   /// @param share   that vector's rules::Share, if the device has computed it already
   void use_weight(const Selection& selection, int vector, std::shared_ptr<void> share = nullptr);
+  /// Returns the rules::Share with which this rank's vector enters the sums.
+  const std::shared_ptr<void>& applied_share();
 
   /// Declares that each node has `ranks_per_node` consecutive ranks. all_reduce() then sums within
   /// the nodes first, to reduce network traffic, and the summation order depends on that number
@@ -87,7 +89,7 @@ class RingSum {
   Subgroup node() const;
 
   std::shared_ptr<void> share_of(const Selection& selection, const rules::ShareOf& whose);
-  void* own_share();
+  void* own_share() { return applied_share().get(); }
   /// out = the weight in `share` times `columns` of the bucket, plus `partial` unless that is null.
   void add_term(void* share, const Bucket& bucket, Range columns, const void* partial, void* out);
   void sum_by_transport(const Bucket& bucket, void* out);
@@ -100,7 +102,7 @@ class RingSum {
   Device& device_;
   Selection selection_;
   int vector_ = -1;
-  std::shared_ptr<void> share_;  // rules::Share, once own_share() has computed it
+  std::shared_ptr<void> share_;  // rules::Share, once applied_share() has computed it
   int ranks_per_node_ = 1;
   std::shared_ptr<void> whole_share_;  // a weight of 1, for data that is already weighted
   // These are members, because messages may still use them after a failure.

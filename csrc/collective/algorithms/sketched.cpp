@@ -126,6 +126,12 @@ class Sketched final : public Reduction {
     await_other_parts();
   }
 
+  PendingReport pending_report() const override {
+    PendingReport report = Reduction::pending_report();
+    for (const Add& add : adds_) report.shares.push_back(add.share);
+    return report;
+  }
+
  private:
   struct Add {
     int index;
@@ -133,7 +139,7 @@ class Sketched final : public Reduction {
     rules::SketchedView view;
     /// [ranks + 1] the summary of each rank, then that of the previous output if there is one
     CheckTable summaries = {};
-    std::shared_ptr<void> share = nullptr;   ///< rules::Share, if the decision has included it
+    std::shared_ptr<void> share = nullptr;   ///< rules::Share, from the decision or the sum
     std::shared_ptr<void> factor = nullptr;  ///< PlainSum::factor, if the decision has included it
     std::shared_ptr<void> copy = nullptr;    ///< of a vector that the decision must not clear
   };
@@ -337,6 +343,7 @@ class Sketched final : public Reduction {
     const int rank = tools_.vectors.rank();
     const Selection weights{applied().plan, votes_, applied().memory};
     sum_.use_weight(weights, votes_.place_of(rank), call_.enforces ? add.share : nullptr);
+    add.share = sum_.applied_share();
     Bucket bucket = add.bucket;
     if (!has_previous(add)) bucket.previous = nullptr;
     const SumChecks::Sum checked{bucket, add.view.seed, add.summaries, weights};

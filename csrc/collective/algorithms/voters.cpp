@@ -94,6 +94,7 @@ class Voters final : public Reduction {
 
   void finish() override {
     drain();
+    share_ = inside_.applied_share();
     gather_norms();  // 4.
     if (tools_.device.enqueues()) {
       across_->finish();
@@ -116,6 +117,7 @@ class Voters final : public Reduction {
     for (std::size_t i = 0; i < report.adds.size(); ++i) report.adds[i].columns = adds_[i].d;
     report.ranks_per_voter = members_.size();
     report.norms_of_ranks = norms_;
+    report.share_in_voter = share_;
     report.nan_columns = nan_counts_;
     report.nan_counts = nan_counts_of_part_ * static_cast<std::size_t>(members_.size());
     return report;
@@ -237,6 +239,7 @@ class Voters final : public Reduction {
   std::size_t spread_ = 0;              // the number of buckets whose results have been spread
   std::vector<std::int32_t> repaired_;  // [members] whether its part has been repaired
   const std::shared_ptr<void> norms_;   // [all ranks] float64, squared
+  std::shared_ptr<void> share_;         // rules::Share of this rank in its voter's mean
   std::shared_ptr<void> nan_counts_;    // [members, nan_counts_of_part_] int64
   std::size_t nan_counts_of_part_ = 0;
 };
