@@ -83,7 +83,7 @@ def _steps_until_named(step: Callable[[], None], kernels: DefectiveKernels) -> t
             with kernels:
                 step()
         verifier.end_step(False)
-        for _, outcome, *_ in verifier.collect(number, ())[0]:
+        for _, outcome, *_ in verifier.collect(number, ()).verdicts:
             first = first or number
             if outcome == "device":
                 return first, number

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Finds a defective device by verifying the operators of real training steps. The method and its
-// limits are in docs/guide/verify.md.
+// Finds defective devices and wrong collectives by verifying real training steps. The method and
+// its limits are in docs/guide/verify.md.
 
 #pragma once
 
@@ -12,6 +12,7 @@
 #include <optional>
 #include <string>
 #include <torch/csrc/distributed/c10d/Store.hpp>
+#include <utility>
 #include <vector>
 
 namespace byzccl::torch {
@@ -59,6 +60,29 @@ struct OperatorVerdict {
   std::string name;     ///< the operator alone, such as "aten::mm"
 };
 
+/// The collectives of all checks so far. A call counts once for each rank that has made it.
+struct VerifiedCollectives {
+  VerifiedOperators::Calls verified;    ///< by name, such as "all_reduce"
+  VerifiedOperators::Calls unverified;  ///< by name and reason, with a colon between them
+};
+
+/// A collective whose results do not follow from its inputs. It does not show who is at fault.
+struct WrongCollective {
+  std::int64_t step = 0;
+  std::string name;   ///< such as "all_gather", or "byzccl.all_reduce" for byzccl's own
+  std::string group;  ///< such as "ranks 0-3"
+  std::string dtype;
+  std::int64_t elements = 0;
+  /// The first 64 ranks whose result differs; empty if only the group can be named.
+  std::vector<int> job_ranks;
+  std::string reason;   ///< all of that, and the size of the error
+  bool recurs = false;  ///< whether an earlier check has found a wrong collective too
+};
+
+/// Gets the texts that the ranks have attached to a step, and returns what all ranks should learn.
+using MergeAttachments =
+    std::function<std::string(std::int64_t step, const std::map<int, std::string>& by_rank)>;
+
 /// What Verifier::collect() has learnt.
 struct VerifierResults {
   std::vector<OperatorVerdict> verdicts;  ///< those that have changed
@@ -66,6 +90,9 @@ struct VerifierResults {
   std::optional<std::int64_t> step;
   bool passed = false;  ///< whether every rank verified operators then, and found no error
   std::string problem;  ///< why results are missing, or empty
+  std::vector<WrongCollective> collectives = {};  ///< the first wrong one of each new check
+  /// The results of MergeAttachments, with their steps.
+  std::vector<std::pair<std::int64_t, std::string>> attachments = {};
 };
 
 /// One rank's verifier. It observes the thread that calls begin_step(), and its backward passes.
@@ -86,9 +113,11 @@ class Verifier {
   ~Verifier();
 
   /// Shares the results through `store`, whose keys nothing else may use. Without this call the
-  /// verifier is rank 0 of 1.
+  /// verifier is rank 0 of 1. `job_ranks` [size] are the numbers by which a WrongCollective names
+  /// the ranks, if those differ.
   /// @throws InvalidArgument
-  void connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size);
+  void connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size,
+               std::vector<int> job_ranks = {});
 
   /// Ends the previous step, publishes the results that the device has finished, and verifies this
   /// step if it is due. Returns whether it is. It does not wait for a device, and must not be
@@ -97,14 +126,19 @@ class Verifier {
   /// Verifies the rest of a step that was not due. With gradient accumulation, the optimizer would
   /// otherwise never be verified. The other ranks see its errors with the next check.
   void verify_rest();
+  /// Adds a text to this rank's results of the current step, which must be a verified one.
+  void attach(std::string text);
   /// Stops verifying until the next step. With `wait`, it waits for the device's results.
   void end_step(bool wait = false);
   /// While it is paused the verifier ignores all operators, such as those that a compiler times.
   void pause(bool paused);
 
   /// Reads the results of all ranks but the `lost` ones. Call it for every step on every rank, best
-  /// after all have begun that step, and all get the same answer. It waits for no rank.
-  VerifierResults collect(std::int64_t step, const std::vector<int>& lost = {});
+  /// after all have begun that step, and all get the same answer. The first rank to call it merges
+  /// the results, and the others wait only for that. It calls `merge` for each step with
+  /// attachments. That function must not use the verifier, and the check fails if it throws.
+  VerifierResults collect(std::int64_t step, const std::vector<int>& lost = {},
+                          const MergeAttachments& merge = {});
   /// Verifies the next steps too, because a rank is a suspect. Call it on every rank.
   void follow_suspect();
   /// Forgets the errors of `rank`. Call it on every rank.
@@ -115,6 +149,8 @@ class Verifier {
 
   /// Returns what this rank has verified in the steps whose results have arrived.
   VerifiedOperators operators() const;
+  /// Returns what collect() has learnt about the collectives of all ranks.
+  VerifiedCollectives collectives() const;
 
  private:
   struct State;

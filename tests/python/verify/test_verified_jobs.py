@@ -117,7 +117,8 @@ def play(n, steps, defect, every=10, store=None, absent=(), **options):
                 with Limited(calls, kind):
                     x.mm(x)
             core.end_step(False)
-        first, *others = (core.collect(step, []) for core in cores.values())
+        results = (core.collect(step, []) for core in cores.values())
+        first, *others = ((r.verdicts, r.step, r.passed, r.problem) for r in results)
         assert all(each == first for each in others)
         verdicts += [(step, rank, outcome) for rank, outcome, *_ in first[0]]
         problems += filter(None, [first[3]])
@@ -188,7 +189,7 @@ def test_suspects_cause_a_bounded_share_of_extra_steps():
     core, verified = _C.Verifier(10**6, 4096, ""), 0
     for step in range(5000):
         verified += core.begin_step(step)
-        assert core.collect(step, [])[3] == ""
+        assert core.collect(step, []).problem == ""
         core.follow_suspect()
     core.end_step(True)
     assert 100 < verified <= 1 + 100 + 5000 // 50

@@ -74,7 +74,10 @@ class Checks:
 
     def collect(self, step: int, health: Health, lost: Sequence[int] = ()) -> None:
         """Takes in the results of all ranks. Call it for every step, on every rank."""
-        verdicts, checked, has_passed, problem = self.core.collect(step, lost)
+        found = self.core.collect(step, lost)
+        verdicts, checked, problem = found.verdicts, found.step, found.problem
+        for wrong in found.collectives:
+            health.note_collective(wrong)
         if verdicts:
             findings = {
                 rank: Finding(outcome, reason, operator=name)
@@ -84,7 +87,7 @@ class Checks:
         if checked is not None:
             self._report(checked, health)
             self.after_check(health, checked)
-            if has_passed:
+            if found.passed:
                 health.passed(checked)
             elif not verdicts:
                 health.note_check(checked, passed=False)

@@ -87,7 +87,7 @@ class WatchedChecks:
             self._ranks = ranks = health.ranks
             store = PrefixStore("verify", job.voters.store)
             size = len(ranks.machines)
-            core.connect(store, ranks.own, size)
+            core.connect(store, ranks.own, size, list(ranks.job_ranks))
             self._exchange = ReplicaExchange(store, ranks.own, size, health.settings.verify_every)
         if self._resumptions != health.resumptions:
             self._resumptions, self._step = health.resumptions, None

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The verifier of operators.
+// The verifier of operators and collectives.
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 #include "torch_ext/csrc/byzccl_verifier.hpp"
@@ -31,22 +31,79 @@ void forward_interrupt(const std::exception& error) {
   Py_AddPendingCall(&raise_pending, value.release().ptr());
 }
 
-py::tuple collect_results(Verifier& verifier, std::int64_t step, const std::vector<int>& lost) {
-  VerifierResults results;
-  {
-    const py::gil_scoped_release release;
-    results = verifier.collect(step, lost);
-  }
+VerifierResults collect_results(Verifier& verifier, std::int64_t step, const std::vector<int>& lost,
+                                const py::object& merge) {
+  const MergeAttachments with_gil = [&](std::int64_t checked, const auto& by_rank) {
+    const py::gil_scoped_acquire gil;
+    py::dict texts;
+    for (const auto& [rank, text] : by_rank) texts[py::int_(rank)] = decoded(text);
+    return py::cast<std::string>(merge(checked, texts));
+  };
+  const py::gil_scoped_release release;
+  return verifier.collect(step, lost, merge.is_none() ? nullptr : with_gil);
+}
+
+/// Another thread may hold the verifier's lock while it needs the GIL.
+template <class Result>
+Result without_gil(const Verifier& verifier, Result (Verifier::*get)() const) {
+  const py::gil_scoped_release release;
+  return (verifier.*get)();
+}
+
+/// Texts from other ranks need not be valid UTF-8.
+template <class Owner>
+auto decoding(std::string Owner::*text) {
+  return [text](const Owner& owner) { return decoded(owner.*text); };
+}
+
+py::dict decoded_calls(const VerifiedOperators::Calls& calls) {
+  py::dict counts;
+  for (const auto& [name, count] : calls) counts[decoded(name)] = count;
+  return counts;
+}
+
+py::tuple verified_collectives(const Verifier& verifier) {
+  const auto [verified, unverified] = without_gil(verifier, &Verifier::collectives);
+  return py::make_tuple(decoded_calls(verified), decoded_calls(unverified));
+}
+
+py::list listed_verdicts(const VerifierResults& results) {
   py::list verdicts;
   for (const auto& [rank, outcome, reason, name] : results.verdicts) {
     verdicts.append(py::make_tuple(rank, outcome, decoded(reason), decoded(name)));
   }
-  return py::make_tuple(verdicts, results.step, results.passed, decoded(results.problem));
+  return verdicts;
+}
+
+py::list listed_attachments(const VerifierResults& results) {
+  py::list texts;
+  for (const auto& [step, text] : results.attachments)
+    texts.append(py::make_tuple(step, decoded(text)));
+  return texts;
+}
+
+void bind_results(py::module_& m) {
+  py::class_<WrongCollective>(m, "WrongCollective")
+      .def_readonly("step", &WrongCollective::step)
+      .def_property_readonly("name", decoding(&WrongCollective::name))
+      .def_property_readonly("group", decoding(&WrongCollective::group))
+      .def_property_readonly("dtype", decoding(&WrongCollective::dtype))
+      .def_readonly("elements", &WrongCollective::elements)
+      .def_readonly("job_ranks", &WrongCollective::job_ranks)
+      .def_property_readonly("reason", decoding(&WrongCollective::reason))
+      .def_readonly("recurs", &WrongCollective::recurs);
+  py::class_<VerifierResults>(m, "VerifierResults")
+      .def_property_readonly("verdicts", &listed_verdicts)
+      .def_readonly("step", &VerifierResults::step)
+      .def_readonly("passed", &VerifierResults::passed)
+      .def_property_readonly("problem", decoding(&VerifierResults::problem))
+      .def_readonly("collectives", &VerifierResults::collectives)
+      .def_property_readonly("attachments", &listed_attachments);
 }
 
 py::dict verified_operators(const Verifier& verifier) {
   using py::literals::operator""_a;
-  const VerifiedOperators all = verifier.operators();
+  const VerifiedOperators all = without_gil(verifier, &Verifier::operators);
   return py::dict("steps"_a = all.steps, "verified"_a = all.verified, "unknown"_a = all.unknown,
                   "skipped"_a = all.skipped, "failed"_a = all.failed,
                   "unrepeatable"_a = all.unrepeatable, "in_part"_a = all.in_part,
@@ -58,6 +115,7 @@ py::dict verified_operators(const Verifier& verifier) {
 }  // namespace
 
 void bind_verifier(py::module_& m) {
+  bind_results(m);
   py::class_<Verifier, Holder<Verifier>>(m, "Verifier")
       .def(py::init([](std::int64_t every, std::int64_t max_bytes, const std::string& folder,
                        double extra_seconds) {
@@ -67,15 +125,18 @@ void bind_verifier(py::module_& m) {
            py::arg("every"), py::arg("max_bytes"), py::arg("save_operands"),
            py::arg("extra_seconds") = VerifierOptions().extra_seconds)
       .def("connect", &Verifier::connect, py::arg("store"), py::arg("rank"), py::arg("size"),
-           NoGil())
+           py::arg("job_ranks") = std::vector<int>(), NoGil())
       .def("begin_step", &Verifier::begin_step, py::arg("step"), NoGil())
       .def("verify_rest", &Verifier::verify_rest, NoGil())
+      .def("attach", &Verifier::attach, py::arg("text"), NoGil())
       .def("end_step", &Verifier::end_step, py::arg("wait"), NoGil())
       .def("pause", &Verifier::pause, py::arg("paused"), NoGil())
-      .def("collect", &collect_results, py::arg("step"), py::arg("lost"))
+      .def("collect", &collect_results, py::arg("step"), py::arg("lost"),
+           py::arg("merge") = py::none())
       .def("follow_suspect", &Verifier::follow_suspect, NoGil())
       .def("release", &Verifier::release, py::arg("rank"), NoGil())
       .def("restart", &Verifier::restart, NoGil())
+      .def("collectives", &verified_collectives)
       .def("operators", &verified_operators);
   m.attr("MAX_VERIFIED_BYTES") = VerifierOptions().max_bytes;
   m.def(

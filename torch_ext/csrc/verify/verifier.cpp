@@ -1,10 +1,8 @@
 // SPDX-License-Identifier: MIT
-// Which steps are verified, and how the ranks agree on the results.
+// Which steps are verified, and what the ranks conclude from the results.
 //
-// Each rank keeps its Summary under a key of its own. After a verified step, the first rank that
-// collects merges them and stores the result with compare-and-set, and the others read that. So all
-// ranks learn the same in the same step without waiting for each other. If a summary is late, they
-// all see that too, and collect again in the next step.
+// A rank publishes its Summary, followed by the details of its latest checks. One rank merges them
+// (summary_store.hpp). If a rank is late, they all see that, and collect again in the next step.
 
 #include <ATen/ops/ones.h>
 
@@ -14,27 +12,27 @@
 #include <deque>
 #include <limits>
 #include <mutex>
-#include <random>
 #include <utility>
 
 #include "torch_ext/csrc/byzccl_verifier.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
-#include "torch_ext/csrc/store/timed_store.hpp"
+#include "torch_ext/csrc/verify/collective_records.hpp"
+#include "torch_ext/csrc/verify/fields.hpp"
 #include "torch_ext/csrc/verify/observer.hpp"
+#include "torch_ext/csrc/verify/summary_store.hpp"
 #include "torch_ext/csrc/verify/verdicts.hpp"
 
 namespace byzccl::torch {
 namespace {
 
+using verify::FieldReader;
+using verify::FieldWriter;
 using verify::Summary;
 using Seconds = std::chrono::duration<double>;
 
-constexpr std::chrono::seconds kStoreTimeout{5};
 constexpr std::int64_t kStoreAttempts = 3;
 /// The steps for which a late summary is awaited. A host can be several steps ahead of its GPU.
 constexpr std::int64_t kLateSteps = 16;
-/// The merged summaries that stay in the store, for ranks that lag behind.
-constexpr std::size_t kKeptSummaries = 64;
 
 /// The steps that are verified after an error, and for a suspect. All ranks verify them: they would
 /// wait for the one anyway, and only their results can show that a kernel is flaky everywhere.
@@ -48,6 +46,12 @@ constexpr int kPercentForSuspects = 50;
 }  // namespace
 
 struct Verifier::State {
+  /// What a rank publishes of one check, until all ranks have reported that check.
+  struct CheckDetails {
+    verify::CollectiveRecords collectives;
+    std::string attachment;
+  };
+
   bool begins_period(std::optional<std::int64_t> previous, std::int64_t step) const {
     return !previous || *previous / options.every != step / options.every;
   }
@@ -57,7 +61,9 @@ struct Verifier::State {
     until = std::max(until, collected.value_or(0) + std::min(steps, reserve));
   }
 
-  bool is_followed(std::int64_t step) const { return step <= std::max(error_until, suspect_until); }
+  bool is_followed(std::int64_t step) const {
+    return step <= std::max({error_until, suspect_until, collective_until});
+  }
 
   void end_step() {
     observer.reset();
@@ -89,6 +95,7 @@ struct Verifier::State {
         continue;
       }
       own.step = checks.front()->step;
+      while (std::ssize(details) > kLateSteps) details.erase(details.begin());
       if (!results->failed.empty() || verify::total(results->verified) == 0) {
         own.failed_step = own.step;
       }
@@ -107,53 +114,83 @@ struct Verifier::State {
     return summary;
   }
 
-  std::string read_run() const { return concat(store->get("run").value_or(""), "/", restarts); }
-
   void publish() {
-    if (is_published || !store) return;
-    is_published = true;
-    published_run.clear();
-    try {
-      if (rank == 0) store->put("run", run);
-      const std::string prefix = read_run(), key = concat(prefix, "/rank/", rank);
-      store->put(key, own_summary().text());
-      store->has({key});  // A TCPStore does not acknowledge a put.
-      published_run = prefix;
-    } catch (const std::exception&) {  // collect() tries again.
+    if (std::exchange(is_published, true)) return;
+    FieldWriter out;
+    out << own_summary().text();
+    std::erase_if(details, [&](const auto& each) { return each.first <= complete; });
+    for (const auto& [step, each] : details) {
+      if (step <= own.step) out << step << each.collectives.text() << each.attachment;
     }
+    store.publish(std::move(out.bytes));
   }
 
-  Summary merged_summary(std::int64_t step, const std::vector<int>& present) {
-    if (!store) return own_summary();
-    const std::string prefix = read_run(), key = concat(prefix, "/step/", step);
-    if (prefix != published_run) is_published = false;  // This rank may have been before rank 0.
-    publish();
-    if (const auto text = store->get(key)) return Summary::parse(*text);
-    std::vector<std::string> keys;
-    keys.reserve(present.size());
-    for (const int other : present) keys.push_back(concat(prefix, "/rank/", other));
-    const auto texts = store->get_all(keys);
+  /// Returns the merged Summary, followed by the outcome of each check that is now complete.
+  std::string merge(const std::vector<int>& present, const std::vector<std::string>& texts,
+                    const MergeAttachments& merge_attachments) const {
     Summary all;
     all.step = std::numeric_limits<std::int64_t>::max();
+    std::map<std::int64_t, std::map<int, std::string_view>> records;
+    std::map<std::int64_t, std::map<int, std::string>> attached;
     for (std::size_t i = 0; i < present.size(); ++i) {
-      Summary one = Summary::parse(texts[i].value_or(""));
+      FieldReader in(texts[i]);
+      Summary one = Summary::parse(std::string(in.text()));
       one.slowest = present[i];
       all.merge(one);
+      while (in.has_more()) {
+        const std::int64_t step = in.number();
+        records[step][job_ranks.empty() ? present[i] : job_ranks[present[i]]] = in.text();
+        if (const auto text = in.text(); !text.empty()) attached[step][present[i]] = text;
+      }
     }
-    written.push_back(key);
-    if (written.size() > kKeptSummaries) {
-      store->remove({written.front()});
-      written.pop_front();
+    FieldWriter outcomes;
+    for (const auto& [step, by_rank] : records) {
+      if (step <= complete || step > all.step) continue;
+      FieldWriter attachment;
+      try {
+        if (merge_attachments && attached.contains(step)) {
+          for (const int other : present) attached[step].try_emplace(other);
+          attachment << merge_attachments(step, attached[step]);
+        }
+      } catch (const std::exception& error) {
+        all.failed_step = std::max(all.failed_step, step);
+        if (options.on_error) options.on_error(error);
+      }
+      outcomes << step << verify::judge_collectives(by_rank).text() << attachment.bytes;
     }
-    return Summary::parse(store->put_first(key, all.text()));
+    return (FieldWriter() << all.text()).bytes + outcomes.bytes;
   }
 
-  VerifierResults exchange(std::int64_t step, const std::vector<int>& lost) {
+  /// Reads one check's part of what merge() has returned.
+  void take_outcome(FieldReader& in, VerifierResults& results) {
+    const std::int64_t step = in.number();
+    auto [counts, wrong] = verify::CollectiveOutcome::parse(in.text());
+    if (FieldReader attachment(in.text()); attachment.has_more()) {
+      results.attachments.emplace_back(step, attachment.text());
+    }
+    for (const auto& [name, count] : counts.verified) collectives.verified[name] += count;
+    for (const auto& [name, count] : counts.unverified) collectives.unverified[name] += count;
+    if (!wrong) return;
+    wrong->step = step;
+    wrong->recurs = std::exchange(had_wrong_collective, true);
+    collective_until = -1;
+    if (!wrong->recurs) follow(collective_until, kStepsAfterError);
+    results.collectives.push_back(std::move(*wrong));
+    results.passed = false;
+  }
+
+  VerifierResults exchange(std::int64_t step, const std::vector<int>& lost,
+                           const MergeAttachments& merge_attachments) {
     std::vector<int> present;
     for (int other = 0; other < size; ++other) {
       if (std::ranges::count(lost, other) == 0) present.push_back(other);
     }
-    Summary all = merged_summary(step, present);
+    publish();
+    const std::string merged = store.merged(
+        step, present, [&](const auto& texts) { return merge(present, texts, merge_attachments); });
+    if (merged.empty()) throw Error("the rank that merges the results has not answered");
+    FieldReader in(merged);
+    Summary all = Summary::parse(std::string(in.text()));
     std::erase_if(all.entries, [&](auto& each) { return each.rank < 0 || each.rank >= size; });
     // Until the others have reported that step, a faulty kernel would look like a faulty device.
     std::erase_if(all.entries,
@@ -163,6 +200,7 @@ struct Verifier::State {
       results.step = all.step;
       results.passed = all.failed_step <= complete;
       complete = all.step;
+      while (in.has_more()) take_outcome(in, results);
     }
     std::erase_if(awaited, [&](std::int64_t each) { return each <= complete; });
     if (!awaited.empty() && step - awaited.front() >= kLateSteps) {
@@ -172,7 +210,7 @@ struct Verifier::State {
     judge(all, static_cast<int>(present.size()), results);
     // The clocks differ, so only the merged summary can end the extra checks on all ranks at once.
     spent_percent = all.spent_percent;
-    if (spent_percent >= 100) error_until = -1;
+    if (spent_percent >= 100) error_until = collective_until = -1;
     if (spent_percent >= kPercentForSuspects) suspect_until = -1;
     return results;
   }
@@ -194,10 +232,8 @@ struct Verifier::State {
 
   VerifierOptions options;
   std::mutex mutex;
-  std::unique_ptr<TimedStore> store;
-  /// Rank 0's tells the summaries from those that an earlier run has left in torchrun's store.
-  const std::string run = std::to_string(std::random_device()());
-  std::deque<std::string> written;
+  verify::SummaryStore store;
+  std::vector<int> job_ranks;
   int rank = 0, size = 1;
 
   // This rank's own checks.
@@ -206,9 +242,9 @@ struct Verifier::State {
   std::size_t outdated = 0;  ///< how many of them began before the last restart
   std::optional<verify::Observer> observer;
   VerifiedOperators operators;
-  Summary own;                                ///< without the entries, which `operators` holds
-  std::map<std::string, std::int64_t> since;  ///< as in Summary::Entry
-  std::string published_run;                  ///< under which the summary is in the store
+  Summary own;                                   ///< without the entries, which `operators` holds
+  std::map<std::string, std::int64_t> since;     ///< as in Summary::Entry
+  std::map<std::int64_t, CheckDetails> details;  ///< by step
   bool is_published = true;
   int saved = 0;
   const Clock::time_point made = Clock::now();
@@ -216,11 +252,13 @@ struct Verifier::State {
   Seconds extra_time{0};
 
   // These are equal on all ranks.
-  int restarts = 0, spent_percent = 0;
+  int spent_percent = 0;
   std::optional<std::int64_t> collected;
   std::deque<std::int64_t> awaited;  ///< the verified steps for which summaries are missing
   std::int64_t complete = -1;
-  std::int64_t error_until = -1, suspect_until = -1, reserve = kReserve;
+  std::int64_t error_until = -1, suspect_until = -1, collective_until = -1, reserve = kReserve;
+  VerifiedCollectives collectives;
+  bool had_wrong_collective = false;
   std::map<int, OperatorVerdict> verdicts;
 };
 
@@ -237,26 +275,26 @@ Verifier::Verifier(VerifierOptions options) : state_(std::make_unique<State>()) 
 
 Verifier::~Verifier() = default;
 
-void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size) {
+void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size,
+                       std::vector<int> job_ranks) {
   BYZCCL_CHECK(0 <= rank && rank < size, "there is no rank ", rank, " among ", size);
   BYZCCL_CHECK(store || size == 1, "several ranks need a store");
+  BYZCCL_CHECK(job_ranks.empty() || std::ssize(job_ranks) == size, "job_ranks must have ", size,
+               " entries, got ", job_ranks.size());
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
-  s.store.reset();
-  if (size > 1) {
-    s.store =
-        std::make_unique<TimedStore>(std::move(store), kStoreTimeout, -1, /*may_connect=*/false);
-  }
+  s.store = size > 1 ? verify::SummaryStore(std::move(store), rank) : verify::SummaryStore();
+  s.job_ranks = std::move(job_ranks);
   s.rank = rank;
   s.size = size;
   s.is_published = false;
   // The ranks of a new group may have different histories.
-  s.restarts = s.spent_percent = 0;
+  s.spent_percent = 0;
+  s.had_wrong_collective = false;
   s.reserve = kReserve;
-  s.complete = s.error_until = s.suspect_until = -1;
+  s.complete = s.error_until = s.suspect_until = s.collective_until = -1;
   s.collected.reset();
   s.awaited.clear();
-  s.written.clear();
   s.verdicts.clear();
 }
 
@@ -278,6 +316,13 @@ void Verifier::verify_rest() {
   if (state_->begun && !state_->observer) state_->observe();
 }
 
+void Verifier::attach(std::string text) {
+  const std::lock_guard lock(state_->mutex);
+  if (!state_->begun) return;
+  state_->details[*state_->begun].attachment = std::move(text);
+  state_->is_published = false;
+}
+
 void Verifier::end_step(bool wait) {
   const std::lock_guard lock(state_->mutex);
   state_->end_step();
@@ -289,18 +334,19 @@ void Verifier::pause(bool paused) {
   if (state_->observer) state_->checks.back()->is_paused = paused;
 }
 
-VerifierResults Verifier::collect(std::int64_t step, const std::vector<int>& lost) {
+VerifierResults Verifier::collect(std::int64_t step, const std::vector<int>& lost,
+                                  const MergeAttachments& merge) {
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
   // Without other ranks, the results can be read as soon as they have arrived.
-  const bool is_due = !s.awaited.empty() || (!s.store && s.own.step > s.complete);
+  const bool is_due = !s.awaited.empty() || (s.size == 1 && s.own.step > s.complete);
   if (step % kRefillEvery == 0) s.reserve = std::min(kReserve, s.reserve + 1);
   const bool is_periodic = s.begins_period(std::exchange(s.collected, step), step);
   if (is_periodic || s.is_followed(step)) s.awaited.push_back(step);
   if (!is_periodic && s.is_followed(step)) --s.reserve;
   if (!is_due) return {};
   try {
-    return s.exchange(step, lost);
+    return s.exchange(step, lost, merge);
   } catch (const std::exception& error) {
     std::erase_if(s.awaited, [&](std::int64_t each) { return each <= step - kStoreAttempts; });
     VerifierResults results;
@@ -335,12 +381,13 @@ void Verifier::restart() {
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
   s.end_step();
-  ++s.restarts;
+  s.store.restart();
+  s.details.clear();
   s.outdated = s.checks.size();
   s.own = {};
   s.since.clear();
   s.is_published = false;
-  s.complete = s.error_until = s.suspect_until = -1;
+  s.complete = s.error_until = s.suspect_until = s.collective_until = -1;
   s.begun.reset();
   s.collected.reset();
   s.awaited.clear();
@@ -349,6 +396,11 @@ void Verifier::restart() {
 VerifiedOperators Verifier::operators() const {
   const std::lock_guard lock(state_->mutex);
   return state_->operators;
+}
+
+VerifiedCollectives Verifier::collectives() const {
+  const std::lock_guard lock(state_->mutex);
+  return state_->collectives;
 }
 
 }  // namespace byzccl::torch

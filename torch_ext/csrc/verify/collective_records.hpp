@@ -1,0 +1,92 @@
+// SPDX-License-Identifier: MIT
+// What a rank tells the others about its collectives, and how the records of all ranks show that a
+// call was wrong. docs/internals/verification.md derives the limit for rounding.
+
+#pragma once
+
+#include <c10/core/ScalarType.h>
+
+#include <array>
+#include <byzccl/fingerprint.hpp>
+#include <cstdint>
+#include <map>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "torch_ext/csrc/byzccl_verifier.hpp"
+
+namespace byzccl::torch::verify {
+
+using verification::kCells;
+
+enum class Collective : std::uint8_t {
+  // The results add up to the weighted sum of the inputs. In an all-reduce each one is that sum.
+  kAllReduce,
+  kReduceScatter,
+  kReduce,
+  // Each result consists of all inputs.
+  kAllGather,
+  kBroadcast,
+  // Each input has one receiver, and belongs to the cell `receiver % kCells`.
+  kAllToAll,
+  kGather,
+  kScatter,
+};
+
+inline bool reduces(Collective collective) { return collective <= Collective::kReduce; }
+inline bool has_receivers(Collective collective) { return collective >= Collective::kAllToAll; }
+/// Returns a name such as "all_reduce", or "byzccl.all_reduce" if `is_own`.
+std::string collective_name(Collective collective, bool is_own);
+
+/// One rank's part in one call. It is sent as it lies in memory, so it has no padding.
+struct CollectiveRecord {
+  std::uint64_t kind = 0;  ///< a hash of the group, the collective, its dtype and its size
+  std::uint64_t call = 0;  ///< a hash of the call's number in its group
+  std::int64_t elements = 0;
+  std::int32_t rank = 0, size = 1;  ///< in the group
+  std::uint32_t decision = 0;       ///< a digest of the weights that byzccl's rule has chosen
+  Collective collective = Collective::kAllReduce;
+  c10::ScalarType dtype = c10::kFloat;
+  std::uint8_t is_own = 0;
+  /// How often each term is rounded before it is added; -1 if the result is no weighted sum.
+  std::int8_t roundings = -1;
+  std::array<std::uint32_t, kCells> sent{}, received{};  ///< digests
+
+  // These are sent only for a weighted sum.
+  double peak = 0;                     ///< No element of the term exceeds it, at any stage.
+  std::array<double, kCells> norms{};  ///< of this rank's term
+  std::array<double, kCells>
+      residuals{};  ///< the term's sketch, less this rank's part of the sum's
+
+  /// Fills in the members from `sent` on. The others must be set.
+  void measure(const verification::Fingerprint& input, double weight,
+               const verification::Fingerprint& result);
+};
+
+/// The collectives of one rank in one check.
+struct CollectiveRecords {
+  /// The cap for what one rank publishes. A record has 168 bytes, and 432 for a sum.
+  static constexpr std::size_t kMostRecords = 256;
+
+  std::vector<CollectiveRecord> records;
+  VerifiedOperators::Calls unverified;  ///< as in VerifiedCollectives
+
+  /// Returns at most kMostRecords of them. Ranks that have made the same calls choose the same.
+  std::string text() const;
+};
+
+/// The outcome of one check's collectives on all ranks. Its size does not grow with the job.
+struct CollectiveOutcome {
+  VerifiedCollectives counts;
+  std::optional<WrongCollective> wrong;  ///< the first one, without `step` and `recurs`
+
+  std::string text() const;
+  static CollectiveOutcome parse(std::string_view text);
+};
+
+/// @param texts  CollectiveRecords::text() by job rank
+CollectiveOutcome judge_collectives(const std::map<int, std::string_view>& texts);
+
+}  // namespace byzccl::torch::verify

@@ -1,0 +1,65 @@
+// SPDX-License-Identifier: MIT
+// Joins texts and numbers into one value for the store, and splits that value again.
+
+#pragma once
+
+#include <algorithm>
+#include <cstdint>
+#include <cstring>
+#include <string>
+#include <string_view>
+
+#include "torch_ext/csrc/byzccl_verifier.hpp"
+
+namespace byzccl::torch::verify {
+
+struct FieldWriter {
+  FieldWriter& operator<<(std::int64_t number) {
+    bytes.append(reinterpret_cast<const char*>(&number), sizeof number);
+    return *this;
+  }
+  FieldWriter& operator<<(std::string_view text) {
+    (*this << std::ssize(text)).bytes += text;
+    return *this;
+  }
+  FieldWriter& operator<<(const VerifiedOperators::Calls& calls) {
+    FieldWriter all;
+    for (const auto& [name, count] : calls) all << name << count;
+    return *this << all.bytes;
+  }
+
+  std::string bytes;
+};
+
+/// The bytes come from another rank, and may be anything. Missing fields are zero or empty.
+class FieldReader {
+ public:
+  /// `bytes` must outlive the reader and its texts.
+  explicit FieldReader(std::string_view bytes) : rest_(bytes) {}
+
+  bool has_more() const { return !rest_.empty(); }
+  std::int64_t number() {
+    std::int64_t value = 0;
+    const std::string_view bytes = take(sizeof value);
+    if (bytes.size() == sizeof value) std::memcpy(&value, bytes.data(), sizeof value);
+    return value;
+  }
+  std::string_view text() { return take(static_cast<std::size_t>(number())); }
+  void add_to(VerifiedOperators::Calls& calls) {
+    for (FieldReader all(text()); all.has_more();) {
+      std::int64_t& count = calls[std::string(all.text())];
+      count += std::clamp<std::int64_t>(all.number(), 0, 1'000'000'000);
+    }
+  }
+
+ private:
+  std::string_view take(std::size_t count) {
+    const std::string_view bytes = rest_.substr(0, count);
+    rest_.remove_prefix(bytes.size());
+    return bytes;
+  }
+
+  std::string_view rest_;
+};
+
+}  // namespace byzccl::torch::verify
