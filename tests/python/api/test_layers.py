@@ -81,8 +81,13 @@ def test_only_the_rendezvous_connects_byzccl():
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(makers)
     }
-    # These create the program's own process group, and the self-test's baseline.
-    assert found == {"byzccl._torch.c10d", "byzccl._elastic.rendezvous", "byzccl._doctor.timing"}
+    # These create the program's own process group, and the groups whose collectives the doctor tests.
+    assert found == {
+        "byzccl._torch.c10d",
+        "byzccl._elastic.rendezvous",
+        "byzccl._doctor.known_collectives",
+        "byzccl._doctor.links",
+    }
 
 
 @pytest.mark.parametrize("package", ["ddp", "fsdp", "integrations"])

@@ -31,12 +31,12 @@ Alter = Callable[[list[torch.Tensor]], None]
 @contextmanager
 def unobserved() -> Iterator[None]:
     """Hides this thread's operators from the verifier and from autograd."""
-    torch.autograd._enable_record_function(False)
+    torch._C._autograd._enable_record_function(False)
     try:
         with torch.no_grad():
             yield
     finally:
-        torch.autograd._enable_record_function(True)
+        torch._C._autograd._enable_record_function(True)
 
 
 @dataclass
@@ -94,7 +94,7 @@ def around_collectives(
     collectives: Collection[str], run: Callable[[CollectiveCall], Any]
 ) -> Iterator[None]:
     """Hands these collectives of all threads to `run`, after the dispatcher's observers."""
-    require(torch, "autograd._enable_record_function library._scoped_library")
+    require(torch, "_C._autograd._enable_record_function library._scoped_library")
 
     def kernel(collective: str, operator: Any, keys: Any, /, *args: Any) -> Any:
         below = keys.remove(torch._C.DispatchKey.BackendSelect)
