@@ -85,7 +85,7 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
          soak stalls fuzz tidy gpu-report gpu-oldest
 
 .PHONY: docs-setup reference help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
-        slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
+        slow-ctest slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
         tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
         asan-build asan-whole tsan tsan-build tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
         models bench wheel wheel-aarch64 gpu-build gpu-oldest gpu-bundle gpu-suite gpu-report clean
@@ -149,7 +149,7 @@ test: setup
 	$(call stage,Python tests while the C++ tests build)
 	@$(call while_building,$(BUILD) all,$(PYTHON_TESTS) -m 'not slow and not nightly')
 	$(call stage,C++ tests)
-	@$(CTEST) build -LE 'ptx|nightly' -j $$(($(CORES) + 3))
+	@$(CTEST) build -LE 'ptx|slow|nightly' -j $$(($(CORES) + 3))
 	$(call stage,Earlier releases)
 	@$(RELEASED)
 	$(call stage,make test passed)
@@ -163,7 +163,7 @@ style: setup
 # Tests often leave a core idle, so clang-tidy runs in their background.
 ci: test tidy-setup
 	@$(call while_building,$(SUBMAKE) -o tidy-setup stage= tidy-new,\
-	  $(SUBMAKE) style slow-pytest test-torch-cuda whole-build-test install-test; \
+	  $(SUBMAKE) style slow-ctest slow-pytest test-torch-cuda whole-build-test install-test; \
 	  $(call begin_stage,clang-tidy))
 	$(call stage,make ci passed)
 	@$(STAGE_TABLE)
@@ -232,6 +232,10 @@ test-build: setup
 ctest: test-build
 	$(call stage,C++ tests)
 	@$(CTEST) build -LE 'ptx|nightly'
+
+slow-ctest: test-build
+	$(call stage,Slow C++ tests)
+	@$(CTEST) build -L slow
 
 # The sweeps over sizes, dtypes and seeds in full, on the best instruction set of this machine.
 ctest-whole: build

@@ -172,6 +172,13 @@ if(NOT only_threads)
     ENVIRONMENT CUDA_ON_CPU_DEVICES=4)
 endif()
 
+# `make test` leaves these to `make ci`.
+foreach(name device_contract_test planned_test)
+  if(TEST ${name})
+    set_property(TEST ${name} APPEND PROPERTY LABELS slow)
+  endif()
+endforeach()
+
 # These wait for timeouts, so ctest starts them first.
 foreach(name device_contract_test planned_test nccl_survival_test c_api_test
     fused_collective_faults_test)

@@ -13,7 +13,9 @@ from shards import mesh_of, once, sharded, shards, train
 both = pytest.mark.parametrize("replicated", [False, True], ids=["FSDP", "HSDP"])
 
 
-@both
+@pytest.mark.parametrize(
+    "replicated", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["FSDP", "HSDP"]
+)
 def test_a_step_with_mean_equals_torchs_own(replicated):
     def body(rank):
         mesh = mesh_of(2, 2) if replicated else None
@@ -42,6 +44,7 @@ def test_a_mismatch_is_raised_on_all_and_the_next_step_begins_cleanly(rank, repl
     torch.testing.assert_close(shards(model), shards(plain))
 
 
+@pytest.mark.slow
 @both
 def test_integrity_changes_no_bits(replicated):
     def body(rank):

@@ -104,7 +104,9 @@ def test_replicate_and_sequence_parallelism_on_a_mesh_that_begins_with_tp(rank):
     assert_mean_is_torchs(lambda: replicate(normed(), mesh=mesh["dp"]), rank % 2)
 
 
-@pytest.mark.parametrize("sizes", [(3, 2), (3, 1, 2)], ids=["fsdp", "hsdp"])
+@pytest.mark.parametrize(
+    "sizes", [(3, 2), pytest.param((3, 1, 2), marks=pytest.mark.slow)], ids=["fsdp", "hsdp"]
+)
 @on_ranks(6, limit=60)
 def test_distances_are_those_of_whole_gradients(rank, sizes):
     """They would be larger if a replicated parameter counted once for each rank."""
@@ -121,7 +123,9 @@ def test_distances_are_those_of_whole_gradients(rank, sizes):
     return report.distances.tolist()
 
 
-@pytest.mark.parametrize("sizes", [(3, 2), (3, 1, 2)], ids=["fsdp", "hsdp"])
+@pytest.mark.parametrize(
+    "sizes", [(3, 2), pytest.param((3, 1, 2), marks=pytest.mark.slow)], ids=["fsdp", "hsdp"]
+)
 @on_ranks(6, limit=60)
 def test_a_bad_rank_is_stopped_and_its_replica_named(rank, sizes):
     mesh = mesh_of(*sizes)

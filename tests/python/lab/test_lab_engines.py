@@ -77,6 +77,7 @@ def test_a_simulated_run_takes_as_long_as_its_training() -> None:
 SCHEDULES = int(os.environ.get("BYZCCL_SCHEDULES", "120"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds",
     [range(5), pytest.param(range(5, SCHEDULES // len(ASYNCHRONOUS)), marks=pytest.mark.nightly)],
@@ -144,6 +145,7 @@ def test_an_all_reduce_without_a_node_says_whom_it_waits_for() -> None:
     assert outcome.failed is not None and "step 3" in outcome.failed and "5, 6" in outcome.failed
 
 
+@pytest.mark.slow
 def test_contraction_keeps_the_servers_together() -> None:
     e = replace(BYZSGD, steps=40, attack="none", server_attack="none", byzantine_servers=0,
                 f_servers=1, byzantine=0, f=2)  # fmt: skip
@@ -155,6 +157,7 @@ def test_contraction_keeps_the_servers_together() -> None:
     assert sum(after) < sum(before)
 
 
+@pytest.mark.slow
 def test_filters_turn_down_a_server_that_lies() -> None:
     """Workers read one server per step and reject the malicious one, so accuracy is kept."""
     e = replace(SMALL, system="byzsgd", servers=5, byzantine_servers=1, filters=True, steps=20,

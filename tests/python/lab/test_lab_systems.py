@@ -330,6 +330,7 @@ def test_a_bad_optimizer_is_refused(fields, message):
         run(**fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("field", "function", "built_in"),
     [
@@ -378,6 +379,7 @@ def test_a_users_rule_is_refused_where_the_core_would_call_it(fields):
         run(rule="lab_functions:trimmed_mean", **fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["mda", "median"])
 @pytest.mark.parametrize("system", ONE_UPDATE[:3], ids=lambda fields: fields["system"])
 def test_the_history_leaves_out_a_bias_that_passes_the_rule(system, rule):

@@ -22,6 +22,7 @@ def measured(n, f):
     return matrix.cells(matrix.rules(), [(n, f)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("n", "f"), matrix.SIZES)
 def test_every_rule_stays_within_its_bound(n, f):
     cells = measured(n, f)

@@ -38,6 +38,7 @@ def test_messages_reach_all_ranks_over_the_pairs_of_the_communicator(rank, monke
         dist.barrier()
 
 
+@pytest.mark.nightly
 def test_a_frozen_store_ends_the_probes_and_not_the_training():
     def host(port):
         store = dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
@@ -63,6 +64,7 @@ def test_a_frozen_store_ends_the_probes_and_not_the_training():
     assert warning.startswith("no more probes run, because the store has failed") and steps == 5
 
 
+@pytest.mark.nightly
 @on_ranks(4, limit=150, lost=[2])
 def test_a_rank_that_dies_in_a_probe_is_named_by_the_next_reduction(rank):
     ddp = DistributedDataParallel(mlp())
@@ -75,6 +77,7 @@ def test_a_rank_that_dies_in_a_probe_is_named_by_the_next_reduction(rank):
     assert robust.error.suspects == (2,)
 
 
+@pytest.mark.nightly
 @on_ranks(3, limit=150)
 def test_a_forked_child_may_collect_or_close_the_connections():
     gc.freeze()  # This keeps the collection short.

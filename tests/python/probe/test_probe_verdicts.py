@@ -64,6 +64,7 @@ def test_a_small_error_is_named_with_the_parameter_that_it_reaches_first(rank):
     assert found == ["2", "2", "2", "0.weight"]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("enforce", [True, False])
 def test_a_confirmed_device_is_logged_ignored_and_excluded(enforce, tmp_path):
     hosts, log = tmp_path / "hosts", tmp_path / "run.jsonl"
@@ -101,6 +102,7 @@ def test_a_confirmed_device_is_logged_ignored_and_excluded(enforce, tmp_path):
     assert [e["said"] for e in entries if e["event"] == "verdict"] == [first[8:], second[8:]]
 
 
+@pytest.mark.nightly
 def test_a_fault_in_one_pass_of_five_is_transient_and_then_confirmed():
     def body(rank):
         net, _ddp, robust = started()
@@ -113,6 +115,7 @@ def test_a_fault_in_one_pass_of_five_is_transient_and_then_confirmed():
     assert on_all(body) == [only(outcome) for outcome in expected]
 
 
+@pytest.mark.nightly
 @on_ranks(N, limit=150)
 def test_noise_on_every_rank_blames_nobody_and_hides_no_larger_error():
     net, _ddp, robust = started()
@@ -129,6 +132,7 @@ def test_noise_on_every_rank_blames_nobody_and_hides_no_larger_error():
     assert outcomes(robust.probe()) == only("device")
 
 
+@pytest.mark.nightly
 def test_other_rounding_blames_no_device():
     def body(rank):
         torch.manual_seed(0)
@@ -153,6 +157,7 @@ def test_other_rounding_blames_no_device():
     assert on_all(body) == only("device")
 
 
+@pytest.mark.nightly
 @on_ranks(N, limit=150)
 def test_an_argument_that_one_rank_chooses_differently_blames_no_device(rank):
     _net, ddp, robust = started()
@@ -174,6 +179,7 @@ class Tempered(nn.Sequential):
         return super().forward(x / self.temperature + self.offset)
 
 
+@pytest.mark.nightly
 @on_ranks(N, limit=150)
 def test_software_that_differs_gets_its_own_words(rank):
     net, ddp, robust = started(Tempered(), robust_buffers=True)
@@ -197,6 +203,7 @@ def test_software_that_differs_gets_its_own_words(rank):
     assert outcomes(robust.probe()) == only("healthy")
 
 
+@pytest.mark.nightly
 @on_ranks(N, limit=150)
 def test_results_without_a_majority_are_inconclusive(rank):
     net, _ddp, robust = started()
@@ -214,6 +221,7 @@ def test_results_without_a_majority_are_inconclusive(rank):
     ]
 
 
+@pytest.mark.nightly
 @on_ranks(2, limit=150)
 def test_two_ranks_can_agree_but_cannot_name_a_device():
     with logged(logging.INFO) as said:
@@ -226,6 +234,7 @@ def test_two_ranks_can_agree_but_cannot_name_a_device():
     assert outcomes(robust.probe()) == ["inconclusive"] * 2
 
 
+@pytest.mark.nightly
 @on_ranks(N, limit=150)
 def test_a_new_suspect_is_probed_at_once(rank):
     found = []
@@ -243,7 +252,7 @@ def test_a_new_suspect_is_probed_at_once(rank):
     assert found == ["device", "data"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @on_ranks(6, limit=150)
 def test_a_rank_of_a_voter_is_named():
     net = mlp()

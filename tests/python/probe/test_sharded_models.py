@@ -30,7 +30,7 @@ from torch.utils.checkpoint import checkpoint
 import byzccl
 from ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
+pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("reused_ranks")]
 
 RANKS = {"FSDP2": 4, "HSDP": 6, "FSDP2+TP": 6, "DDP+TP": 6}
 
@@ -81,9 +81,7 @@ def build(kind, policy=None, **options):
     return net, model, byzccl.robustify(model, **options), loss
 
 
-@pytest.mark.parametrize(
-    "kind", [pytest.param(k, marks=[pytest.mark.slow] * (n > 4)) for k, n in RANKS.items()]
-)
+@pytest.mark.parametrize("kind", RANKS)
 def test_a_device_is_named_and_its_replica_no_longer_counts(kind):
     def body(rank):
         net, model, robust, loss = build(kind, against="faults", probe_every=2)
@@ -107,7 +105,6 @@ def test_a_device_is_named_and_its_replica_no_longer_counts(kind):
     assert ignored == ([False, False, False, True] if kind == "FSDP2" else [False, True, False])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["FSDP2", "HSDP"])
 def test_probes_keep_the_bits_with_accumulation_and_mixed_precision(kind):
     def training(every):
@@ -140,7 +137,6 @@ def test_probes_keep_the_bits_with_accumulation_and_mixed_precision(kind):
     assert on_all(body, RANKS[kind]) == 4
 
 
-@pytest.mark.slow
 @on_ranks(6, limit=150)
 def test_replicas_whose_shards_differ_are_software(rank):
     net, model, robust, loss = build("HSDP")
@@ -152,7 +148,6 @@ def test_replicas_whose_shards_differ_are_software(rank):
     assert "first.weight" in verdicts[2].reason
 
 
-@pytest.mark.slow
 def test_tensor_parallelism_is_probed_if_the_rule_only_reports():
     def body(rank):
         net, model, robust, loss = build("DDP+TP", probe_every=1, enforce=False)
@@ -167,7 +162,6 @@ def test_tensor_parallelism_is_probed_if_the_rule_only_reports():
     assert warning.startswith("step 1: the verdict on rank 3 ")
 
 
-@pytest.mark.slow
 def test_a_forward_method_of_another_name_needs_a_function():
     def body(rank):
         net, _model, robust, _ = build("FSDP2", probe_every=1)

@@ -44,7 +44,7 @@ from ranks import on_ranks
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 STEPS = 4
-slow = functools.partial(pytest.param, marks=pytest.mark.slow)
+nightly = functools.partial(pytest.param, marks=pytest.mark.nightly)
 
 
 @dataclasses.dataclass
@@ -131,9 +131,9 @@ def restless_training(every, passes, no_sync, reentrant, scaled, options):
     "setting",
     [
         (1, False, False, True, {"broadcast_buffers": False}),
-        slow((2, True, True, False, {"gradient_as_bucket_view": True})),
-        slow((2, False, False, False, {"find_unused_parameters": True})),
-        slow((1, False, True, False, {"static_graph": True})),
+        nightly((2, True, True, False, {"gradient_as_bucket_view": True})),
+        nightly((2, False, False, False, {"find_unused_parameters": True})),
+        nightly((1, False, True, False, {"static_graph": True})),
     ],
     ids=["autocast", "no_sync", "accumulation", "static graph"],
 )
@@ -147,7 +147,7 @@ def test_probes_keep_the_bits_of_a_model_that_changes_its_own_state(setting):
     assert len(said) >= STEPS
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @on_ranks(N, limit=150)
 def test_probes_of_a_generator_and_its_discriminator_keep_the_bits_of_both():
     def training(every):
@@ -184,7 +184,7 @@ class Wrapper(nn.Module):
         return self.net(x)
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.parametrize("outer", [False, True], ids=["inside DDP", "around DDP"])
 @pytest.mark.usefixtures("warm_compiler")
 @on_ranks(N, limit=150)
@@ -213,7 +213,7 @@ def test_a_compiled_model_is_probed_without_recompiling(rank, outer):
     assert outcomes(robust.probe()) == ["healthy", "software", "device", "healthy"]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @on_ranks(N, limit=150)
 def test_probes_keep_the_buffers_of_a_scripted_module():
     def training(every):
@@ -229,6 +229,7 @@ def test_probes_keep_the_buffers_of_a_scripted_module():
     assert [line.partition(": ")[2] for line in said] == ["a probe finds 4 of 4 ranks healthy"] * 2
 
 
+@pytest.mark.nightly
 @on_ranks(N, limit=150)
 def test_a_model_under_replicate_is_probed():
     net = replicate(mlp())
@@ -245,6 +246,7 @@ class Contrastive(Wrapper):
         return (own @ everybody.T).min(1).values.mean()
 
 
+@pytest.mark.nightly
 def test_a_rank_that_raises_in_a_probe_leaves_nobody_in_a_collective():
     def body(rank):
         model = Contrastive()
@@ -266,6 +268,7 @@ def test_a_rank_that_raises_in_a_probe_leaves_nobody_in_a_collective():
     assert on_all(body) == {("inconclusive", reason)}
 
 
+@pytest.mark.nightly
 @on_ranks(N, limit=150)
 def test_a_rank_that_evaluates_alone_with_gradients_only_postpones_the_probe(rank, monkeypatch):
     ddp = DistributedDataParallel(mlp())
@@ -281,6 +284,7 @@ def test_a_rank_that_evaluates_alone_with_gradients_only_postpones_the_probe(ran
     assert said == ["step 3: a probe finds 4 of 4 ranks healthy"]
 
 
+@pytest.mark.nightly
 def test_probing_stops_with_one_warning_if_it_cannot_leave_the_training_unchanged(monkeypatch):
     monkeypatch.setattr(saved_state, "MAX_BYTES", 0)
 
@@ -313,6 +317,7 @@ def test_probing_stops_with_one_warning_if_it_cannot_leave_the_training_unchange
     assert "state outside of the model's modules" in counts
 
 
+@pytest.mark.nightly
 def test_join_ends_the_schedule_with_a_warning():
     def body(rank):
         ddp = DistributedDataParallel(mlp())
@@ -325,6 +330,7 @@ def test_join_ends_the_schedule_with_a_warning():
     assert warning.startswith("probe_every has no effect from now on, because the model is in a J")
 
 
+@pytest.mark.nightly
 @on_ranks(N, limit=150)
 def test_probes_leave_what_the_training_has_computed_from_parameters():
     def training(every):

@@ -118,6 +118,7 @@ def test_a_faulty_device_is_confirmed_logged_and_excluded(tmp_path):
     assert sum('is "device"' in line for line in follow(entries).said) == 2
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("passes", [1, 2], ids=["one pass", "accumulated"])
 def test_transient_faults_and_data(passes, tmp_path):
     def body(rank):
@@ -139,6 +140,7 @@ def test_transient_faults_and_data(passes, tmp_path):
     assert not (tmp_path / "hosts").exists()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("noise", [0, 1e-5], ids=["deterministic", "nondeterministic"])
 def test_scheduled_replays_find_an_error_of_a_thousandth(noise):
     def body(rank):
@@ -168,6 +170,7 @@ def test_scheduled_replays_find_an_error_of_a_thousandth(noise):
     assert "(by 1e-03)" in reason
 
 
+@pytest.mark.nightly
 @on_ranks(3, limit=90)
 def test_one_wrong_low_bit_is_within_rounding_and_a_high_one_is_not(rank):
     def flip(bit, gradient):
@@ -184,6 +187,7 @@ def test_one_wrong_low_bit_is_within_rounding_and_a_high_one_is_not(rank):
     assert found == [(0, 0, "healthy"), (0, 0, "device")]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "options",
     [{}, {"find_unused_parameters": True, "gradient_as_bucket_view": True}, {"static_graph": True}],
@@ -213,6 +217,7 @@ ENGLISH = "a rank that reads another language is far from the others, but its de
 RUSSIAN = "узел, который читает другой язык, далёк от остальных, но исправен. "
 
 
+@pytest.mark.nightly
 @on_ranks(N, limit=90)
 def test_a_change_of_language_is_data(rank):
     torch.manual_seed(0)
@@ -238,6 +243,7 @@ def test_a_change_of_language_is_data(rank):
     assert robust.suspects()[0].verdict == "data"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("scale", "compress"), [(1e25, None), (1e7, "fp16")])
 def test_a_finite_gradient_that_overflows_in_the_reduction_is_data(scale, compress):
     def body(rank):
@@ -249,6 +255,7 @@ def test_a_finite_gradient_that_overflows_in_the_reduction_is_data(scale, compre
     assert on_all(body) == ([(0, BAD, "data")], reason)
 
 
+@pytest.mark.nightly
 @on_ranks(6, limit=90)
 def test_the_rank_inside_a_voter_is_replayed(rank):
     job = Job(rank, robust={"ranks_per_voter": 2})
@@ -258,6 +265,7 @@ def test_the_rank_inside_a_voter_is_replayed(rank):
     assert [r.verdict for r in job.robust.watch.ranks()] == ["", "device", ""]
 
 
+@pytest.mark.nightly
 def test_what_cannot_be_replayed_is_inconclusive_and_blames_no_device():
     def body(rank):
         def reason(job):
@@ -296,6 +304,7 @@ def test_what_cannot_be_replayed_is_inconclusive_and_blames_no_device():
     ]
 
 
+@pytest.mark.nightly
 @on_ranks(N, limit=90)
 def test_a_suspect_is_replayed_again_when_its_device_breaks_later(rank):
     job = Job(rank)
@@ -307,6 +316,7 @@ def test_a_suspect_is_replayed_again_when_its_device_breaks_later(rank):
     assert job.train(2).outcomes() == [(0, BAD, "data"), (9, BAD, "device")]
 
 
+@pytest.mark.nightly
 @on_ranks(N, limit=90)
 def test_a_fault_that_the_replay_cannot_repeat_is_not_called_data(rank):
     job = Job(rank, robust={"momentum": 0.9}).train(1)
@@ -319,6 +329,7 @@ def test_a_fault_that_the_replay_cannot_repeat_is_not_called_data(rank):
     assert found + job.train(1).outcomes() == [(3, BAD, "inconclusive"), (0, BAD, "inconclusive")]
 
 
+@pytest.mark.nightly
 @on_ranks(3, limit=90)
 def test_the_loss_gets_a_dict_whether_or_not_the_step_is_recorded(rank):
     job, seen = Job(rank, every=2), set()

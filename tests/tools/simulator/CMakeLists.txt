@@ -30,6 +30,9 @@ select_tests(files . losses)
 add_executable(simulator_tests ${files})
 compile_as_tests(simulator_tests losses)
 add_file_tests(simulator_tests FILES ${files} PROPERTIES COST 10)  # They are long, so they start early.
+if(TEST fault_matrix_test)
+  set_tests_properties(fault_matrix_test PROPERTIES LABELS slow)
+endif()
 set_target_properties(simulate simulate_losses simulator_tests PROPERTIES
   RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/tests)
 
