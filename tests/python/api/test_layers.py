@@ -81,7 +81,7 @@ def test_only_the_rendezvous_connects_byzccl():
         for node in ast.walk(ast.parse(path.read_text()))
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(makers)
     }
-    # These create the program's own process group, and the groups whose collectives the doctor tests.
+    # These create the program's own process group, and those that the self-test examines.
     assert found == {
         "byzccl._torch.c10d",
         "byzccl._elastic.rendezvous",
