@@ -21,9 +21,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl._distributed import store_meeting
-from byzccl._health import replica_comparison
+from byzccl._elastic import drift
 from byzccl._inputs.arguments import to_local
-from byzccl._verify import replica_exchange
 from byzccl._watch.run_view import follow
 from ranks import await_events, die, listen, mark, on_ranks
 
@@ -185,9 +184,9 @@ def test_a_repair_whose_source_is_lost_waits_for_the_next_check(rank):
     optimizer = train(ddp, 2)
     flip(ddp.module[0].weight)
     if rank == 0:
-        robust._guard._broadcast = lambda *_: die()
+        drift.check = lambda *_, **__: die()
     train(ddp, 7, optimizer=optimizer)
-    assert ("sending its values is lost" in str(said)) == (rank == BAD)
+    assert ("stays damaged until the next check" in str(said)) == (rank == BAD)
     assert robust.check_replicas(optimizer) == ()
 
 
@@ -204,8 +203,8 @@ def test_replicas_are_healed_in_and_after_a_join_in_which_a_rank_runs_out(rank, 
     flip(ddp.module[2].weight, rank=3)
     train(ddp, 6, optimizer=optimizer)
     assert optimizer.state[ddp.module[0].weight]["step"] == 6 + (short if rank == 0 else 11)
-    assert robust.metrics()["byzccl/checks_ended"] == (short < 11)
-    assert robust.metrics()["byzccl/last_clean_step"] == 15
+    # Adam's state lets the rank that has run out drift away again.
+    assert robust.metrics()["byzccl/last_clean_step"] == (15 if short == 11 else 9)
     assert [each.rank for each in robust.check_replicas(optimizer)] == [0] * (short < 11)
 
 
@@ -236,30 +235,6 @@ def test_a_resumed_job_keeps_the_momentum_that_each_rank_had_after_a_join(rank):
     assert values(3) == values(0)
 
 
-@on_ranks(6, limit=150, fresh=True)
-def test_a_large_job_learns_from_a_few_replicas_what_differs_on_all(rank):
-    replica_comparison._MOST_DETAILS = replica_exchange._MOST_READERS = 1
-    ddp, robust = started("verify_every")
-    own = ddp.module[5].bias
-    own.data += rank / 100
-    flip(ddp.module[0].weight)
-    optimizer = train(ddp, 3)
-    assert robust.metrics()["byzccl/damaged_replicas"] == 0
-    assert robust.state_dict()["last_clean_step"] is None
-    train(ddp, 3, optimizer=optimizer)
-    assert robust.metrics()["byzccl/damaged_replicas"] == 1
-    assert byzccl.check_replicas(ddp.module[0]) == ()
-
-
-@on_ranks(5, limit=150, fresh=True)
-def test_a_large_job_with_a_sharded_optimizer_misses_no_check():
-    replica_comparison._MOST_DETAILS = 1
-    ddp, robust = started("verify_every")
-    train(ddp, 8, optimizer=ZeroRedundancyOptimizer(ddp.parameters(), torch.optim.AdamW))
-    metrics = robust.metrics()
-    assert (metrics["byzccl/missed_checks"], metrics["byzccl/last_clean_step"]) == (0, 6)
-
-
 @on_ranks(2, limit=150)
 def test_two_ranks_heal_only_a_faulty_device():
     ddp, robust = started("verify_every", 1)
@@ -267,8 +242,8 @@ def test_two_ranks_heal_only_a_faulty_device():
     with fault("verify_every", ddp.module, rank=0):
         optimizer = train(ddp, 3)
     flip(ddp.module[2].weight, rank=0)
-    train(ddp, 2, optimizer=optimizer)
-    assert robust.metrics()["byzccl/damaged_replicas"] == 1
+    train(ddp, 3, optimizer=optimizer)
+    assert robust.metrics()["byzccl/damaged_replicas"] == 2  # Two checks precede the repair.
     assert byzccl.check_replicas(ddp.module[2]) == ()
     with pytest.raises(byzccl.DriftError):
         byzccl.check_replicas(ddp.module[0])
@@ -333,9 +308,9 @@ def test_a_repair_is_postponed_while_one_rank_runs_a_pass_alone(rank):
 @on_ranks(3, limit=150, fresh=True)
 def test_a_compiled_optimizer_and_a_model_that_is_frozen_at_times_are_healed():
     ddp, robust = started("verify_every", 2)
-    optimizer = torch.optim.SGD(ddp.parameters(), momentum=0.9)
+    optimizer = torch.optim.SGD(ddp.parameters(), 1, momentum=0.9)
     update = torch.compile(optimizer.step, backend="eager")
-    for step in range(5):
+    for step in range(7):
         with ddp.no_sync():  # This is how a generator's pass uses its discriminator.
             ddp.requires_grad_(False)(batch(step))
         ddp.requires_grad_()(batch(step)).square().mean().backward()
@@ -416,25 +391,25 @@ def test_an_observer_tells_damage_at_the_start_from_differences_by_design(rank, 
     ddp, own = DistributedDataParallel(net), nn.Parameter(torch.full((4,), float(rank)))
     optimizer = torch.optim.SGD([*net.parameters(), own])
     net[1].bias.data += is_damaged and rank == 0
-    with byzccl.verify(3) as verifier:
+    with byzccl.verify(3, may_differ=net[0]) as verifier:
         for step in range(8):
             (ddp(torch.tensor([int((rank, step) == (1, 2))])) * own).sum().backward()
             optimizer.step()
     assert verifier.state_dict()["last_clean_step"] == (None if is_damaged else 6)
 
 
-@pytest.mark.parametrize("catches_up", [False, True])
 @on_ranks(N, limit=150)
-def test_an_observer_takes_no_rank_with_fewer_steps_for_damaged(rank, catches_up):
-    ddp = DistributedDataParallel(mlp())
-    with byzccl.verify(3) as verifier:
-        with Join([ddp]):
-            optimizer = train(ddp, 4 if rank == BAD else 5)
-        with Join([ddp]):
-            train(ddp, int(catches_up and rank == BAD), optimizer=optimizer)
-        train(ddp, 10, optimizer=optimizer)
-    metrics = verifier.metrics()
-    assert metrics["byzccl/damaged_replicas"] == 0 and metrics["byzccl/last_clean_step"] >= 9
+def test_an_observer_takes_no_rank_with_fewer_steps_for_damaged(rank):
+    for may_differ in ("*", None):
+        ddp, said = DistributedDataParallel(mlp()), listen()
+        with byzccl.verify(3, may_differ=may_differ) as verifier:
+            with Join([ddp]):
+                optimizer = train(ddp, 4 if rank == BAD else 5)
+            train(ddp, 10, optimizer=optimizer)
+        metrics = verifier.metrics()
+        assert metrics["byzccl/damaged_replicas"] == 0
+        assert (metrics["byzccl/last_clean_step"] >= 9) == bool(may_differ)
+        assert str(said).count("as under Join") == (rank == 0 and not may_differ)
 
 
 def trained(way, rank, **options):
@@ -478,7 +453,7 @@ def test_what_one_rank_changes_on_purpose_is_left_alone_beside_damage(rank, chec
         ddp = DistributedDataParallel(net, find_unused_parameters=True)
         robust = byzccl.robustify(ddp, against="faults", **options)
         optimizer = torch.optim.AdamW(net.requires_grad_().parameters())
-        for step in range(8):
+        for step in range(9):
             # No other value depends on this parameter, so its repair restores the whole training.
             net.unused.grad = torch.ones(2, 2)
             optimizer.step()

@@ -13,7 +13,6 @@ import pytest
 import byzccl
 from byzccl._health.interrupts import is_interrupt
 from byzccl._health.record import Health, Ranks
-from byzccl._health.replica_vote import Key, Vote
 from byzccl._health.settings import settings_of
 from byzccl._health.verdict import Finding
 from byzccl._watch.run_files import RunFiles
@@ -176,22 +175,6 @@ def test_a_rotated_log_keeps_its_verdict(rotation, tmp_path, cli):
     shown = json.loads(cli("top", log, "--json")[1])
     assert shown["ranks"][2]["state"] == "faulty since step 10" and len(shown["said"]) == 1
     assert shown["answer"][-1]["title"] == "Checks are missing"
-
-
-def test_only_a_minority_is_damaged():
-    a, b = Key("a", "", 4), Key("b", "", 4)
-
-    def damaged(of_a, of_b="0000", faulty=(), vote=None):
-        pairs = enumerate(zip(of_a, of_b, strict=False))
-        table = {rank: {a: x} | ({} if y == "-" else {b: y}) for rank, (x, y) in pairs}
-        return (vote or Vote()).damaged(table, faulty)
-
-    assert damaged("0010") == damaged("0010", "0123") == damaged("0010", "0---") == {2: [a]}
-    assert damaged("01") == damaged("0011") == damaged("1000", "0100") == {}
-    assert damaged("01", faulty=[0]) == {0: [a]}
-    assert Vote().damaged({r: {a: r == 2, b: r, Key("c", "", 4): r} for r in range(4)}, ()) == {}
-    vote = Vote()
-    assert damaged("0123", vote=vote) == damaged("0010", vote=vote) == {}
 
 
 def test_the_exception_of_any_signal_handler_is_recognized():

@@ -7,12 +7,19 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
+from torch.distributed import Store
+
 from byzccl import _C
 from byzccl._health.interrupts import is_interrupt
 from byzccl.errors import Error
 
 PATIENCE = 5.0
 """The seconds for which a rank waits for the others before the work is postponed."""
+
+
+def timed(store: Store) -> _C.TimedStore:
+    """Returns the store as checks use it: with a timeout, and over torch's own connection."""
+    return _C.TimedStore(store, 5000, may_connect=False)
 
 
 def meet(

@@ -16,6 +16,7 @@ import torch
 
 from byzccl._health.exclude_file import ExcludeFile
 from byzccl._health.log_file import LogFile
+from byzccl._health.may_differ import Declaration
 from byzccl._health.save_warning import before_save
 from byzccl._health.saved import Saved
 from byzccl._health.settings import Settings
@@ -76,19 +77,20 @@ class Replicas(Protocol):
 
     def has_sharded_optimizer(self) -> bool: ...
 
-    def checksums(self) -> tuple[str, str]:
-        """Returns a short summary of this rank's replica, and details. Waits for the device."""
+    def report(self, step: int, may_differ: Sequence[Declaration]) -> str:
+        """Returns this rank's checksums. Waits for the device."""
 
-    def differ(self, summaries: Mapping[int, str]) -> list[int]:
-        """Returns the ranks whose details compare() needs; none if the replicas are equal."""
+    def merge(self, health: Health, reports: Mapping[int, str]) -> str:
+        """Returns the outcome of the vote. It changes nothing, so any rank can do it for all."""
 
-    def compare(
-        self, health: Health, step: int, summaries: Mapping[int, str], details: Mapping[int, str]
-    ) -> bool:
-        """Records the damaged replicas, and returns whether there are none."""
+    def apply(self, health: Health, step: int, outcome: str) -> bool:
+        """Records an outcome, and returns whether the replicas are equal within rounding."""
+
+    def summary(self) -> str:
+        """Returns a clause that says what the last check has compared."""
 
     def heal(self, health: Health, step: int, has_met: bool = False) -> None:
-        """Repairs what compare() has found. `has_met` if all ranks are known to make this call."""
+        """Repairs what apply() has found. `has_met` if all ranks are known to make this call."""
 
 
 class Health:
@@ -110,8 +112,8 @@ class Health:
         self.has_shards = False
         """Whether ranks update parameters that others use."""
         self.last_clean_step: int | None = None
-        self.last_equal_step: int | None = None
-        """When the replicas were last found equal; None if they are not compared."""
+        self._equal_step: int | None = None
+        """That of the last comparison of the replicas, if it has found them equal."""
         self.resumptions = 0
         """Grows when a state is loaded or the ranks change. A check is then due at once."""
         self.releases: Counter[int] = Counter()
@@ -142,8 +144,8 @@ class Health:
         self._misses = 0
         self._why_missed = ""
         self._damaged: Collection[int] = ()
-        self._is_uncompared = False
-        self._intended: set[tuple[int, str]] = set()
+        self._differs = False
+        self._differences: set[str] = set()
         self._has_warned_of_save = False
         self._ends: set[str] = set()
         self._log = LogFile(log) if log is not None and ranks.speaks() else None
@@ -378,26 +380,22 @@ class Health:
             file.pending.update(each.host for each in verdicts if each.outcome == "device")
             self.flush()
 
-    def note_replicas(self, step: int, places: Mapping[int, str], heals: bool) -> None:
-        """Records where each damaged replica differs. Lasting damage gets one warning."""
-        self._counts["damaged_replicas"] += len(places)
-        for rank in sorted(places.keys() - self._damaged):
+    def note_replicas(
+        self, step: int, is_equal: bool, damaged: Mapping[int, str], heals: bool
+    ) -> None:
+        """Records a comparison. `damaged` has each rank's warning, given once while it lasts."""
+        self._counts["damaged_replicas"] += len(damaged)
+        for rank in sorted(damaged.keys() - self._damaged):
             self._clean_before.setdefault(self.ranks.job_ranks[rank], self.last_clean_step)
-            done = "it gets the majority's" if heals else "byzccl.check_replicas() can heal it"
-            said = (
-                f"the replica of {self.ranks.name([rank])} differs from most in the values of "
-                f"{places[rank]}; {done}. Do not use a checkpoint that it has saved since the "
-                "last check"
-            )
+            said = damaged[rank] + f". {self._advice()}" * (not heals)
             if self.ranks.speaks():
                 _logger.warning("step %d: %s", step, said)
             row = rank if (owner := self.owner()) is None else owner._row(rank)
             self.write("damaged", step=step, said=said, rank=row, heals=heals)
-        self._damaged, self._is_uncompared = set(places), False
-        if places:
+        self._damaged, self._differs = set(damaged), not is_equal
+        self._equal_step = step if is_equal else None
+        if not is_equal:
             self.note_check(step, passed=False)
-        else:
-            self.last_equal_step = step
 
     def note_healed(self, step: int, rank: int, place: str) -> None:
         """Records a repair by check_replicas(), which has given its own warning."""
@@ -409,34 +407,16 @@ class Health:
 
     def note_uncompared(self, step: int, reason: str) -> None:
         """No step is clean until the replicas have been compared again."""
-        self._is_uncompared = True
+        self._equal_step = None
         self.missed(step, f"the replicas could not be compared: {reason}")
 
-    def note_intended(self, step: int, rank: int, names: Sequence[str]) -> None:
-        """Records parameters that differ by design. Each is reported once, as that may be a bug."""
-        if not (new := [name for name in names if (rank, name) not in self._intended]):
-            return
-        self._intended.update((rank, name) for name in new)
-        # If the rank proves faulty, its program's writes may have hidden damage.
-        self._clean_before.setdefault(self.ranks.job_ranks[rank], self.last_clean_step)
-        said = (
-            f"the replica of {self.ranks.name([rank])} differs from most in the values of the "
-            f"parameter {new[0]}{f' and {len(new) - 1} more' * (len(new) > 1)}. It is left alone, "
-            "because that rank's program changes it or no optimizer trains it. If the replicas "
-            "should be equal, byzccl.check_replicas() can heal it"
-        )
-        if self.ranks.speaks():
-            _logger.warning("step %d: %s", step, said)
-        self.write("differs", step=step, said=said)
-
-    def note_tie(self, step: int, ranks: Collection[int]) -> None:
-        """Records that the only two replicas differ. That is damage if either proves faulty."""
-        for rank in ranks:
-            self._clean_before.setdefault(self.ranks.job_ranks[rank], self.last_clean_step)
-        said = "the two replicas differ, and no majority can tell whether one is damaged"
-        if self.ranks.speaks():
-            _logger.info("step %d: %s", step, said)
-        self.write("tie", step=step, said=said)
+    def note_difference(self, step: int, event: str, said: str) -> None:
+        """Says once what a comparison has found besides damage."""
+        if said not in self._differences:
+            self._differences.add(said)
+            if self.ranks.speaks():
+                _logger.warning("step %d: %s", step, said)
+            self.write(event, step=step, said=said)
 
     def _warn_of_save(self) -> None:
         own = self.ranks.own
@@ -455,12 +435,12 @@ class Health:
 
     def passed(self, step: int) -> None:
         """Records that every rank has passed a check. A faulty device may do so by chance."""
-        is_clean = self._wrong_since is None and not (self.faulty() or self._damaged)
-        if is_clean and self._is_uncompared:  # The check is on record as missed.
-            return
+        is_clean = self._wrong_since is None and not (self.faulty() or self._differs)
+        equal = step if self.replicas is None or len(self.ranks.machines) == 1 else self._equal_step
         if is_clean:
-            equal = self.last_equal_step
-            self.last_clean_step = step if equal is None else min(step, equal)
+            if equal is None:  # The check is on record as missed.
+                return
+            self.last_clean_step = min(step, equal)
         self.note_check(step, is_clean)
 
     def note_check(self, step: int, passed: bool) -> None:
@@ -599,7 +579,7 @@ class Health:
     def resume(self, saved: Saved) -> None:
         self.take_clean_step(saved)
         self._checked = None
-        self.last_equal_step, self._is_uncompared = None, False
+        self._equal_step, self._differs = None, False
         self._earlier |= saved.faulty
         self.resumptions += 1
         self._warn_of_present(saved.faulty)

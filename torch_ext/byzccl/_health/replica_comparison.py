@@ -1,291 +1,215 @@
 # SPDX-License-Identifier: MIT
 """Compares the replicas in each check of the devices.
 
-Unlike check_replicas(), the comparison runs no collective: its checksums travel with the check's
-other results. So it cannot stall a job whose ranks take different numbers of passes.
+Each rank makes a report(), one rank calls merge() on all of them, and each rank passes the result
+to apply(). That needs no collective, so it cannot stall ranks that take different numbers of steps.
 """
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import json
-from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import filterfalse
+import os
+import zlib
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from functools import cache
 from typing import NamedTuple
 
 import torch
 
-from byzccl import _C
 from byzccl._health.checksums import digests, values_of
+from byzccl._health.interrupts import is_interrupt
+from byzccl._health.may_differ import Declaration, matches
 from byzccl._health.record import Health
-from byzccl._health.replica_vote import Checksums, Key, Vote, Writes, is_intended
+from byzccl._health.replica_vote import Outcome, Report, Row, Vote
+from byzccl._health.rounding import sketches
+from byzccl._inputs.user_input import error_line
 from byzccl._torch.autograd import version_of
 from byzccl._torch.tensors import without_torch_function
 
-Tensors = dict[Key, torch.Tensor]
+_DECLARE = "If that is intended, declare it with may_differ= or --may-differ"
+_UNCLEAN = f"No step counts as clean while that lasts. {_DECLARE}"
+_ADVICE = {
+    "differs": "It is left alone, because the first rank changes it, does not train it, or has "
+    f"taken other steps, as under Join. {_UNCLEAN}",
+    "tie": f"No majority agrees, so nothing is healed. {_UNCLEAN}",
+    "rounding": f"The difference is within rounding, so steps still count as clean. {_DECLARE}",
+}
 
-_MOST_DETAILS, _LEAST_PER_COLUMN = 64, 3
-"""The distinct replicas that a check examines, the most common first. That bounds its time."""
-_OTHER_STEPS = (
-    "some ranks seem to have taken other steps than most, as under Join, so their replicas are not "
-    "compared, and the last clean step says nothing about them"
-)
 
+class Held(NamedTuple):
+    """A parameter of this rank."""
 
-def timed(store: torch.distributed.Store) -> _C.TimedStore:
-    """Returns the store as checks use it: with a timeout, and over torch's own connection."""
-    return _C.TimedStore(store, 5000, may_connect=False)
+    name: str
+    parameter: torch.Tensor
+    label: str
+    """It has the form "set:shard", and is equal on replicas. If empty, nothing is compared."""
+    is_trained: bool
+    state: Mapping[str, torch.Tensor]
 
 
 def short_hash(value: object) -> str:
-    """The mark lets byzccl._verify.shared_reading find a hash in a text."""
-    return "#" + hashlib.sha256(repr(value).encode()).hexdigest()[:16]
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
 
 
-class Replica(NamedTuple):
-    """What this rank compares."""
-
-    parameters: Mapping[str, torch.Tensor]
-    optimizers: Sequence[torch.optim.Optimizer]
-    trained: Collection[int] = ()
-    """The ids of the parameters to which a gradient has been applied, if that is known."""
-
-    def tensors(self) -> Tensors:
-        """Returns the local values of the parameters, and of what the optimizers keep for them."""
-        found = {}
-        for name, parameter in self.parameters.items():
-            held = {"": parameter}
-            for optimizer in self.optimizers:
-                # Use get(), because indexing this defaultdict would create an entry.
-                if isinstance(state := optimizer.state.get(parameter), Mapping):
-                    held |= {str(key): value for key, value in state.items()}
-            for key, value in sorted(held.items()):
-                if isinstance(value, torch.Tensor) and (values := values_of(value)) is not None:
-                    found[Key(name, key, values.nbytes)] = values
-        return found
-
-    def versions(self) -> dict[str, int]:
-        with without_torch_function():  # A lazy parameter refuses most calls.
-            return {name: version_of(each) for name, each in self.parameters.items()}
-
-    def untrained(self) -> list[str]:
-        """Returns none unless some other parameter is known to be trained."""
-        others = {name: p for name, p in self.parameters.items() if id(p) not in self.trained}
-        if len(others) == len(self.parameters):
-            return []
-        states = [optimizer.state for optimizer in self.optimizers]
-        return [name for name, p in others.items() if all(p not in state for state in states)]
+def _in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
+    """That order needs no copy of a tensor in channels_last."""
+    return tensor if tensor.is_contiguous() else tensor.permute(tensor.dim_order())
 
 
-class _Details(NamedTuple):
-    checksums: Checksums
-    writes: Writes
-
-
-def _parse(text: str) -> _Details:
-    """The text is untrusted. Raises ValueError and TypeError."""
-    rows, writes = json.loads(text)
-    return _Details(
-        {Key(str(name), str(state), int(size)): str(sum_) for name, state, size, sum_ in rows},
-        {str(name): None if count is None else int(count) for name, count in writes},
-    )
-
-
-def positions(summaries: Mapping[int, str]) -> dict[int, str]:
-    """Returns what ReplicaComparison._position() gave on each rank."""
-    return {rank: summary.partition("-")[0] for rank, summary in summaries.items()}
-
-
-class Repair(NamedTuple):
-    source: int
-    damaged: Mapping[int, Sequence[Key]]
-    shared: Sequence[Key]
-    """All tensors that should be equal."""
-    intended: Mapping[int, Sequence[str]]
-    """The parameters that each rank keeps, because its program changes them."""
-
-
-def _odd_tensors(
-    health: Health, step: int, vote: Vote, table: Mapping[int, _Details]
-) -> dict[int, list[Key]]:
-    """Returns the tensors in which each rank differs from most, and records a tie."""
-    sums = {rank: each.checksums for rank, each in table.items()}
-    shared = [key for key in sums[min(sums)] if not key.state and vote.is_shared(key)]
-    odd = vote.damaged(sums, set(filter(health.is_faulty, sums)))
-    if len(sums) == 2 and not all(map(vote.is_shared, shared)):
-        health.note_tie(step, sums)
-    return odd
-
-
-def _differs_widely(own: _Details, odd: Sequence[Key]) -> bool:
-    trained = sum(count is not None for count in own.writes.values())
-    return 2 * len({key.parameter for key in odd}) > trained
-
-
-def _repair_of(
-    health: Health,
-    step: int,
-    vote: Vote,
-    table: Mapping[int, _Details],
-    odd: Mapping[int, Sequence[Key]],
-    out_of_step: Collection[int],
-) -> Repair:
-    """Leaves out the differences that the program explains, except on a confirmed device."""
-    source = min(rank for rank in table if rank not in odd and not health.is_faulty(rank))
-    damaged, intended = {k: keys for k, keys in odd.items() if k not in out_of_step}, {}
-    for rank in filterfalse(health.is_faulty, list(damaged)):
-        own, usual = table[rank].writes, table[source].writes
-        names = dict.fromkeys(key.parameter for key in odd[rank])
-        intended[rank] = [k for k in names if is_intended(own.get(k, 0), usual.get(k, 0))]
-        health.note_intended(step, rank, intended[rank])
-        damaged[rank] = [key for key in odd[rank] if key.parameter not in intended[rank]]
-    shared = list(filter(vote.is_shared, table[source].checksums))
-    return Repair(source, {k: keys for k, keys in damaged.items() if keys}, shared, intended)
+def _unpack(text: str) -> Report:
+    rows, *rest = json.loads(zlib.decompress(base64.b64decode(text)))
+    return Report({key: Row(*row) for key, row in rows.items()}, *rest)
 
 
 class ReplicaComparison:
-    """Implements byzccl._health.record.Replicas. Only subclasses can heal."""
+    """Implements byzccl._health.record.Replicas. A subclass says what this rank holds."""
 
-    def __init__(
-        self, replica: Callable[[], Replica], rank: int, columns: Sequence[Sequence[int]]
-    ) -> None:
-        """The ranks of each column hold the same part of the model."""
-        self._replica, self._rank = replica, rank
-        self._versions = replica().versions()
-        """Those of the parameters at the last checksums()."""
-        self._agreed_versions = dict(self._versions)
-        """Those at the last check in which the replicas agreed on each parameter."""
-        self._agreements: Counter[tuple[int, int]] = Counter()
-        """By rank and number of resumptions: the checks in which its replica agreed with most."""
-        self._repair: Repair | None = None
-        """What the last comparison has left to heal in this rank's column."""
-        self._arrange(columns)
+    def __init__(self) -> None:
+        self._vote = Vote()
+        self._first: dict[str, int] = {}
+        self._versions: dict[int, dict[str, int]] = {}
+        """For each check whose outcome is due, the parameters' counts of in-place operations."""
+        self._agreed_versions: dict[str, int] = {}
+        self._compared, self._total, self._unmatched = 0, 0, ""
 
-    def _arrange(self, columns: Sequence[Sequence[int]]) -> None:
-        self._columns, self._votes = columns, [Vote() for _ in columns]
-        self._own = next(index for index, ranks in enumerate(columns) if self._rank in ranks)
+    def _held(self) -> dict[str, Held]:
+        """Returns the parameters, under keys that are the same on their replicas."""
+        raise NotImplementedError
 
-    def has_sharded_optimizer(self) -> bool:
-        return False
+    def _progress(self, held: list[Held]) -> tuple[int, int | None]:
+        """Returns the `position` and the `agreements` of a Report."""
+        return 0, None
 
-    def _tensors(self, replica: Replica) -> Tensors:
-        return replica.tensors()
+    def _divide(self, reports: dict[int, Report], out: Outcome) -> list[dict[int, Report]]:
+        """Returns the groups of replicas among the ranks of one label."""
+        return [reports]
 
-    def _position(self) -> int:
-        """Returns a number that is equal on ranks that have taken the same steps."""
-        return 0
-
-    def _may_join(self, summaries: Mapping[int, str]) -> Collection[int]:
-        """Returns the ranks of a column that may have had more or fewer batches than most."""
-        return ()
-
-    def _hashes(self, column: Sequence[int], summaries: Mapping[int, str]) -> dict[int, str]:
-        """Returns a hash of the values of each replica in the column that is compared."""
-        present = filter(summaries.__contains__, column)
-        return {rank: summaries[rank].partition("-")[2].partition("-")[0] for rank in present}
-
-    def checksums(self) -> tuple[str, str]:
-        replica, vote = self._replica(), self._votes[self._own]
-        tensors, self._versions = self._tensors(replica), replica.versions()
-        # The order of memory needs no copy of a tensor in channels_last.
-        flat = [t if t.is_contiguous() else t.permute(t.dim_order()) for t in tensors.values()]
-        sums = list(zip(tensors, map(short_hash, digests(flat)), strict=True))
-        writes: dict[str, int | None] = {
-            name: version - self._agreed_versions.setdefault(name, version)
-            for name, version in self._versions.items()
-        }
-        writes |= dict.fromkeys(replica.untrained())
-        values = short_hash([each for each in sums if vote.is_shared(each[0])])
-        # Equal replicas may differ in their writes, and details are stored under their summary.
-        summary = "-".join(
-            [str(self._position()), values, short_hash(writes), *self._samples(sums)]
-        )
-        return summary, json.dumps([[(*key, value) for key, value in sums], list(writes.items())])
-
-    def _samples(self, sums: Sequence[tuple[Key, str]]) -> list[str]:
-        """Returns further hashes for the summary."""
-        return []
-
-    def differ(self, summaries: Mapping[int, str]) -> list[int]:
-        columns = [self._hashes(column, summaries) for column in self._columns]
-        columns = [hashes for hashes in columns if len(set(hashes.values())) > 1]
-        needed: list[int] = []
-        for hashes in columns:
-            most = max(_LEAST_PER_COLUMN, _MOST_DETAILS // len(columns))
-            counts = Counter(summaries[rank] for rank in hashes)
-            # Among equal replicas, one with the usual writes comes last, and so stands for all.
-            usual = {hashes[k]: k for k in sorted(hashes, key=lambda k: counts[summaries[k]])}
-            needed += (usual[own] for own, _ in Counter(hashes.values()).most_common(most))
-        return needed
-
-    def compare(
-        self, health: Health, step: int, summaries: Mapping[int, str], details: Mapping[int, str]
-    ) -> bool:
-        self._repair = None
-        try:
-            parsed = {rank: _parse(text) for rank, text in details.items()}
-        except (ValueError, TypeError, OverflowError, RecursionError):
-            health.note_uncompared(step, "the checksums of one could not be read")
-            return False
-        repairs, is_partial = [], False
-        for column, vote in zip(self._columns, self._votes, strict=True):
-            hashes = self._hashes(column, summaries)
-            read = {own: parsed[rank] for rank, own in hashes.items() if rank in parsed}
-            table = {rank: read[own] for rank, own in hashes.items() if own in read}
-            odd = _odd_tensors(health, step, vote, table) if table else {}
-            self._agreements.update((k, health.resumptions) for k in (table or hashes).keys() - odd)
-            out_of_step = self._out_of_step(health, summaries, table, odd) if odd else []
-            if out_of_step or any(rank in summaries and rank not in hashes for rank in column):
-                health.ended(step, _OTHER_STEPS)
-            if 0 < len(table) < len(hashes):
-                is_partial = True
-            elif self._rank in column:
-                self._note_agreement([each.checksums for each in read.values()])
-            # A minority of the replicas can only show which tensors are each rank's own.
-            if odd and 2 * len(table) > len(hashes):
-                repairs.append(_repair_of(health, step, vote, table, odd, out_of_step))
-        repairs = [each for each in repairs if each.damaged]
-        if is_partial and not repairs:
-            health.note_uncompared(step, "too many differ, so it takes several checks to learn why")
-            return False
-        self._record(health, step, repairs)
-        return not repairs
-
-    def _out_of_step(
-        self,
-        health: Health,
-        summaries: Mapping[int, str],
-        table: Mapping[int, _Details],
-        odd: Mapping[int, Sequence[Key]],
-    ) -> list[int]:
-        """A Join explains a wide difference, and one in the state that an optimizer has loaded.
-
-        The first check does not see that state, because no optimizer has stepped yet.
-        """
-        return [
-            rank
-            for rank in odd.keys() & self._may_join({k: summaries[k] for k in table})
-            if not health.is_faulty(rank)
-            if _differs_widely(table[rank], odd[rank])
-            or (self._agreements[rank, health.resumptions] < 2 and any(k.state for k in odd[rank]))
-        ]
-
-    def _note_agreement(self, distinct: Sequence[Checksums]) -> None:
-        odd = {key.parameter for each in distinct for key, _ in each.items() - distinct[0].items()}
-        self._agreed_versions |= {k: count for k, count in self._versions.items() if k not in odd}
-
-    def _record(self, health: Health, step: int, repairs: Sequence[Repair]) -> None:
-        heals, places = health.settings.enforces and self._can_heal(), {}
-        for repair in repairs:
-            for rank, keys in repair.damaged.items():
-                places[rank] = f"{keys[0]}" + f" and {len(keys) - 1} more" * (len(keys) > 1)
-            if heals and repair.source in self._columns[self._own]:
-                self._repair = repair
-        health.note_replicas(step, places, heals)
+    def _learn(self, health: Health, step: int, out: Outcome) -> None:
+        """Gets each outcome before it becomes the vote's last one."""
 
     def _can_heal(self) -> bool:
         return False
 
     def heal(self, health: Health, step: int, has_met: bool = False) -> None:
         """There is never a repair to make."""
+
+    def has_sharded_optimizer(self) -> bool:
+        return False
+
+    def report(self, step: int, may_differ: Sequence[Declaration]) -> str:
+        try:
+            return json.dumps([os.urandom(8).hex(), self._pack(step, may_differ)])
+        except Exception as error:  # A lack of memory, say, must not end the training.
+            if is_interrupt(error):
+                raise
+            return json.dumps([error_line(error), None])
+
+    def _undeclared(self, may_differ: Sequence[Declaration]) -> dict[str, Held]:
+        held, declared = self._held(), set[int]()
+        named = {each.name: each.parameter for each in held.values()}
+        self._total, self._unmatched = len(held), ""
+        for each in may_differ:
+            declared.update(found := [id(named[name]) for name in matches(each, named)])
+            if named and not found:
+                self._unmatched = (
+                    f"may_differ has {repr(each) if isinstance(each, str) else 'an object'}, which "
+                    f"matches none of this rank's parameters, such as {min(named)}"
+                )
+        return {k: x for k, x in held.items() if x.label and id(x.parameter) not in declared}
+
+    def _pack(self, step: int, may_differ: Sequence[Declaration]) -> dict[str, tuple[str, str]]:
+        """Returns a hash and a Report for each label. Equal hashes spare reading the reports."""
+        held = self._undeclared(may_differ)
+        values = {key: values_of(x.parameter) for key, x in held.items()}
+        dense = {k: _in_memory_order(x) for k, x in values.items() if x is not None and x.numel()}
+        states = [_in_memory_order(x) for key in dense for x in held[key].state.values()]
+        sums = digests([*dense.values(), *states])
+        of_state, tables = iter(sums[len(dense) :]), defaultdict[str, dict[str, Row]](dict)
+        with without_torch_function():
+            self._versions[step] = versions = {k: version_of(held[k].parameter) for k in dense}
+        for key, checksum, sketch in zip(dense, sums, sketches([*dense.values()]), strict=False):
+            name, _, label, is_trained, state = held[key]
+            writes = versions[key] - self._agreed_versions.setdefault(key, versions[key])
+            tables[label][key] = Row(
+                name, dense[key].numel(), checksum, self._first.setdefault(key, checksum), sketch,
+                {each: next(of_state) for each in state}, writes if is_trained else None,
+            )  # fmt: skip
+        packed = {}
+        for each, rows in tables.items():
+            text = json.dumps(Report(rows, *self._progress([held[key] for key in rows])))
+            bits = short_hash([(key, row.checksum, row.state) for key, row in rows.items()])
+            packed[each] = bits, base64.b64encode(zlib.compress(text.encode())).decode()
+        return packed
+
+    def merge(self, health: Health, reports: Mapping[int, str]) -> str:
+        out, labels = Outcome(), defaultdict[str, dict[int, tuple[str, str]]](dict)
+        for rank, text in sorted(reports.items()):
+            out.nonce, packed = json.loads(text) if text else ("none have arrived", None)
+            if packed is None:
+                return json.dumps(f"{health.ranks.name([rank])} has no checksums: {out.nonce}")
+            for label, entry in packed.items():
+                labels[label][rank] = entry
+        unpack, faulty = cache(_unpack), set(filter(health.is_faulty, reports))
+        groups: set[tuple[int, ...]] = set()
+        paired = {label.partition(":")[0] for label, each in labels.items() if len(each) > 1}
+        for label, entries in labels.items():
+            if len(entries) == 1 and label.partition(":")[0] in paired:
+                continue  # A lone rank must not make the others stop comparing these parameters.
+            if len(entries) > 1 and len({bits for bits, _ in entries.values()}) == 1:
+                groups.add(tuple(entries))
+                continue
+            for group in self._divide({k: unpack(text) for k, (_, text) in entries.items()}, out):
+                if len(group) > 1:
+                    groups.add(tuple(group))
+                    self._vote.judge(group, faulty, out)
+        out.groups, out.ranks = len(groups), len(set().union(*groups))
+        return json.dumps({name: value for name, value in vars(out).items() if value})
+
+    def apply(self, health: Health, step: int, outcome: str) -> bool:
+        versions = self._versions.get(step, {})
+        self._versions = {k: each for k, each in self._versions.items() if k > step}
+        if isinstance(fields := json.loads(outcome), str):
+            health.note_uncompared(step, fields)
+            return False
+        out, heals = Outcome(**fields), health.settings.enforces and self._can_heal()
+        if self._unmatched and self._vote.last.nonce:  # Some optimizer may begin a little later.
+            health.note_difference(step, "unmatched", self._unmatched)
+        self._compared = sum(out.unshared.get(key, True) for key in versions)
+        self._agreed_versions |= {k: x for k, x in versions.items() if not out.unequal.get(k)}
+        damaged, lasting = {}, [each[:2] for each in self._vote.last.findings]
+        for kind, groups, place in out.findings:
+            place = f"in the values of the parameter {place}"
+            if kind == "damaged":
+                done = "it gets the majority's" if heals else "byzccl.check_replicas() can heal it"
+                damaged[groups[0][0]] = (
+                    f"the replica of {health.ranks.name(groups[0])} differs from most {place}; "
+                    f"{done}. Do not use a checkpoint that it has saved since the last check. "
+                    + _DECLARE
+                )
+            elif not any(k == kind and (k == "tie" or g[0] == groups[0]) for k, g in lasting):
+                shown = [_listed([str(health.ranks.job_ranks[k]) for k in g], ", ") for g in groups]
+                said = f"the replicas differ {place} (ranks {_listed(shown, ' | ')})"
+                health.note_difference(step, kind, f"{said}. {_ADVICE[kind]}")
+        self._learn(health, step, out)
+        self._vote.remember(out)
+        health.note_replicas(step, is_equal := not any(out.unequal.values()), damaged, heals)
+        return is_equal
+
+    def summary(self) -> str:
+        last = self._vote.last
+        if not last.nonce:
+            return "no replicas were compared"
+        if not last.groups:
+            return "no two ranks are replicas of any parameter, so none are compared"
+        return (
+            f"the replicas of {last.ranks} ranks were compared"
+            + f" in {last.groups} groups" * (last.groups > 1)
+            + f", with {self._compared} of this rank's {self._total} parameters"
+        )
+
+
+def _listed(items: list[str], between: str) -> str:
+    return between.join(items[:4] + ["..."] * (len(items) > 4))

@@ -363,26 +363,16 @@ class Prober:
         return dict.fromkeys(range(size), stopped) | evidence.confirmed, {}
 
     def _compare_replicas(self, step: int) -> bool:
-        """Returns whether no replica of any rank was damaged."""
+        """Returns whether the replicas of all ranks were equal."""
         health, peers = self._health, self.site.peers
         if (replicas := health.replicas) is None:
             return True
-
-        def gather(own: str) -> dict[int, str]:
-            by_job_rank = dict(zip(self.site.names, peers.gather_json(own), strict=True))
-            return {rank: by_job_rank[each] for rank, each in enumerate(health.ranks.job_ranks)}
-
-        def on_any(own: bool) -> bool:
-            return not peers.agree(int(own)) or own
-
-        summary, details = replicas.checksums()
-        needed = replicas.differ(summaries := gather(summary))
-        if not on_any(bool(needed)):
-            return replicas.compare(health, step, summaries, {})
-        texts = gather(details)
-        are_equal = replicas.compare(health, step, summaries, {k: texts[k] for k in needed})
+        own = replicas.report(step, health.settings.may_differ)
+        by_job_rank = dict(zip(self.site.names, peers.gather_json(own), strict=True))
+        reports = {rank: by_job_rank[each] for rank, each in enumerate(health.ranks.job_ranks)}
+        are_equal = replicas.apply(health, step, replicas.merge(health, reports))
         replicas.heal(health, step, has_met=True)
-        return not on_any(not are_equal)
+        return peers.agree(int(are_equal)) and are_equal
 
     def _run_batches(
         self, examination: Examination, sources: Sequence[int]

@@ -58,6 +58,8 @@ class _ScriptVerifier(Verifier):
         if not self.has_trained or self._rank != 0:
             return
         said = str(self.verified())
+        if self._replicas is not None:
+            said += f"; {self._replicas.summary()}"
         if not self.metrics()["byzccl/checks"]:
             cause = cause or self._cause or "the job ended before all ranks had reported one"
             said += f". No check was completed, because {cause}"

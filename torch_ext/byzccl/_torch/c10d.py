@@ -16,7 +16,6 @@ from torch._C import _distributed_c10d as core
 from torch.distributed import distributed_c10d as c10d
 from torch.distributed.distributed_c10d import Backend, GroupName
 
-from byzccl._torch.requirements import require
 from byzccl.errors import InvalidArgument
 
 AllgatherOptions = core.AllgatherOptions
@@ -31,20 +30,6 @@ def resolve_group(name: str) -> dist.ProcessGroup:
 
 def all_groups() -> list[dist.ProcessGroup]:
     return list(c10d._world.pg_map)
-
-
-def check_count() -> None:
-    """Raises InvalidArgument if this torch lacks what count_collectives() needs."""
-    require(torch, "distributed.ProcessGroup._get_sequence_number_for_group")
-
-
-def count_collectives() -> int:
-    """Returns how many the default group has begun; 0 if there is none, or it keeps no count."""
-    group: Any = dist.group.WORLD
-    try:
-        return 0 if group is None else int(group._get_sequence_number_for_group())
-    except RuntimeError:
-        return 0
 
 
 def restart_group_names() -> None:

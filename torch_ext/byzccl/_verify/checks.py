@@ -3,17 +3,20 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 import torch
 from torch.optim import Optimizer
 
 from byzccl import _C
-from byzccl._health.record import Health
+from byzccl._health.record import Health, Replicas
+from byzccl._health.settings import Settings
 from byzccl._health.verdict import Finding
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import (
@@ -43,8 +46,9 @@ class Checks:
         check_callbacks()
         self.core = _C.Verifier(every, max_bytes, save_operands)
         self.after_optimizer: Callable[[Optimizer], None] = lambda _: None
-        self.after_check: Callable[[Health, int], None] = lambda *_: None
-        """Gets each step that all ranks have verified, before it can count as clean."""
+        self._every, self._period = every, -1
+        """The period in which the replicas were last compared."""
+        self._attached: dict[str, str] = {}
         self.may_idle: Callable[[], bool] = lambda: False
         """Whether this rank may have had no data yet, as under Join."""
         self._thread: tuple[int, int] | None = None
@@ -58,6 +62,7 @@ class Checks:
     def begin_step(self, step: int) -> None:
         self.end_step()
         self._thread = os.getpid(), threading.get_ident()
+        self._attached = {}
         if self.core.begin_step(step):
             self._lacks_optimizer = True
             # Inductor times operators to choose its kernels, and must not time ours.
@@ -69,12 +74,30 @@ class Checks:
             self._unfollow()
             self._unfollow = None
 
+    def restart(self) -> None:
+        """Makes the next step due, whose number may be any. Call it on every rank."""
+        self.core.restart()
+        self._period = -1
+
+    def attach(self, topic: str, text: str) -> None:
+        """Adds a text for _merge() to this rank's summary of the step that has begun last."""
+        if text:
+            self._attached[topic] = text
+            self.core.attach(json.dumps(self._attached))
+
+    def replica_report(self, replicas: Replicas, step: int, settings: Settings) -> str:
+        """Returns a text to attach, once in each period. Call it while nothing is verified."""
+        if step // self._every == self._period:
+            return ""
+        text, self._period = replicas.report(step, settings.may_differ), step // self._every
+        return text
+
     def verified(self) -> Verified:
         return Verified(**self.core.operators())
 
     def collect(self, step: int, health: Health, lost: Sequence[int] = ()) -> None:
         """Takes in the results of all ranks. Call it for every step, on every rank."""
-        found = self.core.collect(step, lost)
+        found = self.core.collect(step, lost, partial(_merge, health))
         verdicts, checked, problem = found.verdicts, found.step, found.problem
         for wrong in found.collectives:
             health.note_collective(wrong)
@@ -84,9 +107,11 @@ class Checks:
                 for rank, outcome, reason, name in verdicts
             }
             health.publish(step if checked is None else checked, findings)
+        for attached, text in found.attachments:
+            if (outcome := json.loads(text).get("replicas")) and health.replicas is not None:
+                health.replicas.apply(health, attached, outcome)
         if checked is not None:
             self._report(checked, health)
-            self.after_check(health, checked)
             if found.passed:
                 health.passed(checked)
             elif not verdicts:
@@ -124,6 +149,8 @@ class Checks:
             said += "; the kernels that torch.compile has generated are not seen"
         if not verified.in_backward:
             said += "; none belongs to a backward pass"
+        if health.replicas is not None:
+            said += f"; {health.replicas.summary()}"
         is_little = verified.share < _LITTLE or not verified.in_backward
         if is_little and (ranks.speaks() or verified.skipped) and self._is_new("little"):
             said = f"verification covers little of {ranks.name([ranks.own])}: {said}"
@@ -137,6 +164,15 @@ class Checks:
         is_new = topic not in self._said
         self._said.add(topic)
         return is_new
+
+
+def _merge(health: Health, step: int, texts: Mapping[int, str]) -> str:
+    """Runs on one rank, and returns what all learn about each topic."""
+    topics, merged = {rank: json.loads(text or "{}") for rank, text in texts.items()}, {}
+    reports = {rank: each.get("replicas", "") for rank, each in topics.items()}
+    if any(reports.values()) and health.replicas is not None:
+        merged["replicas"] = health.replicas.merge(health, reports)
+    return json.dumps(merged)
 
 
 def _of_this_thread() -> list[Checks]:

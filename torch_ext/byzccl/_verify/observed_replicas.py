@@ -1,135 +1,100 @@
 # SPDX-License-Identifier: MIT
-"""Finds and compares the replicas of a job of which only the optimizer is known."""
+"""Finds the replicas of a job of which only the optimizers are known."""
 
 from __future__ import annotations
 
-import logging
-import zlib
-from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import chain
-from statistics import mode
+from collections import Counter
+from collections.abc import Collection, Iterable
+from typing import Any
 
-import torch
-from torch.distributed import Store
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from byzccl._health.checksums import digests, values_of
 from byzccl._health.record import Health
-from byzccl._health.replica_comparison import (
-    Replica,
-    ReplicaComparison,
-    Tensors,
-    positions,
-    short_hash,
-)
-from byzccl._health.replica_vote import Key
-from byzccl._torch.c10d import count_collectives
-from byzccl._verify.checks import Checks
-from byzccl._verify.replica_exchange import ReplicaExchange
-
-_SAMPLES = 9
-_MOST_UNREAD = 2
-"""Later checks compare nothing until these are read, so no rank removes a key that is needed."""
+from byzccl._health.replica_comparison import Held, ReplicaComparison, short_hash
+from byzccl._health.replica_vote import Outcome, Report, Row, by_parameter, groups_of
+from byzccl._health.rounding import is_constant
+from byzccl._torch.tensors import is_dtensor
 
 
-def _samples_in(summary: str) -> list[str]:
-    return summary.split("-")[3:]
+def _may_agree_by_chance(row: Row) -> bool:
+    """Small shards may, because Adam's first step depends only on the signs of the gradient."""
+    return row.size < 64 or is_constant(row.sketch)
 
 
-def _columns_of(summaries: Mapping[int, str]) -> list[list[int]]:
-    columns: dict[int, list[int]] = {}
-    holders = defaultdict[str, list[int]](list)  # By sample: the first ranks of their columns.
-    for rank, summary in summaries.items():
-        own = _samples_in(summary)
-        counts = Counter(chain.from_iterable(holders[sample] for sample in own))
-        first = next((k for k, count in counts.most_common(1) if 2 * count > len(own)), rank)
-        columns.setdefault(first, []).append(rank)
-        for sample in own if first == rank else ():
-            holders[sample].append(rank)
-    return list(columns.values())
+def _shard_of(parameter: Any) -> list[int] | None:
+    """Returns which shard of a DTensor this rank holds, or None if it is outside of the mesh."""
+    if not is_dtensor(parameter):
+        return []
+    if (place := parameter.device_mesh.get_coordinate()) is None:
+        return None
+    return [k for k, how in zip(place, parameter.placements, strict=True) if not how.is_replicate()]
 
 
 class ObservedReplicas(ReplicaComparison):
-    """Ranks are replicas if most of the sampled parameters agree in the first check."""
+    """Ranks are replicas of the parameters on which they, or most ranks, agreed at first."""
 
-    def __init__(
-        self,
-        optimizer: Callable[[], Optimizer | None],
-        store: Store,
-        rank: int,
-        size: int,
-        every: int,
-        checks: Checks,
-    ) -> None:
-        self.exchange = ReplicaExchange(store, rank, size, every)
-        self._optimizer, self._verified = optimizer, checks.core.operators
-        super().__init__(self._held, rank, [[rank]])
-        self._is_on, self._has_columns = size > 1, False
-        self._earlier_collectives = count_collectives()
-        self._collectives = 0
-        """A checksum of how many more had begun at the end of each step."""
+    def __init__(self, optimizers: Iterable[Optimizer]) -> None:
+        """`optimizers` are those that have stepped so far, in the order of their first steps."""
+        super().__init__()
+        self._optimizers = optimizers
+        self._unshared: dict[str, bool] = {}
 
-    def _parameters(self) -> dict[str, torch.Tensor]:
-        optimizer = self._optimizer()
-        return {
-            f'param_groups[{g}]["params"][{k}]': parameter
-            for g, group in enumerate(() if optimizer is None else optimizer.param_groups)
-            for k, parameter in enumerate(group["params"])
-            if parameter.requires_grad
+    def _held(self) -> dict[str, Held]:
+        held, seen = {}, Counter[str]()
+        firsts = sorted(each for each in self._first.items() if self._unshared.get(each[0]))
+        for optimizer in list(self._optimizers):
+            groups, kind = optimizer.param_groups, type(optimizer).__name__
+            # An optimizer that only some ranks have must not change the keys of the others.
+            shapes = short_hash(
+                [kind, [is_lazy(x) or x.shape for g in groups[:1] for x in g["params"]]]
+            )
+            seen.update([kind, shapes])
+            prefix, kind = f"{shapes}{seen[shapes]}", kind + f"{seen[kind]}" * (seen[kind] > 1)
+            part = short_hash([x for key, x in firsts if key.startswith(f"{prefix}.")])
+            is_cleared = all(x.grad is None for group in groups for x in group["params"])
+            for g, group in enumerate(groups):
+                names = dict(enumerate(group.get("param_names", ())))
+                for k, each in enumerate(group["params"]):
+                    key, shard = f"{prefix}.{g}.{k}", _shard_of(each)
+                    may_train = each.requires_grad or each.grad is not None or key in self._first
+                    label, is_trained = (
+                        "",
+                        each.grad is not None or each in optimizer.state or is_cleared,
+                    )
+                    if may_train and shard is not None and self._unshared.get(key, True):
+                        label = f"{prefix}{len(shard)}:{part}{shard}"
+                    held[key] = Held(names.get(k, f"{kind}.{g}.{k}"), each, label, is_trained, {})
+        return held
+
+    def _progress(self, held: list[Held]) -> tuple[int, int | None]:
+        """Replicas that have just taken the same step have the same gradient."""
+        gradients = [each.parameter.grad for each in held if each.parameter.grad is not None]
+        return sum(digests([values_of(each) for each in gradients[-1:]])), None
+
+    def _divide(self, reports: dict[int, Report], out: Outcome) -> list[dict[int, Report]]:
+        table = by_parameter(reports)
+
+        def equal_at_first(keys: Collection[str]) -> list[list[int]]:
+            rows = {k: [r.rows[key] for key in keys if key in r.rows] for k, r in reports.items()}
+            return groups_of({k: tuple(row.first for row in x) for k, x in rows.items()})
+
+        sizes = {key: list(map(len, equal_at_first([key]))) for key in table}
+        own = {key for key in table if 2 * sizes[key].count(1) > len(reports)}
+        common = {key for key in table if 2 * sizes[key][0] > len(reports)}
+        if 2 * len(equal_at_first(common)[0]) <= len(reports):  # Each rank updates other ones.
+            own |= {key for key in common if len(sizes[key]) > 1}
+        weak = {key for key, rows in table.items() if any(map(_may_agree_by_chance, rows.values()))}
+        if own - weak or 2 * len(own) >= len(table):
+            own |= weak
+        parts = table.keys() - own - common
+        out.unshared = dict.fromkeys(own, False) | out.unshared | dict.fromkeys(parts, True)
+        shared = {
+            rank: each._replace(rows={k: row for k, row in each.rows.items() if k not in own})
+            for rank, each in reports.items()
         }
+        return [{k: shared[k] for k in ranks if shared[k].rows} for ranks in equal_at_first(parts)]
 
-    def _held(self) -> Replica:
-        optimizer, parameters = self._optimizer(), self._parameters()
-        trained = {id(each) for each in parameters.values() if each.grad is not None}
-        return Replica(parameters, [] if optimizer is None else [optimizer], trained)
-
-    def _position(self) -> int:
-        return self._collectives
-
-    def _may_join(self, summaries: Mapping[int, str]) -> Collection[int]:
-        """A rank without data runs collectives, but takes no steps. Gloo also counts send()."""
-        calls = positions(summaries)
-        usual = mode(calls.values())
-        return [rank for rank, own in calls.items() if own != usual]
-
-    def _tensors(self, replica: Replica) -> Tensors:
-        held = replica.tensors()
-        # An embedding with max_norm rewrites the rows of its batch, and any matrix may be that one.
-        renorms = "aten::embedding_renorm_" in self._verified()["unknown"]
-        return {key: x for key, x in held.items() if key.state or x.dim() != 2 or not renorms}
-
-    def after_step(self, step: int) -> None:
-        """Call it before the verifier publishes the step's results."""
-        count = count_collectives() - self._earlier_collectives
-        self._collectives = zlib.crc32(f"{count},".encode(), self._collectives)
-        if self._is_on and len(self.exchange.unread) < _MOST_UNREAD:
-            self.exchange.post_if_due(self, step)
-
-    def after_check(self, health: Health, checked: int) -> None:
-        """Call it when the results of all ranks for the step `checked` have arrived."""
-        for step in list(self.exchange.unread):
-            if self._is_on and step <= checked:
-                self.exchange.compare(self, health, step)
-        if not self._is_on:
-            health.last_equal_step = None
-
-    def _samples(self, sums: Sequence[tuple[Key, str]]) -> list[str]:
-        names = [] if self._has_columns else [key.parameter for key, _ in sums if not key.state]
-        sampled = names[:: len(names) // _SAMPLES + 1]
-        return [short_hash([x for x in sums if x[0].parameter == name]) for name in sampled]
-
-    def differ(self, summaries: Mapping[int, str]) -> list[int]:
-        if not self._has_columns:  # They are final only in compare(), which all ranks reach alike.
-            self._arrange(_columns_of(summaries))
-        return super().differ(summaries)
-
-    def compare(
-        self, health: Health, step: int, summaries: Mapping[int, str], details: Mapping[int, str]
-    ) -> bool:
-        # With manual steps, a check may precede the optimizer's first step.
-        if not self._has_columns and any(map(_samples_in, summaries.values())):
-            self._arrange(_columns_of(summaries))
-            self._is_on, self._has_columns = len(self._columns) < len(summaries), True
-            if not self._is_on and self._rank == 0:
-                logging.getLogger("byzccl").info("no two ranks are replicas, so none are compared")
-        return super().compare(health, step, summaries, details)
+    def _learn(self, health: Health, step: int, out: Outcome) -> None:
+        self._unshared |= out.unshared

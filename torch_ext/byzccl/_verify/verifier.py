@@ -20,9 +20,9 @@ from typing_extensions import Self
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
+from byzccl._distributed.store_meeting import timed
 from byzccl._health.may_differ import MayDiffer
 from byzccl._health.record import Health, Ranks
-from byzccl._health.replica_comparison import timed
 from byzccl._health.settings import OnFault, Settings, settings_of, steps_of
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, text_of, type_name
@@ -204,14 +204,10 @@ class Verifier:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _optimizer(self) -> Optimizer | None:
-        return next(iter(self._optimizers), None) if self._is_manual else self._steps.optimizer()
-
     def _restart(self, step: int) -> None:
         self._step = step
-        self._core.restart()
-        if self._replicas is not None:
-            self._replicas.exchange.restart()
+        if self._checks is not None:
+            self._checks.restart()
 
     def _warn(self, cause: str, is_local: bool = False) -> None:
         """Says once why no step ends. `is_local` if rank 0 may not know it."""
@@ -268,7 +264,7 @@ class Verifier:
             checks.begin_step(self._step)
             return
         if self._replicas is not None:
-            self._replicas.after_step(ended)
+            checks.attach("replicas", checks.replica_report(self._replicas, ended, self._settings))
         checks.begin_step(self._step)
         if is_new_group and dist.get_world_size() > 1:
             self._core.collect(ended, ())  # No results can be there before the next step.
@@ -310,9 +306,7 @@ class Verifier:
         self._core.connect(store, rank, size)
         if starts_again:
             checks.begin_step(self._step)
-        every = self._settings.verify_every
-        self._replicas = ObservedReplicas(self._optimizer, store, rank, size, every, checks)
-        checks.after_check = self._replicas.after_check
+        self._replicas = ObservedReplicas(self._optimizers) if size > 1 else None
         with suppress(Error):  # The next check reports a store that has failed.
             shared.put(f"machine/{rank}", _own_machine().text)
 

@@ -15,7 +15,6 @@ from byzccl._torch.autograd import is_in_backward
 from byzccl._training import coverage
 from byzccl._training.job import Job, Suspects
 from byzccl._verify.checks import Checks, is_capturing
-from byzccl._verify.replica_exchange import ReplicaExchange
 
 
 class WatchedChecks:
@@ -32,7 +31,6 @@ class WatchedChecks:
         self.checks = Checks(settings.verify_every, _C.MAX_VERIFIED_BYTES, settings.save_operands)
         self.checks.after_optimizer = coverage.note_optimizer
         self.checks.may_idle = job.voters.may_join
-        self._exchange: ReplicaExchange
         self._step: int | None = None
         self._ranks: Ranks | None = None
         self._resumptions = -1
@@ -55,16 +53,18 @@ class WatchedChecks:
         if step != self._step:
             self.checks.end_step()
             if torch.is_grad_enabled():
-                self._post_replica(job, step)
+                report = self._heal_and_report(job, step)
                 self._step = step
                 self.checks.begin_step(step)
+                self.checks.attach("replicas", report)
 
-    def _post_replica(self, job: Job, step: int) -> None:
+    def _heal_and_report(self, job: Job, step: int) -> str:
         health = self._health
-        if health.replicas is not None and len(health.ranks.machines) > 1:
-            if not job.voters.may_join():  # DDP's hook for Join heals once all ranks are there.
-                health.replicas.heal(health, step)
-            self._exchange.post_if_due(health.replicas, step)
+        if health.replicas is None or len(health.ranks.machines) == 1:
+            return ""
+        if not job.voters.may_join():  # DDP's hook for Join heals once all ranks are there.
+            health.replicas.heal(health, step)
+        return self.checks.replica_report(health.replicas, step, health.settings)
 
     def _after_step(self, job: Job, step: int, suspects: Suspects) -> None:
         if job.is_replayed:
@@ -73,10 +73,7 @@ class WatchedChecks:
             )
             return
         self._follow_record(job)
-        lost = job.voters.lost_ranks()
-        self.checks.collect(step, self._health, lost)
-        if self._health.replicas is not None:
-            self._exchange.compare(self._health.replicas, self._health, step, lost)
+        self.checks.collect(step, self._health, job.voters.lost_ranks())
         if suspects - self._suspects:
             self.checks.core.follow_suspect()
         self._suspects = suspects
@@ -88,11 +85,9 @@ class WatchedChecks:
             store = PrefixStore("verify", job.voters.store)
             size = len(ranks.machines)
             core.connect(store, ranks.own, size, list(ranks.job_ranks))
-            self._exchange = ReplicaExchange(store, ranks.own, size, health.settings.verify_every)
         if self._resumptions != health.resumptions:
             self._resumptions, self._step = health.resumptions, None
-            core.restart()
-            self._exchange.restart()
+            self.checks.restart()
         if released := health.releases - self._releases:
             self._releases = health.releases.copy()
             for rank, job_rank in enumerate(health.ranks.job_ranks):

@@ -264,7 +264,7 @@ class Robust(_robust.Robust):
         self._root = weakref.ref(self._prober.model().root)
         health = self._job.health
         health.model = self._root
-        self._guard = ReplicaGuard(self._prober.model, self.communicator, model.process_group)
+        self._guard = ReplicaGuard(self._prober.model, self.communicator)
         health.replicas = self._guard
 
     def _continue_at(self, step: int, saved: Saved | None = None) -> None:
@@ -304,8 +304,8 @@ class Robust(_robust.Robust):
             self._split.before_forward(model)
 
     def _before_reduction_in_join(self, has_joined: bool) -> None:
-        self.watch._look_in_join(has_joined)
-        self._guard.before_reduction_in_join(self._job.health, self._job.next_step(), has_joined)
+        with self._guard.before_reduction_in_join(self._job, has_joined):
+            self.watch._look_in_join(has_joined)
 
     def _before_capture(self, model: DistributedDataParallel) -> None:
         if not model.require_backward_grad_sync:

@@ -218,7 +218,7 @@ def robustify(
     parameters that are not sharded among them count as copies.
 
     byzccl.options describes the keywords, and byzccl.ddp.robustify `verify_every`,
-    `save_operands`, `probe_every`, `log`, `exclude_file` and `on_fault`.
+    `save_operands`, `may_differ`, `probe_every`, `log`, `exclude_file` and `on_fault`.
 
     Raises InvalidArgument if
 
@@ -259,10 +259,9 @@ def robustify(
     if any(group.is_split_further for group in groups):
         _C.check_training(is_tensor_parallel=True, has_mesh=mesh is not None)
         split = TensorParallel(groups)
-    reduction, of_replicas = None, groups[0].replicate_group
+    reduction = None
     if mesh is not None or replicated == {True}:
         robust, reduction = _over_replicas(groups, arguments, mesh, split)
-        of_replicas = of_replicas if mesh is None else mesh.get_group(0)
     elif split is not None:
         robust = _over_split_shards(groups, arguments, split)
     else:
@@ -275,7 +274,7 @@ def robustify(
         robust._job.health.has_shards = max(shards, default=1) > 1
         robust._job.health.model = weakref.ref(model)
     if robust._prober is not None and reduction is not None:
-        guard = ReplicaGuard(robust._prober.model, robust.communicators[0], of_replicas)
+        guard = ReplicaGuard(robust._prober.model, robust.communicators[0])
         robust._job.health.replicas = guard
     is_first = robust.communicators[0].rank == 0
     if robust.against == "attackers" and max(shards, default=1) > 1 and is_first:

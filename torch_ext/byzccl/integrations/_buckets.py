@@ -29,7 +29,6 @@ def connect(
 def describe(
     robust: fsdp.Robust,
     module: torch.nn.Module,
-    group: dist.ProcessGroup,
     stepped: Callable[[torch.nn.Module], Iterable[torch.Tensor]],
     *,
     has_shards: bool,
@@ -51,9 +50,7 @@ def describe(
         )
 
     if not has_shards:
-        health.replicas = ReplicaGuard(
-            model, robust.communicators[0], group, has_master_weights=True
-        )
+        health.replicas = ReplicaGuard(model, robust.communicators[0], has_masters=True)
 
 
 def before_each_pass(model: torch.nn.Module, call: Callable[[], None]) -> None:

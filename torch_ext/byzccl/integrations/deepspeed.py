@@ -299,7 +299,7 @@ def robustify(
     reducer = connect(group, engine.device, arguments)
     is_zero = isinstance(engine.optimizer, ZeROOptimizer)
     stepped = partial(_stepped, weakref.ref(engine))
-    describe(reducer.robust, engine.module, group, stepped, has_shards=is_zero)
+    describe(reducer.robust, engine.module, stepped, has_shards=is_zero)
     backend = _RobustBackend(group, reducer)
     # The aggregate is a mean already. Without DeepSpeed's division, nothing has to scale it.
     factor = 1 if engine.gradient_average else group.size()

@@ -254,7 +254,7 @@ def robustify(
         arguments["weight_cap"] = WEIGHT_CAP if weights is None else weight_cap
     reducer = connect(group, model.buffers[0].grad_data.device, arguments)
     is_sharded = model.ddp_config.use_distributed_optimizer
-    describe(reducer.robust, model.module, group, _master_weights, has_shards=is_sharded)
+    describe(reducer.robust, model.module, _master_weights, has_shards=is_sharded)
     tokens = Tokens(model, reducer.robust) if is_per_token else None
     first = 0
     for bucket_group in model.bucket_groups:

@@ -18,7 +18,7 @@ import torch
 from torch.distributed import AllreduceOptions, HashStore, ReduceOp, Work
 
 from byzccl import _C, _robust
-from byzccl._elastic.replica_guard import replicated
+from byzccl._health.may_differ import MayDiffer
 from byzccl._health.settings import OnFault, settings_of
 from byzccl._probe.trial import Model
 from byzccl._training import coverage, setting
@@ -266,11 +266,7 @@ class Robust(_robust.Robust):
         """Runs the watch before each quorum, and gives it the selections of each committed step."""
         model, health = self._group._model, self._job.health
         health.model = lambda: model
-        replica = (
-            None
-            if model is None
-            else replicated(lambda: Model(model, dict(model.named_parameters())))
-        )
+        replica = None if model is None else lambda: Model(model, dict(model.named_parameters()))
 
         @around(manager, "start_quorum")
         def watched_start(start_quorum: Any, *arguments: Any, **keywords: Any) -> None:
@@ -290,7 +286,7 @@ class Robust(_robust.Robust):
                 self._selections.renumber(quorum.members)
                 # Under DiLoCo and LocalSGD, the replicas differ whenever a quorum begins.
                 if replica is not None and self._group._sums.content == "gradients":
-                    health.replicas = GroupReplicas(manager, replica, health.ranks)
+                    health.replicas = GroupReplicas(manager, replica)
             heals = isinstance(health.replicas, GroupReplicas) and health.replicas.prevent_commit()
             commits: bool = should_commit(*arguments, **keywords)
             if commits or heals:  # All watches must get the verdicts in the same step.
@@ -345,6 +341,7 @@ def robustify(
     verify_every: int = 0,
     save_operands: str | os.PathLike[str] | None = None,
     log: str | os.PathLike[str] | None = None,
+    may_differ: MayDiffer = None,
     exclude_file: str | os.PathLike[str] | None = None,
     on_fault: OnFault = "warn",
 ) -> Robust:
@@ -366,7 +363,8 @@ def robustify(
     Reports and the watch cover the committed steps, and restart when the quorum's members change.
     If a group has several ranks, each selects and watches separately, and the first logs.
     byzccl.ddp.robustify describes the keywords from `verify_every` on.
-    Replicas are compared only with `model`. A damaged group skips a commit, and torchft heals it.
+    Replicas are compared only with `model`, apart from `may_differ`. A damaged group skips a
+    commit, and torchft heals it, which overwrites all of its state.
 
     `against` chooses the rule for the size of each quorum, without momentum. Against "faults" the
     algorithm is "sketched", and outer steps of DiLoCo and LocalSGD with a `sync_every` of 10 or
@@ -397,7 +395,7 @@ def robustify(
         )
     health = {
         "against": against, "verify_every": verify_every, "save_operands": save_operands,
-        "exclude_file": exclude_file, "on_fault": on_fault, "log": log,
+        "exclude_file": exclude_file, "on_fault": on_fault, "may_differ": may_differ, "log": log,
     }  # fmt: skip
     settings_of(health)  # It must fail before the manager is changed.
     manager._pg = group = RobustProcessGroup(

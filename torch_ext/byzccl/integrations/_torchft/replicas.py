@@ -7,17 +7,23 @@ from collections.abc import Callable
 
 from torchft.manager import Manager
 
-from byzccl._health.record import Ranks
-from byzccl._health.replica_comparison import Replica, ReplicaComparison
+from byzccl._elastic.replica_guard import ModelReplicas
+from byzccl._health.record import Health
+from byzccl._health.replica_vote import Outcome
+from byzccl._probe.trial import Model
 from byzccl.errors import Error
 
 
-class GroupReplicas(ReplicaComparison):
+class GroupReplicas(ModelReplicas):
     """A damaged group skips a commit. It is then behind, and torchft sends it another's state."""
 
-    def __init__(self, manager: Manager, replica: Callable[[], Replica], ranks: Ranks) -> None:
-        super().__init__(replica, ranks.own, [range(len(ranks.machines))])
-        self._manager = manager
+    def __init__(self, manager: Manager, model: Callable[[], Model]) -> None:
+        super().__init__(model)
+        self._manager, self._is_damaged = manager, False
+
+    def _learn(self, health: Health, step: int, out: Outcome) -> None:
+        is_wanted = any(health.ranks.own in dict(wanted) for _, wanted in out.repairs)
+        self._is_damaged = is_wanted and health.settings.enforces and self._can_heal()
 
     def _can_heal(self) -> bool:
         """The step in which a group recovers may fail too, for lack of participants."""
@@ -25,8 +31,8 @@ class GroupReplicas(ReplicaComparison):
 
     def prevent_commit(self) -> bool:
         """Returns whether this group is damaged, and so skips a step that the others commit."""
-        repair, self._repair = self._repair, None
-        if repair is None or self._rank not in repair.damaged or self._manager.errored():
+        is_damaged, self._is_damaged = self._is_damaged, False
+        if not is_damaged or self._manager.errored():
             return False
         self._manager.report_error(Error("this group's replica is damaged"))
         return True

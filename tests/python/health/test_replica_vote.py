@@ -1,0 +1,152 @@
+# SPDX-License-Identifier: MIT
+"""The comparison of replicas, among ranks that take turns in this process."""
+
+import pytest
+import torch
+from torch import nn
+
+import byzccl
+from byzccl._health.may_differ import matches
+from byzccl._health.record import Health, Ranks
+from byzccl._health.rounding import is_rounding, sketches
+from byzccl._health.settings import settings_of
+from byzccl._verify.observed_replicas import ObservedReplicas
+from byzccl.machine import Machine
+
+
+def noise(seed, size=100):
+    return torch.randn(size, generator=torch.Generator().manual_seed(seed))
+
+
+class Job:
+    def __init__(self, size=4, values=lambda rank: map(noise, range(5)), **options):
+        self.values = [list(map(nn.Parameter, values(rank))) for rank in range(size)]
+        self.optimizers = [[torch.optim.SGD(each)] for each in self.values]
+        self.replicas = list(map(ObservedReplicas, self.optimizers))
+        ranks = [Ranks([Machine("host", "")] * size, range(size), k) for k in range(size)]
+        self.records = [Health(each, settings_of(options)) for each in ranks]
+        for record, replicas in zip(self.records, self.replicas, strict=True):
+            record.replicas = replicas
+        self.step = -1
+
+    def is_clean(self):
+        self.step += 1
+        ranks = list(zip(self.replicas, self.records, strict=True))
+        reports = {
+            k: each.report(self.step, record.settings.may_differ)
+            for k, (each, record) in enumerate(ranks)
+        }
+        self.outcome = self.replicas[-1].merge(self.records[-1], reports)
+        for each, record in ranks:
+            each.apply(record, self.step, self.outcome)
+            record.passed(self.step)
+        (clean,) = {each.last_clean_step for each in self.records}
+        return clean == self.step
+
+    def negate(self, index, *ranks):
+        for rank in ranks:
+            self.values[rank][index].data.neg_()
+
+    def damaged(self):
+        return self.records[0].metrics()["byzccl/damaged_replicas"]
+
+
+@pytest.mark.parametrize("replicas", [1, 3, None])
+def test_what_the_ranks_read_does_not_grow_with_a_healthy_job(replicas, caplog):
+    def lengths(size):
+        job = Job(size, lambda rank: [noise(rank // (replicas or size))])
+        found = [job.is_clean() and len(job.outcome) for _ in range(2)]
+        job.negate(0, 7)
+        assert job.is_clean() == ("no two ranks" in job.replicas[0].summary()) == (replicas == 1)
+        return found
+
+    assert 0 not in lengths(30) == lengths(90)
+    assert ("the replica of rank 7" in caplog.text) == (replicas != 1)
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_a_split_is_said_once_and_ends_the_clean_steps_while_it_lasts(size, caplog):
+    job = Job(size)
+    for _ in range(2):
+        assert job.is_clean()
+        job.negate(0, *range(size // 2))
+        assert not job.is_clean() and not job.is_clean()
+        job.negate(0, *range(size // 2))
+    (said,) = caplog.messages
+    assert "SGD.0.0 (ranks 0" in said and "may_differ" in said and not job.damaged()
+    assert job.is_clean()
+    job.negate(0, 1)
+    assert not job.is_clean() and job.damaged() == (size == 4)
+
+
+def test_no_rank_is_blamed_if_each_changes_other_parameters():
+    job = Job()
+    assert job.is_clean()
+    for rank in (0, 1):
+        job.negate(rank, rank)
+    assert not job.is_clean()
+    job.negate(0, 0)
+    assert not job.is_clean() and not job.damaged()
+
+
+def test_rounding_is_said_once_and_hides_no_damage(caplog):
+    job = Job()
+    job.values[0][0].data.div_(0.9).mul_(0.9)
+    assert job.is_clean() and job.is_clean()
+    assert ["within rounding" in each for each in caplog.messages] == [True]
+    job.negate(0, 2)
+    assert not job.is_clean() and "the replica of rank 2" in caplog.text
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.half, torch.float, torch.double])
+def test_a_sketch_tells_rounding_from_damage(dtype):
+    for size in (1, 7, 1021, 300_000):
+        for mean in (0, 1):
+            x = (0.02 * noise(0, size) + mean).to(dtype)
+            z, flipped = x + (0.01 * noise(1, size)).to(dtype), x.clone()
+            flipped[0] *= -1
+            rounded = x.lerp(z, 1 - 1 / 0.9).lerp(z, 0.1)
+            usual, *others = sketches([x, rounded, flipped, x * 1.05, x * torch.nan, x.long()])
+            assert [is_rounding(each, usual) for each in others] == [True] + [False] * 4
+
+
+@pytest.mark.parametrize("size", [2, 6])
+def test_plain_shards_that_begin_equal_are_no_replicas(size, caplog):
+    job = Job(size, lambda rank: [noise(rank % 2), torch.zeros(100), noise(2, 4)])
+    assert job.is_clean()
+    for rank, (_, bias, few) in enumerate(job.values):
+        bias.data += rank % 2
+        few.data += rank % 2
+    assert job.is_clean() and not caplog.messages
+
+
+def test_all_optimizers_that_the_ranks_share_are_compared():
+    job = Job()
+    assert job.is_clean()
+    job.optimizers[0].append(torch.optim.SGD([nn.Parameter(noise(0, 3))]))
+    for values, optimizers in zip(job.values, job.optimizers, strict=True):
+        values.append(nn.Parameter(noise(9)))
+        optimizers.append(torch.optim.SGD(values[-1:]))
+    assert job.is_clean() and "6 of this rank's 7" in job.replicas[0].summary()
+    job.negate(-1, 0)
+    assert not job.is_clean()
+
+
+def test_a_declaration_exempts_only_what_it_matches(caplog):
+    job = Job(may_differ=["*.1", "experts"])
+    assert job.is_clean()
+    job.negate(1, 0, 1)
+    assert job.is_clean() and job.is_clean()
+    assert ["'experts', which matches none" in each for each in caplog.messages] == [True]
+    job.negate(2, 0, 1)
+    assert not job.is_clean()
+
+
+def test_the_forms_of_a_declaration():
+    net = nn.ModuleDict({"a": nn.Linear(1, 1), "ab": nn.Linear(1, 1)})
+    named = dict(net.named_parameters())
+    assert matches("a", named) == matches(net.a, named) == {"a.weight", "a.bias"}
+    assert matches("*b.w*", named) == matches(net.ab.weight, named) == {"ab.weight"}
+    for wrong in (True, [1], net.parameters()):
+        with pytest.raises(byzccl.InvalidArgument, match="may_differ must be"):
+            byzccl.verify(may_differ=wrong)
