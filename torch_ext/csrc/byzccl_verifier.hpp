@@ -4,6 +4,7 @@
 
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
 #include <exception>
 #include <functional>
@@ -21,7 +22,7 @@ struct VerifierOptions {
   /// The first step and each multiple of this number are verified.
   std::int64_t every = 100;
   /// The limit for the tensors that verification allocates at one time, from 4 KiB to 1 GiB. A
-  /// larger operator is verified in part.
+  /// larger operator is verified in part. Each lack of memory halves the limit for ten checks.
   std::int64_t max_bytes = std::int64_t{512} << 20;
   /// A folder for the operands of the first failed operators, or empty. With a folder, a CUDA
   /// device that has had an error is awaited after each verified operator until three are saved.
@@ -50,6 +51,7 @@ struct VerifiedOperators {
   /// For each operator in `failed` or `unrepeatable`, its operands and the size of an error.
   std::map<std::string, std::string> evidence;
   std::string skip_reason;  ///< of the last call in `skipped`
+  Calls unseen = {};        ///< the work that has bypassed the dispatcher, by its kind
 };
 
 /// A verdict on one rank. It is the same on all ranks.
@@ -123,6 +125,8 @@ class Verifier {
   /// step if it is due. Returns whether it is. It does not wait for a device, and must not be
   /// called while a CUDA graph is captured.
   bool begin_step(std::int64_t step);
+  /// Returns what begin_step() would return.
+  bool is_due(std::int64_t step) const;
   /// Verifies the rest of a step that was not due. With gradient accumulation, the optimizer would
   /// otherwise never be verified. The other ranks see its errors with the next check.
   void verify_rest();
@@ -149,6 +153,9 @@ class Verifier {
 
   /// Returns what this rank has verified in the steps whose results have arrived.
   VerifiedOperators operators() const;
+  /// Returns the counts so far of the latest check whose results have not been taken in, if there
+  /// is one. It does not ask a device.
+  VerifiedOperators current() const;
   /// Returns what collect() has learnt about the collectives of all ranks.
   VerifiedCollectives collectives() const;
 
@@ -157,9 +164,17 @@ class Verifier {
   const std::unique_ptr<State> state_;
 };
 
+/// The outputs of an operator that it leaves unwritten, or uses as scratch memory.
+struct Exemptions {
+  std::vector<std::size_t> results = {};    ///< by position
+  std::vector<std::string> arguments = {};  ///< by name
+};
+
 /// Lets all verifiers run the operator `name`, such as "mylib::fused_mlp", again. It must depend
-/// only on its arguments, change only those that its schema declares, initialize all its results,
-/// and neither communicate nor draw random numbers. Its results may vary by rounding.
+/// only on its arguments, change only those that its schema declares, and neither communicate nor
+/// draw random numbers. Its results and written arguments are compared, and may vary by rounding.
 void declare_pure(const std::string& name);
+/// The same, but the outputs in `exempt` are not compared.
+void declare_pure(const std::string& name, const Exemptions& exempt);
 
 }  // namespace byzccl::torch

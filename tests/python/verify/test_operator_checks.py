@@ -12,6 +12,7 @@ from torch.profiler import profile
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 import byzccl
+from byzccl import _C
 from byzccl.attack import DefectiveKernels
 from ranks import run
 from verified import mixed, state_of, take_steps, verify_once
@@ -50,6 +51,13 @@ def test_a_product_that_varies_within_rounding_has_not_failed():
     with DefectiveKernels(1, "mm", kind="last-bit"):
         verified = verify_once(training()[1])
     assert (verified.failed, list(verified.unrepeatable)) == ({}, ["aten::mm"])
+
+
+def test_a_product_in_float8_is_expected_to_repeat():
+    a, one = torch.randn(16, 16).to(torch.float8_e4m3fn), torch.tensor(1.0)
+    with DefectiveKernels(1, "_scaled_mm", kind="last-bit"):
+        verified = verify_once(lambda: torch._scaled_mm(a, a.T, one, one, out_dtype=torch.bfloat16))
+    assert (verified.failed, list(verified.unrepeatable)) == ({}, ["aten::_scaled_mm"])
 
 
 @pytest.mark.parametrize("splits", [2, 16])
@@ -133,6 +141,24 @@ def test_a_large_operator_is_verified_in_part_within_the_limit(operator):
     with DefectiveKernels(1, operator):
         verified = verify_once(work, limit)
     assert verified.in_part == 1 and list(verified.failed) == [f"aten::{operator}"]
+
+
+def test_a_lack_of_memory_lowers_the_limit_for_ten_checks():
+    def scarce(y):
+        if y.data_ptr() != x.data_ptr() and len(y) > 16:  # It is a copy that the verifier has made.
+            refused.append(step)
+            raise torch.OutOfMemoryError
+        return y * -1
+
+    x, refused, core = torch.ones(256, 64), [], _C.Verifier(1, 1 << 18, "")
+    with torch.library._scoped_library("aten", "IMPL") as library:
+        library.impl("neg", scarce, "CPU")
+        for step in range(15):
+            core.begin_step(step)
+            x.neg()
+            core.end_step(True)
+    assert refused == [0, 1, 2, 3, 14]
+    assert core.operators()["in_part"] == 10
 
 
 def test_operands_that_overlap_or_stay_unwritten_cause_no_alarm():

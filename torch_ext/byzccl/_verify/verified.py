@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True)
@@ -36,6 +36,8 @@ class Verified:
     """For each operator in `failed` or `unrepeatable`, its operands and the size of an error."""
     skip_reason: str
     """Why the last call in `skipped` was skipped."""
+    unseen: dict[str, int] = field(default_factory=dict)
+    """The work that has bypassed the dispatcher, by its kind."""
 
     @property
     def share(self) -> float:

@@ -3,6 +3,7 @@
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 #include "torch_ext/csrc/byzccl_verifier.hpp"
+#include "torch_ext/csrc/verify/observer.hpp"
 #include "torch_ext/csrc/verify/operators.hpp"
 
 namespace byzccl::torch {
@@ -101,15 +102,16 @@ void bind_results(py::module_& m) {
       .def_property_readonly("attachments", &listed_attachments);
 }
 
+template <auto Get>
 py::dict verified_operators(const Verifier& verifier) {
   using py::literals::operator""_a;
-  const VerifiedOperators all = without_gil(verifier, &Verifier::operators);
+  const VerifiedOperators all = without_gil(verifier, Get);
   return py::dict("steps"_a = all.steps, "verified"_a = all.verified, "unknown"_a = all.unknown,
                   "skipped"_a = all.skipped, "failed"_a = all.failed,
                   "unrepeatable"_a = all.unrepeatable, "in_part"_a = all.in_part,
                   "in_backward"_a = all.in_backward, "verified_bytes"_a = all.verified_bytes,
                   "other_bytes"_a = all.other_bytes, "evidence"_a = all.evidence,
-                  "skip_reason"_a = decoded(all.skip_reason));
+                  "skip_reason"_a = decoded(all.skip_reason), "unseen"_a = all.unseen);
 }
 
 }  // namespace
@@ -127,6 +129,7 @@ void bind_verifier(py::module_& m) {
       .def("connect", &Verifier::connect, py::arg("store"), py::arg("rank"), py::arg("size"),
            py::arg("job_ranks") = std::vector<int>(), NoGil())
       .def("begin_step", &Verifier::begin_step, py::arg("step"), NoGil())
+      .def("is_due", &Verifier::is_due, py::arg("step"), NoGil())
       .def("verify_rest", &Verifier::verify_rest, NoGil())
       .def("attach", &Verifier::attach, py::arg("text"), NoGil())
       .def("end_step", &Verifier::end_step, py::arg("wait"), NoGil())
@@ -137,7 +140,8 @@ void bind_verifier(py::module_& m) {
       .def("release", &Verifier::release, py::arg("rank"), NoGil())
       .def("restart", &Verifier::restart, NoGil())
       .def("collectives", &verified_collectives)
-      .def("operators", &verified_operators);
+      .def("operators", &verified_operators<&Verifier::operators>)
+      .def("current", &verified_operators<&Verifier::current>);
   m.attr("MAX_VERIFIED_BYTES") = VerifierOptions().max_bytes;
   m.def(
       "is_verifiable",
@@ -146,7 +150,14 @@ void bind_verifier(py::module_& m) {
         return op && verify::traits_of(*op, c10::DispatchKey::CUDA);
       },
       py::arg("name"), py::arg("overload"));
-  m.def("declare_pure", &declare_pure, py::arg("name"));
+  m.def(
+      "declare_pure",
+      [](const std::string& name, const std::vector<std::size_t>& results,
+         const std::vector<std::string>& arguments) { declare_pure(name, {results, arguments}); },
+      py::arg("name"), py::arg("results") = std::vector<std::size_t>(),
+      py::arg("arguments") = std::vector<std::string>());
+  m.def("is_observed", &verify::is_observed);
+  m.def("note_unseen", &verify::note_unseen, py::arg("kind"));
 }
 
 }  // namespace byzccl::torch

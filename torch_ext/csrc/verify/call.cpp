@@ -22,6 +22,10 @@ std::int64_t address_of(const at::Tensor& x) {
   return reinterpret_cast<std::intptr_t>(x.const_data_ptr());
 }
 
+bool is_written(const c10::Argument& argument) {
+  return argument.alias_info() != nullptr && argument.alias_info()->isWrite();
+}
+
 /// torch.load() refuses TorchScript's typed lists unless it may run code, so they become tuples.
 c10::IValue storable(const c10::IValue& value) {
   if (value.isList()) {
@@ -83,7 +87,7 @@ at::Tensor Call::tensor(std::string_view argument_name) const {
 bool Call::writes(std::size_t i) const {
   // The batch norms update their running statistics, although most schemas do not say so.
   if (argument(i).name().starts_with("running_")) return true;
-  return argument(i).alias_info() != nullptr && argument(i).alias_info()->isWrite();
+  return is_written(argument(i));
 }
 
 Tensors Call::updated() const {
@@ -125,16 +129,27 @@ Call Call::with_copies() const {
 }
 
 Tensors Call::results(c10::ArrayRef<c10::IValue> returned) const {
-  if (returned.empty()) return updated();
+  // The backward operators of flash-attn write the gradients, and return scratch memory.
+  if (traits.rows == Rows::kFlashAttention && tensor("dq").defined()) return updated();
+  const Exemptions* const exempt = traits.exempt.get();
+  if (returned.empty() && exempt == nullptr) return updated();
   if (traits.results > 0) returned = returned.slice(0, traits.results);
   c10::IValue mask = operand("output_mask");
   if (mask.isNone()) mask = operand("grad_input_mask");
   Tensors found;
   for (std::size_t i = 0; i < returned.size(); ++i) {
+    if (exempt != nullptr) {  // A returned argument follows below.
+      if (is_written(op.schema().returns()[i]) || std::ranges::count(exempt->results, i) > 0)
+        continue;
+    }
     const bool is_wanted = !mask.isBoolList() || mask.toBoolList().get(i);
     Tensors some = is_wanted ? tensors_in(returned[i]) : Tensors();
     if (some.empty()) some.emplace_back();
     found.insert(found.end(), some.begin(), some.end());
+  }
+  for (std::size_t i = 0; exempt != nullptr && i < operands.size(); ++i) {
+    if (!writes(i) || std::ranges::count(exempt->arguments, argument(i).name()) > 0) continue;
+    for (at::Tensor& x : tensors_in(operands[i])) found.push_back(std::move(x));
   }
   return found;
 }
@@ -142,12 +157,24 @@ Tensors Call::results(c10::ArrayRef<c10::IValue> returned) const {
 Tensors Call::run() const {
   c10::Stack stack = operands;
   for (std::size_t i = 0; i < stack.size(); ++i) {
-    if (argument(i).is_out()) stack[i] = map_tensors(stack[i], allocate_like);
+    if (writes(i) && !updates(i)) stack[i] = map_tensors(stack[i], allocate_like);
   }
   // Torch clears the stack before it copies a returned tuple of references to its entries.
   const Tensors alive = tensors_in(stack);
   op.callBoxed(stack);
   return results(stack);
+}
+
+std::uint64_t Call::signature() const {
+  std::string text = name();
+  for (const at::Tensor& x : tensors_in(operands)) {
+    text += x.is_cpu() ? " cpu " : " cuda ";
+    text += c10::toString(x.scalar_type());
+    // Such a kernel works on chunks of any list, and sharded ranks seldom have the same list.
+    if (traits.rows == Rows::kLists) break;
+    for (const std::int64_t size : x.sizes()) text += ' ' + std::to_string(size);
+  }
+  return std::hash<std::string>()(text);
 }
 
 std::string Call::describe() const {

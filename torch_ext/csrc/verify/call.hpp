@@ -44,8 +44,11 @@ struct Call {
   at::Tensor tensor(std::string_view argument_name) const;
 
   bool writes(std::size_t i) const;
-  /// Whether the operator reads operand i and then overwrites it.
-  bool updates(std::size_t i) const { return writes(i) && !argument(i).is_out(); }
+  /// Whether the operator may read operand i and then overwrites it. A declared operator need not
+  /// keep ATen's convention for `out` arguments.
+  bool updates(std::size_t i) const {
+    return writes(i) && (traits.exempt || !argument(i).is_out());
+  }
   Tensors updated() const;
   /// Whether copies can stand for the written operands: they are dense and overlap no other one.
   bool has_separate_operands() const;
@@ -58,6 +61,9 @@ struct Call {
   /// Runs the operator with new `out` tensors. It must own the operands that it updates.
   Tensors run() const;
 
+  /// Returns a hash of the operator with its dtypes, shapes and type of device, which is the same
+  /// on all ranks.
+  std::uint64_t signature() const;
   /// Returns a text such as "aten::mm(bfloat16[128, 64], bfloat16[64, 192]) on cuda:0".
   std::string describe() const;
   /// Writes a file that torch.load() reads; docs/internals/verification.md has the format.

@@ -176,9 +176,10 @@ Comparison::Comparison(const Call& call, at::Tensor own, at::Tensor other, const
   Arrays arrays = arrays_of(own, other);
   arrays.relative = of_element_;
   if (axis != nullptr) {
-    TORCH_CHECK(own.size(axis->in_result) == axis->rows, "its result has other rows");
-    arrays.period = static_cast<std::uint32_t>(axis->rows * own.stride(axis->in_result));
-    arrays.offset = static_cast<std::uint32_t>(axis->shift() * own.stride(axis->in_result));
+    TORCH_CHECK(own.size(axis->in_result) % axis->rows == 0, "its result has other rows");
+    const std::int64_t stride = axis->width(own, axis->in_result) * own.stride(axis->in_result);
+    arrays.period = static_cast<std::uint32_t>(axis->rows * stride);
+    arrays.offset = static_cast<std::uint32_t>(axis->shift() * stride);
   }
   if (has_reference(call, own)) samples_ = seed ? 1 + kSamples : 1;
   const bool is_equal = device.is_cpu() && have_equal_bits(arrays);
@@ -217,6 +218,7 @@ void Comparison::set_limits(const Call& call, const at::Tensor& own) {
       (traits.rounding == Rounding::kNone && !is_rotated_) || at::isIntegralType(dtype_, true);
   // cuBLAS documents that it repeats its results, and cuDNN that some algorithms do not.
   is_deterministic_ = traits.rounding == Rounding::kSum || traits.rows == Rows::kMatrix ||
+                      call.name().starts_with("aten::_scaled_mm") ||
                       (is_library && own.is_cpu() && traits.rows == Rows::kSamples);
   if (must_be_equal_) return;
   if (!is_real(own)) {

@@ -10,6 +10,7 @@
 #include <torch/csrc/autograd/graph_task.h>
 
 #include <algorithm>
+#include <array>
 #include <exception>
 #include <map>
 #include <utility>
@@ -23,9 +24,6 @@ namespace {
 
 using Key = c10::DispatchKey;
 using Steps = std::vector<std::shared_ptr<StepCheck>>;
-
-/// A fault often depends on the values, so operands that have failed are tried this often again.
-constexpr int kRepetitions = 16;
 
 /// A callback has no argument of its own, but its handle travels with torch's thread-local state.
 struct Registry {
@@ -106,10 +104,23 @@ bool converts_on_one_device(const Call& call, const Tensors& tensors) {
          (device.isNone() || device.toDevice() == x.device());
 }
 
+/// Whether flash-attn writes all rows of its sequences, and nothing but its results. With these
+/// operands it leaves out rows, or may write to a cache, a buffer or a semaphore of the caller.
+bool is_plain_flash_attention(const Call& call) {
+  const auto has = [&](const char* name) { return call.tensor(name).defined(); };
+  // Version 3 has both spellings.
+  constexpr std::array kIrregular{"seqused_q",          "seqused_k",   "sequed_q",
+                                  "sequed_k",           "k_new",       "out_",
+                                  "scheduler_metadata", "block_table", "page_table"};
+  if (std::ranges::any_of(kIrregular, has)) return false;
+  return has("dout") ? has("dq") && has("dk") && has("dv") : !has("out");
+}
+
 /// Some operators are pure only for some operands.
 bool is_repeatable(const Call& call, const at::Tensor& first) {
   const c10::IValue dropout = call.operand("dropout_p"), alpha = call.operand("alpha");
   if (dropout.isDouble() && dropout.toDouble() != 0) return false;
+  if (call.traits.rows == Rows::kFlashAttention) return is_plain_flash_attention(call);
   if (!first.is_cpu()) return true;
   // This kernel reads a momentum of 16 bits as float32, and so beyond its end.
   if (call.name().starts_with("aten::_fused_sgd") && first.element_size() == 2) return false;
@@ -144,6 +155,7 @@ class Observed : public at::ObserverContext {
         operand =
             map_tensors(operand, [](auto& x) { return x.requires_grad() ? x.tensor_data() : x; });
       }
+      signature_ = call.signature();
       check_.emplace(std::move(call), *options);
     });
     if (!check_) publish();
@@ -158,12 +170,12 @@ class Observed : public at::ObserverContext {
       // A boxed call shows its caller's whole stack.
       const auto returned = stack.slice(stack.size() - op_.schema().returns().size());
       Comparisons comparisons = check_->test(returned, step().pinned);
-      if (comparisons.empty()) return;
-      if (device_.is_cpu() || (step().saves() && step().errors() > 0)) {
+      if (comparisons.results.empty()) return;
+      if (device_.is_cpu() || (saves() && step().errors() > 0)) {
         judge_now(comparisons);
       } else {
         auto pending = std::make_shared<PendingCheck>(
-            PendingCheck{name(), check_->describe(), std::move(comparisons)});
+            PendingCheck{name(), check_->describe(), signature_, std::move(comparisons)});
         pending->done.record(stream());
         pending_ = std::move(pending);
       }
@@ -180,21 +192,15 @@ class Observed : public at::ObserverContext {
   StepCheck& step() const { return *steps_.front(); }
   c10::Stream stream() const { return c10::impl::VirtualGuardImpl(c10::kCUDA).getStream(device_); }
 
-  Outcome await(const Comparisons& comparisons) const {
-    if (!device_.is_cpu()) stream().synchronize();
-    return outcome_of(comparisons);
-  }
+  /// The doctor could not run a launch again.
+  bool saves() const { return step().saves() && !is_launch(name()); }
 
   void judge_now(const Comparisons& comparisons) {
-    const Outcome outcome = await(comparisons);
+    if (!device_.is_cpu()) stream().synchronize();
+    const Outcome outcome = comparisons.outcome();
     if (outcome.kind == Outcome::kRight) return;
     record(counts_, name(), check_->describe(), outcome);
-    if (outcome.kind != Outcome::kWrong) return;
-    if (step().saves()) save(counts_.evidence[name()]);
-    std::int64_t& errors = counts_.failed[name()];
-    for (int i = 0; i < kRepetitions && step().errors() + errors < kConfirmingErrors; ++i) {
-      if (await(check_->repeat(step().pinned)).kind == Outcome::kWrong) ++errors;
-    }
+    if (outcome.kind == Outcome::kWrong && saves()) save(counts_.evidence[name()]);
   }
 
   void save(std::string& evidence) const {
@@ -221,7 +227,7 @@ class Observed : public at::ObserverContext {
   }
 
   void publish() const {
-    for (const auto& each : steps_) each->add(counts_, pending_);
+    for (const auto& each : steps_) each->add(counts_, pending_, signature_);
   }
 
   const Steps steps_;
@@ -231,6 +237,7 @@ class Observed : public at::ObserverContext {
   const int exceptions_ = std::uncaught_exceptions();
   const bool is_backward_ = ::torch::autograd::get_current_graph_task_id() >= 0;
   std::optional<OperatorCheck> check_;
+  std::uint64_t signature_ = 0;
   VerifiedOperators counts_;
   std::shared_ptr<const PendingCheck> pending_;
 };
@@ -292,6 +299,15 @@ Observer::~Observer() {
     registry().steps.erase(handle_);
   }
   current_steps();  // Another thread removes the callback at its next operator.
+}
+
+bool is_observed() { return !Observed::is_inside && !current_steps().empty(); }
+
+void note_unseen(const std::string& kind) {
+  if (Observed::is_inside) return;
+  VerifiedOperators counts;
+  counts.unseen[kind] = 1;
+  for (const auto& step : current_steps()) step->add(counts);
 }
 
 }  // namespace byzccl::torch::verify

@@ -6,6 +6,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <string>
 
 #include "torch_ext/csrc/verify/step_check.hpp"
 
@@ -24,5 +25,11 @@ class Observer {
  private:
   std::uint64_t handle_;
 };
+
+/// Whether an operator that this thread calls now would reach an observer.
+bool is_observed();
+
+/// Counts work of this thread that bypasses the dispatcher, in VerifiedOperators::unseen.
+void note_unseen(const std::string& kind);
 
 }  // namespace byzccl::torch::verify

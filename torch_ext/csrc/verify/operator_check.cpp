@@ -36,14 +36,35 @@ at::Tensor without_unused_groups(const Call& call, const at::Tensor& result) {
   return result.masked_fill(unused.unsqueeze(1 - dim), 0);
 }
 
+/// With sequences of variable length, flash-attn writes no row outside of them. Result 0 has the
+/// rows of the queries, and the others those of the keys.
+at::Tensor without_padding(const Call& call, const at::Tensor& result, std::size_t i) {
+  const at::Tensor starts = call.tensor(i == 0 ? "cu_seqlens_q" : "cu_seqlens_k");
+  if (!starts.defined()) return result;
+  const at::Tensor rows = at::arange(result.size(0), starts.options()).view({-1, 1, 1});
+  return result.masked_fill(rows.lt(starts.select(0, 0)).logical_or(rows.ge(starts.select(0, -1))),
+                            0);
+}
+
+/// Returns result i with zeros in the places that the operator need not write.
+at::Tensor written_part(const Call& call, const Tensors& results, std::size_t i) {
+  if (call.traits.rows == Rows::kFlashAttention) return without_padding(call, results[i], i);
+  return without_unused_groups(call, results[i]);
+}
+
 bool has_elements(const at::Tensor& x) { return x.defined() && x.numel() > 0; }
 
 }  // namespace
 
-Outcome outcome_of(const Comparisons& comparisons) {
+Outcome Comparisons::outcome() const {
   Outcome worst;
-  for (const Comparison& comparison : comparisons) {
+  for (const Comparison& comparison : results) {
     if (Outcome each = comparison.outcome(); each.kind > worst.kind) worst = std::move(each);
+  }
+  if (worst.kind == Outcome::kRight) return worst;
+  for (const Comparison& operand : operands) {
+    TORCH_CHECK(operand.outcome().kind == Outcome::kRight,
+                "an operand changed while it ran, so another stream or thread may write to it");
   }
   return worst;
 }
@@ -52,8 +73,30 @@ OperatorCheck::OperatorCheck(Call call, const CheckOptions& options)
     : original_(std::move(call)),
       options_(options),
       read_state_(state_of_read_operands(original_)) {
-  if (2 * bytes_of(original_.updated()) <= options.max_bytes && original_.has_separate_operands()) {
+  const bool fits = 2 * bytes_of(original_.updated()) <= options.max_bytes;
+  if (fits && original_.has_separate_operands()) {
     tested_ = original_.with_copies();
+    if (options.compares_operands) copy_read_operands();
+  }
+  // The sizes of a launch are compiled into its kernel, so it must never get smaller operands.
+  TORCH_CHECK(tested_ || !is_launch(original_.name()),
+              fits ? "its operands overlap" : "it writes more than half of the limit on memory");
+}
+
+void OperatorCheck::copy_read_operands() {
+  std::int64_t left =
+      std::min(options_.max_bytes / 4, options_.max_bytes - 2 * bytes_of(original_.updated()));
+  for (std::size_t i = 0; i < original_.operands.size(); ++i) {
+    if (original_.writes(i)) continue;
+    for (const at::Tensor& x : tensors_in(original_.operands[i])) {
+      // The comparison copies a tensor with gaps once more.
+      const bool is_dense = x.is_non_overlapping_and_dense();
+      const std::int64_t bytes = (is_dense ? 1 : 2) * bytes_of({x});
+      if (x.dim() == 0 || bytes == 0 || bytes > left) continue;
+      read_copies_.emplace_back(x, is_dense ? x.clone() : x.contiguous());
+      left -= bytes;
+      copied_bytes_ += bytes;
+    }
   }
 }
 
@@ -66,7 +109,13 @@ Comparisons OperatorCheck::test(c10::ArrayRef<c10::IValue> returned, PinnedMemor
   }
   const bool is_prepared = tested_.has_value();
   if (!is_prepared) tested_ = original_;
-  if (is_prepared && needed_bytes() <= options_.max_bytes) return run_tests(pinned);
+  if (copied_bytes_ > 0 && needed_bytes() > options_.max_bytes) {  // The tests come first.
+    read_copies_.clear();
+    copied_bytes_ = 0;
+  }
+  if (is_launch(original_.name()) || (is_prepared && needed_bytes() <= options_.max_bytes)) {
+    return run_tests(pinned);
+  }
 
   // Another shape or layout may choose a kernel that rounds differently. So a call of our own
   // takes the place of the training's, with the values that the operands have now.
@@ -89,15 +138,6 @@ Comparisons OperatorCheck::test(c10::ArrayRef<c10::IValue> returned, PinnedMemor
   return run_tests(pinned);
 }
 
-Comparisons OperatorCheck::repeat(PinnedMemory& pinned) {
-  // Only a product's limit is derived from its terms. Another operator's could be too tight for
-  // unusual values, which must not count more than once.
-  if (tested_->traits.rows != Rows::kMatrix) options_.is_thorough = false;
-  own_.clear();
-  own_ = tested_->with_copies().run();
-  return run_tests(pinned);
-}
-
 /// An error that repeats in one place does so in most calls, so it suffices to rotate some. A
 /// matrix product takes far longer than a copy, and is always rotated.
 bool OperatorCheck::rotates() const {
@@ -113,10 +153,13 @@ std::optional<Axis> OperatorCheck::axis() const {
 
 std::int64_t OperatorCheck::needed_bytes() const {
   const Traits& traits = tested_->traits;
-  std::int64_t bytes = bytes_of(tested_->updated());
+  std::int64_t bytes = copied_bytes_ + bytes_of(tested_->updated());
+  const bool is_masked =
+      traits.rows == Rows::kGroupedMatrix ||
+      (traits.rows == Rows::kFlashAttention && tested_->tensor("cu_seqlens_q").defined());
   for (const at::Tensor& x : own_) {
     if (!x.defined()) continue;
-    const bool is_copied = traits.rows == Rows::kGroupedMatrix || !x.is_non_overlapping_and_dense();
+    const bool is_copied = is_masked || !x.is_non_overlapping_and_dense();
     bytes += (is_copied ? 3 : 1) * bytes_of({x});
   }
   const at::Tensor first = tensors_in(tested_->operands).front();
@@ -137,9 +180,9 @@ Comparisons OperatorCheck::run_tests(PinnedMemory& pinned) const {
     const bool has_samples = options_.is_thorough && rows == nullptr;
     for (std::size_t i = 0; i < (rows != nullptr ? rows->results : own_.size()); ++i) {
       if (!has_elements(own_[i])) continue;
-      comparisons.emplace_back(call, without_unused_groups(call, own_[i]),
-                               without_unused_groups(call, other[i]), rows,
-                               has_samples ? std::optional(options_.seed) : std::nullopt, pinned);
+      comparisons.results.emplace_back(
+          call, written_part(call, own_, i), written_part(call, other, i), rows,
+          has_samples ? std::optional(options_.seed) : std::nullopt, pinned);
     }
   };
   const std::optional<Axis> rows = rotates() ? axis() : std::nullopt;
@@ -157,6 +200,10 @@ Comparisons OperatorCheck::run_tests(PinnedMemory& pinned) const {
     compare_with(keeps ? call.with_copies().run() : call.run(), nullptr);
   }
   check_operands();
+  for (const auto& [operand, copy] : read_copies_) {
+    comparisons.operands.emplace_back(Call{call.op, Traits(), {}}, operand, copy, nullptr,
+                                      std::nullopt, pinned);
+  }
   return comparisons;
 }
 

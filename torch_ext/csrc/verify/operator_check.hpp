@@ -6,16 +6,21 @@
 #include <cstdint>
 #include <optional>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "torch_ext/csrc/verify/comparison.hpp"
 
 namespace byzccl::torch::verify {
 
-using Comparisons = std::vector<Comparison>;
+struct Comparisons {
+  std::vector<Comparison> results;
+  std::vector<Comparison> operands;  ///< with their copies from before the training's call
 
-/// Returns the worst outcome. The stream must have finished the comparisons.
-Outcome outcome_of(const Comparisons& comparisons);
+  /// Returns the worst outcome of the results. The stream must have finished the comparisons.
+  /// @throws c10::Error if they differ because an operand has changed
+  Outcome outcome() const;
+};
 
 struct CheckOptions {
   std::int64_t max_bytes = 0;
@@ -23,6 +28,9 @@ struct CheckOptions {
   /// Whether all tests run. Otherwise the operator runs once more.
   bool is_thorough = false;
   bool keeps_operands = false;  ///< for save()
+  /// Whether to look for a write of another stream or thread to an operand, as far as copies of the
+  /// operands fit into a quarter of `max_bytes`.
+  bool compares_operands = false;
 };
 
 /// All methods may throw, and must run below autograd and without callbacks.
@@ -33,8 +41,6 @@ class OperatorCheck {
 
   /// Tests the training's call, which has returned these values.
   Comparisons test(c10::ArrayRef<c10::IValue> returned, PinnedMemory& pinned);
-  /// Tests a new call on the same operands, after test().
-  Comparisons repeat(PinnedMemory& pinned);
 
   bool is_partial() const { return is_partial_; }
   std::string describe() const { return original_.describe(); }
@@ -43,6 +49,7 @@ class OperatorCheck {
   }
 
  private:
+  void copy_read_operands();
   void check_operands() const;
   bool rotates() const;
   std::optional<Axis> axis() const;
@@ -52,6 +59,8 @@ class OperatorCheck {
   const Call original_;
   CheckOptions options_;
   std::vector<std::int64_t> read_state_;
+  std::vector<std::pair<at::Tensor, at::Tensor>> read_copies_;  ///< operands with their copies
+  std::int64_t copied_bytes_ = 0;
   std::optional<Call> tested_;
   Tensors own_;  ///< the results of `tested_`
   bool is_partial_ = false;

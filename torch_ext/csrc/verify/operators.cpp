@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // The sources of this table are the schemas and tags in torch's native_functions.yaml, and the list
-// of nondeterministic kernels in the documentation of torch.use_deterministic_algorithms().
+// of nondeterministic kernels in the documentation of torch.use_deterministic_algorithms(). Those
+// for flash-attn are its flash_attn_interface.py and flash_api.cpp, as of 2.8.3 and August 2026.
 
 #include "torch_ext/csrc/verify/operators.hpp"
 
@@ -12,8 +13,6 @@
 #include <unordered_map>
 #include <unordered_set>
 
-#include "torch_ext/csrc/byzccl_verifier.hpp"
-
 namespace byzccl::torch::verify {
 namespace {
 
@@ -24,7 +23,7 @@ Names words(const char* text) {
   return {std::istream_iterator<std::string>(stream), {}};
 }
 
-/// A name stands for all overloads, and for the in-place variant.
+/// A name stands for all overloads, and for the in-place variant. ATen's have no namespace.
 std::unordered_map<std::string, Traits> make_table() {
   constexpr Rounding kSum = Rounding::kSum, kLibrary = Rounding::kLibrary;
   std::unordered_map<std::string, Traits> table;
@@ -53,6 +52,16 @@ std::unordered_map<std::string, Traits> make_table() {
       "_scaled_dot_product_flash_attention_for_cpu_backward "
       "_scaled_dot_product_flash_attention_backward _scaled_dot_product_cudnn_attention_backward "
       "_scaled_dot_product_efficient_attention_backward");
+
+  // Versions 2 and 3 of flash-attn. Only the first result of the forward pass is always written.
+  // The backward pass adds with atomics in float32.
+  add({.rounding = kSum, .rows = Rows::kFlashAttention, .rotates = true, .results = 1},
+      "flash_attn::_flash_attn_forward flash_attn::_flash_attn_varlen_forward "
+      "flash_attn_3::_flash_attn_forward flash_attn_3::fwd");
+  add({Rounding::kAtomics, Rows::kFlashAttention, /*rotates=*/true, /*cancels=*/true,
+       /*results=*/3},
+      "flash_attn::_flash_attn_backward flash_attn::_flash_attn_varlen_backward "
+      "flash_attn_3::_flash_attn_backward flash_attn_3::bwd");
 
   add({.rounding = kSum, .rows = Rows::kNorm, .rotates = true},
       "native_layer_norm _fused_rms_norm");
@@ -111,7 +120,7 @@ std::unordered_map<std::string, Traits> make_table() {
 
 struct Declared {
   std::mutex mutex;
-  Names names;
+  std::unordered_map<std::string, std::shared_ptr<const Exemptions>> operators;
 };
 
 /// The tables are never destroyed, because other threads may run operators during the exit.
@@ -179,9 +188,24 @@ std::optional<Traits> traits_of(const c10::OperatorHandle& op, c10::DispatchKey 
       }
     }
   }
+  const std::string& name = op.operator_name().name;
+  if (const auto found = table.find(name); found != table.end()) return found->second;
+  if (is_launch(name)) return overload == "exact" ? std::optional(Traits()) : std::nullopt;
   const std::lock_guard lock(declared().mutex);
-  if (!declared().names.contains(op.operator_name().name)) return std::nullopt;
-  return Traits{.rounding = Rounding::kLibrary, .cancels = true};
+  const auto found = declared().operators.find(name);
+  if (found == declared().operators.end()) return std::nullopt;
+  return Traits{.rounding = Rounding::kLibrary, .cancels = true, .exempt = found->second};
+}
+
+bool is_launch(const std::string& name) {
+  return name.starts_with("byzccl_launch::") || is_tentative(name);
+}
+
+bool is_tentative(const std::string& name) { return name.starts_with("byzccl_tentative::"); }
+
+bool is_declared(const std::string& name) {
+  const std::lock_guard lock(declared().mutex);
+  return is_launch(name) || declared().operators.contains(name);
 }
 
 bool is_cast(const c10::OperatorHandle& op) {
@@ -206,7 +230,9 @@ bool computes(const c10::OperatorHandle& op, c10::DispatchKey backend) {
 
 }  // namespace byzccl::torch::verify
 
-void byzccl::torch::declare_pure(const std::string& name) {
+void byzccl::torch::declare_pure(const std::string& name) { declare_pure(name, {}); }
+
+void byzccl::torch::declare_pure(const std::string& name, const Exemptions& exempt) {
   const std::lock_guard lock(verify::declared().mutex);
-  verify::declared().names.insert(name);
+  verify::declared().operators[name] = std::make_shared<const Exemptions>(exempt);
 }

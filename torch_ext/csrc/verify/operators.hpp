@@ -6,7 +6,11 @@
 #include <ATen/core/dispatch/Dispatcher.h>
 
 #include <cstddef>
+#include <memory>
 #include <optional>
+#include <string>
+
+#include "torch_ext/csrc/byzccl_verifier.hpp"
 
 namespace byzccl::torch::verify {
 
@@ -30,6 +34,7 @@ enum class Rows {
   kReduction,
   kSamples,
   kAttention,
+  kFlashAttention,  ///< the operators of the package flash-attn
   kLists,
 };
 
@@ -42,10 +47,22 @@ struct Traits {
   bool cancels = false;
   /// If it is not 0, the results after this many may be uninitialized.
   std::size_t results = 0;
+  /// It is set for an operator of declare_pure(), whose written arguments are results too.
+  std::shared_ptr<const Exemptions> exempt = {};
 };
 
 /// Returns nullopt for an operator that must not be run again on this type of device.
 std::optional<Traits> traits_of(const c10::OperatorHandle& op, c10::DispatchKey backend);
+
+/// Whether the operator stands for a launch of a compiled kernel. The Python package defines these,
+/// with the overload "exact" if the kernel repeats its bits.
+bool is_launch(const std::string& name);
+
+/// Whether it is a launch whose errors must not count against a device.
+bool is_tentative(const std::string& name);
+
+/// Whether it is a launch or an operator of declare_pure().
+bool is_declared(const std::string& name);
 
 /// Whether the operator only copies, unless its result has another dtype.
 bool is_cast(const c10::OperatorHandle& op);

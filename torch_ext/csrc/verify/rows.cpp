@@ -6,6 +6,7 @@
 #include <c10/core/WrapDimMinimal.h>
 
 #include <algorithm>
+#include <array>
 #include <initializer_list>
 #include <string_view>
 #include <utility>
@@ -80,6 +81,26 @@ Axis attention_axis(const Call& call) {
   return axis;
 }
 
+/// The rows are the heads of the keys, because packed sequences have no dimension for samples.
+Axis flash_attention_axis(const Call& call) {
+  constexpr std::int64_t kHeads = -2;  // also in the logsumexp
+  constexpr std::array kWithHeads{"dout", "q", "k", "v", "out", "softmax_lse", "dq", "dk", "dv"};
+  Axis axis{.rows = call.tensor("k").size(kHeads),
+            .operands = {},
+            .in_result = kHeads,
+            .results = call.traits.results};
+  for (std::size_t i = 0; i < call.operands.size(); ++i) {
+    if (tensors_in(call.operands[i]).empty()) continue;
+    const std::string& name = call.argument(i).name();
+    if (std::ranges::count(kWithHeads, name) > 0) {
+      axis.operands[i] = kHeads;
+    } else if (!name.starts_with("cu_seqlens") && name != "rng_state") {
+      return {};  // It may depend on the head, as ALiBi's slopes and the scales of FP8 do.
+    }
+  }
+  return axis;
+}
+
 /// A tensor with one channel is contiguous in both formats.
 bool is_channels_first(const at::Tensor& x) {
   return x.is_contiguous() && x.suggest_memory_format() == at::MemoryFormat::Contiguous;
@@ -122,6 +143,8 @@ Axis any_axis(const Call& call, const at::Tensor& result, bool is_second) {
       return along(call, first, 0, {"grad_out", "input", "mean", "rstd"});
     case Rows::kAttention:
       return attention_axis(call);
+    case Rows::kFlashAttention:
+      return flash_attention_axis(call);
     case Rows::kNone:
     case Rows::kLists:
       break;
@@ -177,13 +200,14 @@ Tensors operands_along(const Call& call, const Axis& axis) {
 
 Call rotated(const Call& call, const Axis& axis) {
   Call other = call;
-  const std::int64_t shift = axis.shift(), rest = axis.rows - shift;
   for (std::size_t i = 0; i < call.operands.size(); ++i) {
-    TORCH_CHECK(axis.operands.contains(i) || !call.updates(i), "an updated operand has no rows");
+    const bool is_updated = call.updates(i) && !tensors_in(call.operands[i]).empty();
+    TORCH_CHECK(axis.operands.contains(i) || !is_updated, "an updated operand has no rows");
   }
   for (const auto& [i, dim] : axis.operands) {
     const at::Tensor& x = call.operands[i].toTensor();
     const at::Tensor y = allocate_like(x);
+    const std::int64_t shift = axis.shift() * axis.width(x, dim), rest = x.size(dim) - shift;
     y.narrow(dim, shift, rest).copy_(x.narrow(dim, 0, rest));
     y.narrow(dim, 0, shift).copy_(x.narrow(dim, rest, shift));
     other.operands[i] = y;
@@ -215,7 +239,9 @@ Call part_of(const Call& call, const std::optional<Axis>& axis, double share, st
   TORCH_CHECK(rows > 0 && !is_tuned, "it needs more memory than verification may take");
   const std::int64_t first = static_cast<std::int64_t>(seed >> 1) % (axis->rows - rows + 1);
   for (const auto& [i, dim] : axis->operands) {
-    part.operands[i] = call.operands[i].toTensor().narrow(dim, first, rows).clone();
+    const at::Tensor& x = call.operands[i].toTensor();
+    const std::int64_t width = axis->width(x, dim);
+    part.operands[i] = x.narrow(dim, first * width, rows * width).clone();
   }
   for (std::size_t i = 0; i < part.operands.size(); ++i) {
     if (call.argument(i).name() == "N") part.operands[i] = rows;

@@ -22,6 +22,8 @@ struct Axis {
 
   /// It is odd, so that a row also changes its place within a tile.
   std::int64_t shift() const { return rows / 2 | 1; }
+  /// The indices of `x` that make one row: 1, or the query heads that share one head of the keys.
+  std::int64_t width(const at::Tensor& x, std::int64_t dim) const { return x.size(dim) / rows; }
 };
 
 /// Returns nullopt unless there are at least two rows. A matrix product has two axes, of which

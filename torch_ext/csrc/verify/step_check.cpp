@@ -3,6 +3,8 @@
 
 #include <unistd.h>
 
+#include <algorithm>
+#include <new>
 #include <utility>
 
 #include "torch_ext/csrc/common/message_of.hpp"
@@ -17,6 +19,21 @@ constexpr std::array<std::uint64_t, 2> kMostCalls{1000, 20'000};
 constexpr std::uint64_t kThoroughEvery = 7;
 /// With more pending checks, the finished ones are read during the step, to free their events.
 constexpr std::size_t kManyPending = 4096;
+constexpr int kMostFiles = 3;
+/// Torch waits for the device and empties its cache before it reports a lack of memory. So the
+/// full limit is tried again only after this many checks without one.
+constexpr std::int64_t kChecksUntilFullLimit = 10;
+constexpr int kMostHalvings = 30;
+
+/// The CPU's allocator and operators that are written in Python throw no type of their own.
+bool is_lack_of_memory(const std::exception& error) {
+  if (dynamic_cast<const c10::OutOfMemoryError*>(&error) != nullptr) return true;
+  if (dynamic_cast<const std::bad_alloc*>(&error) != nullptr) return true;
+  const std::string message = message_of(error);
+  return std::ranges::any_of(
+      std::array{"MemoryError", "out of memory", "can't allocate memory"},
+      [&](const char* text) { return message.find(text) != std::string::npos; });
+}
 
 }  // namespace
 
@@ -31,7 +48,8 @@ void operator+=(VerifiedOperators& sum, const VerifiedOperators& more) {
   for (const auto& [name, text] : more.evidence) {
     if (!sum.failed.contains(name)) sum.evidence[name] = text;
   }
-  for (const auto calls : {&V::verified, &V::unknown, &V::skipped, &V::failed, &V::unrepeatable}) {
+  for (const auto calls :
+       {&V::verified, &V::unknown, &V::skipped, &V::failed, &V::unrepeatable, &V::unseen}) {
     for (const auto& [name, count] : more.*calls) (sum.*calls)[name] += count;
   }
   sum.steps += more.steps;
@@ -49,33 +67,51 @@ void record(VerifiedOperators& counts, const std::string& name, const std::strin
   ++(outcome.kind == Outcome::kWrong ? counts.failed : counts.unrepeatable)[name];
 }
 
-StepCheck::StepCheck(VerifierOptions options, std::int64_t number, std::int64_t errors)
+StepCheck::StepCheck(VerifierOptions options, std::int64_t number, std::int64_t errors,
+                     std::shared_ptr<Resources> resources)
     : step(number),
       options_(std::move(options)),
+      resources_(std::move(resources)),
       errors_(errors),
       random_(static_cast<std::uint64_t>(number)),
       phase_(random_() % kThoroughEvery) {
   counts_.steps = 1;
+  if (++resources_->checks_with_memory > kChecksUntilFullLimit) resources_->halvings = 0;
 }
 
 std::optional<CheckOptions> StepCheck::admit(const std::string& name, bool is_training) {
   const std::lock_guard lock(mutex_);
   const std::uint64_t call = calls_[name][is_training ? 1 : 0]++;
   if (call >= kMostCalls[is_training ? 1 : 0]) return std::nullopt;
-  return CheckOptions{.max_bytes = options_.max_bytes,
-                      .seed = random_(),
-                      .is_thorough = errors_ > 0 || call == 0 || call % kThoroughEvery == phase_,
-                      .keeps_operands = saves()};
+  return CheckOptions{
+      .max_bytes = options_.max_bytes >> std::min(resources_->halvings.load(), kMostHalvings),
+      .seed = random_(),
+      .is_thorough = errors_ > 0 || call == 0 || call % kThoroughEvery == phase_,
+      .keeps_operands = saves(),
+      .compares_operands = errors_ > 0};
 }
 
 void StepCheck::add(const VerifiedOperators& counts,
-                    const std::shared_ptr<const PendingCheck>& pending) {
+                    const std::shared_ptr<const PendingCheck>& pending, std::uint64_t signature) {
   const std::lock_guard lock(mutex_);
   counts_ += counts;
   errors_ += total(counts.failed);
-  if (!pending) return;
+  if (!pending) {
+    for (const auto& [name, count] : counts.verified) {
+      checked_[name][signature] |= counts.failed.contains(name);
+    }
+    return;
+  }
   pending_.push_back(pending);
   if (pending_.size() > kManyPending) take_finished(false);
+}
+
+void StepCheck::note_error(const std::exception& error) {
+  if (is_lack_of_memory(error)) {
+    ++resources_->halvings;
+    resources_->checks_with_memory = 0;
+  }
+  if (options_.on_error) options_.on_error(error);
 }
 
 std::optional<VerifiedOperators> StepCheck::results(bool wait) {
@@ -84,13 +120,25 @@ std::optional<VerifiedOperators> StepCheck::results(bool wait) {
   return pending_.empty() ? std::optional(counts_) : std::nullopt;
 }
 
+VerifiedOperators StepCheck::counts() {
+  const std::lock_guard lock(mutex_);
+  return counts_;
+}
+
+CheckedCalls StepCheck::checked_calls() {
+  const std::lock_guard lock(mutex_);
+  return checked_;
+}
+
 void StepCheck::take_finished(bool wait) {
   for (; !pending_.empty(); pending_.pop_front()) {
-    const auto& [name, description, comparisons, done] = *pending_.front();
+    const auto& [name, description, signature, comparisons, done] = *pending_.front();
     try {
       if (wait) done.synchronize();
       if (!done.query()) return;
-      record(counts_, name, description, outcome_of(comparisons));
+      const Outcome outcome = comparisons.outcome();
+      record(counts_, name, description, outcome);
+      checked_[name][signature] |= outcome.kind == Outcome::kWrong;
     } catch (const std::exception& error) {
       --counts_.verified[name];
       ++counts_.skipped[name];
@@ -99,11 +147,15 @@ void StepCheck::take_finished(bool wait) {
   }
 }
 
+bool StepCheck::saves() const {
+  return !options_.save_operands.empty() && resources_->files < kMostFiles;
+}
+
 std::string StepCheck::next_file() {
   std::array<char, 256> host{};
   gethostname(host.data(), host.size() - 1);
   return c10::str(options_.save_operands, "/", host.data(), "-", getpid(), "-step-", step, "-",
-                  ++saved, ".pt");
+                  ++resources_->files, ".pt");
 }
 
 }  // namespace byzccl::torch::verify

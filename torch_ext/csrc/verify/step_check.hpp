@@ -9,6 +9,7 @@
 #include <atomic>
 #include <cstdint>
 #include <deque>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -21,8 +22,8 @@
 
 namespace byzccl::torch::verify {
 
-/// The number of errors that confirms a device.
-inline constexpr std::int64_t kConfirmingErrors = 3;
+/// By the name of the operator and by Call::signature(): whether such a call has failed.
+using CheckedCalls = std::map<std::string, std::unordered_map<std::uint64_t, bool>>;
 
 std::int64_t total(const VerifiedOperators::Calls& calls);
 void operator+=(VerifiedOperators& sum, const VerifiedOperators& more);
@@ -34,8 +35,17 @@ void record(VerifiedOperators& counts, const std::string& name, const std::strin
 /// Comparisons that a CUDA device has yet to finish.
 struct PendingCheck {
   std::string name, description;
+  std::uint64_t signature = 0;
   Comparisons comparisons;
   c10::Event done{c10::kCUDA};
+};
+
+/// What the checks of one rank have used or lacked so far.
+struct Resources {
+  std::atomic<int> files = 0;  ///< with the operands of failed calls
+  /// How often a lack of memory has halved VerifierOptions::max_bytes, and the checks since then.
+  std::atomic<int> halvings = 0;
+  std::atomic<std::int64_t> checks_with_memory = 0;
 };
 
 /// The class is thread-safe. It touches no tensor of the training under its lock, because that can
@@ -43,39 +53,46 @@ struct PendingCheck {
 class StepCheck {
  public:
   /// `errors` is the number of this rank's errors in earlier steps.
-  StepCheck(VerifierOptions options, std::int64_t number, std::int64_t errors);
+  StepCheck(VerifierOptions options, std::int64_t number, std::int64_t errors,
+            std::shared_ptr<Resources> resources);
 
   /// Returns how to test the next call of an operator, or nullopt if it has been tested enough.
   std::optional<CheckOptions> admit(const std::string& name, bool is_training);
-  void add(const VerifiedOperators& counts, const std::shared_ptr<const PendingCheck>& pending);
-  void note_error(const std::exception& error) const {
-    if (options_.on_error) options_.on_error(error);
-  }
+  /// Adds the counts of one call. If it was verified, `signature` is its Call::signature().
+  void add(const VerifiedOperators& counts, const std::shared_ptr<const PendingCheck>& pending = {},
+           std::uint64_t signature = 0);
+  /// Takes an error for which a call is skipped. A lack of memory halves the limit on memory.
+  void note_error(const std::exception& error);
   /// Returns the results, or nullopt if a device has not finished them and `wait` is false.
   std::optional<VerifiedOperators> results(bool wait);
+  /// Returns the counts so far, without the outcomes that a device has yet to deliver.
+  VerifiedOperators counts();
+  /// Returns the calls whose outcomes have arrived.
+  CheckedCalls checked_calls();
 
   /// The number of this rank's errors so far.
   std::int64_t errors() const { return errors_; }
   /// Whether the operands of the next error should be saved.
-  bool saves() const { return !options_.save_operands.empty() && saved < kConfirmingErrors; }
+  bool saves() const;
   /// Returns the name of a new file for operands.
   std::string next_file();
 
   const std::int64_t step;
   std::atomic<bool> is_paused = false;
-  std::atomic<int> saved = 0;  ///< the files of this rank so far
   PinnedMemory pinned;
 
  private:
   void take_finished(bool wait);
 
   const VerifierOptions options_;
+  const std::shared_ptr<Resources> resources_;
   std::atomic<std::int64_t> errors_;
   std::mutex mutex_;
   std::mt19937_64 random_;
   const std::uint64_t phase_;
   std::unordered_map<std::string, std::array<std::uint64_t, 2>> calls_;  ///< by `is_training`
   VerifiedOperators counts_;
+  CheckedCalls checked_;
   std::deque<std::shared_ptr<const PendingCheck>> pending_;
 };
 

@@ -21,6 +21,10 @@ struct Summary {
     std::int64_t errors = 0;  ///< 0 if the operator is only unrepeatable
     std::string evidence;
     std::int64_t since = -1;  ///< the step of its first error, or else of its first difference
+    std::vector<std::uint64_t> checks = {};  ///< the first failed ones, as the rank counts them
+    std::vector<std::uint64_t> calls = {};   ///< Call::signature() of the first failed calls
+    /// Whether the shapes vary from step to step, and the errors keep to those of one step.
+    bool depends_on_batch = false;
   };
 
   std::int64_t step = -1;  ///< the latest step that all these ranks have verified
@@ -29,6 +33,8 @@ struct Summary {
   std::int64_t failed_step = -1;
   int spent_percent = 0;  ///< the most that one of them has used of its time for extra checks
   std::vector<Entry> entries;
+  /// For the calls of entries: the checks in which ranks without such an error have passed them.
+  std::map<std::uint64_t, std::int64_t> passed;
 
   void merge(const Summary& other);
   std::string text() const;

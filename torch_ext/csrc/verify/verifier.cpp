@@ -16,6 +16,7 @@
 
 #include "torch_ext/csrc/byzccl_verifier.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/verify/call_history.hpp"
 #include "torch_ext/csrc/verify/collective_records.hpp"
 #include "torch_ext/csrc/verify/fields.hpp"
 #include "torch_ext/csrc/verify/observer.hpp"
@@ -71,15 +72,13 @@ struct Verifier::State {
   }
 
   void observe() {
-    checks.push_back(
-        std::make_shared<verify::StepCheck>(options, *begun, verify::total(operators.failed)));
-    checks.back()->saved = saved;
+    checks.push_back(std::make_shared<verify::StepCheck>(
+        options, *begun, verify::total(operators.failed), resources));
     observer.emplace(checks.back());
   }
 
   void take_results(bool wait) {
     end_step();
-    if (!checks.empty()) saved = checks.back()->saved;
     for (; !checks.empty(); checks.pop_front()) {
       const std::optional<VerifiedOperators> results = checks.front()->results(wait);
       if (!results) return;
@@ -89,6 +88,7 @@ struct Verifier::State {
         if (is_new && outdated == 0) since[name] = checks.front()->step;
       }
       verify::operator+=(operators, *results);
+      history.add(checks.front()->checked_calls());
       is_published = false;
       if (outdated > 0) {
         --outdated;
@@ -111,6 +111,7 @@ struct Verifier::State {
       summary.entries.push_back({rank, name, errors == operators.failed.end() ? 0 : errors->second,
                                  evidence, since.contains(name) ? since.at(name) : -1});
     }
+    history.write(summary);
     return summary;
   }
 
@@ -192,6 +193,7 @@ struct Verifier::State {
     FieldReader in(merged);
     Summary all = Summary::parse(std::string(in.text()));
     std::erase_if(all.entries, [&](auto& each) { return each.rank < 0 || each.rank >= size; });
+    history.read(all);
     // Until the others have reported that step, a faulty kernel would look like a faulty device.
     std::erase_if(all.entries,
                   [&](auto& each) { return each.since > std::max(all.step, step - kLateSteps); });
@@ -246,7 +248,8 @@ struct Verifier::State {
   std::map<std::string, std::int64_t> since;     ///< as in Summary::Entry
   std::map<std::int64_t, CheckDetails> details;  ///< by step
   bool is_published = true;
-  int saved = 0;
+  verify::CallHistory history;
+  const std::shared_ptr<verify::Resources> resources = std::make_shared<verify::Resources>();
   const Clock::time_point made = Clock::now();
   std::optional<Clock::time_point> extra_begin;  ///< of this step, if it is an extra check
   Seconds extra_time{0};
@@ -309,6 +312,11 @@ bool Verifier::begin_step(std::int64_t step) {
   }
   s.observe();
   return true;
+}
+
+bool Verifier::is_due(std::int64_t step) const {
+  const std::lock_guard lock(state_->mutex);
+  return state_->begins_period(state_->begun, step) || state_->is_followed(step);
 }
 
 void Verifier::verify_rest() {
@@ -374,6 +382,7 @@ void Verifier::release(int rank) {
   s.operators.failed.clear();
   s.operators.unrepeatable.clear();
   s.operators.evidence.clear();
+  s.history.forget_errors();
   s.is_published = false;
 }
 
@@ -396,6 +405,11 @@ void Verifier::restart() {
 VerifiedOperators Verifier::operators() const {
   const std::lock_guard lock(state_->mutex);
   return state_->operators;
+}
+
+VerifiedOperators Verifier::current() const {
+  const std::lock_guard lock(state_->mutex);
+  return state_->checks.empty() ? VerifiedOperators() : state_->checks.back()->counts();
 }
 
 VerifiedCollectives Verifier::collectives() const {
