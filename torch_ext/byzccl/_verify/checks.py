@@ -7,6 +7,7 @@ import json
 import logging
 import os
 import threading
+import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -32,6 +33,8 @@ _logger = logging.getLogger("byzccl")
 
 _LITTLE = 0.5
 """A smaller share of verified bytes causes a warning."""
+_FILE_CLOCK_LAG = 0.02
+"""Linux takes the times of files from a coarse clock, which is behind by less than this."""
 
 
 def is_capturing() -> bool:
@@ -65,6 +68,7 @@ class Checks:
         self._attached = {}
         if self.core.begin_step(step):
             self._lacks_optimizer = True
+            self.attach("time", str(time.time()))
             # Inductor times operators to choose its kernels, and must not time ours.
             self._unfollow = weakref.finalize(self, follow_compilations(self.core.pause))
 
@@ -84,6 +88,11 @@ class Checks:
         if text:
             self._attached[topic] = text
             self.core.attach(json.dumps(self._attached))
+
+    def _advance_time(self) -> None:
+        """A step that has begun in the optimizer's hook includes the saving of the step before."""
+        if began := self._attached.get("time"):
+            self.attach("time", str(max(float(began), time.time() - _FILE_CLOCK_LAG)))
 
     def replica_report(self, replicas: Replicas, step: int, settings: Settings) -> str:
         """Returns a text to attach, once in each period. Call it while nothing is verified."""
@@ -108,7 +117,9 @@ class Checks:
             }
             health.publish(step if checked is None else checked, findings)
         for attached, text in found.attachments:
-            if (outcome := json.loads(text).get("replicas")) and health.replicas is not None:
+            if "time" in (merged := json.loads(text)):
+                health.note_time(attached, float(merged["time"]))
+            if (outcome := merged.get("replicas")) and health.replicas is not None:
                 health.replicas.apply(health, attached, outcome)
         if checked is not None:
             self._report(checked, health)
@@ -172,6 +183,8 @@ def _merge(health: Health, step: int, texts: Mapping[int, str]) -> str:
     reports = {rank: each.get("replicas", "") for rank, each in topics.items()}
     if any(reports.values()) and health.replicas is not None:
         merged["replicas"] = health.replicas.merge(health, reports)
+    if timed := [rank for rank, each in topics.items() if "time" in each]:
+        merged["time"] = topics[min(timed)]["time"]  # Others go on while rank 0 is still saving.
     return json.dumps(merged)
 
 
@@ -188,6 +201,7 @@ def _before_optimizer(*_: object) -> None:
     for checks in _of_this_thread():
         if checks._lacks_optimizer:
             checks._lacks_optimizer = False
+            checks._advance_time()
             checks.core.verify_rest()
 
 
