@@ -105,6 +105,7 @@ nav:
       - internals/failure_protocol.md
       - internals/gpu_protocol.md
       - internals/verification.md
+      - internals/replicas.md
       - internals/kernels.md
       - internals/testing.md
       - internals/emulator.md

@@ -48,6 +48,7 @@ DEFAULTS = {
     "exclude_file": "None",
     "weight_cap": "2.0",
     "save_operands": "None",
+    "may_differ": "None",
     "on_fault": "'warn'",
 }
 

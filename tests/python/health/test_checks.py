@@ -191,7 +191,7 @@ def test_a_repair_whose_source_is_lost_waits_for_the_next_check(rank):
 
 
 @pytest.mark.parametrize(
-    "short", [5, 6, 11], ids=["before the check", "before the repair", "never"]
+    "short", [5, 7, 11], ids=["before the check", "before the repair", "never"]
 )
 @on_ranks(5, limit=150)
 def test_replicas_are_healed_in_and_after_a_join_in_which_a_rank_runs_out(rank, short):
@@ -203,8 +203,8 @@ def test_replicas_are_healed_in_and_after_a_join_in_which_a_rank_runs_out(rank, 
     flip(ddp.module[2].weight, rank=3)
     train(ddp, 6, optimizer=optimizer)
     assert optimizer.state[ddp.module[0].weight]["step"] == 6 + (short if rank == 0 else 11)
-    # Adam's state lets the rank that has run out drift away again.
-    assert robust.metrics()["byzccl/last_clean_step"] == (15 if short == 11 else 9)
+    # A rank without data verifies nothing, and afterwards Adam's state lets it drift away.
+    assert robust.metrics()["byzccl/last_clean_step"] == (15 if short == 11 else 3)
     assert [each.rank for each in robust.check_replicas(optimizer)] == [0] * (short < 11)
 
 

@@ -35,7 +35,8 @@ def matches(declaration: Declaration, parameters: Mapping[str, torch.Tensor]) ->
     """Returns the names of the declared parameters. A module's name covers its parameters."""
     if isinstance(declaration, str):
         pattern = re.compile(re.escape(declaration).replace(r"\*", ".*") + r"(\..*)?")
-        return set(filter(pattern.fullmatch, parameters))
+        # DDP puts a prefix before the names of its module.
+        return {x for x in parameters if pattern.fullmatch(x) or pattern.fullmatch(f"module.{x}")}
     own = declaration.parameters() if isinstance(declaration, torch.nn.Module) else [declaration]
     ids = set(map(id, own))
     return {name for name, each in parameters.items() if id(each) in ids}

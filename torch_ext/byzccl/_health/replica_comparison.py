@@ -69,6 +69,7 @@ class ReplicaComparison:
 
     def __init__(self) -> None:
         self._vote = Vote()
+        self._rounded: set[int] = set()
         self._first: dict[str, int] = {}
         self._versions: dict[int, dict[str, int]] = {}
         """For each check whose outcome is due, the parameters' counts of in-place operations."""
@@ -179,7 +180,12 @@ class ReplicaComparison:
             health.note_difference(step, "unmatched", self._unmatched)
         self._compared = sum(out.unshared.get(key, True) for key in versions)
         self._agreed_versions |= {k: x for k, x in versions.items() if not out.unequal.get(k)}
-        damaged, lasting = {}, [each[:2] for each in self._vote.last.findings]
+        damaged, lasting = (
+            {},
+            {(kind, groups[0][0]) for kind, groups, _ in self._vote.last.findings},
+        )
+        lasting |= {("rounding", rank) for rank in self._rounded}
+        self._rounded |= {groups[0][0] for kind, groups, _ in out.findings if kind == "rounding"}
         for kind, groups, place in out.findings:
             place = f"in the values of the parameter {place}"
             if kind == "damaged":
@@ -189,7 +195,7 @@ class ReplicaComparison:
                     f"{done}. Do not use a checkpoint that it has saved since the last check. "
                     + _DECLARE
                 )
-            elif not any(k == kind and (k == "tie" or g[0] == groups[0]) for k, g in lasting):
+            elif not any(k == kind and (k == "tie" or rank == groups[0][0]) for k, rank in lasting):
                 shown = [_listed([str(health.ranks.job_ranks[k]) for k in g], ", ") for g in groups]
                 said = f"the replicas differ {place} (ranks {_listed(shown, ' | ')})"
                 health.note_difference(step, kind, f"{said}. {_ADVICE[kind]}")
