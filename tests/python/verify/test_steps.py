@@ -194,6 +194,20 @@ def test_all_ranks_count_the_scripts_steps_and_stop_together(way):
     assert others == [first] * 2 and first[:3] == (STEPS, 2, 40) and len(first[3]) == 1
 
 
+@pytest.mark.usefixtures("reused_ranks")
+def test_all_ranks_have_the_largest_count_after_uneven_inputs():
+    def body(rank):
+        model, said = DistributedDataParallel(network()), listen()
+        optimizer = SGD(model.parameters())
+        with byzccl.verify(5) as verifier:
+            for batches in (0, 4, 7), (9, 3, 8), (7, 7, 7):
+                with model.join():
+                    train(model, optimizer, batches[rank])
+        return [verifier.state_dict()[key] for key in ("step", "last_clean_step")], said
+
+    assert run(3, body, limit=300) == [([23, 20], [])] * 3
+
+
 def test_one_process_returns_to_its_count_after_a_probe():
     optimizer = SGD((net := network()).parameters())
     with byzccl.verify(5) as verifier:
@@ -215,7 +229,7 @@ def test_steps_with_unseen_passes_are_counted():
     assert verifier.state_dict()["step"] == 33
 
 
-def test_torch_is_wrapped_only_until_the_first_step():
+def test_backward_is_wrapped_only_until_the_first_step():
     plain, optimizer = torch.autograd._engine_run_backward, SGD((net := network()).parameters())
     with byzccl.verify():
         train(net, optimizer)

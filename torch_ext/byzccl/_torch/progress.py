@@ -11,6 +11,8 @@ from types import FrameType
 from typing import Any
 
 import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.join import Join
 from torch.optim import Optimizer
 
 from byzccl._torch.c10d import all_groups
@@ -82,11 +84,38 @@ def around_backward(call: Callable[[bool], None]) -> Callable[[], None]:
             each(True)
         return result
 
+    skip_code(run_backward.__code__)
+    return _install(autograd, "_engine_run_backward", run_backward, calls)
+
+
+def around_join(call: Callable[[bool], None]) -> Callable[[], None]:
+    """Calls `call(False)` when this rank joins, and `call(True)` when all ranks of the job have.
+
+    Returns the function that ends this. Only the program that makes a Join can give it a hook.
+    """
+    inner, calls = Join.__exit__, [call]
+
+    def leave(join: Join, kind: Any, *error: Any) -> Any:
+        group = getattr(join, "_process_group", None) if getattr(join, "_enable", False) else None
+        if kind is not None or group is None or group.size() != dist.get_world_size():
+            return inner(join, kind, *error)
+        for each in calls:
+            each(False)
+        result = inner(join, kind, *error)
+        for each in calls:
+            each(True)
+        return result
+
+    return _install(Join, "__exit__", leave, calls)
+
+
+def _install(owner: object, name: str, wrapper: object, calls: list[Any]) -> Callable[[], None]:
+    inner = getattr(owner, name)
+
     def remove() -> None:
         calls.clear()
-        if autograd._engine_run_backward is run_backward:  # A later wrapper must stay.
-            autograd._engine_run_backward = inner
+        if getattr(owner, name) is wrapper:  # A later wrapper must stay.
+            setattr(owner, name, inner)
 
-    skip_code(run_backward.__code__)
-    autograd._engine_run_backward = run_backward
+    setattr(owner, name, wrapper)
     return remove

@@ -40,6 +40,11 @@ class ObservedReplicas(ReplicaComparison):
         super().__init__()
         self._optimizers = optimizers
         self._unshared: dict[str, bool] = {}
+        self._skipped = 0
+
+    def note_skipped(self, first: int, end: int) -> None:
+        """Records steps that this rank has left out under Join. Its optimizer's state may lag."""
+        self._skipped = hash((self._skipped, first, end))
 
     def _held(self) -> dict[str, Held]:
         held, seen = {}, Counter[str]()
@@ -71,7 +76,7 @@ class ObservedReplicas(ReplicaComparison):
     def _progress(self, held: list[Held]) -> tuple[int, int | None]:
         """Replicas that have just taken the same step have the same gradient."""
         gradients = [each.parameter.grad for each in held if each.parameter.grad is not None]
-        return sum(digests([values_of(each) for each in gradients[-1:]])), None
+        return self._skipped ^ sum(digests([values_of(each) for each in gradients[-1:]])), None
 
     def _divide(self, reports: dict[int, Report], out: Outcome) -> list[dict[int, Report]]:
         table = by_parameter(reports)

@@ -93,7 +93,7 @@ class Steps:
         self._warn, self._first_nodes = warn, count_nodes()
         self._store: _C.TimedStore | None = None
         self._rank, self._size = 0, 1
-        self._start, self._patience = 0, _PATIENCE
+        self._start, self._patience, self._joins = 0, _PATIENCE, 0
         self._counting: list[_Series] = []
         """The last one counts. The others did before, and do again if they continue."""
         self._others: dict[Hashable, _Series] = {}
@@ -103,8 +103,11 @@ class Steps:
         """Those since the last step that another rank may have seen accepted."""
 
     def count(self) -> int:
-        """Returns the steps so far. That includes a first update, although it ends no check."""
-        return self._counting[-1].updates if self._counting else self._start + bool(self._others)
+        """Returns the steps so far, with those on which the ranks have not yet agreed."""
+        if self._counting:
+            return self._counting[-1].updates
+        shared = (each.updates for each in self._others.values() if each.is_shared)
+        return self._start + min(shared, default=bool(self._others))
 
     def optimizer(self) -> Optimizer | None:
         """Returns the optimizer that counts."""
@@ -116,7 +119,7 @@ class Steps:
         if drops:
             self._counting.clear()
         self._store, self._rank, self._size = store if size > 1 else None, rank, size
-        self._posted.clear()
+        self._posted, self._joins = set(), 0
         self._forget_others()
         return drops
 
@@ -127,8 +130,29 @@ class Steps:
             series.updates = count
         self._forget_others()
 
+    def before_join(self) -> None:
+        """Posts this rank's count. Two keys alternate, as others may still read the last one."""
+        self._joins += 1
+        if self._store is not None:
+            with suppress(Error):
+                self._store.put(key := f"joined/{self._joins % 2}/{self._rank}", str(self.count()))
+                self._store.has([key])  # A TCPStore does not acknowledge a put.
+
+    def after_join(self) -> bool:
+        """Takes the count of the rank that had the most data. Returns whether any rank had less."""
+        texts: list[str | None] = []
+        if self._store is not None:
+            keys = [f"joined/{self._joins % 2}/{rank}" for rank in range(self._size)]
+            with suppress(Error):
+                texts = self._store.get_all(keys)
+        counts = {int(text) for text in texts if text is not None and text.isdecimal()}
+        if len(counts) > 1:
+            self._counting.clear()  # A rank may have had too few updates to agree on a series.
+            self.restart(max(counts))
+        return len(counts) > 1
+
     def after_update(self, optimizer: Optimizer, has_pass: bool) -> StepEnd | None:
-        """Returns whether the update ends a step. `has_pass` if it is known to follow a pass."""
+        """Returns None unless the update ends a step. `has_pass` if it surely follows a pass."""
         parameters = _parameters_of(optimizer)
         identity = _identity_of(parameters)
         for known in reversed(self._counting):

@@ -13,7 +13,12 @@ from torch.optim import Optimizer
 from byzccl._torch.autograd import is_in_backward, works_for
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.optim import StepHooks
-from byzccl._torch.progress import around_backward, has_built_optimizer, is_inner_step
+from byzccl._torch.progress import (
+    around_backward,
+    count_communication,
+    has_built_optimizer,
+    is_inner_step,
+)
 from byzccl._verify.checks import is_capturing
 
 _FEW, _MANY = 16, 1024
@@ -41,6 +46,8 @@ class Updates:
         self._process, self._thread = os.getpid(), threading.get_ident()
         self._follows_passes, self._has_updates = follows_passes, False
         self._passes = self._calls_elsewhere = 0
+        self._collectives: int | None = None
+        """Their count before the first backward pass."""
         self._pending: dict[int, Optimizer] = {}
         self._first_of_pass = weakref.WeakKeyDictionary[Optimizer, weakref.ref[Optimizer]]()
         self._unwrap = around_backward(self._around_pass) if follows_passes else None
@@ -60,6 +67,10 @@ class Updates:
             "this process has run no step of an optimizer and no backward(): call "
             "byzccl.verify() in each process that trains"
         )
+
+    def has_communicated(self) -> bool:
+        """Returns whether a collective has begun in the first backward pass or after it."""
+        return self._collectives not in (None, count_communication())
 
     def close(self) -> None:
         _ALL.remove(self)
@@ -96,6 +107,8 @@ class Updates:
         is_own = (os.getpid(), threading.get_ident()) == (self._process, self._thread)
         if not is_own or is_in_backward() or is_capturing():
             return
+        if self._collectives is None:
+            self._collectives = count_communication()
         if self._pending:
             stepped, self._pending, self._has_updates = [*self._pending.values()], {}, True
             # A pass may leave out parameters, so any optimizer links it to the earlier ones.

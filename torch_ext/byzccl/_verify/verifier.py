@@ -30,7 +30,7 @@ from byzccl._inputs.user_input import user_path
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl._torch.compiler import outside_compiler, use_dispatcher
-from byzccl._torch.progress import check_progress
+from byzccl._torch.progress import around_join, check_progress
 from byzccl._verify.checks import Checks, is_capturing
 from byzccl._verify.observed_replicas import ObservedReplicas
 from byzccl._verify.resumption import Resumption
@@ -139,6 +139,7 @@ class Verifier:
         self._updates: Updates | None = Updates(
             self._note, self._after_update, self._warn, follows_passes=not manual
         )
+        self._ignore_joins = (lambda: None) if manual else around_join(self._around_join)
         atexit.register(self.close)
         checks.begin_step(0)
 
@@ -188,6 +189,7 @@ class Verifier:
             return
         atexit.unregister(self.close)
         updates.close()
+        self._ignore_joins()
         self._follow_rank()
         checks.end_step(wait=not is_capturing())
         if self.verified().failed and len(self._health.ranks.machines) == 1 and not self._store:
@@ -232,14 +234,29 @@ class Verifier:
             self._resumption.note(optimizer)
 
     def _after_update(self, optimizer: Optimizer, has_pass: bool) -> None:
+        if self._checks is None or self._updates is None:
+            return
         if not self._is_manual:
             is_new_group = self._follow_group()
             if (end := self._steps.after_update(optimizer, has_pass)) is not None:
                 self._end_step(end, is_new_group)
+            elif not self._has_stepped and self._updates.has_communicated():
+                self._checks.end_step()  # The steps until the ranks agree need no verification.
         elif not self._has_stepped:
             self._unended += 1
             if self._unended == _MOST_UNENDED:
                 self._warn("manual_steps is set, and the program does not call step()")
+
+    def _around_join(self, have_all_joined: bool) -> None:
+        if not have_all_joined:
+            self._follow_group()
+            self._steps.before_join()
+            return
+        own = self._steps.count()
+        if self._steps.after_join() and self._checks is not None and self._replicas is not None:
+            self._replicas.note_skipped(own, self._steps.count())
+            self._restart(self._steps.count())
+            self._checks.begin_step(self._step)
 
     def _follow_group(self) -> bool:
         """Returns whether the default process group is new."""
