@@ -86,6 +86,7 @@ nav:
       - reference/options.md
       - reference/training.md
       - reference/watch.md
+      - reference/steps.md
       - reference/recovery.md
       - reference/gpu.md
       - reference/rules.md
