@@ -50,7 +50,7 @@ def main() -> None:
     elif options.json:
         print(json.dumps(tables.figures(clusters)))
     else:
-        print("\n\n".join([*tables.page_tables(clusters), tables.where_it_pays(clusters)]))
+        print("\n\n".join(tables.all_tables(clusters)))
 
 
 if __name__ == "__main__":

@@ -205,10 +205,9 @@ def selection(cluster: Cluster) -> str:
 
 
 def page_tables(clusters: Sequence[Cluster]) -> list[str]:
-    first = clusters[0]
-    return [
-        whole_steps(first),
-        overview(clusters),
-        *([in_a_node(first)] if first.gpus > 1 else []),
-        selection(first),
-    ]
+    return [whole_steps(clusters[0]), overview(clusters), selection(clusters[0])]
+
+
+def all_tables(clusters: Sequence[Cluster]) -> list[str]:
+    within = [in_a_node(clusters[0])] if clusters[0].gpus > 1 else []
+    return [*page_tables(clusters), *within, where_it_pays(clusters)]
