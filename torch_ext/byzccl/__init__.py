@@ -41,8 +41,9 @@ from byzccl._elastic.rendezvous import Rendezvous
 from byzccl._elastic.replica_checks import check_replicas
 from byzccl._health.verdict import Verdict
 from byzccl._probe.replay import Replay
+from byzccl._verify.declared_operators import declare_pure
 from byzccl._verify.verified import Verified
-from byzccl._verify.verifier import Verifier, declare_pure, verify
+from byzccl._verify.verifier import Verifier, verify
 from byzccl._watch.clean_checkpoints import newest_clean_checkpoint
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord

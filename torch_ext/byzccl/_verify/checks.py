@@ -26,6 +26,7 @@ from byzccl._torch.compiler import (
     has_compiled,
     outside_compiler,
 )
+from byzccl._torch.custom_operators import observe_flash_attn
 from byzccl._torch.optim import StepHooks
 from byzccl._verify.verified import Verified
 
@@ -68,6 +69,7 @@ class Checks:
         self._attached = {}
         if self.core.begin_step(step):
             self._lacks_optimizer = True
+            observe_flash_attn()
             self.attach("time", str(time.time()))
             # Inductor times operators to choose its kernels, and must not time ours.
             self._unfollow = weakref.finalize(self, follow_compilations(self.core.pause))

@@ -6,7 +6,6 @@ from __future__ import annotations
 import atexit
 import logging
 import os
-import re
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -25,11 +24,11 @@ from byzccl._health.may_differ import MayDiffer
 from byzccl._health.record import Health, Ranks
 from byzccl._health.settings import OnFault, Settings, settings_of, steps_of
 from byzccl._health.verdict import Verdict
-from byzccl._inputs.arguments import count_of, text_of, type_name
+from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
-from byzccl._torch.compiler import outside_compiler, use_dispatcher
+from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.progress import around_join, check_progress
 from byzccl._verify.checks import Checks, is_capturing
 from byzccl._verify.observed_replicas import ObservedReplicas
@@ -90,20 +89,6 @@ def verify(
         "on_fault": on_fault, "save_operands": save_operands, "may_differ": may_differ,
     })  # fmt: skip
     return Verifier(settings, log, count_of(max_bytes, "max_bytes"), bool(manual_steps))
-
-
-def declare_pure(name: str) -> None:
-    """Lets verification run the custom operator `name`, such as "mylib::fused_mlp", again.
-
-    The operator must depend only on its arguments, change only those that its schema declares,
-    initialize all its results, and neither communicate nor draw random numbers. Its results may
-    vary by rounding. Raises InvalidArgument unless torch knows an operator of that name.
-    """
-    parts = re.fullmatch(r"(\w+)::(\w+)", text_of(name, "name"))
-    if parts is None or not hasattr(getattr(torch.ops, parts[1]), parts[2]):
-        raise InvalidArgument(f'name must be a registered operator, as "mylib::op", got {name!r}')
-    use_dispatcher(getattr(getattr(torch.ops, parts[1]), parts[2]))
-    _C.declare_pure(name)
 
 
 class Verifier:
