@@ -235,7 +235,7 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     add("--ranks-per-voter", type=lambda text: text if text == "node" else int(text),
         metavar="N", help='how many consecutive ranks vote as one, or "node"')  # fmt: skip
     add("--verify-every", type=int, metavar="STEPS", help="default: 100, unless probes are chosen")
-    add("--probe-every", type=int, metavar="STEPS", help="default: 100 for a fault in Python code")
+    add("--probe-every", type=int, metavar="STEPS", help="confirms faults in Python code")
     add("--fsdp", action="store_true", help="shard the model with FSDP2 instead of using DDP")
     add("--bfloat16", action="store_true", help="compute under autocast")
     add("--no-enforce", dest="enforce", action="store_false", help="only report; use the mean")
@@ -254,12 +254,10 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         parser.error("--steps and --batch must be positive")
     if args.text and not args.text.is_file():
         parser.error(f"{args.text} is not a file")
-    is_verified = args.fault in ("none", *HARDWARE_FAULTS)
-    if args.fsdp and not is_verified:
+    if args.fsdp and args.fault not in ("none", *HARDWARE_FAULTS):
         parser.error(f"--fsdp takes only the faults {' and '.join(HARDWARE_FAULTS)}")
-    if args.verify_every is None and args.probe_every is None:
-        setattr(args, "verify_every" if is_verified else "probe_every", 100)
-    args.verify_every = args.verify_every or 0
+    if args.verify_every is None:
+        args.verify_every = 100 if args.probe_every is None else 0
     return args
 
 

@@ -48,8 +48,8 @@ def test_ring_prints_what_its_guide_shows():
 
 def test_ddp():
     loss, *excluded = map(float, re.findall(r"[\d.]+", output_of("ddp.py")))
-    # The first of 40 steps is verified, and its results reach all ranks with the second.
-    assert loss < 0.01 and excluded == [0, 0, 0, 0, 38]
+    # Steps 0, 2 and 3 of 40 are verified, and the last results reach all ranks with step 4.
+    assert loss < 0.01 and excluded == [0, 0, 0, 0, 35]
 
 
 def test_the_training_starts_from_the_majority_and_not_from_rank_0():
@@ -109,9 +109,9 @@ def test_train_gpt_learns_more_than_plain_ddp_beside_a_faulty_rank_and_names_it(
     assert re.fullmatch(r"[\d.]+ ms", plain["time per step"])
     named = r"rank 2 \(\S+\) is [^;]* deviates most in blocks.1.mlp.1.weight"
     assert re.search(named, robust["suspects"])
-    # The third altered step makes it a suspect, and after the probe it no longer counts.
-    assert robust["altered steps of each rank"].split()[2] == "3"
-    assert re.fullmatch(r"rank 2 \(\S+\)", robust["faulty devices"])
+    # The kernels are right, so the rule must limit the gradient in each of the 39 faulty steps.
+    assert robust["altered steps of each rank"].split()[2] == "39"
+    assert robust["faulty devices"] == "none"
 
 
 def test_train_gpt_names_a_fault_inside_a_kernel_in_bfloat16():

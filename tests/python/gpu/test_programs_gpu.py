@@ -54,7 +54,7 @@ def train_gpt(*arguments):
 
 
 def test_train_gpt_names_an_outlier_and_confirms_it_by_a_probe():
-    summary = train_gpt("--fault=spike", "--steps=12")
+    summary = train_gpt("--fault=spike", "--steps=12", "--probe-every=100")
     assert float(summary["loss"].split()[0]) < 5  # An untrained model has 5.5.
     named = r"rank 2 \(.*\) is [^;]* deviates most in blocks.1.mlp.1.weight"
     assert re.fullmatch(named, summary["suspects"])

@@ -57,7 +57,7 @@ def test_all_outputs_know_of_a_faulty_device(rank, check, tmp_path):
     byzccl.watch(robust, log=log, policy="raise")
     keys, left_out, optimizer = robust.metrics().keys(), 0, train(ddp, 5)
     with fault(check, ddp.module):
-        for _ in range(6):
+        for _ in range(8):
             train(ddp, 1, optimizer=optimizer)
             left_out += BAD not in robust.report().participating
     (verdict,) = robust.verdicts()
@@ -153,7 +153,7 @@ def test_survivors_of_rank_0_heal_a_replica_and_list_a_host(rank, tmp_path):
     flip(ddp.module[0].weight, rank=3)
     train(ddp, 3, optimizer=optimizer)
     with fault("verify_every", ddp.module):
-        train(ddp, 4, optimizer=optimizer)
+        train(ddp, 7, optimizer=optimizer)
     assert robust.check_replicas(optimizer) == ()
     assert (tmp_path / "hosts").read_text() == f"node-{BAD}\n"
     view = follow(map(json.loads, (tmp_path / "run.jsonl").read_text().splitlines()))
@@ -254,7 +254,7 @@ def test_a_kernel_that_fails_everywhere_clears_the_first_device(rank):
     ddp, robust = started("verify_every", 1)
     for bad, outcome in ((BAD, "device"), (rank, "software")):
         with fault("verify_every", ddp.module, bad):
-            train(ddp, 3)
+            train(ddp, 4)
         record = robust.watch.ranks()[BAD]
         assert (record.verdict, record.ignored) == (outcome, outcome == "device")
 
@@ -337,7 +337,7 @@ def test_an_observer_finds_the_replicas_and_a_damaged_one(rank, layout):
         assert verifier.state_dict()["last_clean_step"] == (6 if layout == "FSDP" else 3)
         assert (f"replica of rank {BAD}" in str(said)) == (rank == 0 and layout != "FSDP")
         with fault("verify_every", net):
-            train(model, 3, optimizer=optimizer)
+            train(model, 7, optimizer=optimizer)
         optimizer.state_dict()
     assert ("owns a shard" in str(said)) == (rank == 0 and layout != "DDP")
     assert ("is saving may be damaged" in str(said)) == (rank == BAD or "owns a shard" in str(said))

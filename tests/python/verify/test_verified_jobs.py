@@ -52,7 +52,9 @@ def test_a_job_keeps_its_bits_until_a_defect_is_named(form, wrapper, n, tmp_path
         take_steps(model, optimizer, 7)
         assert state_of(model) == expected and said == []
         assert owner.verified().steps == 2 and "aten::addcdiv_" in owner.verified().verified
-        with DefectiveKernels(0.5 if rank == n - 1 else 0, "gelu"):
+        # Without a peer, the errors need several shapes.
+        rate, operators = (0.5, ["gelu"]) if n > 1 else (1, ["gelu", "_log_softmax"])
+        with DefectiveKernels(rate if rank == n - 1 else 0, operators):
             take_steps(model, optimizer, 7)
         assert owner.metrics()["byzccl/last_clean_step"] == 4
         return owner.verdicts(), said
@@ -73,13 +75,13 @@ def test_verification_continues_without_rank_0_and_after_a_release():
         if rank == 0:
             os._exit(0)
         with DefectiveKernels(rank == BAD, "gelu"):
-            take_steps(model, optimizer, 4)
+            take_steps(model, optimizer, 6)
         assert outcomes(robust) == {BAD: "device"}
         robust.watch.release(BAD)
         take_steps(model, optimizer, 5)
         return outcomes(robust), robust.metrics()["byzccl/last_clean_step"]
 
-    assert run(4, body, lost=[0], limit=LIMIT)[1:] == [({}, 10)] * 3
+    assert run(4, body, lost=[0], limit=LIMIT)[1:] == [({}, 12)] * 3
 
 
 def test_a_suspect_is_verified_at_once_and_an_accumulating_optimizer_too():
@@ -198,7 +200,7 @@ def test_suspects_cause_a_bounded_share_of_extra_steps():
 def test_a_silent_rank_is_reported_and_an_earlier_run_is_ignored():
     store = dist.HashStore()
     verdicts, _, problems = play(3, 20, lambda rank, _: ("bit", 99 * rank), 100, store, absent=[2])
-    assert verdicts == [(16, BAD, "device")]
+    assert verdicts == [(16, BAD, "transient"), (19, BAD, "device")]
     assert problems == ["rank 2 has not reported the results of its check"]
     assert play(3, 20, lambda *_: ("bit", 0), 100, store) == ([], {0}, [])
 
