@@ -140,6 +140,17 @@ def test_a_device_that_fails_at_once_puts_its_last_run_in_doubt(job, hosts, expe
     assert job.choices() == expected
 
 
+def test_replicas_that_split_are_not_shown_as_well(job, cli):
+    health = Health(Ranks([Machine("a", "")] * 2, range(2), 0), log=job.log)
+    health.note_time(0, START)
+    health.passed(0)
+    health.note_difference(10, "tie", "the replicas differ")
+    health.note_replicas(10, False, {}, False)
+    health.close()
+    (notice,) = json.loads(cli("top", job.log, "--json")[1])["answer"]
+    assert notice["bad"] and "saved before 2027-01-15 08:00:00" in notice["lines"][0]
+
+
 def test_a_folder_is_as_new_as_its_last_file(job):
     job.run(0, 25, {20: "device"})
     for name, minutes in {"step-1/a": 1, "step-2/a": 2, "step-2/b/c": 12, "logs/a": 3}.items():

@@ -414,6 +414,8 @@ class Health:
         """Says once what a comparison has found besides damage."""
         if said not in self._differences:
             self._differences.add(said)
+            if event in ("tie", "differs"):
+                said += f". If it is a fault: {self._advice()}"
             if self.ranks.speaks():
                 _logger.warning("step %d: %s", step, said)
             self.write(event, step=step, said=said)

@@ -30,6 +30,8 @@ class Job:
         """Whether a watch processes the steps, and so calls `after_step`."""
         self.is_replayed = False
         """Whether a CUDA graph has captured a step. Its replays are not counted here."""
+        self.has_ended = False
+        """Whether Robust is destroyed, or the process is exiting."""
         self.before_step: list[Callable[[Job], object]] = []
         """They run before each forward pass."""
         self.after_step: list[Callable[[Job, int, Suspects], object]] = []

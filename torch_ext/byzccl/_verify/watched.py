@@ -3,11 +3,12 @@
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections import Counter
 
 import torch
-from torch.distributed import PrefixStore
+from torch.distributed import PrefixStore, Store, TCPStore, is_initialized
 
 from byzccl import _C
 from byzccl._health.record import Ranks
@@ -15,6 +16,13 @@ from byzccl._torch.autograd import is_in_backward
 from byzccl._training import coverage
 from byzccl._training.job import Job, Suspects
 from byzccl._verify.checks import Checks, is_capturing
+
+
+def _ends_with_a_rank(store: Store) -> bool:
+    """Returns whether a rank may serve the store, rather than a file or torchrun's agent."""
+    while isinstance(store, PrefixStore):
+        store = store.underlying_store
+    return isinstance(store, TCPStore) and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
 
 
 class WatchedChecks:
@@ -36,6 +44,7 @@ class WatchedChecks:
         self._resumptions = -1
         self._releases: Counter[int] = Counter()
         self._suspects: Suspects = set()
+        self._had_group = is_initialized()
         job.before_step.append(self._before_step)
         job.after_step.append(self._after_step)
         weakref.finalize(owner, self.checks.finish, health)
@@ -72,6 +81,9 @@ class WatchedChecks:
                 step, "no more steps are verified, because a CUDA graph replays them"
             )
             return
+        has_ended = job.has_ended or (self._had_group and not is_initialized())
+        if has_ended and not self._health.ranks.speaks() and _ends_with_a_rank(job.voters.store):
+            return  # Rank 0 may have exited, and torch prints a traceback for each failed request.
         self._follow_record(job)
         self.checks.collect(step, self._health, job.voters.lost_ranks())
         if suspects - self._suspects:

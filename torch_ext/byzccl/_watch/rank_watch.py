@@ -228,7 +228,7 @@ class Watch:
         self._is_in_callback = False
         self._maker = os.getpid()
         self._owner: Callable[[], Any] = weakref.ref(owner)
-        self._end = weakref.finalize(owner, self.close)
+        self._end = weakref.finalize(owner, self._close_at_end)
         source.watch(True)
 
     def _open_log(self, log: str | os.PathLike[str] | None) -> None:
@@ -381,6 +381,10 @@ class Watch:
         self._health.flush()
         if self._log:
             self._log.close()
+
+    def _close_at_end(self) -> None:
+        self._job.has_ended = True
+        self.close()
 
     def _follow_replays(self) -> None:
         """Starts a thread that processes the steps, because a CUDA graph's replays call no look().

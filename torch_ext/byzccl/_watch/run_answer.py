@@ -65,6 +65,8 @@ def _clean(known: RunView | Fault | WrongCollectives) -> str:
 
 
 def _of_checks(view: RunView) -> str:
+    if view.last_clean_step is None and view.failed_at is not None:
+        return "No passed check is on record."
     if view.last_clean_step is None:
         return "No passed check of the devices is on record; verify_every turns checks on."
     return f"All ranks last passed a check at {_clean(view)}."
@@ -84,6 +86,9 @@ def answer(view: RunView) -> list[Notice]:
             lines.append(f"To do: {_ADVICE.get(rank.verdict, 'Check its host and its data.')}")
             title = f"{str(view.kind).capitalize()} {k} ({rank.machine}): {rank.state}"
             notices.append(Notice(title, lines, bad=True))
+    if view.failed_at is not None and not any(notice.bad for notice in notices):
+        title = f"The newest check, at step {view.failed_at}, has not passed"
+        notices.append(Notice(title, [view.difference or _of_checks(view)], bad=True))
     if not any(notice.bad for notice in notices):
         title = "No faulty device and no suspect" + " in the newest run" * (view.run > 1)
         notices.insert(0, Notice(title, [_of_checks(view)]))

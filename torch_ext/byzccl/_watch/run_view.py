@@ -146,6 +146,10 @@ class RunView:
     wrong_collective_step: int | None = None
     """It may come from the checkpoint that the run has loaded."""
     checks: RunChecks = field(default_factory=lambda: RunChecks({}, (), []))
+    failed_at: int | None = None
+    """The step of the newest check, if that has failed."""
+    difference: str = ""
+    """The last warning about replicas that differ, without a damaged one."""
     ended: str = ""
     missed: str = ""
     """Why the newest check did not run."""
@@ -190,6 +194,9 @@ class RunView:
                 self.last_clean_step, self.missed = entry["last_clean_step"], ""
                 self.last_clean_time = _clean_time(entry)
                 self.wrong_collective_step = entry.get("wrong_collective_step")
+                self.failed_at = None if entry.get("passed", True) else step
+            case "tie" | "differs":
+                self.difference = line
             case "collective":
                 self._add_collective(entry)
                 self.said += [line] * bool(said)
@@ -289,7 +296,7 @@ class RunView:
     def _release(self, row: int) -> None:
         rank, width = self.ranks[row], len(self.devices) // len(self.ranks)
         rank.suspicion, rank.verdict, rank.left_out, self.has_stopped = "", "", False, False
-        rank.damaged_at = None
+        rank.damaged_at = self.failed_at = None
         own = self.devices[row * width : (row + 1) * width]
         self.faults = [
             each
