@@ -8,8 +8,8 @@ The second command resumes from the checkpoint of the first, and enforces the ru
 hosts, add torchrun's --nnodes and --rdzv-endpoint, and put --out on shared storage. With --cpu the
 same code runs without GPUs.
 
-If a device is confirmed as faulty, the enforcing job sets the checkpoints aside that may be
-damaged, and exits with the code 86. Run the same command again, without that device.
+If a device is confirmed as faulty or a wrong collective recurs, the enforcing job exits with the
+code 86. Remove the cause and run the same command again: it resumes from a clean checkpoint.
 """
 
 import argparse
@@ -52,23 +52,6 @@ def batch_of(step: int, device: torch.device) -> tuple[torch.Tensor, torch.Tenso
     return x, x[:, :CLASSES].argmax(1)
 
 
-def checkpoints(folder: Path) -> dict[int, Path]:
-    """Returns the checkpoints by their steps. A checkpoint.pt counts as the oldest."""
-    return {int(path.stem.partition("-")[2] or 0): path for path in folder.glob("checkpoint*.pt")}
-
-
-def set_aside(folder: Path, last_clean_step: int) -> None:
-    for step, path in checkpoints(folder).items():
-        if step > last_clean_step:
-            path.replace(path.with_suffix(".suspect"))
-
-
-def is_marked_clean(checkpoint: Path) -> bool:
-    """A mark does not cover a file that a later run has saved under the same name."""
-    mark = checkpoint.with_suffix(".clean")
-    return mark.exists() and mark.stat().st_mtime >= checkpoint.stat().st_mtime
-
-
 def gathered(state: Any) -> Any:
     """Whole tensors load on any number of ranks. Large models need torch.distributed.checkpoint."""
     if isinstance(state, dict):
@@ -94,11 +77,10 @@ def main() -> None:
 
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(FEATURES, 256), nn.GELU(), nn.Linear(256, CLASSES)).to(device)
-    saved = checkpoints(args.out)
-    state = torch.load(saved[max(saved)], map_location="cpu") if saved else {}
+    log = args.out / "run.jsonl"
+    saved = byzccl.newest_clean_checkpoint(args.out, log, allow_unchecked=True)
+    state = torch.load(saved, map_location="cpu") if saved else {}
     if state:
-        if state["byzccl"].get("faulty_devices") and not args.report_only:
-            sys.exit(f"{saved[max(saved)]} may be damaged: `byzccl report` names a clean step")
         model.load_state_dict(state["model"])
     if args.fsdp:
         fully_shard(model, mesh=init_device_mesh(device.type, (dist.get_world_size(),)))
@@ -109,14 +91,12 @@ def main() -> None:
         against="faults",
         verify_every=args.verify_every,
         enforce=not args.report_only,
+        log=log,
         exclude_file=args.out / "bad_hosts",
         on_fault="warn" if args.report_only else "raise",
     )
-    byzccl.watch(robust, log=args.out / "run.jsonl", on_exceed="warn")
     if state:
         load_optimizer(optimizer, state["optimizer"])
-        if is_marked_clean(saved[max(saved)]):  # A checkpoint does not know of later checks.
-            state["byzccl"]["last_clean_step"] = state["step"]
         robust.load_state_dict(state["byzccl"])
 
     def save(step: int, loss: float) -> None:
@@ -139,11 +119,6 @@ def main() -> None:
             if (step + 1) % args.save_every == 0 or step + 1 == args.steps:
                 save(step + 1, loss.item())
     except byzccl.FaultyDeviceError as error:
-        if dist.get_rank() == 0:
-            set_aside(args.out, first if error.last_clean_step is None else error.last_clean_step)
-            for step, path in checkpoints(args.out).items():
-                if 0 < step <= (error.last_clean_step or 0):
-                    path.with_suffix(".clean").touch()
         exit_code = error.exit_code
 
     robust.watch.close()  # On a GPU, this reads the reports of the last steps.

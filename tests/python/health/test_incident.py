@@ -80,21 +80,21 @@ def test_a_job_names_rank_0_stops_and_recovers_without_it(flags, tmp_path, cli):
     (fault,) = json.loads(cli("top", run / "run.jsonl", "--json")[1])["faults"]
     assert (fault["rank"], fault["last_clean_step"], fault["owns_shard"]) == (0, 10, bool(flags))
     assert loss_of(run / "checkpoint-10.pt") == loss_of(healthy / "checkpoint-10.pt")
-    assert loss_of(run / "checkpoint-15.suspect") != loss_of(healthy / "checkpoint-15.pt")
+    assert loss_of(run / "checkpoint-15.pt") != loss_of(healthy / "checkpoint-15.pt")
 
     assert submit(tmp_path, ["a", "b", "c"], flags) == 0
     recovered, expected = (loss_of(each / f"checkpoint-{STEPS}.pt") for each in (run, healthy))
     assert recovered == pytest.approx(expected, rel=0.05)
     assert recovered < loss_of(run / "checkpoint-10.pt") / 2
     now, before = json.loads(cli("report", run / "run.jsonl", "--json")[1])["answer"]
-    assert now["lines"] == ["All ranks last passed a check at step 30."]
+    assert re.fullmatch(r"All ranks last passed a check at step 30, .* UTC\.", *now["lines"])
     assert before["lines"][1:] == ["It is no longer in the job.", "The job resumed at step 10."]
 
 
 def test_a_restart_on_a_faulty_host_keeps_the_clean_checkpoint(tmp_path):
+    run = tmp_path / "run"
     for node in ("worn", "broken"):
         assert submit(tmp_path, [node, "a", "b"], "") == byzccl.FaultyDeviceError.exit_code
-        assert (tmp_path / "run/checkpoint-10.pt").exists()
-    (tmp_path / "run/checkpoint-10.pt").touch()  # The verdict says nothing about a newer file.
-    assert submit(tmp_path, ["broken", "a", "b"], "") == byzccl.FaultyDeviceError.exit_code
-    assert (tmp_path / "run/checkpoint-10.suspect").exists()
+        assert byzccl.newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-10.pt"
+    (run / "checkpoint-10.pt").touch()  # The checks say nothing about a newer file.
+    assert byzccl.newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-5.pt"
