@@ -329,7 +329,7 @@ def test_a_damaged_replica_is_healed_with_its_master_weights():
         for parameter in model.parameters():
             parameter.main_param = parameter.detach().float()
         optimizer = torch.optim.Adam([parameter.main_param for parameter in model.parameters()])
-        for step in range(8):
+        for step in range(9):
             model.zero_grad_buffer()
             loss_of(model, 100 * step + rank).backward()
             model.finish_grad_sync()

@@ -559,7 +559,7 @@ def test_a_damaged_group_recovers_from_another(is_async):
             loss_of(model, 100 * step + group).backward()
             optimizer.step()
         metrics = robust.metrics()
-        assert 4 in seen  # The damaged group has skipped that commit.
+        assert 5 in seen  # The damaged group has skipped that commit.
         assert (metrics["byzccl/damaged_replicas"], metrics["byzccl/last_clean_step"]) == (1, 6)
         return flat(net.parameters()).tolist()
 

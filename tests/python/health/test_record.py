@@ -13,6 +13,7 @@ import pytest
 import byzccl
 from byzccl._health.interrupts import is_interrupt
 from byzccl._health.record import Health, Ranks
+from byzccl._health.replica_comparison import ReplicaComparison
 from byzccl._health.settings import settings_of
 from byzccl._health.verdict import Finding
 from byzccl._watch.run_files import RunFiles
@@ -83,11 +84,13 @@ def test_the_log_remembers_a_device_until_it_is_released(is_rotated, tmp_path, c
 
 def test_a_clean_step_needs_equal_replicas():
     health = record(range(2))
-    health.note_replicas(100, {}, False)
+    health.replicas = ReplicaComparison()
+    health.passed(0)
+    assert health.last_clean_step is None
+    health.note_replicas(100, True, {}, False)
     health.passed(135)
     assert health.last_clean_step == 100
-    health.note_tie(200, [0, 1])
-    health.note_replicas(200, {}, False)
+    health.note_replicas(200, False, {}, False)
     health.passed(200)
     assert health.publish(300, {0: DEVICE})[0].last_clean_step == 100
 

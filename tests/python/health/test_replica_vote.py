@@ -70,7 +70,9 @@ def test_a_split_is_said_once_and_ends_the_clean_steps_while_it_lasts(size, capl
     for _ in range(2):
         assert job.is_clean()
         job.negate(0, *range(size // 2))
+        job.values[0][1].data.div_(0.9).mul_(0.9)
         assert not job.is_clean() and not job.is_clean()
+        job.values[0][1].data = noise(1)
         job.negate(0, *range(size // 2))
     (said,) = caplog.messages
     assert "SGD.0.0 (ranks 0" in said and "may_differ" in said and not job.damaged()

@@ -77,7 +77,7 @@ class ReplicaGuard(ModelReplicas):
         return any(map(is_zero_redundancy, coverage.optimizers()))
 
     def _state(self, name: str, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
-        optimizers, found = coverage.optimizers(), {}
+        optimizers, found = coverage.optimizers(), dict[str, torch.Tensor | None]()
         sharded = [getattr(each, "optim", None) for each in filter(is_zero_redundancy, optimizers)]
         for optimizer in (each for each in optimizers if each not in sharded):
             # Use get(), because indexing this defaultdict would create an entry.

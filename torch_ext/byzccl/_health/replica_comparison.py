@@ -166,6 +166,8 @@ class ReplicaComparison:
                 if len(group) > 1:
                     groups.add(tuple(group))
                     self._vote.judge(group, faulty, out)
+        if any(out.unequal.values()):  # The warning of rounding says that the step is clean.
+            out.findings = [each for each in out.findings if each[0] != "rounding"]
         out.groups, out.ranks = len(groups), len(set().union(*groups))
         return json.dumps({name: value for name, value in vars(out).items() if value})
 
@@ -180,10 +182,8 @@ class ReplicaComparison:
             health.note_difference(step, "unmatched", self._unmatched)
         self._compared = sum(out.unshared.get(key, True) for key in versions)
         self._agreed_versions |= {k: x for k, x in versions.items() if not out.unequal.get(k)}
-        damaged, lasting = (
-            {},
-            {(kind, groups[0][0]) for kind, groups, _ in self._vote.last.findings},
-        )
+        damaged = {}
+        lasting = {(kind, groups[0][0]) for kind, groups, _ in self._vote.last.findings}
         lasting |= {("rounding", rank) for rank in self._rounded}
         self._rounded |= {groups[0][0] for kind, groups, _ in out.findings if kind == "rounding"}
         for kind, groups, place in out.findings:

@@ -289,6 +289,8 @@ class Robust(_robust.Robust):
                     health.replicas = GroupReplicas(manager, replica)
             heals = isinstance(health.replicas, GroupReplicas) and health.replicas.prevent_commit()
             commits: bool = should_commit(*arguments, **keywords)
+            if heals:
+                self._selections.skipped = manager.current_step()
             if commits or heals:  # All watches must get the verdicts in the same step.
                 self._selections.commit()
                 self._check_bypass()

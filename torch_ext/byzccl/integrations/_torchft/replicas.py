@@ -9,6 +9,7 @@ from torchft.manager import Manager
 
 from byzccl._elastic.replica_guard import ModelReplicas
 from byzccl._health.record import Health
+from byzccl._health.replica_comparison import Held
 from byzccl._health.replica_vote import Outcome
 from byzccl._probe.trial import Model
 from byzccl.errors import Error
@@ -20,6 +21,10 @@ class GroupReplicas(ModelReplicas):
     def __init__(self, manager: Manager, model: Callable[[], Model]) -> None:
         super().__init__(model)
         self._manager, self._is_damaged = manager, False
+
+    def _held(self) -> dict[str, Held]:
+        """A group whose last step has failed keeps older values until the next quorum."""
+        return {} if self._manager.errored() else super()._held()
 
     def _learn(self, health: Health, step: int, out: Outcome) -> None:
         is_wanted = any(health.ranks.own in dict(wanted) for _, wanted in out.repairs)

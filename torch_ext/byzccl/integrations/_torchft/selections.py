@@ -39,6 +39,8 @@ class Selections:
         self._count = 0
         self.members: tuple[bytes, ...] = ()
         """The members of the quorum that the watch numbers."""
+        self.skipped: int | None = None
+        """The step that only the others have committed. The manager counts it once healed."""
         self.ignored: Sequence[int] = ()
         self.schedule = _C.WatchSchedule()
         self.uncommitted: list[Selected] = []
@@ -50,7 +52,7 @@ class Selections:
 
     @property
     def begun(self) -> int:
-        return self._step()
+        return (step := self._step()) + (step == self.skipped)
 
     def renumber(self, members: tuple[bytes, ...]) -> None:
         """Restarts the counts for the members of a new quorum."""
