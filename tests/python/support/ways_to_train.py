@@ -57,8 +57,7 @@ class Way:
     is_skewed: bool = False
     """The ranks' data differ, so the recipe against attackers cannot use the plain mean."""
     has_statistics: bool = False
-    is_probed: bool = True
-    """A probe needs a forward pass that runs the same code on all ranks."""
+    wrappers: tuple[str, ...] = ("ddp", "fsdp2")
 
     def wrap(self, network, wrapper):
         if wrapper == "ddp":
@@ -74,6 +73,13 @@ class Way:
                 with torch.autocast("cpu", self.dtype) if casts else nullcontext():
                     loss = self.loss(model) / self.passes
                 scaler.scale(loss).backward()
+
+    def update(self, model, optimizer, step, scaler):
+        if self.max_norm:
+            scaler.unscale_(optimizer)
+            nn.utils.clip_grad_norm_(model.parameters(), self.max_norm)
+        scaler.step(optimizer)
+        scaler.update()
 
 
 @dataclass(kw_only=True)
@@ -130,6 +136,82 @@ class Classes(Way):
     def error(self, model):
         labels = torch.randint(CLASSES, (HELD_OUT,))
         return (model(self.inputs(labels)).argmax(1) != labels).float().mean()
+
+
+class GroupByGroup(Classes):
+    """Calls step() once for each parameter group, as DeepSpeed's ZeRO does."""
+
+    def update(self, model, optimizer, step, scaler):
+        groups = optimizer.param_groups
+        for group in groups:
+            optimizer.param_groups = [group]
+            optimizer.step()
+        optimizer.param_groups = groups
+
+
+def _with_a_group_each(parameters, **options):
+    return AdamW([{"params": [each]} for each in parameters], **options)
+
+
+class LinearProbe(Classes):
+    """Once, rank 0 alone fits another model with an optimizer of its own."""
+
+    def update(self, model, optimizer, step, scaler):
+        optimizer.step()
+        if (step, dist.get_rank()) == (12, 0):
+            probe = nn.Linear(FEATURES, 1)
+            own = SGD(probe.parameters(), lr=0.1)
+            for _ in range(30):
+                own.zero_grad()
+                probe(torch.randn(BATCH, FEATURES)).square().mean().backward()
+                own.step()
+
+
+class ShardedMomentum(torch.optim.Optimizer):
+    """As in distributed Muon, one rank updates each parameter, and the others' momentum stays 0."""
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self):
+        for index, x in enumerate(self.param_groups[0]["params"]):
+            owner = index % dist.get_world_size()
+            momentum = self.state[x].setdefault("momentum", torch.zeros_like(x))
+            if owner == dist.get_rank():
+                x.sub_(momentum.mul_(0.9).add_(x.grad), alpha=self.defaults["lr"])
+            dist.broadcast(x, owner)
+
+
+class ScheduleFree(torch.optim.Optimizer):
+    """The parameters lie between the iterate of SGD and its running average."""
+
+    BETA = 0.9
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr})
+        self.steps = 0
+
+    @torch.no_grad()
+    def step(self):
+        self.steps += 1
+        for y in self.param_groups[0]["params"]:
+            iterate = self.state[y].setdefault("iterate", y.clone())
+            average = y.lerp(iterate, 1 - 1 / self.BETA)
+            iterate.sub_(y.grad, alpha=self.defaults["lr"])
+            y.copy_(iterate.lerp(average.lerp_(iterate, 1 / self.steps), self.BETA))
+
+
+class EvaluatedAverage(Classes):
+    """Once, rank 0 alone moves to the average of ScheduleFree and back, which changes low bits."""
+
+    @torch.no_grad()
+    def update(self, model, optimizer, step, scaler):
+        optimizer.step()
+        if (step, dist.get_rank()) == (7, 0):
+            for y, state in optimizer.state.items():
+                y.lerp_(state["iterate"], 1 - 1 / optimizer.BETA)
+                y.lerp_(state["iterate"], 1 - optimizer.BETA)
 
 
 class Policy(Classes):
@@ -210,6 +292,19 @@ WAYS = {
     "bfloat16": Classes(goal=0.12, dtype=torch.bfloat16, optimizer=partial(AdamW, lr=0.01)),
     "batch norm": Classes(goal=0.13, steps=50, has_statistics=True),
     "skewed classes": Classes(goal=0.12, is_skewed=True),
-    **{f"text, {t}": Language(trait=t) for t in healthy.TRAITS if t != "tower"},
-    "text, tower": Language(trait="tower", is_skewed=True, is_probed=False),
+    "group by group": GroupByGroup(goal=0.12, optimizer=partial(_with_a_group_each, lr=0.01)),
+    "linear probe": LinearProbe(goal=0.12),
+    "sharded momentum": Classes(
+        goal=0.12, optimizer=partial(ShardedMomentum, lr=0.05), wrappers=("ddp",)
+    ),
+    "schedule-free": EvaluatedAverage(
+        goal=0.12, optimizer=partial(ScheduleFree, lr=0.5), wrappers=("ddp",)
+    ),
+    **{
+        f"text, {t}": Language(trait=t)
+        for t in healthy.TRAITS
+        if t not in ("accumulation", "tower")
+    },
+    "text, accumulation": Language(trait="accumulation", passes=healthy.PASSES),
+    "text, tower": Language(trait="tower", is_skewed=True),
 }

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""With either recipe, a healthy job learns what it learns with plain PyTorch, without warnings."""
+"""Under each recipe and verify(), a healthy job learns as in plain PyTorch, and counts as clean."""
 
 import math
 import re
@@ -14,14 +14,16 @@ from torch.distributed.tensor import DTensor
 
 import byzccl
 from ranks import listen, on_ranks, run
-from ways_to_train import WAYS, Language
+from ways_to_train import WAYS, EvaluatedAverage, Language
 
 pytestmark = pytest.mark.usefixtures("reused_ranks")
 
 RANKS = 4
 WARM_UP = 100
-RECIPES = ("faults", "attackers")
+RECIPES = ("faults", "attackers", "verify")
+CHECKS = 4
 SAMPLE = {("momentum", "ddp"), ("rare class", "ddp"), ("batch norm", "ddp"), ("bfloat16", "fsdp2")}
+VERIFIED_SAMPLE = {("sharded momentum", "ddp"), ("bfloat16", "fsdp2")}
 
 
 class Outcome(NamedTuple):
@@ -29,6 +31,9 @@ class Outcome(NamedTuple):
     error: float
     altered: list[int]
     warnings: list[str]
+    verdicts: tuple[byzccl.Verdict, ...]
+    clean_steps: list[float]
+    """The last clean step after each step."""
 
 
 @torch.no_grad()
@@ -45,8 +50,13 @@ def train(name, wrapper, recipe, rank):
     network = way.network()
     first_error = error_of(way, network)
     model = way.wrap(network.train(), wrapper)
-    probe_every = way.steps // 2 if recipe == "faults" and way.is_probed else 0
-    robust = byzccl.robustify(model, against=recipe, probe_every=probe_every) if recipe else None
+    every, robust, verifier, clean_steps = way.steps // CHECKS, None, None, []
+    if recipe == "verify":
+        verifier = byzccl.verify(every)
+    elif recipe == "faults":
+        verifier = robust = byzccl.robustify(model, against=recipe, verify_every=every)
+    elif recipe:
+        robust = byzccl.robustify(model, against=recipe)
     optimizer = way.optimizer(model.parameters())
     # The scale grows often enough to overflow several times, as it does in a long job.
     scaler = torch.amp.GradScaler("cpu", growth_interval=5, enabled=way.dtype == torch.float16)
@@ -54,18 +64,19 @@ def train(name, wrapper, recipe, rank):
         before = robust and robust.altered
         optimizer.zero_grad()
         way.backward(model, step, robust, scaler)
-        if way.max_norm:
-            scaler.unscale_(optimizer)
-            torch.nn.utils.clip_grad_norm_(model.parameters(), way.max_norm)
-        scaler.step(optimizer)
-        scaler.update()
+        way.update(model, optimizer, step, scaler)
+        if verifier:
+            clean_steps.append(verifier.metrics()["byzccl/last_clean_step"])
         # A gradient that has overflowed is rightly left out.
         if robust and robust.altered != before and not robust.report().broken:
             altered.append(step)
     error = error_of(way, model)
     if robust:
         robust.watch.close()
-    return Outcome(first_error, error, altered, lines)
+    elif verifier:
+        verifier.close()
+    verdicts = verifier.verdicts() if verifier else ()
+    return Outcome(first_error, error, altered, lines, verdicts, clean_steps)
 
 
 @cache
@@ -80,15 +91,28 @@ def expected_warnings(way, wrapper, recipe, rank):
         required.append("any rank can rewrite its shard")
     if (recipe, wrapper) == ("faults", "ddp") and way.has_statistics:
         required.append(r"DDP broadcasts rank 0's buffers .*running_mean")
-    if way.is_skewed and rank == 0:
+    if isinstance(way, EvaluatedAverage) and rank == 0 and recipe != "attackers":
+        required.append("The difference is within rounding")
+    if way.is_skewed and rank == 0 and recipe != "verify":
         allowed.append("it is faulty, or its data differ")
     return required, allowed
 
 
 def rows():
-    for name, wrapper, recipe in product(WAYS, ("ddp", "fsdp2"), RECIPES):
-        marks = () if (name, wrapper) in SAMPLE else pytest.mark.nightly
-        yield pytest.param(name, wrapper, recipe, marks=marks)
+    for name, way in WAYS.items():
+        for wrapper, recipe in product(way.wrappers, RECIPES):
+            sample = VERIFIED_SAMPLE if recipe == "verify" else SAMPLE
+            marks = () if (name, wrapper) in sample else pytest.mark.nightly
+            yield pytest.param(name, wrapper, recipe, marks=marks)
+
+
+def check_clean_steps(way, recipe, clean_steps):
+    """Every check is clean in its turn. Only robustify counts each reduction as a step."""
+    reductions = way.passes if recipe == "faults" and not way.no_sync else 1
+    every = way.steps // CHECKS
+    assert clean_steps == sorted(clean_steps)
+    assert all(clean < (step + 1) * reductions for step, clean in enumerate(clean_steps))
+    assert set(clean_steps) >= set(range(every, (way.steps - 4) * reductions, every))
 
 
 @pytest.mark.parametrize(("name", "wrapper", "recipe"), list(rows()))
@@ -103,6 +127,11 @@ def test_a_recipe_learns_what_plain_pytorch_learns(name, wrapper, recipe):
     for rank, (plain, guarded) in enumerate(pairs):
         assert plain.error < way.goal < plain.first_error - 10 * tolerance, "the task is unfit"
         assert guarded.error <= plain.error + tolerance
+        if recipe == "verify" and wrapper == baseline:
+            assert guarded.error == plain.error
+        if recipe != "attackers":
+            assert guarded.verdicts == ()
+            check_clean_steps(way, recipe, guarded.clean_steps)
 
         if way.has_outliers:
             late = [step for step in guarded.altered if step >= WARM_UP]
