@@ -64,7 +64,7 @@ def parse(arguments: Sequence[str] | None) -> tuple[argparse.Namespace, dict[str
             parser.error(f"--{key} is not an option of {', '.join(names)}")
         if not isinstance(values[0], str) and min(values) < 0:
             parser.error(f"--{key} must not be negative")
-        if 0 in values and key not in ("seconds", "seed", "steps", "probe_every"):
+        if 0 in values and key not in ("seconds", "seed", "steps", "verify_every"):
             parser.error(f"--{key} must be positive")
     if args.write and (args.cases or given or args.quick or args.out):
         parser.error("--write takes no other argument")

@@ -144,7 +144,7 @@ CASES = {
     ),
     "gpt_faults": Case(
         "gpt_faults", "a small GPT's loss under each fault, with and without byzccl",
-        {"ranks": 4, "steps": 600, "batch": 16, "seed": 0, "probe_every": 100,
+        {"ranks": 4, "steps": 600, "batch": 16, "seed": 0, "verify_every": 100,
          "rule": ["none", "default"], "faults": ("all",)},
         {"steps": 8},
     ),
@@ -155,12 +155,13 @@ CASES = {
     ),
     "false_alarms": Case(
         "gpt_faults", "the healthy ranks that are named or altered while a small GPT trains",
-        {"ranks": 8, "steps": 5000, "batch": 8, "probe_every": 100},
+        {"ranks": 8, "steps": 5000, "batch": 8, "verify_every": 100},
         {"steps": 20},
     ),
     "healthy": Case(
         "healthy", "the altered steps of healthy models whose ranks differ in some part",
-        {"ranks": [4, 8], "wrapper": ["ddp", "fsdp2"], "steps": 200, "traits": ("all",)},
+        {"ranks": [4, 8], "wrapper": ["ddp", "fsdp2"], "steps": 200, "verify_every": 20,
+         "traits": ("all",)},
         {"ranks": 4, "steps": 4},
     ),
     "accuracy": Case(
@@ -209,7 +210,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "batch": {"help": "the sequences of each rank in a step"},
     "width": {"help": "the width of the model"},
     "passes": {"help": "the mean number of passes from one wrong result to the next"},
-    "probe_every": {"help": "the steps between two probes; 0 for none"},
+    "verify_every": {"help": "the steps between two checks; 0 for none"},
     "faults": {"help": "the faults of docs/examples/train_gpt.py", "type": str},
     "wrapper": {"help": "how the model is distributed", "choices": ["ddp", "fsdp2"]},
     "traits": {"help": "the models of benchmarks/cases/healthy.py", "type": str},

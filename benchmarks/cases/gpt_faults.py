@@ -2,9 +2,8 @@
 """Measures how each fault of docs/examples/train_gpt.py affects plain DDP and byzccl.
 
 The ranks train the example's model on the CPU. A fault begins halfway through a training, so
-the runs of one seed and rule share their first half, which is computed once. A resumed run counts
-the steps to its next probe from 0. It therefore probes at the same steps as the example only if
-`probe_every` divides half of the steps.
+the runs of one seed and rule share their first half, which is computed once. A resumed run begins
+with a check. The example has one there too if `verify_every` divides half of the steps.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ import copy
 import logging
 import os
 from collections.abc import Iterator
+from contextlib import nullcontext
 
 import torch
 import torch.distributed as dist
@@ -21,9 +21,12 @@ import torch.distributed as dist
 import byzccl
 from benchmarks.harness.ranks import on_ranks
 from benchmarks.harness.results import Row
+from byzccl.attack import DefectiveCollectives
 from docs.examples import train_gpt
 
 FAULTY_RANK = 1
+GROUP = -1
+"""The rank of a verdict on a collective."""
 CPU = torch.device("cpu")
 
 logging.getLogger("byzccl").setLevel(logging.ERROR)  # The rows say who was named.
@@ -36,14 +39,15 @@ def arguments(rule: str, **options: object) -> argparse.Namespace:
     return train_gpt.parse([f"--{k.replace('_', '-')}={value}" for k, value in options.items()])
 
 
-def named(robust: byzccl.ddp.Robust | None) -> dict[int, str]:
-    """Returns the evidence against each rank that is a suspect or has a faulty device."""
-    found = {}
-    for record in robust.watch.ranks() if robust else ():
+def named(robust: byzccl.ddp.Robust | byzccl.fsdp.Robust | None) -> dict[int, str]:
+    """Returns the evidence against each suspect, each faulty device and the group."""
+    if robust is None:
+        return {}
+    checks = {"device": "check", "collective": "check (the group)"}
+    found = {v.rank: checks[v.outcome] for v in robust.verdicts() if v.outcome in checks}
+    for record in robust.watch.ranks():
         if record.suspect_since is not None:
             found[record.rank] = "order test" if record.only_warns else "outlier"
-        elif record.verdict == "device":
-            found[record.rank] = "probe"
     return found
 
 
@@ -57,31 +61,36 @@ def gpt_faults(rule: str, faults: tuple[str, ...], **options: int) -> Iterator[R
     for _ in train_gpt.train(args, model, optimizer, rows, range(half)):
         pass
     halfway = [each.state_dict() for each in (model, optimizer, robust) if each]
-    for fault in train_gpt.FAULTS if faults == ("all",) else faults:
-        args = arguments(rule, fault=fault, **options)
-        parts = model, optimizer, robust = train_gpt.build(args, CPU)
-        # The optimizer would otherwise share its tensors with the saved state.
-        for part, state in zip(filter(None, parts), copy.deepcopy(halfway), strict=True):
-            part.load_state_dict(state)
+    for fault in train_gpt.ALL_FAULTS if faults == ("all",) else faults:
+        args, link = arguments(rule, fault=fault, **options), DefectiveCollectives(rate=0)
         first: dict[int, Row] = {}
-        for step, _ in train_gpt.train(args, model, optimizer, rows, range(half, args.steps)):
-            for rank, evidence in named(robust).items():
-                first.setdefault(rank, {"named_at": step, "named_by": evidence})
-        yield {
+        with link if fault == "link" else nullcontext():
+            parts = model, optimizer, robust = train_gpt.build(args, CPU)
+            # The optimizer would otherwise share its tensors with the saved state.
+            for part, state in zip(filter(None, parts), copy.deepcopy(halfway), strict=True):
+                part.load_state_dict(state)
+            for step, _ in train_gpt.train(args, model, optimizer, rows, range(half, args.steps)):
+                link.rate = dist.get_rank() == FAULTY_RANK
+                for rank, evidence in named(robust).items():
+                    first.setdefault(rank, {"named_at": step, "named_by": evidence})
+        culprit = GROUP if fault == "link" else FAULTY_RANK
+        row = {
             "variant": fault,
-            "label": train_gpt.FAULTS[fault],
+            "label": train_gpt.ALL_FAULTS[fault],
             "loss": round(train_gpt.validate(model, validation_rows), 4),
-            "healthy_named": len(first.keys() - {FAULTY_RANK}),
-            **first.get(FAULTY_RANK, {}),
-            **({"verdict": robust.watch.ranks()[FAULTY_RANK].verdict} if robust else {}),
+            "healthy_named": len(first.keys() - {FAULTY_RANK, culprit}),
+            **first.get(culprit, {}),
         }
         if robust:
+            row["verdict"] = next((v.outcome for v in robust.verdicts() if v.rank == culprit), "")
+            robust.watch.close()
             robust.communicator.close()
+        yield row
 
 
 @on_ranks
 def false_alarms(**options: int) -> Iterator[Row]:
-    """Counts the ranks that are named, and the steps that are altered, without any fault."""
+    """Counts the named ranks, the verdicts and the altered steps of a run without any fault."""
     args = arguments("default", **options)
     rows, _ = train_gpt.read_text(None)
     model, optimizer, robust = train_gpt.build(args, CPU)
@@ -92,4 +101,10 @@ def false_alarms(**options: int) -> Iterator[Row]:
         ranks |= named(robust).keys()
         report = robust.report()
         altered += bool(report and report.flagged)
-    yield {"variant": "healthy", "named": len(ranks), "altered": altered}
+    yield {
+        "variant": "healthy",
+        "named": len(ranks),
+        "altered": altered,
+        "verdicts": len(robust.verdicts()),
+        "last_clean_step": int(robust.metrics()["byzccl/last_clean_step"]),
+    }

@@ -117,14 +117,14 @@ def backward(
 
 
 @on_ranks
-def healthy(steps: int, wrapper: str, traits: tuple[str, ...]) -> Iterator[Row]:
-    """Yields, for each trait, how many backward passes were altered and who was named."""
+def healthy(steps: int, wrapper: str, verify_every: int, traits: tuple[str, ...]) -> Iterator[Row]:
+    """Yields, for each trait, the altered backward passes, and the suspects and verdicts."""
     logging.getLogger("byzccl").setLevel(logging.ERROR)
     rows, _ = read_text(None)
     for trait in TRAITS if traits == ("all",) else traits:
         model = wrap(Model(trait), wrapper)
         optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
-        robust = byzccl.robustify(model, against="faults")
+        robust = byzccl.robustify(model, against="faults", verify_every=verify_every)
         named: set[int] = set()
         byzccl.watch(robust, on_exceed="warn", on_suspect=lambda r, named=named: named.add(r.rank))
         altered = before = 0
@@ -135,4 +135,5 @@ def healthy(steps: int, wrapper: str, traits: tuple[str, ...]) -> Iterator[Row]:
             optimizer.step()
             altered, before = altered + (sum(robust.altered) > before), sum(robust.altered)
         robust.watch.close()
+        named.update(verdict.rank for verdict in robust.verdicts())
         yield {"variant": trait, "label": TRAITS[trait], "altered": altered, "named": len(named)}
