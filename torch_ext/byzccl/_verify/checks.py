@@ -28,6 +28,7 @@ from byzccl._torch.compiler import (
 )
 from byzccl._torch.custom_operators import observe_flash_attn
 from byzccl._torch.optim import StepHooks
+from byzccl._verify.collective_coverage import CollectiveCoverage
 from byzccl._verify.verified import Verified
 
 _logger = logging.getLogger("byzccl")
@@ -60,6 +61,7 @@ class Checks:
         """Whether no optimizer has stepped since the last verified step began."""
         self._unfollow: Callable[[], None] | None = None
         self._said: set[str] = set()
+        self._collectives = CollectiveCoverage()
         _ALL.append(weakref.ref(self, _ALL.remove))
         _HOOKS.keep_for(self)
 
@@ -125,6 +127,7 @@ class Checks:
                 health.replicas.apply(health, attached, outcome)
         if checked is not None:
             self._report(checked, health)
+            self._collectives.after_check(checked, self.verified(), health)
             if found.passed:
                 health.passed(checked)
             elif not verdicts:

@@ -38,6 +38,10 @@ class Verified:
     """Why the last call in `skipped` was skipped."""
     unseen: dict[str, int] = field(default_factory=dict)
     """The work that has bypassed the dispatcher, by its kind."""
+    collectives: dict[str, int] = field(default_factory=dict)
+    """The verified collectives of all ranks. A call counts once for each rank that has made it."""
+    unverified_collectives: dict[str, int] = field(default_factory=dict)
+    """The other ones, by name and reason, such as "all_reduce: its tensors are not dense"."""
 
     @property
     def share(self) -> float:
@@ -55,4 +59,8 @@ class Verified:
             said += f"; {sum(self.unknown.values()):,} are not known to be pure, above all {names}"
         if self.skipped:
             said += f"; {sum(self.skipped.values()):,} were skipped ({self.skip_reason})"
+        if self.collectives or self.unverified_collectives:
+            said += f"; the ranks have verified {sum(self.collectives.values()):,} collective calls"
+        for name, _ in Counter(self.unverified_collectives).most_common(1):
+            said += f", but not {sum(self.unverified_collectives.values()):,} others ({name})"
         return said
