@@ -130,11 +130,12 @@ def _environment_of(args: argparse.Namespace) -> dict[str, str]:
     }  # fmt: skip
     status = os.path.join(tempfile.gettempdir(), f"byzccl-run-{os.urandom(12).hex()}")
     # sitecustomize reads the first three fields, and should import no module before the script.
-    job = f"{os.getpid()}|{status}|{args.on_fault}|{json.dumps(settings)}"
+    job = f"{os.getpid()}\t{status}\t{args.on_fault}\t{json.dumps(settings)}"
     environment = {
         name: value
         for name, value in os.environ.items()
         if not (sys.flags.ignore_environment and name.startswith("PYTHON"))
     }
+    environment.pop("BYZCCL_RUN_TRAINER", None)  # This is a new job, whoever has started it.
     folders = filter(None, [str(_STARTUP), environment.get("PYTHONPATH")])
     return environment | {"PYTHONPATH": os.pathsep.join(folders), "BYZCCL_RUN": job}

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 _FOLDER = os.path.dirname(__file__)
 _JOB = os.environ.get("BYZCCL_RUN", "")
-_FIRST, _STATUS, _ON_FAULT, _OPTIONS = [*_JOB.split("|", 3), "", "", ""][:4]
+_FIRST, _STATUS, _ON_FAULT, _OPTIONS = [*_JOB.split("\t", 3), "", "", ""][:4]
 _starts: "list[Any]" = []
 
 
