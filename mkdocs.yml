@@ -48,7 +48,6 @@ validation:
 nav:
   - Home: index.md
   - Get started:
-      - guide/quickstart.md
       - guide/byzantine.md
       - guide/install.md
       - guide/concepts.md
@@ -63,18 +62,14 @@ nav:
       - guide/flower.md
       - guide/cuda.md
       - guide/clusters.md
-      - guide/sketched.md
-      - guide/healthy.md
       - guide/verify.md
-      - guide/suspects.md
-      - guide/probe.md
+      - guide/outliers.md
       - guide/recovering.md
       - guide/integrity.md
       - guide/drift.md
       - guide/python.md
       - guide/cpp.md
       - guide/c_api.md
-      - guide/node.md
       - guide/lab.md
       - guide/troubleshooting.md
   - Results:
@@ -86,7 +81,10 @@ nav:
       - reference/options.md
       - reference/training.md
       - reference/watch.md
+      - reference/outliers.md
+      - reference/probe.md
       - reference/steps.md
+      - reference/node.md
       - reference/recovery.md
       - reference/gpu.md
       - reference/rules.md

@@ -24,9 +24,9 @@ namespace byzccl {
 /// distances. The class is thread-safe.
 class HistoryFilter {
  public:
-  /// @param seed  makes runs repeatable. Without it, the filter draws a secret seed, so that no
-  /// bias
-  ///     can be fitted to its sketches
+  /// @param seed  makes runs repeatable.
+  ///
+  /// Without it, the filter draws a secret seed, so that no bias can be fitted to its sketches.
   explicit HistoryFilter(std::optional<std::uint64_t> seed = std::nullopt);
   ~HistoryFilter();
   HistoryFilter(const HistoryFilter&) = delete;

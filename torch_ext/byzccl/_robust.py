@@ -251,10 +251,10 @@ class Robust(ABC):
         """Tests all devices now, and returns a Verdict for each rank, in rank order.
 
         All ranks compute the gradient of one rank's batch, and compare the results
-        (docs/guide/probe.md, which has the limits). Call it on every rank, between steps. It runs
-        `loss(batch)`, where each rank gives a batch of its own. Without arguments it repeats the
-        first forward pass of the last step; or, in the first call of a job without `probe_every`,
-        that of the job's first step.
+        (docs/reference/probe.md, which has the limits). Call it on every rank, between steps. It
+        runs `loss(batch)`, where each rank gives a batch of its own. Without arguments it repeats
+        the first forward pass of the last step; or, in the first call of a job without
+        `probe_every`, that of the job's first step.
 
         Raises InvalidArgument before the first step unless `loss` is given, with `survive=True`,
         under DeepSpeed and Megatron-Core, if parameters are sharded over different groups of ranks,

@@ -58,8 +58,8 @@ class Replay:
     In the step in which a rank becomes a suspect, all ranks compute its gradient again, from its
     batch, buffers and random state (of torch, `random` and `numpy.random`). That is a probe, which
     leaves the training unchanged. Unlike `probe_every`, it covers the loss function, and compares
-    the result with that of the bad step itself. docs/guide/probe.md describes the verdicts. They go
-    to the log, to `RankRecord.verdict` and to `on_verdict`.
+    the result with that of the bad step itself. docs/reference/probe.md describes the verdicts.
+    They go to the log, to `RankRecord.verdict` and to `on_verdict`.
 
     Create it on every rank with the same settings; that is a collective operation.
 

@@ -78,8 +78,8 @@ def robustify(
         may_differ: what checks neither compare nor heal (docs/guide/drift.md): a parameter, a
             module, the name of either, or a list of those. In a name, `*` stands for any text.
         probe_every: tests all devices with a probe once in this many steps, and whenever a rank
-            becomes a suspect (docs/guide/probe.md); 0 for never. With `against="faults"`, up to f
-            confirmed devices no longer count. It takes three ranks, or else has no effect.
+            becomes a suspect (docs/reference/probe.md); 0 for never. With `against="faults"`, up to
+            f confirmed devices no longer count. It takes three ranks, or else has no effect.
         log: a file to which rank 0 appends the steps, checks and verdicts, for `byzccl top`,
             `byzccl report` and newest_clean_checkpoint(). Rank 0 raises OSError if it cannot.
         exclude_file: a file to which rank 0 adds the host of each device that is confirmed as
