@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
 // The sources of this table are the schemas and tags in torch's native_functions.yaml, and the list
 // of nondeterministic kernels in the documentation of torch.use_deterministic_algorithms(). Those
-// for flash-attn are its flash_attn_interface.py and flash_api.cpp, as of 2.8.3 and August 2026.
+// for flash-attn are its Python and C++ interfaces, as of 2.8.3 and August 2026.
 
 #include "torch_ext/csrc/verify/operators.hpp"
 
