@@ -25,7 +25,8 @@ SECTIONS = {
         integrations.torchtitan.robustify integrations.local_sgd.RobustModelAverager
         integrations.flower.RobustStrategy""",
     "Finding bad ranks": """
-        verify Verifier Verified declare_pure Verdict newest_clean_checkpoint watch Watch
+        verify Verifier Verified declare_pure declare_pure_kernels
+        Verdict newest_clean_checkpoint watch Watch
         RankRecord Replay""",
     "Replica checks and fault tolerance": "check_replicas Drift Rendezvous",
     "Vectors in one process": "aggregate explain pre_aggregate Report",

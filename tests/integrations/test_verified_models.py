@@ -7,6 +7,7 @@ import pytest
 import timm
 import torch
 import transformers
+from compiled import Job, defect, launches, use_inductor
 
 import byzccl
 from byzccl.attack import DefectiveKernels
@@ -48,12 +49,22 @@ OPTIMIZERS = [
 ]
 
 
-def build(name):
+def build(name, **sizes):
     torch.manual_seed(0)
     if name in IMAGE_MODELS:
-        return timm.create_model(name, num_classes=10, **IMAGE_MODELS[name])
+        return timm.create_model(name, num_classes=10, **IMAGE_MODELS[name] | sizes)
     kind = transformers.AutoModelForSeq2SeqLM if name == "t5" else transformers.AutoModelForCausalLM
-    return kind.from_config(transformers.AutoConfig.for_model(name, **LANGUAGE_MODELS[name]))
+    config = transformers.AutoConfig.for_model(name, **LANGUAGE_MODELS[name] | sizes)
+    return kind.from_config(config)
+
+
+def loss_of(name, model, dtype=torch.float32):
+    if name in IMAGE_MODELS:
+        logits = model(torch.randn(3, 3, 64, 64, dtype=dtype))
+        return torch.nn.functional.cross_entropy(logits, torch.arange(3))
+    tokens = torch.randint(99, (3, 21))
+    mask = torch.arange(21) < torch.tensor([[21], [17], [9]])
+    return model(tokens, attention_mask=mask, labels=tokens).loss
 
 
 def train(name):
@@ -62,13 +73,7 @@ def train(name):
     for dtype, autocast in (torch.float32, False), (torch.float32, True), (torch.bfloat16, False):
         optimizer = OPTIMIZERS[NAMES.index(name) % len(OPTIMIZERS)](model.to(dtype).parameters())
         with torch.autocast("cpu", torch.bfloat16, autocast):
-            if name in IMAGE_MODELS:
-                logits = model(torch.randn(3, 3, 64, 64, dtype=dtype))
-                loss = torch.nn.functional.cross_entropy(logits, torch.arange(3))
-            else:
-                tokens = torch.randint(99, (3, 21))
-                mask = torch.arange(21) < torch.tensor([[21], [17], [9]])
-                loss = model(tokens, attention_mask=mask, labels=tokens).loss
+            loss = loss_of(name, model, dtype)
         loss.backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1)
         optimizer.step()
@@ -93,6 +98,41 @@ def test_an_architecture_keeps_its_bits_and_causes_no_alarm(name, threads):
     assert verified.share > 0.7
 
 
+COMPILED = {
+    **{
+        name: {"num_hidden_layers": 1}
+        for name in ("llama", "gpt2", "bert", "gpt_neox", "qwen3", "gemma2", "bloom")
+    },
+    "test_vit": {"depth": 1},
+    "test_resnet": {},
+    "test_convnext": {"depths": (1, 1, 1, 1)},
+}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", COMPILED)
+def test_a_compiled_architecture_keeps_its_bits_and_a_fault_is_named(name):
+    """The models take turns in their dtype, their number of threads and the use of SIMD."""
+    turn = list(COMPILED).index(name)
+
+    def body(_):
+        use_inductor(threads=1 if turn % 3 == 1 else 3, vectorizes=turn in (0, 1, 8))
+        model, said = build(name, **COMPILED[name]).train(), listen()
+        for part in model.modules():
+            if isinstance(part, torch.nn.Embedding) and torch.get_num_threads() > 1:
+                part.requires_grad_(False)  # Atomics would vary the bits of plain runs too.
+        job = Job(model, autocast=turn % 2 == 0, loss=lambda call: loss_of(name, call))
+        verified = job.check_healthy()
+        print(len(launches(verified.verified)), "kernels;", verified)
+        assert said == [] and verified.share > 0.7
+        with defect(0), byzccl.verify(every=1) as verifier:
+            job.train(3)
+        return outcomes(verifier)
+
+    build(name)
+    assert run(1, body, init=False, limit=3000) == [{0: "device"}]
+
+
 def test_distilgpt2_keeps_its_bits_in_bfloat16_and_a_fault_is_named():
     name = "distilbert/distilgpt2"
 
@@ -115,7 +155,7 @@ def test_distilgpt2_keeps_its_bits_in_bfloat16_and_a_fault_is_named():
         with byzccl.verify(every=1) as verifier:
             assert fine_tune(tokens) == expected and verifier.verified().evidence == {}
             print(verifier.verified())
-            fine_tune(tokens[:2], rate=0.03)
+            fine_tune(tokens, rate=0.03)
         return outcomes(verifier)
 
     assert run(1, body, init=False, limit=1200) == [{0: "device"}]

@@ -42,6 +42,7 @@ from byzccl._elastic.replica_checks import check_replicas
 from byzccl._health.verdict import Verdict
 from byzccl._probe.replay import Replay
 from byzccl._verify.declared_operators import declare_pure
+from byzccl._verify.launches import declare_pure_kernels
 from byzccl._verify.verified import Verified
 from byzccl._verify.verifier import Verifier, verify
 from byzccl._watch.clean_checkpoints import newest_clean_checkpoint
@@ -126,6 +127,7 @@ __all__ = [
     "check_replicas",
     "ddp",
     "declare_pure",
+    "declare_pure_kernels",
     "explain",
     "forget",
     "fsdp",

@@ -217,6 +217,18 @@ class Robust(ABC):
         self._watch._take_in()
         return self._job.health.metrics()
 
+    @property
+    def verifies_next_step(self) -> bool:
+        """Whether `verify_every` verifies the coming step, which should then replay no CUDA graph.
+
+        Read it on every rank. It is False once a graph has captured the reduction, because replays
+        are then not counted on the host; byzccl.verify() still works in such a job.
+        """
+        if self._verification is None:
+            return False
+        self._watch._take_in()  # An error or a suspect in the last step makes this one due.
+        return self._verification.verifies_next_step(self._job)
+
     def verified(self) -> Verified:
         """Returns what this rank has verified in the steps whose results have arrived.
 

@@ -27,6 +27,7 @@ from byzccl._health.verdict import (
     Verdict,
     WrongCollective,
     advice,
+    caveat,
     unit,
 )
 from byzccl._torch.dcp_planner import allow_missing_state
@@ -114,6 +115,8 @@ class Health:
         self.last_clean_step: int | None = None
         self._equal_step: int | None = None
         """That of the last comparison of the replicas, if it has found them equal."""
+        self.unseen = ""
+        """What some checks have not seen, such as "CUDA graph replays"."""
         self.resumptions = 0
         """Grows when a state is loaded or the ranks change. A check is then due at once."""
         self.releases: Counter[int] = Counter()
@@ -295,7 +298,8 @@ class Health:
 
     def _advice(self, has_device: bool = False) -> str:
         step, time = self.last_clean_step, self.last_clean_time
-        return advice(step, time, has_device=has_device) + unit(step, self._reductions())
+        remarks = unit(step, self._reductions()) + caveat(self.unseen)
+        return advice(step, time, has_device=has_device) + remarks
 
     def _reductions(self) -> int:
         return 0 if (owner := self.owner()) is None else owner._reductions_per_update()
@@ -453,7 +457,8 @@ class Health:
         self._checked, self._misses = step, 0
         saved = self.saved()
         saved = saved._replace(faulty=self._logged | saved.faulty)
-        self.write("check", step=step, passed=passed, **saved.write(), metrics=self.metrics())
+        facts = saved.write() | ({"unseen": self.unseen} if self.unseen else {})
+        self.write("check", step=step, passed=passed, **facts, metrics=self.metrics())
 
     def missed(self, step: int, reason: str) -> None:
         """Records that a check did not run. It warns of a new cause, and of the 10th, 100th, ..."""

@@ -96,6 +96,11 @@ def advice(step: int | None, seconds: float | None, *, has_device: bool = True) 
     return said if seconds is None else f"{said} (saved before {date(seconds)})"
 
 
+def caveat(unseen: str) -> str:
+    """Returns a remark to follow a statement about the clean step."""
+    return unseen and f". The checks have not seen {unseen}"
+
+
 def unit(step: int | None, reductions: int) -> str:
     """Returns a remark to follow advice(), if a step of the optimizer has several reductions."""
     if not step or reductions <= 1:

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 
@@ -54,3 +55,20 @@ def remove_forward_hooks(module: torch.nn.Module, is_removed: Callable[[object],
     for name in ("_forward_pre_hooks", "_forward_hooks"):
         hooks = getattr(module, name).items()
         setattr(module, name, OrderedDict(item for item in hooks if not is_removed(item[1])))
+
+
+def count_modules_of(package: str, model: torch.nn.Module | None) -> int:
+    """Counts the modules whose class is, or derives from, one of `package`.
+
+    Without a model it searches the process, but only if the package is loaded. A hook on the
+    modules' calls would make Dynamo compile again. Objects from before a gc.freeze() are not found.
+    """
+    kinds = [torch.nn.Module]
+    for kind in kinds:
+        kinds += type.__subclasses__(kind)
+    bases = {kind for kind in kinds if str(kind.__module__).partition(".")[0] == package}
+    if not bases:
+        return 0
+    derived = {kind for kind in kinds if not bases.isdisjoint(kind.__mro__)}
+    found = gc.get_referrers(*derived) if model is None else model.modules()
+    return sum(type(each) in derived for each in found)

@@ -20,21 +20,16 @@ from byzccl._health.record import Health, Replicas
 from byzccl._health.settings import Settings
 from byzccl._health.verdict import Finding
 from byzccl._torch.autograd import is_in_backward
-from byzccl._torch.compiler import (
-    check_callbacks,
-    follow_compilations,
-    has_compiled,
-    outside_compiler,
-)
+from byzccl._torch.compiler import check_callbacks, outside_compiler
 from byzccl._torch.custom_operators import observe_flash_attn
 from byzccl._torch.optim import StepHooks
 from byzccl._verify.collective_coverage import CollectiveCoverage
+from byzccl._verify.launches import check_trust, follow_launches
+from byzccl._verify.unseen import Unseen
 from byzccl._verify.verified import Verified
 
 _logger = logging.getLogger("byzccl")
 
-_LITTLE = 0.5
-"""A smaller share of verified bytes causes a warning."""
 _FILE_CLOCK_LAG = 0.02
 """Linux takes the times of files from a coarse clock, which is behind by less than this."""
 
@@ -49,13 +44,15 @@ class Checks:
     def __init__(self, every: int, max_bytes: int, save_operands: str) -> None:
         """Raises InvalidArgument."""
         check_callbacks()
+        check_trust()
         self.core = _C.Verifier(every, max_bytes, save_operands)
         self.after_optimizer: Callable[[Optimizer], None] = lambda _: None
         self._every, self._period = every, -1
         """The period in which the replicas were last compared."""
         self._attached: dict[str, str] = {}
-        self.may_idle: Callable[[], bool] = lambda: False
-        """Whether this rank may have had no data yet, as under Join."""
+        self.unseen = Unseen()
+        self._is_check = False
+        """Whether the step that has begun last is verified from its beginning."""
         self._thread: tuple[int, int] | None = None
         self._lacks_optimizer = False
         """Whether no optimizer has stepped since the last verified step began."""
@@ -68,13 +65,22 @@ class Checks:
     def begin_step(self, step: int) -> None:
         self.end_step()
         self._thread = os.getpid(), threading.get_ident()
+        if self._is_check and (check := Verified(**self.core.current())).steps:
+            self.attach("unseen", self.unseen.describe(check))
         self._attached = {}
-        if self.core.begin_step(step):
+        self._is_check = self.core.begin_step(step)
+        if self._is_check:
             self._lacks_optimizer = True
             observe_flash_attn()
             self.attach("time", str(time.time()))
-            # Inductor times operators to choose its kernels, and must not time ours.
-            self._unfollow = weakref.finalize(self, follow_compilations(self.core.pause))
+            self._follow_launches()
+
+    def is_checking(self) -> bool:
+        return self._is_check and self._unfollow is not None
+
+    def _follow_launches(self) -> None:
+        if self._unfollow is None:
+            self._unfollow = weakref.finalize(self, follow_launches(self.core.pause))
 
     def end_step(self, wait: bool = False) -> None:
         self.core.end_step(wait)
@@ -85,7 +91,7 @@ class Checks:
     def restart(self) -> None:
         """Makes the next step due, whose number may be any. Call it on every rank."""
         self.core.restart()
-        self._period = -1
+        self._period, self._is_check = -1, False
 
     def attach(self, topic: str, text: str) -> None:
         """Adds a text for _merge() to this rank's summary of the step that has begun last."""
@@ -106,12 +112,16 @@ class Checks:
         return text
 
     def verified(self) -> Verified:
-        return Verified(**self.core.operators())
+        return self.unseen.added_to(Verified(**self.core.operators()))
 
     def collect(self, step: int, health: Health, lost: Sequence[int] = ()) -> None:
         """Takes in the results of all ranks. Call it for every step, on every rank."""
         found = self.core.collect(step, lost, partial(_merge, health))
         verdicts, checked, problem = found.verdicts, found.step, found.problem
+        topics = [(attached, json.loads(text)) for attached, text in found.attachments]
+        for attached, merged in topics:  # The advice of a verdict says what is unseen.
+            if "unseen" in merged:
+                self.unseen.record(attached, merged["unseen"], health)
         for wrong in found.collectives:
             health.note_collective(wrong)
         if verdicts:
@@ -120,15 +130,15 @@ class Checks:
                 for rank, outcome, reason, name in verdicts
             }
             health.publish(step if checked is None else checked, findings)
-        for attached, text in found.attachments:
-            if "time" in (merged := json.loads(text)):
+        for attached, merged in topics:
+            if "time" in merged:
                 health.note_time(attached, float(merged["time"]))
             if (outcome := merged.get("replicas")) and health.replicas is not None:
                 health.replicas.apply(health, attached, outcome)
         if checked is not None:
             self._report(checked, health)
             self._collectives.after_check(checked, self.verified(), health)
-            if found.passed:
+            if found.passed and self.unseen.has_seen_passes:
                 health.passed(checked)
             elif not verdicts:
                 health.note_check(checked, passed=False)
@@ -156,23 +166,11 @@ class Checks:
             )
 
     def _report(self, step: int, health: Health) -> None:
-        """Says once what was verified. Every rank warns if its own checks are being skipped."""
-        verified, ranks = self.verified(), health.ranks
-        if self.may_idle() and not verified.in_backward and not verified.skipped:
-            return
-        said = str(verified)
-        if has_compiled():
-            said += "; the kernels that torch.compile has generated are not seen"
-        if not verified.in_backward:
-            said += "; none belongs to a backward pass"
-        if health.replicas is not None:
-            said += f"; {health.replicas.summary()}"
-        is_little = verified.share < _LITTLE or not verified.in_backward
-        if is_little and (ranks.speaks() or verified.skipped) and self._is_new("little"):
-            said = f"verification covers little of {ranks.name([ranks.own])}: {said}"
-            _logger.warning("step %d: %s", step, said)
-            health.write("verified", step=step, said=said)
-        elif not is_little and ranks.speaks() and self._is_new("verified"):
+        """Says once what was verified."""
+        if health.ranks.speaks() and self._is_new("verified"):
+            said = str(self.verified())
+            if health.replicas is not None:
+                said += f"; {health.replicas.summary()}"
             _logger.info("step %d: %s", step, said)
             health.write("verified", step=step, said=said)
 
@@ -190,6 +188,8 @@ def _merge(health: Health, step: int, texts: Mapping[int, str]) -> str:
         merged["replicas"] = health.replicas.merge(health, reports)
     if timed := [rank for rank, each in topics.items() if "time" in each]:
         merged["time"] = topics[min(timed)]["time"]  # Others go on while rank 0 is still saving.
+    if unseen := {rank: each["unseen"] for rank, each in topics.items() if "unseen" in each}:
+        merged["unseen"] = Unseen.merge(unseen)
     return json.dumps(merged)
 
 
@@ -208,6 +208,7 @@ def _before_optimizer(*_: object) -> None:
             checks._lacks_optimizer = False
             checks._advance_time()
             checks.core.verify_rest()
+            checks._follow_launches()
 
 
 @outside_compiler

@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 class Verified:
     """What this rank has verified so far. The dicts count calls by the name of the operator.
 
-    Kernels that bypass torch's dispatcher, as those of Inductor and Triton do, appear nowhere.
+    A launch of a kernel of Inductor or Triton counts as the operator "byzccl_launch::KERNEL", or as
+    "byzccl_tentative::KERNEL" if its failure would be inconclusive.
     """
 
     steps: int
@@ -37,7 +38,7 @@ class Verified:
     skip_reason: str
     """Why the last call in `skipped` was skipped."""
     unseen: dict[str, int] = field(default_factory=dict)
-    """The work that has bypassed the dispatcher, by its kind."""
+    """What the checks have not seen, such as "CUDA graph replays", and how often."""
     collectives: dict[str, int] = field(default_factory=dict)
     """The verified collectives of all ranks. A call counts once for each rank that has made it."""
     unverified_collectives: dict[str, int] = field(default_factory=dict)
@@ -45,7 +46,7 @@ class Verified:
 
     @property
     def share(self) -> float:
-        """The verified share of all operands' bytes, from 0 to 1."""
+        """The verified share of the bytes of all operands that were seen, from 0 to 1."""
         return self.verified_bytes / max(1.0, self.verified_bytes + self.other_bytes)
 
     def __str__(self) -> str:
@@ -54,6 +55,8 @@ class Verified:
             f"{sum(self.verified.values()):,} operators were verified in {steps}, with "
             f"{100 * self.share:.0f} % of the operands' bytes"
         )
+        if self.unseen:
+            said += f" that were seen; the checks have not seen {', '.join(self.unseen)}"
         if self.unknown:
             names = ", ".join(name for name, _ in Counter(self.unknown).most_common(3))
             said += f"; {sum(self.unknown.values()):,} are not known to be pure, above all {names}"

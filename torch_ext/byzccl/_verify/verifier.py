@@ -120,6 +120,7 @@ class Verifier:
         self._cause = ""
         """Why no step ends, once a warning has said so."""
         self._checks: Checks | None = checks
+        self._unseen = checks.unseen
         self._steps = Steps(partial(self._warn, is_local=True))
         self._updates: Updates | None = Updates(
             self._note, self._after_update, self._warn, follows_passes=not manual
@@ -139,13 +140,21 @@ class Verifier:
             is_new_group = self._follow_group()
             self._end_step(StepEnd(self._step + 1), is_new_group)
 
+    @property
+    def verifies_next_step(self) -> bool:
+        """Whether the coming step is verified, and should therefore replay no CUDA graph.
+
+        It is the same on all ranks, and changes only when a step ends.
+        """
+        return self._checks is not None and self._checks.is_checking()
+
     def verdicts(self) -> tuple[Verdict, ...]:
         """Returns the last verdict of each rank that has one, and then that on a collective."""
         return self._health.verdicts()
 
     def verified(self) -> Verified:
         """Returns what this rank has verified in the steps whose results have arrived."""
-        return Verified(**self._core.operators())
+        return self._unseen.added_to(Verified(**self._core.operators()))
 
     def metrics(self) -> dict[str, float]:
         """Returns finite numbers for a dashboard; docs/reference/watch.md lists them."""

@@ -38,7 +38,8 @@ class WatchedChecks:
         settings = health.settings
         self.checks = Checks(settings.verify_every, _C.MAX_VERIFIED_BYTES, settings.save_operands)
         self.checks.after_optimizer = coverage.note_optimizer
-        self.checks.may_idle = job.voters.may_join
+        self.checks.unseen.may_idle = job.voters.may_join
+        self.checks.unseen.model = lambda: health.model()
         self._step: int | None = None
         self._ranks: Ranks | None = None
         self._resumptions = -1
@@ -48,6 +49,13 @@ class WatchedChecks:
         job.before_step.append(self._before_step)
         job.after_step.append(self._after_step)
         weakref.finalize(owner, self.checks.finish, health)
+
+    def verifies_next_step(self, job: Job) -> bool:
+        if not job.is_watched or job.is_replayed:
+            return False
+        self._follow_record(job)
+        step = job.next_step()
+        return self.checks.is_checking() if step == self._step else self.checks.core.is_due(step)
 
     def _before_step(self, job: Job) -> None:
         step = job.next_step()
@@ -78,7 +86,10 @@ class WatchedChecks:
     def _after_step(self, job: Job, step: int, suspects: Suspects) -> None:
         if job.is_replayed:
             self._health.ended(
-                step, "no more steps are verified, because a CUDA graph replays them"
+                step,
+                "no more steps are verified, because a CUDA graph replays them. Use "
+                "byzccl.verify() instead of verify_every, and run a step without the graph "
+                "whenever its verifies_next_step is true",
             )
             return
         has_ended = job.has_ended or (self._had_group and not is_initialized())

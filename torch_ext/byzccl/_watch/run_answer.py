@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from byzccl._health.verdict import SELFTEST, advice, date
+from byzccl._health.verdict import SELFTEST, advice, caveat, date
 from byzccl._page import Notice
 from byzccl._watch.run_view import Fault, RunView, WrongCollectives
 
@@ -19,7 +19,7 @@ def _of_fault(view: RunView, fault: Fault) -> Notice:
     who = f"rank {fault.rank} ({fault.machine.text.strip()})"
     when, evidence = f"step {fault.step}, {date(fault.time)}", f"Evidence: {fault.reason}."
     restart = advice(fault.last_clean_step, fault.last_clean_time)
-    action = f"To do: Drain {fault.machine.host}. {restart}{fault.unit}."
+    action = f"To do: Drain {fault.machine.host}. {restart}{fault.unit}{caveat(fault.unseen)}."
     if fault.run == view.run:
         now = (
             "Its gradient no longer counts." if fault.is_left_out else "Its gradient still counts."
@@ -42,7 +42,8 @@ def _of_collectives(view: RunView, wrong: WrongCollectives) -> Notice:
         return _of_earlier_run(f"Wrong collective in run {wrong.run}, at {when}", [evidence], wrong)
     now = "The job has stopped." if view.has_stopped else "No later step is clean."
     restart = advice(wrong.last_clean_step, wrong.last_clean_time, has_device=False)
-    lines = [evidence, f"No device is blamed. {now}", f"To do: {SELFTEST}. {restart}{wrong.unit}."]
+    action = f"To do: {SELFTEST}. {restart}{wrong.unit}{caveat(view.unseen)}."
+    lines = [evidence, f"No device is blamed. {now}", action]
     return Notice(f"Wrong collective: in {count} since {when}", lines, bad=True)
 
 
@@ -68,8 +69,9 @@ def _of_checks(view: RunView) -> str:
     if view.last_clean_step is None and view.failed_at is not None:
         return "No passed check is on record."
     if view.last_clean_step is None:
-        return "No passed check of the devices is on record; verify_every turns checks on."
-    return f"All ranks last passed a check at {_clean(view)}."
+        why = caveat(view.unseen) or "; verify_every turns checks on"
+        return f"No passed check of the devices is on record{why}."
+    return f"All ranks last passed a check at {_clean(view)}{caveat(view.unseen)}."
 
 
 def answer(view: RunView) -> list[Notice]:

@@ -89,6 +89,7 @@ class Fault:
     resumed_at: int | None = None
     """The earliest step at which a later run began."""
     last_clean_time: float | None = None
+    unseen: str = ""
 
 
 @dataclass
@@ -153,6 +154,8 @@ class RunView:
     ended: str = ""
     missed: str = ""
     """Why the newest check did not run."""
+    unseen: str = ""
+    """What some checks have not seen."""
     has_stopped: bool = False
     metrics: dict[str, float] = field(default_factory=dict)
     suspected: set[int] = field(default_factory=set)
@@ -184,6 +187,7 @@ class RunView:
         step, said = int(entry["step"]), str(entry.get("said", ""))
         line = f"step {step}: {said}"
         self.metrics = entry.get("metrics", self.metrics)
+        self.unseen = str(entry.get("unseen", self.unseen))
         if self.first_step is None:
             self._begin(entry)
         self.checks.add(entry)
@@ -272,7 +276,7 @@ class RunView:
         self.faults.append(Fault(
             self.run, row, number, machine, entry["step"], float(entry["time"]), entry["reason"],
             clean, bool(facts["left_out"]), bool(facts["owns_shard"]),
-            unit(clean, facts["reductions"]), last_clean_time=time,
+            unit(clean, facts["reductions"]), last_clean_time=time, unseen=self.unseen,
         ))  # fmt: skip
 
     def _add_collective(self, entry: Entry) -> None:

@@ -1,0 +1,80 @@
+# SPDX-License-Identifier: MIT
+"""Each check says what it has not seen, and is not clean without a pass."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+from byzccl.attack import DefectiveKernels
+from ranks import listen, run
+from verified import BAD, mixed, take_steps
+
+
+def passes():
+    torch.ones(8, requires_grad=True).sin().sum().backward()
+
+
+def test_no_step_is_clean_while_one_rank_hides_its_passes(tmp_path, cli):
+    def body(rank):
+        said, clean = listen(), []
+        with byzccl.verify(4, manual_steps=True, log=tmp_path / "log") as verifier:
+            for step in range(20):
+                if rank != BAD or not 5 <= step < 16:
+                    passes()
+                dist.all_reduce(torch.ones(8).cos())
+                verifier.step()
+                clean.append(verifier.state_dict()["last_clean_step"])
+        assert set(clean) == {None, 0, 4, 16}
+        assert verifier.verified().unseen == ({"the backward pass": 2} if rank == BAD else {})
+        return said
+
+    (warning,), others = run(2, body)
+    assert "step 8: verification covers little of rank 1" in warning and others == []
+    assert "does not make a step clean" in warning and "verifies_next_step" in warning
+    assert "have not seen the backward pass" in " ".join(
+        cli("top", tmp_path / "log", "--once")[1].split()
+    )
+
+
+def test_the_warning_the_summary_and_the_advice_name_transformer_engine(tmp_path, cli):
+    def body(_):
+        kind = type("Linear", (torch.nn.Identity,), {"__module__": "transformer_engine.pytorch"})
+        said, model = listen(), mixed()
+        optimizer = torch.optim.SGD(model.parameters())
+        with byzccl.verify(1):  # Its import alone hides nothing.
+            take_steps(model, optimizer, 1)
+        model.head.append(type("Derived", (kind,), {})())
+        with byzccl.verify(1, log=tmp_path / "log") as verifier:
+            take_steps(model, optimizer, 3)
+            assert len(said) == 1 and verifier.state_dict()["last_clean_step"] == 2
+            with DefectiveKernels(1):
+                take_steps(model, optimizer, 4)
+        assert "Restart without it" in said[-1]
+        return said[0], said[-1], str(verifier.verified())
+
+    (texts,) = run(1, body, init=False)
+    report = " ".join(cli("top", tmp_path / "log", "--once")[1].split()).partition("To do")[2]
+    assert all("not seen Transformer Engine's modules" in text for text in (*texts, report[:250]))
+
+
+@pytest.mark.parametrize("uses_rule", [False, True])
+def test_the_property_announces_each_verified_step(uses_rule):
+    def body(rank):
+        model, announced = DistributedDataParallel(mixed()), []
+        optimizer = torch.optim.SGD(model.parameters())
+        if uses_rule:
+            owner = byzccl.robustify(model, against="faults", verify_every=3)
+        else:
+            owner = byzccl.verify(3)
+        torch.manual_seed(rank)
+        for step in range(8):
+            announced += [step] * owner.verifies_next_step
+            take_steps(model, optimizer, 1)
+        assert announced == [0, 3, 6] and owner.verified().steps == 3
+        take_steps(model, optimizer, 1)
+        (owner.watch if uses_rule else owner).close()
+        assert not owner.verifies_next_step
+
+    run(3, body)
