@@ -104,6 +104,7 @@ nav:
       - internals/failure_protocol.md
       - internals/gpu_protocol.md
       - internals/verification.md
+      - internals/collective_checks.md
       - internals/replicas.md
       - internals/kernels.md
       - internals/testing.md

@@ -34,7 +34,7 @@ endif()
 
 # No Python symbols: C++ programs link it too.
 file(GLOB sources CONFIGURE_DEPENDS csrc/*/*.cpp)
-list(FILTER sources EXCLUDE REGEX "/csrc/((bindings|verify)/[a-z_]+|tensor/on_cuda)\\.cpp$")
+list(FILTER sources EXCLUDE REGEX "/csrc/((bindings|verify)/[^/]+|tensor/on_cuda)\\.cpp$")
 add_library(byzccl_torch SHARED ${sources})
 add_library(byzccl::torch ALIAS byzccl_torch)
 target_include_directories(byzccl_torch

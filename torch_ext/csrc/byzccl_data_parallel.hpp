@@ -129,6 +129,12 @@ class RobustDataParallel {
   VerifiedOperators verified() const {
     return verifier_ ? verifier_->operators() : VerifiedOperators();
   }
+  /// The first wrong collective of each check, oldest first. The lowest rank warns of the first
+  /// two.
+  const std::vector<WrongCollective>& wrong_collectives() const { return wrong_collectives_; }
+  VerifiedCollectives verified_collectives() const {
+    return verifier_ ? verifier_->collectives() : VerifiedCollectives();
+  }
 
  private:
   void warn_if_altered();
@@ -144,6 +150,7 @@ class RobustDataParallel {
   const at::Device device_;
   std::unique_ptr<Verifier> verifier_;
   std::vector<OperatorVerdict> verdicts_;
+  std::vector<WrongCollective> wrong_collectives_;
   std::vector<int> left_out_;  ///< the voters with a confirmed device
   std::int64_t most_left_out_ = 0;
 };

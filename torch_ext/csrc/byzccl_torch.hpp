@@ -30,6 +30,8 @@ class Survival;
 
 namespace byzccl::torch {
 
+enum class ReductionKind;
+
 /// Creates a transport that uses the send and recv of `backend` for messages, and `store` as its
 /// store.
 ///
@@ -186,7 +188,7 @@ class Communicator {
  private:
   std::shared_ptr<byzccl::Communicator> core() const;
   void check_complete() const;
-  std::shared_ptr<Pending::InFlight> launch();
+  std::shared_ptr<Pending::InFlight> launch(ReductionKind kind);
   void drop_ended();
   /// Runs `checks`. A usage error that they find is sent to the other ranks before it is thrown.
   template <class F>
@@ -202,6 +204,7 @@ class Communicator {
   mutable std::mutex core_mutex_;
   // Guarded by `turn_`:
   std::shared_ptr<const recovery::Members> members_;
+  std::weak_ptr<Transport> transport_;
   std::list<std::shared_ptr<Pending::InFlight>> flights_;  // keeps tensors in use alive
   std::shared_ptr<byzccl::Communicator> core_;             // destroyed before `flights_`
 };

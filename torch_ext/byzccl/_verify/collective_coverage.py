@@ -13,8 +13,8 @@ _logger = logging.getLogger("byzccl")
 
 _CHECKS = 3
 """So many checks in a row without a verified collective cause the warning."""
-_COMPARED = "so only its results were compared"
-"""It ends the reason of a call that was verified in part, as a GradScaler's overflows are."""
+_IN_PART = ("only its results were compared", "may have overflowed")
+"""These end the reasons of calls that were verified in part."""
 
 
 class CollectiveCoverage:
@@ -28,16 +28,16 @@ class CollectiveCoverage:
             Counter(counts.unverified_collectives),
         )
         new = unverified - self._unverified
-        has_verified = verified > self._verified or any(name.endswith(_COMPARED) for name in new)
+        has_verified = verified > self._verified or any(name.endswith(_IN_PART) for name in new)
         self._verified, self._unverified = verified, unverified
         self._checks = self._checks + 1 if new and not has_verified else 0
         if self._checks < _CHECKS or self._has_warned:
             return
         self._has_warned = True
+        reason, _ = new.most_common(1)[0]
         said = (
-            f"no collective was verified in the last {_CHECKS} checks ({new.most_common(1)[0][0]}), "
-            "so a clean step says nothing about this job's links. `byzccl doctor --selftest` tests "
-            "them"
+            f"no collective was verified in the last {_CHECKS} checks ({reason}), so a clean step "
+            "says nothing about this job's links. `byzccl doctor --selftest` tests them"
         )
         if health.ranks.speaks():
             _logger.warning("step %d: %s", step, said)

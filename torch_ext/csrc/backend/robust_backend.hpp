@@ -87,6 +87,10 @@ class RobustBackend final : public ForwardingBackend {
   WorkPtr barrier(const c10d::BarrierOptions& options) override;
   void monitoredBarrier(const c10d::BarrierOptions& options, bool wait_all_ranks) override;
   void waitForPendingWorks() override;
+  /// Returns the backend to which calls are forwarded, or null while a robust sum is pending.
+  c10d::Backend* idle_inner(at::DeviceType type) {
+    return pending_sums().empty() ? &of(type) : nullptr;
+  }
 
   /// Returns a copy, because torch modifies the result before a split.
   c10::intrusive_ptr<Options> getBackendOptions() override {

@@ -63,11 +63,6 @@ py::dict decoded_calls(const VerifiedOperators::Calls& calls) {
   return counts;
 }
 
-py::tuple verified_collectives(const Verifier& verifier) {
-  const auto [verified, unverified] = without_gil(verifier, &Verifier::collectives);
-  return py::make_tuple(decoded_calls(verified), decoded_calls(unverified));
-}
-
 py::list listed_verdicts(const VerifierResults& results) {
   py::list verdicts;
   for (const auto& [rank, outcome, reason, name] : results.verdicts) {
@@ -106,11 +101,14 @@ template <auto Get>
 py::dict verified_operators(const Verifier& verifier) {
   using py::literals::operator""_a;
   const VerifiedOperators all = without_gil(verifier, Get);
+  const VerifiedCollectives collectives = without_gil(verifier, &Verifier::collectives);
   return py::dict("steps"_a = all.steps, "verified"_a = all.verified, "unknown"_a = all.unknown,
                   "skipped"_a = all.skipped, "failed"_a = all.failed,
                   "unrepeatable"_a = all.unrepeatable, "in_part"_a = all.in_part,
                   "in_backward"_a = all.in_backward, "verified_bytes"_a = all.verified_bytes,
                   "other_bytes"_a = all.other_bytes, "evidence"_a = all.evidence,
+                  "collectives"_a = decoded_calls(collectives.verified),
+                  "unverified_collectives"_a = decoded_calls(collectives.unverified),
                   "skip_reason"_a = decoded(all.skip_reason), "unseen"_a = all.unseen);
 }
 
@@ -139,7 +137,6 @@ void bind_verifier(py::module_& m) {
       .def("follow_suspect", &Verifier::follow_suspect, NoGil())
       .def("release", &Verifier::release, py::arg("rank"), NoGil())
       .def("restart", &Verifier::restart, NoGil())
-      .def("collectives", &verified_collectives)
       .def("operators", &verified_operators<&Verifier::operators>)
       .def("current", &verified_operators<&Verifier::current>);
   m.attr("MAX_VERIFIED_BYTES") = VerifierOptions().max_bytes;

@@ -196,6 +196,13 @@ void RobustDataParallel::next_verified_step() {
     warn(concat("step ", step, ": the verdict on rank ", verdict.rank, " is \"", verdict.outcome,
                 "\": ", verdict.reason, is_left_out ? "; its gradient no longer counts" : ""));
   }
+  for (const WrongCollective& wrong : results.collectives) {
+    wrong_collectives_.push_back(wrong);
+    if (!speaks || wrong_collectives_.size() > 2) continue;
+    warn(concat("step ", wrong.step, ": ", wrong.reason,
+                ". Run `byzccl doctor --selftest` on these hosts, and restart from a checkpoint "
+                "that is older than the last check without an error"));
+  }
   verifier_->begin_step(step + 1);
 }
 

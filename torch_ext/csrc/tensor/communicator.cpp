@@ -19,6 +19,7 @@
 #include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/tensor/blocking_reduction.hpp"
+#include "torch_ext/csrc/tensor/observed_reduction.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/tensor/rows.hpp"
 
@@ -36,6 +37,7 @@ struct Pending::InFlight {
   std::shared_ptr<const recovery::Members> members;
   std::vector<at::Tensor> tensors = {};
   std::optional<byzccl::Pending> pending = {};
+  std::unique_ptr<ObservedReduction> observed = {};  ///< null outside of a verified step
 
   ~InFlight();
 
@@ -46,11 +48,25 @@ struct Pending::InFlight {
     if (const auto communicator = core.lock()) communicator->use_stream(stream);
   }
 
+  void show_operands(const at::Tensor& input, const at::Tensor& result) const {
+    if (observed) observed->add(input, result);
+  }
+
+  /// For a caller who learns without wait() that the reduction has ended.
+  void show_end() const {
+    if (!observed) return;
+    observed->end(*pending);
+    if (device.is_cpu()) return;
+    const std::lock_guard lock(*turn);
+    for (const at::Tensor& tensor : tensors) cuda_part(device).record_current_stream(tensor);
+  }
+
   /// Waits, and returns the tensors that were kept for the reduction.
   std::vector<at::Tensor> wait_for_tensors() {
     CUstream_st* const stream =
         device.is_cpu() ? nullptr : cuda_part(device).current_stream(device);
     end([&] { pending->wait(stream); });
+    if (observed) observed->end(*pending);
     return take_tensors();
   }
 
@@ -123,10 +139,16 @@ Report Pending::await_result() { return flight_->await_result(); }
 bool Pending::wait_for(std::chrono::milliseconds time) const {
   return flight_->pending->wait_for(time);
 }
-bool Pending::done() const { return flight_->pending->done(); }
+bool Pending::done() const {
+  if (!flight_->pending->done()) return false;
+  flight_->show_end();
+  return true;
+}
 Report Pending::report() {
   try {
-    return flight_->members->for_callers(flight_->pending->report());
+    Report report = flight_->pending->report();
+    flight_->show_end();
+    return flight_->members->for_callers(std::move(report));
   } catch (const TransportError& error) {
     throw flight_->members->for_callers(error);
   }
@@ -183,6 +205,7 @@ void Exchange::add_with_callback(at::Tensor tensor, std::optional<at::Tensor> pr
   mark_written(tensor);
   const std::int64_t d = tensor.numel();
   const DType dtype = dtype_of(tensor.scalar_type());
+  flight_->show_operands(tensor, tensor);
   void* const x = flight_->keep(std::move(tensor));
   core_.add_with_callback(x, d, dtype, flight_->keep(std::move(previous)), std::move(on_result));
 }
@@ -206,7 +229,8 @@ Communicator::Communicator(std::shared_ptr<Transport> transport, CommunicatorOpt
       options_(std::move(options)),
       rank_(transport->rank()),
       size_(transport->size()),
-      members_(std::make_shared<const recovery::Members>(recovery::Members::all(size_))) {
+      members_(std::make_shared<const recovery::Members>(recovery::Members::all(size_))),
+      transport_(transport) {
   const c10::DeviceGuard guard(device);
   core_ = std::make_shared<byzccl::Communicator>(std::move(transport), options_);
 }
@@ -239,9 +263,10 @@ void Communicator::go_on(recovery::Members left, std::shared_ptr<Transport> tran
       warn(members->for_callers(text));
     };
   }
-  auto core = std::make_shared<byzccl::Communicator>(std::move(transport), options);
+  auto core = std::make_shared<byzccl::Communicator>(transport, options);
   const std::scoped_lock lock(*turn_, core_mutex_);
   members_ = members;
+  transport_ = transport;
   core_.swap(core);  // the old core is destroyed after the lock is released
 }
 
@@ -281,10 +306,11 @@ void Communicator::drop_ended() {
                  ended.base());
 }
 
-std::shared_ptr<Pending::InFlight> Communicator::launch() {
+std::shared_ptr<Pending::InFlight> Communicator::launch(ReductionKind kind) {
   follow_torch_threads();
   const auto flight = std::make_shared<Pending::InFlight>(device_, core_, turn_, members_);
   flight->follow_stream();
+  flight->observed = ObservedReduction::begin({kind, *core_, options_, transport_, device_});
   drop_ended();
   return flights_.emplace_back(flight);
 }
@@ -311,7 +337,8 @@ Pending Communicator::all_reduce_once(at::Tensor tensor, const Rule& rule,
   mark_written(tensor);
   const std::int64_t d = tensor.numel();
   const DType dtype = dtype_of(tensor.scalar_type());
-  auto flight = launch();
+  auto flight = launch(ReductionKind::kAllReduce);
+  flight->show_operands(tensor, tensor);
   void* const x = flight->keep(std::move(tensor));
   const void* const v = flight->keep(std::move(previous));
   flight->pending = core_->all_reduce(x, d, dtype, rule, v, members_->for_core(ballot));
@@ -327,7 +354,8 @@ Pending Communicator::reduce(at::Tensor tensor, const Rule& rule, int root) {
   mark_written(tensor);
   const std::int64_t d = tensor.numel();
   const DType dtype = dtype_of(tensor.scalar_type());
-  auto flight = launch();
+  auto flight = launch(ReductionKind::kReduce);
+  flight->show_operands(tensor, root == rank_ ? tensor : at::Tensor());
   flight->pending = core_->reduce(flight->keep(std::move(tensor)), d, dtype, rule, root);
   return Pending(std::move(flight));
 }
@@ -347,7 +375,8 @@ Pending Communicator::reduce_scatter(at::Tensor out, at::Tensor in, const Rule& 
   mark_written(out);
   if (ballot.discards_input) mark_written(in);
   const DType dtype = dtype_of(in.scalar_type());
-  auto flight = launch();
+  auto flight = launch(ReductionKind::kReduceScatter);
+  flight->show_operands(in, out);
   const void* from = flight->keep(std::move(in));
   void* to = flight->keep(std::move(out));
   flight->pending = core_->reduce_scatter(from, to, d, dtype, rule, ballot);
@@ -356,7 +385,7 @@ Pending Communicator::reduce_scatter(at::Tensor out, at::Tensor in, const Rule& 
 
 Exchange Communicator::begin(const Rule& rule, const Ballot& ballot) {
   const std::lock_guard lock(*turn_);
-  auto flight = launch();
+  auto flight = launch(ReductionKind::kAllReduce);
   return {std::move(flight), core_->begin(rule, members_->for_core(ballot))};
 }
 

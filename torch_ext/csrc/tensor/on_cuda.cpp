@@ -138,6 +138,18 @@ class LinkedCudaPart final : public CudaPart {
     cuda::compute_references(product, difference, samples, out, current_stream(device));
   }
 
+  void fingerprint(std::span<const verification::Piece> pieces, verification::Fingerprint* out,
+                   at::Device device) const override {
+    using verification::Cell;
+    const at::DataPtr scratch = c10::cuda::CUDACachingAllocator::get()->allocate(
+        verification::kScratchCells * sizeof(Cell));
+    CUstream_st* const stream = current_stream(device);
+    C10_CUDA_CHECK(cudaMemsetAsync(out, 0, sizeof *out, stream));
+    for (const verification::Piece& piece : pieces) {
+      cuda::add_fingerprint(piece, static_cast<Cell*>(scratch.get()), out, stream);
+    }
+  }
+
   CudaBuild build() const override {
     const cuda::Build b = cuda::build();
     return {b.compiled_runtime, b.runtime, b.driver, b.architectures, b.compiled_nccl, b.nccl, ""};

@@ -8,6 +8,7 @@
 #include <ATen/core/Tensor.h>
 
 #include <byzccl/digest.hpp>
+#include <byzccl/fingerprint.hpp>
 #include <byzccl/report.hpp>
 #include <byzccl/verification.hpp>
 #include <cstdint>
@@ -69,6 +70,9 @@ class CudaPart {
   virtual void compute_references(const verification::Product& product,
                                   const verification::Difference* difference, int samples,
                                   verification::Reference* out, at::Device device) const = 0;
+  /// Likewise, it enqueues the fingerprint of these pieces. `out` is in device memory.
+  virtual void fingerprint(std::span<const verification::Piece> pieces,
+                           verification::Fingerprint* out, at::Device device) const = 0;
 };
 
 /// @param device  is named in the error

@@ -10,6 +10,7 @@
 #include <optional>
 #include <sstream>
 #include <torch/csrc/distributed/c10d/ProcessGroupGloo.hpp>
+#include <torch/csrc/distributed/c10d/ProcessGroupWrapper.hpp>
 #include <utility>
 
 #include "torch_ext/csrc/common/torch_version.hpp"
@@ -129,6 +130,20 @@ c10::intrusive_ptr<c10d::Backend> join_for_voters(c10::intrusive_ptr<c10d::Backe
 bool is_gloo(const c10d::Backend& backend) {
   return dynamic_cast<const Gloo*>(&backend) != nullptr ||
          dynamic_cast<const VoterBackend*>(&backend) != nullptr;
+}
+
+std::optional<std::uint32_t> next_gloo_tag(const c10d::Backend& backend) {
+  struct Subclass : Gloo {
+    using Gloo::collectiveCounter_;
+  };
+  const auto* const gloo = dynamic_cast<const Gloo*>(&backend);
+  if (gloo == nullptr) return std::nullopt;
+  return gloo->*&Subclass::collectiveCounter_;
+}
+
+c10::intrusive_ptr<c10d::Backend> without_debug_wrapper(c10::intrusive_ptr<c10d::Backend> backend) {
+  const auto* const wrapper = dynamic_cast<const c10d::ProcessGroupWrapper*>(backend.get());
+  return wrapper != nullptr ? wrapper->getWrappedPg() : std::move(backend);
 }
 
 bool reaches(const c10d::Backend& backend, int peer) {

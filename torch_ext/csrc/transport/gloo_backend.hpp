@@ -5,7 +5,9 @@
 
 #include <chrono>
 #include <cstddef>
+#include <cstdint>
 #include <functional>
+#include <optional>
 #include <string>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
 #include <torch/csrc/distributed/c10d/Store.hpp>
@@ -38,6 +40,13 @@ c10::intrusive_ptr<c10d::Backend> join_for_voters(c10::intrusive_ptr<c10d::Backe
 
 /// Whether `backend` is Gloo's own, or comes from join_for_voters().
 bool is_gloo(const c10d::Backend& backend);
+
+/// Returns the tag by which Gloo will match the next collective, or nullopt for another backend.
+/// Its sequence number would not do, because that also counts this rank's sends and receives.
+std::optional<std::uint32_t> next_gloo_tag(const c10d::Backend& backend);
+
+/// Returns the backend that TORCH_DISTRIBUTED_DEBUG=DETAIL has wrapped, or else `backend` itself.
+c10::intrusive_ptr<c10d::Backend> without_debug_wrapper(c10::intrusive_ptr<c10d::Backend> backend);
 
 /// Whether `backend` has a connection to `peer`. Only join_for_voters() leaves some out.
 bool reaches(const c10d::Backend& backend, int peer);

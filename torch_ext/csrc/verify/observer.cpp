@@ -18,12 +18,12 @@
 
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
+#include "torch_ext/csrc/verify/c10d_observer.hpp"
 
 namespace byzccl::torch::verify {
 namespace {
 
 using Key = c10::DispatchKey;
-using Steps = std::vector<std::shared_ptr<StepCheck>>;
 
 /// A callback has no argument of its own, but its handle travels with torch's thread-local state.
 struct Registry {
@@ -40,26 +40,6 @@ Registry& registry() {
     pthread_atfork(nullptr, nullptr, [] { current = new Registry; });
   });
   return *current;
-}
-
-std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function);
-
-/// Returns the steps that observe this thread, and removes the callbacks of those that have ended.
-Steps current_steps() {
-  Steps steps;
-  std::vector<at::CallbackHandle> ended;
-  const std::lock_guard lock(registry().mutex);
-  for (const auto& entry : at::get_record_function_tls_().sorted_tls_callbacks_) {
-    if (entry.callback_.start() != &before) continue;
-    const auto found = registry().steps.find(entry.handle_);
-    if (found == registry().steps.end()) {
-      ended.push_back(entry.handle_);
-    } else if (!found->second->is_paused) {
-      steps.push_back(found->second);
-    }
-  }
-  for (const at::CallbackHandle handle : ended) at::removeCallback(handle);
-  return steps;
 }
 
 /// Hides our own operators from callbacks and autograd, and drops their warnings.
@@ -242,30 +222,32 @@ class Observed : public at::ObserverContext {
   std::shared_ptr<const PendingCheck> pending_;
 };
 
-/// Torch catches and logs whatever a callback throws.
-std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function) {
-  if (Observed::is_inside || is_intercepted()) return nullptr;
-  Steps steps = current_steps();
+/// Returns nullopt for a function that is no operator.
+std::optional<Call> call_of(const at::RecordFunction& function) {
   const std::optional<c10::OperatorName> name = function.operator_name();
-  if (steps.empty() || !name) return nullptr;
-  const auto op = c10::Dispatcher::singleton().findSchema(*name);
+  const auto op = name ? c10::Dispatcher::singleton().findSchema(*name) : std::nullopt;
+  if (!op) return std::nullopt;
   const c10::ArrayRef<const c10::IValue> stack = function.inputs();
-  if (!op || stack.size() < op->schema().arguments().size()) return nullptr;
-  const c10::ArrayRef<c10::IValue> operands(stack.end() - op->schema().arguments().size(),
-                                            stack.end());
-  const Tensors tensors = tensors_in(operands);
+  const std::size_t count = op->schema().arguments().size();
+  if (stack.size() < count) return std::nullopt;
+  c10::Stack operands(stack.end() - count, stack.end());
+  return Call{*op, Traits(), std::move(operands)};
+}
+
+std::unique_ptr<Observed> observe_operator(Call call, Steps steps) {
+  const Tensors tensors = tensors_in(call.operands);
   if (tensors.empty() || !std::ranges::all_of(tensors, is_plain)) return nullptr;
-  if (operands[0].isTensor() && tensors[0].numel() == 0) return nullptr;
+  if (call.operands[0].isTensor() && tensors[0].numel() == 0) return nullptr;
 
   const auto on_gpu = std::ranges::find_if(tensors, [](const auto& x) { return x.is_cuda(); });
   const at::Device device = on_gpu == tensors.end() ? at::Device(at::kCPU) : on_gpu->device();
   const Key backend = device.is_cpu() ? Key::CPU : Key::CUDA;
-  const std::optional<Traits> traits = traits_of(*op, backend);
-  if ((!traits && !computes(*op, backend)) || is_autocast(*op, device)) return nullptr;
-  Call call{*op, traits.value_or(Traits()), operands.vec()};
-  if (is_cast(*op) && !converts_on_one_device(call, tensors)) return nullptr;
+  const std::optional<Traits> traits = traits_of(call.op, backend);
+  if ((!traits && !computes(call.op, backend)) || is_autocast(call.op, device)) return nullptr;
+  call.traits = traits.value_or(Traits());
+  if (is_cast(call.op) && !converts_on_one_device(call, tensors)) return nullptr;
 
-  auto observed = std::make_unique<Observed>(std::move(steps), *op, device, bytes_of(tensors));
+  auto observed = std::make_unique<Observed>(std::move(steps), call.op, device, bytes_of(tensors));
   const bool has_one_gpu =
       std::ranges::all_of(tensors, [&](auto& x) { return x.is_cpu() || x.device() == device; });
   if (!traits || !has_one_gpu || !is_repeatable(call, tensors.front())) {
@@ -276,13 +258,53 @@ std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function) 
   return Observed::is_inside ? std::move(observed) : nullptr;
 }
 
+struct CollectiveContext : at::ObserverContext {
+  explicit CollectiveContext(AfterFunction function) : finish(std::move(function)) {}
+
+  const AfterFunction finish;
+  const int exceptions = std::uncaught_exceptions();
+};
+
+/// Torch catches and logs whatever a callback throws.
+std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function) {
+  if (Observed::is_inside) return nullptr;
+  Steps steps = current_steps();
+  if (steps.empty()) return nullptr;
+  std::optional<Call> call = is_intercepted() ? std::nullopt : call_of(function);
+  if (AfterFunction finish = observe_collectives(function, call, steps)) {
+    return std::make_unique<CollectiveContext>(std::move(finish));
+  }
+  return call ? observe_operator(std::move(*call), std::move(steps)) : nullptr;
+}
+
 void after(const at::RecordFunction& function, at::ObserverContext* context) {
   if (context == nullptr) return;
+  if (const auto* const collective = dynamic_cast<CollectiveContext*>(context)) {
+    return collective->finish(function.outputs(),
+                              std::uncaught_exceptions() > collective->exceptions);
+  }
   Observed::is_inside = false;
   static_cast<Observed*>(context)->finish(function.outputs());
 }
 
 }  // namespace
+
+Steps current_steps() {
+  Steps steps;
+  std::vector<at::CallbackHandle> ended;
+  const std::lock_guard lock(registry().mutex);
+  for (const auto& entry : at::get_record_function_tls_().sorted_tls_callbacks_) {
+    if (entry.callback_.start() != &before) continue;
+    const auto found = registry().steps.find(entry.handle_);
+    if (found == registry().steps.end()) {
+      ended.push_back(entry.handle_);
+    } else if (!found->second->is_paused) {
+      steps.push_back(found->second);
+    }
+  }
+  for (const at::CallbackHandle handle : ended) at::removeCallback(handle);
+  return steps;
+}
 
 Observer::Observer(std::shared_ptr<StepCheck> step)
     : handle_(at::addThreadLocalCallback(at::RecordFunctionCallback(before, after)

@@ -26,6 +26,9 @@ class Observer {
   std::uint64_t handle_;
 };
 
+/// Returns the steps that observe this thread, and removes the callbacks of those that have ended.
+Steps current_steps();
+
 /// Whether an operator that this thread calls now would reach an observer.
 bool is_observed();
 

@@ -18,6 +18,7 @@
 #include <unordered_map>
 
 #include "torch_ext/csrc/byzccl_verifier.hpp"
+#include "torch_ext/csrc/verify/collective_check.hpp"
 #include "torch_ext/csrc/verify/operator_check.hpp"
 
 namespace byzccl::torch::verify {
@@ -80,6 +81,7 @@ class StepCheck {
   const std::int64_t step;
   std::atomic<bool> is_paused = false;
   PinnedMemory pinned;
+  CollectiveChecks collectives;
 
  private:
   void take_finished(bool wait);
@@ -95,5 +97,7 @@ class StepCheck {
   CheckedCalls checked_;
   std::deque<std::shared_ptr<const PendingCheck>> pending_;
 };
+
+using Steps = std::vector<std::shared_ptr<StepCheck>>;
 
 }  // namespace byzccl::torch::verify

@@ -67,6 +67,7 @@ struct Verifier::State {
   }
 
   void end_step() {
+    if (observer) checks.back()->collectives.end();
     observer.reset();
     if (const auto begin = std::exchange(extra_begin, {})) extra_time += Clock::now() - *begin;
   }
@@ -82,6 +83,9 @@ struct Verifier::State {
     for (; !checks.empty(); checks.pop_front()) {
       const std::optional<VerifiedOperators> results = checks.front()->results(wait);
       if (!results) return;
+      if (outdated == 0 &&
+          !checks.front()->collectives.report(details[checks.front()->step].collectives, wait))
+        return;
       for (const auto& [name, evidence] : results->evidence) {
         const bool is_new = results->failed.contains(name) ? !operators.failed.contains(name)
                                                            : !operators.evidence.contains(name);

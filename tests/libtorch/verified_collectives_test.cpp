@@ -1,0 +1,235 @@
+// SPDX-License-Identifier: MIT
+// The verifier's check of collectives among many simulated ranks, and in a C++ training loop.
+
+#include <ATen/ATen.h>
+#include <torch/library.h>
+
+#include <algorithm>
+#include <atomic>
+#include <byzccl_data_parallel.hpp>
+#include <deque>
+#include <future>
+#include <string>
+#include <thread>
+#include <torch/csrc/distributed/c10d/HashStore.hpp>
+#include <torch/csrc/distributed/c10d/PrefixStore.hpp>
+#include <vector>
+
+#include "torch_ext/csrc/verify/observer.hpp"
+
+#undef CHECK  // c10 has one too.
+#include "support/catch.hpp"
+
+namespace byzccl::torch::verify {
+namespace {
+
+/// Returns one rank's record of an all-reduce.
+CollectiveRecord record_of(const at::Tensor& input, const at::Tensor& result, int rank, int size,
+                           std::uint64_t call) {
+  Transfer transfer{{.call = hash_of(call),
+                     .elements = input.numel(),
+                     .rank = rank,
+                     .size = size,
+                     .dtype = input.scalar_type(),
+                     .roundings = 0}};
+  verification::Fingerprint before, after;
+  add_fingerprint(transfer.operand(input, 0).piece, before);
+  add_fingerprint(transfer.operand(result, 0).piece, after);
+  transfer.record.measure(before, 1, after);
+  return transfer.record;
+}
+
+/// Judges an all-reduce of inputs [n, d].
+CollectiveOutcome judge(const at::Tensor& inputs, const at::Tensor& result, std::uint64_t call) {
+  std::deque<std::string> texts;
+  std::map<int, std::string_view> by_rank;
+  const auto n = static_cast<int>(inputs.size(0));
+  for (int rank = 0; rank < n; ++rank) {
+    const CollectiveRecords own{{record_of(inputs[rank], result, rank, n, call)}, {}};
+    by_rank[rank] = texts.emplace_back(own.text());
+  }
+  return judge_collectives(by_rank);
+}
+
+at::Tensor add_in_turn(const at::Tensor& inputs) {
+  at::Tensor sum = inputs[0].clone();
+  for (std::int64_t rank = 1; rank < inputs.size(0); ++rank) sum += inputs[rank];
+  return sum;
+}
+
+TEST_CASE("no order of a healthy sum causes an alarm") {
+  at::manual_seed(0);
+  constexpr std::int64_t d = 1024;
+  std::uint64_t call = 0;
+  for (const auto& [dtype, unit] : {std::pair{at::kBFloat16, 0x1p-8},
+                                    {at::kHalf, 0x1p-11},
+                                    {at::kFloat, 0x1p-24},
+                                    {at::kDouble, 0x1p-53}}) {
+    for (const std::int64_t n : {2, 3, 8, 64, 256}) {
+      // This reaches the bound: the first term swamps each of the others entirely.
+      const at::Tensor swamped = at::full({n, d}, unit, at::kDouble);
+      swamped[0].fill_(1);
+      const at::Tensor noise = at::randn({n, d}, at::kDouble);
+      for (const at::Tensor& values :
+           {swamped, noise, noise[0].exp().repeat({n, 1}), noise * 1e-7, noise * 1e-40,
+            noise * 1e-200, std::get<0>((2 * noise).exp().sort(0, /*descending=*/true))}) {
+        const at::Tensor inputs = values.to(dtype).contiguous();
+        const CollectiveOutcome outcome = judge(inputs, add_in_turn(inputs), ++call);
+        CAPTURE(inputs.dtype().name(), n, call);
+        CHECK(!outcome.wrong);
+        CHECK(total(outcome.counts.verified) == n);
+      }
+    }
+  }
+}
+
+TEST_CASE("errors above the documented limit are found, and those below it pass") {
+  at::manual_seed(0);
+  for (const auto& [dtype, unit] : {std::pair{at::kBFloat16, 0x1p-8}, {at::kFloat, 0x1p-24}}) {
+    for (const int n : {4, 64, 256}) {
+      const at::Tensor inputs = at::randn({n, 1024}).to(dtype), sum = add_in_turn(inputs);
+      const at::Tensor limit = 3 * (n - 1) * unit * n * at::randn({1024});
+      CAPTURE(inputs.dtype().name(), n);
+      CHECK(judge(inputs, (sum + 2 * limit).to(dtype), 1).wrong);
+      CHECK(!judge(inputs, (sum + limit / 2).to(dtype), 1).wrong);
+    }
+  }
+}
+
+TEST_CASE("an infinite result is wrong only if its terms cannot overflow") {
+  const at::Tensor large = at::full({4, 16}, 30'000, at::kHalf), infinite = add_in_turn(large);
+  CHECK(total(judge(large, infinite, 1).counts.unverified) == 4);
+  CHECK(judge(large / 100, infinite, 1).wrong);
+}
+
+TEST_CASE("the records of a check have a cap, which leaves room for each kind of call") {
+  const at::Tensor one = at::ones({4});
+  CollectiveRecords all;
+  for (int call = 0; call < 3000; ++call) all.records.push_back(record_of(one, one, 0, 1, call));
+  all.records.emplace_back(record_of(one, -one, 0, 1, 3000)).kind = 1;
+  const std::string text = all.text();
+  CHECK(text.size() < 115'000);
+  const CollectiveOutcome outcome = judge_collectives({{0, text}});
+  CHECK(outcome.wrong);
+  CHECK(total(outcome.counts.verified) == 256);
+  CHECK(total(outcome.counts.unverified) == 3001 - 256);
+  for (std::size_t cut = 0; cut < 1000; ++cut) {
+    CHECK(!judge_collectives({{0, std::string_view(text).substr(0, cut)}}).wrong);
+  }
+}
+
+class CountingStore : public c10d::PrefixStore {
+ public:
+  using Bytes = std::vector<std::uint8_t>;
+  using PrefixStore::PrefixStore;
+
+  Bytes get(const std::string& key) override { return count(PrefixStore::get(key)); }
+  Bytes compareSet(const std::string& key, const Bytes& expected, const Bytes& desired) override {
+    return count(PrefixStore::compareSet(key, expected, desired));
+  }
+  std::vector<Bytes> multiGet(const std::vector<std::string>& keys) override {
+    std::vector<Bytes> values = PrefixStore::multiGet(keys);
+    for (const Bytes& value : values) count(value);
+    return values;
+  }
+
+  std::atomic<std::size_t> bytes_read = 0;
+
+ private:
+  Bytes count(Bytes value) {
+    bytes_read += value.size();
+    return value;
+  }
+};
+
+/// Plays a check in which the last rank gets a wrong result. Returns each rank's reads, ascending.
+std::vector<std::size_t> bytes_read_by(int n) {
+  const auto shared = c10::make_intrusive<c10d::HashStore>();
+  std::vector<c10::intrusive_ptr<CountingStore>> stores;
+  std::deque<Verifier> verifiers(n);
+  const at::Tensor one = at::ones({64});
+  for (int rank = 0; rank < n; ++rank) {
+    Verifier& verifier = verifiers[rank];
+    verifier.connect(stores.emplace_back(c10::make_intrusive<CountingStore>("", shared)), rank, n);
+    verifier.begin_step(0);
+    Transfer transfer{{.elements = 64, .rank = rank, .size = n, .roundings = 0}};
+    transfer.inputs = {transfer.operand(one, 0)};
+    transfer.results = {transfer.operand(one * (rank == n - 1 ? 0 : n), 0)};
+    const auto check = std::make_shared<CollectiveCheck>("all_reduce", at::kCPU);
+    const std::shared_ptr<StepCheck> step = current_steps().front();
+    step->collectives.add(check);
+    check->add(transfer, step->pinned);
+    check->read_results();
+    verifier.collect(0);
+    verifier.begin_step(1);
+  }
+  // The ranks of a synchronous job ask at the same time.
+  std::vector<std::future<VerifierResults>> answers;
+  answers.reserve(n);
+  for (Verifier& verifier : verifiers) {
+    answers.push_back(std::async(std::launch::async, [&] { return verifier.collect(1); }));
+  }
+  std::vector<std::size_t> bytes;
+  for (int rank = 0; rank < n; ++rank) {
+    const VerifierResults results = answers[rank].get();
+    REQUIRE(results.collectives.size() == 1);
+    CHECK(results.collectives.front().job_ranks == std::vector{n - 1});
+    CHECK(results.collectives.front().group == "ranks 0-" + std::to_string(n - 1));
+    CHECK(!results.passed);
+    bytes.push_back(stores[rank]->bytes_read);
+  }
+  std::ranges::sort(bytes);
+  return bytes;
+}
+
+TEST_CASE("only one of 1024 ranks reads more than the ranks of a small job do") {
+  const std::vector<std::size_t> few = bytes_read_by(4), many = bytes_read_by(1024);
+  CHECK(many[1022] < few[0] + 64);  // Its numbers have more digits.
+  CHECK(many[1023] > 1024 * sizeof(CollectiveRecord));
+}
+
+thread_local bool loses_input = false;
+
+void lossy_all_reduce(const c10::OperatorHandle& op, c10::DispatchKeySet keys, c10::Stack* stack) {
+  if (loses_input) stack->front().toTensorVector().front().zero_();
+  op.redispatchBoxed(keys.remove(c10::DispatchKey::BackendSelect), stack);
+}
+
+TEST_CASE("RobustDataParallel verifies its own all-reduce and the program's") {
+  ::torch::Library faults(::torch::Library::IMPL, "c10d", c10::DispatchKey::BackendSelect, "", 0);
+  faults.impl("allreduce_", ::torch::CppFunction::makeFromBoxedFunction<&lossy_all_reduce>());
+  const auto store = c10::make_intrusive<c10d::HashStore>();
+  std::vector<std::string> warnings;
+  const auto train = [&](int rank) {
+    const auto group = make_process_group(store, rank, 3, std::chrono::minutes(5));
+    const at::Tensor weight = at::ones({64}).requires_grad_();
+    DataParallelOptions options;
+    options.communicator.algorithm = Algorithm::kSketched;
+    options.rule = Rule::parse("mean");
+    if (rank == 0) options.communicator.warn = [&](const auto& text) { warnings.push_back(text); };
+    options.verify = VerifierOptions{.every = 4};
+    RobustDataParallel replica({{"weight", weight}}, {}, group, options);
+    for (int step = 0; step < 14; ++step) {
+      loses_input = rank == 1 && step >= 3;
+      std::vector<at::Tensor> metrics{at::ones({8})};
+      group->allreduce(metrics)->wait();
+      replica.backward((weight * rank).sum());
+    }
+    return std::pair(replica.verified_collectives(), replica.wrong_collectives());
+  };
+  std::array ranks{std::async(std::launch::async, train, 0),
+                   std::async(std::launch::async, train, 1),
+                   std::async(std::launch::async, train, 2)};
+  for (auto& rank : ranks) {
+    const auto [counts, wrong] = rank.get();
+    CHECK(counts.unverified.empty());
+    CHECK(counts.verified.at("byzccl.all_reduce") >= 9);
+    REQUIRE(wrong.size() > 2);
+    CHECK((wrong[0].step == 4 && wrong[0].name == "all_reduce" && !wrong[0].recurs));
+    CHECK((wrong[1].step == 6 && wrong[1].recurs));
+  }
+  CHECK(warnings.size() == 2);
+}
+
+}  // namespace
+}  // namespace byzccl::torch::verify

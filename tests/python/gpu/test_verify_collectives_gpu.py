@@ -1,0 +1,124 @@
+# SPDX-License-Identifier: MIT
+"""The verifier's check of collectives, on CUDA tensors."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.distributed_c10d import _coalescing_manager
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+import collective_calls as calls
+from byzccl.attack import DefectiveCollectives
+from collective_calls import check
+from gpu import EMULATED, NEEDS_NCCL, held_stream, on_gpus
+from verified import BAD
+
+pytestmark = NEEDS_NCCL
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
+def test_every_form_of_a_healthy_collective_is_verified(dtype):
+    on_gpus(3, lambda _: calls.check_healthy_forms("cuda", dtype), nccl=True)
+
+
+def test_every_kind_of_fault_is_found():
+    on_gpus(3, lambda _: calls.check_faulty_forms("cuda"), nccl=True)
+
+
+@pytest.mark.parametrize(
+    ("n", "kinds", "options"),
+    [
+        (3, calls.KINDS, {"planned": True}),
+        (3, ["tail"], {}),
+        (6, ["tail"], {"planned": True, "ranks_per_voter": 2}),
+    ],
+)
+def test_byzccls_own_sums_are_verified(n, kinds, options):
+    on_gpus(n, lambda _: calls.check_own_sums("cuda", kinds, **options))
+
+
+def test_gloo_is_verified_with_cuda_tensors():
+    def body(rank):
+        for name in (
+            "all_reduce",
+            "all_reduce callback",
+            "broadcast async",
+            "reduce_scatter async",
+        ):
+            assert check(calls.forms("cuda")[name]) == (None, {name.split()[0]: 2}, {})
+
+    on_gpus(2, body)
+
+
+def test_calls_that_nccl_has_only_queued_are_no_errors():
+    def body(rank):
+        x, y = (torch.full((64,), rank + 1.0, device="cuda") for _ in range(2))
+
+        def in_a_region():
+            with _coalescing_manager(device=x.device):
+                dist.broadcast(x, 1)
+
+        def chained():
+            dist.all_reduce(x, async_op=True)
+            dist.all_reduce(x, async_op=True).wait()
+
+        def awaiting_the_last():
+            dist.all_reduce(x, async_op=True)
+            dist.all_reduce(y, async_op=True).wait()
+
+        for work, reason in (in_a_region, "coalescing"), (chained, "in flight"):
+            wrong, verified, unverified = check(work)
+            assert (wrong, verified, [reason in each for each in unverified]) == (None, {}, [True])
+        assert check(awaiting_the_last) == (None, {"all_reduce": 4}, {})
+        if EMULATED:  # NCCL itself may deadlock on this.
+            calls.check_crossed_orders("cuda")
+
+    on_gpus(2, body, nccl=True)
+
+
+def test_the_host_waits_for_nothing_inside_a_step():
+    def body(rank):
+        communicator = byzccl.Communicator(device="cuda", algorithm="sketched", planned=True)
+        x = torch.ones(999, device="cuda")
+
+        def work():
+            dist.all_reduce(x)
+            dist.all_reduce(x, async_op=True).wait()
+            communicator.all_reduce(x, "mean").wait()
+
+        torch.cuda.synchronize()
+        with torch.cuda.stream(torch.cuda.Stream()):
+            for call in (work, work, held_stream()(work)):  # The first calls fill the caches.
+                assert check(call) == (None, {"all_reduce": 4, "byzccl.all_reduce": 2}, {})
+
+    on_gpus(2, body, nccl=True)
+
+
+@pytest.mark.parametrize("is_robust", [False, True])
+@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
+def test_the_gradients_of_a_job_are_verified(layout, is_robust):
+    def body(rank):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(16, 24).cuda()
+        if layout == "ddp":
+            model = DistributedDataParallel(model, gradient_as_bucket_view=True)
+        else:
+            fully_shard(model)
+        torch.manual_seed(rank)
+        name = "byzccl." * is_robust + ("all_reduce" if layout == "ddp" else "reduce_scatter")
+
+        def step():
+            model(torch.randn(8, 16, device="cuda")).square().mean().backward()
+
+        with DefectiveCollectives(0, name.split(".")[0]) as link:
+            if is_robust:
+                byzccl.robustify(model, against="faults")
+            for _ in range(3):
+                wrong, verified, unverified = check(step)
+                assert (wrong, verified.get(name), unverified) == (None, 3, {}), unverified
+            link.rate = rank == BAD
+            assert check(step)[0].name == name
+
+    on_gpus(3, body, nccl=True)

@@ -1,0 +1,205 @@
+# SPDX-License-Identifier: MIT
+"""The verifier's check of collectives, over Gloo."""
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.algorithms import Join
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+import byzccl.fsdp
+import collective_calls as calls
+from byzccl.attack import DefectiveCollectives
+from collective_calls import check
+from ranks import listen, run
+from verified import BAD, state_of
+
+LIMIT = 180
+
+
+def test_every_form_of_a_healthy_collective_is_verified():
+    def body(rank):
+        # Gloo's sequence numbers count these too, and then differ among the ranks.
+        if rank < 2:
+            (dist.recv if rank else dist.send)(torch.ones(1), 1 - rank)
+        for dtype in (torch.float32, torch.bfloat16, torch.int64):
+            calls.check_healthy_forms("cpu", dtype)
+        calls.check_crossed_orders("cpu")
+
+    run(3, body, limit=LIMIT)
+
+
+def test_every_kind_of_fault_is_found():
+    run(3, lambda _: calls.check_faulty_forms("cpu"), limit=LIMIT)
+
+
+@pytest.mark.parametrize(
+    ("n", "kinds", "options"),
+    [(3, calls.KINDS, {}), (3, ["tail"], {"planned": True}), (6, ["tail"], {"ranks_per_voter": 2})],
+)
+def test_byzccls_own_sums_are_verified(n, kinds, options):
+    run(n, lambda _: calls.check_own_sums("cpu", kinds, **options), limit=LIMIT)
+
+
+def test_what_cannot_be_verified_is_counted_and_is_no_error():
+    def body(rank):
+        def reduce(value, dtype=torch.float32, **options):
+            return lambda: dist.all_reduce(torch.full((9,), value, dtype=dtype), **options)
+
+        def unseen_by_rank_0():
+            torch.autograd._enable_record_function(rank != 0)
+            reduce(1)()
+            torch.autograd._enable_record_function(True)
+
+        x = torch.full((6,), float(rank))
+        robust = dist.new_group(
+            backend="byzccl", pg_options=byzccl.Options("median", assume_gradients=True)
+        )
+        for work, reason in [
+            (reduce(torch.nan if rank else 1), "not finite"),
+            (reduce(40_000, torch.float16), "overflowed"),
+            (reduce(100, torch.int8), "overflowed"),
+            (reduce(1e200, torch.float64), "overflowed"),
+            (reduce(rank, op=dist.ReduceOp.MAX), "no sum"),
+            (reduce(True, torch.bool), "no sum"),
+            (lambda: dist.all_reduce(x.repeat(9999) ** 2, group=robust), "has a rule"),
+            (lambda: byzccl.all_reduce(x**2, "median"), "no sum"),
+            (lambda: dist.all_reduce(x.to_sparse()), "not dense"),
+            (lambda: dist.all_gather([torch.empty(6)] * 3, x), "overlap"),
+            (lambda: dist.all_gather(list(torch.empty(6, 3).T), x), "not contiguous"),
+            (unseen_by_rank_0, "not all ranks"),
+        ]:
+            wrong, verified, unverified = check(work)
+            assert wrong is None, wrong.reason
+            assert not verified and [reason in each for each in unverified] == [True], unverified
+        assert check(lambda: dist.all_reduce(torch.ones(0))) == (None, {"all_reduce": 3}, {})
+        assert check(lambda: dist.broadcast(x, 1, robust)) == (None, {"broadcast": 3}, {})
+
+    run(3, body, limit=LIMIT)
+
+
+def test_a_fault_in_a_subgroup_is_reported_with_the_jobs_ranks():
+    def body(rank):
+        group, _ = dist.new_subgroups_by_enumeration([[0, 2, 3], [1]])
+        for bad, expected in (3, ("ranks 0, 2-3", [3])), (1, ("rank 1", [])):
+            with DefectiveCollectives(rank == bad, kind="scale"):
+                wrong, *_ = check(lambda: dist.all_reduce(torch.ones(100), group=group))
+            assert (wrong.group, wrong.job_ranks) == expected and wrong.elements == 100
+
+    run(4, body, limit=LIMIT)
+
+
+def parallel_model(layout):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(16, 64), nn.Tanh(), nn.Linear(64, 16))
+    torch.manual_seed(dist.get_rank() * (layout != "tensor"))
+    if layout == "ddp":
+        return DistributedDataParallel(model)
+    if layout == "tensor":
+        plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
+        return parallelize_module(model, init_device_mesh("cpu", (4,)), plan)
+    if layout == "hsdp":
+        return fully_shard(model, mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("a", "b")))
+    return fully_shard(model)
+
+
+def train_with_fault(model, optimizer, link):
+    for step in range(29):  # Only an extra check can see the fault a second time.
+        link.rate = dist.get_rank() == BAD and step >= 15
+        optimizer.zero_grad()
+        model(torch.randn(8, 16)).square().mean().backward()
+        optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("form", "faults"),
+    [
+        (
+            "verify",
+            {
+                "ddp": "all_reduce",
+                "fsdp": "reduce_scatter",
+                "hsdp": "all_reduce",
+                "tensor": "all_reduce",
+            },
+        ),
+        ("robustify", {"ddp": "byzccl", "fsdp": "byzccl", "hsdp": "byzccl"}),
+        ("robustify", {"fsdp": "all_gather", "hsdp": "reduce_scatter"}),
+    ],
+)
+def test_a_job_stops_at_a_wrong_collective_and_blames_no_host(form, faults, tmp_path):
+    def train(layout, link):
+        model, options = parallel_model(layout), {"on_fault": "raise", "exclude_file": hosts}
+        optimizer = torch.optim.AdamW(model.parameters())
+        if form == "verify":
+            guard = byzccl.verify(10, **options)
+        else:
+            guard = byzccl.robustify(model, against="faults", verify_every=10, **options)
+        with pytest.raises(byzccl.FaultyDeviceError, match="was wrong") as raised:
+            train_with_fault(model, optimizer, link)
+        assert raised.value.last_clean_step == 10, layout
+        assert {each.outcome for each in guard.verdicts()} == {"collective"}
+        assert guard.verified().collectives and not guard.verified().unverified_collectives
+        if form == "verify":
+            guard.close()
+
+    def body(rank):
+        for layout, collective in faults.items():
+            with DefectiveCollectives(0, collective) as link:
+                train(layout, link)
+
+    hosts = tmp_path / "hosts"
+    run(4, body, limit=LIMIT)
+    assert not hosts.exists()
+
+
+def test_compressed_hooks_overflows_and_uneven_inputs_keep_their_bits_without_an_alarm():
+    def train(way):
+        model = parallel_model("ddp")
+        if way == "power_sgd":
+            state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2)
+            model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+        elif way != "join":
+            model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        scaler = torch.amp.GradScaler("cpu", 2.0**23, enabled=way == "scaler")
+        with Join([model], enable=way == "join"):
+            for _ in range(10 + dist.get_rank() * (way == "join")):
+                optimizer.zero_grad()
+                scaler.scale(model(torch.randn(8, 16)).square().mean()).backward()
+                scaler.step(optimizer)
+                scaler.update()
+        assert scaler.get_scale() < 2.0**23
+        return state_of(model)
+
+    def body(rank):
+        warnings = listen()
+        for way in ("float16", "power_sgd", "scaler", "join"):
+            plain = train(way)
+            with byzccl.verify(1, may_differ="*" if way == "join" else ()) as verifier:
+                assert train(way) == plain
+            assert verifier.verified().collectives["all_reduce"] >= 9, way
+            assert not verifier.verdicts() and not warnings, (way, warnings)
+
+    run(3, body, limit=LIMIT)
+
+
+def test_a_job_whose_collectives_are_never_verified_is_told_once():
+    def body(rank):
+        warnings, weight = listen(), nn.Parameter(torch.ones(4))
+        optimizer = torch.optim.SGD([weight])
+        with byzccl.verify(1):
+            for _ in range(12):
+                weight.sin().sum().backward()
+                dist.all_reduce(weight.grad.to_sparse())
+                optimizer.step()
+        return warnings
+
+    (said,), others = run(2, body, limit=LIMIT)
+    assert "no collective" in said and "not dense" in said and not others

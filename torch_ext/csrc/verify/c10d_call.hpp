@@ -1,0 +1,50 @@
+// SPDX-License-Identifier: MIT
+// What the operators of torch.distributed read and write. All forms of a collective, also the
+// functional ones and those of DDP and FSDP, end in one of the operators of the namespace c10d.
+
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <string>
+#include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
+#include <vector>
+
+#include "torch_ext/csrc/verify/collective_check.hpp"
+
+namespace byzccl::torch::verify {
+
+class C10dCall {
+ public:
+  explicit C10dCall(Call call);
+
+  /// Returns a name such as "all_reduce".
+  std::string name() const;
+  /// The tensors that the call may write.
+  Tensors written() const { return tensors_in(call_.operands.front()); }
+  bool is_async() const;
+  /// Whether a reduce-scatter has a tensor for each rank.
+  bool has_input_lists() const { return call_.name() == "c10d::reduce_scatter_"; }
+  /// @throws InvalidArgument if the operator is no known collective
+  c10::intrusive_ptr<c10d::ProcessGroup> group() const;
+
+  /// @param group_key  tells the group from all others
+  /// @param number     tells the call from the group's others
+  /// @throws std::exception with the reason why the call cannot be verified
+  std::vector<Transfer> transfers(std::uint64_t group_key, std::uint64_t number) const;
+
+ private:
+  struct Lists {
+    Tensors inputs, results;
+  };
+
+  std::vector<Lists> split_coalesced() const;
+  void place_in_vector(const Lists& lists, Transfer& transfer) const;
+  void place_by_receiver(const Lists& lists, Transfer& transfer) const;
+  void set_weight(Transfer& transfer) const;
+
+  Call call_;
+  std::optional<Collective> collective_;
+};
+
+}  // namespace byzccl::torch::verify

@@ -1,0 +1,237 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/verify/c10d_observer.hpp"
+
+#include <ATen/core/LegacyTypeDispatch.h>
+#include <dlfcn.h>
+#include <torch/csrc/autograd/graph_task.h>
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <string_view>
+#include <utility>
+
+#include "torch_ext/csrc/backend/robust_backend.hpp"
+#include "torch_ext/csrc/common/backward_errors.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+#include "torch_ext/csrc/transport/gloo_backend.hpp"
+#include "torch_ext/csrc/verify/c10d_call.hpp"
+
+namespace byzccl::torch::verify {
+namespace {
+
+using Check = CollectiveChecks::Check;
+
+/// What a backend does inside of a collective is a part of that call.
+thread_local bool is_in_collective = false;
+
+/// Inside a group of NCCL calls, a collective returns before it is launched. Torch has no function
+/// that tells this, but exports its thread-local count of open groups.
+void check_launches_at_once() {
+  static void* const library = dlopen("libtorch_cuda.so", RTLD_LAZY | RTLD_NOLOAD);
+  const void* const count = dlsym(library, "_ZN4c10d16ProcessGroupNCCL23ncclActiveGroupCounter_E");
+  BYZCCL_CHECK(count != nullptr, "this torch does not show when it launches NCCL's calls");
+  BYZCCL_CHECK(*static_cast<const std::uint64_t*>(count) == 0,
+               "it is in a coalescing region with a device");
+}
+
+/// The backend that carries a call. Others than Gloo and NCCL may compute or complete differently.
+class Carrier {
+ public:
+  /// @throws InvalidArgument
+  Carrier(c10d::ProcessGroup& group, at::DeviceType device)
+      : owner_(without_debug_wrapper(group.getBackend(device))), backend_(owner_.get()) {
+    if (auto* const robust = dynamic_cast<RobustBackend*>(backend_)) {
+      backend_ = robust->idle_inner(device);
+      BYZCCL_CHECK(backend_ != nullptr, "it is queued behind a robust sum");
+    }
+    is_nccl_ = backend_->getBackendName() == "nccl";
+    BYZCCL_CHECK(is_nccl_ || next_gloo_tag(*backend_), "its backend is neither Gloo nor NCCL");
+    first_number_ = number();
+  }
+
+  bool is_nccl() const { return is_nccl_; }
+  const std::string& name() const { return backend_->getGroupUid(); }
+  /// The groups of one split may share their name.
+  std::uint64_t key() const {
+    std::uint64_t key = hash_of(std::hash<std::string>()(owner_->getGroupUid()), is_nccl_);
+    const auto options = backend_->getBackendOptions();
+    for (const std::uint64_t rank : options->global_ranks_in_group) key = hash_of(key, rank);
+    return key;
+  }
+  /// The number of the next collective, which is the same on all ranks.
+  std::uint64_t number() const {
+    return is_nccl_ ? backend_->getSequenceNumberForGroup() : *next_gloo_tag(*backend_);
+  }
+  bool has_got_call() const { return number() != first_number_; }
+
+ private:
+  c10::intrusive_ptr<c10d::Backend> owner_;
+  c10d::Backend* backend_;
+  bool is_nccl_ = false;
+  std::uint64_t first_number_ = 0;
+};
+
+c10::intrusive_ptr<c10::ivalue::Future> future_of(c10d::Work& work) {
+  try {
+    return work.getFuture();
+  } catch (const std::exception&) {
+    return {};
+  }
+}
+
+/// Reads the results of an NCCL call without having seen its wait. Returns whether it could.
+bool read_after_future(const Check& check) {
+  const auto future = check->completion().future;
+  if (!future || !future->hasValue() || check->was_written() || is_capturing(check->device())) {
+    return false;
+  }
+  // A future orders streams only on the devices of its tensors.
+  if (bytes_of(tensors_in(future->value())) == 0) return false;
+  future->wait();
+  check->read_results();
+  return true;
+}
+
+/// DDP waits for futures, and a fused optimizer may then change its buckets without any operator.
+void read_after_backward(const Check& check) {
+  if (::torch::autograd::get_current_graph_task_id() < 0) return;
+  const auto read = [check] {
+    const Completion completion = check->completion();
+    if (!completion.future || !completion.future->completed()) return;
+    if (completion.kind == Completion::kFuture) return check->read_results(/*wait=*/true);
+    read_after_future(check);
+  };
+  at_end_of_backward([read] { at_end_of_backward(read); });  // It follows DDP's own callback.
+}
+
+void follow_work(const Check& check, const C10dCall& call, const Carrier& carrier,
+                 const c10::intrusive_ptr<c10d::Work>& work) {
+  if (!carrier.has_got_call()) check->skip("its backend has a rule");
+  if (!work) return check->read_results();
+  const auto future = future_of(*work);
+  if (carrier.is_nccl()) {
+    const auto number = static_cast<std::int64_t>(carrier.number());
+    check->expect({Completion::kStream, future, carrier.name(), number});
+    read_after_backward(check);
+  } else if (future) {
+    check->expect({Completion::kFuture, future});
+    future->addCallback([weak = std::weak_ptr(check)](c10::ivalue::Future& /*completed*/) {
+      if (const Check alive = weak.lock()) alive->read_results(/*wait=*/true);
+    });
+    read_after_backward(check);
+  } else if (call.is_async()) {
+    BYZCCL_CHECK(!call.has_input_lists(), "its backend does not show when it is complete");
+    check->expect({Completion::kCopy});
+  } else {
+    const at::DisableRecordFunctionGuard callbacks;
+    const at::AutoDispatchBelowADInplaceOrView versions;
+    work->wait();  // The caller is about to do the same.
+    check->read_results();
+  }
+}
+
+AfterFunction begin_collective(Call operands, const Steps& steps) {
+  const Tensors tensors = tensors_in(operands.operands);
+  // A subclass calls the operator again with its plain tensors.
+  const auto is_data = [](const at::Tensor& x) {
+    return !x.key_set().has_any(c10::python_ks) && (x.is_cpu() || x.is_cuda());
+  };
+  if (tensors.empty() || !std::ranges::all_of(tensors, is_data)) return nullptr;
+  const at::Device device = tensors.front().device();
+  const C10dCall call(std::move(operands));
+  const Check check = std::make_shared<CollectiveCheck>(call.name(), device);
+  check->will_write(call.written());
+  for (const auto& step : steps) step->collectives.add(check);
+  std::optional<Carrier> carrier;
+  try {
+    for (const auto& step : steps) step->collectives.note_operands(check, tensors);
+    BYZCCL_CHECK(!is_capturing(device), "a CUDA graph was captured");
+    carrier.emplace(*call.group(), device.type());
+    if (carrier->is_nccl()) check_launches_at_once();
+    for (Transfer& transfer : call.transfers(carrier->key(), carrier->number())) {
+      check->add(std::move(transfer), steps.front()->pinned);
+    }
+  } catch (const std::exception& error) {
+    check->skip(reason_of(error));
+  }
+  is_in_collective = true;
+  return [=](c10::ArrayRef<c10::IValue> outputs, bool has_thrown) {
+    is_in_collective = false;
+    try {
+      if (has_thrown || !carrier || outputs.empty()) return check->close("it has failed");
+      follow_work(check, call, *carrier, outputs.back().toCustomClass<c10d::Work>());
+    } catch (const std::exception& error) {
+      check->close(reason_of(error));
+    }
+  };
+}
+
+/// NCCL's Work::wait() records itself for the profiler, with these inputs first: a pair of its
+/// number and whether it is point-to-point, a pair that begins with its group, a rank, and "wait".
+AfterFunction observe_wait(c10::ArrayRef<const c10::IValue> inputs, const Steps& steps) {
+  if (inputs.size() < 4 || !inputs[3].isString() || inputs[3].toStringRef() != "wait" ||
+      !inputs[0].isTuple() || !inputs[1].isTuple() ||
+      inputs[0].toTupleRef().elements()[1].toBool()) {
+    return nullptr;
+  }
+  const std::int64_t number = inputs[0].toTupleRef().elements()[0].toInt();
+  const std::string group = inputs[1].toTupleRef().elements()[0].toStringRef();
+  return [=](c10::ArrayRef<c10::IValue> /*outputs*/, bool has_thrown) {
+    for (const auto& step : steps) {
+      const Check awaited = step->collectives.find(group, number);
+      if (has_thrown || !awaited) continue;
+      awaited->read_results();
+      // A group's asynchronous calls share a stream, so a program may wait only for the last.
+      for (const Check& check : step->collectives.poll()) {
+        const Completion earlier = check->completion();
+        if (earlier.kind == Completion::kStream && earlier.group == group &&
+            earlier.number < number) {
+          read_after_future(check);
+        }
+      }
+    }
+  };
+}
+
+bool needs_values(const c10::OperatorHandle& op) {
+  if (op.operator_name().name == "aten::record_stream") return false;
+  return op.schema().is_mutable() || computes(op, c10::DispatchKey::CUDA);
+}
+
+AfterFunction observe_use(const Call& call, const std::vector<Check>& open) {
+  const Tensors tensors = tensors_in(call.operands);
+  AfterFunction after_copy;
+  for (const Check& check : open) {
+    const Completion::Kind kind = check->completion().kind;
+    if (kind != Completion::kStream && kind != Completion::kCopy) continue;
+    if (!check->writes_to(tensors)) continue;
+    if (kind == Completion::kCopy &&
+        (call.name() == "aten::copy_" || call.name() == "_c10d_functional::wait_tensor")) {
+      if (!check->is_last_result(tensors.front())) continue;
+      after_copy = [check](c10::ArrayRef<c10::IValue> /*outputs*/, bool has_thrown) {
+        has_thrown ? check->close("it has failed") : check->read_results();
+      };
+    } else if (needs_values(call.op) && (kind == Completion::kCopy || !read_after_future(check))) {
+      check->close("its result may have changed before it could be read");
+    }
+  }
+  return after_copy;
+}
+
+}  // namespace
+
+AfterFunction observe_collectives(const at::RecordFunction& function,
+                                  const std::optional<Call>& call, const Steps& steps) {
+  if (is_in_collective) return nullptr;
+  std::vector<Check> open;
+  for (const auto& step : steps)
+    std::ranges::move(step->collectives.poll(), std::back_inserter(open));
+  const std::string_view name = function.name();
+  if (name == at::kParamCommsCallName) return observe_wait(function.inputs(), steps);
+  const bool communicates = (name.starts_with("c10d::") || name.starts_with("symm_mem::")) &&
+                            name.find("barrier") == std::string_view::npos;
+  if (!call || (!communicates && open.empty())) return nullptr;
+  return communicates ? begin_collective(*call, steps) : observe_use(*call, open);
+}
+
+}  // namespace byzccl::torch::verify

@@ -1,0 +1,165 @@
+// SPDX-License-Identifier: MIT
+// Takes the fingerprints of a collective's inputs before the call, and of its results afterwards.
+
+#pragma once
+
+#include <ATen/core/ivalue.h>
+#include <c10/core/Event.h>
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <vector>
+
+#include "torch_ext/csrc/verify/collective_records.hpp"
+#include "torch_ext/csrc/verify/comparison.hpp"
+
+namespace byzccl::torch::verify {
+
+/// Returns a hash of integers and enumerators, which is the same in all processes.
+template <class... Numbers>
+std::uint64_t hash_of(Numbers... numbers) {
+  std::uint64_t hash = 0;
+  ((hash = rules::draw(hash, static_cast<std::uint64_t>(numbers))), ...);
+  return hash;
+}
+
+/// Says why an error leaves a call unverified. The text has no sizes or addresses, so that the
+/// reasons of all ranks are few.
+std::string reason_of(const std::exception& error);
+
+/// Whether the tensor is an ordinary strided one, whose storage holds all its elements.
+bool has_memory(const at::Tensor& x);
+
+/// The addresses from a tensor's first element to its last.
+struct AddressRange {
+  static AddressRange of(const at::Tensor& x);
+  bool overlaps(const AddressRange& other) const { return begin < other.end && other.begin < end; }
+  auto operator<=>(const AddressRange&) const = default;
+
+  std::uintptr_t begin = 0, end = 0;
+};
+
+/// Consecutive elements of a dense tensor, in the order of its memory.
+struct Operand {
+  /// It begins at element `offset` of `x`. The address and the type in `place` are not read.
+  Operand(const at::Tensor& x, std::int64_t offset, const verification::Piece& place);
+
+  // A copy of the tensor itself could take Python's GIL on a backend's thread.
+  c10::Storage storage;
+  c10::VariableVersion version;
+  c10::ScalarType dtype;
+  verification::Piece piece;
+  AddressRange addresses;
+};
+
+/// One vector that is reduced or moved. A coalesced call has several.
+struct Transfer {
+  /// Returns `x` as the elements from `first` on, of a vector of `record.elements`.
+  Operand operand(const at::Tensor& x, std::int64_t first) const;
+
+  CollectiveRecord record;  ///< Its `call` is also the seed, so no two calls have the same keys.
+  std::vector<Operand> inputs = {}, results = {};
+  double weight = 1;
+  at::Tensor factor = {};  ///< If it is defined, its only element is the weight.
+};
+
+/// How this rank learns that a call of torch has written its results.
+struct Completion {
+  enum Kind {
+    kUnknown,
+    kFuture,  ///< The future completes.
+    kCopy,    ///< Work::wait() copies them into place.
+    kStream,  ///< A stream waits for the Work or for its future.
+  };
+  Kind kind = kUnknown;
+  c10::intrusive_ptr<c10::ivalue::Future> future = {};
+  std::string group = {};  ///< With `number`, it identifies the Work.
+  std::int64_t number = -1;
+};
+
+/// One call on this rank. It is open until its results are read, or it is closed. The class is
+/// thread-safe, and does not throw: an error leaves the call unverified.
+class CollectiveCheck {
+ public:
+  /// Sets what the transfers have lacked during the step. Returns false if it is too early.
+  using Resolve = std::function<bool(std::vector<Transfer>&, bool wait)>;
+
+  CollectiveCheck(std::string name, at::Device device) : name_(std::move(name)), device_(device) {}
+
+  /// Notes that the call may write to these tensors.
+  void will_write(const Tensors& tensors);
+  /// Reads the inputs, on the current stream.
+  void add(Transfer transfer, PinnedMemory& pinned);
+  void expect(Completion completion);
+  void resolve_by(Resolve resolve);
+
+  /// Reads the results on the current stream, which must be ordered after the call. If they have
+  /// been read, it orders that stream after the reading. With `wait`, it waits for the device.
+  void read_results(bool wait = false);
+  /// Leaves the call unverified, but open.
+  void skip(const std::string& reason);
+  /// Leaves the call unverified if it is still open.
+  void close(const std::string& reason);
+
+  at::Device device() const { return device_; }
+  bool is_open() const;
+  Completion completion() const;
+  bool writes_to(const Tensors& tensors) const;
+  bool is_last_result(const at::Tensor& x) const;
+  /// Whether torch has counted a write to a result, or to its base, since expect().
+  bool was_written() const;
+
+  /// Adds the call, which must not be open, to `out`. Returns false if a device has not finished.
+  bool report(CollectiveRecords& out, bool wait);
+
+ private:
+  struct Released;
+  void release(Released& released);
+  std::uint64_t versions() const;
+
+  const std::string name_;
+  const at::Device device_;
+  mutable std::mutex mutex_;
+  bool is_open_ = true;
+  std::string skipped_;
+  std::vector<AddressRange> written_;
+  std::vector<Transfer> transfers_;
+  Tensors fingerprints_;  ///< on the host: those of the input and the result of each transfer
+  Completion completion_;
+  std::uint64_t versions_ = 0;
+  Resolve resolve_;
+  c10::Event read_{c10::kCUDA};
+};
+
+/// The collectives of one verified step. The class is thread-safe.
+class CollectiveChecks {
+ public:
+  using Check = std::shared_ptr<CollectiveCheck>;
+
+  /// If the step has ended or has too many calls, the call is only counted.
+  void add(const Check& check);
+  /// Call it before a collective uses `tensors`. If an earlier one may still write to them, neither
+  /// can be verified.
+  void note_operands(const Check& check, const Tensors& tensors);
+  /// Reads the results whose futures have completed, and returns the calls that are still open.
+  std::vector<Check> poll();
+  /// Returns the call with this Completion, or null.
+  Check find(const std::string& group, std::int64_t number);
+  /// Closes the open calls, because nothing observes what the program does to their results later.
+  void end();
+  /// Moves the records to `out`, after end(). Returns false if a device has not finished them.
+  bool report(CollectiveRecords& out, bool wait);
+
+ private:
+  std::mutex mutex_;
+  bool has_ended_ = false;
+  std::vector<Check> all_, open_;
+  std::size_t reported_ = 0;
+  CollectiveRecords records_;
+};
+
+}  // namespace byzccl::torch::verify
