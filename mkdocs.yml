@@ -84,6 +84,7 @@ nav:
       - reference/outliers.md
       - reference/probe.md
       - reference/steps.md
+      - reference/kernels.md
       - reference/node.md
       - reference/recovery.md
       - reference/gpu.md
