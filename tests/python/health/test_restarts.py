@@ -42,7 +42,7 @@ class Job:
         return health
 
     def _check(self, health, step, faults):
-        if faults.get(step) in ("device", "transient"):
+        if faults.get(step) in ("device", "transient", "inconclusive"):
             health.publish(step, {0: Finding(faults[step], "mm was wrong")})
             return
         if step in faults:
@@ -138,6 +138,11 @@ def test_a_device_that_fails_at_once_puts_its_last_run_in_doubt(job, hosts, expe
     job.run(0, 15)
     job.run(15, 21, {15: "device"}, hosts)
     assert job.choices() == expected
+
+
+def test_a_check_that_proves_nothing_costs_no_checkpoint(job):
+    job.run(0, 35, {20: "inconclusive", 30: "inconclusive"})
+    assert job.choices() == (10, 35)
 
 
 def test_replicas_that_split_are_not_shown_as_well(job, cli):

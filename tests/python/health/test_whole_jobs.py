@@ -47,6 +47,22 @@ def test_all_ranks_have_one_time_that_precedes_the_clean_update(rank, form, tmp_
     return owner.state_dict()["last_clean_time"]
 
 
+@on_ranks(3, limit=90)
+def test_a_handler_for_faulty_devices_survives_a_wrong_collective(rank, tmp_path):
+    with byzccl.attack.DefectiveCollectives(rate=0) as link:
+        ddp, robust, close = started("robustify", on_fault="raise", exclude_file=tmp_path / "hosts")
+        optimizer = train(ddp, 6)
+        link.rate = float(rank == 1)
+        with pytest.raises(byzccl.CollectiveError, match=r"step 4 or .* UTC") as raised:
+            train(ddp, 12, optimizer=optimizer)
+    for verdict in raised.value.verdicts:
+        robust.watch.release(verdict.rank)
+    assert robust.verdicts() == () and robust.metrics()["byzccl/left_out"] == 0
+    assert robust.state_dict()["wrong_collective_step"] == 8 and not (tmp_path / "hosts").exists()
+    close()
+    return raised.value.verdicts
+
+
 @on_ranks(3)
 def test_a_new_watch_continues_the_log_of_robustify(rank, tmp_path):
     with pytest.raises(byzccl.InvalidArgument, match="log must be a path"):

@@ -276,8 +276,8 @@ class Health:
         verdicts = [each for item in news.items() for each in self._announce(step, *item, among)]
         if has_passed:
             self.passed(step)
-        elif any(finding.outcome != "healthy" for finding in findings.values()):
-            self.note_check(step, passed=False)
+        elif outcomes := {finding.outcome for finding in findings.values()} - {"healthy"}:
+            self.note_check(step, passed=False, inconclusive=outcomes <= {"inconclusive", "data"})
         return verdicts
 
     def _retract(self, step: int, rank: int) -> None:
@@ -449,8 +449,8 @@ class Health:
             self.last_clean_step = min(step, equal)
         self.note_check(step, is_clean)
 
-    def note_check(self, step: int, passed: bool) -> None:
-        """Counts and logs a check, also one without news."""
+    def note_check(self, step: int, passed: bool, inconclusive: bool = False) -> None:
+        """Counts and logs a check. `inconclusive` if it has neither passed nor found an error."""
         if self._misses and self.ranks.speaks():
             _logger.info("step %d: the devices are checked again", step)
         self._counts["checks"] += step != self._checked
@@ -458,7 +458,14 @@ class Health:
         saved = self.saved()
         saved = saved._replace(faulty=self._logged | saved.faulty)
         facts = saved.write() | ({"unseen": self.unseen} if self.unseen else {})
-        self.write("check", step=step, passed=passed, **facts, metrics=self.metrics())
+        self.write(
+            "check",
+            step=step,
+            passed=passed,
+            inconclusive=inconclusive,
+            **facts,
+            metrics=self.metrics(),
+        )
 
     def missed(self, step: int, reason: str) -> None:
         """Records that a check did not run. It warns of a new cause, and of the 10th, 100th, ..."""

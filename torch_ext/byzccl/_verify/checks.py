@@ -141,7 +141,7 @@ class Checks:
             if found.passed and self.unseen.has_seen_passes:
                 health.passed(checked)
             elif not verdicts:
-                health.note_check(checked, passed=False)
+                health.note_check(checked, passed=False, inconclusive=found.passed)
         if problem:
             health.missed(step, problem)
             self._warn_of_own_errors(health)

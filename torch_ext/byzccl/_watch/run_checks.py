@@ -87,7 +87,8 @@ class RunChecks:
             self.clean_time = float(
                 entry.get("last_clean_time") or self._times.get(clean, -math.inf)
             )
-        if not has_passed:
+        has_wrong_data = entry.get("wrong_collective_step") is not None
+        if has_wrong_data or not (has_passed or entry.get("inconclusive")):
             self._fail()
         elif self._failed_since is not None and self.clean_step == step:
             self._failures.append((self._failed_since, self.clean_time))
