@@ -293,6 +293,10 @@ def main() -> None:
             print("suspects:", "; ".join(suspects) or "none")
             faulty = [str(rank) for rank in robust.watch.ranks() if rank.verdict == "device"]
             print("faulty devices:", ", ".join(faulty) or "none")
+            wrong = [v.step for v in robust.verdicts() if v.outcome == "collective"]
+            if wrong:
+                print(f"last wrong collective: step {wrong[-1]}")
+                print(f"last clean step: {robust.metrics()['byzccl/last_clean_step']:.0f}")
             print("altered steps of each rank:", *robust.altered)
     dist.barrier()
     dist.destroy_process_group()

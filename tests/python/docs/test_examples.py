@@ -119,6 +119,13 @@ def test_train_gpt_names_a_fault_inside_a_kernel_in_bfloat16():
     assert summary["faulty devices"].startswith("rank 2 ") and "," not in summary["faulty devices"]
 
 
+@pytest.mark.parametrize("flags", [(), ("--fsdp",)], ids=["ddp", "fsdp"])
+def test_train_gpt_reports_a_bad_link_at_its_next_check(flags: tuple[str, ...]) -> None:
+    summary = train_gpt("--fault=link", "--steps=10", "--verify-every=4", *flags)
+    assert summary["last wrong collective"] == "step 8" and summary["last clean step"] == "4"
+    assert summary["faulty devices"] == "none"
+
+
 def test_train_gpt_names_a_device_whose_gradient_is_never_an_outlier():
     summary = train_gpt("--fault=device", "--steps=12", "--probe-every=4")
     assert re.fullmatch(r"rank 2 \(\S+\)", summary["faulty devices"])
