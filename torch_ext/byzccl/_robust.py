@@ -226,7 +226,7 @@ class Robust(ABC):
         """
         if self._verification is None:
             return False
-        self._watch._take_in()  # An error or a suspect in the last step makes this one due.
+        self.watch._take_in()  # An error or a suspect in the last step makes this one due.
         return self._verification.verifies_next_step(self._job)
 
     def verified(self) -> Verified:
