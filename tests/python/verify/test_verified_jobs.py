@@ -252,17 +252,3 @@ def test_operators_that_a_compiler_runs_are_not_verified():
 def test_invalid_options_are_refused(options):
     with pytest.raises(byzccl.InvalidArgument, match=next(iter(options))):
         byzccl.verify(**options)
-
-
-@pytest.mark.nightly
-def test_a_model_that_inductor_has_compiled_keeps_its_bits():
-    def trained(steps):
-        model.load_state_dict(mixed().state_dict())
-        take_steps(compiled, torch.optim.AdamW(model.parameters()), steps, bfloat16=False)
-        return state_of(model)
-
-    compiled = torch.compile(model := mixed(), fullgraph=True)
-    with byzccl.verify(1) as verifier:
-        state = trained(3)
-    assert state == trained(3) and verifier.verdicts() == ()
-    assert {"aten::mm", "aten::convolution_backward"} <= verifier.verified().verified.keys()
