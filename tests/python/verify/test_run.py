@@ -77,7 +77,7 @@ def test_a_program_runs_in_place_of_a_script(python):
 
 RANKS = """
 import os, sys, torch, torch.distributed as dist
-assert not {"byzccl", "torch._dynamo"} & sys.modules.keys()
+assert "torch._dynamo" not in sys.modules
 
 def collate(_):
     x = torch.randn(8, 8, requires_grad=True)
@@ -107,7 +107,7 @@ def train(rank, store):
 if "RANK" in os.environ:
     train(int(os.environ["RANK"]), "env://")
 elif __name__ == "__main__":
-    torch.optim.SGD([torch.ones(1)])
+    torch.optim.SGD([torch.ones(1) + 1])
     store = f"file://{os.getcwd()}/store"
     torch.multiprocessing.start_processes(train, (store,), 2, start_method=sys.argv[1])
 """
@@ -137,6 +137,40 @@ def test_torchrun_shows_a_fault_as_the_root_cause(python, tmp_path):
     assert "FaultyDeviceError: step 1" in cause and "the verdict on rank 1" in cause, done.stderr
     assert "exitcode: 86" in done.stderr
     assert checks_in(tmp_path)[:3] == [(0, True), (5, True), (10, False)]
+
+
+WITHOUT_TRAINING = """
+import os, sys, torch.distributed as dist, torch
+torch.randn(8, 8) @ torch.randn(8, 8)
+assert torch.ops.byzccl.aggregate and "torch._dynamo" not in sys.modules
+rank = 0 if os.fork() else 1 if os.fork() else 2
+dist.init_process_group("byzccl", f"file://{os.getcwd()}/store", rank=rank, world_size=3)
+dist.barrier()
+dist.destroy_process_group()
+"""
+FAULTY_INFERENCE = """
+import byzccl, torch
+torch.compile(torch.sin, backend=lambda graph, _: print(byzccl._C.is_observed()) or graph)(
+    x := torch.randn(8, 8)
+)
+with byzccl.attack.DefectiveKernels(True):
+    for _ in range(20):
+        x @ x
+"""
+
+
+def test_a_script_that_does_not_train_has_the_backend_and_is_verified(python):
+    done = python(WITHOUT_TRAINING, RUN)
+    assert done.returncode == 0, done.stderr
+    (line,) = done.stderr.splitlines()
+    assert "were verified" in line and "only the beginning" in line and "Verdicts: none" in line
+
+
+@pytest.mark.slow
+def test_a_fault_before_any_training_is_reported_and_a_compilation_is_not_verified(python):
+    done = python(FAULTY_INFERENCE, RUN)
+    assert (done.returncode, done.stdout) == (0, "False\n"), done.stderr
+    assert "aten::mm" in done.stderr and "Verdicts: rank 0" in done.stderr
 
 
 WITHOUT_OPTIMIZER = """

@@ -1,13 +1,15 @@
 # SPDX-License-Identifier: MIT
-"""Verifies one process under `byzccl run`. sitecustomize calls start()."""
+"""Verifies one process under `byzccl run`. sitecustomize calls the public functions."""
 
 from __future__ import annotations
 
+import atexit
 import json
 import multiprocessing.util
 import os
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
 
@@ -17,7 +19,8 @@ from torch.utils.data import get_worker_info
 from byzccl import _C
 from byzccl._health.settings import settings_of
 from byzccl._torch.autograd import is_in_backward
-from byzccl._verify.checks import is_capturing
+from byzccl._torch.compiler import follow_compilations
+from byzccl._verify.checks import Checks, is_capturing
 from byzccl._verify.resumption import Resumption
 from byzccl._verify.steps import StepEnd
 from byzccl._verify.verifier import Verifier
@@ -25,18 +28,51 @@ from byzccl.errors import FaultyDeviceError
 
 _TRAINER = "BYZCCL_RUN_TRAINER"
 """This variable holds the id of a process that trains, so its children know that they help it."""
+_ONLY_BEGINNING = (
+    "the script has run no step of an optimizer and no backward(), so only the beginning of the "
+    "job was verified: use byzccl.verify(manual_steps=True)"
+)
 
 
 class _ScriptVerifier(Verifier):
     """Does for a script what a program does around byzccl.verify()."""
 
+    is_first = False
+    """Whether the command itself has started this process."""
+
     def __init__(self, options: str, status: str) -> None:
         given = json.loads(options)
         self.thread, self.has_trained, self._status = threading.get_ident(), False, status
+        self._unfollow: Callable[[], None] = lambda: None
         super().__init__(settings_of(given), given["log"], _C.MAX_VERIFIED_BYTES, manual=False)
         self._resumption = Resumption()
         if multiprocessing.parent_process() is not None:  # If forked, it runs no exit handlers.
             multiprocessing.util.Finalize(None, self.close, exitpriority=0)
+
+    def _begin(self, checks: Checks) -> None:
+        """Dynamo reads variables when it is imported, and the script may still set them."""
+        checks.begin_early()
+
+    def pause_in_compilations(self) -> None:
+        if self._updates is None:
+            self._unfollow = follow_compilations(self._core.pause)
+
+    def follow_steps(self) -> None:
+        if self._updates is None and self._checks is not None:
+            self._checks.restart()
+            super()._begin(self._checks)
+            self._unfollow()
+            atexit.unregister(self.close)  # It must precede the handlers that end the job's groups.
+            atexit.register(self.close)
+
+    def close(self) -> None:
+        if os.getpid() == self._process and self._is_launcher():
+            self._core.release(0)  # Its children may have written to its tensors, as in Hogwild.
+        self._unfollow()
+        super().close()
+
+    def _is_launcher(self) -> bool:
+        return not self.has_trained and os.path.exists(self._status)
 
     def note_training(self) -> None:
         if not self.has_trained:
@@ -55,8 +91,13 @@ class _ScriptVerifier(Verifier):
 
     def _report_end(self, cause: str) -> None:
         """A launcher may build an optimizer and leave the training to its children."""
-        if not self.has_trained or self._rank != 0:
+        if self._rank != 0 or _verifiers.get(self._process) is not self:
             return
+        if not self.has_trained:
+            if self._is_launcher() or not (self.is_first and self.verified().verified):
+                return
+            _write_status(self._status)
+            cause = _ONLY_BEGINNING
         said = str(self.verified())
         if self._replicas is not None:
             said += f"; {self._replicas.summary()}"
@@ -73,6 +114,17 @@ class _ScriptVerifier(Verifier):
 _verifiers: dict[int, _ScriptVerifier] = {}
 """By process, because a forked child inherits it."""
 _unverified: set[int] = set()
+
+
+def after_torch(options: str, status: str) -> None:
+    """Verifies the beginning of the command's own process, which may never train."""
+    verifier = _verifiers[os.getpid()] = _ScriptVerifier(options, status)
+    verifier.is_first = True
+
+
+def after_dynamo() -> None:
+    if (verifier := _verifiers.get(os.getpid())) is not None:
+        verifier.pause_in_compilations()
 
 
 def start(options: str, status: str, is_training: bool) -> None:
@@ -94,8 +146,9 @@ def start(options: str, status: str, is_training: bool) -> None:
         return
     if verifier is None or verifier.thread != threading.get_ident():
         if verifier is not None:  # One thread has built the optimizer, and another one trains.
-            verifier.close()
+            _verifiers.pop(process).close()
         verifier = _verifiers[process] = _ScriptVerifier(options, status)
+    verifier.follow_steps()
     if is_training:
         verifier.note_training()
 

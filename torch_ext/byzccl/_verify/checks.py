@@ -20,7 +20,7 @@ from byzccl._health.record import Health, Replicas
 from byzccl._health.settings import Settings
 from byzccl._health.verdict import Finding
 from byzccl._torch.autograd import is_in_backward
-from byzccl._torch.compiler import check_callbacks, outside_compiler
+from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.custom_operators import observe_flash_attn
 from byzccl._torch.optim import StepHooks
 from byzccl._verify.collective_coverage import CollectiveCoverage
@@ -42,8 +42,7 @@ class Checks:
     """One rank's verifier. It follows the optimizers of the thread that begins the steps."""
 
     def __init__(self, every: int, max_bytes: int, save_operands: str) -> None:
-        """Raises InvalidArgument."""
-        check_callbacks()
+        """Raises InvalidArgument. Call check_callbacks() before the first step."""
         check_trust()
         self.core = _C.Verifier(every, max_bytes, save_operands)
         self.after_optimizer: Callable[[Optimizer], None] = lambda _: None
@@ -61,6 +60,11 @@ class Checks:
         self._collectives = CollectiveCoverage()
         _ALL.append(weakref.ref(self, _ALL.remove))
         _HOOKS.keep_for(self)
+
+    def begin_early(self) -> None:
+        """Verifies operators until restart(). Unlike a step, this does not import Dynamo."""
+        self._thread = os.getpid(), threading.get_ident()
+        self.core.begin_step(0)
 
     def begin_step(self, step: int) -> None:
         self.end_step()

@@ -28,7 +28,7 @@ from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
-from byzccl._torch.compiler import outside_compiler
+from byzccl._torch.compiler import check_callbacks, outside_compiler
 from byzccl._torch.progress import around_join, check_progress
 from byzccl._verify.checks import Checks, is_capturing
 from byzccl._verify.observed_replicas import ObservedReplicas
@@ -97,7 +97,6 @@ class Verifier:
     def __init__(
         self, settings: Settings, log: str | os.PathLike[str] | None, max_bytes: int, manual: bool
     ) -> None:
-        check_progress()
         checks = Checks(settings.verify_every, max_bytes, settings.save_operands)
         self._core, self._settings, self._is_manual = checks.core, settings, manual
         self._log = None if log is None else user_path(log).absolute()
@@ -121,12 +120,20 @@ class Verifier:
         """Why no step ends, once a warning has said so."""
         self._checks: Checks | None = checks
         self._unseen = checks.unseen
-        self._steps = Steps(partial(self._warn, is_local=True))
-        self._updates: Updates | None = Updates(
-            self._note, self._after_update, self._warn, follows_passes=not manual
-        )
-        self._ignore_joins = (lambda: None) if manual else around_join(self._around_join)
+        self._updates: Updates | None = None
+        self._ignore_joins: Callable[[], None] = lambda: None
+        self._begin(checks)
         atexit.register(self.close)
+
+    def _begin(self, checks: Checks) -> None:
+        check_progress()
+        check_callbacks()
+        self._steps = Steps(partial(self._warn, is_local=True))
+        self._updates = Updates(
+            self._note, self._after_update, self._warn, follows_passes=not self._is_manual
+        )
+        if not self._is_manual:
+            self._ignore_joins = around_join(self._around_join)
         checks.begin_step(0)
 
     @outside_compiler
@@ -179,10 +186,11 @@ class Verifier:
     def close(self) -> None:
         """Stops verifying. It waits for a CUDA device, and for no other rank."""
         checks, updates, self._checks, self._updates = self._checks, self._updates, None, None
-        if checks is None or updates is None or os.getpid() != self._process:
+        if checks is None or os.getpid() != self._process:
             return
         atexit.unregister(self.close)
-        updates.close()
+        if updates is not None:
+            updates.close()
         self._ignore_joins()
         self._follow_rank()
         checks.end_step(wait=not is_capturing())
@@ -192,7 +200,7 @@ class Verifier:
         if self._resumption is not None and self._rank == 0:  # The store may have gone with rank 0.
             self._resumption.end(self._store)
         self._health.close()
-        self._report_end("" if self._is_manual else updates.cause())
+        self._report_end("" if self._is_manual or updates is None else updates.cause())
 
     def __enter__(self) -> Self:
         return self

@@ -13,6 +13,7 @@ from torch.distributed import PrefixStore, Store, TCPStore, is_initialized
 from byzccl import _C
 from byzccl._health.record import Ranks
 from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.compiler import check_callbacks
 from byzccl._training import coverage
 from byzccl._training.job import Job, Suspects
 from byzccl._verify.checks import Checks, is_capturing
@@ -34,6 +35,7 @@ class WatchedChecks:
 
     def __init__(self, owner: object, job: Job) -> None:
         """It ends when `owner` is destroyed. The job's record of health has the settings."""
+        check_callbacks()
         self._health = health = job.health
         settings = health.settings
         self.checks = Checks(settings.verify_every, _C.MAX_VERIFIED_BYTES, settings.save_operands)

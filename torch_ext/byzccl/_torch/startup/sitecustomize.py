@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: MIT
 """Python loads this file at the start of every process under `byzccl run`.
 
-It imports neither torch nor byzccl. Once the script has imported torch, it waits for an optimizer
-to be built or for a backward pass, so a launcher or a loader's worker is left alone. No other file
-may lie in this folder, and an older Python that the script starts must be able to run it.
+It never imports torch. The command's own process gets byzccl when the script has imported torch.
+Others get it at their first optimizer or backward pass, so a loader's worker is left alone. No
+other file may lie in this folder, and an older Python that the script starts must accept it.
 """
 
 import atexit
@@ -17,26 +17,45 @@ if TYPE_CHECKING:
 _FOLDER = os.path.dirname(__file__)
 _JOB = os.environ.get("BYZCCL_RUN", "")
 _FIRST, _STATUS, _ON_FAULT, _OPTIONS = [*_JOB.split("\t", 3), "", "", ""][:4]
-_starts: "list[Any]" = []
+_loaded: "list[Any]" = []
+_begun: "list[bool]" = []
 
 
 def _say(text: str) -> None:
     print("byzccl: " + text, file=sys.stderr)
 
 
-def _start(is_training: bool) -> None:
-    if not _starts:
+def _call(function: str, *args: object) -> None:
+    if not _loaded:
         # `python -m byzccl` may have found the package in a folder that the script does not search.
         root = os.path.normpath(os.path.join(_FOLDER, "../../.."))
         sys.path.append(root)
         try:
-            _starts.append(__import__("byzccl._run.process", fromlist=["start"]).start)
+            _loaded.append(__import__("byzccl._run.process", fromlist=[function]))
         except ImportError as error:  # The script has started the Python of another environment.
-            _starts.append(lambda *_: None)
+            _loaded.append(None)
             _say(f"process {os.getpid()} is not verified: {error}")
         finally:
             del sys.path[-1 - sys.path[::-1].index(root)]
-    _starts[0](_OPTIONS, _STATUS, is_training)
+    if _loaded[0] is not None:
+        getattr(_loaded[0], function)(*args)
+
+
+def _start(is_training: bool) -> None:
+    _call("start", _OPTIONS, _STATUS, is_training)
+
+
+def _after_torch(torch: "Any") -> None:
+    _follow(torch)
+    if "byzccl" not in sys.modules:  # Otherwise its import is under way, and ends in _begin().
+        _begin()
+
+
+def _begin(*_: object) -> None:
+    if str(os.getpid()) == _FIRST and not _begun:
+        _begun.append(True)
+        _call("after_torch", _OPTIONS, _STATUS)
+        _after_import("torch._dynamo", lambda _: _call("after_dynamo"))
 
 
 def _follow(torch: "Any") -> None:
@@ -63,13 +82,21 @@ def _follow(torch: "Any") -> None:
     torch.autograd._engine_run_backward = run_backward
 
 
-class _TorchFinder:
-    """Lets the other finders find torch, and acts when its import has ended."""
+def _after_import(name: str, act: "Any") -> None:
+    if name in sys.modules:  # A .pth file may have imported it.
+        act(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, _Finder(name, act))
 
-    is_searching = False
+
+class _Finder:
+    """Lets the other finders find a module, and acts when its import has ended."""
+
+    def __init__(self, name: str, act: "Any") -> None:
+        self.name, self.act, self.is_searching = name, act, False
 
     def find_spec(self, name: str, *_: object) -> "Any":
-        if name != "torch" or self.is_searching:
+        if name != self.name or self.is_searching:
             return None
         from importlib.util import find_spec
 
@@ -87,7 +114,7 @@ class _TorchFinder:
             if module.__name__ == name and self in sys.meta_path:
                 vars(loader).pop("exec_module", None)
                 sys.meta_path = [each for each in sys.meta_path if each is not self]
-                _follow(module)
+                self.act(module)
 
         loader.exec_module = exec_module
         return spec
@@ -135,11 +162,11 @@ def _load_hidden_module() -> None:
 
 
 if __name__ == "sitecustomize":
-    if _JOB and "torch" in sys.modules:  # A .pth file has imported it.
-        _follow(sys.modules["torch"])
-    elif _JOB:
-        sys.meta_path.insert(0, _TorchFinder())
     atexit.register(_report_at_exit)
+    if str(os.getpid()) == _FIRST:
+        _after_import("byzccl", _begin)
+    if _JOB:
+        _after_import("torch", _after_torch)
     _load_hidden_module()
     if _ON_FAULT == "raise" and str(os.getpid()) == _FIRST:
         _exit_like_ranks()
