@@ -275,3 +275,15 @@ def test_a_job_ends_quietly_in_any_order(tmp_path):
         return said
 
     assert run(2, body, init=False, limit=300) == [[], []]
+
+
+def test_an_optimizer_may_hold_parameters_that_are_still_lazy():
+    def body(_):
+        said, model = listen(), DistributedDataParallel(network())
+        optimizer = AdamW([*model.parameters(), *nn.LazyLinear(8).parameters()])
+        with byzccl.verify(3) as verifier:
+            train(model, optimizer, 9)
+            dist.barrier()
+        assert (said, verifier.state_dict()["last_clean_step"]) == ([], 6)
+
+    run(2, body)

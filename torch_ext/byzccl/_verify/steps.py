@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 import torch
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from byzccl import _C
@@ -45,9 +46,14 @@ def _parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
     return [each for group in optimizer.param_groups for each in group["params"]]
 
 
+def _shape_of(parameter: torch.Tensor) -> tuple[int, ...]:
+    """A lazy module that has not run yet has no shapes."""
+    return () if is_lazy(parameter) else tuple(parameter.shape)
+
+
 def _identity_of(parameters: list[torch.Tensor]) -> Hashable:
     """A reference would keep a model alive, and a weak one makes torch.utils.swap_tensors fail."""
-    return len(parameters), *((id(each), each.shape) for each in parameters[:1] + parameters[-1:])
+    return len(parameters), *((id(x), _shape_of(x)) for x in parameters[:1] + parameters[-1:])
 
 
 class _Series:
@@ -232,7 +238,7 @@ class Steps:
             return series.updates >= patience
         described = sum(bool(each.description) for each in self._others.values())
         if not series.description and described < _MOST_DESCRIBED:
-            shapes = [tuple(each.shape) for each in _parameters_of(optimizer)]
+            shapes = [_shape_of(each) for each in _parameters_of(optimizer)]
             options = [x for x in optimizer.defaults.values() if isinstance(x, (int, float))]
             text = f"{type(optimizer).__name__}{shapes}{options}"
             series.description = f"optimizer/{zlib.crc32(text.encode())}"
