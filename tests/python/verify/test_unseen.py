@@ -78,3 +78,20 @@ def test_the_property_announces_each_verified_step(uses_rule):
         assert not owner.verifies_next_step
 
     run(3, body)
+
+
+def test_an_evaluation_before_the_update_does_not_hide_the_backward_pass():
+    def body(rank):
+        torch.manual_seed(rank)
+        said, model = listen(), DistributedDataParallel(torch.nn.Linear(8, 8))
+        optimizer = torch.optim.SGD(model.parameters())
+        robust = byzccl.robustify(model, against="faults", verify_every=3)
+        for _ in range(9):
+            optimizer.zero_grad()
+            model(x := torch.randn(8, 8)).square().mean().backward()
+            with torch.no_grad():
+                model(x)
+            optimizer.step()
+        assert (said, robust.metrics()["byzccl/last_clean_step"]) == ([], 6)
+
+    run(3, body)

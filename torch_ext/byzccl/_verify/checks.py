@@ -9,7 +9,9 @@ import os
 import threading
 import time
 import weakref
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -52,6 +54,8 @@ class Checks:
         self.unseen = Unseen()
         self._is_check = False
         """Whether the step that has begun last is verified from its beginning."""
+        self._passes: Verified | None = None
+        """That step's first part, if an evaluation has interrupted it before the optimizer."""
         self._thread: tuple[int, int] | None = None
         self._lacks_optimizer = False
         """Whether no optimizer has stepped since the last verified step began."""
@@ -70,8 +74,8 @@ class Checks:
         self.end_step()
         self._thread = os.getpid(), threading.get_ident()
         if self._is_check and (check := Verified(**self.core.current())).steps:
-            self.attach("unseen", self.unseen.describe(check))
-        self._attached = {}
+            self.attach("unseen", self.unseen.describe(_joined(self._passes, check)))
+        self._attached, self._passes = {}, None
         self._is_check = self.core.begin_step(step)
         if self._is_check:
             self._lacks_optimizer = True
@@ -184,6 +188,17 @@ class Checks:
         return is_new
 
 
+def _joined(first: Verified | None, rest: Verified) -> Verified:
+    """Adds the counts of two parts of one step."""
+    if first is None:
+        return rest
+    a, b = vars(first), vars(rest)
+    sums = {k: a[k] + b[k] for k in ("in_backward", "verified_bytes", "other_bytes")}
+    for name in "verified", "unknown", "skipped", "unseen":
+        sums[name] = Counter(a[name]) + Counter(b[name])
+    return replace(rest, **sums, skip_reason=rest.skip_reason or first.skip_reason)
+
+
 def _merge(health: Health, step: int, texts: Mapping[int, str]) -> str:
     """Runs on one rank, and returns what all learn about each topic."""
     topics, merged = {rank: json.loads(text or "{}") for rank, text in texts.items()}, {}
@@ -211,6 +226,8 @@ def _before_optimizer(*_: object) -> None:
         if checks._lacks_optimizer:
             checks._lacks_optimizer = False
             checks._advance_time()
+            if not checks.is_checking():
+                checks._passes = Verified(**checks.core.current())
             checks.core.verify_rest()
             checks._follow_launches()
 
