@@ -226,10 +226,16 @@ ncclResult_t ncclReduceScatter(const void* from, void* to, std::size_t count, nc
 }
 
 ncclResult_t ncclRedOpCreatePreMulSum(ncclRedOp_t* op, void* scalar, ncclDataType_t type,
-                                      ncclScalarResidence_t /*residence*/, ncclComm_t comm) {
+                                      ncclScalarResidence_t residence, ncclComm_t comm) {
   int version = 0;
   ncclGetVersion(&version);
   if (version >= 23100) return ncclInvalidUsage;  // The real one may silently ignore the scalar.
+  if (residence != ncclScalarDevice) {  // NCCL reads a scalar on the host during this call.
+    void* const copy = &comm->host_scalars.emplace_back();
+    torch_on_cpu::with_type(
+        type, [&]<class T>(byzccl::Type<T>) { std::memcpy(copy, scalar, sizeof(T)); });
+    scalar = copy;
+  }
   return comm->pre_mul_sums.create(op, scalar, type);
 }
 

@@ -5,6 +5,7 @@
 
 #include <nccl.h>
 
+#include <deque>
 #include <functional>
 #include <future>
 #include <memory>
@@ -28,6 +29,7 @@ struct ncclComm {
   int splits = 0;
   std::shared_future<void> last_call = {};
   cuda_on_cpu::PreMulSums pre_mul_sums = {};
+  std::deque<double> host_scalars = {};  ///< They outlive their operators, as the launches do.
 };
 
 namespace torch_on_cpu {

@@ -46,7 +46,7 @@ enum ncclDataType_t {
   ncclBfloat16 = 9,
 };
 enum ncclRedOp_t { ncclSum = 0, ncclMax = 2, ncclAvg = 4, ncclNumOps = 5, ncclMaxRedOp = INT_MAX };
-enum ncclScalarResidence_t { ncclScalarDevice = 0 };
+enum ncclScalarResidence_t { ncclScalarDevice = 0, ncclScalarHostImmediate = 1 };
 
 struct ncclConfig_t {
   std::size_t size;
