@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
 """The verifier's check of collectives, over Gloo."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -15,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 import byzccl.fsdp
 import collective_calls as calls
+from byzccl import _C
 from byzccl.attack import DefectiveCollectives
 from collective_calls import check
 from ranks import listen, run
@@ -82,6 +85,45 @@ def test_what_cannot_be_verified_is_counted_and_is_no_error():
         assert check(lambda: dist.broadcast(x, 1, robust)) == (None, {"broadcast": 3}, {})
 
     run(3, body, limit=LIMIT)
+
+
+def test_a_result_that_the_program_has_changed_before_a_seen_wait_is_no_error():
+    def body(rank):
+        communicator = byzccl.Communicator(algorithm="sketched")
+        x, y = torch.randn(64), torch.randn(32)
+
+        def awaiting_the_last():
+            first = communicator.all_reduce(x, "mean")
+            communicator.all_reduce(y, "mean").wait()
+            x.mul_(2)
+            first.report()
+
+        def waiting_in_a_thread():
+            with ThreadPoolExecutor() as thread:
+                thread.submit(dist.reduce_scatter_tensor(y, x, async_op=True).wait)
+            y.copy_(x[:32])
+
+        for work in (awaiting_the_last, waiting_in_a_thread):
+            wrong, verified, unverified = check(work)
+            assert wrong is None and (verified or unverified)
+
+    run(2, body, limit=LIMIT)
+
+
+def test_a_rank_that_has_missed_an_exchange_learns_of_the_error_later():
+    def body(rank):
+        core, steps = _C.Verifier(1, 1 << 20, ""), []
+        core.connect(dist.group.WORLD.get_group_store(), rank, 2)
+        for step in range(7):
+            core.begin_step(step)
+            with DefectiveCollectives(step == 2):
+                dist.all_reduce(torch.ones(64))
+            if (rank, step) != (1, 3):
+                steps += [wrong.step for wrong in core.collect(step, []).collectives]
+            dist.barrier()
+        return steps
+
+    assert run(2, body, limit=LIMIT) == [[2], [2]]
 
 
 def test_a_fault_in_a_subgroup_is_reported_with_the_jobs_ranks():

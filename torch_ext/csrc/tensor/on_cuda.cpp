@@ -9,12 +9,14 @@
 #include <c10/cuda/CUDAGuard.h>
 #include <c10/cuda/CUDAStream.h>
 
+#include <array>
 #include <byzccl/cuda.hpp>
 #include <byzccl/error.hpp>
 #include <memory>
 #include <mutex>
 #include <utility>
 
+#include "csrc/device/cuda/load_kernels.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #ifdef BYZCCL_WITH_NCCL
 #include <byzccl/nccl.hpp>
@@ -141,6 +143,8 @@ class LinkedCudaPart final : public CudaPart {
   void fingerprint(std::span<const verification::Piece> pieces, verification::Fingerprint* out,
                    at::Device device) const override {
     using verification::Cell;
+    static std::array<std::once_flag, C10_COMPILE_TIME_MAX_GPUS> loaded;
+    std::call_once(loaded.at(device.index()), cuda::load_kernels);
     const at::DataPtr scratch = c10::cuda::CUDACachingAllocator::get()->allocate(
         verification::kScratchCells * sizeof(Cell));
     CUstream_st* const stream = current_stream(device);

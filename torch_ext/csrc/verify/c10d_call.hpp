@@ -23,6 +23,7 @@ class C10dCall {
   /// The tensors that the call may write.
   Tensors written() const { return tensors_in(call_.operands.front()); }
   bool is_async() const;
+  bool only_copies() const { return collective_ && !reduces(*collective_); }
   /// Whether a reduce-scatter has a tensor for each rank.
   bool has_input_lists() const { return call_.name() == "c10d::reduce_scatter_"; }
   /// @throws InvalidArgument if the operator is no known collective

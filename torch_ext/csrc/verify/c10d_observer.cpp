@@ -96,10 +96,12 @@ bool read_after_future(const Check& check) {
 void read_after_backward(const Check& check) {
   if (::torch::autograd::get_current_graph_task_id() < 0) return;
   const auto read = [check] {
+    if (check->is_work_dropped()) read_after_future(check);
     const Completion completion = check->completion();
-    if (!completion.future || !completion.future->completed()) return;
-    if (completion.kind == Completion::kFuture) return check->read_results(/*wait=*/true);
-    read_after_future(check);
+    if (completion.kind == Completion::kFuture && completion.future &&
+        completion.future->completed()) {
+      check->read_results(/*wait=*/true);
+    }
   };
   at_end_of_backward([read] { at_end_of_backward(read); });  // It follows DDP's own callback.
 }
@@ -111,7 +113,7 @@ void follow_work(const Check& check, const C10dCall& call, const Carrier& carrie
   const auto future = future_of(*work);
   if (carrier.is_nccl()) {
     const auto number = static_cast<std::int64_t>(carrier.number());
-    check->expect({Completion::kStream, future, carrier.name(), number});
+    check->expect({Completion::kStream, future, carrier.name(), number, work, call.only_copies()});
     read_after_backward(check);
   } else if (future) {
     check->expect({Completion::kFuture, future});
@@ -193,29 +195,35 @@ AfterFunction observe_wait(c10::ArrayRef<const c10::IValue> inputs, const Steps&
   };
 }
 
-bool needs_values(const c10::OperatorHandle& op) {
-  if (op.operator_name().name == "aten::record_stream") return false;
-  return op.schema().is_mutable() || computes(op, c10::DispatchKey::CUDA);
+Tensors written_operands(const Call& call) {
+  c10::Stack written;
+  for (std::size_t i = 0; i < call.operands.size(); ++i) {
+    if (call.writes(i)) written.push_back(call.operands[i]);
+  }
+  return tensors_in(written);
 }
 
-AfterFunction observe_use(const Call& call, const std::vector<Check>& open) {
-  const Tensors tensors = tensors_in(call.operands);
-  AfterFunction after_copy;
-  for (const Check& check : open) {
-    const Completion::Kind kind = check->completion().kind;
-    if (kind != Completion::kStream && kind != Completion::kCopy) continue;
-    if (!check->writes_to(tensors)) continue;
-    if (kind == Completion::kCopy &&
-        (call.name() == "aten::copy_" || call.name() == "_c10d_functional::wait_tensor")) {
-      if (!check->is_last_result(tensors.front())) continue;
-      after_copy = [check](c10::ArrayRef<c10::IValue> /*outputs*/, bool has_thrown) {
-        has_thrown ? check->close("it has failed") : check->read_results();
-      };
-    } else if (needs_values(call.op) && (kind == Completion::kCopy || !read_after_future(check))) {
-      check->close("its result may have changed before it could be read");
-    }
+/// Handles an operator that has a result of an open call among its operands.
+AfterFunction observe_use(const Call& call, const Check& check) {
+  const Completion completion = check->completion();
+  const bool writes = check->writes_to(written_operands(call));
+  const bool reads = call.op.schema().is_mutable() || computes(call.op, c10::DispatchKey::CUDA);
+  bool is_lost =
+      writes && completion.kind != Completion::kUnknown && completion.kind != Completion::kFuture;
+  if (completion.kind == Completion::kStream && (writes || (reads && !completion.keeps_input))) {
+    is_lost = !read_after_future(check);
   }
-  return after_copy;
+  const bool may_be_wait =
+      (writes && call.name() == "aten::copy_") || call.name() == "_c10d_functional::wait_tensor";
+  if (completion.kind == Completion::kCopy && may_be_wait && !check->was_written()) {
+    const bool is_last = check->is_last_result(call.operands.front().toTensor());
+    return [check, is_last](c10::ArrayRef<c10::IValue> /*outputs*/, bool has_thrown) {
+      if (has_thrown) return check->close("it has failed");
+      is_last ? check->read_results() : check->expect({Completion::kCopy});
+    };
+  }
+  if (is_lost) check->close("its result may have changed before it could be read");
+  return nullptr;
 }
 
 }  // namespace
@@ -231,7 +239,15 @@ AfterFunction observe_collectives(const at::RecordFunction& function,
   const bool communicates = (name.starts_with("c10d::") || name.starts_with("symm_mem::")) &&
                             name.find("barrier") == std::string_view::npos;
   if (!call || (!communicates && open.empty())) return nullptr;
-  return communicates ? begin_collective(*call, steps) : observe_use(*call, open);
+  if (communicates) return begin_collective(*call, steps);
+  if (name == "aten::record_stream") return nullptr;  // Its schema says that it writes.
+  const Tensors tensors = tensors_in(call->operands);
+  AfterFunction after_copy;
+  for (const Check& check : open) {
+    if (!check->writes_to(tensors)) continue;
+    if (AfterFunction finish = observe_use(*call, check)) after_copy = std::move(finish);
+  }
+  return after_copy;
 }
 
 }  // namespace byzccl::torch::verify

@@ -1,15 +1,7 @@
 // SPDX-License-Identifier: MIT
 // Reads the results of torch's collectives after they are complete, and before the program changes
-// them. It never waits earlier than the program does, because ranks that issue calls in different
-// orders on different groups would then deadlock.
-//
-//   a synchronous call of NCCL    at once, on its stream
-//   an asynchronous call of NCCL  after Work::wait(). If the program uses the future instead,
-//   before
-//                                 the first operator that needs a result, or after the backward
-//                                 pass
-//   Gloo                          in a callback of the future, or before the next operator
-//   Gloo's reduce-scatter         after Work::wait() has copied the result, as it has no future
+// them. It does not wait when a call is issued, because ranks that issue calls in different orders
+// on different groups would then deadlock. docs/internals/collective_checks.md lists the moments.
 
 #pragma once
 

@@ -114,12 +114,14 @@ Operand Transfer::operand(const at::Tensor& x, std::int64_t first) const {
 struct CollectiveCheck::Released {
   std::vector<std::vector<Operand>> results;
   c10::intrusive_ptr<c10::ivalue::Future> future;
+  c10::intrusive_ptr<c10d::Work> work;
 };
 
 void CollectiveCheck::release(Released& released) {
   is_open_ = false;
   for (Transfer& each : transfers_) released.results.push_back(std::exchange(each.results, {}));
   released.future.swap(completion_.future);
+  released.work.swap(completion_.work);
 }
 
 void CollectiveCheck::will_write(const Tensors& tensors) {
@@ -181,8 +183,8 @@ void CollectiveCheck::read_results(bool wait) {
     if (device_.is_cpu()) return;
     const c10::impl::VirtualGuardImpl cuda(c10::kCUDA);
     const c10::Stream stream = cuda.getStream(device_);
-    is_first ? read_.record(stream) : read_.block(stream);
-    if (wait) read_.synchronize();
+    is_first ? read_.emplace(c10::kCUDA).record(stream) : read_->block(stream);
+    if (wait) read_->synchronize();
     if (completion_.kind != Completion::kStream) return;
     // The program may wait on a stream that it does not use afterwards.
     for (const std::vector<Operand>& results : released.results) {
@@ -214,6 +216,11 @@ bool CollectiveCheck::is_open() const {
 Completion CollectiveCheck::completion() const {
   const std::lock_guard lock(mutex_);
   return completion_;
+}
+
+bool CollectiveCheck::is_work_dropped() const {
+  const std::lock_guard lock(mutex_);
+  return completion_.work.unique();
 }
 
 bool CollectiveCheck::writes_to(const Tensors& tensors) const {
@@ -249,8 +256,8 @@ bool CollectiveCheck::report(CollectiveRecords& out, bool wait) {
   try {
     if (skipped_.empty()) {
       const BackendOnly hidden;
-      if (wait) read_.synchronize();
-      if (!read_.query() || (resolve_ && !resolve_(transfers_, wait))) return false;
+      if (read_ && wait) read_->synchronize();
+      if ((read_ && !read_->query()) || (resolve_ && !resolve_(transfers_, wait))) return false;
       resolve_ = nullptr;
       for (std::size_t i = 0; i < transfers_.size(); ++i) {
         const Transfer& each = transfers_[i];

@@ -11,7 +11,9 @@
 #include <functional>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
+#include <torch/csrc/distributed/c10d/Work.hpp>
 #include <vector>
 
 #include "torch_ext/csrc/verify/collective_records.hpp"
@@ -67,10 +69,11 @@ struct Transfer {
   at::Tensor factor = {};  ///< If it is defined, its only element is the weight.
 };
 
-/// How this rank learns that a call of torch has written its results.
+/// How this rank learns that a call has written its results.
 struct Completion {
   enum Kind {
     kUnknown,
+    kOwn,     ///< byzccl's communicator says so.
     kFuture,  ///< The future completes.
     kCopy,    ///< Work::wait() copies them into place.
     kStream,  ///< A stream waits for the Work or for its future.
@@ -79,6 +82,9 @@ struct Completion {
   c10::intrusive_ptr<c10::ivalue::Future> future = {};
   std::string group = {};  ///< With `number`, it identifies the Work.
   std::int64_t number = -1;
+  c10::intrusive_ptr<c10d::Work> work = {};
+  /// Whether the program may read a part of the result before it waits, because that is the input.
+  bool keeps_input = false;
 };
 
 /// One call on this rank. It is open until its results are read, or it is closed. The class is
@@ -108,6 +114,8 @@ class CollectiveCheck {
   at::Device device() const { return device_; }
   bool is_open() const;
   Completion completion() const;
+  /// Whether the program has dropped the Work, and so can wait only for its future.
+  bool is_work_dropped() const;
   bool writes_to(const Tensors& tensors) const;
   bool is_last_result(const at::Tensor& x) const;
   /// Whether torch has counted a write to a result, or to its base, since expect().
@@ -132,7 +140,7 @@ class CollectiveCheck {
   Completion completion_;
   std::uint64_t versions_ = 0;
   Resolve resolve_;
-  c10::Event read_{c10::kCUDA};
+  std::optional<c10::Event> read_;  ///< A torch without CUDA cannot create one.
 };
 
 /// The collectives of one verified step. The class is thread-safe.

@@ -159,7 +159,8 @@ class MatchedCall {
     if (!has_receivers(first().collective)) {
       name_ranks([&](const auto& each) { return each.received != sent; });
       const std::string where = extent(sent);
-      if (!where.empty()) error_ = named_or("all") + " got other values than were sent" + where;
+      if (!where.empty())
+        error_ = named_or("all ranks") + " got other values than were sent" + where;
     } else if (const Digests received = sum_of(&CollectiveRecord::received); received != sent) {
       if (first().size <= kCells) {
         name_ranks([&](const auto& each) { return received[each.rank] != sent[each.rank]; });

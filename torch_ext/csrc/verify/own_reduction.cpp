@@ -69,6 +69,7 @@ class OwnReduction final : public ObservedReduction {
     if (reduction.kind == ReductionKind::kReduce) record_.collective = Collective::kReduce;
     check_ = std::make_shared<CollectiveCheck>(collective_name(record_.collective, true),
                                                reduction.device);
+    check_->expect({Completion::kOwn});
     for (const auto& step : steps_) step->collectives.add(check_);
   }
 

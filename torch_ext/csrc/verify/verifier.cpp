@@ -122,7 +122,7 @@ struct Verifier::State {
   void publish() {
     if (std::exchange(is_published, true)) return;
     FieldWriter out;
-    out << own_summary().text();
+    out << own_summary().text() << last_wrong.first << last_wrong.second;
     std::erase_if(details, [&](const auto& each) { return each.first <= complete; });
     for (const auto& [step, each] : details) {
       if (step <= own.step) out << step << each.collectives.text() << each.attachment;
@@ -137,11 +137,14 @@ struct Verifier::State {
     all.step = std::numeric_limits<std::int64_t>::max();
     std::map<std::int64_t, std::map<int, std::string_view>> records;
     std::map<std::int64_t, std::map<int, std::string>> attached;
+    std::pair<std::int64_t, std::string_view> wrong{-1, ""};
     for (std::size_t i = 0; i < present.size(); ++i) {
       FieldReader in(texts[i]);
       Summary one = Summary::parse(std::string(in.text()));
       one.slowest = present[i];
       all.merge(one);
+      const decltype(wrong) known{in.number(), in.text()};
+      if (!known.second.empty()) wrong = std::max(wrong, known);
       while (in.has_more()) {
         const std::int64_t step = in.number();
         records[step][job_ranks.empty() ? present[i] : job_ranks[present[i]]] = in.text();
@@ -149,8 +152,9 @@ struct Verifier::State {
       }
     }
     FieldWriter outcomes;
+    if (wrong.first >= 0) outcomes << wrong.first << wrong.second << "";
     for (const auto& [step, by_rank] : records) {
-      if (step <= complete || step > all.step) continue;
+      if (step <= std::max(complete, wrong.first) || step > all.step) continue;
       FieldWriter attachment;
       try {
         if (merge_attachments && attached.contains(step)) {
@@ -169,13 +173,17 @@ struct Verifier::State {
   /// Reads one check's part of what merge() has returned.
   void take_outcome(FieldReader& in, VerifierResults& results) {
     const std::int64_t step = in.number();
-    auto [counts, wrong] = verify::CollectiveOutcome::parse(in.text());
-    if (FieldReader attachment(in.text()); attachment.has_more()) {
+    const std::string_view outcome = in.text(), attached = in.text();
+    if (step <= complete) return;
+    auto [counts, wrong] = verify::CollectiveOutcome::parse(outcome);
+    if (FieldReader attachment(attached); attachment.has_more()) {
       results.attachments.emplace_back(step, attachment.text());
     }
     for (const auto& [name, count] : counts.verified) collectives.verified[name] += count;
     for (const auto& [name, count] : counts.unverified) collectives.unverified[name] += count;
     if (!wrong) return;
+    last_wrong = {step, std::string(outcome)};
+    is_published = false;
     wrong->step = step;
     wrong->recurs = std::exchange(had_wrong_collective, true);
     collective_until = -1;
@@ -205,8 +213,8 @@ struct Verifier::State {
     if (all.step > complete) {
       results.step = all.step;
       results.passed = all.failed_step <= complete;
-      complete = all.step;
       while (in.has_more()) take_outcome(in, results);
+      complete = all.step;
     }
     std::erase_if(awaited, [&](std::int64_t each) { return each <= complete; });
     if (!awaited.empty() && step - awaited.front() >= kLateSteps) {
@@ -266,6 +274,8 @@ struct Verifier::State {
   std::int64_t error_until = -1, suspect_until = -1, collective_until = -1, reserve = kReserve;
   VerifiedCollectives collectives;
   bool had_wrong_collective = false;
+  /// The step and the outcome. They are published again, for a rank whose store has failed then.
+  std::pair<std::int64_t, std::string> last_wrong{-1, ""};
   std::map<int, OperatorVerdict> verdicts;
 };
 
@@ -298,6 +308,7 @@ void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size
   // The ranks of a new group may have different histories.
   s.spent_percent = 0;
   s.had_wrong_collective = false;
+  s.last_wrong = {-1, ""};
   s.reserve = kReserve;
   s.complete = s.error_until = s.suspect_until = s.collective_until = -1;
   s.collected.reset();
@@ -396,6 +407,7 @@ void Verifier::restart() {
   s.end_step();
   s.store.restart();
   s.details.clear();
+  s.last_wrong = {-1, ""};
   s.outdated = s.checks.size();
   s.own = {};
   s.since.clear();
