@@ -29,6 +29,12 @@ class Memory {
 /// to 1 GiB. Register your framework's caching allocator here, so that two caches do not compete.
 void set_memory(std::shared_ptr<Memory> memory);
 
+/// Loads every kernel on the current device, and returns their number. CUDA otherwise loads a
+/// kernel at its first launch, which may wait for all running kernels. That deadlocks if the kernel
+/// of another NCCL communicator is waiting for a rank that is in the same position.
+/// @throws CudaError, for example if the build has no code for the device's architecture
+std::size_t load_kernels();
+
 /// The versions that this library was compiled with, and those that it finds at run time; 0 if
 /// absent.
 struct Build {

@@ -13,7 +13,6 @@
 #include <string>
 #include <vector>
 
-#include "csrc/device/cuda/load_kernels.hpp"
 #include "csrc/pipeline/votes.hpp"
 #include "kernels/fill_nan.hpp"
 #include "kernels/log_replay.hpp"

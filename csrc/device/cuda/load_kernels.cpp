@@ -3,7 +3,7 @@
 // that nvcc generates registers each kernel when the library is loaded, so the linker routes those
 // calls through this file (--wrap in kernels/CMakeLists.txt).
 
-#include "csrc/device/cuda/load_kernels.hpp"
+#include <byzccl/cuda_device.hpp>
 
 #include "csrc/device/cuda/owners.hpp"
 

@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <array>
+#include <byzccl/cuda_device.hpp>
 #include <byzccl/meeting_failure.hpp>
 #include <byzccl/nccl.hpp>
 #include <cstring>
@@ -15,7 +16,6 @@
 #include <memory>
 #include <span>
 #include <string_view>
-#include "csrc/device/cuda/load_kernels.hpp"
 #include "csrc/faults/failure_poller.hpp"
 #include "csrc/path/resolve.hpp"
 #include "csrc/transport/nccl/all_to_all.hpp"

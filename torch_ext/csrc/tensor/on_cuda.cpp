@@ -16,7 +16,6 @@
 #include <mutex>
 #include <utility>
 
-#include "csrc/device/cuda/load_kernels.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #ifdef BYZCCL_WITH_NCCL
 #include <byzccl/nccl.hpp>
