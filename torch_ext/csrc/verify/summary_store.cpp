@@ -24,6 +24,7 @@ constexpr std::size_t kKeptSummaries = 64;
 SummaryStore::SummaryStore(c10::intrusive_ptr<c10d::Store> store, int rank) : rank_(rank) {
   if (!store) return;
   store_ = std::make_unique<TimedStore>(std::move(store), kStoreTimeout, -1, /*may_connect=*/false);
+  if (rank == 0) publish("");  // The others should know the run before their first results.
 }
 
 void SummaryStore::publish(std::string summary) {
