@@ -92,6 +92,7 @@ class Outcome:
     """How often each voter was excluded, where that is part of a checkpoint."""
     suspects: list | None = None
     verdicts: dict | None = None
+    collectives: dict | None = None
     said: list = field(default_factory=list)
     """byzccl's warnings, and the error with which it has refused a bypass."""
 
@@ -420,6 +421,8 @@ class Adapter:
             if robust and robust.rule != "mean":
                 outcome.suspects = [record.rank for record in robust.suspects()]
                 outcome.verdicts = {each.job_rank: each.outcome for each in robust.verdicts()}
+                if job.guard.get("verify_every"):
+                    outcome.collectives = robust.verified().collectives
                 outcome.counts = robust.excluded if robust.state_dict() else None
         return outcomes
 

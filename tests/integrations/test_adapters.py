@@ -83,4 +83,5 @@ def test_verification_keeps_the_bits_and_names_a_defective_device(name):
     plain, healthy, defective = ADAPTERS[name].run(N, jobs)
     assert torch.equal(healthy.parameters, plain.parameters)
     assert (healthy.said, healthy.verdicts) == ([], {})
+    assert any(call.startswith("byzccl.") for call in healthy.collectives), healthy.collectives
     assert defective.verdicts == {BAD: "device"}

@@ -62,7 +62,7 @@ def _timeline(axes: Axes, device: DemoResult) -> None:
     row = [device.faulty or 0] * len(wrong)
     axes.plot(wrong, row, "x", color=BYZANTINE, markersize=4, label="wrong product")
     for verdict in device.named:
-        axes.axvline(verdict.step + 1, color="black", linestyle="--", linewidth=1)
+        axes.axvline(verdict.step + 0.5, color="black", linestyle="--", linewidth=1)
     named = ", ".join(f"rank {v.rank} is named in step {v.step}" for v in device.named)
     axes.set_yticks(ranks, [f"rank {rank}" for rank in ranks])
     axes.set(title=f"A faulty device: {named or 'not named'}", xlabel=STEP, xlim=(0, steps))
