@@ -46,12 +46,15 @@ EXPORT(ncclAllReduce,
 EXPORT(ncclReduceScatter,
        (const void* from, void* to, size_t count, Type type, ncclRedOp_t op, Comm comm, cudaStream_t stream),
        (from, to, count, type, op, comm, stream))
+EXPORT(ncclRedOpCreatePreMulSum,
+       (ncclRedOp_t* op, void* scalar, Type type, ncclScalarResidence_t residence, Comm comm),
+       (op, scalar, type, residence, comm))
+EXPORT(ncclRedOpDestroy, (ncclRedOp_t op, Comm comm), (op, comm))
 // clang-format on
 
 LACK(ncclCommInitAll)
 LACK(ncclCommInitRankScalable)
 LACK(ncclCommRegister)
 LACK(ncclCommShrink)
-LACK(ncclRedOpCreatePreMulSum)
 
 }  // namespace torch_on_cpu::exports
