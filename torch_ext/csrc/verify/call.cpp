@@ -138,9 +138,10 @@ Tensors Call::results(c10::ArrayRef<c10::IValue> returned) const {
   if (mask.isNone()) mask = operand("grad_input_mask");
   Tensors found;
   for (std::size_t i = 0; i < returned.size(); ++i) {
-    if (exempt != nullptr) {  // A returned argument follows below.
-      if (is_written(op.schema().returns()[i]) || std::ranges::count(exempt->results, i) > 0)
-        continue;
+    // A returned argument follows below.
+    if (exempt != nullptr &&
+        (is_written(op.schema().returns()[i]) || std::ranges::count(exempt->results, i) > 0)) {
+      continue;
     }
     const bool is_wanted = !mask.isBoolList() || mask.toBoolList().get(i);
     Tensors some = is_wanted ? tensors_in(returned[i]) : Tensors();
