@@ -22,7 +22,9 @@ _Functions = Mapping[str, ast.FunctionDef]
 _SCATTERS = re.compile(r"index_put|index_copy|unpool|(?<!slice_)(?<!select_)scatter")
 """A kernel is named after its operators. These collide even if Inductor has folded their index."""
 _CPP_VARIES = re.compile(
-    r"atomic|out_ptr\d+\[[^\]=]*tmp\d[^=;]*\] *\+?=|store\((in_)?out_ptr\d+ \+ [^,;]*tmp\d"
+    r"atomic(?!<int> inductor_cpu_)"  # In torch 2.16, each kernel has such a flag for errors.
+    r"|transpose_mxn<[^;]*,true>"  # It adds atomically.
+    r"|out_ptr\d+\[[^\]=]*tmp\d[^=;]*\] *\+?=|store\((in_)?out_ptr\d+ \+ [^,;]*tmp\d"
 )
 _CPP_KERNEL = re.compile(r"(?ms)^(\w+) = async_compile\.cpp_pybinding\((\[.*?\]), r?'''(.*?)'''")
 _NOT_TRITON = re.compile(
