@@ -68,10 +68,15 @@ def test_calls_that_nccl_has_only_queued_are_no_errors():
             dist.all_reduce(x, async_op=True)
             dist.all_reduce(y, async_op=True).wait()
 
-        for work, reason in (in_a_region, "coalescing"), (chained, "in flight"):
+        is_old = calls.records_waits()
+        for work, count, reason in [
+            (in_a_region, 0, "coalescing") if is_old else (in_a_region, 2, None),
+            (chained, 0, "in flight"),
+            (awaiting_the_last, 4, None) if is_old else (awaiting_the_last, 2, "not waited"),
+        ]:
             wrong, verified, unverified = check(work)
-            assert (wrong, verified, [reason in each for each in unverified]) == (None, {}, [True])
-        assert check(awaiting_the_last) == (None, {"all_reduce": 4}, {})
+            assert (wrong, sum(verified.values())) == (None, count)
+            assert [reason in each for each in unverified] == [True] * bool(reason)
         if EMULATED:  # NCCL itself may deadlock on this.
             calls.check_crossed_orders("cuda")
 

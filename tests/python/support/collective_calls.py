@@ -38,6 +38,11 @@ def check(work):
     return wrong, counts["collectives"], counts["unverified_collectives"]
 
 
+def records_waits():
+    """The NCCL backend of torch 2.16 does not record all of them."""
+    return dist.group.WORLD._get_backend(torch.device("cuda")).name() != "nccl2"
+
+
 def forms(device, dtype=torch.float32):
     """Returns a function for each form, by a name that begins with that of its collective.
 
@@ -119,6 +124,8 @@ def forms(device, dtype=torch.float32):
     operations = {"mean": dist.ReduceOp.AVG}
     if dist.get_backend() == "nccl":
         del calls["all_reduce transposed"]
+        if not records_waits():  # These are only counted then.
+            del calls["all_reduce future"], calls["all_reduce callback"]
         calls["all_to_all list"] = direct(dist.all_to_all, lambda: (each(), each()))
         if dtype == torch.float32:
             for label, factor in ("number", 0.3), ("tensor", torch.tensor([rank + 0.3]).to(device)):

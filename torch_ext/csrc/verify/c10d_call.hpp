@@ -26,6 +26,9 @@ class C10dCall {
   bool only_copies() const { return collective_ && !reduces(*collective_); }
   /// Whether a reduce-scatter has a tensor for each rank.
   bool has_input_lists() const { return call_.name() == "c10d::reduce_scatter_"; }
+  /// Whether the results are a list for each rank, as in Gloo. Other backends order them
+  /// differently.
+  bool has_lists_by_rank() const { return call_.name() == "c10d::allgather_coalesced_"; }
   /// @throws InvalidArgument if the operator is no known collective
   c10::intrusive_ptr<c10d::ProcessGroup> group() const;
 

@@ -24,6 +24,8 @@ using Check = CollectiveChecks::Check;
 /// What a backend does inside of a collective is a part of that call.
 thread_local bool is_in_collective = false;
 
+bool is_in_backward() { return ::torch::autograd::get_current_graph_task_id() >= 0; }
+
 /// Inside a group of NCCL calls, a collective returns before it is launched. Torch has no function
 /// that tells this, but exports its thread-local count of open groups.
 void check_launches_at_once() {
@@ -44,12 +46,16 @@ class Carrier {
       backend_ = robust->idle_inner(device);
       BYZCCL_CHECK(backend_ != nullptr, "it is queued behind a robust sum");
     }
-    is_nccl_ = backend_->getBackendName() == "nccl";
+    is_nccl2_ = backend_->getBackendName() == "nccl2";
+    is_nccl_ = is_nccl2_ || backend_->getBackendName() == "nccl";
     BYZCCL_CHECK(is_nccl_ || next_gloo_tag(*backend_), "its backend is neither Gloo nor NCCL");
     first_number_ = number();
   }
 
   bool is_nccl() const { return is_nccl_; }
+  /// This is torch 2.16's NCCL backend. It launches each collective at once, returns a Work also
+  /// for a synchronous one, and does not record the wait for one that it knows to be complete.
+  bool is_nccl2() const { return is_nccl2_; }
   const std::string& name() const { return backend_->getGroupUid(); }
   /// The groups of one split may share their name.
   std::uint64_t key() const {
@@ -67,7 +73,7 @@ class Carrier {
  private:
   c10::intrusive_ptr<c10d::Backend> owner_;
   c10d::Backend* backend_;
-  bool is_nccl_ = false;
+  bool is_nccl_ = false, is_nccl2_ = false;
   std::uint64_t first_number_ = 0;
 };
 
@@ -94,7 +100,7 @@ bool read_after_future(const Check& check) {
 
 /// DDP waits for futures, and a fused optimizer may then change its buckets without any operator.
 void read_after_backward(const Check& check) {
-  if (::torch::autograd::get_current_graph_task_id() < 0) return;
+  if (!is_in_backward()) return;
   const auto read = [check] {
     if (check->is_work_dropped()) read_after_future(check);
     const Completion completion = check->completion();
@@ -110,10 +116,12 @@ void follow_work(const Check& check, const C10dCall& call, const Carrier& carrie
                  const c10::intrusive_ptr<c10d::Work>& work) {
   if (!carrier.has_got_call()) check->skip("its backend has a rule");
   if (!work) return check->read_results();
-  const auto future = future_of(*work);
-  if (carrier.is_nccl()) {
+  const bool is_on_this_stream = carrier.is_nccl2() && !call.is_async();
+  const auto future = is_on_this_stream ? nullptr : future_of(*work);
+  if (carrier.is_nccl() && !is_on_this_stream) {
     const auto number = static_cast<std::int64_t>(carrier.number());
-    check->expect({Completion::kStream, future, carrier.name(), number, work, call.only_copies()});
+    check->expect({Completion::kStream, future, carrier.name(), number, work, call.only_copies(),
+                   !carrier.is_nccl2()});
     read_after_backward(check);
   } else if (future) {
     check->expect({Completion::kFuture, future});
@@ -149,7 +157,9 @@ AfterFunction begin_collective(Call operands, const Steps& steps) {
     for (const auto& step : steps) step->collectives.note_operands(check, tensors);
     BYZCCL_CHECK(!is_capturing(device), "a CUDA graph was captured");
     carrier.emplace(*call.group(), device.type());
-    if (carrier->is_nccl()) check_launches_at_once();
+    if (carrier->is_nccl() && !carrier->is_nccl2()) check_launches_at_once();
+    BYZCCL_CHECK(!carrier->is_nccl() || !call.has_lists_by_rank(),
+                 "its lists of tensors are not supported");
     for (Transfer& transfer : call.transfers(carrier->key(), carrier->number())) {
       check->add(std::move(transfer), steps.front()->pinned);
     }
@@ -171,6 +181,8 @@ AfterFunction begin_collective(Call operands, const Steps& steps) {
 /// NCCL's Work::wait() records itself for the profiler, with these inputs first: a pair of its
 /// number and whether it is point-to-point, a pair that begins with its group, a rank, and "wait".
 AfterFunction observe_wait(c10::ArrayRef<const c10::IValue> inputs, const Steps& steps) {
+  const bool is_nccl2 = !inputs.empty() && inputs[0].isTensorList();  // It puts a list before them.
+  if (is_nccl2) inputs = inputs.slice(1);
   if (inputs.size() < 4 || !inputs[3].isString() || inputs[3].toStringRef() != "wait" ||
       !inputs[0].isTuple() || !inputs[1].isTuple() ||
       inputs[0].toTupleRef().elements()[1].toBool()) {
@@ -182,12 +194,14 @@ AfterFunction observe_wait(c10::ArrayRef<const c10::IValue> inputs, const Steps&
     for (const auto& step : steps) {
       const Check awaited = step->collectives.find(group, number);
       if (has_thrown || !awaited) continue;
+      // There, a send has the number of the collective before it.
+      if (const auto future = awaited->completion().future; future && is_nccl2) future->wait();
       awaited->read_results();
       // A group's asynchronous calls share a stream, so a program may wait only for the last.
       for (const Check& check : step->collectives.poll()) {
         const Completion earlier = check->completion();
-        if (earlier.kind == Completion::kStream && earlier.group == group &&
-            earlier.number < number) {
+        if (earlier.kind == Completion::kStream && earlier.records_waits &&
+            earlier.group == group && earlier.number < number) {
           read_after_future(check);
         }
       }
@@ -210,11 +224,15 @@ AfterFunction observe_use(const Call& call, const Check& check) {
   const bool reads = call.op.schema().is_mutable() || computes(call.op, c10::DispatchKey::CUDA);
   bool is_lost =
       writes && completion.kind != Completion::kUnknown && completion.kind != Completion::kFuture;
-  if (completion.kind == Completion::kStream && (writes || (reads && !completion.keeps_input))) {
-    is_lost = !read_after_future(check);
+  const bool waits = call.name() == "_c10d_functional::wait_tensor";
+  if (completion.kind == Completion::kStream &&
+      (waits || writes || (reads && !completion.keeps_input))) {
+    if (waits && completion.records_waits) return nullptr;
+    // After an unseen wait, a fused optimizer may have scaled the result without any operator.
+    const bool is_in_time = completion.records_waits || waits || is_in_backward();
+    is_lost = !is_in_time || !read_after_future(check);
   }
-  const bool may_be_wait =
-      (writes && call.name() == "aten::copy_") || call.name() == "_c10d_functional::wait_tensor";
+  const bool may_be_wait = (writes && call.name() == "aten::copy_") || waits;
   if (completion.kind == Completion::kCopy && may_be_wait && !check->was_written()) {
     const bool is_last = check->is_last_result(call.operands.front().toTensor());
     return [check, is_last](c10::ArrayRef<c10::IValue> /*outputs*/, bool has_thrown) {

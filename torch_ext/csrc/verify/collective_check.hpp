@@ -85,6 +85,7 @@ struct Completion {
   c10::intrusive_ptr<c10d::Work> work = {};
   /// Whether the program may read a part of the result before it waits, because that is the input.
   bool keeps_input = false;
+  bool records_waits = true;  ///< whether the observer sees every Work::wait() of its thread
 };
 
 /// One call on this rank. It is open until its results are read, or it is closed. The class is
