@@ -94,10 +94,10 @@ bool finds_defect(int rank, const example::Store& store) {
       byzccl::torch::DataParallelOptions::against(byzccl::Threat::kFaults, *model, group);
   options.verify = {.every = 100};
   byzccl::torch::RobustDataParallel replica(*model, group, options);
-  for (int step = 0; step < 5; ++step) replica.backward(model(torch::randn({64, 16})).relu().sum());
+  for (int step = 0; step < 8; ++step) replica.backward(model(torch::randn({64, 16})).relu().sum());
   const auto& verdicts = replica.verdicts();
-  return verdicts.size() == 1 && verdicts[0].rank == kByzantineRank &&
-         verdicts[0].outcome == "device" &&
+  return verdicts.size() == 2 && verdicts[0].outcome == "transient" &&
+         verdicts[1].rank == kByzantineRank && verdicts[1].outcome == "device" &&
          replica.hook().report()->participating == std::vector{0, 1, 2, 3};
 }
 
