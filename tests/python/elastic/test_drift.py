@@ -250,5 +250,4 @@ def test_digests():
     assert _C.digests([x]).tolist() == [whole]
     torch.set_num_threads(threads)
     assert _C.digests([]).tolist() == []
-    with pytest.raises(byzccl.InvalidArgument, match="contiguous"):
-        _C.digests([x[::2]])
+    assert _C.digests([x[::2], x[:0]]).tolist() == [_C.digests([x[::2].clone()]).item(), 0]

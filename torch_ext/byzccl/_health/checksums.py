@@ -10,8 +10,6 @@ import torch
 from byzccl import _C
 from byzccl._torch.tensors import local_part, without_torch_function
 
-_FLOATS = {2: torch.float16, 4: torch.float32, 8: torch.float64}
-
 
 def values_of(tensor: torch.Tensor) -> torch.Tensor | None:
     """Returns a plain alias of the tensor's local values, or None if it is not dense."""
@@ -27,19 +25,6 @@ def values_of(tensor: torch.Tensor) -> torch.Tensor | None:
 
 def digests(tensors: Sequence[torch.Tensor | None]) -> list[int]:
     """Returns a checksum of the bits of each dense tensor, and 0 for None."""
-    parts, counts = [], []
-    for tensor in tensors:
-        found = []
-        if tensor is not None and tensor.numel():
-            flat = tensor.resolve_conj().contiguous().view(-1)
-            if flat.dtype in _FLOATS.values():
-                found = [flat]
-            elif flat.element_size() > 1:
-                found = [flat.view(_FLOATS[min(flat.element_size(), 8)])]
-            else:  # The checksum reads two aligned bytes at a time.
-                flat = (flat.clone() if flat.data_ptr() % 2 else flat).view(torch.uint8)
-                found = [flat[-1:].half(), flat[: len(flat) // 2 * 2].view(torch.half)]
-        parts += found
-        counts.append(len(found))
-    sums = iter(_C.digests(parts).tolist())
-    return [sum(next(sums) % 2**40 for _ in range(count)) for count in counts]
+    # Callers add these up in int64.
+    sums = iter(_C.digests([each for each in tensors if each is not None]).tolist())
+    return [0 if each is None else next(sums) % 2**40 for each in tensors]

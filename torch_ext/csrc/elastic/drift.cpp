@@ -24,17 +24,6 @@ std::int64_t word_at(const ReductionSequence::Table& table, int rank, int column
   return table.rows[rank][column].item<std::int64_t>();
 }
 
-/// Returns [k] int64 checksums of the bits of k tensors of any dtype.
-at::Tensor digests_of_bits(std::vector<at::Tensor> tensors) {
-  for (at::Tensor& tensor : tensors) {
-    tensor = tensor.contiguous().view(-1);
-    if (tensor.element_size() == 1) tensor = tensor.view(at::kByte).to(at::kShort);
-    const auto width = tensor.element_size();
-    tensor = tensor.view(width == 2 ? at::kHalf : width == 4 ? at::kFloat : at::kDouble);
-  }
-  return digests(tensors);
-}
-
 /// Returns [1] int64: a checksum of the parts' names, dtypes and shapes.
 at::Tensor kinds_of(const ReplicaParts& parts) {
   std::string text;
@@ -42,7 +31,7 @@ at::Tensor kinds_of(const ReplicaParts& parts) {
     text += concat(part.name, " ", part.tensor.scalar_type(), " ", part.tensor.sizes(), "\n");
   }
   text += "end";
-  return digests_of_bits({at::from_blob(text.data(), {std::ssize(text)}, at::kByte)});
+  return digests({at::from_blob(text.data(), {std::ssize(text)}, at::kByte)});
 }
 
 /// Groups the ranks by the first word of their row, largest group first.
@@ -92,7 +81,7 @@ void check_kinds(ReductionSequence& exchanges, const at::Tensor& kinds, std::int
 }
 
 DriftError no_majority(ReductionSequence& exchanges, const ReplicaPart& part) {
-  const DriftError::Camps camps = camps_of(exchanges.gather(digests_of_bits({part.tensor})));
+  const DriftError::Camps camps = camps_of(exchanges.gather(digests({part.tensor})));
   return DriftError(concat("replicas differ in ", part.name, ", and no majority agrees: ",
                            said_of(camps, " | ", ranks_text), ". Load a checkpoint on all of them"),
                     {}, camps);
@@ -124,8 +113,8 @@ Differences compare_replicas(ReductionSequence& exchanges, const ReplicaParts& p
   std::vector<at::Tensor> tensors;
   for (const ReplicaPart& part : parts) tensors.push_back(part.tensor);
   const at::Tensor kinds = kinds_of(parts);
-  const at::Tensor own = digests_of_bits(tensors);
-  const at::Tensor differs = exchanges.differ(at::cat({kinds, digests_of_bits({own})}));
+  const at::Tensor own = digests(tensors);
+  const at::Tensor differs = exchanges.differ(at::cat({kinds, digests({own})}));
   if (!differs.any().item<bool>()) return {};
   if (differs[0].item<bool>()) check_kinds(exchanges, kinds, std::ssize(parts));
 
@@ -175,7 +164,7 @@ void confirm_healed(ReductionSequence& exchanges, const ReplicaParts& parts,
   for (const int place : found.places) {
     healed.push_back(parts.at(static_cast<std::size_t>(place)).tensor);
   }
-  const bool is_wrong = !digests_of_bits(healed).equal(found.right);
+  const bool is_wrong = !digests(healed).equal(found.right);
   const Communicator& communicator = exchanges.communicator();
   const at::Tensor wrong = exchanges.gather(as_words({is_wrong})).rows.select(1, 0) != 0;
   wrong[communicator.rank()].fill_(is_wrong);  // even if a malicious rank corrupted this row

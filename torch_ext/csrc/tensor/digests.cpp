@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/tensor/digests.hpp"
 
-#include <ATen/ops/empty.h>
+#include <ATen/ops/zeros.h>
 
 #include <byzccl/digest.hpp>
 #include <cstddef>
@@ -20,18 +20,36 @@ struct OnDevice {
   std::vector<std::size_t> places;
 };
 
+/// Returns the bits of a tensor as vectors of floats, which are what the core reads.
+std::vector<at::Tensor> as_float_vectors(const at::Tensor& tensor) {
+  if (tensor.numel() == 0) return {};
+  const at::Tensor flat = tensor.resolve_conj().contiguous().view(-1);
+  if (const auto width = flat.element_size(); width > 1) {
+    if (flat.is_floating_point() && flat.scalar_type() != at::kBFloat16) return {flat};
+    return {flat.view(width == 2 ? at::kHalf : width == 4 ? at::kFloat : at::kDouble)};
+  }
+  const auto address = reinterpret_cast<std::uintptr_t>(flat.const_data_ptr());
+  const bool is_aligned = address % 2 == 0 && flat.storage_offset() % 2 == 0;
+  const at::Tensor bytes = (is_aligned ? flat : flat.clone()).view(at::kByte);
+  const at::Tensor last = bytes.slice(0, -1).to(at::kHalf);
+  if (bytes.numel() == 1) return {last};
+  return {last, bytes.slice(0, 0, bytes.numel() / 2 * 2).view(at::kHalf)};
+}
+
 }  // namespace
 
 at::Tensor digests(const std::vector<at::Tensor>& tensors) {
   std::unordered_map<at::Device, OnDevice> devices;
+  std::vector<at::Tensor> alive;
   for (std::size_t i = 0; i < tensors.size(); ++i) {
-    const at::Tensor& tensor = tensors[i];
-    check_flat(tensor, "tensor", tensor.device());
-    auto& [vectors, places] = devices[tensor.device()];
-    vectors.push_back({tensor.const_data_ptr(), tensor.numel(), dtype_of(tensor.scalar_type())});
-    places.push_back(i);
+    for (const at::Tensor& flat : as_float_vectors(tensors[i])) {
+      check_flat(alive.emplace_back(flat), "tensor", flat.device());
+      auto& [vectors, places] = devices[flat.device()];
+      vectors.push_back({flat.const_data_ptr(), flat.numel(), dtype_of(flat.scalar_type())});
+      places.push_back(i);
+    }
   }
-  at::Tensor values = at::empty({static_cast<std::int64_t>(tensors.size())}, at::kLong);
+  at::Tensor values = at::zeros({static_cast<std::int64_t>(tensors.size())}, at::kLong);
   auto* const out = values.mutable_data_ptr<std::int64_t>();
   follow_torch_threads();
   for (const auto& [device, those] : devices) {
@@ -39,7 +57,8 @@ at::Tensor digests(const std::vector<at::Tensor>& tensors) {
                                                  ? byzccl::digests(those.vectors)
                                                  : cuda_part(device).digests(those.vectors, device);
     for (std::size_t i = 0; i < found.size(); ++i) {
-      out[those.places[i]] = static_cast<std::int64_t>(found[i]);
+      std::int64_t& sum = out[those.places[i]];
+      sum = static_cast<std::int64_t>(static_cast<std::uint64_t>(sum) + found[i]);
     }
   }
   return values;

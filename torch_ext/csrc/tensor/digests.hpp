@@ -9,8 +9,8 @@
 
 namespace byzccl::torch {
 
-/// The byzccl::digests of k tensors, each dense and contiguous: [k] int64, on the CPU. Waits once
-/// for each CUDA device that has some of them.
+/// Returns checksums of the bits of k dense tensors of any dtype: [k] int64, on the CPU. That of an
+/// empty tensor is 0. It waits once for each CUDA device that has some of them.
 /// @throws InvalidArgument, CudaError
 at::Tensor digests(const std::vector<at::Tensor>& tensors);
 
