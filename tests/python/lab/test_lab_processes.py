@@ -45,6 +45,11 @@ SYSTEMS = {
         SMALL, system="gossip", rule="lab_functions:noisy", attack="lab_functions:noisy",
         optimizer="adamw", graph="ring",
     ),
+    "own gradient and model": replace(
+        BYZSGD, rule="lab_functions:decayed_mean", attack="lab_functions:flip_own",
+        split_among="honest",
+    ),
+    "own model in gossip": replace(SMALL, system="gossip", attack="lab_functions:flip_own"),
 }  # fmt: skip
 
 

@@ -23,6 +23,7 @@ def test_every_run_is_possible(name: str) -> None:
     recipe = RECIPES[name]
     assert len(SEEDS) >= 3 and len(recipe.experiments(False)) == len(SEEDS) * len(recipe.runs)
     assert len(set(recipe.experiments(False))) == len(recipe.experiments(False))
+    assert {e.split_among for e in recipe.experiments(False)} == {"honest"}
     for experiment in recipe.runs:
         checked(experiment)
 
@@ -87,6 +88,15 @@ def test_against_runs_the_setting_of_the_core(threat: str) -> None:
     setting = _C.setting_against(threat, e.workers)
     assert (e.rule_text, e.momentum) == (setting["rule"], setting["momentum"])
     assert e.history == (threat == "attackers")
+
+
+def test_bucketing_shows_the_papers_figures_even_beside_a_missing_run():
+    results = [r for r in made_up("bucketing") if r.settings["partition"] == "extreme"]
+    (table,) = RECIPES["bucketing"].tables(results)
+    assert dict(zip(table.head, (cell.text for cell in table.rows[1]), strict=True)) == {
+        "rule": "krum", "iid: lab": "-", "iid: paper": "90.36 ± 0.25",
+        "extreme: lab": "80.0 ± 5.0", "extreme: paper": "37.33 ± 6.78",
+    }  # fmt: skip
 
 
 def test_resist_has_each_rule_with_and_without_the_history():

@@ -104,6 +104,17 @@ def test_every_kind_of_picture_is_there(made):
         assert kind in titles
 
 
+def test_runs_that_differ_in_their_split_are_never_merged(tmp_path):
+    with Store(tmp_path / "results.sqlite") as store:
+        for partition in ("iid", "extreme"):
+            add(store, 0.6, partition=partition)
+            add(store, 0.8, partition=partition, split_among="honest")
+        found = comparisons(done(store))
+    assert len({comparison.title for comparison in found}) == 4
+    titles = [picture.title.rpartition(": ")[2] for picture in heat.over_comparisons(found)]
+    assert titles == ["mda (split_among all)", "mda (split_among honest)"]
+
+
 def test_curves_are_drawn_for_the_first_tasks_only(made):
     path, content = made
     assert sum(title.startswith("Accuracy against step") for title in content["pictures"]) == 2

@@ -353,6 +353,81 @@ def test_a_users_rule_knows_its_own_row_in_gossip():
     close(theirs[-1], ours[-1])
 
 
+REPLICATED = {"system": "byzsgd", "servers": 5, "byzantine_servers": 1, "gather_every": 2}
+
+
+@pytest.mark.parametrize(
+    "system", [*ONE_UPDATE, {"system": "gossip"}, REPLICATED, REPLICATED | {"filters": True}]
+)
+def test_an_attack_that_sends_its_own_vector_changes_nothing(system):
+    honest, got = (run(**system, attack=text)[0] for text in ("none", "lab_functions:truthful"))
+    close(got, honest)
+
+
+@pytest.mark.parametrize("system", ONE_UPDATE[:3], ids=lambda fields: fields["system"])
+def test_an_attack_flips_its_own_gradient(system):
+    models, _, setup = run(
+        **system, rule="mean", attack="lab_functions:flip_own", momentum=0.0, split_among="honest"
+    )
+    model, learners = setup.start, [setup.learner(node) for node in setup.nodes.workers]
+    for step in range(setup.e.steps):
+        rows = torch.stack([learner.gradient(Gradient(model, step)) for learner in learners])
+        rows[5:] *= -3
+        model = model - 0.1 * rows.mean(0)
+        close(models[step + 1][0], model)
+
+
+def test_an_attack_with_its_own_gradient_reaches_a_quorum():
+    def steps_heard(delays):
+        _, outcome, _ = run(attack="lab_functions:flip_own", quorum=5, steps=20, delays=delays)
+        return [step for step, heard in enumerate(outcome.heard) if 7 in heard["0/gradient"]]
+
+    assert len(steps_heard(0.0)) == 20
+    late = steps_heard(1.0)
+    assert len(late) < late[-1], "it misses steps, and catches up"
+
+
+@pytest.mark.parametrize("system", ONE_UPDATE[:3], ids=lambda fields: fields["system"])
+def test_a_users_rule_gets_a_copy_of_the_model(system):
+    fields = system | {"model": "lab_functions:partly_frozen"}
+    expected, _, _ = run(**fields, rule="mean", weight_decay=0.5)
+    close(run(**fields, rule="lab_functions:decayed_mean")[0], expected)
+
+
+def test_a_users_rule_gets_the_model_from_before_the_step_in_gossip():
+    models, _, setup = run(system="gossip", rule="lab_functions:halved_model")
+    close(models[4][0], setup.start / 16)
+
+
+def test_functions_written_for_earlier_releases_get_no_new_keyword():
+    close(run(attack="lab_functions:passes_keywords_on")[0], run()[0])
+
+
+SORTED = {"workers": 10, "partition": "extreme", "rule": "mean"}
+
+
+def test_attackers_hold_the_only_copy_of_a_label_unless_the_honest_workers_share_the_data():
+    fields = SORTED | {"attack": "mimic", "steps": 25, "lr": 0.3}
+    default, honest = run(**fields)[1], run(**fields, split_among="honest")[1]
+    assert default.accuracy < 0.8 < honest.accuracy
+    assert "only Byzantine workers hold the labels [8, 9]" in default.notes[0]
+    assert not honest.notes
+
+
+def test_attackers_without_a_share_draw_from_all_data():
+    setup = Setup(Experiment(**SMALL | SORTED | {"attack": "label_flip"}, split_among="honest"))
+    held = [setup.learner(node).labels for node in setup.nodes.workers]
+    labels = torch.from_numpy(setup.dataset.train_labels)
+    close(torch.cat([part.sort().values for part in held[:8]]), labels.sort().values)
+    close(held[8:], [9 - labels] * 2)
+
+
+def test_without_an_attack_every_worker_has_a_share():
+    default, outcome, _ = run(**SORTED, attack="none")
+    close(run(**SORTED, attack="none", split_among="honest")[0], default)
+    assert not outcome.notes
+
+
 @pytest.mark.parametrize("field", ["rule", "attack"])
 @pytest.mark.parametrize(
     ("function", "message"),

@@ -43,6 +43,31 @@ def optimal_alie(honest, n, f, rank, step, rule):
     return byzccl.attack.craft(honest, "optimal_alie", n=n, f=f, rank=rank, step=step, rule=rule)
 
 
+def truthful(honest, own):
+    return own
+
+
+def flip_own(honest, *, own):
+    return own.mul_(-3)
+
+
+def passes_keywords_on(honest, own="sign_flip(scale=2)", **known):
+    del known["state"]
+    return byzccl.attack.craft(honest, own, **known)
+
+
+def decayed_mean(vectors, model):
+    """It also ruins the module, which must be a copy."""
+    trainable = nn.utils.parameters_to_vector(p for p in model.parameters() if p.requires_grad)
+    for p in model.parameters():
+        p.data.zero_()
+    return vectors.mean(0) + 0.5 * trainable
+
+
+def halved_model(vectors, model):
+    return nn.utils.parameters_to_vector(model.parameters()) / 2
+
+
 def noisy(vectors):
     return vectors.mean(0) + 0.01 * vectors.max() * torch.randn(vectors.size(1))
 

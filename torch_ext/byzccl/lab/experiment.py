@@ -22,6 +22,7 @@ CHOICES = {
     "schedule": ("constant", "linear", "cosine"),
     "integrity": ("none", "checked", "audited"),
     "optimizer": ("sgd", "adamw"),
+    "split_among": ("all", "honest"),
 }
 """The fields whose value is one of a few names."""
 
@@ -91,6 +92,7 @@ class Experiment:
     optimizer_momentum: float | None = None  # SGD's momentum (default 0) or AdamW's beta1 (0.9)
     weight_decay: float = 0.0
     history: bool = False  # each receiver puts a byzccl.HistoryFilter in front of the rule
+    split_among: str = "all"  # the workers that get a share of the data
 
     @property
     def declared_f(self) -> int:
@@ -103,6 +105,13 @@ class Experiment:
     @property
     def attack_of_servers(self) -> str:
         return self.attack if self.server_attack is None else self.server_attack
+
+    @property
+    def shares(self) -> int:
+        """How many workers get a share of the data. Without an attack, all of them are honest."""
+        if self.split_among == "all" or self.attack == "none":
+            return self.workers
+        return self.workers - self.byzantine
 
     @property
     def rule_text(self) -> str:

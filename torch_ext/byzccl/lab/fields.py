@@ -67,6 +67,8 @@ HELP = {
     "optimizer_momentum": "SGD's momentum (default: 0) or AdamW's beta1 (default: 0.9), below 1",
     "weight_decay": "the optimizer's weight decay",
     "history": "leave out the workers whose history of gradients is an outlier, before the rule",
+    "split_among": " | ".join(CHOICES["split_among"]) + ": the workers that get a share of the "
+    "data; under honest, attackers draw from the whole training set",
 }
 
 _STRING_OR_COMMENT = re.compile(r""""(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?|#.*""")

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 
@@ -32,6 +33,12 @@ class Task:
     def start(self) -> torch.Tensor:
         """The trainable parameters [d] that the module was made with."""
         return torch.cat([self.module.get_parameter(n).detach().reshape(-1) for n in self.names])
+
+    def module_at(self, model: torch.Tensor) -> nn.Module:
+        """A copy of the module, whose trainable parameters are a copy of `model` [d]."""
+        module = deepcopy(self.module)
+        nn.utils.vector_to_parameters(model.clone(), map(module.get_parameter, self.names))
+        return module
 
     def outputs(self, model: torch.Tensor, inputs: torch.Tensor) -> torch.Tensor:
         parts = zip(self.names, model.split(self.sizes), self.shapes, strict=True)

@@ -16,7 +16,7 @@ from byzccl.lab.store import Row, Store, text_of
 ATTACK = ("attack", "server_attack")
 HYPER = ("lr", "momentum", "schedule", "batch", "optimizer_momentum", "weight_decay")
 """The fields chosen for a rule, as ByzFL's benchmark chooses learning rate and momentum."""
-TASK = ("data", "model", "workers", "byzantine", "partition", "steps", "evaluations")
+TASK = ("data", "model", "workers", "byzantine", "partition", "split_among", "steps", "evaluations")
 """The fields that all results in a comparison must share. The other fields distinguish them."""
 
 Settings = dict[str, Any]

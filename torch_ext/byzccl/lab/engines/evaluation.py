@@ -48,7 +48,7 @@ def evaluate(member: Member, store: Store, progress: Progress) -> Outcome:
     """On node 0: collects and returns the outcome of the run. Raises AttackFailed."""
     e, setup = member.e, member.setup
     outcome = member.account
-    outcome.notes, outcome.seconds = setup.system.notes(), member.snapshots.seconds()
+    outcome.notes, outcome.seconds = setup.notes(), member.snapshots.seconds()
     observer = Observer(e, setup.task, setup.dataset, outcome)
     others = tuple(node for node in setup.observed if node != 0)
     for step in range(member.snapshots.last() + 1):

@@ -23,7 +23,7 @@ class Reduction:
         self.waiting: dict[int, AllReduce] = {}
         self.lies = {node: self.lies_told_to(node) for node in nodes.all if e.system in ALL_REDUCES}
         self.aggregators = {
-            lies: Aggregator(e, nodes.all) for lies in dict.fromkeys(self.lies.values())
+            lies: Aggregator(nodes, nodes.all) for lies in dict.fromkeys(self.lies.values())
         }
 
     def add(self, node: int, request: AllReduce) -> bool:
@@ -45,8 +45,9 @@ class Reduction:
         nodes = tuple(sorted(wanted))
         rows = torch.stack([wanted[node].vector for node in nodes])
         step = wanted[nodes[0]].step
+        models = {self.lies[node]: wanted[node].model for node in nodes}
         done = {
-            lies: aggregator.combine(Heard(nodes, self.altered(rows, lies)), step)
+            lies: aggregator.combine(Heard(nodes, self.altered(rows, lies)), step, models[lies])
             for lies, aggregator in self.aggregators.items()
         }
         return {node: done[self.lies[node]][0] for node in nodes}, done[self.lies[0]][1]

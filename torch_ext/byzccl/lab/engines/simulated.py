@@ -63,7 +63,7 @@ class Simulation:
         self.e, self.progress = e, progress
         self.setup = Setup(e)
         self.nodes = self.setup.nodes
-        self.outcome = Outcome(e, notes=self.setup.system.notes())
+        self.outcome = Outcome(e, notes=self.setup.notes())
         self.observer = Observer(e, self.setup.task, self.setup.dataset, self.outcome)
         self.history = History(e.steps)
         record = None if replay is None else History(e.steps, replay)

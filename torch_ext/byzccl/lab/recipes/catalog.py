@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from byzccl.lab.recipes import (
     against,
+    bucketing,
     contraction,
     dumbbell,
     heterogeneity,
@@ -16,5 +17,7 @@ from byzccl.lab.recipes.recipe import Recipe
 
 RECIPES: dict[str, Recipe] = {
     module.RECIPE.name: module.RECIPE
-    for module in (against, resist, topologies, contraction, momentum, heterogeneity, dumbbell)
-}
+    for module in (
+        against, resist, topologies, contraction, momentum, heterogeneity, bucketing, dumbbell,
+    )
+}  # fmt: skip

@@ -34,9 +34,11 @@ class Recipe:
     source: str  # what was published, and where
 
     def experiments(self, quick: bool) -> list[Experiment]:
+        """Every recipe splits the data among the honest workers, as the papers do."""
+        runs = [replace(e, split_among="honest") for e in self.runs]
         if quick:
-            return [replace(e, **QUICK) for e in self.runs]
-        return [replace(e, seed=seed) for e in self.runs for seed in SEEDS]
+            return [replace(e, **QUICK) for e in runs]
+        return [replace(e, seed=seed) for e in runs for seed in SEEDS]
 
     def results(self, done: list[Result], quick: bool) -> list[Result]:
         """This recipe's results among `done`, in the order of its runs."""

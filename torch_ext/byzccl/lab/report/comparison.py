@@ -80,5 +80,5 @@ def task(result: Result) -> str:
     s = result.settings
     return (
         f"{s['model']} on {s['data']}, {s['workers']} workers, {s['byzantine']} Byzantine, "
-        f"{s['partition']}, {s['steps']} steps"
+        f"{s['partition']} among {s['split_among']} workers, {s['steps']} steps"
     )

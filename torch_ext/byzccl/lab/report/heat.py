@@ -7,8 +7,8 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from byzccl._page import Picture, literal, picture
-from byzccl.lab.report.comparison import Comparison
-from byzccl.lab.results import Mean, grouped, heterogeneity, mean_of, worst_of
+from byzccl.lab.report.comparison import Comparison, label
+from byzccl.lab.results import TASK, Mean, grouped, heterogeneity, mean_of, telling, worst_of
 
 Cells = dict[tuple[str, str], Mean]
 
@@ -78,7 +78,8 @@ def over_comparisons(comparisons: list[Comparison]) -> list[Picture]:
     partition. The best line is chosen among those run under the most attacks; otherwise a line that
     was never attacked would win.
     """
-    others = ("data", "model", "workers", "steps", "evaluations")
+    others = [name for name in TASK if name not in ("byzantine", "partition")]
+    varied = telling((comparison.results[0].settings for comparison in comparisons), others)
     found = []
     groups = grouped(comparisons, lambda c: tuple(c.results[0].settings[name] for name in others))
     for several in groups.values():
@@ -102,12 +103,13 @@ def over_comparisons(comparisons: list[Comparison]) -> list[Picture]:
         if len(maps) > 1:
             maps = {"the best of all": best, **maps}
         rows = [f"f = {f}" for f in reversed(fs)]
+        task = f" ({label(several[0].results[0], varied)})" if varied else ""
         for line, cells in maps.items():
             if len(cells) < 2:
                 continue
             found.append(picture(
                 heat_map(cells, rows, parts, ("Byzantine workers", "from alike to skewed")),
-                f"f by heterogeneity, under the worst attack: {line}",
+                f"f by heterogeneity, under the worst attack: {line}{task}",
                 f"Accuracy in percent under the worst attack for {line}. {alt_text(cells)}.",
             ))  # fmt: skip
     return found

@@ -9,6 +9,7 @@ from byzccl.errors import InvalidArgument
 from byzccl.history import HistoryFilter
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.named import is_function
+from byzccl.lab.systems.nodes import Nodes
 from byzccl.lab.systems.requests import Heard, QuorumLost
 from byzccl.lab.systems.user_function import RULE_KEYWORDS, UserFunction
 from byzccl.local import aggregate, explain
@@ -19,17 +20,20 @@ from byzccl.rule import core_rule
 class Aggregator:
     """One node's rule, over the steps of a run."""
 
-    def __init__(self, e: Experiment, senders: tuple[int, ...] = ()) -> None:
+    def __init__(self, nodes: Nodes, senders: tuple[int, ...] = ()) -> None:
         """`senders` are the nodes whose histories are kept, if the experiment has the filter."""
-        self.e, self.rule = e, e.rule_text
+        e = nodes.experiment
+        self.e, self.rule, self.module_at = e, e.rule_text, nodes.module_at
         self.previous: torch.Tensor | None = None
         self.function = UserFunction(e.rule, RULE_KEYWORDS) if is_function(e.rule) else None
         self.senders, self.history_filter = senders, history_filter_of(e)
 
     def combine(
-        self, heard: Heard, step: int, own: int | None = None
+        self, heard: Heard, step: int, model: torch.Tensor, own: int | None = None
     ) -> tuple[torch.Tensor | None, tuple[int, ...]]:
         """The aggregate [d], or None where the rule fails closed, and the nodes without weight.
+
+        `model` [d] is the receiver's, from before the step.
 
         Raises QuorumLost if there are too few rows for the rule, and ValueError if a user's fails.
         """
@@ -38,9 +42,11 @@ class Aggregator:
         rows = heard.rows
         previous = self.previous
         if self.function is not None:
+            assert self.module_at is not None
+            module = self.module_at(model) if "model" in self.function.accepted else None
             self.previous = self.function(
                 rows, (self.e.seed, step), f=self.e.declared_f, step=step, own=own,
-                previous=previous,
+                previous=previous, model=module,
             )  # fmt: skip
             return self.previous, ()
         try:

@@ -60,9 +60,12 @@ class RobustAllReduce(System):
                 sent = yield from nodes.gradient(momentum, model, step)
                 if not adversary.on_messages(e.attack):  # Such an attack needs no honest vectors.
                     yield from nodes.tell(number, Kind.GRADIENT, step, sent, ())
+            elif liar.needs_own:
+                own = yield from nodes.gradient(momentum, model, step)
+                sent = yield from liar.crafted(step, own)
             else:
                 sent = yield from liar.crafted(step)
-            result = yield AllReduce(sent, step, previous)
+            result = yield AllReduce(sent, step, model, previous)
             if result is not None:
                 previous = result
                 model = optimizer.step(model, result, step)

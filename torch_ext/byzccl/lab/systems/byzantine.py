@@ -7,6 +7,8 @@ q honest vectors; otherwise it would be last and miss every quorum.
 
 from __future__ import annotations
 
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -18,7 +20,20 @@ from byzccl.lab.named import is_function
 from byzccl.lab.systems.filters import is_gather
 from byzccl.lab.systems.mixing import is_of_gossip
 from byzccl.lab.systems.nodes import Nodes
-from byzccl.lab.systems.requests import Collect, Heard, Kind, Overtaken, Part, Publish, Role, follow
+from byzccl.lab.systems.requests import (
+    Collect,
+    Excluded,
+    Heard,
+    Kind,
+    Overtaken,
+    Part,
+    Publish,
+    QuorumLost,
+    Record,
+    Role,
+    advance,
+    follow,
+)
 from byzccl.lab.systems.user_function import ATTACK_KEYWORDS, UserFunction
 
 
@@ -46,9 +61,10 @@ class Liar:
         self.text, self.seed = text, e.seed
         self.function = UserFunction(text, ATTACK_KEYWORDS) if is_function(text) else None
         self.attack = adversaries.Adversary("none" if self.alters or self.function else text)
+        self.needs_own = self.function is not None and "own" in self.function.accepted
 
-    def crafted(self, step: int) -> Part:
-        """The attack's vector for the step. Raises Overtaken and AttackFailed."""
+    def crafted(self, step: int, own: torch.Tensor | None = None) -> Part:
+        """The vector that the attack sends in place of `own`. Raises Overtaken and AttackFailed."""
         heard: Heard = yield Collect(self.kind.seen, step, self.honest, self.q, 1)
         known: dict[str, Any] = {
             "n": len(self.peers), "f": self.f, "rank": self.peers.index(self.node), "step": step,
@@ -56,7 +72,8 @@ class Liar:
         }  # fmt: skip
         try:
             if self.function is not None:
-                return self.function(heard.rows, (self.seed, step, self.node, self.kind), **known)
+                seeds = (self.seed, step, self.node, self.kind)
+                return self.function(heard.rows, seeds, own=own, **known)
             return self.attack.craft(heard.rows, **known)
         except ValueError as error:
             if len(heard.nodes) < self.q:  # The others have left this step, so only it is lost.
@@ -109,20 +126,47 @@ class LiarAmongNeighbours(Liar):
         )  # fmt: skip
 
 
-def lying_worker(nodes: Nodes, node: int) -> Role:
+def with_lies(honest: Role, *liars: Liar) -> Role:
+    """Does the work of an honest node, but sends what the liars make of each of its vectors.
+
+    The node's copies for the adversaries are dropped, and so are its statistics.
+    """
+    by_kind = {liar.kind: liar for liar in liars}
+    answer: Any = None
+    while True:
+        try:
+            request = advance(honest, answer)
+        except StopIteration:
+            return
+        answer = None
+        if isinstance(request, Publish) and request.kind.is_of_system:
+            with suppress(Overtaken):  # The role catches up when it next waits for the others.
+                vector = yield from by_kind[request.kind].crafted(request.step, request.vector)
+                yield replace(request, vector=vector)
+        elif not isinstance(request, (Publish, Excluded, Record)):
+            try:
+                answer = yield request
+            except (Overtaken, QuorumLost) as error:
+                answer = error
+
+
+def lying_worker(nodes: Nodes, node: int, honest: Role) -> Role:
     """In each step, observes the honest gradients of a quorum and sends a crafted one."""
     e = nodes.experiment
     q = _honest_in(e.quorum or e.workers, e.byzantine, nodes.honest_workers)
-    return follow(e.steps, Liar(nodes, node, Kind.GRADIENT, nodes.servers, q).lie)
+    liar = Liar(nodes, node, Kind.GRADIENT, nodes.servers, q)
+    return with_lies(honest, liar) if liar.needs_own else follow(e.steps, liar.lie)
 
 
-def lying_server(nodes: Nodes, node: int) -> Role:
+def lying_server(nodes: Nodes, node: int, honest: Role) -> Role:
     """Sends crafted models to the workers, and to the other servers in contraction steps."""
     e = nodes.experiment
     q = _honest_in(e.server_quorum or e.servers, e.byzantine_servers, nodes.honest_servers)
     others = tuple(server for server in nodes.servers if server != node)
     scatter = Liar(nodes, node, Kind.MODEL, nodes.workers, q)
     gather = Liar(nodes, node, Kind.CONTRACTION, others, q)
+    if scatter.needs_own:
+        return with_lies(honest, scatter, gather)
 
     def take(step: int) -> Part:
         yield from scatter.lie(step)

@@ -71,9 +71,12 @@ class ByzSgd(System):
         check_rule(e.rule_text, e.quorum or e.workers)
 
     def node(self, number: int, start: torch.Tensor) -> Role:
+        nodes, honest = self.nodes, self.honest_node(number, start)
+        lying = lying_server if number in nodes.servers else lying_worker
+        return lying(nodes, number, honest) if nodes.lies(number) else honest
+
+    def honest_node(self, number: int, start: torch.Tensor) -> Role:
         nodes = self.nodes
-        if nodes.lies(number):
-            return (lying_server if number in nodes.servers else lying_worker)(nodes, number)
         if number in nodes.servers:
             return serve(nodes, number, start)
         if self.e.filters:
@@ -88,7 +91,7 @@ def serve(nodes: Nodes, number: int, start: torch.Tensor) -> Role:
     to theirs.
     """
     e = nodes.experiment
-    aggregator, optimizer, model = Aggregator(e, nodes.workers), Optimizer(e), start.clone()
+    aggregator, optimizer, model = Aggregator(nodes, nodes.workers), Optimizer(e), start.clone()
 
     def take(step: int) -> Part:
         nonlocal model

@@ -22,7 +22,7 @@ import torch
 from byzccl.lab import graph
 from byzccl.lab.adversary import asks_rule
 from byzccl.lab.systems.aggregator import Aggregator
-from byzccl.lab.systems.byzantine import LiarAmongNeighbours
+from byzccl.lab.systems.byzantine import LiarAmongNeighbours, with_lies
 from byzccl.lab.systems.mixing import Mixer, check_mixing, is_of_gossip
 from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.nodes import Nodes, System
@@ -77,9 +77,8 @@ class Gossip(System):
         ]
 
     def node(self, number: int, start: torch.Tensor) -> Role:
-        if self.nodes.lies(number):
-            return lie(self.nodes, self.found, number)
-        return each_step(self.e.steps, Peer(self.nodes, self.found, number, start).take)
+        honest = each_step(self.e.steps, Peer(self.nodes, self.found, number, start).take)
+        return lie(self.nodes, self.found, number, honest) if self.nodes.lies(number) else honest
 
 
 class Peer:
@@ -88,9 +87,9 @@ class Peer:
     def __init__(self, nodes: Nodes, found: graph.Graph, number: int, start: torch.Tensor) -> None:
         self.nodes, self.e, self.number = nodes, nodes.experiment, number
         self.neighbours = found.neighbours[number]
-        self.mixer = Mixer(self.e, found, number)
+        self.mixer = Mixer(nodes, found, number)
         self.momentum, self.model = Momentum(self.e.momentum), start.clone()
-        self.aggregator, self.optimizer = Aggregator(self.e), Optimizer(self.e)
+        self.aggregator, self.optimizer = Aggregator(nodes), Optimizer(self.e)
 
     def take(self, step: int) -> Part:
         gradient = yield from self.nodes.gradient(self.momentum, self.model, step)
@@ -98,7 +97,7 @@ class Peer:
             gradient = yield from self.agree(gradient, step)
         half = self.optimizer.step(self.model, gradient, step)
         heard = yield from self.exchange(Kind.MODEL, step, half)
-        self.model, left_out = self.mixer.mix(heard, step)
+        self.model, left_out = self.mixer.mix(heard, step, self.model)
         yield Excluded(left_out)
         yield Record(step + 1, self.model)
 
@@ -117,12 +116,12 @@ class Peer:
         aggregator = self.aggregator
         aggregator.previous = None  # Each step's agreement restarts.
         heard = yield from self.exchange(Kind.GRADIENT, step, gradient)
-        result, _ = aggregator.combine(heard, step, heard.nodes.index(self.number))
+        result, _ = aggregator.combine(heard, step, self.model, heard.nodes.index(self.number))
         for turn in range(rounds_of(step)):
             mine = gradient if result is None else result
             with in_steps():
                 heard = yield from self.exchange(Kind.AGREEMENT, step * ROUNDS + turn, mine)
-            result, _ = aggregator.combine(heard, step, heard.nodes.index(self.number))
+            result, _ = aggregator.combine(heard, step, self.model, heard.nodes.index(self.number))
         return gradient if result is None else result
 
 
@@ -140,13 +139,15 @@ def rounds_of(step: int) -> int:
     return math.ceil(math.log2(step + 2))
 
 
-def lie(nodes: Nodes, found: graph.Graph, number: int) -> Role:
+def lie(nodes: Nodes, found: graph.Graph, number: int, honest: Role) -> Role:
     """A Byzantine node: it sees all honest vectors and sends crafted ones to its neighbours."""
     e = nodes.experiment
     models, gradients, agreements = (
         LiarAmongNeighbours(nodes, number, kind, found)
         for kind in (Kind.MODEL, Kind.GRADIENT, Kind.AGREEMENT)
     )
+    if models.needs_own:
+        return with_lies(honest, models, gradients, agreements)
 
     def take(step: int) -> Part:
         if e.learn:

@@ -12,6 +12,7 @@ from byzccl.lab.experiment import Experiment
 from byzccl.lab.graph import Graph
 from byzccl.lab.named import form
 from byzccl.lab.systems.aggregator import Aggregator, check_rule
+from byzccl.lab.systems.nodes import Nodes
 from byzccl.lab.systems.requests import Heard
 
 PLAIN = "metropolis"
@@ -25,18 +26,21 @@ class Mixer:
     index of the node's own vector.
     """
 
-    def __init__(self, e: Experiment, graph: Graph, node: int) -> None:
+    def __init__(self, nodes: Nodes, graph: Graph, node: int) -> None:
+        e = nodes.experiment
         self.e, self.node = e, node
         self.weights = graph.weights()[node]
-        self.aggregator = None if is_of_gossip(e.rule) else Aggregator(e)
+        self.aggregator = None if is_of_gossip(e.rule) else Aggregator(nodes)
         self.tau = tau_of(e.rule)
 
-    def mix(self, heard: Heard, step: int) -> tuple[torch.Tensor, tuple[int, ...]]:
+    def mix(
+        self, heard: Heard, step: int, model: torch.Tensor
+    ) -> tuple[torch.Tensor, tuple[int, ...]]:
         """The new vector, and the nodes given no weight. `heard` includes this node's vector."""
         place = heard.nodes.index(self.node)
         own = heard.rows[place]
         if self.aggregator is not None:
-            result, left_out = self.aggregator.combine(heard, step, place)
+            result, left_out = self.aggregator.combine(heard, step, model, place)
             return (own if result is None else result), left_out
         weights = [float(self.weights[node]) for node in heard.nodes]
         differences = heard.rows - own

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 
 import torch
 
@@ -13,13 +14,16 @@ from byzccl.lab.systems.fault import is_fault, parse
 from byzccl.lab.systems.momentum import Momentum
 from byzccl.lab.systems.requests import Gradient, Kind, Part, Publish, Role
 
+ModuleAt = Callable[[torch.Tensor], torch.nn.Module]
+"""Turns a model [d] into a module. A system that is only checked, and not run, needs none."""
+
 
 class Nodes:
     """Node numbering: servers come first. The last servers and the last workers are Byzantine."""
 
-    def __init__(self, experiment: Experiment, servers: int) -> None:
+    def __init__(self, experiment: Experiment, servers: int, module_at: ModuleAt | None) -> None:
         """`servers` is 0 if every node is a worker."""
-        self.experiment = experiment
+        self.experiment, self.module_at = experiment, module_at
         e = experiment
         self.servers = tuple(range(servers))
         self.workers = tuple(range(servers, servers + e.workers))
@@ -86,8 +90,8 @@ class System(ABC):
 
     has_servers = False
 
-    def __init__(self, e: Experiment) -> None:
-        self.e, self.nodes = e, Nodes(e, e.servers if self.has_servers else 0)
+    def __init__(self, e: Experiment, module_at: ModuleAt | None) -> None:
+        self.e, self.nodes = e, Nodes(e, e.servers if self.has_servers else 0, module_at)
 
     @abstractmethod
     def check(self) -> None:

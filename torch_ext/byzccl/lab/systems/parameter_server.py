@@ -38,12 +38,11 @@ class ParameterServer(System):
     def node(self, number: int, start: torch.Tensor) -> Role:
         if number == 0:
             return self.serve(start.clone())
-        if self.nodes.lies(number):
-            return lying_worker(self.nodes, number)
-        return work(self.nodes, number, self.read_model)
+        honest = work(self.nodes, number, self.read_model)
+        return lying_worker(self.nodes, number, honest) if self.nodes.lies(number) else honest
 
     def serve(self, model: torch.Tensor) -> Role:
-        aggregator, optimizer = Aggregator(self.e, self.nodes.workers), Optimizer(self.e)
+        aggregator, optimizer = Aggregator(self.nodes, self.nodes.workers), Optimizer(self.e)
         for step in range(self.e.steps):
             yield from self.nodes.tell(0, Kind.MODEL, step, model, self.nodes.workers)
             model = yield from update(self.nodes, aggregator, optimizer, model, step)
@@ -62,7 +61,7 @@ def update(
     q = e.quorum or e.workers
     least = max(1, min(q, e.workers - e.declared_f))  # Silent nodes count towards f.
     heard: Heard = yield Collect(Kind.GRADIENT, step, nodes.workers, q, least)
-    gradient, left_out = aggregator.combine(heard, step)
+    gradient, left_out = aggregator.combine(heard, step, model)
     yield Excluded(left_out)
     return model if gradient is None else optimizer.step(model, gradient, step)
 

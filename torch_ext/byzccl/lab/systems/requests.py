@@ -102,6 +102,7 @@ class AllReduce:
 
     vector: torch.Tensor
     step: int
+    model: torch.Tensor  # is not sent; a user's rule may ask for it
     previous: torch.Tensor | None = None
 
 
