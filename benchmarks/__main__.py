@@ -26,8 +26,8 @@ Run = tuple[dict[str, Any], Path]
 
 def _parser() -> argparse.ArgumentParser:
     lines = (
-        f"{'*' if name in DEFAULT else ' '} {name:18}{case.about}\n"
-        + (f"{'':22}--{' --'.join(case.options)}\n" if case.options else "")
+        f"{'*' if name in DEFAULT else ' '} {name:24}{case.about}\n"
+        + (f"{'':28}--{' --'.join(case.options)}\n" if case.options else "")
         for name, case in CASES.items()
     )
     parser = argparse.ArgumentParser(

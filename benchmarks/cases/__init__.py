@@ -27,7 +27,14 @@ _FRAMEWORKS = [
     "megatron", "megatron+overlap", "megatron+shards", "torchft",
 ]
 _CLUSTERS = ["4x1", "8x1", "4x2", "2x4"]
-_RECIPES = ["against", "resist", "heterogeneity", "momentum"]
+_ACCURACIES = {
+    "against": "with each setting of against=",
+    "rivals": "with the attackers' rule and its rivals",
+    "resist": "with Krum, Brute and Bulyan in the ring",
+    "heterogeneity": "on non-IID data",
+    "bucketing": "under mimic, beside the bucketing paper's",
+    "momentum": "with momentum and nnm",
+}
 _SHOWN_KERNELS = (  # In a filter, "n:256" would add that size to every step.
     "^(distances|weighted_sum|columns)/.*/d:10000000/|^aggregate/krum/float32/n:16/d:10000000/"
     "|^select/([^s]|s[^m]).*:(8|64|128|256)/d"
@@ -164,11 +171,12 @@ CASES = {
          "traits": ("all",)},
         {"ranks": 4, "steps": 4},
     ),
-    "accuracy": Case(
-        "accuracy", "the accuracy of an image classifier in recipes of the lab",
-        {"recipe": _RECIPES, "short": 0},
-        {"recipe": "momentum", "short": 1},
-    ),
+    **{
+        f"accuracy_{name}": Case(
+            "accuracy", f"an image classifier's accuracy {about}", {"short": 0}, {"short": 1}
+        )
+        for name, about in _ACCURACIES.items()
+    },
     "clean_exclusions": Case(
         "clean_exclusions", "the healthy gradients that each rule excludes",
         {"partition": ["iid", "dirichlet(alpha=1)", "dirichlet(alpha=0.1)"], "steps": 500,
@@ -218,7 +226,6 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "probes": {"help": "the probes of healthy ranks"},
     "sketches": {"help": "the sketches of each size at each step"},
     "seed": {"help": "the seed of a training"},
-    "recipe": {"help": "the recipe of the lab", "choices": _RECIPES},
     "short": {"help": "1 takes a few steps on synthetic data"},
     "partition": {"help": "how the data is split among the ranks", "type": str},
 }

@@ -1,31 +1,67 @@
 # SPDX-License-Identifier: MIT
-"""Runs recipes of the lab, whose accuracies docs/results/accuracy.md shows."""
+"""Runs the parts of the lab's recipes that docs/results/accuracy.md shows, one case per table."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 
-from benchmarks.harness.results import ROOT, Row
+from benchmarks.harness.results import ROOT, Context, Row
 from byzccl.lab.environment import cores
+from byzccl.lab.experiment import Experiment
+from byzccl.lab.recipes import against, bucketing
 from byzccl.lab.recipes.catalog import RECIPES
-from byzccl.lab.results import done, grouped, mean_of
+from byzccl.lab.results import Result, grouped, mean_of
 from byzccl.lab.store import STORE, Store
 from byzccl.lab.sweep import sweep
 
 _VARIED = ("rule", "momentum", "partition", "attack", "history")
 
 
-def accuracy(recipe: str, short: int) -> Iterator[Row]:
+def _measure(
+    recipe: str, short: int, shown: Callable[[Experiment], bool] = lambda e: True
+) -> Iterator[Row]:
     """Yields the mean over the seeds, in percent. Finished runs of the same code are reused."""
     path, study = ROOT / "build" / "bench" / STORE, RECIPES[recipe]
-    experiments = study.experiments(quick=bool(short))
-    sweep(path, experiments, cores())
-    with Store(path) as store:
-        results = study.results(done(store), quick=bool(short))
+    experiments = replace(study, runs=list(filter(shown, study.runs))).experiments(bool(short))
+    # The page shows no curves, and "auto" would take other data if Fashion-MNIST were missing.
+    if not short:
+        experiments = [replace(e, data="fashion-mnist", evaluations=1) for e in experiments]
+    planned = sweep(path, experiments, cores())
+    with Store(path) as store:  # By key, so that no run of older code stands in for a failed one.
+        stored = (store.row(run.key) for run in planned.runs)
+        results = [Result(run.settings, run.outcome) for run in stored if run and run.outcome]
     if len(results) < len(experiments):
         raise SystemExit(f"some runs of {recipe} have failed: see {path}")
+    yield Context(split_among=experiments[0].split_among)
     for runs in grouped(results, lambda result: result.without(["seed"])).values():
         mean, row = mean_of(runs), {name: runs[0].settings[name] for name in _VARIED}
         variant = "{rule}, momentum {momentum:g}, {partition}, {attack}".format(**row)
         variant += ", history" if row["history"] else ""
+        if recipe == "bucketing":
+            row["published"] = bucketing.published(row["rule"], row["partition"])
         yield {"variant": variant, **row, "percent": 100 * mean.value, "sd": 100 * mean.deviation}
+
+
+def accuracy_against(short: int) -> Iterator[Row]:
+    return _measure("against", short, lambda e: e in against.SETTING_RUNS)
+
+
+def accuracy_rivals(short: int) -> Iterator[Row]:
+    return _measure("against", short, lambda e: e in against.RIVAL_RUNS)
+
+
+def accuracy_resist(short: int) -> Iterator[Row]:
+    return _measure("resist", short)
+
+
+def accuracy_heterogeneity(short: int) -> Iterator[Row]:
+    return _measure("heterogeneity", short, lambda e: e.partition in (against.SKEWED, "extreme"))
+
+
+def accuracy_bucketing(short: int) -> Iterator[Row]:
+    return _measure("bucketing", short)
+
+
+def accuracy_momentum(short: int) -> Iterator[Row]:
+    return _measure("momentum", short, lambda e: e.momentum <= 0.9)

@@ -15,6 +15,7 @@ _MARKED = re.compile(r"(<!-- begin: (\w+) -->).*?(<!-- end: \2 -->)", re.DOTALL)
 _FACTS = {
     "processor": "{}", "num_cpus": "{} cores", "threads": "{} threads", "instructions": "{}",
     "compiler": "{}", "versions": "{}", "torch": "torch {}", "byzccl": "byzccl {}",
+    "split_among": "data split among {} workers",
 }  # fmt: skip
 """How a summary names the facts of the context that its results have."""
 _CASES = {
@@ -27,8 +28,6 @@ _CASES = {
 
 def _summary(name: str) -> str:
     """Returns a summary of stored results, with its command and its machine."""
-    if name.startswith("accuracy_"):  # These share one case, which their page names once.
-        return str(getattr(summaries, name)(read(STORED / "accuracy.json").rows))
     cases = _CASES.get(name, (name,))
     results = [read(STORED / f"{case}.json") for case in cases]
     facts = dict.fromkeys(
@@ -55,4 +54,4 @@ def write() -> None:
     images = ROOT / "docs" / "images"
     pictures.draw_trace(read(STORED / "trace.json").rows, images / "step_trace.png")
     pictures.draw_faults(read(STORED / "gpt_faults.json").rows, images / "gpt_faults.png")
-    pictures.draw_defences(read(STORED / "accuracy.json").rows, images / "defences.png")
+    pictures.draw_defences(read(STORED / "accuracy_resist.json").rows, images / "defences.png")

@@ -198,8 +198,7 @@ def _accuracy(found: Sequence[Row]) -> str:
 
 
 def accuracy_against(rows: list[Row]) -> str:
-    """The recipe lists the settings first, and they alone have runs without an attack."""
-    rows = where(rows, recipe="against")
+    """The names follow the order of the recipe's settings."""
     clean = dict.fromkeys((row["rule"], row["history"]) for row in where(rows, attack="none"))
     names = dict(zip(clean, ("mean", '`"faults"`', '`"attackers"`'), strict=True))
     shown = [
@@ -212,16 +211,12 @@ def accuracy_against(rows: list[Row]) -> str:
 
 
 def accuracy_rivals(rows: list[Row]) -> str:
-    rows = where(rows, recipe="against", partition=_SKEWED, history=False)
-    compared = {(row["rule"], row["attack"]) for row in where(rows, momentum=0.9)}
-    shown = [row for row in rows if (row["rule"], row["attack"]) in compared]
-    shown.sort(key=lambda row: (row["momentum"], row["rule"]))
+    shown = sorted(rows, key=lambda row: (row["momentum"], row["rule"]))
     return pivot(shown, "`{rule}`", "momentum {momentum:g}", _accuracy)
 
 
 def defences(rows: list[Row]) -> list[Row]:
     """The rows of the recipe resist, each with a `label`. It lists the attackers' setting last."""
-    rows = where(rows, recipe="resist")
 
     def label(row: Row) -> str:
         if row["rule"] == rows[-1]["rule"]:
@@ -236,12 +231,20 @@ def accuracy_resist(rows: list[Row]) -> str:
 
 
 def accuracy_heterogeneity(rows: list[Row]) -> str:
-    rows = where(rows, recipe="heterogeneity")
     names = {_SKEWED: "skewed", "extreme": "extreme"}
-    shown = [row | {"data": names[row["partition"]]} for row in rows if row["partition"] in names]
+    shown = [row | {"data": names[row["partition"]]} for row in rows]
     return pivot(shown, "`{rule}`", "`{attack}`, {data}", _accuracy)
 
 
+def accuracy_bucketing(rows: list[Row]) -> str:
+    names = {"iid": "IID", "extreme": "extreme"}
+    cells = [
+        row | {"column": f"{names[row['partition']]}: {whose}", "text": text}
+        for row in rows
+        for whose, text in (("lab", _accuracy([row])), ("paper", row["published"]))
+    ]
+    return pivot(cells, "`{rule}`", "{column}", lambda cell: cell[0]["text"])
+
+
 def accuracy_momentum(rows: list[Row]) -> str:
-    shown = [row for row in where(rows, recipe="momentum") if row["momentum"] <= 0.9]
-    return pivot(shown, "`{rule}`", "`{attack}`, momentum {momentum:g}", _accuracy)
+    return pivot(rows, "`{rule}`", "`{attack}`, momentum {momentum:g}", _accuracy)
