@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <memory>
+#include <set>
 #include <utility>
 
 #include "csrc/scheduler/scheduler.hpp"
@@ -73,14 +74,26 @@ void Audits::hold_sums(const BucketState& add, const void* sums) {
 }
 
 void Audits::run() {
-  Comparison& comparison = reduction_.comparison_;
-  if (!on()) return comparison.run();
-  const std::optional<Ranks> owners = draw_owners();
-  if (!owners) return;
-  const std::optional<Fault> found = audit(*owners);
-  const Ranks accused = gather(found ? found->suspects.back() : kNobody);
-  comparison.run();  // Ranks act alike only if they received the same accusations.
-  std::optional<Fault> fault = judge(*owners, accused);
+  if (!on()) return reduction_.comparison_.run();
+  const std::vector<Ranks> audits = draw_audits();
+  if (audits.empty()) return;
+  if (audits.size() == 1) return audit_and_judge(audits.front());
+  // The first auditor learns the keys, and could help its owner to forge columns for the second.
+  // So the second sees them beforehand, but keeps only their digests, which saves memory.
+  pull_columns(audits.back());
+  const std::vector<Digest> shown = digests_of_columns();
+  audit_and_judge(audits.front());
+  audit_and_judge(audits.back(), &shown);
+}
+
+/// @param shown  what digests_of_columns() must be, if this rank has seen the columns before
+void Audits::audit_and_judge(const Ranks& owners, const std::vector<Digest>* shown) {
+  const std::optional<Fault> found = audit(owners);
+  std::int32_t accusation = found ? found->suspects.back() : kNobody;
+  if (shown != nullptr && *shown != digests_of_columns()) accusation = owners[group_.rank()];
+  const Ranks accused = gather(accusation);
+  reduction_.comparison_.run();  // Ranks act alike only if they received the same accusations.
+  const std::optional<Fault> fault = judge(owners, accused);
   if (!fault) return;
   std::vector<int> suspects;
   for (const int rank : fault->suspects) suspects.push_back(number(rank));
@@ -119,8 +132,9 @@ std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& acc
   return worst;
 }
 
-/// Returns the owner that each rank audits, or nullopt if this exchange is not audited.
-std::optional<Audits::Ranks> Audits::draw_owners() {
+/// Returns, for each audit of this exchange, the owner that each rank audits. A doubt must not
+/// replace the drawn audit, because a witness could then keep all other auditors from its owner.
+std::vector<Audits::Ranks> Audits::draw_audits() {
   bool doubted = false;
   if (witnesses_) {
     const bool doubts = witnesses_->doubts(weights()) || has_damaged_copy_;
@@ -131,14 +145,18 @@ std::optional<Audits::Ranks> Audits::draw_owners() {
   // The witnesses have not seen repaired data. All ranks know of the same repairs.
   doubted = doubted || !reduction_.comparison_.healed().empty();
   const double below_one = static_cast<double>(drawn[0] >> 11) * 0x1p-53;
-  if (!doubted && below_one >= group_.path().audit_rate) return std::nullopt;
   const int n = group_.size();
-  const int drawn_distance = 1 + static_cast<int>(drawn[1] % static_cast<std::uint64_t>(n - 1));
-  // A witness audits the owner that it checked.
-  const int distance = doubted ? n - 1 : drawn_distance;
-  Ranks owners;
-  for (int rank = 0; rank < n; ++rank) owners.push_back((rank + distance) % n);
-  return owners;
+  std::set<int> distances;
+  if (below_one < group_.path().audit_rate) {
+    distances.insert(1 + static_cast<int>(drawn[1] % static_cast<std::uint64_t>(n - 1)));
+  }
+  if (doubted) distances.insert(n - 1);  // A witness audits the owner that it checked.
+  std::vector<Ranks> audits;
+  for (const int distance : distances) {
+    Ranks& owners = audits.emplace_back(n);
+    for (int rank = 0; rank < n; ++rank) owners[rank] = (rank + distance) % n;
+  }
+  return audits;
 }
 
 /// Returns [ranks] the weight of each vector in the result; empty if the rule failed closed.
@@ -198,6 +216,16 @@ void Audits::pull_columns(const Ranks& owners) {
     }
     exchange({Content::kRelayed, add.bucket.dtype}, transfers, false);
   }
+}
+
+std::vector<integrity::Digest> Audits::digests_of_columns() const {
+  std::vector<MessageReader::Message> rows;
+  for (const BucketState& columns : columns_) {
+    for (int of = 0; of < group_.size(); ++of) {
+      rows.push_back({*digest_, 0, columns.rows[of], columns.bytes(columns.held.size())});
+    }
+  }
+  return reader_.digests(rows);
 }
 
 void Audits::pull_seals(const Ranks& owners) {

@@ -25,8 +25,8 @@ namespace byzccl::collective {
 ///
 /// 1. Each rank seals the columns that it sends to an owner: it keeps their digest under a secret
 ///    key.
-/// 2. At the end the ranks draw whether to audit, and the rank offset from auditor to owner. They
-///    also audit if a witness doubts a result: see Witnesses.
+/// 2. At the end the ranks draw whether to audit, and the rank offset from auditor to owner. If a
+///    witness doubts a result, the witnesses audit in addition: see Witnesses.
 /// 3. An owner sends its auditor its columns of all vectors. Only then does the auditor get the
 ///    seals and their keys from the other ranks, so the owner cannot forge columns that match them.
 /// 4. The auditor measures and combines the columns, and compares the outcome with what the owner
@@ -83,12 +83,14 @@ class Audits {
   /// Converts a subgroup rank to its rank in the communicator, for error messages.
   int number(int rank) const { return group_.rank_of(rank); }
   std::optional<Fault> judge(const Ranks& owners, const Ranks& accused);
-  std::optional<Ranks> draw_owners();
+  std::vector<Ranks> draw_audits();
+  void audit_and_judge(const Ranks& owners, const std::vector<Digest>* shown = nullptr);
   std::vector<double> weights() const;
   void exchange(const ContentTag& tag, const Transfers& transfers, bool shared);
   const Ranks& gather(std::int32_t value);
   std::optional<Fault> audit(const Ranks& owners);
   void pull_columns(const Ranks& owners);
+  std::vector<Digest> digests_of_columns() const;
   void pull_seals(const Ranks& owners);
   std::optional<Fault> check_columns(int owner) const;
   std::optional<Fault> check_sums(int owner) const;
