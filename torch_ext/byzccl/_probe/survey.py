@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import zlib
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from itertools import compress
 from typing import Any, NamedTuple
@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl._health.checksums import digests, values_of
+from byzccl._health.replica_vote import groups_of
 from byzccl._health.verdict import Finding
 from byzccl._probe.loan import Loan
 from byzccl._probe.local_state import Constants
@@ -90,10 +91,10 @@ class Survey:
         ]
         for value_of, describe in checks:
             values = {rank: tuple(value_of(rank)) for rank in ranks}
-            if len(counts := Counter(values.values()).most_common()) <= 1:
+            if len(groups := groups_of(values)) <= 1:
                 continue
-            (usual, count), (other, _) = counts[:2]
-            if 2 * count <= len(ranks):
+            usual, other = (values[group[0]] for group in groups[:2])
+            if 2 * len(groups[0]) <= len(ranks):
                 finding = Finding("inconclusive", f"the ranks differ in {describe(other, usual)}")
                 self.findings |= dict.fromkeys(ranks, finding)
                 return []
@@ -102,7 +103,7 @@ class Survey:
                     reason = f"it differs from the other ranks in {describe(values[rank], usual)}"
                     self.findings[rank] = Finding("software", reason)
             if describe != self._describe_parameters or not self._can_lend:
-                ranks = [rank for rank in ranks if values[rank] == usual]
+                ranks = groups[0]
         return ranks
 
     def _plan_loans(self, table: torch.Tensor, sizes: torch.Tensor, usable: set[int]) -> None:
@@ -131,12 +132,12 @@ class Survey:
         for name in names:
             values = {rank: tuple(each.get(name, (None, 0))) for rank, each in buffers.items()}
             constants.add((ranks[0], name), values.values())
-            (usual, count), *others = Counter(values.values()).most_common()
+            most, *others = groups_of(values)
             if others:
                 self.buffers.add(name)
             # A buffer of another size is a cache that has grown.
-            if count == len(ranks) - 1 > 1 and others[0][0][0] == usual[0]:
-                lone[name] = next(rank for rank in ranks if values[rank] != usual)
+            if len(most) == len(ranks) - 1 > 1 and values[others[0][0]][0] == values[most[0]][0]:
+                lone[name] = others[0][0]
         # A zero point follows the data like the scale beside it, but ranks may agree by chance.
         variable = {name.rpartition(".")[0] for name in names if (ranks[0], name) not in constants}
         for name, rank in lone.items():
