@@ -38,6 +38,21 @@ def test_no_step_is_clean_while_one_rank_hides_its_passes(tmp_path, cli):
     )
 
 
+def test_an_optimizer_without_operators_fails_no_check_of_an_accumulating_job():
+    def body(_):
+        model = DistributedDataParallel(torch.nn.Linear(4, 4))
+        robust = byzccl.robustify(model, against="faults", verify_every=4)
+        optimizer = torch.optim.SGD(model.parameters())
+        for _ in range(6):
+            for _ in range(2):
+                model(torch.ones(4)).sum().backward()
+            optimizer.zero_grad()
+            optimizer.step()
+        return robust.metrics()["byzccl/last_clean_step"]
+
+    assert run(3, body) == [8] * 3
+
+
 def test_the_warning_the_summary_and_the_advice_name_transformer_engine(tmp_path, cli):
     def body(_):
         kind = type("Linear", (torch.nn.Identity,), {"__module__": "transformer_engine.pytorch"})

@@ -80,6 +80,7 @@ class StepCheck {
 
   const std::int64_t step;
   std::atomic<bool> is_paused = false;
+  bool is_rest = false;  ///< whether Verifier::verify_rest() has begun it
   PinnedMemory pinned;
   CollectiveChecks collectives;
 

@@ -98,11 +98,13 @@ struct Verifier::State {
         --outdated;
         continue;
       }
-      own.step = checks.front()->step;
       while (std::ssize(details) > kLateSteps) details.erase(details.begin());
-      if (!results->failed.empty() || verify::total(results->verified) == 0) {
-        own.failed_step = own.step;
-      }
+      const bool has_failed = !results->failed.empty();
+      const bool is_empty = !has_failed && verify::total(results->verified) == 0;
+      // An optimizer may have an empty shard, or kernels of its own. That must fail no other check.
+      if (is_empty && checks.front()->is_rest) continue;
+      own.step = checks.front()->step;
+      if (has_failed || is_empty) own.failed_step = own.step;
     }
   }
 
@@ -336,7 +338,9 @@ bool Verifier::is_due(std::int64_t step) const {
 
 void Verifier::verify_rest() {
   const std::lock_guard lock(state_->mutex);
-  if (state_->begun && !state_->observer) state_->observe();
+  if (!state_->begun || state_->observer) return;
+  state_->observe();
+  state_->checks.back()->is_rest = true;
 }
 
 void Verifier::attach(std::string text) {
