@@ -7,7 +7,7 @@ import os
 
 import pytest
 import torch
-from compiled import JOBS, Job, Net, job, plain
+from compiled import JOBS, Job, Net, job, launches, plain
 from torch.nn.attention.flex_attention import flex_attention
 from torch.nn.parallel import DistributedDataParallel
 
@@ -132,6 +132,8 @@ def test_a_healthy_compiled_model_keeps_its_bits_and_causes_no_alarm(name):
         torch._inductor.config.compile_threads = 1
         compiled = job(name, "cuda") if name in JOBS else Job(Net(flex).cuda())
         compiled.autocast &= torch.cuda.is_bf16_supported(False)
-        print(compiled.check_healthy(steps=20))
+        found = compiled.check_healthy(steps=20)
+        verified, unknown = len(launches(found.verified)), sorted(launches(found.unknown))
+        print(f"launches, {name}: {verified} kernels are verified; unverified: {unknown}")
 
     run(1, body, init=False, limit=600)

@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: MIT
 """The CUDA kernels of the verifier's table cause no alarm. The GPU report shows the output."""
 
+import pickle
 import re
 import textwrap
+import time
 from collections import Counter
 from collections.abc import Iterable
 from functools import partial
@@ -23,6 +25,8 @@ DTYPES = sized((torch.float16, torch.bfloat16, torch.float32, torch.float8_e4m3f
 ON_EMULATOR = ("mm", "tanh", "softmax")
 # Their later samples choose other kernels, such as flash attention.
 WITH_MANY_KERNELS = re.compile("attention|conv|batch_norm|mm$")
+SWEEP_SECONDS = 1000
+"""The GPU report gives this file 1,200 s, and the results must be printed before that."""
 
 
 def table_of_operators() -> set[str]:
@@ -31,28 +35,29 @@ def table_of_operators() -> set[str]:
     return set(" ".join(re.findall('"(.*?)"', re.sub("//.*", "", table))).split())
 
 
-def sweep(first: int, _rank: int) -> tuple[byzccl.Verified, list[str], int | None]:
-    """Returns the results, the cases that have raised an error, and where to resume.
+def sweep(first: int, progress: Path, _rank: int) -> tuple[byzccl.Verified, list[str]]:
+    """Returns the results, and the cases that have raised an error.
 
-    A kernel may assert that its input is finite, after which only a new process can use CUDA.
+    A kernel may assert that its input is finite, after which only a new process can use CUDA. So
+    before each case, `progress` gets the same two values, the case's name, and where to resume.
     """
     cases = [
         case for case in cases_of(DTYPES, "cuda") if not EMULATED or case[0].name in ON_EMULATOR
     ]
     core, errors = _C.Verifier(1, 1 << 26, ""), []
     for index, (info, dtype) in enumerate(cases[first:], first):
-        before = byzccl.Verified(**core.operators())
+        name, after = f"{info.name} in {dtype}", index + sum(i is info for i, _ in cases[index:])
+        draft = progress.with_suffix(".new")
+        draft.write_bytes(pickle.dumps((byzccl.Verified(**core.operators()), errors, name, after)))
+        draft.replace(progress)
         try:
             samples = sized(30 if WITH_MANY_KERNELS.search(info.name) else 3, 2)
             verify_samples(core, info, dtype, samples, "cuda")
             torch.cuda.synchronize()
         except Exception as error:
-            errors.append(f"{info.name} in {dtype}: {str(error).partition(chr(10))[0]:.60}")
-            try:
-                torch.cuda.synchronize()
-            except RuntimeError:
-                return before, errors, index + sum(one is info for one, _ in cases[index:])
-    return byzccl.Verified(**core.operators()), errors, None
+            errors.append(f"{name}: {str(error).partition(chr(10))[0]:.60}")
+            torch.cuda.synchronize()  # It raises if CUDA has become unusable.
+    return byzccl.Verified(**core.operators()), errors
 
 
 def show(label: str, items: Iterable[str]) -> None:
@@ -88,10 +93,22 @@ def test_a_float16_step_with_a_scaler_keeps_its_bits_also_when_it_overflows() ->
     by_itself(body)
 
 
-def test_no_sample_causes_an_alarm() -> None:
-    calls, evidence, errors, first = Counter(), {}, [], 0
-    while first is not None:
-        [(verified, raised, first)] = run(1, partial(sweep, first), init=False, limit=1000)
+def test_no_sample_causes_an_alarm(tmp_path: Path) -> None:
+    calls, evidence, errors, crashes, first = Counter(), {}, [], [], 0
+    deadline = time.monotonic() + SWEEP_SECONDS
+    while first is not None and (left := deadline - time.monotonic()) > 0:
+        progress = tmp_path / str(first)
+        try:
+            [(verified, raised)] = run(1, partial(sweep, first, progress), init=False, limit=left)
+            first = None
+        except AssertionError as error:
+            if not progress.exists():
+                crashes.append(str(error))
+                break
+            verified, raised, name, first = pickle.loads(progress.read_bytes())
+            raised.append(f"{name}: its process has ended")
+            if "device-side assert" not in str(error):
+                crashes.append(f"{name}: {error}")
         calls.update(verified.verified)
         evidence |= verified.evidence
         errors += raised
@@ -102,5 +119,6 @@ def test_no_sample_causes_an_alarm() -> None:
     reached = {name.removeprefix("aten::").removesuffix("_") for name in calls}
     print(f"sweep: {calls.total()} verified calls of {len(calls)} operators")
     show("not reached", sorted(table - reached))
+    assert first is None and not crashes, "\n".join(crashes) or "the time has run out"
     assert evidence == {} and [error for error in errors if "illegal" in error] == []
     assert {"mm", "tanh_backward", "_softmax"} <= table & reached and len(reached) > sized(200, 3)

@@ -16,7 +16,7 @@ from pages import ROOT
 PERF = "build-gpu/benchmarks/byzccl_all_reduce_perf"
 
 
-def report(folder: Path, scripts: dict[str, str]) -> tuple[int, dict[str, str]]:
+def report(folder: Path, scripts: dict[str, str], *options: str) -> tuple[int, dict[str, str]]:
     """Runs the suite on two GPUs. Returns its status and the result of each step and question."""
     healthy = {"bin/nvidia-smi": "echo GPU 0; echo GPU 1"} | dict.fromkeys(
         ["bin/cmake", "bin/ctest", "bin/python3", "build-gpu/benchmarks/byzccl_gpu_bench", PERF], ""
@@ -30,6 +30,7 @@ def report(folder: Path, scripts: dict[str, str]) -> tuple[int, dict[str, str]]:
         (folder / name).write_text(text)
         (folder / name).chmod(0o755)
     command = ["benchmarks/gpu_suite", "--quick", "--only=tests,python,all_reduce,kernels,steps"]
+    command += options
     status = subprocess.call(command, cwd=folder, env=os.environ | {"BYZCCL_VENV": str(folder)})
     text = (folder / "out/gpu/report.md").read_text()
     steps = re.findall(r"^(.+?) +\d+ s  (passed|FAILED|not run)", text, re.MULTILINE)
@@ -65,13 +66,30 @@ def test_only_missing_hardware_excuses_a_step(tmp_path: Path, reason: str, resul
     status, results = report(tmp_path, {PERF: refusal, "bin/python3": "echo == 2 skipped in 1s"})
     assert status == (result == "FAILED") and results["test_ddp_gpu.py"] == "not run"
     assert results["How does a kernel compare with NCCL's sum?"] == result
+    assert results["Do IPC handles work, and at which sizes is fusing faster?"] != "passed"
 
 
-@pytest.mark.parametrize(("kind", "prefix"), [("zip", "byzccl-main"), ("gztar", "")])
-def test_the_notebook_takes_an_archive(tmp_path: Path, kind: str, prefix: str) -> None:
+def test_the_report_has_the_error_of_a_rank_and_says_what_it_omits(tmp_path: Path) -> None:
+    python = "echo 'E   RuntimeError: no kernel image'; seq -f 'sweep %g' 160; exit 1"
+    report(tmp_path, {"bin/python3": python}, "--only=python")
+    section = (tmp_path / "out/gpu/report.md").read_text().split("\n## ")[1]
+    assert "no kernel image" in section and "\n10 more lines are in log.txt" in section
+
+
+def test_a_step_that_hangs_can_still_print_its_failures(tmp_path: Path) -> None:
+    # SIGALRM tells timeout(1) that the time is over.
+    hanging = "trap 'echo its failures; exit 2' INT; sleep 100 & sleep 1; kill -ALRM $PPID; wait"
+    status, _ = report(tmp_path, {"bin/ctest": hanging}, "--only=tests")
+    text = (tmp_path / "out/gpu/report.md").read_text()
+    assert status == 1 and "FAILED (timeout)" in text and "its failures" in text
+
+
+@pytest.mark.parametrize(("kind", "prefix"), [("zip", "byzccl-main"), ("gztar", ""), ("", "a")])
+def test_the_notebook_takes_an_archive_or_a_folder(tmp_path: Path, kind: str, prefix: str) -> None:
     (folder := tmp_path / "sources" / prefix / "benchmarks").mkdir(parents=True)
     (folder / "gpu_suite").touch()
-    archive = shutil.make_archive(str(tmp_path / "upload"), kind, tmp_path / "sources")
+    sources = str(tmp_path / "sources")
+    archive = shutil.make_archive(str(tmp_path / "upload"), kind, sources) if kind else sources
     cell = json.loads((ROOT / "docs/examples/gpu_report.ipynb").read_text())["cells"][1]
     program = "".join(cell["source"]).replace('SOURCE = ""', f"SOURCE = {archive!r}")
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
