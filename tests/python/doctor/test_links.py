@@ -65,7 +65,7 @@ def test_a_pair_that_hangs_is_named(rank: int, port: int) -> None:
 def test_the_cause_is_what_the_failed_groups_share() -> None:
     machines = [Machine(host) for host in "aaabbbccc"]
     for failed, cause in [
-        ([], "is rare or needs more ranks"),
+        ([], "is rare or needs a group that has not run"),
         ([(3, 4, 5)], "each uses the host b"),
         ([(0, 3), (4, 6)], "each uses the host b"),
         ([(0, 3), (1, 4)], "each uses the host a and the host b"),

@@ -23,8 +23,9 @@ PAIR_SECONDS = 60
 REMEDY = (
     "run it again without the named hosts. On GPUs, also run it with one setting at a time; the "
     "one that helps shows the cause. NCCL_P2P_DISABLE=1 avoids direct copies between GPUs, which "
-    "an IOMMU or ACS can break. NCCL_PROTO=^LL128 avoids that protocol, NCCL_NVLS_ENABLE=0 sums "
-    "in NVLink switches, NCCL_NET_GDR_LEVEL=LOC GPUDirect RDMA, and NCCL_IB_DISABLE=1 InfiniBand. "
+    "an IOMMU or ACS can break. NCCL_PROTO=^LL128 avoids that protocol, NCCL_NVLS_ENABLE=0 avoids "
+    "sums in NVLink switches, NCCL_NET_GDR_LEVEL=LOC avoids GPUDirect RDMA, and NCCL_IB_DISABLE=1 "
+    "avoids InfiniBand. "
     "Then try it without your own NCCL settings, and with another version of NCCL"
 )
 _LISTED = 8
@@ -60,7 +61,7 @@ def _listed(items: Sequence[object]) -> str:
 def common_cause(failed: Sequence[Group], tested: int, machines: Sequence[Machine]) -> str:
     """Says what the subgroups that have failed, of so many, have in common."""
     if not failed:
-        return "No smaller group fails, so the fault is rare or needs more ranks"
+        return "No smaller group fails, so the fault is rare or needs a group that has not run"
     if len(failed) == tested > 1:
         return "Every smaller group fails, which points to the software or a common setting"
     shared = sorted(set.intersection(*map(set, failed)))
