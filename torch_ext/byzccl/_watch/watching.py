@@ -50,11 +50,8 @@ def watch(
     `k` of the last `m` steps. The reach is a rank's squared distance from most others, and M is the
     typical reach (docs/rules.md, section 1), so 9 means three times the usual distance. The rank
     stays a suspect until it has been healthy for m steps. A weight of 0 does not make a suspect:
-    krum leaves out all ranks but one. A rank also becomes a suspect if its gradient is exactly zero
-    in `k` of `m` steps while the others' are not, or if its reach exceeds 100 `threshold` M in `k`
-    of 50 `m` steps. A rank that the rule flags in half of `m` steps, or whose gradient differs in
-    the same way in most steps, is a suspect on which no policy acts. Rank 0 logs a warning for each
-    new suspect to the logger "byzccl":
+    krum leaves out all ranks but one. docs/reference/outliers.md has the other causes. Rank 0 logs
+    a warning for each new suspect to the logger "byzccl":
 
         step 1042: rank 5 (node-17 GPU-ab12cd34) is 41 times farther out than most, 3rd time in 20
         steps, and deviates most in blocks.7.mlp.weight
