@@ -56,16 +56,19 @@ def cheap_forks():
 
 @pytest.fixture(scope="module")
 def pool():
+    """Each file has its own, so that no result depends on which files a worker has run before."""
     with contextlib.closing(ranks.Pool()) as pool:
         yield pool
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def reused_ranks(pool, request):
     """Makes ranks.run() reuse the ranks of this file's earlier tests, where that is possible."""
     # These fixtures change this process, which only a new fork would inherit.
     changes = {"monkeypatch", "caplog", "capsys", "capfd", "recwarn", "warm_compiler"}
-    if changes.isdisjoint(request.fixturenames):
+    uses_cuda = request.path.parent.name == "gpu"
+    is_marked = request.node.get_closest_marker("fresh_ranks") is not None
+    if changes.isdisjoint(request.fixturenames) and not (uses_cuda or is_marked):
         ranks.pool = pool
     yield
     ranks.pool = None

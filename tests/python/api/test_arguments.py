@@ -15,8 +15,6 @@ import byzccl
 from byzccl import attack, functional
 from ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 WRONG = 1
 LARGE = 100_000
 X = torch.ones(4, 3)

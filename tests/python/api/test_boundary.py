@@ -23,6 +23,8 @@ from byzccl._torch.fsdp import parameter_groups
 from byzccl._torch.optim import StepHooks
 from ranks import on_ranks
 
+pytestmark = pytest.mark.fresh_ranks  # The tests inspect torch's global state.
+
 
 def lacks(names, kind=byzccl.InvalidArgument):
     return pytest.raises(kind, match=f"torch {re.escape(torch.__version__)}, .* lacks .*{names}")

@@ -22,8 +22,6 @@ from byzccl.attack import inject
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions
 from ranks import on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 DEFAULTS = {
     field.name: field.default
     for kind in (CommunicatorOptions, StepOptions)

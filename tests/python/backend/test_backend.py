@@ -12,8 +12,6 @@ from torch.distributed import ReduceOp
 import byzccl
 from ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N = 4
 RULE = "medoid(f=1)"
 

@@ -17,8 +17,6 @@ from torch.distributed.device_mesh import init_device_mesh
 import byzccl
 from ranks import await_events, mark, on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N = 3
 ROWS = torch.tensor([[1.0], [2.0], [torch.nan]]).expand(N, 20)
 PLAIN = torch.full((20,), torch.nan)

@@ -22,6 +22,8 @@ import byzccl
 import ranks
 from ranks import on_ranks, run
 
+pytestmark = pytest.mark.fresh_ranks  # Each warning comes once in a process.
+
 N = 3
 PARTS = torch.tensor([[200.0, 100.0], [240.0, 120.0], [1800.0, 900.0]])
 EXACT = PARTS.sum(0)

@@ -10,8 +10,6 @@ import torch.distributed as dist
 import byzccl
 from ranks import join_world, on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 RULES = ["mean", "krum(f=1)", "multi_krum(f=1)", "mda(f=1)", "geometric_median", "median"]
 RULES += ["guarded_mean(f=1)", "clipped_mean(f=1)", "trimmed_mean(f=1)", "bulyan(f=0)"]
 

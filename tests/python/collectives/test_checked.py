@@ -18,8 +18,6 @@ from lied_to import BAD, HONEST, TIMEOUT, N, Outcome, outcome_of
 from message_digest import Digester
 from ranks import on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 COLUMNS = N * 4096
 
 

@@ -14,6 +14,8 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from ranks import on_ranks, run
 
+pytestmark = pytest.mark.fresh_ranks  # The tests count descriptors and threads.
+
 
 def held() -> tuple[int, int]:
     """Returns the numbers of open file descriptors and of threads in this process."""

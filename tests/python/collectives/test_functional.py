@@ -10,8 +10,6 @@ import byzccl
 from byzccl import functional
 from ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 RULE = byzccl.Nnm() + byzccl.Krum(f=0)
 
 

@@ -15,6 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from ranks import on_ranks
 
+pytestmark = pytest.mark.fresh_ranks  # The tests list their sockets.
+
 SIOCGIFADDR = 0x8915
 
 

@@ -12,6 +12,8 @@ import byzccl
 from footprint import python_objects
 from ranks import run
 
+pytestmark = pytest.mark.fresh_ranks  # The test counts objects.
+
 CALLS = 20
 
 

@@ -15,8 +15,6 @@ from byzccl._distributed import lifetime
 from byzccl.collectives import communicator_of
 from ranks import on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 
 def in_a_fork(body) -> None:
     """Fails unless body() returns within 10 seconds in a forked child."""

@@ -19,6 +19,8 @@ from byzccl._torch.c10d import store_host_of
 from byzccl.attack import inject
 from ranks import await_events, await_loss, free_port, mark, on_ranks, run
 
+pytestmark = pytest.mark.fresh_ranks  # The tests set limits, variables and timers.
+
 SIGNALS = [signal.SIGKILL, signal.SIGSTOP]
 SLACK = 8.0  # seconds past the timeout, for a busy machine
 

@@ -11,8 +11,6 @@ import torch
 import byzccl
 from ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N = 3
 WRONG = 1
 

@@ -16,8 +16,6 @@ import byzccl
 from interrupts import SIGNALS, send_soon
 from ranks import await_events, mark, on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N = 4
 COUNT = 3000
 

@@ -10,7 +10,7 @@ import byzccl
 from ranks import on_ranks
 
 
-@on_ranks(1)
+@on_ranks(1, fresh=True)
 def test_mistakes() -> None:
     for wrong in ({"count": -1}, {"count": 1, "kinds": 0}, {"count": 1, "dtype": torch.int64}):
         with pytest.raises(byzccl.InvalidArgument):

@@ -21,6 +21,8 @@ import byzccl
 from byzccl import _C, functional, report
 from ranks import on_ranks, run
 
+pytestmark = pytest.mark.fresh_ranks  # The ranks try to start CUDA.
+
 WITH_CUDA = _C.build_info()["cuda"] > 0
 
 

@@ -11,8 +11,6 @@ import shards
 from byzccl import functional
 from ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N = 3
 RULE = "clipped_mean(f=1)"
 SKETCHED = {"algorithm": "sketched", "sketch_seed": 1}

@@ -19,8 +19,6 @@ from byzccl.options import CommunicatorOptions
 from ranks import die, on_ranks, run
 from shards import gradients, unreduced
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N = 6
 
 

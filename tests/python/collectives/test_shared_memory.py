@@ -18,6 +18,8 @@ import byzccl
 from benchmarks.cases.wire_bytes import received
 from ranks import run
 
+pytestmark = pytest.mark.fresh_ranks  # The tests inspect sockets and mappings.
+
 N, RULE = 4, "mean"
 VOTER_OF_TWO = {"algorithm": "ring", "ranks_per_voter": 2, "integrity": "checked"}
 """Its ranks send each other half of the vector at once, and later half of the result."""
@@ -95,7 +97,7 @@ def test_a_limit_on_the_size_of_files_only_turns_shared_memory_off():
         resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
         return round(reduce_three_times(rank, 1 << 20, algorithm="sketched")[1])
 
-    assert run(N, body, fresh=True) == [6] * N
+    assert run(N, body) == [6] * N
 
 
 def test_a_rank_in_another_network_namespace_counts_as_another_host():
@@ -115,7 +117,7 @@ def test_a_rank_in_another_network_namespace_counts_as_another_host():
             carried = reduce_three_times(rank, 1 << 20, algorithm="sketched")[1]
         return None if denied else round(carried)
 
-    carried = run(N, body, fresh=True)
+    carried = run(N, body)
     if None in carried:
         pytest.skip("this process may not create a network namespace")
     assert carried == [0, 6, 6, 0]
@@ -143,7 +145,7 @@ def test_nobody_else_can_alter_a_segment_and_it_ends_with_its_communicator():
         assert not segments()
         assert "/memfd:byzccl-" not in Path("/proc/self/maps").read_text()
 
-    run(N, body, fresh=True)
+    run(N, body)
 
 
 def test_a_rank_that_dies_with_messages_in_its_segment_is_blamed():
@@ -161,7 +163,7 @@ def test_a_rank_that_dies_with_messages_in_its_segment_is_blamed():
             later.wait()
         assert list(error.value.suspects) == [2]
 
-    run(N, body, lost=[2], fresh=True)
+    run(N, body, lost=[2])
 
 
 def test_another_value_of_the_variable_is_refused():

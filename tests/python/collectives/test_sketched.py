@@ -15,8 +15,6 @@ import shards
 from byzccl.attack import inject
 from ranks import run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N, D = 5, 5005
 DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
 RULES = ("guarded_mean(f=1)", "clipped_mean(f=1)", "mda(f=1)", "krum(f=1)", "cge(f=1)")

@@ -14,6 +14,8 @@ from byzccl.pending import Pending
 from ranks import on_ranks
 from replicas import model, train
 
+pytestmark = pytest.mark.fresh_ranks  # The ranks inherit the switch interval.
+
 
 def side_by_side(body, threads: int = 8) -> None:
     """Calls body() on several threads at once, and re-raises the first exception."""

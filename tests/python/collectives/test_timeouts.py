@@ -20,8 +20,6 @@ from byzccl._inputs import timeouts
 from byzccl._torch.c10d import store_host_of
 from ranks import await_events, mark, on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 GROUPS_OWN = timedelta(seconds=77)
 FIVE = timedelta(seconds=5)
 LATE = 1

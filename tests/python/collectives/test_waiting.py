@@ -14,8 +14,6 @@ import byzccl
 from interrupts import SIGNALS, Preempted, send_soon
 from ranks import await_events, mark, on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 LATE = 2.0  # seconds
 
 

@@ -24,6 +24,8 @@ from interrupts import SIGNALS, Preempted, preempt, send_soon
 from ranks import await_events, mark, on_ranks
 from replicas import batch, gradients, model
 
+pytestmark = pytest.mark.fresh_ranks  # The tests set timers and tracers.
+
 N = 3
 SECONDS = timedelta(seconds=20)
 PACKAGE = str(Path(byzccl.__file__).parent)

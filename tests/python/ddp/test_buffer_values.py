@@ -9,6 +9,8 @@ import byzccl
 from byzccl.ddp._buffers import exchanged_dtype, from_median, to_exchange
 from ranks import run
 
+pytestmark = pytest.mark.fresh_ranks  # A float8 tensor cannot be unpickled.
+
 BAD = 0  # the rank that DDP trusts
 
 

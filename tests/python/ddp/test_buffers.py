@@ -14,8 +14,6 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from ranks import listen, on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N = 3
 RULE = "mda(f=1)"
 STEPS = 4

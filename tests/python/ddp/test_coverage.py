@@ -24,6 +24,8 @@ from byzccl._training import coverage
 from ranks import on_ranks, run
 from shards import net, once, sharded
 
+pytestmark = pytest.mark.fresh_ranks  # Coverage is recorded for the whole process.
+
 
 def unguarded(caplog) -> list[str]:
     return re.findall(r"no rule guards the gradients of (.*?)\. Call", caplog.text)

@@ -14,8 +14,6 @@ from ranks import await_events, mark, on_ranks, run
 from replicas import SMALL_BUCKETS, Net, batch, gradients, model, once, seeded_net, train
 from shards import unreduced
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 
 def flip(gradient: torch.Tensor) -> None:
     gradient.mul_(-100)

@@ -78,7 +78,7 @@ def test_compiled(backend, optimize_ddp, graphs, tmp_path, monkeypatch):
     same_on_all(2, body, limit=400)
 
 
-@on_ranks(2)
+@on_ranks(2, fresh=True)
 def test_the_reducer_of_compiled_autograd_is_refused():
     torch._dynamo.config.optimize_ddp = "python_reducer"
     ddp = model()

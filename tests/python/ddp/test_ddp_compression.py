@@ -12,8 +12,6 @@ from ranks import on_ranks, run
 from replicas import accumulating, gradients, model, once, seeded_net, skipping_on_one_rank, train
 from shards import unreduced
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 HOOKS = {"bf16": default_hooks.bf16_compress_hook, "fp16": default_hooks.fp16_compress_hook}
 

@@ -13,8 +13,6 @@ import byzccl
 from ranks import on_ranks
 from replicas import batch, gradients, model, once, train
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 NOT_CONNECTED = "is a copy of one that was robustified, and is not connected"
 
 

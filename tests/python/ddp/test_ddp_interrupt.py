@@ -23,8 +23,6 @@ from interrupts import SIGNALS, Preempted, preempt, send_soon
 from ranks import await_events, mark, on_ranks
 from replicas import batch, gradients, model, once, train
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N = 3
 
 

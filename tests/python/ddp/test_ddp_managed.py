@@ -8,8 +8,6 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 ROWS = 9
 
 

@@ -8,8 +8,6 @@ import byzccl
 from ranks import on_ranks
 from replicas import accumulating, batch, model, once, skipping_on_one_rank, train
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N = 3
 
 

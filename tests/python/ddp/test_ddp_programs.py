@@ -14,9 +14,6 @@ import byzccl
 from ranks import on_ranks, same_on_all
 from replicas import batch, gradients, model, once, seeded_net, train
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
-
 Program = Callable[[int, str | None], Any]
 
 

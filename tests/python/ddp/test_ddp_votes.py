@@ -10,8 +10,6 @@ import byzccl
 from ranks import listen, on_ranks
 from replicas import SMALL_BUCKETS, WIDTH, Net, gradients, model, once
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 TOKENS = [12, 9, 14, 10, 11]
 
 

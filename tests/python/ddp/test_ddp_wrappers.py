@@ -11,8 +11,6 @@ import byzccl
 from byzccl.ddp._wrappers import ddp_of
 from ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 
 class FabricModule(torch.nn.Module):
     """Mimics Lightning Fabric's module, which holds the model both wrapped and unwrapped."""

@@ -12,8 +12,6 @@ import byzccl
 import shards
 from ranks import die, on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 BAD = 2
 RULE = "arc+nnm+geometric_median(f=1)"
 

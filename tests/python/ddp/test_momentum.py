@@ -10,8 +10,6 @@ import byzccl
 from ranks import on_ranks
 from replicas import batch, gradients, model, once, seeded_net
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 BETA = 0.9
 N = 3
 

@@ -19,8 +19,6 @@ from byzccl._elastic.replica_parts import parts_of
 from byzccl.errors import Drift
 from ranks import on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 
 def trained() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
     """A model and its optimizer after two steps, the same on every rank."""

@@ -25,6 +25,8 @@ from interrupts import Preempted
 from ranks import on_ranks
 from replicas import accumulating, batch, model, once
 
+pytestmark = pytest.mark.fresh_ranks  # counted() patches its process.
+
 
 def robustified(ddp: DistributedDataParallel) -> byzccl.ddp.Robust:
     return byzccl.ddp.robustify(ddp, "median")

@@ -13,6 +13,8 @@ import torch.distributed as dist
 import byzccl
 from ranks import await_loss, die, hosted_store, on_ranks, run
 
+pytestmark = pytest.mark.fresh_ranks  # The ranks inherit the example's namespace.
+
 EXAMPLE = Path(__file__).parents[3] / "docs" / "examples" / "manual_recovery.py"
 
 

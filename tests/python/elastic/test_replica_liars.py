@@ -15,8 +15,6 @@ from byzccl.attack import inject
 from byzccl.errors import Drift
 from ranks import on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 Lie = Callable[[torch.Tensor], torch.Tensor]
 LIES: dict[str, Lie] = {
     "more": lambda x: x + 7,

@@ -14,6 +14,8 @@ import byzccl
 from byzccl.attack import inject
 from ranks import run
 
+pytestmark = pytest.mark.fresh_ranks  # An evicted rank must exit.
+
 TIMEOUT = timedelta(seconds=8)
 N, BAD = 6, 2
 STEPS, FIRST_LIE = 6, 3

@@ -26,7 +26,6 @@ from byzccl._inputs.arguments import to_local
 from byzccl._watch.run_view import follow
 from ranks import await_events, die, listen, mark, on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
 each_check = pytest.mark.parametrize("check", ["probe_every", "verify_every"])
 probes_nightly = pytest.mark.parametrize(
     "check", [pytest.param("probe_every", marks=pytest.mark.nightly), "verify_every"]

@@ -17,8 +17,6 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from ranks import listen, on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 
 def started(**options):
     ddp = DistributedDataParallel(mlp())

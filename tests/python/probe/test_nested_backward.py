@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from ranks import on_ranks
 
-pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("reused_ranks")]
+pytestmark = pytest.mark.nightly
 
 
 class Recompute(torch.autograd.Function):

@@ -78,7 +78,7 @@ def test_a_rank_that_dies_in_a_probe_is_named_by_the_next_reduction(rank):
 
 
 @pytest.mark.nightly
-@on_ranks(3, limit=150)
+@on_ranks(3, limit=150, fresh=True)
 def test_a_forked_child_may_collect_or_close_the_connections():
     gc.freeze()  # This keeps the collection short.
     ddp = DistributedDataParallel(mlp())

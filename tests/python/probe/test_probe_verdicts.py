@@ -20,8 +20,6 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 
 def started(net=None, **options):
     net = net or mlp()

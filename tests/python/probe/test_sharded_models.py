@@ -30,7 +30,7 @@ from torch.utils.checkpoint import checkpoint
 import byzccl
 from ranks import on_ranks
 
-pytestmark = [pytest.mark.nightly, pytest.mark.usefixtures("reused_ranks")]
+pytestmark = pytest.mark.nightly
 
 RANKS = {"FSDP2": 4, "HSDP": 6, "FSDP2+TP": 6, "DDP+TP": 6}
 

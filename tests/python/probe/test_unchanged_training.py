@@ -41,8 +41,6 @@ from byzccl._distributed import store_meeting
 from byzccl._probe import saved_state
 from ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 STEPS = 4
 nightly = functools.partial(pytest.param, marks=pytest.mark.nightly)
 

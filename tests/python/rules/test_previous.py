@@ -8,8 +8,6 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from ranks import on_ranks, run, same_on_all
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 RULE = "centered_clipping(tau=0.05)"
 
 

@@ -8,8 +8,6 @@ import torch
 import byzccl
 from ranks import on_ranks
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 WEIGHTS = [5, 7, 4, 6, 5, 9]
 
 

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
 """Runs ranks as processes, which are forked so that torch is imported only once.
 
-A forked rank still spends most of a short test on page faults, so test files can reuse their ranks
-through the fixture `reused_ranks`.
+A forked rank still spends most of a short test on page faults, so the tests of a file share their
+ranks. The fixture `reused_ranks` in conftest.py has the exceptions.
 """
 
 import contextlib
@@ -32,6 +32,7 @@ import torch
 import torch._dynamo  # DDP imports this slow module. Import it once, before forking.
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
+from torch.optim.optimizer import _global_optimizer_pre_hooks
 from torch.utils._pytree import tree_map_only
 
 
@@ -210,7 +211,9 @@ def _process_state() -> tuple[Any, ...]:
     """What a test can leave behind that the next one would notice."""
     threads = len(os.listdir("/proc/self/task"))
     handlers = [signal.getsignal(number) for number in signal.valid_signals()]
-    return dict(os.environ), os.getcwd(), threads, handlers
+    hooks = len(_global_optimizer_pre_hooks)  # An open verifier has one.
+    muted = len(_logger.filters), logging.root.manager.disable
+    return dict(os.environ), os.getcwd(), threads, handlers, hooks, muted
 
 
 class Pool:
@@ -218,6 +221,9 @@ class Pool:
 
     They get their work as a pickle, so they see no later change to this process. A rank that fails,
     or whose state a run has changed, exits and is replaced.
+
+    The threads that FSDP2 leaves behind must count as such a change. DTensor's caches keep the
+    mesh, and would take it for a later one of the same shape, although its groups are destroyed.
     """
 
     def __init__(self) -> None:

@@ -23,6 +23,8 @@ from collective_calls import check
 from ranks import listen, run
 from verified import BAD, state_of
 
+pytestmark = pytest.mark.fresh_ranks  # The tests replace torch's collectives.
+
 LIMIT = 180
 
 

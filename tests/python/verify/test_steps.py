@@ -175,7 +175,6 @@ WAYS = [
 ]
 
 
-@pytest.mark.usefixtures("reused_ranks")
 @pytest.mark.parametrize("way", WAYS)
 def test_all_ranks_count_the_scripts_steps_and_stop_together(way):
     def body(rank):
@@ -194,7 +193,6 @@ def test_all_ranks_count_the_scripts_steps_and_stop_together(way):
     assert others == [first] * 2 and first[:3] == (STEPS, 2, 40) and len(first[3]) == 1
 
 
-@pytest.mark.usefixtures("reused_ranks")
 def test_all_ranks_have_the_largest_count_after_uneven_inputs():
     def body(rank):
         model, said = DistributedDataParallel(network()), listen()
@@ -245,7 +243,6 @@ def test_an_optimizer_in_another_thread_is_reported_early(caplog):
     assert len(caplog.messages) == 1
 
 
-@pytest.mark.usefixtures("reused_ranks")
 def test_a_rank_without_an_optimizer_is_reported_early():
     def body(rank):
         model, said = DistributedDataParallel(network()), listen()

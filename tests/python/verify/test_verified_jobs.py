@@ -18,6 +18,8 @@ from byzccl.attack import DefectiveKernels
 from ranks import listen, run
 from verified import BAD, mixed, outcomes, state_of, take_steps
 
+pytestmark = pytest.mark.fresh_ranks  # Verifiers stay open until the rank exits.
+
 LIMIT = 120
 
 

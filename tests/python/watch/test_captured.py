@@ -17,8 +17,6 @@ import shards
 from byzccl._training import capture
 from ranks import on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 RULE = "guarded_mean(f=1)"
 both = pytest.mark.parametrize("kind", [replicas, shards], ids=["DDP", "FSDP"])
 

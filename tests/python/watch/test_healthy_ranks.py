@@ -14,8 +14,6 @@ import shards
 from benchmarks.cases import healthy
 from ranks import listen, on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 TEXT = torch.randint(32, 123, (4096, 2), generator=torch.Generator().manual_seed(0))
 
 

@@ -22,8 +22,6 @@ import byzccl
 from byzccl._watch.run_view import follow
 from ranks import on_ranks, same_on_all
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N, BAD = 4, 2
 
 

@@ -15,8 +15,6 @@ from byzccl.attack import inject
 from ranks import listen, on_ranks, run
 from replicas import batch, gradients, model, once, train
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 N, BAD = 4, 2
 RULE = "guarded_mean(f=1)"
 

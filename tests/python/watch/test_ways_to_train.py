@@ -16,8 +16,6 @@ import byzccl
 from ranks import listen, on_ranks, run
 from ways_to_train import WAYS, EvaluatedAverage, Language
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 RANKS = 4
 WARM_UP = 100
 RECIPES = ("faults", "attackers", "verify")

@@ -16,8 +16,6 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from ranks import listen, on_ranks, run
 
-pytestmark = pytest.mark.usefixtures("reused_ranks")
-
 RULE = "clipped_mean(f=1,centered=1)"
 
 
