@@ -19,6 +19,7 @@ def vector(rank: int, d: int, dtype: torch.dtype = torch.float32) -> torch.Tenso
     return torch.randn(d, generator=generator, dtype=torch.float64).to(dtype)
 
 
+@pytest.mark.slow_except("sharded-few-tcp", "ring-many-file")
 @pytest.mark.parametrize(
     ("d", "dtype", "tcp"),
     [(0, torch.float32, False), (3, torch.float64, True), (40_001, torch.bfloat16, False)],
@@ -99,6 +100,7 @@ def test_tensors_of_the_cpu_are_never_reduced_by_one_kernel(rank):
     assert not automatic.all_reduce(vector(rank, 9), "mean").report().fused
 
 
+@pytest.mark.slow_except("rule-sharded", "count-ring")
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 @pytest.mark.parametrize("what", ["rule", "dtype", "count"])
 @on_ranks(3)
@@ -184,6 +186,7 @@ def test_exchange_in_pieces_selects_once(rank):
     assert whole.numel() == report.d
 
 
+@pytest.mark.slow_except("group first-0", "communicator first-0", "neither-0")
 @pytest.mark.parametrize("turn", range(3))  # Repetitions make a race more likely to show.
 @pytest.mark.parametrize("order", ["group first", "communicator first", "neither"])
 @on_ranks(3, limit=15)

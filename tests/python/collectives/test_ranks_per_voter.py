@@ -189,6 +189,7 @@ def test_the_backend_sums_over_voters(rank):
         assert torch.equal(own, byzccl.aggregate(x[::2], "median"))
 
 
+@pytest.mark.slow_except("sketched")
 @pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
 @on_ranks(N, lost={3}, limit=60)
 def test_a_killed_rank_is_named_also_by_ranks_without_a_connection_to_it(rank, algorithm):

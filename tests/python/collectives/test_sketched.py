@@ -204,6 +204,7 @@ def test_buffers_and_replica_checks_take_exact_medians():
     run(3, body)
 
 
+@pytest.mark.slow_except("mda(f=1)")
 @pytest.mark.parametrize("rule", ["guarded_mean(f=1, threshold=1000)", "mda(f=1)"])
 def test_training_survives_a_lost_rank_as_under_sharded(rule):
     def train(algorithm):

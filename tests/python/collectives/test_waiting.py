@@ -17,6 +17,7 @@ from ranks import await_events, mark, on_ranks, run
 LATE = 2.0  # seconds
 
 
+@pytest.mark.slow_except("wait-interrupt")
 @pytest.mark.parametrize(
     ("call", "kind"),
     [

@@ -275,6 +275,7 @@ def test_what_the_hook_cannot_see_is_refused():
         byzccl.ddp.robustify(stepping, "mean")
 
 
+@pytest.mark.slow_except("model first-0", "group first-0")
 @pytest.mark.parametrize("turn", range(3))  # Repetitions make a race more likely to show.
 @pytest.mark.parametrize("order", ["model first", "group first"])
 @on_ranks(2, limit=15)

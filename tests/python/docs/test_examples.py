@@ -71,6 +71,7 @@ def test_sharded_examples_learn_and_name_the_faulty_device(name, n, faulty):
     assert found and float(found[1]) < 0.01, said
 
 
+@pytest.mark.slow
 def test_tensor_parallel():
     loss, *altered = map(float, re.findall(r"[\d.]+", output_of("tensor_parallel.py", n=6)))
     assert loss < 0.01 and altered == [0, 0, 20]
@@ -119,6 +120,7 @@ def test_train_gpt_names_a_fault_inside_a_kernel_in_bfloat16():
     assert summary["faulty devices"].startswith("rank 2 ") and "," not in summary["faulty devices"]
 
 
+@pytest.mark.slow_except("ddp")
 @pytest.mark.parametrize("flags", [(), ("--fsdp",)], ids=["ddp", "fsdp"])
 def test_train_gpt_reports_a_bad_link_at_its_next_check(flags: tuple[str, ...]) -> None:
     summary = train_gpt("--fault=link", "--steps=10", "--verify-every=4", *flags)
@@ -126,12 +128,14 @@ def test_train_gpt_reports_a_bad_link_at_its_next_check(flags: tuple[str, ...]) 
     assert summary["faulty devices"] == "none"
 
 
+@pytest.mark.slow
 def test_train_gpt_names_a_device_whose_gradient_is_never_an_outlier():
     summary = train_gpt("--fault=device", "--steps=12", "--probe-every=4")
     assert re.fullmatch(r"rank 2 \(\S+\)", summary["faulty devices"])
     assert summary["suspects"] == "none"
 
 
+@pytest.mark.slow
 def test_replay_finds_the_device_that_no_rule_sees(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert re.fullmatch(r"rank 2 \(\S+\): device, suspect: False\n", output_of("replay.py"))

@@ -128,6 +128,7 @@ def test_one_of_two_killed_processes_comes_back(port):
     assert ends[-1].steps[0] > 6
 
 
+@pytest.mark.slow_except("sketched")
 @pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
 def test_a_process_comes_back_to_ranks_that_reduce_without_ddp(algorithm, port):
     size = 5

@@ -44,6 +44,7 @@ def train(rank: int, lost: tuple[int, ...], at: int, end, **options) -> dict:
     }
 
 
+@pytest.mark.slow_except("(3,)-SIGSTOP", "(2, 5)-SIGKILL")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=lambda s: s.name)
 @pytest.mark.parametrize("lost", [(3,), (2, 5)], ids=str)
 def test_the_others_train_on_as_if_the_lost_had_never_been(number, lost):
@@ -86,6 +87,7 @@ def test_a_lost_rank_takes_its_voter_along(number, options):
         torch.testing.assert_close(result["parameters"], right)
 
 
+@pytest.mark.slow
 @on_ranks(10, lost={0, 1}, limit=60)
 def test_voters_keep_their_numbers_after_a_loss_until_too_few_are_left(rank):
     ddp = DistributedDataParallel(torch.nn.Linear(9, 1, bias=False))
@@ -165,7 +167,7 @@ def test_whichever_message_a_rank_dies_at_in_the_last_steps():
         body(rank, numbers.append)
         return len(numbers)
 
-    messages = run(n, count)[1]
+    messages = run(n, count, fresh=True)[1]
     right = [expected(n, (1,), step) for step in (STEPS - 2, STEPS - 1, STEPS)]
     for last in range(messages - messages // STEPS, messages, 4):
 

@@ -55,6 +55,7 @@ def test_what_takes_the_place_of_a_sum_is_as_large(rank):
     torch.testing.assert_close(half, mean / 2)
 
 
+@pytest.mark.slow_except("krum(f=1)")
 @pytest.mark.parametrize("rule", ["mean", "krum(f=1)"])
 @on_ranks(5)
 def test_training_with_an_attacker(rank, rule):
@@ -137,6 +138,7 @@ def test_refusals():
     assert robust.rule == "mean"
 
 
+@pytest.mark.slow_except("False")
 @pytest.mark.parametrize("whole", [True, False])
 @pytest.mark.usefixtures("warm_compiler")
 @on_ranks(3, limit=120)

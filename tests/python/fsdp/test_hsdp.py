@@ -140,6 +140,7 @@ def test_one_selection_despite_reentrant_checkpoints_and_frozen_dtypes(rank):
         assert robust.state_dict()["steps"] == 2
 
 
+@pytest.mark.slow
 @on_ranks(6, limit=60)
 def test_a_mesh_whose_ranks_do_not_ascend(rank):
     mesh = DeviceMesh("cpu", [[0, 3], [1, 4], [2, 5]], mesh_dim_names=("replicate", "shard"))

@@ -66,6 +66,7 @@ def test_integrity_changes_no_bits(replicated):
     run(6 if replicated else 3, body, limit=60)
 
 
+@pytest.mark.slow_except("FSDP")
 @both
 def test_a_rank_that_alters_results_is_named_on_all_ranks(replicated):
     """Ranks that hold other shards and receive nothing from the faulty rank also blame it.

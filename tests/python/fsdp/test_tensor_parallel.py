@@ -88,6 +88,7 @@ def test_a_step_with_the_mean_equals_torchs_own(sizes):
     run(2 ** len(sizes), body, limit=90)
 
 
+@pytest.mark.slow
 @on_ranks(4, limit=60)
 def test_replicate_and_sequence_parallelism_on_a_mesh_that_begins_with_tp(rank):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("tp", "dp"))

@@ -38,6 +38,7 @@ def test_a_bad_rank_in_16_accumulated_passes_leaves_the_others_gradient_whole(ra
     assert guarded @ clean > 0.97 * clean @ clean
 
 
+@pytest.mark.slow_except("DDP")
 @pytest.mark.parametrize("kind", [replicas, shards], ids=["DDP", "FSDP"])
 def test_the_first_altered_gradient_is_logged_and_frequent_ones_get_advice(kind):
     def body(rank):
