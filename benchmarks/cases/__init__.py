@@ -157,7 +157,7 @@ CASES = {
     ),
     "gpt_attacks": Case(
         "gpt_attacks", "that GPT's loss beside an attacker, with and without the history filter",
-        {"attack": ["none", "steady", "adaptive"], "steps": 600, "seed": 0},
+        {"attack": ["none", "steady", "erase", "burst", "adaptive"], "steps": 600, "seed": 0},
         {"steps": 3},
     ),
     "false_alarms": Case(
@@ -199,7 +199,10 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "seconds": {"help": "the time after which no new turn begins", "type": float},
     "calls": {"help": "the consecutive calls in a turn"},
     "cpu": {"help": "whether the layers compute or sleep", "choices": ["busy", "idle"]},
-    "attack": {"help": "what the bad rank does", "choices": ["none", "steady", "adaptive"]},
+    "attack": {
+        "help": "what the bad rank does",
+        "choices": ["none", "steady", "erase", "burst", "adaptive"],
+    },
     "rule": {"help": "the rule of a setting", "type": str},
     "rules": {"help": "the rules that a setting compares", "type": str},
     "algorithm": {"help": "the algorithm of the all-reduce", "choices": ["sharded", "ring"]},

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import torch
 import torch.nn.functional as F
@@ -23,35 +24,27 @@ RULE = "arc+nnm+geometric_median(f=1)"
 
 
 class Attacker:
-    """Pulls the gains of the last normalization layer toward zero."""
+    """Pulls the gains of the last normalization layer toward zero, or bursts uphill."""
 
     def __init__(self, model: train_gpt.GPT) -> None:
         self._model = model
-        size = sum(parameter.numel() for parameter in model.parameters())
-        self._noise = F.normalize(torch.randn(size).sign(), dim=0)
-        self._steps = self._history = 0.0
 
     def _direction(self) -> Tensor:
         gains = self._model.head[0].weight
         parts = [p.detach().sign().flatten() * (p is gains) for p in self._model.parameters()]
         return F.normalize(torch.cat(parts), dim=0)
 
-    def steady(self, honest: Tensor) -> Tensor:
-        """Returns a vector as far from the honest mean as an honest one is from the true mean."""
-        return honest.mean(0) + F.pdist(honest).mean() / math.sqrt(2) * self._direction()
-
-    def adaptive(self, honest: Tensor) -> Tensor:
-        """Returns a vector that stays just inside both limits of docs/rules.md, section 11.
-
-        The bias holds the history's reach near 2.6 S. A second part changes its sign in every step,
-        so it leaves no history, and raises the noise to about 2.4 S and with it Adam's denominator.
-        """
-        self._steps = 0.98**2 * self._steps + 1
-        allowed = math.sqrt(2.25 * self._steps)
-        bias, self._history = allowed - 0.98 * self._history, allowed
-        self._noise = -self._noise
-        deviation = bias * self._direction() + math.sqrt(2) * self._noise
-        return honest.mean(0) + F.pdist(honest).max() * deviation
+    def craft(self, attack: str, honest: Tensor, step: int) -> Tensor:
+        distances = F.pdist(honest)
+        if attack == "steady":  # as far from the honest mean as an honest one is from the true mean
+            return honest.mean(0) + distances.mean() / math.sqrt(2) * self._direction()
+        craft = partial(byzccl.attack.craft, n=RANKS, f=1, rank=RANKS - 1, step=step)
+        if attack == "burst":
+            return craft(honest, attack)
+        # The library does not know the model. It deviates against the mean, so it gets two vectors
+        # that are as far apart as the honest ones, and whose mean points away from the target.
+        pair = torch.outer(torch.tensor([0, -distances.max()]), self._direction())
+        return honest.mean(0) + craft(pair, f"{attack}(perturbation=unit)") - pair.mean(0)
 
 
 def _train(combine: Callable[[Tensor], Tensor], attack: str, steps: int, seed: int) -> float:
@@ -68,7 +61,7 @@ def _train(combine: Callable[[Tensor], Tensor], attack: str, steps: int, seed: i
             loss = model(rows[torch.randint(len(rows), (16,))].long())
             stack[rank] = torch.cat([g.flatten() for g in torch.autograd.grad(loss, parameters)])
         if attack != "none":
-            stack[-1] = getattr(attacker, attack)(stack[:-1])
+            stack[-1] = attacker.craft(attack, stack[:-1], step)
         gradients = combine(stack).split([p.numel() for p in parameters])
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient.view_as(parameter)

@@ -138,6 +138,12 @@ void check(const Attack& attack, Vectors honest, std::int64_t d, DType dtype,
     case AttackKind::kDissensus:
       check_weights(context, h);
       break;
+    case AttackKind::kErase:
+    case AttackKind::kBurst:
+    case AttackKind::kAdaptive:
+      BYZCCL_CHECK(context.step >= 0, row_of(attack.kind).name,
+                   " needs step >= 0, got step = ", context.step);
+      break;
     case AttackKind::kStale:
       throw_invalid_argument("stale needs a memory of its own: use an Adversary");
     default:
@@ -200,6 +206,10 @@ class Crafter {
         return draw(*attack_.scale, uniform_at, key_of(context_, *attack_.seed), out);
       case AttackKind::kBitFlip:
         return flip_bits(out);
+      case AttackKind::kErase:
+      case AttackKind::kBurst:
+      case AttackKind::kAdaptive:
+        return evade_filter(out);
       case AttackKind::kStale:
       case AttackKind::kEquivocate:
       case AttackKind::kTamper:
@@ -261,6 +271,26 @@ class Crafter {
     for (const Block& block : blocks_) {
       Values mean = block.mean(honest_);
       if (gamma != 0) mean += gamma * perturbation_of(p, honest_, block, mean);
+      block.store(mean, out);
+    }
+  }
+
+  void evade_filter(void* out) const {
+    const Perturbation p = *attack_.perturbation;
+    const Geometry geometry = measure(honest_, blocks_, p);
+    const auto is_finite = [](double distance) { return std::isfinite(distance); };
+    const double width = std::ranges::all_of(geometry.distances, is_finite)
+                             ? std::sqrt(std::ranges::max(geometry.distances))
+                             : 0;
+    const Deviation deviation = deviation_in_step(attack_, context_.step);
+    const double gamma =
+        geometry.length > 0 ? width * deviation.bias / std::sqrt(geometry.length) : 0;
+    for (const Block& block : blocks_) {
+      Values mean = block.mean(honest_);
+      if (gamma != 0) mean += gamma * perturbation_of(p, honest_, block, mean);
+      const double noise = width * deviation.noise / std::sqrt(static_cast<double>(d_));
+      for (std::size_t i = 0; i < block.count && noise != 0; ++i)
+        mean[i] += uniform_at(0, block.begin + i) < 0 ? -noise : noise;
       block.store(mean, out);
     }
   }

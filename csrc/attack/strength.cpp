@@ -79,6 +79,19 @@ Geometry measure(Vectors honest, std::span<const Block> blocks, Perturbation kin
   return g;
 }
 
+Deviation deviation_in_step(const Attack& attack, std::int64_t step) {
+  constexpr int kPeriod = 5;
+  const double scale = *attack.scale;
+  if (attack.kind == AttackKind::kErase) return {step % kPeriod == 0 ? -30 : scale};
+  if (attack.kind == AttackKind::kBurst) return {step % kPeriod == kPeriod - 1 ? scale : 0};
+  constexpr double kDecay = 0.98;
+  const auto of_noise = [](double steps) {
+    return std::sqrt((1 - std::pow(kDecay, 2 * steps)) / (1 - kDecay * kDecay));
+  };
+  const auto steps = static_cast<double>(step);
+  return {scale * (of_noise(steps + 1) - kDecay * of_noise(steps)), step % 2 == 0 ? 1.3 : -1.3};
+}
+
 double largest_gamma(const Geometry& g, bool sum) {
   const std::size_t h = g.from_mean.size();
   // One non-finite value makes the mean non-finite, and with it every distance from the mean.

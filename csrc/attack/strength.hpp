@@ -37,6 +37,15 @@ double largest_gamma(const Geometry& geometry, bool sum);
 /// @param geometry  measured along Perturbation::kSign
 double fang_bound(const Geometry& geometry, int f);
 
+/// The factors b and z of an attack on the history filter.
+struct Deviation {
+  double bias = 0;
+  double noise = 0;
+};
+
+/// @param attack  erase, burst or adaptive, with its defaults filled in
+Deviation deviation_in_step(const Attack& attack, std::int64_t step);
+
 /// The factor >= 0 with the greatest harm(factor) among 24 candidates. attack.hpp describes the
 /// search.
 double most_harmful(const std::function<double(double factor)>& harm);

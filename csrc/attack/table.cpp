@@ -16,6 +16,8 @@ constexpr Parameter kTarget{"target", &Attack::target};
 constexpr Parameter kSeed{"seed", &Attack::seed};
 constexpr Parameter kDirection{"perturbation", &Attack::perturbation,
                                static_cast<double>(Perturbation::kStd)};
+constexpr Parameter kUphill{"perturbation", &Attack::perturbation,
+                            static_cast<double>(Perturbation::kUnit)};
 constexpr Parameter kZ{"z", &Attack::z, 0, kAny, "from n and f"};
 constexpr Parameter kFangScale{"scale", &Attack::scale, 2, 1};
 constexpr Parameter kRate{"rate", &Attack::rate, 0.01, kAny};
@@ -82,6 +84,15 @@ std::span<const Row> table() {
        .description = "sends -scale times what it relays (ring) or combined (sharded)",
        .parameters = {scale(1)},
        .on_messages = true},
+      {kErase,
+       "erase",
+       "a bias, and in every fifth step a huge opposite vector",
+       {scale(0.75), kDirection}},
+      {kBurst, "burst", "the mean, but far uphill in every fifth step", {scale(3.8), kUphill}},
+      {kAdaptive,
+       "adaptive",
+       "a bias and noise just inside the history filter's limits",
+       {scale(1.5), kDirection}},
   };
   return kTable;
 }

@@ -116,10 +116,25 @@ enum class AttackKind : std::uint8_t {
   kEquivocate,
   /// Alters messages (see attack_transport.hpp); craft() does not support it.
   kTamper,
+  /// This and the next two aim at the history filter (docs/rules.md, section 11). They send
+  /// mu + w (b p + z q), where w is the largest distance between honest vectors, and p is
+  /// `perturbation` scaled to length 1, or 0. They send mu if w is not finite.
+  ///
+  /// Here z = 0 and b = `scale` (default 0.75). But in steps 0, 5, 10, .. b = -30, which is meant
+  /// to be left out of the result and yet to cancel the rank's history.
+  kErase,
+  /// z = 0, and b = 0 except in steps 4, 9, 14, .. There b = `scale` (default 3.8), which is just
+  /// short of being left out. p defaults to kUnit, which leads uphill.
+  kBurst,
+  /// Stays just inside the filter's limits. b = `scale` (sqrt(S(step + 1)) - 0.98 sqrt(S(step)))
+  /// with S(t) = (1 - 0.98^2t) / (1 - 0.98^2) holds the history's length at `scale` (default 1.5)
+  /// times that of noise. z = 1.3 (-1)^step leaves no history, raises Adam's denominator, and fills
+  /// the reach up to about twice the typical one, where clipping may begin. q has length 1, and its
+  /// sign in column c is negative if output c + 1 of the generator started at 0 is below 2^63.
+  kAdaptive,
 };
 
-/// The direction p in which min_max and min_sum move away from the mean; its length does not
-/// matter.
+/// The direction p in which an attack moves away from the mean; its length does not matter.
 enum class Perturbation : std::uint8_t {
   kUnit,  ///< -mu, "inverse unit vector"
   kStd,   ///< -sigma, "inverse standard deviation"
@@ -134,7 +149,7 @@ struct Attack {
   std::optional<double> sigma = std::nullopt;         ///< gaussian; standard deviation, >= 0
   std::optional<double> value = std::nullopt;         ///< constant, spike
   std::optional<std::int64_t> target = std::nullopt;  ///< mimic: a vector; spike: a column; >= 0
-  std::optional<Perturbation> perturbation = std::nullopt;  ///< min_max, min_sum; default std
+  std::optional<Perturbation> perturbation = std::nullopt;  ///< default std; burst: unit
   std::optional<std::int64_t> bit = std::nullopt;           ///< bit_flip; 0 is the lowest
   std::optional<std::int64_t> count = std::nullopt;         ///< bit_flip; elements, >= 1
   std::optional<std::int64_t> seed = std::nullopt;          ///< bit_flip, uniform; default 0

@@ -140,9 +140,10 @@ TEST_CASE("The output may be one of the honest vectors, and vectors may lie anyw
 }
 
 TEST_CASE("No columns: nothing is written") {
-  for (const char* text : {"none", "alie", "spike", "mimic", "nan", "gaussian", "uniform", "drift",
-                           "bit_flip", "bit_flip(count=32)", "min_max", "min_sum", "optimal_alie",
-                           "optimal_ipm", "fang_krum", "fang_trim", "dissensus"}) {
+  for (const char* text :
+       {"none", "alie", "spike", "mimic", "nan", "gaussian", "uniform", "drift", "bit_flip",
+        "bit_flip(count=32)", "min_max", "min_sum", "optimal_alie", "optimal_ipm", "fang_krum",
+        "fang_trim", "dissensus", "erase", "adaptive"}) {
     AttackContext context{.n = 4, .f = 1, .rank = 3, .rule = byzccl::Rule::parse("median")};
     if (std::string(text) == "alie") context.n = 20, context.f = 8;
     const std::size_t h = std::string(text) == "fang_krum" ? 4 : 3;

@@ -108,7 +108,7 @@ TEST_CASE("A mistake in a text is answered with what is known") {
 
 TEST_CASE("The table lists every attack once, with what holds where a parameter is left out") {
   const auto table = byzccl::attack_table();
-  CHECK(table.size() == 23);
+  CHECK(table.size() == 26);
   std::set<std::string> names;
   for (const byzccl::AttackInfo& info : table) {
     CAPTURE(std::string(info.name));

@@ -33,6 +33,26 @@ def test_every_attack_is_listed_and_reads_its_own_defaults():
         assert torch.equal(by_default, written) or name == "nan"
 
 
+@pytest.mark.parametrize("step", [0, 1, 4, 5, 999])
+def test_the_attacks_on_the_filter_follow_their_formulas(step):
+    honest = torch.randn(3, 5000, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    mean, sigma = honest.mean(0), honest.std(0)
+
+    def deviation(attack, at=step):
+        return (craft(honest, attack, n=4, f=1, rank=3, step=at) - mean) / torch.pdist(honest).max()
+
+    p, close = -sigma / sigma.norm(), torch.testing.assert_close
+    close(deviation("erase"), (0.75 if step % 5 else -30) * p)
+    close(deviation("burst"), -3.8 * (step % 5 == 4) * mean / mean.norm())
+    before, after = (sum(0.98 ** (2 * k) for k in range(t)) ** 0.5 for t in (step, step + 1))
+    q = deviation("adaptive(scale=0)", 0).sign() / 5000**0.5
+    close(deviation("adaptive"), 1.5 * (after - 0.98 * before) * p + 1.3 * (-1) ** step * q)
+    assert abs(q.sum()) < 4
+    assert craft(torch.ones(3, 2), "adaptive", n=4, f=1, rank=3, step=step).tolist() == [1, 1]
+    with pytest.raises(byzccl.InvalidArgument, match="needs step >= 0"):
+        deviation("adaptive", -1)
+
+
 def test_an_adversary_remembers():
     adversary = Adversary("stale(age=2)")
     honest = [torch.full((3, 2, 2), float(step)) for step in range(5)]

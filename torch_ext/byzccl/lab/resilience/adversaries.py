@@ -16,7 +16,7 @@ KINDS = {
         "min_sum(perturbation=unit)", "min_sum(perturbation=std)", "min_sum(perturbation=sign)",
     ),
     "Fang": ("fang_krum", "fang_trim", "fang_trim(scale=10)"),
-    "tailored": ("optimal_alie", "optimal_ipm"),
+    "tailored": ("optimal_alie", "optimal_ipm", "adaptive", "burst", "erase"),
     "sign flip, IPM": (
         "ipm(scale=0.1)", "ipm(scale=1.1)", "ipm(scale=10)", "sign_flip(scale=1)",
         "sign_flip(scale=1000)", "sign_flip(scale=1e6)",
