@@ -85,6 +85,14 @@ std::size_t sketch_scratch_bytes(const rules::SketchedView& vector);
 void summarize(const rules::SketchedView& vector, void* summary, void* scratch,
                cudaStream_t stream);
 
+/// Bytes of scratch that accumulate_sketches() needs.
+std::size_t sketches_scratch_bytes(const Vectors& vectors, std::int64_t first);
+
+/// Adds the sketches of 1 to kMaxVectors vectors to sums [vectors, rules::kSketchValues], in two
+/// launches. `seed` and `first` are as in rules::SketchedView.
+void accumulate_sketches(const Vectors& vectors, std::uint64_t seed, std::int64_t first,
+                         double* sums, void* scratch, cudaStream_t stream);
+
 // -------------------------------------------------------------------------------------------------
 // selection
 

@@ -9,6 +9,7 @@
 #include "kernels/device/elements.cuh"
 #include "kernels/device/flag.cuh"
 #include "kernels/device/launch_kernel.cuh"
+#include "kernels/device/rows.hpp"
 #include "kernels/launch.hpp"
 #include "kernels/plan_check.cuh"
 
@@ -116,6 +117,31 @@ __device__ Compute<T> add_row(const RowPart<T>& part, std::uint64_t seed, std::i
   return squares;
 }
 
+/// Writes this block's row of sketches [blocks, kSketchValues] from the `part`-th range of `rows`
+/// rows, and returns the sum of the squares of this thread's elements. A whole block calls it.
+template <class T>
+__device__ __forceinline__ double sketch_rows(const SketchedView& vector, unsigned part,
+                                              std::int64_t rows, Compute<T>* sketches) {
+  using C = Compute<T>;
+  C* const sums = shared_memory<SketchShared<C>>().sums;
+  for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) sums[i] = 0;
+  std::int64_t row = vector.first_row() + part * rows;
+  const std::int64_t end = row + rows < vector.end_row() ? row + rows : vector.end_row();
+  double own_squares = 0;
+  RowPart<T> next = load_row<T>(vector, row);
+  for (; row < end; ++row) {
+    const RowPart<T> loaded = next;
+    if (row + 1 < end) next = load_row<T>(vector, row + 1);  // prefetch the next row
+    __syncthreads();
+    own_squares += static_cast<double>(add_row(loaded, vector.seed, row, sums));
+  }
+  __syncthreads();
+  for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) {
+    sketches[std::int64_t{blockIdx.x} * kSketchValues + i] = sums[place_of<kColumns<T>>(i)];
+  }
+  return own_squares;
+}
+
 struct AddDoubles {
   __device__ double operator()(double a, double b) const { return a + b; }
 };
@@ -127,29 +153,12 @@ template <class T>
 __global__ void __launch_bounds__(kThreads, sizeof(T) < 8 ? 4 : 2)
     sketch_kernel(SketchedView vector, std::int64_t rows, Compute<T>* sketches, double* squares,
                   unsigned* finished, const __grid_constant__ PlanCheck check) {
-  using C = Compute<T>;
   if (blockIdx.x == 0 && threadIdx.x == 0) *finished = 0;
-  C* const sums = shared_memory<SketchShared<C>>().sums;
-  for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) sums[i] = 0;
-  std::int64_t row = vector.first_row() + blockIdx.x * rows;
-  const std::int64_t end = row + rows < vector.end_row() ? row + rows : vector.end_row();
-  std::uint64_t seed = vector.seed;
   if (vector.step != nullptr) {
     const std::int64_t step = check.memory.counters != nullptr ? step_of(check) : *vector.step;
-    seed = rules::bucket_seed(seed, step, vector.bucket);
+    vector.seed = rules::bucket_seed(vector.seed, step, vector.bucket);
   }
-  double own_squares = 0;
-  RowPart<T> next = load_row<T>(vector, row);
-  for (; row < end; ++row) {
-    const RowPart<T> part = next;
-    if (row + 1 < end) next = load_row<T>(vector, row + 1);  // prefetch the next row
-    __syncthreads();
-    own_squares += static_cast<double>(add_row(part, seed, row, sums));
-  }
-  __syncthreads();
-  for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) {
-    sketches[std::int64_t{blockIdx.x} * kSketchValues + i] = sums[place_of<kColumns<T>>(i)];
-  }
+  const double own_squares = sketch_rows<T>(vector, blockIdx.x, rows, sketches);
   __syncthreads();
   const double total = reduce_block<kThreads>(own_squares, AddDoubles());
   if (threadIdx.x == 0) squares[blockIdx.x] = total;
@@ -210,14 +219,38 @@ __global__ void __launch_bounds__(kAddThreads)
   if (shared.is_last) complete(squares, count, summary);
 }
 
+/// Writes sketches [vectors, parts, kSketchValues]. `view` applies to each of the vectors.
+template <class T>
+__global__ void __launch_bounds__(kThreads, sizeof(T) < 8 ? 4 : 2)
+    sketch_vectors_kernel(const __grid_constant__ RowTable<kMaxVectors> vectors, SketchedView view,
+                          unsigned parts, std::int64_t rows, Compute<T>* sketches) {
+  view.x = vectors.x[blockIdx.x / parts];
+  sketch_rows<T>(view, blockIdx.x % parts, rows, sketches);
+}
+
+/// Each thread adds the parts of one value to sums [vectors, kSketchValues].
+template <class C>
+__global__ void __launch_bounds__(kThreads)
+    accumulate_sketches_kernel(const C* sketches, unsigned parts, double* sums) {
+  const unsigned at = blockIdx.x * kThreads + threadIdx.x;
+  const unsigned first = at / kSketchValues * parts * kSketchValues + at % kSketchValues;
+  C sum = 0;
+#pragma unroll 16
+  for (unsigned k = 0; k < parts; ++k) sum += sketches[first + k * kSketchValues];
+  sums[at] += static_cast<double>(sum);
+}
+
 struct Cut {
   std::int64_t rows;  ///< rows per block
   std::int64_t blocks;
 };
 
-Cut cut(const SketchedView& vector) {
+/// @param vectors  how many such vectors share the launch
+Cut cut(const SketchedView& vector, std::int64_t vectors = 1) {
+  static_assert(kMaxVectors <= kMaxSketches);
+  const std::int64_t most = kMaxSketches / vectors;
   const std::int64_t all = std::max<std::int64_t>(1, vector.end_row() - vector.first_row());
-  const std::int64_t rows = std::max(kLeastRows, (all + kMaxSketches - 1) / kMaxSketches);
+  const std::int64_t rows = std::max(kLeastRows, (all + most - 1) / most);
   return {rows, (all + rows - 1) / rows};
 }
 
@@ -256,6 +289,31 @@ std::size_t sketch_scratch_bytes(const SketchedView& vector) {
 
 void summarize(const SketchedView& vector, void* summary, void* scratch, cudaStream_t stream) {
   launch_summary(vector, summary, scratch, {}, {}, stream);
+}
+
+std::size_t sketches_scratch_bytes(const Vectors& vectors, std::int64_t first) {
+  const Cut parts = cut({nullptr, vectors.columns, vectors.dtype, 0, first}, std::ssize(vectors.x));
+  const std::size_t value = vectors.dtype == DType::kFloat64 ? sizeof(double) : sizeof(float);
+  return vectors.x.size() * static_cast<std::size_t>(parts.blocks) * kSketchValues * value;
+}
+
+void accumulate_sketches(const Vectors& vectors, std::uint64_t seed, std::int64_t first,
+                         double* sums, void* scratch, cudaStream_t stream) {
+  const SketchedView view{nullptr, vectors.columns, vectors.dtype, seed, first};
+  const std::int64_t n = std::ssize(vectors.x);
+  const Cut parts = cut(view, n);
+  const auto count = static_cast<unsigned>(parts.blocks);
+  with_dtype(vectors.dtype, [&]<class T>(Type<T>) {
+    using C = Compute<T>;
+    static_assert(kSketchValues % kThreads == 0);
+    launch("sketch_vectors", sketch_vectors_kernel<T>,
+           {.blocks = n * parts.blocks, .threads = kThreads, .shared = sizeof(SketchShared<C>)},
+           stream, row_table<kMaxVectors>(vectors.x), view, count, parts.rows,
+           static_cast<C*>(scratch));
+    launch("accumulate_sketches", accumulate_sketches_kernel<C>,
+           {.blocks = n * (kSketchValues / kThreads), .threads = kThreads}, stream,
+           static_cast<const C*>(scratch), count, sums);
+  });
 }
 
 void summarize_for_check(const SketchedView& vector, const PlanCheck& check, const PlanTable& table,

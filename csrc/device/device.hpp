@@ -133,6 +133,11 @@ class Device {
   /// rules/sketch.hpp defines them. It reads the vector once.
   virtual void summarize(const rules::SketchedView& vector, void* summary) = 0;
 
+  /// Adds the sketches of 1 to kMaxVectors vectors to sums [vectors, rules::kSketchValues].
+  /// `seed` and `first` are as in rules::SketchedView.
+  virtual void accumulate_sketches(const Rows& vectors, std::uint64_t seed, std::int64_t first,
+                                   double* sums) = 0;
+
   /// Writes what one vector adds to a weighted sum, as rules::take_share().
   virtual void take_share(const Plan& plan, const rules::Decision& decision,
                           const rules::ShareOf& whose, rules::Share* share) = 0;

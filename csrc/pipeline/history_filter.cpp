@@ -16,6 +16,7 @@
 #include "csrc/device/cpu/float_mode.hpp"
 #include "csrc/device/cpu/pairwise_distances.hpp"
 #include "csrc/pipeline/decide.hpp"
+#include "csrc/pipeline/history_record.hpp"
 #include "csrc/pipeline/history_step.hpp"
 
 namespace byzccl {
@@ -25,13 +26,13 @@ namespace {
 constexpr double kHistoryDecay = 0.98;
 constexpr double kSquaredDecay = kHistoryDecay * kHistoryDecay;
 constexpr double kScaleDecay = 0.9;
-constexpr double kOutlierDecay = 0.998;  ///< of a rank's peak and spending
-constexpr double kOutlying = 16;         ///< a present reach, in typical ones
-constexpr double kRecorded = 9;          ///< the most that the state records of a present reach
-constexpr double kAbovePeak = 4;         ///< a present reach, in typical peaks
-constexpr double kHighestPeak = 1e6;     ///< Corrupt batches visit all ranks too.
-constexpr double kBiased = 3;            ///< the reach of a history, in typical ones
-constexpr double kStillBiased = 0.5;     ///< scales the limits for a rank that was biased before
+constexpr double kPeakDecay = 0.998;
+constexpr double kClipped = 2;        ///< a present reach, in typical peaks
+constexpr double kOutlying = 16;      ///< the same
+constexpr double kHighestPeak = 1e6;  ///< Corrupt batches visit all ranks too.
+constexpr double kRecorded = 9;       ///< the most that a history records of a present reach
+constexpr double kBiased = 3;         ///< the reach of a history, in typical ones
+constexpr double kStillBiased = 0.5;  ///< scales the limits for a rank that was biased before
 constexpr double kBiasMargin = 7;
 constexpr double kNoisy = 2.5;    ///< a rank's noise, in typical ones
 constexpr double kOpposing = 14;  ///< steps against the others, beyond the typical number
@@ -41,10 +42,30 @@ constexpr double kFarthestHistories =
     4 * kLongestIncrement / ((1 - kHistoryDecay) * (1 - kHistoryDecay));
 
 constexpr std::size_t kSketchSize = rules::kSketchValues;
+/// A history has one sketch of what has counted in the results, and one of the rest. So a vector
+/// that was left out can never cancel one that was not.
+constexpr std::size_t kHistorySize = 2 * kSketchSize;
 
-/// The values of a record that precede its distances.
-std::size_t count_scalars(int size) { return 2 + 5 * static_cast<std::size_t>(size); }
-std::size_t count_values(int size) { return count_scalars(size) + rules::pair_count(size); }
+/// Precedes the record in a state. Version 0.4.0 had no such value, and no negative one.
+constexpr double kStateFormat = -2;
+
+/// Version 0.4.0 stored S, T, [size] each of noise, one peak, the sum of the outliers that had
+/// passed, opposing steps and marks, and then the distances.
+std::vector<double> migrate_record(std::span<const double> old, int size) {
+  std::vector<double> values(HistoryRecord::count_values(size));
+  const HistoryRecord record(values, size);
+  const auto n = static_cast<std::size_t>(size);
+  std::ranges::copy(old.first(2 + 2 * n), values.begin());
+  std::ranges::copy_backward(old.subspan(2 + 3 * n), values.end());
+  for (std::size_t row = 0; row < n; ++row) {
+    // A high peak counts three times only if other outliers of its size have passed.
+    const double peak = record.peaks[0][row];
+    const double others = (old[2 + 2 * n + row] - peak) / 2;
+    record.peaks[1][row] = record.peaks[2][row] =
+        std::min(peak, std::max(std::sqrt(kOutlying), others));
+  }
+  return values;
+}
 
 std::uint64_t draw_history_seed() {
   std::random_device device;
@@ -69,16 +90,48 @@ bool points_against_most(const Report& report, int voter, int f) {
   return 2 * against >= std::ssize(report.participating) + f;
 }
 
-/// Adds the sketches among `summaries` to `sums` [rows, kSketchSize].
-template <class T>
-void add_sketches(Device& device, const void* summaries, std::vector<double>& sums) {
-  const std::size_t rows = sums.size() / kSketchSize;
-  std::vector<T> values(rows * rules::kSummaryValues);
-  device.read(values.data(), summaries, values.size() * sizeof(T));
-  for (std::size_t row = 0; row < rows; ++row) {
-    for (std::size_t k = 0; k < kSketchSize; ++k)
-      sums[row * kSketchSize + k] += values[row * rules::kSummaryValues + k];
+/// Returns the report of a plan that needs no other sums than `pairs`.
+Report decide_on_host(const Rule& rule, const Plan& plan, const Votes& votes,
+                      std::span<const double> pairs, DType dtype) {
+  const auto host = make_cpu_device();
+  const SourceOfSums sums = [&](Squares, const rules::Decision&) -> Sums {
+    std::shared_ptr<void> memory = host->allocate(pairs.size_bytes());
+    if (!pairs.empty()) host->copy(memory.get(), pairs.data(), pairs.size_bytes());
+    return {std::move(memory)};
+  };
+  Phases unreported;
+  Report report;
+  decide(plan, votes, dtype, *host, sums, unreported).describe(rule, *host, report);
+  return report;
+}
+
+/// Returns the sums that `plan` takes, from distance(i, j) for i < j. Any further line is zero.
+template <class Distance>
+std::vector<double> pairs_for(const Plan& plan, const Distance& distance) {
+  std::vector<double> pairs(rules::pair_count(plan.lines));
+  for (int i = 0; i < plan.n; ++i) {
+    for (int j = i + 1; j < plan.n; ++j)
+      pairs[rules::pair_index(i, j, plan.lines)] = distance(i, j);
   }
+  return pairs;
+}
+
+/// Scales each voter's deviation from the centre by its factor. The centre is the mean of the
+/// central voters, so this only moves weight to them, and needs no pass over the vectors.
+void clip_by_weights(std::span<const double> factors, const Report& present, Votes& votes) {
+  const auto is_central = [&](std::size_t i) {
+    return present.reach[votes.voters[i]] <= present.typical_reach;
+  };
+  std::vector<double>& weights = votes.weights;
+  weights.resize(factors.size(), 1);
+  double moved = 0;
+  double central = 0;
+  for (std::size_t i = 0; i < weights.size(); ++i) {
+    moved += weights[i] * (1 - factors[i]);
+    if (is_central(i)) central += weights[i];
+  }
+  for (std::size_t i = 0; i < weights.size(); ++i)
+    weights[i] = weights[i] * factors[i] + (is_central(i) ? weights[i] / central * moved : 0);
 }
 
 }  // namespace
@@ -88,7 +141,7 @@ struct HistoryFilter::State {
   std::uint64_t seed = 0;
   int size = 0;                 ///< the number of histories
   std::vector<double> record;   ///< the merged one, after the latest step
-  std::vector<float> sketches;  ///< [size, kSketchSize] of the columns that this rank has held
+  std::vector<float> sketches;  ///< [size, kHistorySize] of the columns that this rank has held
   /// [pairs] what remains of the distances that were loaded; empty if none were.
   std::vector<double> loaded;
   int voters = 0;  ///< This and `left` are the arguments of renumber().
@@ -96,8 +149,8 @@ struct HistoryFilter::State {
 
   void restart(int histories) {
     size = histories;
-    record.assign(size > 0 ? count_values(size) : 0, 0);
-    sketches.assign(size * kSketchSize, 0);
+    record.assign(size > 0 ? HistoryRecord::count_values(size) : 0, 0);
+    sketches.assign(size * kHistorySize, 0);
     loaded.clear();
   }
 };
@@ -111,23 +164,32 @@ HistoryFilter::~HistoryFilter() = default;
 
 std::vector<double> HistoryFilter::state() const {
   const std::lock_guard lock(state_->mutex);
-  return state_->record;
+  std::vector<double> values = state_->record;
+  if (!values.empty()) values.insert(values.begin(), kStateFormat);
+  return values;
 }
 
 void HistoryFilter::load(const std::vector<double>& state) {
+  const bool is_current = !state.empty() && state.front() == kStateFormat;
+  std::vector<double> record(state.begin() + (is_current ? 1 : 0), state.end());
+  const auto count = [&](int size) {
+    return HistoryRecord::count_values(size) -
+           (is_current ? 0 : 2 * static_cast<std::size_t>(size));
+  };
   int size = state.empty() ? 0 : 1;
-  while (size < kMaxVectors && count_values(size) < state.size()) ++size;
-  BYZCCL_CHECK(state.empty() || state.size() == count_values(size),
+  while (size < kMaxVectors && count(size) < record.size()) ++size;
+  BYZCCL_CHECK(state.empty() || record.size() == count(size),
                "the state of a history filter cannot have ", state.size(), " values");
-  for (const double value : state) {
+  for (const double value : record) {
     BYZCCL_CHECK(std::isfinite(value) && value >= 0,
                  "the state of a history filter must be finite and not negative, got ", value);
   }
+  if (size > 0 && !is_current) record = migrate_record(record, size);
   const std::lock_guard lock(state_->mutex);
   state_->restart(size);
-  state_->record = state;
   state_->left.clear();
-  state_->loaded.assign(state.end() - rules::pair_count(size), state.end());
+  state_->loaded.assign(record.end() - rules::pair_count(size), record.end());
+  state_->record = std::move(record);
 }
 
 void HistoryFilter::renumber(int voters, std::vector<int> left) {
@@ -140,29 +202,11 @@ void HistoryFilter::renumber(int voters, std::vector<int> left) {
   state_->left = std::move(left);
 }
 
-/// Names the values of a record. Their order is a stored format.
-class HistoryStep::Record {
- public:
-  Record(std::span<double> all, int size)
-      : values(all),
-        steps(all[0]),
-        scale(all[1]),
-        noise(all.subspan(2, size)),
-        peaks(noise.end(), size),
-        spent(peaks.end(), size),
-        opposed(spent.end(), size),
-        biased(opposed.end(), size),
-        distances(biased.end(), all.end()) {}
-
-  const std::span<double> values;
-  double& steps;                      ///< S, the decaying count of the steps
-  double& scale;                      ///< T, the moving average of the typical reach
-  const std::span<double> noise;      ///< e
-  const std::span<double> peaks;      ///< p
-  const std::span<double> spent;      ///< q
-  const std::span<double> opposed;    ///< o
-  const std::span<double> biased;     ///< 1 if the history was an outlier in the rank's last step
-  const std::span<double> distances;  ///< [pairs] between the histories, squared
+struct HistoryStep::Judgement {
+  bool is_iid = false;
+  double limit = 0;  ///< L
+  /// [voters] s, the factor that clips a deviation; 0 for an outlier.
+  std::vector<double> factors = {};
 };
 
 HistoryStep::HistoryStep(HistoryFilter& filter, const Rule& rule, const Plan& plan, Votes votes,
@@ -172,7 +216,7 @@ HistoryStep::HistoryStep(HistoryFilter& filter, const Rule& rule, const Plan& pl
       averages_(is_rule_against_attackers(rule)),
       votes_(std::move(votes)),
       ignored_(ignored),
-      step_(plan.step),
+      plan_(plan),
       measuring_(measuring_plan(plan)),
       size_(votes_.ranks),
       rows_(votes_.voters) {
@@ -184,26 +228,22 @@ HistoryStep::HistoryStep(HistoryFilter& filter, const Rule& rule, const Plan& pl
 
 void HistoryStep::sketch(Device& device, const Rows& rows, int bucket, std::int64_t first) {
   if (rows.columns == 0) return;
-  const bool is_double = rows.dtype == DType::kFloat64;
-  const std::size_t bytes = rules::kSummaryValues * (is_double ? sizeof(double) : sizeof(float));
-  sketches_.push_back({device.allocate(rows_.size() * bytes), is_double});
-  auto* const summaries = static_cast<std::byte*>(sketches_.back().memory.get());
-  const std::uint64_t seed = rules::bucket_seed(state_.seed, 0, bucket);
-  for (std::size_t i = 0; i < rows_.size(); ++i)
-    device.summarize({rows.x[i], rows.columns, rows.dtype, seed, first}, summaries + i * bytes);
+  if (!sketches_) sketches_ = allocate_zeros(device, rows_.size() * kSketchSize * sizeof(double));
+  device.accumulate_sketches({rows.x.first(rows_.size()), rows.columns, rows.dtype},
+                             rules::bucket_seed(state_.seed, 0, bucket), first,
+                             static_cast<double*>(sketches_.get()));
 }
 
 std::vector<double> HistoryStep::record(int shards) const {
   const std::lock_guard lock(state_.mutex);
   if (state_.size != size_) state_.restart(size_);
   std::vector<double> values = state_.record;
-  const std::span<double> distances = Record(values, size_).distances;
+  const std::span<double> distances = HistoryRecord(values, size_).distances;
   if (distances.empty()) return values;
   std::vector<const void*> rows(size_);
-  for (int row = 0; row < size_; ++row) rows[row] = &state_.sketches[row * kSketchSize];
+  for (int row = 0; row < size_; ++row) rows[row] = &state_.sketches[row * kHistorySize];
   const std::int64_t tiles[] = {1};
-  cpu::pairwise_distances({rows, rules::kSketchValues}, rules::kSketchValues, tiles,
-                          distances.data());
+  cpu::pairwise_distances({rows, kHistorySize}, kHistorySize, tiles, distances.data());
   for (std::size_t pair = 0; pair < state_.loaded.size(); ++pair)
     distances[pair] += state_.loaded[pair] / shards;
   return values;
@@ -213,14 +253,14 @@ std::vector<double> HistoryStep::record(int shards) const {
 /// be added, and there a false value cannot cancel a true one.
 std::vector<double> HistoryStep::merge(std::span<const double> records, Columns columns) const {
   const cpu::FloatMode mode;
-  std::vector<double> merged(count_values(size_));
+  std::vector<double> merged(HistoryRecord::count_values(size_));
   std::vector<double> claims(records.size() / merged.size());
   for (std::size_t at = 0; at < merged.size(); ++at) {
     for (std::size_t rank = 0; rank < claims.size(); ++rank) {
       const double claim = records[rank * merged.size() + at];
       claims[rank] = std::isfinite(claim) && claim > 0 ? claim : 0;
     }
-    if (columns == Columns::kDisjoint && at >= count_scalars(size_)) {
+    if (columns == Columns::kDisjoint && at >= HistoryRecord::count_scalars(size_)) {
       for (const double claim : claims)
         merged[at] = std::min(merged[at] + claim, kFarthestHistories);
     } else {
@@ -230,20 +270,6 @@ std::vector<double> HistoryStep::merge(std::span<const double> records, Columns 
     }
   }
   return merged;
-}
-
-/// Returns a report with the reaches and norms, from the sums of measuring().
-Report HistoryStep::measure(std::span<const double> pairs, DType dtype) const {
-  const auto host = make_cpu_device();
-  const SourceOfSums sums = [&](Squares, const rules::Decision&) -> Sums {
-    std::shared_ptr<void> memory = host->allocate(pairs.size_bytes());
-    host->copy(memory.get(), pairs.data(), pairs.size_bytes());
-    return {std::move(memory)};
-  };
-  Phases unreported;
-  Report report;
-  byzccl::decide(measuring_, votes_, dtype, *host, sums, unreported).describe(rule_, *host, report);
-  return report;
 }
 
 /// A mean of fewer samples deviates more, and counts less in a mean. Another rule may give a
@@ -261,31 +287,12 @@ double HistoryStep::typical(std::span<const double> values) const {
   return of_voters[measuring_.f];
 }
 
-/// Returns whether a present vector may count. An outlier passes only as a rare sample, and
-/// is charged for that, so that a single honest outlier does not excuse many of an attacker.
-/// @param peak, spent  the typical values before this step
-bool HistoryStep::admit(int place, const Report& present, Record& record, double peak,
-                        double spent) const {
-  const double reach = share(place) * present.reach[votes_.voters[place]];
-  const double scale = std::max(present.typical_reach, record.scale);
-  if (reach <= kOutlying * scale) return true;
-  double& own = record.spent[rows_[place]];
-  if (reach / scale > kAbovePeak * peak || own > kAbovePeak * (spent + peak)) return false;
-  own += reach / scale;
-  return true;
-}
-
-/// Lists the outliers in present.filtered, and returns whether the others' data look IID.
-bool HistoryStep::judge(Report& present, Record& record) const {
-  const int n = measuring_.n;
-  std::vector<double> pairs(rules::pair_count(measuring_.lines));
-  for (int i = 0; i < n; ++i) {
-    for (int j = i + 1; j < n; ++j) {
-      pairs[rules::pair_index(i, j, measuring_.lines)] =
-          record.distances[rules::pair_index(rows_[i], rows_[j], size_)];
-    }
-  }
-  const Report past = measure(pairs, DType::kFloat64);
+/// Updates record.biased, and returns whether the other voters' data look IID.
+bool HistoryStep::mark_biased(HistoryRecord& record) const {
+  const std::vector<double> pairs = pairs_for(measuring_, [&](int i, int j) {
+    return record.distances[rules::pair_index(rows_[i], rows_[j], size_)];
+  });
+  const Report past = decide_on_host(rule_, measuring_, votes_, pairs, DType::kFloat64);
 
   // Noise alone puts the histories about `steps` apart. That varies the more, the heavier its tails
   // and the fewer its directions are, and both raise `unevenness` above 1.
@@ -293,10 +300,8 @@ bool HistoryStep::judge(Report& present, Record& record) const {
   const double unevenness = record.steps > 0 ? noise / record.steps : 1;
   const double explained = record.steps * (unevenness * unevenness) * (unevenness * unevenness);
   const double usual = std::max(past.typical_reach, explained);
-  const double peak = typical(record.peaks);
-  const double spent = typical(record.spent);
   const double opposed = typical(record.opposed);
-  for (int i = 0; i < n; ++i) {
+  for (int i = 0; i < measuring_.n; ++i) {
     const int voter = votes_.voters[i];
     const int row = rows_[i];
     const double factor = record.biased[row] > 0 ? kStillBiased : 1;
@@ -305,25 +310,143 @@ bool HistoryStep::judge(Report& present, Record& record) const {
                            record.opposed[row] > opposed + factor * kOpposing ||
                            record.noise[row] > kNoisy * noise + 2 * kRecorded;
     record.biased[row] = is_biased ? 1 : 0;
-    if (is_biased || !admit(i, present, record, peak, spent)) present.filtered.push_back(voter);
   }
   return past.typical_reach <= kBiased * explained;
 }
 
-/// Returns [voters, kSketchSize] over all buckets.
-std::vector<double> HistoryStep::read_sketches(Device& device) const {
-  std::vector<double> sums(rows_.size() * kSketchSize);
-  for (const auto& [memory, is_double] : sketches_)
-    (is_double ? add_sketches<double> : add_sketches<float>)(device, memory.get(), sums);
-  return sums;
+HistoryStep::Judgement HistoryStep::judge(const Report& present, HistoryRecord& record) const {
+  const double scale = std::max(present.typical_reach, record.scale);
+  const double peak = std::max(1.0, typical(record.peaks.back()));
+  // The ranks need some steps to show their tails. This falls from kOutlying to 0 meanwhile.
+  const double at_first = kOutlying * (1 - (1 - kSquaredDecay) * record.steps);
+  Judgement judgement{mark_biased(record), std::max(kClipped * peak, at_first)};
+  // The heavier the tails are, the farther honest ranks exceed their own peaks now and then.
+  const double rare_limit = std::max(peak * peak, at_first > kClipped ? kOutlying : 0);
+  for (int i = 0; i < measuring_.n; ++i) {
+    const int row = rows_[i];
+    const double reach = share(i) * present.reach[votes_.voters[i]];
+    const double ratio = reach > 0 ? reach / scale : 0;
+    if (record.biased[row] > 0 || ratio > std::min(kOutlying * peak, kHighestPeak)) {
+      judgement.factors.push_back(0);
+      continue;
+    }
+    const bool is_rare = record.peaks.back()[row] <= judgement.limit;
+    const double limit = std::max(judgement.limit, is_rare ? rare_limit : 0);
+    judgement.factors.push_back(ratio > limit ? std::sqrt(limit / ratio) : 1);
+  }
+  return judgement;
+}
+
+Filtered HistoryStep::apply(const Judgement& judgement, Report present) const {
+  const auto outliers = static_cast<int>(std::ranges::count(judgement.factors, 0.0));
+  Filtered filtered{plan_, votes_, std::move(present)};
+  Report& report = filtered.before;
+  report.flagged.clear();
+  report.filter_limit = judgement.limit;
+  report.filter_stood_aside = !judgement.is_iid || outliers > measuring_.f;
+  if (report.filter_stood_aside || (outliers == 0 && !averages_)) return filtered;
+
+  // Voters have weights for the mean of a call that is not enforced, even if its rule takes none.
+  Votes rest = votes_;
+  rest.weights.clear();
+  std::erase_if(rest.voters,
+                [&](int voter) { return judgement.factors[votes_.place_of(voter)] == 0; });
+  try {
+    filtered.plan = plan(averages_ ? Rule() : rule_, rest, ignored_ + outliers);
+  } catch (const InvalidArgument&) {  // A parameter such as `neighbors` needs all voters.
+    report.filter_stood_aside = true;
+    return filtered;
+  }
+  std::vector<double> factors;
+  for (int i = 0; i < measuring_.n; ++i) {
+    if (judgement.factors[i] == 0) {
+      report.filtered.push_back(votes_.voters[i]);
+      continue;
+    }
+    factors.push_back(judgement.factors[i]);
+    if (averages_ && factors.back() < 1) report.flagged.push_back(votes_.voters[i]);
+    if (!votes_.weights.empty()) rest.weights.push_back(votes_.weights[i]);
+  }
+  if (!report.flagged.empty()) clip_by_weights(factors, report, rest);
+  filtered.plan.step = plan_.step;
+  filtered.votes = std::move(rest);
+  filtered.keeps_rule = false;
+  return filtered;
+}
+
+/// Returns [voters] how much each deviation counts in the result, from 0 to 1.
+std::vector<double> HistoryStep::influences(const Judgement& judgement, const Filtered& filtered,
+                                            DType dtype, const HistoryRecord& record) const {
+  std::vector<double> influences = judgement.factors;
+  const Plan& plan = filtered.plan;
+  if (plan.needs_distances && plan.lines == plan.n && !plan.has_pre_aggregations()) {
+    // The selection is repeated here, because reading it would make the host wait once more.
+    const std::vector<int>& voters = filtered.votes.voters;
+    const std::vector<double> pairs = pairs_for(plan, [&](int i, int j) {
+      return filtered.before.distances[voters[i] * votes_.ranks + voters[j]];
+    });
+    const std::vector<double> weights =
+        decide_on_host(rule_, plan, filtered.votes, pairs, dtype).weights;
+    const double largest = std::ranges::max(weights);
+    for (int i = 0; i < measuring_.n; ++i)
+      influences[i] = largest > 0 ? weights[votes_.voters[i]] / largest : 0;
+    return influences;
+  }
+  for (std::size_t i = 0; i < votes_.weights.size(); ++i)
+    influences[i] *= votes_.weights[i] / std::max(1.0, record.weight[rows_[i]]);
+  return influences;
+}
+
+void HistoryStep::advance_record(const Report& present, HistoryRecord& record) const {
+  const double M = present.typical_reach;
+  const double scale = std::max(M, record.scale);
+  for (int row = 0; row < size_; ++row) {
+    record.noise[row] = kSquaredDecay * record.noise[row] + 1;
+    record.opposed[row] *= kSquaredDecay;
+    record.weight[row] *= kPeakDecay;
+    for (const std::span<double> peaks : record.peaks) peaks[row] *= kPeakDecay;
+  }
+  record.steps = kSquaredDecay * record.steps + 1;
+  if (record.scale == 0) {
+    find_first_scale(present, record);
+  } else if (M > 0) {  // One wild step must not widen the limit for long.
+    record.scale = std::lerp(std::min(M, kRecorded * record.scale), record.scale, kScaleDecay);
+  }
+
+  for (int i = 0; i < measuring_.n; ++i) {
+    const int row = rows_[i];
+    if (points_against_most(present, votes_.voters[i], measuring_.f)) ++record.opposed[row];
+    record.weight[row] =
+        std::max(record.weight[row], votes_.weights.empty() ? 1 : votes_.weights[i]);
+    const double reach = share(i) * present.reach[votes_.voters[i]];
+    if (reach == 0 || std::isinf(reach)) continue;
+    record.noise[row] += std::clamp(reach / M, 1.0, kRecorded) - 1;
+    if (reach / scale <= kHighestPeak) record.add_peak(row, reach / scale);
+  }
+}
+
+/// If at most f ranks use the parameters in any step, M is always 0. The peaks then hold reaches
+/// and not ratios, until more than f ranks have shown a scale.
+void HistoryStep::find_first_scale(const Report& present, HistoryRecord& record) const {
+  record.scale = present.typical_reach;
+  if (std::ssize(present.zeros) >= measuring_.n - measuring_.f) {
+    for (int i = 0; i < measuring_.n; ++i) {
+      const double reach = share(i) * present.reach[votes_.voters[i]];
+      if (std::isfinite(reach)) record.add_peak(rows_[i], reach);
+    }
+    record.scale = typical(record.peaks.back());
+  }
+  if (record.scale == 0) return;
+  for (const std::span<double> peaks : record.peaks) std::ranges::fill(peaks, 0);
 }
 
 /// Every step enters in units of its own typical reach, so that neither a loss scale nor the number
 /// of accumulated passes matters, and an outlier is clipped, so that it cannot mask later steps.
-void HistoryStep::advance(const Report& present, Record& record, Device& device) {
+void HistoryStep::advance_histories(const Report& present, std::span<const double> influences,
+                                    const HistoryRecord& record, Device& device) {
   const double M = present.typical_reach;
-  const double scale = std::max(M, record.scale);
-  const std::vector<double> sketches = read_sketches(device);
+  std::vector<double> sketches(rows_.size() * kSketchSize);
+  if (sketches_) device.read(sketches.data(), sketches_.get(), sketches.size() * sizeof(double));
   std::vector<double> centre(kSketchSize);
   int central = 0;
   for (int i = 0; i < measuring_.n; ++i) {
@@ -335,69 +458,51 @@ void HistoryStep::advance(const Report& present, Record& record, Device& device)
 
   const std::lock_guard lock(state_.mutex);
   if (state_.size != size_) state_.restart(size_);
-  for (float& value : state_.sketches) value *= static_cast<float>(kHistoryDecay);
+  state_.record.assign(record.values.begin(), record.values.end());
   for (double& distance : state_.loaded) distance *= kSquaredDecay;
-  for (double& noise : record.noise) noise = kSquaredDecay * noise + 1;
-  for (double& opposed : record.opposed) opposed *= kSquaredDecay;
-  for (double& peak : record.peaks) peak *= kOutlierDecay;
-  for (double& spent : record.spent) spent *= kOutlierDecay;
-  record.steps = kSquaredDecay * record.steps + 1;
-  if (record.scale == 0) {
-    record.scale = M;
-  } else if (M > 0) {  // One wild step must not widen the limit for long.
-    record.scale = std::lerp(std::min(M, kRecorded * record.scale), record.scale, kScaleDecay);
-  }
+  // An unused half would decay until it, or its square, is subnormal and slow for good.
+  constexpr float kNegligible = 1e-12F;
+  for (float& value : state_.sketches)
+    value *= std::abs(value) < kNegligible ? 0 : static_cast<float>(kHistoryDecay);
 
   for (int i = 0; i < measuring_.n; ++i) {
-    const int row = rows_[i];
-    const double reach = share(i) * present.reach[votes_.voters[i]];
-    if (points_against_most(present, votes_.voters[i], measuring_.f)) ++record.opposed[row];
-    const double unit = std::max(M, reach / kRecorded);
+    const double unit = std::max(M / share(i), present.reach[votes_.voters[i]] / kRecorded);
     if (unit == 0 || std::isinf(unit)) continue;
-    record.noise[row] += std::max(0.0, reach / unit - 1);
-    if (scale > 0 && reach / scale <= kHighestPeak)
-      record.peaks[row] = std::max(record.peaks[row], reach / scale);
     const auto deviation = [&](std::size_t k) { return sketches[i * kSketchSize + k] - centre[k]; };
     double square = 0;
     for (std::size_t k = 0; k < kSketchSize; ++k) square += deviation(k) * deviation(k);
     if (!std::isfinite(square)) continue;
-    const double factor = 1 / std::sqrt(std::max(unit / share(i), square / kLongestIncrement));
-    for (std::size_t k = 0; k < kSketchSize; ++k)
-      state_.sketches[row * kSketchSize + k] += static_cast<float>(factor * deviation(k));
+    const double factor = 1 / std::sqrt(std::max(unit, square / kLongestIncrement));
+    // The halves share the squared length, so the reach that noise explains does not depend on it.
+    const double part = influences[i] > 0 ? std::min(1.0, influences[i] * std::sqrt(unit / M)) : 0;
+    const double counted = factor * part;
+    const double rest = factor * std::sqrt(1 - part * part);
+    float* const history = &state_.sketches[rows_[i] * kHistorySize];
+    for (std::size_t k = 0; k < kSketchSize; ++k) {
+      history[k] += static_cast<float>(counted * deviation(k));
+      history[kSketchSize + k] += static_cast<float>(rest * deviation(k));
+    }
   }
-  state_.record.assign(record.values.begin(), record.values.end());
 }
 
 std::shared_ptr<const Filtered> HistoryStep::decide(std::span<const double> pairs, DType dtype,
                                                     std::vector<double> merged, Device& device) {
-  Report present = measure(pairs, dtype);
+  Report present = decide_on_host(rule_, measuring_, votes_, pairs, dtype);
   if (present.failed) return nullptr;
   const cpu::FloatMode mode;
-  Record record(merged, size_);
-  const bool is_iid = judge(present, record);
-  advance(present, record, device);
-
-  const auto outliers = static_cast<int>(present.filtered.size());
-  if (!is_iid || outliers > measuring_.f || (outliers == 0 && !averages_)) return nullptr;
-  Votes rest = votes_;
-  for (const int voter : present.filtered) {
-    const int place = rest.place_of(voter);
-    rest.voters.erase(rest.voters.begin() + place);
-    if (!rest.weights.empty()) rest.weights.erase(rest.weights.begin() + place);
-  }
-  try {
-    // Voters have weights for the mean of a call that is not enforced, even if its rule takes none.
-    Votes unweighted = rest;
-    unweighted.weights.clear();
-    Plan for_rest = plan(averages_ ? Rule() : rule_, unweighted, ignored_ + outliers);
-    for_rest.step = step_;
-    return std::make_shared<Filtered>(Filtered{for_rest, std::move(rest), std::move(present)});
-  } catch (const InvalidArgument&) {  // A parameter such as `neighbors` needs all voters.
-    return nullptr;
-  }
+  HistoryRecord record(merged, size_);
+  const Judgement judgement = judge(present, record);
+  advance_record(present, record);
+  auto filtered = std::make_shared<const Filtered>(apply(judgement, std::move(present)));
+  advance_histories(filtered->before, influences(judgement, *filtered, dtype, record), record,
+                    device);
+  return filtered;
 }
 
 void Filtered::describe(Report& report) const {
+  report.filter_limit = before.filter_limit;
+  report.filter_stood_aside = before.filter_stood_aside;
+  if (keeps_rule) return;
   report.participating = before.participating;
   report.typical_reach = before.typical_reach;
   report.reach = before.reach;
@@ -412,6 +517,7 @@ void Filtered::describe(Report& report) const {
   const auto insert = [](std::vector<int>& voters, int voter) {
     voters.insert(std::ranges::lower_bound(voters, voter), voter);
   };
+  for (const int voter : before.flagged) insert(report.flagged, voter);
   for (const int voter : before.filtered) {
     report.scores[voter] = rules::kInfinity;
     insert(report.flagged, voter);

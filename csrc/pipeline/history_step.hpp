@@ -15,11 +15,16 @@
 
 namespace byzccl {
 
-/// What the filter has decided, if that is not just to run the rule on all voters.
+struct HistoryRecord;
+
+/// What the filter has decided.
 struct Filtered {
-  Plan plan;      ///< for the remaining voters
-  Votes votes;    ///< the remaining voters
-  Report before;  ///< the distances and reaches of all voters, and Report::filtered
+  Plan plan;    ///< for the remaining voters
+  Votes votes;  ///< the remaining voters, whose weights include the clipping
+  /// The distances and reaches of all voters, and the filter's fields. `flagged` lists the voters
+  /// that are clipped.
+  Report before;
+  bool keeps_rule = true;  ///< The rule runs on all voters, as it would without a filter.
 
   /// Completes a report that describes only the remaining voters.
   void describe(Report& report) const;
@@ -41,7 +46,7 @@ class HistoryStep {
 
   /// Sketches some columns of one bucket, from `first` on. @param rows  those of the voters
   void sketch(Device& device, const Rows& rows, int bucket, std::int64_t first);
-  void forget_sketches() { sketches_.clear(); }
+  void forget_sketches() { sketches_.reset(); }
   /// Returns this rank's record. @param shards  among how many ranks the columns are divided
   std::vector<double> record(int shards) const;
 
@@ -52,35 +57,35 @@ class HistoryStep {
   /// Decides, and adds this step to the history. The device must have finished the sketches.
   /// @param pairs  the squared distances of the voters and of zero, by rules::pair_index
   /// @param dtype  as in byzccl::decide()
-  /// @return null if the rule is to run on all voters
+  /// @return null if the distances are not finite, and the rule is to run on all voters
   std::shared_ptr<const Filtered> decide(std::span<const double> pairs, DType dtype,
                                          std::vector<double> merged, Device& device);
 
  private:
-  class Record;
-  struct Sketches {
-    std::shared_ptr<void> memory;  ///< [voters] summaries on the device
-    bool is_double;
-  };
+  struct Judgement;
 
-  Report measure(std::span<const double> pairs, DType dtype) const;
   double share(int place) const;
   double typical(std::span<const double> values) const;
-  bool admit(int place, const Report& present, Record& record, double peak, double spent) const;
-  bool judge(Report& present, Record& record) const;
-  std::vector<double> read_sketches(Device& device) const;
-  void advance(const Report& present, Record& record, Device& device);
+  bool mark_biased(HistoryRecord& record) const;
+  Judgement judge(const Report& present, HistoryRecord& record) const;
+  Filtered apply(const Judgement& judgement, Report present) const;
+  std::vector<double> influences(const Judgement& judgement, const Filtered& filtered, DType dtype,
+                                 const HistoryRecord& record) const;
+  void advance_record(const Report& present, HistoryRecord& record) const;
+  void find_first_scale(const Report& present, HistoryRecord& record) const;
+  void advance_histories(const Report& present, std::span<const double> influences,
+                         const HistoryRecord& record, Device& device);
 
   HistoryFilter::State& state_;
   const Rule rule_;
   const bool averages_;  // On IID data, the plain mean replaces the rule.
   const Votes votes_;
   const int ignored_;
-  const std::int64_t step_;
+  const Plan plan_;
   const Plan measuring_;
   int size_ = 0;           // the number of histories, including those of absent and lost voters
   std::vector<int> rows_;  // [voters] the history of each
-  std::vector<Sketches> sketches_;
+  std::shared_ptr<void> sketches_;  // [voters, rules::kSketchValues] float64 on the device, or null
 };
 
 }  // namespace byzccl

@@ -97,7 +97,14 @@ struct Report {
   double widening = 0;
 
   /// The vectors that a HistoryFilter has left out, ascending. They participate, and are flagged.
+  /// Those that it has clipped are only flagged.
   std::vector<int> filtered;
+  /// The filter's limit L on a reach, in typical ones (docs/rules.md, section 11). It is 0 without
+  /// a filter, and if the reduction has failed closed.
+  double filter_limit = 0;
+  /// Whether the filter could not tell bad vectors from honest ones, as on skewed data, so that the
+  /// rule has run on all of them.
+  bool filter_stood_aside = false;
 };
 
 }  // namespace byzccl

@@ -4,6 +4,7 @@
 
 #include <cmath>
 #include <cstdint>
+#include <deque>
 #include <limits>
 #include <memory>
 #include <string>
@@ -68,6 +69,36 @@ TEST_CASE("a summary of integers, whose sums are exact in any order, has the bit
     Row want = test::summary_for(dtype);
     make_cpu_device()->summarize({x[0].data(), d, dtype, 9, 0}, want.data());
     CHECK(summary_on_device(x[0], d, dtype, 0).same_bits(want));
+  }
+}
+
+TEST_CASE("the sketches of several vectors and buckets add up to the bits of the CPU") {
+  constexpr int kVectors = 3;
+  constexpr std::int64_t kSums = std::int64_t{kVectors} * rules::kSketchValues;
+  const std::int64_t d = 4 * rules::kSketchValues + 77;  // two blocks for each vector
+  const cuda::Stream stream;
+  const auto device = cuda::make_device(stream.get());
+  std::vector<double> want(kSums);
+  const auto sums = allocate_zeros(*device, kSums * sizeof(double));
+  std::int64_t first = 0;
+  for (const DType dtype : test::kEveryDType) {
+    const auto x = test::make_stack(kVectors, d, dtype, [](int row, std::int64_t column) {
+      return static_cast<double>(column * (column + row) % 17 - 8);
+    });
+    std::deque<test::DeviceRow> copies;
+    std::vector<const void*> on_host(kVectors);
+    std::vector<const void*> on_device(kVectors);
+    for (int i = 0; i < kVectors; ++i) {
+      on_host[i] = x[i].data();
+      on_device[i] = copies.emplace_back(x[i], stream.get()).data();
+    }
+    make_cpu_device()->accumulate_sketches({on_host, d, dtype}, 9, first, want.data());
+    device->accumulate_sketches({on_device, d, dtype}, 9, first, static_cast<double*>(sums.get()));
+    std::vector<double> got(kSums);
+    device->read(got.data(), sums.get(), kSums * sizeof(double));
+    CHECK(got == want);
+    first += 1001;
+    if (test::kInstrumented) break;
   }
 }
 

@@ -78,6 +78,8 @@ class Report:
     norms: Final[list[float]]
     zeros: Final[list[int]]
     filtered: Final[list[int]]
+    filter_limit: Final[float]
+    filter_stood_aside: Final[bool]
     nan_columns: Final[int]
     healed: Final[list[tuple[int, list[int]]]]
     bytes_sent: Final[int]

@@ -57,7 +57,7 @@ class HistoryFilter:
         return {"history": tuple(self._core.state())}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continues from a state_dict(). Raises InvalidArgument if it is malformed."""
+        """Continues from a state_dict() of any release. Raises InvalidArgument if malformed."""
         try:
             self._core.load(state["history"])
         except (TypeError, LookupError) as error:

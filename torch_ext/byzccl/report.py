@@ -134,7 +134,14 @@ class Report:
     """The largest factor on that budget by which an outlier has passed in this step. It is 1 if
     none has needed one, and 0 unless `against="faults"` has chosen the rule."""
     filtered: tuple[int, ...] = ()
-    """The rows that the history filter has left out, ascending. They are also in `flagged`."""
+    """The rows that the history filter has left out, ascending. They are also in `flagged`, as are
+    the rows that it has clipped."""
+    filter_limit: float = 0.0
+    """The filter's limit L on a reach, in typical ones (docs/rules.md, section 11). It is 0 without
+    a filter, and if the reduction has failed closed."""
+    filter_stood_aside: bool = False
+    """Whether the filter could not tell bad rows from honest ones, as on skewed data, so that the
+    rule has run on all of them."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(_compatibility.report_fields(state))
@@ -176,6 +183,8 @@ def read(raw: _C.Report) -> Report:
         broken=tuple(raw.broken),
         flagged=tuple(raw.flagged),
         filtered=tuple(raw.filtered),
+        filter_limit=raw.filter_limit,
+        filter_stood_aside=raw.filter_stood_aside,
         nan_columns=raw.nan_columns,
         healed=tuple(Healed(owner, tuple(ranks)) for owner, ranks in raw.healed),
         bytes_sent=raw.bytes_sent,

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
 #include <algorithm>
+#include <array>
 #include <byzccl/cpu.hpp>
 #include <byzccl/rules/grid.hpp>
 #include <byzccl/rules/scaling.hpp>
@@ -144,6 +145,20 @@ class CpuDevice final : public Device {
 
   void summarize(const rules::SketchedView& vector, void* summary) override {
     cpu::summarize(vector, summary);
+  }
+
+  void accumulate_sketches(const Rows& vectors, std::uint64_t seed, std::int64_t first,
+                           double* sums) override {
+    const cpu::FloatMode mode;
+    const auto accumulate = [&]<class C>(Type<C>) {
+      alignas(64) std::array<C, rules::kSummaryValues> summary{};
+      for (const void* const x : vectors.x) {
+        cpu::summarize({x, vectors.columns, vectors.dtype, seed, first}, summary.data());
+        for (int k = 0; k < rules::kSketchValues; ++k) *sums++ += summary[k];
+      }
+    };
+    if (vectors.dtype == DType::kFloat64) return accumulate(Type<double>());
+    accumulate(Type<float>());
   }
 
   void take_share(const Plan& plan, const rules::Decision& decision, const rules::ShareOf& whose,

@@ -291,6 +291,13 @@ class CudaDevice final : public Device {
     kernels::summarize(vector, summary, scratch.get(), stream_);
   }
 
+  void accumulate_sketches(const Rows& vectors, std::uint64_t seed, std::int64_t first,
+                           double* sums) override {
+    const kernels::Vectors rows{vectors.x, vectors.columns, vectors.dtype};
+    const auto scratch = allocate(kernels::sketches_scratch_bytes(rows, first));
+    kernels::accumulate_sketches(rows, seed, first, sums, scratch.get(), stream_);
+  }
+
   std::shared_ptr<void> measure_summaries(const void* rows, std::size_t row_bytes, int vectors,
                                           DType dtype) override {
     std::shared_ptr<void> measures = allocate(rules::measure_count(vectors) * sizeof(double));

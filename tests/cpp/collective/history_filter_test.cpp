@@ -3,11 +3,13 @@
 
 #include <algorithm>
 #include <byzccl/byzccl.hpp>
+#include <cmath>
 #include <cstring>
 #include <limits>
 #include <memory>
 #include <random>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "support/catch.hpp"
@@ -75,7 +77,7 @@ void train(const Rule& rule, const CommunicatorOptions& options, const std::vect
 
 /// A group of four in which the bad rank fills its record with `claim`.
 test::Transports with_false_records(double claim) {
-  constexpr std::size_t kRecordBytes = (2 + 5 * 4 + 6) * sizeof(double);
+  constexpr std::size_t kRecordBytes = (2 + 7 * 4 + 6) * sizeof(double);
   return test::scripted_group(4, [=](int rank) -> test::Script {
     if (rank != kBad) return {};
     return {.before_send = [=](test::Message& message) {
@@ -115,6 +117,49 @@ TEST_CASE("The history filter works with parts, voters, weights, absent ranks an
   CHECK_NOTHROW(train(rule, options, std::vector<Vote>(4), false));
 }
 
+TEST_CASE("A vector is clipped toward the weighted centre, and the audits accept that") {
+  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
+  const auto body = [](Communicator& communicator) {
+    const int rank = communicator.rank();
+    const Ballot ballot{.vote = {true, rank == 2 ? 2 : 1},
+                        .history = std::make_shared<HistoryFilter>()};
+    const auto step = [&](const Floats& values) {
+      Floats x(8, values[rank]);
+      const Report report = reduce(communicator, x, Rule::parse(kRecipe), ballot);
+      return std::pair(x.back(), report);
+    };
+    for (int i = 0; i < 60; ++i) step({0, 0, 0, 0});  // The limit falls to 2.
+    // The reaches are 4, 49, 4 and 1, and the centre is 5 / 4.
+    const auto [result, report] = step({0, 8, 2, 1});
+    const double expected = 1.25 + std::sqrt(2 * 4.0 / 49) * (8 - 1.25) / 5;
+    expect(std::abs(result - expected) < 1e-6, concat("the result is ", result));
+    expect(report.flagged == Ranks{kBad} && report.filtered.empty() && report.filter_limit == 2,
+           "the report");
+  };
+  CHECK_NOTHROW(test::run(
+      4, {.algorithm = algorithm, .integrity = Integrity::kAudited, .audit_rate = 1}, body));
+}
+
+TEST_CASE("A tiny or a changing weight does not let a voter undo its history") {
+  const double low = GENERATE(1e-4, 1.0);
+  HistoryFilter history(0);
+  Report report;
+  for (int step = 0; step < 60; ++step) {
+    const bool undoes = step % 2 == 1;
+    std::vector<Floats> all(4);
+    std::vector<const void*> rows(4);
+    for (int i = 0; i < 4; ++i) rows[i] = (all[i] = gradient_of(i, step)).data();
+    std::ranges::fill(all[kBad], static_cast<float>(undoes ? -3.3 / std::sqrt(low) : 3.3));
+    std::vector<Vote> votes(4, {true, 1});
+    votes[kBad].weight = undoes ? low : 2;
+    Floats out(kWidth);
+    report = aggregate_with_history(rows, kWidth, DType::kFloat32, Rule::parse(kRecipe), history,
+                                    out.data(), {.votes = votes});
+    if (!report.filtered.empty()) break;
+  }
+  CHECK(report.filtered == Ranks{kBad});
+}
+
 TEST_CASE("A false record cannot hide a bias in a ring, nor let an outlier pass among owners") {
   const double claim = GENERATE(0.0, -1e300, 1e300, std::numeric_limits<double>::quiet_NaN());
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
@@ -130,6 +175,7 @@ TEST_CASE("A false record cannot hide a bias in a ring, nor let an outlier pass 
     // An owner can make the data look skewed, and the rule then runs on all vectors.
     const bool looks_skewed = algorithm == Algorithm::kSharded && claim > 0;
     expect(report.filtered == (looks_skewed ? Ranks{} : Ranks{kBad}), "who is left out");
+    expect(report.filter_stood_aside == looks_skewed, "whether the filter says so");
     Floats x = gradient_of(communicator.rank(), kSteps);
     if (communicator.rank() == kBad) std::ranges::fill(x, 1e6F);
     reduce(communicator, x, rule, ballot);

@@ -63,6 +63,10 @@ class RenamedDevice final : public Device {
                void* out) override {
     inner_->combine(plan, decision, rows, out);
   }
+  void accumulate_sketches(const Rows& vectors, std::uint64_t seed, std::int64_t first,
+                           double* sums) override {
+    inner_->accumulate_sketches(vectors, seed, first, sums);
+  }
   void summarize(const rules::SketchedView& vector, void* summary) override {
     inner_->summarize(vector, summary);
   }

@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 import shards
-from ranks import die, on_ranks
+from ranks import die, listen, on_ranks
 
 BAD = 2
 RULE = "arc+nnm+geometric_median(f=1)"
@@ -92,6 +92,16 @@ def test_the_watch_names_a_rank_that_a_budget_never_sees(rank):
         model(shards.batch(rank, step)).square().mean().mul(1000 if rank == BAD else 1).backward()
     robust.watch.look()
     assert [(each.rank, each.only_warns) for each in robust.suspects()] == [(BAD, False)]
+
+
+@on_ranks(4)
+def test_one_warning_says_that_the_filter_keeps_standing_aside(rank):
+    robust, lines = byzccl.robustify(model := ddp(), against="attackers"), listen()
+    for step in range(65):
+        reduce(model, (rows(step, 7) + rows(1000, 7))[3 + rank])
+        assert step < 10 or robust.report().filter_stood_aside
+    found = [line for line in lines if "the history filter has stood aside in 50 of" in line]
+    assert len(found) == (rank == 0)
 
 
 @on_ranks(5, lost=[1])

@@ -2,11 +2,13 @@
 """The history filter in one process, against section 11 of docs/rules.md."""
 
 import math
+from pathlib import Path
 
 import pytest
 import torch
 
 import byzccl
+from byzccl._watch.filter_notices import FilterNotices
 
 RECIPE = "arc+nnm+geometric_median"
 
@@ -16,7 +18,8 @@ class Reference:
 
     def __init__(self, n, f):
         self.n, self.f, self.h, self.S, self.T = n, f, torch.zeros(n, 1).double(), 0.0, 0.0
-        self.e, self.p, self.q, self.o = torch.zeros(4, n).double()
+        self.e, self.o = torch.zeros(2, n).double()
+        self.peaks = torch.zeros(3, n).double()
         self.biased = torch.zeros(n, dtype=torch.bool)
 
     def typical(self, values):
@@ -26,34 +29,65 @@ class Reference:
         distances = (rows[:, None] - rows).square().sum(2).nan_to_num(math.inf, math.inf)
         return self.typical(distances.fill_diagonal_(0))
 
-    def step(self, x):
-        """Returns the rows that are left out, or None if the rule runs on all of them."""
+    def step(self, x, name):
+        """Returns the result, the rows that are left out and clipped, and if it stands aside."""
         r, R = self.reach(x), self.reach(self.h)
         M, H, E = (float(self.typical(each)) for each in (r, R, self.e))
         if math.isinf(M):
-            return None
+            return byzccl.aggregate(x, f"{name}(f={self.f})"), (), (), False
         A, U = self.S * (E / self.S) ** 4 if self.S else 0, max(M, self.T)
         factor = torch.where(self.biased, 0.5, 1)
         self.biased = (factor * 3 * max(H, A) + 7 < R) | (self.e > 2.5 * E + 18)
         self.biased |= self.o > self.typical(self.o) + factor * 14
-        P, Q = self.typical(self.p), self.typical(self.q)
-        is_rare = (r > 16 * U) & (r <= 4 * P * U) & (self.q <= 4 * (Q + P)) & ~self.biased
-        out = self.biased | (r > 16 * U) & ~is_rare
+        P, q = max(1, float(self.typical(self.peaks[2]))), (r / U).where(r > 0, 0)
+        B = 16 * (1 - (1 - 0.98**2) * self.S)
+        self.L = max(2 * P, B)
+        out = self.biased | (q > min(16 * P, 1e6))
+        limits = ((self.peaks[2] <= self.L).double() * max(P**2, 16 * (B > 2))).clamp(min=self.L)
+        s = (limits / q).sqrt().clamp(max=1) * ~out
+        is_aside = H > 3 * A or int(out.sum()) > self.f
+        kept = ~out | is_aside
+        averages = name == RECIPE and not is_aside
+        rule = "mean" if averages else f"{name}(f={self.f - int((~kept).sum())})"
+        result = byzccl.aggregate(x, rule, participating=kept.tolist())
+        if (clipped := kept & (s < 1) & averages).any():
+            centre = x[kept & (r <= M)].mean(0)
+            result = centre + (s[:, None] * (x - centre))[kept].mean(0)
+        if name != RECIPE:
+            weights = byzccl.explain(x, rule, participating=kept.tolist()).weights
+            s = weights / weights.max()
+        self.update(x, r, q, s)
+        return result, indices(~kept), indices(clipped), is_aside
 
+    def add_peaks(self, values):
+        self.peaks = torch.cat([self.peaks, values[None]]).topk(3, 0).values
+
+    def update(self, x, r, q, g):
+        M = float(self.typical(r))
         u = (r / 9).clamp(min=M)
         counts = (u > 0) & u.isfinite()
-        deviations = (x - x[r <= M].mean(0)) / u.sqrt()[:, None]
-        self.h = 0.98 * self.h + deviations.where(counts[:, None], 0)
+        y = (x - x[r <= M].mean(0)) / u.sqrt()[:, None]
+        t = (g * (u / M).sqrt()).clamp(max=1).where(g > 0, 0)[:, None]
+        halves = torch.cat([t * y, (1 - t**2).sqrt() * y], 1)
+        self.h = 0.98 * self.h + halves.where(counts[:, None], 0)
         self.e = 0.98**2 * self.e + (r / u).clamp(min=1).where(counts, 1)
-        self.p = (0.998 * self.p).maximum((r / U).where(r / U <= 1e6, 0))
-        self.q = 0.998 * (self.q + (r / U).where(is_rare, 0))
+        self.peaks *= 0.998
+        if not self.T:
+            if (x == 0).all(1).sum() >= self.n - self.f:
+                self.add_peaks(r.nan_to_num(posinf=0))
+                self.T = float(self.typical(self.peaks[2]))
+            self.peaks *= not (self.T or M)
+        self.add_peaks(q.where(q <= 1e6, 0))
         squares = x.square().sum(1)
         against = (x @ x.T < -0.0005 * (squares[:, None] + squares)).sum(1)
         self.o = 0.98**2 * self.o + (2 * against >= self.n + self.f)
         self.S = 0.98**2 * self.S + 1
         if M > 0:
             self.T = 0.9 * self.T + 0.1 * min(M, 9 * self.T) if self.T else M
-        return tuple(out.nonzero()[:, 0].tolist()) if H <= 3 * A and out.sum() <= self.f else None
+
+
+def indices(marks):
+    return tuple(marks.nonzero()[:, 0].tolist())
 
 
 def gradients(kind, n=4, steps=120, d=64):
@@ -78,12 +112,18 @@ def gradients(kind, n=4, steps=120, d=64):
             case "wrong sign":
                 x += 0.6 * (-1) ** step
                 x[1] *= -1
+            case "bursts" if step % 5 == 4:
+                x[1] = 4.5 * (-1) ** step
+            case "heavy tails":
+                x /= chance**0.6
             case "skewed":
                 x += offsets
             case "rare":
                 x += 30 * (chance < 0.1) * (1 + x)
             case "zeros":
                 x *= chance < 0.3
+            case "in turn":
+                x[torch.arange(n) != step % n] = 0
             case "spikes in turn":
                 x[step % n, 0] = 1e6
         yield x
@@ -99,27 +139,30 @@ def left_out(steps, history=None):
 
 
 BAD = ["bias", "wrong sign", "alternating", "bias after a spike", "bias between overflows"]
+OTHERS = ["healthy", "early bias", "bursts", "heavy tails", "skewed", "rare", "zeros", "in turn"]
 
 
-@pytest.mark.parametrize("kind", [*BAD, "healthy", "early bias", "skewed", "rare", "zeros"])
+@pytest.mark.parametrize("kind", BAD + OTHERS)
 @pytest.mark.parametrize(
     ("name", "n", "f"), [(RECIPE, 4, 1), ("krum", 7, 2), ("brute", 5, 1), ("bulyan", 7, 1)]
 )
 def test_every_step_follows_the_definition(kind, name, n, f):
     history, reference = byzccl.HistoryFilter(), Reference(n, f)
     for x in gradients(kind, n, steps=60):
-        result, out = history.aggregate(x, f"{name}(f={f})"), reference.step(x)
-        assert history.report.filtered == (out or ())
-        kept = [row not in (out or ()) for row in range(n)]
-        rule = "mean" if name == RECIPE and out is not None else f"{name}(f={f - n + sum(kept)})"
-        expected = byzccl.aggregate(x, rule, participating=kept)
-        torch.testing.assert_close(result, expected, rtol=0, atol=0, equal_nan=True)
-    scalars = [
-        reference.S,
-        reference.T,
-        *torch.cat([reference.e, reference.p, reference.q, reference.o]).tolist(),
-    ]
-    assert history.state_dict()["history"][: len(scalars)] == pytest.approx(scalars)
+        result, report, before = history.aggregate(x, f"{name}(f={f})"), history.report, reference.h
+        expected, out, clipped, is_aside = reference.step(x, name)
+        assert (report.filtered, report.filter_stood_aside) == (out, is_aside)
+        assert report.filter_limit == pytest.approx(0 if report.failed else reference.L)
+        if name == RECIPE and not (is_aside or report.failed):
+            assert report.flagged == tuple(sorted(out + clipped))
+        atol = 1e-12 if clipped else 0
+        torch.testing.assert_close(result, expected, rtol=0, atol=atol, equal_nan=True)
+    of_rows = [reference.e, *reference.peaks, torch.ones(n), reference.o, reference.biased]
+    scalars = [-2, reference.S, reference.T, *torch.cat(of_rows).tolist()]
+    state = history.state_dict()["history"]
+    assert state[: len(scalars)] == pytest.approx(scalars)
+    distances = torch.pdist(before).square().tolist()
+    assert sorted(state[len(scalars) :]) == pytest.approx(sorted(distances), rel=1e-4)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
@@ -146,13 +189,59 @@ def test_rare_samples_pass_but_huge_spikes_in_turn_do_not():
     assert left_out(gradients("spikes in turn")) == [(step % 4,) for step in range(120)]
 
 
+def test_parameters_that_one_row_uses_at_a_time_train_once_two_have_used_them_three_times():
+    assert left_out(gradients("in turn")) == [(step % 4,) for step in range(10)] + [()] * 110
+
+
 @pytest.mark.parametrize("wild", [[0], [0, 1, 2, 3]])
-def test_one_wild_step_of_honest_rows_excuses_few_outliers_of_an_attacker(wild):
+def test_one_wild_step_of_honest_rows_excuses_no_outlier_of_an_attacker(wild):
     steps = list(gradients("healthy", steps=300))
     steps[10][wild] *= 100
     for x in steps[12::8]:
         x[1] *= 140
-    assert left_out(steps)[12::8].count(()) <= 4
+    assert left_out(steps)[12::8].count(()) == 0
+
+
+def test_only_outliers_that_more_than_f_rows_repeat_widen_the_limit_and_that_is_logged():
+    history, notices, events = byzccl.HistoryFilter(seed=0), FilterNotices(), []
+    for step, x in enumerate(gradients("healthy")):
+        x[0] *= 100 if step in (25, 55, 95) else 1
+        x[1] *= 100 if step % 10 == 0 else 1
+        history.aggregate(x, f"{RECIPE}(f=1)")
+        events += [(step, event) for event, *_ in notices.observe([history.report])]
+    assert events == [(96, "widened")]
+
+
+@pytest.mark.parametrize("attack", ["erase", "burst", "adaptive"])
+@pytest.mark.parametrize(("n", "f"), [(4, 1), (8, 2)])
+def test_the_result_stays_within_the_bound(attack, n, f):
+    history = byzccl.HistoryFilter(seed=0)
+    for step, x in enumerate(gradients("healthy", n, steps=80, d=2000)):
+        x[:f] = byzccl.attack.craft(x[f:], attack, n=n, f=f, rank=0, step=step)
+        scale = history.state_dict()["history"][2] if step else 0
+        result, report = history.aggregate(x, f"{RECIPE}(f={f})"), history.report
+        kept = [row for row in range(n) if row not in report.filtered]
+        M, L = report.typical_reach, report.filter_limit
+        centre = x[[row for row in kept if report.reach[row] <= M]].mean(0)
+        limit = 16 if step < 15 else L  # Its first three bursts count as rare.
+        of_attackers = len(kept) * (result - centre) - (x[f:] - centre).sum(0)
+        assert of_attackers.norm() <= f * (math.sqrt(limit * max(M, scale)) + math.sqrt(M))
+        assert step < 55 or L < 2.2
+        assert attack != "adaptive" or report.filtered == ()
+
+
+@pytest.mark.parametrize("phase", [0, 2])
+@pytest.mark.parametrize(
+    ("name", "size"), [(RECIPE, 30), (RECIPE, 4.5), ("krum", 4.5), ("brute", 4.5)]
+)
+def test_a_vector_that_counts_less_cannot_undo_a_bias_before_or_after_it(name, size, phase):
+    history, biases = byzccl.HistoryFilter(seed=0), []
+    for step, x in enumerate(gradients("healthy", 5, steps=300, d=500)):
+        x[0] = x[1:].mean(0) + (-size if step % 6 == phase else 0.9)
+        result = history.aggregate(x, f"{name}(f=1)")
+        biases.append((result - x[1:].mean(0)).mean())
+    share = {RECIPE: 1 / 5, "krum": 1, "brute": 1 / 4}[name]
+    assert sum(biases[100:]) / 200 / share < 0.27
 
 
 def test_a_changing_loss_scale_changes_no_decision():
@@ -170,7 +259,29 @@ def test_a_loaded_filter_leaves_the_same_row_out_at_once():
     assert (report.participating, report.excluded, report.flagged) == ((0, 1, 2, 3), (1,), (1,))
 
 
-@pytest.mark.parametrize("state", [None, {}, *({"history": x} for x in ("a", [1.0], [-1.0] * 7))])
+def test_a_state_of_release_0_4_0_keeps_its_evidence():
+    file = Path(__file__).parents[2] / "released" / "0f8cc08" / "attackers.0.pt"
+    ((_, stored),) = torch.load(file, weights_only=True)["robust"]["histories"]
+    history = byzccl.HistoryFilter()
+    history.load_state_dict({"history": stored})
+    state = history.state_dict()["history"]
+    assert (state[1:9], state[-9:]) == (stored[:8], stored[-9:])
+
+
+@pytest.mark.parametrize(("passed", "limit"), [(0, 8), (5000, 1800)])
+def test_a_peak_of_release_0_4_0_widens_the_limit_only_if_it_has_recurred(passed, limit):
+    noise, peaks, opposed = [25] * 4, [900] * 4, [0, 20, 0, 0]
+    old = [25, 140, *noise, *peaks, *[passed] * 4, *opposed, *[0] * 4, *[25] * 6]
+    history = byzccl.HistoryFilter()
+    history.load_state_dict({"history": old})
+    assert left_out(gradients("healthy", steps=1), history) == [(1,)]
+    assert history.report.filter_limit == limit
+
+
+MALFORMED = ("a", [1.0], [-1.0] * 7, [-2.0], [-2.0] + [1.0] * 7, [-2.0] + [math.nan] * 9)
+
+
+@pytest.mark.parametrize("state", [None, {}, *({"history": x} for x in MALFORMED)])
 def test_a_malformed_state_is_refused(state):
     with pytest.raises(byzccl.InvalidArgument, match="state"):
         byzccl.HistoryFilter().load_state_dict(state)

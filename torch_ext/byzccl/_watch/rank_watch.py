@@ -30,6 +30,7 @@ from byzccl._training.job import Job
 from byzccl._training.voters import Voters
 from byzccl._watch.alterations import Alterations
 from byzccl._watch.equal_gradients import EqualGradients
+from byzccl._watch.filter_notices import FilterNotices
 from byzccl._watch.order_test import OrderTest
 from byzccl._watch.rule_traits import blindness, can_ignore, protects, tolerated
 from byzccl._watch.run_log import RunLog
@@ -210,6 +211,7 @@ class Watch:
         self._health = self._job.health
         self._forget_steps()
         self._alterations = Alterations(len(voters.machines))
+        self._filter_notices = FilterNotices()
         witness = voters.own if voters.member is None else voters.member
         self._self_reports = SelfReports(voters.store, witness)
         self._open_log(log)
@@ -243,6 +245,7 @@ class Watch:
         """Continues for a closed watch of the same model."""
         self._ignored |= old._ignored
         self._alterations = old._alterations
+        self._filter_notices = old._filter_notices
         self._measure(measure_every, rule)
         if self._job.is_replayed:
             self._start_thread()
@@ -515,7 +518,7 @@ class Watch:
             self._rule = reports[0].rule
             suspects = self._suspicion.suspects()
             due = self._alterations.observe(sights, reports, buckets, suspects, self._names)
-            for event, level, said in due:
+            for event, level, said in (*due, *self._filter_notices.observe(reports)):
                 self._announce(event, step, said, "", level)
             self._tell(step)
             self._count_lasting()
