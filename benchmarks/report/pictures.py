@@ -75,7 +75,7 @@ def draw_trace(rows: list[Row], path: Path) -> None:
 def draw_faults(rows: list[Row], path: Path) -> None:
     """Draws each fault of the case gpt_faults: the loss, and the step at which it was named."""
     faults, steps = descriptions(rows), rows[0]["steps"]
-    figure = Figure(figsize=(10, 5), layout="constrained")
+    figure = Figure(figsize=(11.5, 5.5), layout="constrained")
     losses, names = figure.subplots(1, 2, sharey=True, width_ratios=(1, 1))
     runs = {
         rule: [where(rows, variant=fault, rule=rule)[0] for fault in faults]
@@ -109,7 +109,7 @@ def draw_faults(rows: list[Row], path: Path) -> None:
             text, (step, line), (8, 0), textcoords="offset points", va="center", color=color
         )
     names.set_xlim(steps // 2 - 5, steps)
-    names.set_xlabel("the step at which byzccl named the rank")
+    names.set_xlabel("the step at which byzccl named the fault")
     for axes in (losses, names):
         for line in range(0, len(faults), 2):
             axes.axhspan(line - 0.5, line + 0.5, color="#f2f2f2", zorder=0)

@@ -23,7 +23,7 @@ def test_the_page_has_the_tables_of_the_stored_results(page):
 
 
 def test_the_stored_faults_are_those_of_the_example():
-    assert summaries.descriptions(read(STORED / "gpt_faults.json").rows) == train_gpt.FAULTS
+    assert summaries.descriptions(read(STORED / "gpt_faults.json").rows) == train_gpt.ALL_FAULTS
 
 
 def test_the_commands_of_the_pages_are_valid():
