@@ -65,6 +65,6 @@ def promised(n: int, d: int, rule: str, algorithm: str, integrity: str) -> float
 
     segments = math.ceil(n / max(1, _SEGMENT * n // (4 * d)))
     m = 1 + distances + columns if sharded else segments
-    values = {"n": n, "d": d, "s": 4, "P": n * (n - 1) // 2, "A": 1, "m": m}
+    values = {"n": n, "d": d, "s": 4, "P": n * (n - 1) // 2, "A": 1, "m": m, "g": distances}
     text = re.sub(r"(?<=[\w)]) (?=[\w(])", " * ", " + ".join(terms))
     return float(eval(text, {"__builtins__": {}}, values))

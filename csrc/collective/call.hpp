@@ -23,7 +23,7 @@ struct Call {
   bool enforces = true;  ///< as Ballot::enforce
 };
 
-/// Columns [begin, end) of a bucket.
+/// Columns [begin, end) of a bucket, or consecutive buckets.
 struct Range {
   std::int64_t begin = 0;
   std::int64_t end = 0;

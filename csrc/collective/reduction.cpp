@@ -24,7 +24,8 @@ Reduction::Reduction(const Tools& tools, const Call& call, const Plan& plan, Vot
       reader_(tools.device, tools.drain),
       checks_(tools.vectors, plan.step, tools.headers, reader_),
       checks_of_parts_(tools.parts, plan.step, tools.headers_of_parts, reader_),
-      comparison_(tools.vectors, checks_, tools.parts, checks_of_parts_, reader_) {
+      sealed_gather_(tools.vectors, checks_, reader_),
+      comparison_(tools.vectors, checks_, sealed_gather_, tools.parts, checks_of_parts_, reader_) {
   if (tools.history != nullptr) {
     const auto ignored = static_cast<int>(ignored_by(tools.headers.front()).size());
     history_.emplace(*tools.history, call.rule, plan, votes_, ignored);
@@ -145,25 +146,32 @@ void Reduction::sketch_for_history(const BucketState& state) {
                    state.held.begin);
 }
 
+std::vector<double> Reduction::own_record() const {
+  const int owners = call_.algorithm == Algorithm::kSharded ? tools_.vectors.size() : 1;
+  return history_->record(owners * tools_.parts.size());
+}
+
+void Reduction::exchange_records() {
+  Subgroup& group = tools_.vectors;
+  const std::vector<double> record = own_record();
+  records_.resize(record.size() * group.size());
+  std::ranges::copy(record, records_.begin() + std::ssize(record) * group.rank());
+  const Timed timed(tools_.phases.gather);
+  exchange({Content::kHeld}, group.gathering(records_.data(), record.size() * sizeof(double)),
+           true);
+}
+
 /// The filter decides on the host, because the voters that remain determine the later messages.
 void Reduction::filter_by_history(const SourceOfSums& sums) {
   using enum HistoryStep::Columns;
-  Subgroup& group = tools_.vectors;
   std::vector<double> pairs =
       read_sums(sums(Squares::kUnfiltered, {}), sums_count(plan_, Squares::kUnfiltered));
   const bool has_owners = call_.algorithm == Algorithm::kSharded;
-  std::vector<double> record =
-      history_->record((has_owners ? group.size() : 1) * tools_.parts.size());
-  records_.resize(record.size() * group.size());
-  std::ranges::copy(record, records_.begin() + std::ssize(record) * group.rank());
-  {
-    const Timed timed(tools_.phases.gather);
-    exchange({Content::kHeld}, group.gathering(records_.data(), record.size() * sizeof(double)),
-             true);
-  }
-  record = history_->merge(records_, has_owners ? kDisjoint : kSame);
+  const bool are_compared = !records_.empty();
+  if (!are_compared) exchange_records();
+  std::vector<double> record = history_->merge(records_, has_owners ? kDisjoint : kSame);
   if (tools_.parts.size() > 1) add_other_parts(pairs, record);
-  {
+  if (!are_compared || tools_.parts.size() > 1) {
     // Ranks that were told different things would expect different messages, and blame each other.
     const Timed timed(tools_.phases.gather);
     comparison_.run();

@@ -53,6 +53,10 @@ struct Tools {
 /// Whether each bucket of an exchange has its own decision, so that its result need not wait.
 bool decides_per_bucket(const Plan& plan, Algorithm algorithm, const Path& path);
 
+/// Whether sums of this kind are added over the buckets first and then over the shards, unlike
+/// those of a rule. An owner then sends one set of them, however many buckets there are.
+inline bool adds_buckets_first(Squares squares) { return squares == Squares::kUnfiltered; }
+
 /// Before each add() and finish(), this rank has received matching headers from all ranks and has
 /// echoed them; both functions settle the echoes before they write a result. A reduction that
 /// defers_results() keeps the vectors until finish(), decides over all buckets, and then writes the
@@ -82,6 +86,16 @@ class Reduction {
   /// Treats the whole previous output as zeros, because it is not finite in some bucket. Call it
   /// before finish().
   virtual void forget_previous() { forgets_previous_ = true; }
+  /// What the header of finish() says that the first one could not.
+  struct Status {
+    std::uint32_t refuses = 0;
+    std::uint32_t is_zero = 0;  ///< as Header::zero
+  };
+  /// Whether exchange_statuses() can replace that header, once all expected buckets are added.
+  virtual bool carries_statuses() const { return false; }
+  /// Returns [ranks] the statuses, which are the same on all honest ranks that get any. They travel
+  /// with messages that finish() would send anyway. No result is written yet.
+  virtual std::vector<Status> exchange_statuses(Status /*own*/) { return {}; }
   virtual void finish() = 0;
   /// Takes the next bucket's result, which a repair may still change. It may exchange messages with
   /// ranks outside Tools::vectors.
@@ -146,6 +160,11 @@ class Reduction {
   void forget_sketches() {
     if (history_) history_->forget_sketches();
   }
+  /// This rank's record for the history filter, which the reduction must have.
+  std::vector<double> own_record() const;
+  /// Spares decide() the exchange of the records [ranks]. The ranks must have compared them, and
+  /// the sums for the filter.
+  void take_records(std::vector<double> records) { records_ = std::move(records); }
   /// Whether add() has already measured sums of this kind, and they are still valid.
   bool is_measured(Squares squares) const {
     return squares == first_squares_ && !forgets_previous_;
@@ -183,6 +202,7 @@ class Reduction {
   const MessageReader reader_;
   Checks checks_;
   Checks checks_of_parts_;  ///< for messages among the ranks that hold this rank's vector
+  SealedGather sealed_gather_;
   Comparison comparison_;
   std::vector<PendingReport::OfAdd> of_adds_;
 
@@ -194,6 +214,7 @@ class Reduction {
   Rows rows_of(const Votes& votes, const BucketState& state, Range columns,
                std::vector<const void*>& x) const;
   void filter_by_history(const SourceOfSums& sums);
+  void exchange_records();
   void add_other_parts(std::vector<double>& pairs, std::vector<double>& record);
   std::vector<double> read_sums(const Sums& sums, std::size_t count) const;
 

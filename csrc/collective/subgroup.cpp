@@ -85,6 +85,13 @@ PostedRange Subgroup::post_uncut(Channel channel, const Transfers& transfers) {
   return {first, first + transfers.in.size(), messenger_.end()};
 }
 
+PostedRange Subgroup::post_behind_payload(Channel channel, const Transfers& transfers) {
+  const std::size_t first = messenger_.end();
+  post_cut(transport(), channel, {}, transfers, std::numeric_limits<std::ptrdiff_t>::max());
+  for (std::size_t i = first; i < messenger_.end(); ++i) detach(i);
+  return {first, first + transfers.in.size(), messenger_.end()};
+}
+
 PostedRange Subgroup::post_early(Channel channel, const Transfers& transfers) {
   const PostedRange posted = post_uncut(channel, transfers);
   for (std::size_t i = posted.first; i < posted.end; ++i) {

@@ -113,6 +113,8 @@ class Subgroup {
 
   /// Posts short control transfers from host to host. They are not split.
   PostedRange post_uncut(Channel channel, const Transfers& transfers);
+  /// Like post_uncut(), for memory of the device. They take the payload's way, and are detached.
+  PostedRange post_behind_payload(Channel channel, const Transfers& transfers);
   /// Like post_uncut(), for transfers that a peer need not have posted yet. They are detached, and
   /// do not make a peer count as missing until are_due() is called.
   PostedRange post_early(Channel channel, const Transfers& transfers);

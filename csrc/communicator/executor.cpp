@@ -107,6 +107,7 @@ void Executor::carry_out(const Task& task) {
     if (task.refusal.empty()) return add_agreed_bucket(task);
     add_zeros_for_missing_buckets(request);
   }
+  if (request.ends_without_header() && agree_without_header(task)) return finish(task);
   const bool has_previous = task.bucket.previous != nullptr && task.refusal.empty();
   const Digest previous = has_previous ? digest_previous(task) : Digest{};
   const bool all_finish = agree(task, task.message, previous.value);
@@ -127,6 +128,21 @@ void Executor::carry_out(const Task& task) {
   finish(task);
 }
 
+/// Returns whether all ranks finish. If not, they learn the reason from headers.
+bool Executor::agree_without_header(const Task& task) {
+  Request& request = *task.request;
+  group_.messenger.waits().enter(Stage::kTogether);
+  const auto statuses = request.reduction->exchange_statuses(
+      {.refuses = !task.refusal.empty(), .is_zero = request.is_zero});
+  request.zeros.clear();
+  for (int rank = 0; rank < std::ssize(statuses); ++rank) {
+    if (statuses[rank].refuses != 0) return false;
+    if (statuses[rank].is_zero != 0) request.zeros.push_back(rank);
+  }
+  request.budget.count_zeros(static_cast<int>(request.zeros.size()));
+  return true;
+}
+
 void Executor::add_agreed_bucket(const Task& task) {
   Request& request = *task.request;
   agreement_.search_for_nonzero(task);
@@ -137,7 +153,7 @@ void Executor::add_agreed_bucket(const Task& task) {
 }
 
 /// The peers post the messages of all agreed buckets, and cannot cancel them. They learn of this
-/// rank's refusal from the next header, before any result is computed.
+/// rank's refusal after the last, before any result is computed.
 void Executor::add_zeros_for_missing_buckets(Request& request) {
   while (request.owes_bucket()) {
     const auto [d, dtype] = request.ballot.layout[request.adds++];
@@ -153,7 +169,9 @@ void Executor::add_zeros_for_missing_buckets(Request& request) {
 void Executor::expect_next_bucket(const Request& request) {
   if (!request.follows_layout || !device().enqueues()) return;
   track(request);
-  if (request.owes_bucket()) group_.messenger.waits().enter(Stage::kBetweenBuckets);
+  if (request.owes_bucket() || request.ends_without_header()) {
+    group_.messenger.waits().enter(Stage::kBetweenBuckets);
+  }
 }
 
 /// A bucket's sum may stay in flight until the next bucket has been added.
@@ -206,6 +224,7 @@ bool Executor::agree(const Task& task, MessageKind message, std::uint64_t previo
 /// early. A task with a previous output is left out, because its header needs that output's digest.
 void Executor::send_next_header(const Request& request) {
   if (!path().sends_ahead || agreement_.sent_ahead() || request.owes_bucket()) return;
+  if (request.ends_without_header()) return;
   const std::optional<Task> next = peek_next_task();
   if (!next || next->request.get() != &request || next->bucket.previous != nullptr) return;
   // With this header, a rank that has all its data may leave, unless it needs an echo too.
@@ -230,6 +249,9 @@ void Executor::prepare_reduction(const Task& task, bool whole) {
       request.reduction = reductions_.make(tools_for(request), task, whole);
       request.follows_layout = collective::common_layout(agreement_.headers()) != 0 &&
                                request.reduction->expect_buckets(request.ballot.layout.size());
+      // The receipts of a single bucket can travel with those of its sums, too.
+      if (whole && path().is_checked() && !path().has_voters())
+        request.reduction->expect_buckets(1);
     } else if (request.fused != nullptr && task.adds()) {
       fusing_.prepare_add(request, task.bucket);
     }

@@ -117,6 +117,7 @@ class Executor {
 
  private:
   bool agree(const Task& task, collective::MessageKind message, std::uint64_t previous);
+  bool agree_without_header(const Task& task);
   void add_agreed_bucket(const Task& task);
   void add_zeros_for_missing_buckets(Request& request);
   void expect_next_bucket(const Request& request);

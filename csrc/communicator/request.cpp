@@ -30,7 +30,7 @@ bool devices_always_vote(const Path& path, const collective::Call& call, const B
 
 /// Returns Header::layout. A plan needs no header, and a previous output needs one for its digest.
 std::uint64_t hash_of_layout(const Request& request, const Path& path) {
-  if (request.ballot.layout.size() < 2 || request.call.algorithm != Algorithm::kSharded ||
+  if (request.ballot.layout.empty() || request.call.algorithm != Algorithm::kSharded ||
       path.uses_plans || row_of(request.call.rule.kind).needs_previous) {
     return 0;
   }

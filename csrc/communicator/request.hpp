@@ -77,6 +77,8 @@ struct Request {
   std::string context() const;
   /// Whether the ranks have already agreed on the next bucket.
   bool owes_bucket() const { return follows_layout && adds < std::ssize(ballot.layout); }
+  /// Whether the ranks exchange another header only if one of them refuses the call.
+  bool ends_without_header() const { return follows_layout && reduction->carries_statuses(); }
   void free_scratch() noexcept {
     reduction.reset();
     scratch.clear();

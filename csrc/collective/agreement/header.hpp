@@ -19,7 +19,7 @@ namespace byzccl::collective {
 enum class MessageKind : std::uint8_t { kAdd, kFinish };
 
 inline constexpr std::uint32_t kMagic = 0x4c43425au;  // "ZBCL" in memory
-inline constexpr std::uint32_t kVersion = 16;
+inline constexpr std::uint32_t kVersion = 17;
 
 /// Far below the value at which incrementing a step would overflow.
 inline constexpr std::int64_t kMaxStep = std::int64_t{1} << 53;

@@ -69,6 +69,7 @@ class Ring final : public Reduction {
           begin_total(squares);
           for (Add& add : adds_) measure(add, decision);
         }
+        if (adds_buckets_first(squares)) add_to_total(by_shard_.get());
         return {total_};
       });
       for (Add& add : adds_) combine_wanted(add);  // 4.
@@ -150,14 +151,27 @@ class Ring final : public Reduction {
   void begin_total(Squares squares) {
     total_squares_ = squares;
     total_ = allocate_zeros(tools_.device, sums_count(plan_, squares) * sizeof(double));
+    if (adds_buckets_first(squares))
+      by_shard_ = allocate_zeros(tools_.device, count_by_shard() * sizeof(double));
   }
 
-  /// Adds a bucket's sums to the total in the same order as `sharded`: over its shards first.
+  std::size_t count_by_shard() const { return votes_.ranks * sums_count(plan_, total_squares_); }
+
+  void add_to_total(const void* by_shard) {
+    tools_.device.add_shards(static_cast<const double*>(by_shard), votes_.ranks,
+                             sums_count(plan_, total_squares_), static_cast<double*>(total_.get()));
+  }
+
+  /// Adds a bucket's sums in the same order as `sharded`.
   void measure(Add& add, const rules::Decision& decision) {
     const Timed timed(tools_.phases.distances, add.index);
     measure_shards(add, votes_.ranks, decision);
-    tools_.device.add_shards(static_cast<const double*>(add.sums.get()), votes_.ranks,
-                             sums_count(plan_, total_squares_), static_cast<double*>(total_.get()));
+    if (adds_buckets_first(total_squares_)) {
+      tools_.device.add_shards(static_cast<const double*>(add.sums.get()), 1, count_by_shard(),
+                               static_cast<double*>(by_shard_.get()));
+    } else {
+      add_to_total(add.sums.get());
+    }
     add.sums.reset();
     add.summed = 0;
   }
@@ -186,8 +200,9 @@ class Ring final : public Reduction {
 
   std::deque<Add> adds_;
   Squares total_squares_ = Squares::kDistances;
-  std::shared_ptr<void> total_;  // [sums_count()] float64, summed over all buckets in order
-  Measuring measuring_;          // declared last, so that it stops before its data is destroyed
+  std::shared_ptr<void> total_;     // [sums_count()] float64, summed over all buckets in order
+  std::shared_ptr<void> by_shard_;  // [shards, sums_count()] the same, if adds_buckets_first()
+  Measuring measuring_;             // declared last, so that it stops before its data is destroyed
 };
 
 }  // namespace

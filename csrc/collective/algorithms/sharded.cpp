@@ -10,7 +10,7 @@
 //                   the next bucket is in flight.
 //   finish, once:
 //     3. Gather.    Every rank gets the sums of all ranks, and adds the same bytes in the same
-//                   order: shards first, then buckets.
+//                   order: shards first, then buckets, unless adds_buckets_first().
 //     4. Decide.    So all ranks make the same decision.
 //     5. Combine.   The owner combines its shard, and sends each rank the part that the rank wants.
 //     6. Count.     The ranks gather the NaN column counts of all owners, for the report.
@@ -21,10 +21,12 @@
 // If the rule decides per bucket, 2 to 5 do.
 // A history filter runs 2 to 4 for itself first, and may leave the rule fewer vectors.
 // If the ranks have agreed on all buckets at once, 1 runs for several of them at a time, and their
-// messages are verified after the last. A repair then repeats 2.
+// messages are verified as a Batch, whose receipts are those of 3. A repair then repeats 2.
 
 #include <algorithm>
 #include <deque>
+#include <optional>
+#include <span>
 #include <utility>
 #include <vector>
 
@@ -73,7 +75,12 @@ class Sharded final : public Reduction {
         await_shards(end);
       }
     }
-    if (adds_.size() == expected_) return verify_all_shards();
+    if (adds_.size() == expected_) {
+      drain();
+      const Timed timed(tools_.phases.exchange, add.index);
+      if (checks_.on()) sealed_gather_.batch().compare_checksums();
+      return;
+    }
     if (overlaps) {
       while (in_flight_.size() > most_in_flight(write != nullptr)) measure_oldest();  // 2.
       return;
@@ -95,12 +102,22 @@ class Sharded final : public Reduction {
     while (!in_flight_.empty()) measure_oldest();  // 2.
   }
 
+  /// With parts, the header also reaches ranks that get no sums from this one.
+  bool carries_statuses() const override { return batches_shards() && tools_.parts.size() == 1; }
+
+  std::vector<Status> exchange_statuses(Status own) override {
+    status_ = own;
+    settle_shards();
+    return statuses_;
+  }
+
   void finish() override { finish_by_buckets(nullptr); }
 
   void finish_by_buckets(const TakeResult& take) override {
-    measuring_.wait();
+    settle_shards();
     if (keeps_vectors() && of_adds_.empty()) {
       decide([&](Squares squares, const rules::Decision& decision) -> Sums {  // 4.
+        if (is_measured(squares) && first_total_) return *first_total_;
         if (!is_measured(squares)) {
           for (Add& add : adds_) measure(add, squares, decision);
         }
@@ -117,10 +134,8 @@ class Sharded final : public Reduction {
     }
     tools_.echoes.settle();
     if (plan_.combiner == Combiner::kColumns) {
-      gather_nan_columns([&](int rank) {  // 6.
-        return std::any_of(adds_.begin(), adds_.end(),
-                           [&](const Add& add) { return add.grid.columns(rank) > 0; });
-      });
+      gather_nan_columns(
+          [&](int rank) { return owns_columns(rank, {0, std::ssize(adds_)}); });  // 6.
     }
     audits_.run();  // 7. and 8.
     await_other_parts();
@@ -141,6 +156,8 @@ class Sharded final : public Reduction {
     Messenger::Suspended messages;
   };
 
+  bool batches_shards() const { return expected_ > 0 && checks_.on(); }
+
   /// With await_shards(), it is like exchange(), but does more work while the messages are in
   /// flight. This rank's own columns of its shard are read in place, unless an audit needs a copy.
   std::size_t post_shards(Add& add, const WriteShard& write) {
@@ -153,16 +170,15 @@ class Sharded final : public Reduction {
       const Range theirs = shard(add.grid, to);
       transfers.send(to, add.own(theirs.begin), add.bytes(theirs.size()));
     }
-    audits_.announce();
     const ContentTag tag{Content::kOwn, add.bucket.dtype};
     const std::size_t end =
         write ? post_as_written(tag, transfers, write) : group.post(tag, transfers);
-    if (expected_ > 0) {
-      checks_.add_to_batch(tag, transfers);
+    if (batches_shards()) {
+      sealed_gather_.batch().add(tag, transfers);
+      if (adds_.size() == expected_) sealed_gather_.batch().send_checksums();
     } else {
       checks_.post(tag, transfers, false);
     }
-    if (adds_.size() == expected_) checks_.close_batch();
     tools_.echoes.settle();
     audits_.record(add);
     tools_.send_next_header();
@@ -173,8 +189,8 @@ class Sharded final : public Reduction {
     Subgroup& group = tools_.vectors;
     group.wait_through(end);
     tools_.send_next_header();  // The next task may have been submitted only now.
-    if (expected_ > 0) {
-      checks_.hash_next_arrivals();
+    if (batches_shards()) {
+      sealed_gather_.batch().hash_next_arrivals();
     } else {
       checks_.verify();
     }
@@ -198,15 +214,17 @@ class Sharded final : public Reduction {
     start_measuring(*shards.add);
   }
 
-  /// No sum has left this rank yet, so it can still discard what it has measured of corrupted data.
-  void verify_all_shards() {
-    drain();
-    {
-      const Timed timed(tools_.phases.exchange, adds_.back().index);
-      if (!checks_.verify_batch([this] { measuring_.wait(); })) return;
-    }
+  /// Waits until all shards are measured and intact. A batch needs the first sums for that.
+  void settle_shards() {
+    measuring_.wait();
+    if (batches_shards() && !first_total_) first_total_ = Sums{gather_total(first_squares_, 0)};
+  }
+
+  void measure_again() {
     forget_sketches();
     for (Add& add : adds_) start_measuring(add);
+    measuring_.wait();
+    form_terms(first_squares_, 0);
   }
 
   /// Sends each shard as soon as it is written. This rank's own comes last, because it stays here.
@@ -236,48 +254,144 @@ class Sharded final : public Reduction {
     sum_squares(add, add.held, squares, decision, static_cast<double*>(add.sums.get()));
   }
 
-  /// Returns the total [sums_count()] over all ranks and the buckets from `begin` on, which are
-  /// gathered in batches.
+  /// Divides the buckets from `begin` on into terms, for each of which an owner sends one set of
+  /// sums. They replace those of the term's first bucket.
+  std::vector<Range> form_terms(Squares squares, std::size_t begin) {
+    std::vector<Range> terms;
+    for (auto add = static_cast<std::int64_t>(begin); add < std::ssize(adds_); ++add) {
+      if (terms.empty() || !adds_buckets_first(squares)) {
+        terms.push_back({add, add + 1});
+        continue;
+      }
+      ++terms.back().end;
+      tools_.device.add_shards(static_cast<const double*>(adds_[add].sums.get()), 1,
+                               sums_count(plan_, squares),
+                               static_cast<double*>(adds_[begin].sums.get()));
+    }
+    return terms;
+  }
+
+  /// The sums of a rank that owns no columns are known to be zero.
+  bool owns_columns(int rank, Range term) const {
+    return std::any_of(adds_.begin() + term.begin, adds_.begin() + term.end,
+                       [&](const Add& add) { return add.grid.columns(rank) > 0; });
+  }
+
+  /// Returns the total [sums_count()] over all ranks and the buckets from `begin` on.
   std::shared_ptr<void> gather_total(Squares squares, std::size_t begin) {
     const std::size_t count = sums_count(plan_, squares);
     const std::shared_ptr<void> total = allocate_zeros(tools_.device, count * sizeof(double));
-    if (count == 0) return total;
-    audits_.begin_sums(squares, count * sizeof(double));
-    const std::size_t of_add = static_cast<std::size_t>(votes_.ranks) * count * sizeof(double);
-    const std::size_t batch = std::max<std::size_t>(1, kGatherBytes / (2 * of_add));
-    const std::size_t most = std::min(batch, adds_.size() - begin);
-    gathered_ = tools_.device.allocate(most * of_add);
-    // The sums of a single bucket need no unpacking, so they are received in place.
-    packets_ = most == 1 ? gathered_ : tools_.device.allocate(most * of_add);
-    for (std::size_t first = begin; first < adds_.size(); first += batch) {
-      const std::size_t adds = std::min(batch, adds_.size() - first);
-      gather_sums(first, adds, count * sizeof(double));
+    if (count == 0 && !sealed_gather_.has_batch()) return total;
+    const std::vector<Range> terms = form_terms(squares, begin);
+    const std::size_t of_term = votes_.ranks * std::max<std::size_t>(1, count) * sizeof(double);
+    const std::size_t most = std::max<std::size_t>(1, kGatherBytes / (2 * of_term));
+    std::vector<double> on_host(checks_.on() ? count : 0);
+    for (std::size_t first = 0; first < terms.size(); first += most) {
+      const auto some = std::span(terms).subspan(first, std::min(most, terms.size() - first));
+      if (checks_.on()) {
+        add_checked_sums(squares, some, on_host);
+        continue;
+      }
+      gather_sums(some, count * sizeof(double));
       const Timed timed(tools_.phases.distances);
-      for (std::size_t i = 0; i < adds; ++i) {
+      for (std::size_t i = 0; i < some.size(); ++i) {
         const double* const sums =
             static_cast<const double*>(gathered_.get()) + i * votes_.ranks * count;
-        audits_.hold_sums(adds_[first + i], sums);
         tools_.device.add_shards(sums, votes_.ranks, count, static_cast<double*>(total.get()));
       }
     }
+    if (checks_.on()) reader_.write(total.get(), std::as_bytes(std::span(on_host)));
     return total;
   }
 
-  /// Fills gathered_ [adds, n, bytes] for the buckets from `first` on. A rank sends its sums for
-  /// all of them in one packet. The sums of an empty shard are known to be zero and are not sent.
-  void gather_sums(std::size_t first, std::size_t adds, std::size_t bytes) {
+  /// Adds the sums of all ranks to `total` on the host, which has to read them for the checks
+  /// anyway.
+  ///
+  /// A row has the sums, the record for a history filter and the status. An answer has the hashes
+  /// of all broadcasts so far, so that no honest ranks decide differently, and a witness's seed.
+  void add_checked_sums(Squares squares, std::span<const Range> terms, std::vector<double>& total) {
+    const Timed timed(tools_.phases.gather);
+    const int n = votes_.ranks;
+    const std::size_t count = total.size();
+    const std::vector<double> record =
+        squares == Squares::kUnfiltered ? own_record() : std::vector<double>();
+    Witnesses* const witnesses = audits_.witnesses();
+    const auto own_row = [&] {
+      std::vector<MessageReader::Block> own;
+      for (const Range term : terms)
+        own.push_back({adds_[term.begin].sums, count * sizeof(double)});
+      Packet row = reader_.read(own);
+      pack_all(row, record);
+      pack(row, status_);
+      return row;
+    };
+    std::vector<std::vector<double>> sums(terms.size());  // [terms, ranks * count]
+    std::vector<double> records;
+    statuses_.clear();
+    const auto take_rows = [&](const auto& rows) {
+      for (int rank = 0; rank < n; ++rank) {
+        checks_.record_broadcast(rank, rows[rank]);
+        Unpacker row(rows[rank]);
+        for (std::size_t i = 0; i < terms.size(); ++i) {
+          row.append_to(sums[i], count);
+          if (!owns_columns(rank, terms[i])) std::ranges::fill(std::span(sums[i]).last(count), 0);
+        }
+        row.append_to(records, record.size());
+        row.append_to(statuses_, 1);
+      }
+    };
+    const auto answer_to = [&](int rank) {
+      Packet answer;
+      pack_all(answer, checks_.broadcasts());
+      pack(answer, witnesses != nullptr ? witnesses->seed_for(rank) : std::uint64_t{0});
+      return answer;
+    };
+    read_answers(
+        sealed_gather_.run({.tag = {Content::kSums},
+                            .own_row = own_row,
+                            .meanwhile = [this] { tools_.echoes.settle(); },
+                            .after_repair = [this] { measure_again(); },
+                            .take_rows = take_rows,
+                            .answer_bytes = n * sizeof(integrity::Digest) + sizeof(std::uint64_t),
+                            .answer_to = answer_to}));
+    if (!record.empty()) take_records(std::move(records));
+    const std::unique_ptr<Device> host = make_cpu_device();
+    for (std::size_t i = 0; i < terms.size(); ++i) {
+      audits_.hold_sums(squares, terms[i], sums[i]);
+      host->add_shards(sums[i].data(), n, count, total.data());
+    }
+  }
+
+  void read_answers(const std::vector<Packet>& answers) {
+    std::vector<integrity::Digest> broadcasts;
+    std::vector<std::uint64_t> seeds;
+    for (const Packet& packet : answers) {
+      Unpacker answer(packet);
+      answer.append_to(broadcasts, answers.size());
+      answer.append_to(seeds, 1);
+    }
+    comparison_.compare_broadcasts(broadcasts);
+    if (Witnesses* const witnesses = audits_.witnesses()) witnesses->take_seeds(std::move(seeds));
+  }
+
+  /// Fills gathered_ [terms, n, bytes]. A rank sends its sums for all terms in one packet, without
+  /// those that are known to be zero.
+  void gather_sums(std::span<const Range> terms, std::size_t bytes) {
     const Timed timed(tools_.phases.gather);
     Subgroup& group = tools_.vectors;
     const std::size_t n = static_cast<std::size_t>(group.size());
     const int rank = group.rank();
-    const auto owns = [&](int k, std::size_t i) { return adds_[first + i].grid.columns(k) > 0; };
+    const std::size_t adds = terms.size();
+    gathered_ = tools_.device.allocate(adds * n * bytes);
+    // The sums of a single term need no unpacking, so they are received in place.
+    packets_ = adds == 1 ? gathered_ : tools_.device.allocate(adds * n * bytes);
+    const auto owns = [&](int k, std::size_t i) { return owns_columns(k, terms[i]); };
     const auto sums_at = [&](std::size_t i, int k) {
       return static_cast<std::byte*>(gathered_.get()) +
              (i * n + static_cast<std::size_t>(k)) * bytes;
     };
     const auto packet = [&](int k) {
-      return static_cast<std::byte*>(adds == 1 ? gathered_.get() : packets_.get()) +
-             static_cast<std::size_t>(k) * adds * bytes;
+      return static_cast<std::byte*>(packets_.get()) + static_cast<std::size_t>(k) * adds * bytes;
     };
     std::vector<std::size_t> packed(n);  // bytes of each rank's packet
     for (std::size_t i = 0; i < adds; ++i) {
@@ -287,7 +401,7 @@ class Sharded final : public Reduction {
           continue;
         }
         if (k == rank) {
-          const void* const own = adds_[first + i].sums.get();
+          const void* const own = adds_[terms[i].begin].sums.get();
           tools_.device.copy(sums_at(i, k), own, bytes);
           if (adds > 1) tools_.device.copy(packet(k) + packed[k], own, bytes);
         }
@@ -315,6 +429,8 @@ class Sharded final : public Reduction {
   /// Whether all ranks get the same result. If so, it is compared by digest at the end, and its
   /// messages need no digests of their own.
   bool all_compare() const { return call_.operation == Operation::kAllReduce; }
+  /// Other calls have one bucket, whose result is a Batch with the receipts of the comparison.
+  bool batches_result() const { return checks_.on() && !all_compare(); }
 
   /// An all-gather sends each shard into a node once, and not once for each of its ranks.
   bool uses_all_gather(const Add& add) const {
@@ -375,19 +491,23 @@ class Sharded final : public Reduction {
       return first + 1;
     }
     const ContentTag tag{Content::kCombined, adds_[first].bucket.dtype};
-    const std::size_t enough = tools_.device.enqueues() && !checks_.on() ? kResultGroupBytes : 0;
+    const std::size_t enough = tools_.device.enqueues() ? kResultGroupBytes : 0;
     Transfers transfers;
     std::size_t end = first;
     std::size_t bytes = 0;
     do {
       Add& add = adds_[end++];
+      audits_.before_result(add);
       combine_shard(add, transfers);
       bytes += add.bytes(add.bucket.d);
     } while (end < adds_.size() && bytes < enough && adds_[end].bucket.dtype == tag.dtype);
     tools_.vectors.transport().await_device();
     const std::size_t sent = tools_.vectors.post(tag, transfers);
     for (std::size_t i = first; i < end; ++i) adds_[i].sent = sent;
-    if (!all_compare()) checks_.post(tag, transfers, false);
+    if (batches_result()) {
+      sealed_gather_.batch().add(tag, transfers);
+      sealed_gather_.batch().send_checksums();
+    }
     return end;
   }
 
@@ -422,7 +542,7 @@ class Sharded final : public Reduction {
     }
   }
 
-  /// Waits for a bucket's result, then releases its buffers unless an audit may need them.
+  /// Waits for a bucket's result, then releases its buffers unless a check may need them.
   void await_result(Add& add) {
     const Timed timed(tools_.phases.gather, add.index);
     tools_.vectors.wait_through(add.sent);
@@ -434,20 +554,24 @@ class Sharded final : public Reduction {
                         add.bucket.dtype);
       }
       audits_.record_result(add);
-    } else {
-      checks_.verify();
+    } else if (batches_result()) {
+      sealed_gather_.batch().hash_next_arrivals();
+      sealed_gather_.batch().compare_checksums();
     }
     if (!audits_.on()) add.release();
-    add.combined.reset();
+    if (!batches_result()) add.combined.reset();
   }
 
   std::deque<Add> adds_;
   std::size_t expected_ = 0;  // the number of buckets, if the ranks have agreed on all at once
   std::deque<InFlightShards> in_flight_;
+  std::optional<Sums> first_total_;  // from settle_shards()
+  Status status_;
+  std::vector<Status> statuses_;
   Audits audits_;
   // These buffers are members because messages may still arrive in them after a failure.
-  std::shared_ptr<void> gathered_;  // sums [buckets of a batch, n, sums_count()] float64
-  std::shared_ptr<void> packets_;   // the same by rank: [n, buckets of a batch, sums_count()]
+  std::shared_ptr<void> gathered_;  // sums [terms, n, sums_count()] float64
+  std::shared_ptr<void> packets_;   // the same by rank: [n, terms, sums_count()]
   Measuring measuring_;             // declared last, so that it stops before its data is destroyed
 };
 

@@ -43,6 +43,7 @@ class Voters final : public Reduction {
         inside_(tools.parts, tools.device),
         across_(make_reduction(tools, call, plan, votes)),
         claims_(members_),
+        spreading_(members_, checks_of_parts_, reader_),
         participates_(participates),
         norms_(allocate_zeros(tools.device, sizeof(double) * tools.everybody.size())) {
     inside_.use_weight(
@@ -104,8 +105,11 @@ class Voters final : public Reduction {
     if (checks_.on() && spread_ > 0 && any_part_was_repaired()) spread_ = 0;
     while (spread_ < adds_.size()) spread_next();  // 5.
     const Timed timed(tools_.phases.gather);
-    checks_of_parts_.close_batch();
-    checks_of_parts_.verify_batch();
+    if (spreading_.has_batch()) {
+      spreading_.batch().send_checksums();
+      spreading_.batch().compare_checksums();
+      spreading_.run({});
+    }
     if (checks_.on()) compare_norms();
     if (plan_.combiner == Combiner::kColumns) gather_nan_counts();  // 6.
     if (checks_.on()) barrier(tools_.vectors);  // A fault in one voter fails the call in all.
@@ -186,9 +190,9 @@ class Voters final : public Reduction {
     const ContentTag tag{Content::kCombined, bucket.dtype};
     if (!expects_buckets_) return exchange(members_, checks_of_parts_, tag, parts, false);
     const std::size_t end = members_.post(tag, parts);
-    checks_of_parts_.add_to_batch(tag, parts);
+    spreading_.batch().add(tag, parts);
     members_.wait_through(end);
-    checks_of_parts_.hash_next_arrivals();
+    spreading_.batch().hash_next_arrivals();
     members_.clear();
   }
 
@@ -233,6 +237,7 @@ class Voters final : public Reduction {
   RingSum inside_;
   const std::unique_ptr<Reduction> across_;
   VoterClaims claims_;
+  SealedGather spreading_;
   const bool participates_;
   bool expects_buckets_ = false;  // If so, the spread results are verified as one batch.
   std::vector<Bucket> adds_;

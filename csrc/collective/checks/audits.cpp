@@ -15,62 +15,49 @@ Audits::Audits(Reduction& reduction)
     : reduction_(reduction),
       group_(reduction.tools_.vectors),
       device_(reduction.tools_.device),
-      reader_(reduction.reader_) {
+      reader_(reduction.reader_),
+      seals_(reader_) {
   if (group_.path().integrity != Integrity::kAudited || group_.size() == 1) return;
   Scheduler& scheduler = Scheduler::current();
-  for (int owner = 0; owner < group_.size(); ++owner) keys_.push_back(scheduler.draw_secret());
+  for (int owner = 0; owner < group_.size(); ++owner) keys_.emplace_back(scheduler.draw_secret());
   digest_.emplace(scheduler.draw_secret());
   const Plan& plan = reduction.plan_;
   const bool adds_up = plan.combiner == Combiner::kWeightedSum && !plan.needs_previous;
   if (adds_up && reduction.call_.operation == Operation::kAllReduce)
-    witnesses_.emplace(group_, reader_);
+    witnesses_.emplace(group_, reader_, plan.step);
 }
 
 void Audits::record(const BucketState& add) {
   if (!on()) return;
   device_.copy(add.place(group_.rank(), add.held.begin), add.own(add.held.begin),
                add.bytes(add.held.size()));
-  const std::vector<integrity::Digester> digesters(keys_.begin(), keys_.end());
   std::vector<MessageReader::Message> columns;
   for (int owner = 0; owner < group_.size(); ++owner) {
-    const Range theirs = shard(add.grid, owner);
-    columns.push_back({digesters[static_cast<std::size_t>(owner)],
-                       static_cast<std::uint64_t>(add.index), add.own(theirs.begin),
+    // No auditor asks an owner for the seal of its own columns.
+    const Range theirs = owner == group_.rank() ? Range{} : shard(add.grid, owner);
+    columns.push_back({keys_[owner], static_cast<std::uint64_t>(add.index), add.own(theirs.begin),
                        add.bytes(theirs.size())});
   }
-  adds_.push_back({&add, reader_.digests(columns)});
-  if (witnesses_) witnesses_->project(add);
+  seals_.add(columns);
+  adds_.push_back(&add);
+}
+
+void Audits::before_result(const BucketState& add) {
+  if (!witnesses_) return;
+  if (add.index == 0) witnesses_->begin(weights());
+  witnesses_->project(add);
 }
 
 void Audits::record_result(const BucketState& add) {
-  if (!witnesses_) return;
-  witnesses_->project_result(add);
-  const auto rank = static_cast<std::size_t>(group_.rank());
-  const integrity::Digester digest(keys_[rank]);
-  const MessageReader::Message copy{digest, static_cast<std::uint64_t>(add.index), add.rows[rank],
-                                    add.bytes(add.held.size())};
-  const Digest& sealed = adds_[static_cast<std::size_t>(add.index)].own[rank];
-  has_damaged_copy_ = reader_.digests({&copy, 1}).front() != sealed || has_damaged_copy_;
+  if (witnesses_) witnesses_->project_result(add);
 }
 
-void Audits::begin_sums(Squares squares, std::size_t bytes) {
-  if (!on()) return;
-  sums_.push_back({squares, bytes,
-                   std::vector<Digest>(adds_.size() * static_cast<std::size_t>(group_.size()))});
-}
-
-void Audits::hold_sums(const BucketState& add, const void* sums) {
-  if (!on()) return;
-  HeldSums& held = sums_.back();
-  std::vector<MessageReader::Message> of_owners;
-  of_owners.reserve(static_cast<std::size_t>(group_.size()));
-  for (int owner = 0; owner < group_.size(); ++owner) {
-    of_owners.push_back(
-        {*digest_, 0, static_cast<const std::byte*>(sums) + owner * held.bytes, held.bytes});
+void Audits::hold_sums(Squares squares, Range buckets, std::span<const double> sums) {
+  if (!on() || sums.empty()) return;
+  HeldSums& held = sums_.emplace_back(HeldSums{squares, buckets, sums.size() / group_.size(), {}});
+  for (std::size_t at = 0; at < sums.size(); at += held.count) {
+    held.of.push_back((*digest_)(0, &sums[at], held.count * sizeof(double)));
   }
-  const std::vector<Digest> digests = reader_.digests(of_owners);
-  std::copy(digests.begin(), digests.end(),
-            held.of.begin() + std::ptrdiff_t{add.index} * group_.size());
 }
 
 void Audits::run() {
@@ -135,15 +122,9 @@ std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& acc
 /// Returns, for each audit of this exchange, the owner that each rank audits. A doubt must not
 /// replace the drawn audit, because a witness could then keep all other auditors from its owner.
 std::vector<Audits::Ranks> Audits::draw_audits() {
-  bool doubted = false;
-  if (witnesses_) {
-    const bool doubts = witnesses_->doubts(weights()) || has_damaged_copy_;
-    const Ranks& all = gather(doubts ? group_.peer(-1) : kNobody);
-    doubted = std::any_of(all.begin(), all.end(), [](int owner) { return owner != kNobody; });
-  }
-  const Beacon::Numbers drawn = reduction_.comparison_.run_and_draw();
+  const auto [drawn, is_doubted] = reduction_.comparison_.run_and_draw(witnesses());
   // The witnesses have not seen repaired data. All ranks know of the same repairs.
-  doubted = doubted || !reduction_.comparison_.healed().empty();
+  const bool doubted = is_doubted || !reduction_.comparison_.healed().empty();
   const double below_one = static_cast<double>(drawn[0] >> 11) * 0x1p-53;
   const int n = group_.size();
   std::set<int> distances;
@@ -159,12 +140,14 @@ std::vector<Audits::Ranks> Audits::draw_audits() {
   return audits;
 }
 
-/// Returns [ranks] the weight of each vector in the result; empty if the rule failed closed.
+/// Returns [ranks] the weight of each vector in the result; zeros if the rule failed closed.
 std::vector<double> Audits::weights() const {
   reader_.await_vectors();
   Report report;
   reduction_.applied().describe(reduction_.call_.rule, device_, report);
-  return report.failed ? std::vector<double>() : report.weights;
+  if (report.failed) report.weights.clear();
+  report.weights.resize(static_cast<std::size_t>(group_.size()));
+  return report.weights;
 }
 
 void Audits::exchange(const ContentTag& tag, const Transfers& transfers, bool shared) {
@@ -196,8 +179,8 @@ void Audits::pull_columns(const Ranks& owners) {
   const int rank = group_.rank();
   const int owner = owners[rank];
   columns_.clear();
-  for (const Sealed& sealed : adds_) {
-    const BucketState& add = *sealed.add;
+  for (const BucketState* const recorded : adds_) {
+    const BucketState& add = *recorded;
     Transfers transfers;
     if (owner != kNobody) {
       BucketState& theirs = columns_.emplace_back(add.index, add.bucket, group_.size());
@@ -233,11 +216,10 @@ void Audits::pull_seals(const Ranks& owners) {
   const int rank = group_.rank();
   const std::size_t bytes = (1 + 2 * adds_.size()) * sizeof(std::uint64_t);
   seals_out_.assign(static_cast<std::size_t>(n), {});
-  for (int owner = 0; owner < n; ++owner) {
-    seals_out_[owner].push_back(keys_[owner]);
-    for (const Sealed& sealed : adds_) {
-      for (const std::uint64_t lane : sealed.own[owner].lanes) seals_out_[owner].push_back(lane);
-    }
+  for (int owner = 0; owner < n; ++owner) seals_out_[owner].push_back(keys_[owner].seed());
+  const std::vector<Digest> seals = seals_.read();
+  for (std::size_t i = 0; i < seals.size(); ++i) {
+    for (const std::uint64_t lane : seals[i].lanes) seals_out_[i % n].push_back(lane);
   }
   seals_in_.assign(static_cast<std::size_t>(n), std::vector<std::uint64_t>(1 + 2 * adds_.size()));
   Transfers transfers;
@@ -279,19 +261,20 @@ std::optional<Audits::Fault> Audits::check_columns(int owner) const {
 
 std::optional<Audits::Fault> Audits::check_sums(int owner) const {
   for (const HeldSums& held : sums_) {
-    const std::shared_ptr<void> sums = device_.allocate(held.bytes);
-    for (const BucketState& columns : columns_) {
-      {
-        const Timed timed(reduction_.tools_.phases.distances, columns.index);
-        reduction_.sum_squares(columns, columns.held, held.squares, reduction_.decision(),
-                               static_cast<double*>(sums.get()));
-      }
-      const Digest& sent = held.of[static_cast<std::size_t>(columns.index) * group_.size() + owner];
-      const MessageReader::Message right{*digest_, 0, sums.get(), held.bytes};
-      if (reader_.digests({&right, 1}).front() == sent) continue;
-      return Fault{{owner},
-                   concat("its sums over shard ", number(owner), " are not those of the vectors")};
+    const std::size_t bytes = held.count * sizeof(double);
+    const std::shared_ptr<void> memory = device_.allocate(2 * bytes);
+    auto* const total = static_cast<double*>(memory.get());
+    for (std::int64_t add = held.buckets.begin; add < held.buckets.end; ++add) {
+      const BucketState& columns = columns_[add];
+      const Timed timed(reduction_.tools_.phases.distances, columns.index);
+      double* const sums = add == held.buckets.begin ? total : total + held.count;
+      reduction_.sum_squares(columns, columns.held, held.squares, reduction_.decision(), sums);
+      if (sums != total) device_.add_shards(sums, 1, held.count, total);
     }
+    const MessageReader::Message right{*digest_, 0, total, bytes};
+    if (reader_.digests({&right, 1}).front() == held.of[owner]) continue;
+    return Fault{{owner},
+                 concat("its sums over shard ", number(owner), " are not those of the vectors")};
   }
   return std::nullopt;
 }

@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <deque>
 #include <optional>
+#include <span>
 #include <string>
 #include <vector>
 
@@ -39,19 +40,18 @@ class Audits {
 
   /// Whether audits are enabled. If so, the vectors of every bucket must be kept until run().
   bool on() const { return !keys_.empty(); }
-  /// Call it before the columns of each bucket are posted.
-  void announce() {
-    if (witnesses_) witnesses_->post_seeds();
-  }
-  /// Copies, seals and projects the caller's vector before the result overwrites it. `add` must
-  /// have a row for the copy, and live until run().
+  /// Null unless the result has witnesses.
+  Witnesses* witnesses() { return witnesses_ ? &*witnesses_ : nullptr; }
+  /// Copies and seals the caller's vector. `add` must have a row for the copy, and live until
+  /// run().
   void record(const BucketState& add);
+  /// Call it for each bucket in turn, after the decision and before the result overwrites the
+  /// vector.
+  void before_result(const BucketState& add);
   /// Call it for each bucket in turn, once its result has arrived.
   void record_result(const BucketState& add);
-  /// Starts a round in which the ranks gather sums of the kind `squares`, `bytes` per owner.
-  void begin_sums(Squares squares, std::size_t bytes);
-  /// Records the digests of one bucket's `sums` [ranks], as the owners sent them.
-  void hold_sums(const BucketState& add, const void* sums);
+  /// Records the digests of `sums` [ranks, count] over some buckets, as the owners sent them.
+  void hold_sums(Squares squares, Range buckets, std::span<const double> sums);
   /// Compares the ranks' results, and audits if the draw says so. Call it at the end of an
   /// exchange.
   /// @throws ProtocolError       if the owner is at fault
@@ -62,14 +62,11 @@ class Audits {
  private:
   using Digest = integrity::Digest;
 
-  struct Sealed {
-    const BucketState* add;
-    std::vector<Digest> own;  // [ranks] indexed by the owner of the columns
-  };
   struct HeldSums {
     Squares squares;
-    std::size_t bytes;
-    std::vector<Digest> of;  // [buckets, ranks]
+    Range buckets;
+    std::size_t count;
+    std::vector<Digest> of;  // [ranks]
   };
   struct Fault {
     std::vector<int> suspects;  ///< subgroup ranks: the owner, then the ranks it contradicts
@@ -101,10 +98,10 @@ class Audits {
   Device& device_;
   const MessageReader& reader_;
   std::optional<Witnesses> witnesses_;
-  std::vector<std::uint64_t> keys_;  // [ranks] seal key per owner; empty if audits are off
+  std::deque<integrity::Digester> keys_;  // [ranks] seal key per owner; empty if audits are off
   std::optional<integrity::Digester> digest_;  // for digests that never leave this rank
-  std::vector<Sealed> adds_;
-  bool has_damaged_copy_ = false;  // of this rank's own columns, which its witness relies on
+  std::vector<const BucketState*> adds_;
+  PendingDigests seals_;  // [buckets, ranks] by the owner of the columns; only an audit reads them
   std::vector<HeldSums> sums_;
   // These buffers are members because messages may still arrive in them after a failure.
   Ranks gathered_;

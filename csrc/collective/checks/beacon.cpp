@@ -17,25 +17,20 @@ integrity::Sha256 commitment(int rank, const Beacon::Numbers& secret) {
 
 }  // namespace
 
-void Beacon::commit(const Gather& gather) {
-  const auto n = static_cast<std::size_t>(group_.size());
-  const auto me = static_cast<std::size_t>(group_.rank());
-  commitments_.resize(n);
-  secrets_.resize(n);
-  for (std::uint64_t& number : secrets_[me]) number = Scheduler::current().draw_secret();
-  commitments_[me] = commitment(group_.rank(), secrets_[me]);
-  gather(group_.gathering(commitments_.data(), sizeof(integrity::Sha256)));
+integrity::Sha256 Beacon::commit() {
+  for (std::uint64_t& number : secret_) number = Scheduler::current().draw_secret();
+  return commitment(group_.rank(), secret_);
 }
 
-Beacon::Numbers Beacon::reveal(const Gather& gather) {
-  gather(group_.gathering(secrets_.data(), sizeof(Numbers)));
+Beacon::Numbers Beacon::draw(std::span<const integrity::Sha256> commitments,
+                             std::span<const Numbers> secrets) const {
   Numbers all{};
   for (int rank = 0; rank < group_.size(); ++rank) {
     const auto index = static_cast<std::size_t>(rank);
-    if (commitment(rank, secrets_[index]) != commitments_[index]) {
+    if (commitment(rank, secrets[index]) != commitments[index]) {
       throw ProtocolError(group_.rank_of(rank), "its revealed seed does not match its commitment");
     }
-    for (std::size_t i = 0; i < all.size(); ++i) all[i] ^= secrets_[index][i];
+    for (std::size_t i = 0; i < all.size(); ++i) all[i] ^= secrets[index][i];
   }
   return all;
 }

@@ -5,9 +5,7 @@
 
 #include <array>
 #include <cstdint>
-#include <functional>
 #include <span>
-#include <vector>
 
 #include "csrc/collective/subgroup.hpp"
 #include "csrc/integrity/sha256.hpp"
@@ -15,7 +13,7 @@
 namespace byzccl::collective {
 
 /// Every rank gets the same numbers. As long as one rank is honest, no rank can choose them or know
-/// them before reveal().
+/// them before step 3.
 ///
 /// 1. Each rank draws secret numbers and broadcasts the SHA-256 of its rank and these numbers.
 /// 2. The ranks compare the commitments that they received: see Comparison.
@@ -23,23 +21,21 @@ namespace byzccl::collective {
 class Beacon {
  public:
   using Numbers = std::array<std::uint64_t, 4>;
-  /// Runs an all-gather.
-  using Gather = std::function<void(const Transfers& gathering)>;
 
   explicit Beacon(const Subgroup& group) : group_(group) {}
 
-  void commit(const Gather& gather);
-  /// [ranks] the commitments as this rank received them.
-  std::span<const integrity::Sha256> commitments() const { return commitments_; }
-  /// Call it only after all ranks have compared the commitments.
-  /// @throws ProtocolError  if a rank reveals numbers that do not match its commitment
-  Numbers reveal(const Gather& gather);
+  /// Draws a new secret, and returns its commitment.
+  integrity::Sha256 commit();
+  /// Reveal it only when no rank can cause another draw because of it.
+  const Numbers& secret() const { return secret_; }
+  /// Returns the joint numbers, from the commitments and the secrets of all ranks.
+  /// @throws ProtocolError  if a rank has revealed numbers that do not match its commitment
+  Numbers draw(std::span<const integrity::Sha256> commitments,
+               std::span<const Numbers> secrets) const;
 
  private:
   const Subgroup& group_;
-  // These buffers are members because messages may still arrive in them after a failure.
-  std::vector<integrity::Sha256> commitments_;  // [ranks]
-  std::vector<Numbers> secrets_;                // [ranks]
+  Numbers secret_{};
 };
 
 }  // namespace byzccl::collective

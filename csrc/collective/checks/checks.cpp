@@ -37,13 +37,6 @@ std::vector<Digest> digests_of(const std::vector<Transfer>& transfers,
   return digests;
 }
 
-template <class Transfer>
-void keep_peers_of(const std::vector<Transfer>& others, std::vector<Transfer>& transfers) {
-  std::erase_if(transfers, [&](const Transfer& transfer) {
-    return std::ranges::find(others, transfer.peer, &Transfer::peer) == others.end();
-  });
-}
-
 }  // namespace
 
 Checks::Checks(Subgroup& group, std::int64_t step, const std::vector<Header>& headers,
@@ -55,9 +48,6 @@ Checks::Checks(Subgroup& group, std::int64_t step, const std::vector<Header>& he
   if (group.path().algorithm == Algorithm::kRing) hashes_.resize(broadcasts_.size());
 }
 
-/// A number that is unique among the messages of an exchange, except for copies of the same bytes.
-/// The receipt for a message includes it too, so the sender detects a receipt from another
-/// communicator.
 std::uint64_t Checks::number_of(std::uint64_t delivery, int sender) const {
   const int index = group_.path().has_voters() ? sender : group_.rank_of(sender);
   return headers_[static_cast<std::size_t>(index)].nonce +
@@ -71,11 +61,23 @@ std::vector<Digest> Checks::digests(const Delivery& delivery,
 }
 
 void Checks::post(const ContentTag& tag, const Transfers& transfers, bool shared) {
-  if (!digest_) return;
+  if (on()) post(reserve(1), tag, transfers, shared);
+}
+
+void Checks::deliver(std::uint64_t delivery, const ContentTag& tag, const Transfers& transfers) {
+  const std::size_t end = group_.post(tag, transfers);
+  post(delivery, tag, transfers, false);
+  group_.wait_through(end);
+  verify();
+  group_.clear();
+}
+
+void Checks::post(std::uint64_t number, const ContentTag& tag, const Transfers& transfers,
+                  bool shared) {
   Delivery& delivery = deliveries_.emplace_back();
   delivery.tag = tag;
   delivery.shared = shared;
-  delivery.number = deliveries_before_++;
+  delivery.number = number;
   delivery.open = transfers;
   if (group_.path().algorithm == Algorithm::kRing && tag.content == Content::kOwn) {
     delivery.secret.emplace(Scheduler::current().draw_secret());
@@ -140,8 +142,8 @@ std::vector<bool> Checks::which_fit(const Delivery& delivery) const {
   return fits;
 }
 
-std::vector<int> Checks::verify(const std::function<bool()>& objects) {
-  if (!digest_) return {};
+void Checks::verify() {
+  if (!digest_) return;
   Delivery& delivery = deliveries_.front();
   std::vector<Outgoing> vectors;
   if (delivery.secret) {
@@ -151,7 +153,7 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
   }
   for (int tries = 1;; ++tries) {
     group_.wait_for(delivery.digests);
-    exchange_receipts(delivery, tries, objects);
+    exchange_receipts(delivery, tries);
     if (delivery.open.out.empty() && delivery.open.in.empty()) break;
     if (tries == kTries) {
       const std::string what = concat("in ", kTries, " tries no digest fitted");
@@ -168,75 +170,12 @@ std::vector<int> Checks::verify(const std::function<bool()>& objects) {
     group_.wait_through(end);
   }
   if (delivery.secret) hash_disputed(delivery, vectors);
-  std::vector<int> satisfied = std::move(delivery.satisfied);
   deliveries_.pop_front();
-  return satisfied;
-}
-
-template <class Transfer>
-void Checks::extend_by_peer(std::vector<Digest>& running,
-                            const std::vector<Transfer>& transfers) const {
-  running.resize(static_cast<std::size_t>(group_.size()));
-  const std::vector<Digest> digests = digests_of(
-      transfers, *digest_, 0, [&](const auto& messages) { return reader_.digests(messages); });
-  for (std::size_t i = 0; i < transfers.size(); ++i) {
-    Digest& of_peer = running[transfers[i].peer];
-    of_peer = extend(of_peer, std::as_bytes(std::span(digests[i].lanes)));
-  }
-}
-
-void Checks::add_to_batch(const ContentTag& tag, const Transfers& transfers) {
-  if (!on()) return;
-  batch_.posts.emplace_back(tag, transfers);
-  extend_by_peer(batch_.sent, transfers.out);
-}
-
-void Checks::hash_next_arrivals() {
-  if (on()) extend_by_peer(batch_.received, batch_.posts[batch_.arrived++].second.in);
-}
-
-/// The running hashes are checked as if they had been sent, which binds them to the sender's nonce.
-void Checks::close_batch() {
-  if (batch_.posts.empty()) return;
-  batch_.received.resize(batch_.sent.size());
-  Transfers hashes;
-  for (const auto [to, from] : group_.peers()) {
-    hashes.send(to, &batch_.sent[to], sizeof(Digest));
-    hashes.receive(from, &batch_.received[from], sizeof(Digest));
-  }
-  post({Content::kHeld}, hashes, false);
-  const PostedRange posted = deliveries_.back().digests;
-  for (std::size_t i = posted.first; i < posted.end; ++i) group_.detach(i);
-}
-
-bool Checks::verify_batch(const std::function<void()>& before_overwriting) {
-  if (batch_.posts.empty()) return false;
-  group_.wait_for(deliveries_.front().digests);
-  exchange_receipts(deliveries_.front(), 1, nullptr);
-  const Transfers altered = std::move(deliveries_.front().open);
-  deliveries_.pop_front();
-  if (!altered.in.empty()) before_overwriting();
-  for (auto& [tag, transfers] : batch_.posts) {
-    keep_peers_of(altered.out, transfers.out);
-    keep_peers_of(altered.in, transfers.in);
-    if (transfers.out.empty() && transfers.in.empty()) {
-      ++deliveries_before_;  // All ranks must number their later deliveries alike.
-      continue;
-    }
-    group_.transport().await_device();
-    const std::size_t end = group_.post(tag, transfers);
-    post(tag, transfers, false);
-    group_.wait_through(end);
-    verify();
-  }
-  group_.clear();
-  batch_ = {};
-  return !altered.in.empty();
 }
 
 std::vector<Checks::Finding> Checks::gather_findings(const Finding& own,
                                                      const std::function<void()>& meanwhile) {
-  const std::uint64_t delivery = deliveries_before_++;
+  const std::uint64_t delivery = reserve(1);
   const auto seal_of = [&](int sender, const Finding& finding) {
     return (*digest_)(number_of(delivery, sender), &finding, sizeof finding);
   };
@@ -285,8 +224,7 @@ void Checks::hash_disputed(const Delivery& delivery, std::span<const Outgoing> v
 
 /// Reports to each sender whether its message matches the digest, and receives the receipts for
 /// this rank's messages. Intact messages are removed from the delivery.
-void Checks::exchange_receipts(Delivery& delivery, int tries,
-                               const std::function<bool()>& objects) {
+void Checks::exchange_receipts(Delivery& delivery, int tries) {
   // A receipt is itself a digest, so an unrelated or corrupted message cannot pass for one.
   const auto receipt = [&](int sender, Receipt says) {
     const std::uint64_t words[] = {static_cast<std::uint64_t>(tries),
@@ -298,7 +236,7 @@ void Checks::exchange_receipts(Delivery& delivery, int tries,
   delivery.receipts_out.resize(delivery.open.in.size());
   delivery.receipts_in.resize(delivery.open.out.size());
   const bool all_fit = std::find(fits.begin(), fits.end(), false) == fits.end();
-  const bool objection = delivery.secret ? !all_fit : all_fit && objects && objects();
+  const bool objection = delivery.secret && !all_fit;
   if (objection && tries == 1) delivery.objectors.push_back(group_.rank());
   const Receipt good = objection ? Receipt::kFitsAndObjects : Receipt::kFits;
   for (std::size_t i = 0; i < delivery.open.in.size(); ++i) {
@@ -316,9 +254,7 @@ void Checks::exchange_receipts(Delivery& delivery, int tries,
     const Digest& answer = delivery.receipts_in[i];
     const bool objects_to_it = answer == receipt(group_.rank(), Receipt::kFitsAndObjects);
     arrived.push_back(objects_to_it || answer == receipt(group_.rank(), Receipt::kFits));
-    if (arrived.back() && !objects_to_it) {
-      delivery.satisfied.push_back(delivery.open.out[i].peer);
-    } else if (tries == 1) {
+    if (tries == 1 && (objects_to_it || !arrived.back())) {
       delivery.objectors.push_back(delivery.open.out[i].peer);
     }
     if (!arrived.back() && answer != receipt(group_.rank(), Receipt::kAltered)) {
@@ -372,13 +308,12 @@ void Checks::throw_broken_link(int from, int to, const std::string& what) const 
 
 void Checks::record(int sender, const ContentTag& tag, const Digest& digest, const void* data,
                     std::size_t bytes) {
-  Digest& running = broadcasts_[static_cast<std::size_t>(sender)];
   if (tag.content == Content::kOwn) {
-    running = extend(running, std::as_bytes(std::span(digest.lanes)));
+    record_broadcast(sender, std::as_bytes(std::span(digest.lanes)));
   } else if (is_of_host(tag)) {
-    running = extend(running, {static_cast<const std::byte*>(data), bytes});
+    record_broadcast(sender, {static_cast<const std::byte*>(data), bytes});
   } else {
-    running = extend(running, reader_.read(data, bytes));
+    record_broadcast(sender, reader_.read(data, bytes));
   }
 }
 

@@ -63,25 +63,33 @@ class Checks {
   }
   /// Verifies the messages of the oldest unverified post(). They must have arrived, possibly
   /// through relays. Corrupted messages are resent directly by their sender.
-  /// @param objects  called once all messages are intact; if it returns true, the receipts carry an
-  ///     objection
-  /// @return the ranks that received this rank's messages without objecting
   /// @throws ContradictionError  if every attempt is corrupted; it blames both ends of the link
   /// @throws PeerError
-  std::vector<int> verify(const std::function<bool()>& objects = nullptr);
+  void verify();
 
-  // A batch verifies the direct messages of many buckets by one digest and one receipt for each
-  // peer. All ranks add to it equally often, and keep the bytes until verify_batch().
-  /// Adds messages that have just been posted.
-  void add_to_batch(const ContentTag& tag, const Transfers& transfers);
-  /// Call it for each add_to_batch() in turn, once its messages have arrived.
-  void hash_next_arrivals();
-  /// Sends the digests. No other messages may be checked from here to verify_batch().
-  void close_batch();
-  /// Like verify(). All messages of the batch are resent over a link that has corrupted any.
-  /// @param before_overwriting  is called before this rank receives them again
-  /// @return whether it has received any again
-  bool verify_batch(const std::function<void()>& before_overwriting = [] {});
+  // The following are for Batch and SealedGather, which check messages in fewer rounds.
+  /// Returns the first of `count` new numbers of deliveries. All ranks must reserve alike.
+  std::uint64_t reserve(std::size_t count) {
+    return std::exchange(deliveries_before_, deliveries_before_ + count);
+  }
+  /// Sends and verifies direct messages under a reserved number. Ranks without any need not call
+  /// it.
+  void deliver(std::uint64_t delivery, const ContentTag& tag, const Transfers& transfers);
+  /// A number that is unique among the messages of an exchange, except for copies of the same
+  /// bytes. A receipt includes it too, so the sender detects a receipt from another communicator.
+  std::uint64_t number_of(std::uint64_t delivery, int sender) const;
+  const integrity::Digester& digester() const { return *digest_; }
+  /// The digest of what `sender` has sent in a delivery, from host memory.
+  integrity::Digest seal(std::uint64_t delivery, int sender,
+                         std::span<const std::byte> bytes) const {
+    return (*digest_)(number_of(delivery, sender), bytes.data(), bytes.size());
+  }
+  /// Adds bytes in host memory to broadcasts().
+  void record_broadcast(int sender, std::span<const std::byte> bytes) {
+    broadcasts_[sender] = extend(broadcasts_[sender], bytes);
+  }
+  /// @throws ContradictionError  that blames both ends of the link
+  [[noreturn]] void throw_broken_link(int from, int to, const std::string& what) const;
 
   /// The digest of bytes in host memory under a seed that all ranks know.
   integrity::Digest digest(const void* data, std::size_t bytes) const {
@@ -122,7 +130,6 @@ class Checks {
     Transfers open;
     std::vector<SeededDigest> sent;
     std::vector<SeededDigest> expected;
-    std::vector<int> satisfied;  // ranks that got this rank's messages and did not object
     std::vector<int> objectors;  // ranks that objected on the first attempt, possibly this one
     PostedRange digests;
     std::vector<std::byte> arrivals;  // [in + out] acknowledgments; the values are unused
@@ -130,37 +137,26 @@ class Checks {
     std::vector<Digest> receipts_in;
   };
 
-  struct Batch {
-    std::vector<std::pair<ContentTag, Transfers>> posts;
-    std::size_t arrived = 0;  // the number of posts whose incoming messages are hashed
-    // [ranks] running hashes of the messages' digests
-    std::vector<Digest> sent;
-    std::vector<Digest> received;
-  };
-
   struct SealedFinding {
     Finding finding;
     Digest seal;
   };
 
-  std::uint64_t number_of(std::uint64_t delivery, int sender) const;
+  void post(std::uint64_t number, const ContentTag& tag, const Transfers& transfers, bool shared);
   std::vector<Digest> digests(const Delivery& delivery,
                               std::span<const MessageReader::Message> messages) const;
-  template <class Transfer>
-  void extend_by_peer(std::vector<Digest>& running, const std::vector<Transfer>& transfers) const;
   void take_digests(Delivery& delivery) const;
   void await_arrivals(Delivery& delivery);
   void post_digests(Delivery& delivery);
   std::vector<Outgoing> by_sender(const Delivery& delivery) const;
   void hash_disputed(const Delivery& delivery, std::span<const Outgoing> vectors);
   std::vector<bool> which_fit(const Delivery& delivery) const;
-  void exchange_receipts(Delivery& delivery, int tries, const std::function<bool()>& objects);
+  void exchange_receipts(Delivery& delivery, int tries);
   void settle(Delivery& delivery, const std::vector<bool>& arrived, const std::vector<bool>& fits);
   void record(int sender, const ContentTag& tag, const Digest& digest, const void* data,
               std::size_t bytes);
   void warn(const Delivery& delivery, const std::vector<bool>& arrived) const;
   std::string describe_link(int from, int to) const;
-  [[noreturn]] void throw_broken_link(int from, int to, const std::string& what) const;
 
   Subgroup& group_;
   const std::vector<Header>& headers_;
@@ -168,7 +164,6 @@ class Checks {
   std::optional<integrity::Digester> digest_;  // empty with Integrity::kNone
   std::uint64_t deliveries_before_ = 0;
   std::deque<Delivery> deliveries_;  // not yet verified
-  Batch batch_;
   std::vector<SealedFinding> findings_;
   std::vector<Digest> broadcasts_;
   std::vector<Digest> hashes_;

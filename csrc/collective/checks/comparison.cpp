@@ -18,7 +18,12 @@ using integrity::Digest;
 
 namespace {
 
-constexpr ContentTag kDigests{.content = Content::kHeld};
+std::vector<Digest> column_of(const std::vector<Digest>& table, int rows, std::size_t column) {
+  std::vector<Digest> by_rank;
+  for (std::size_t i = column; i < table.size(); i += table.size() / rows)
+    by_rank.push_back(table[i]);
+  return by_rank;
+}
 
 }  // namespace
 
@@ -30,13 +35,17 @@ void Comparison::add(int owner, void* part, std::size_t bytes, DType dtype) {
   results_[index].push_back({part, bytes, dtype});
 }
 
-void Comparison::run(bool draws) {
+void Comparison::run(bool draws, const Witnesses* witnesses) {
   if (!checks_.on() || group_.size() == 1) return;
   for (int tries = 1;; ++tries) {
-    take_digests(draws);
-    const Transfers rows = group_.gathering(table_.data(), row_bytes());
-    const std::vector<int> satisfied = exchange(kDigests, rows, [this] { return differ(); });
+    commitments_.clear();
+    if (draws || !results_.empty()) exchange_commitments(tries == 1 ? witnesses : nullptr);
+    gather_table(draws);
     if (!differ()) break;
+    std::vector<int> satisfied;
+    for (int rank = 0; rank < group_.size(); ++rank) {
+      if (answers_[rank].sees_difference == 0) satisfied.push_back(rank);
+    }
     const std::vector<Held> results = this->results();
     std::optional<Split> split = split_before_results();
     // A rank may wait for another round only if it knows that all others continue too. A split
@@ -56,19 +65,82 @@ void Comparison::run(bool draws) {
   repairs_ = {};
 }
 
-Beacon::Numbers Comparison::run_and_draw() {
-  run(true);
-  return beacon_.reveal([this](const Transfers& numbers) { exchange(kDigests, numbers); });
+Comparison::Draw Comparison::run_and_draw(const Witnesses* witnesses) {
+  run(true, witnesses);
+  check_doubts();
+  return {beacon_.draw(commitments_, secrets_), !doubters_.empty()};
 }
 
-std::vector<int> Comparison::exchange(const ContentTag& tag, const Transfers& messages,
-                                      const std::function<bool()>& objects) {
-  const std::size_t end = group_.post(tag, messages);
-  checks_.post(tag, messages, false);
-  group_.wait_through(end);
-  std::vector<int> satisfied = checks_.verify(objects);
-  group_.clear();
-  return satisfied;
+/// A rank may wait for the witnesses' audit only if all others have seen a doubt too.
+void Comparison::check_doubts() const {
+  if (doubters_.empty()) return;
+  const int doubter = doubters_.front();
+  if (answers_[doubter].sees_doubt == 0) {
+    throw ProtocolError(group_.rank_of(doubter), "it denies its own doubt");
+  }
+  Held doubt{concat("the doubt of rank ", group_.rank_of(doubter)), doubter, {}};
+  for (const Answer& answer : answers_) doubt.by_rank.push_back({{answer.sees_doubt != 0, 0}});
+  if (const std::optional<Split> split = split_of({doubt})) fail(*split);
+}
+
+void Comparison::compare_broadcasts(const std::vector<Digest>& table) const {
+  if (const std::optional<Split> split = split_of(broadcasts_in(table))) fail(*split);
+}
+
+/// These messages need no checksum. A corrupted commitment causes another comparison, and a
+/// corrupted projection an audit.
+void Comparison::exchange_commitments(const Witnesses* witnesses) {
+  const auto n = static_cast<std::size_t>(group_.size());
+  reader_.await_vectors();  // A rank may commit only once it has its result.
+  const Witnesses::Table told =
+      witnesses != nullptr ? witnesses->projections() : Witnesses::Table(n);
+  Packet commitment;
+  pack(commitment, beacon_.commit());
+  commitments_out_.assign(n, commitment);
+  for (std::size_t rank = 0; rank < n; ++rank) pack_all(commitments_out_[rank], told[rank]);
+  commitments_in_ = commitments_out_;
+  Transfers messages;
+  for (const auto [to, from] : group_.peers()) {
+    messages.receive(from, commitments_in_[from].data(), commitments_in_[from].size());
+    messages.send(to, commitments_out_[to].data(), commitments_out_[to].size());
+  }
+  group_.exchange_uncut(Channel::kDigests, messages);
+  Witnesses::Table received(n);
+  for (std::size_t rank = 0; rank < n; ++rank) {
+    Unpacker message(commitments_in_[rank]);
+    message.append_to(commitments_, 1);
+    message.append_to(received[rank], told[rank].size());
+  }
+  if (witnesses != nullptr) doubts_ = witnesses->doubts(received);
+}
+
+void Comparison::gather_table(bool draws) {
+  Packet row = own_row();
+  if (draws) pack(row, std::uint64_t{doubts_});
+  Packet answer;
+  const auto take_rows = [&](const auto& rows) {
+    table_.clear();
+    doubters_.clear();
+    for (int rank = 0; rank < group_.size(); ++rank) {
+      Unpacker theirs(rows[rank]);
+      theirs.append_to(table_, row_size());
+      if (draws && theirs.next<std::uint64_t>() != 0) doubters_.push_back(rank);
+    }
+    pack(answer, Answer{differ(), !doubters_.empty()});
+    if (draws) pack(answer, beacon_.secret());
+  };
+  const std::vector<Packet> answers =
+      gather_.run({.own_row = [&] { return row; },
+                   .take_rows = take_rows,
+                   .answer_bytes = sizeof(Answer) + (draws ? sizeof(Beacon::Numbers) : 0),
+                   .answer_to = [&](int) { return answer; }});
+  answers_.clear();
+  secrets_.clear();
+  for (const Packet& packet : answers) {
+    Unpacker theirs(packet);
+    theirs.append_to(answers_, 1);
+    if (draws) theirs.append_to(secrets_, 1);
+  }
 }
 
 std::size_t Comparison::first_hash() const {
@@ -77,20 +149,14 @@ std::size_t Comparison::first_hash() const {
 
 std::size_t Comparison::first_result() const { return first_hash() + checks_.hashes().size(); }
 
-std::size_t Comparison::row_bytes() const {
-  return (first_result() + results_.size()) * sizeof(Digest);
-}
+std::size_t Comparison::row_size() const { return first_result() + results_.size(); }
 
-/// Writes this rank's row of the table.
-void Comparison::take_digests(bool draws) {
+Packet Comparison::own_row() const {
   std::vector<Digest> row = checks_.broadcasts();
   if (totals() > 0) row.insert(row.end(), totals_.broadcasts().begin(), totals_.broadcasts().end());
   row.insert(row.end(), checks_.hashes().begin(), checks_.hashes().end());
-  if (draws || !results_.empty()) {
-    reader_.await_vectors();  // A rank may commit only once it has its result.
-    beacon_.commit(
-        [this](const Transfers& messages) { group_.exchange_uncut(Channel::kDigests, messages); });
-    const std::span<const integrity::Sha256> commitments = beacon_.commitments();
+  if (!commitments_.empty()) {
+    const std::span commitments(commitments_);
     for (std::size_t rank = 0; rank < commitments.size(); ++rank) {
       row[rank] = Checks::extend(row[rank], std::as_bytes(commitments.subspan(rank, 1)));
     }
@@ -107,13 +173,13 @@ void Comparison::take_digests(bool draws) {
       of_parts += parts.size();
     }
   }
-  table_.resize(static_cast<std::size_t>(group_.size()) * row.size());
-  const auto first = static_cast<std::size_t>(group_.rank()) * row.size();
-  std::copy(row.begin(), row.end(), table_.begin() + static_cast<std::ptrdiff_t>(first));
+  Packet packet;
+  pack_all(packet, row);
+  return packet;
 }
 
 bool Comparison::differ() const {
-  const std::size_t row = row_bytes() / sizeof(Digest);
+  const std::size_t row = row_size();
   for (std::size_t i = row; i < table_.size(); ++i) {
     if (table_[i] != table_[i - row]) return true;
   }
@@ -122,10 +188,18 @@ bool Comparison::differ() const {
 
 /// Returns one column of the table.
 Held Comparison::held(std::size_t column, int sender, std::string name) const {
-  Held held{std::move(name), sender, {}};
-  const std::size_t row = row_bytes() / sizeof(Digest);
-  for (std::size_t i = column; i < table_.size(); i += row) held.by_rank.push_back(table_[i]);
-  return held;
+  return {std::move(name), sender, column_of(table_, group_.size(), column)};
+}
+
+/// @param table  a row of each rank, which begins with its Checks::broadcasts()
+std::vector<Held> Comparison::broadcasts_in(const std::vector<Digest>& table) const {
+  std::vector<Held> broadcasts;
+  broadcasts.reserve(static_cast<std::size_t>(group_.size()));
+  for (int rank = 0; rank < group_.size(); ++rank) {
+    broadcasts.push_back({concat("what rank ", group_.rank_of(rank), " tells all others"), rank,
+                          column_of(table, group_.size(), rank)});
+  }
+  return broadcasts;
 }
 
 /// For each part, returns the sum that each rank received from the holder of that part of its
@@ -151,12 +225,10 @@ std::vector<Held> Comparison::totals_received() const {
 /// before their effects: a rule with several rounds computes the sum over a rank's own part from
 /// the sums that the other parts sent in the previous round.
 std::optional<Split> Comparison::split_before_results() const {
-  std::vector<Held> broadcasts;
+  const std::vector<Held> broadcasts = broadcasts_in(table_);
   std::vector<Held> vectors;
-  for (int rank = 0; rank < group_.size(); ++rank) {
+  for (int rank = 0; rank < std::ssize(checks_.hashes()); ++rank) {
     const int number = group_.rank_of(rank);
-    broadcasts.push_back(held(rank, rank, concat("what rank ", number, " tells all others")));
-    if (checks_.hashes().empty()) continue;
     vectors.push_back(held(first_hash() + rank, rank, concat("the vector of rank ", number)));
   }
   std::vector<Held> of_other_parts = totals_received();
@@ -191,7 +263,8 @@ bool Comparison::tables_agree() {
   tables_.resize(static_cast<std::size_t>(group_.size()));
   integrity::Sha256& own = tables_[static_cast<std::size_t>(group_.rank())];
   own = integrity::sha256(std::as_bytes(std::span(table_)));
-  exchange(kDigests, group_.gathering(tables_.data(), sizeof own));
+  checks_.deliver(checks_.reserve(1), {Content::kHeld},
+                  group_.gathering(tables_.data(), sizeof own));
   return std::all_of(tables_.begin(), tables_.end(),
                      [&](const auto& table) { return table == own; });
 }
@@ -217,7 +290,7 @@ bool Comparison::repair(const std::vector<Held>& results) {
         if (repair.to == me) messages.receive(repair.from, part.data, part.bytes);
         if (repair.from == me) messages.send(repair.to, part.data, part.bytes);
       }
-      exchange({Content::kCombined, part.dtype}, messages);
+      checks_.deliver(checks_.reserve(1), {Content::kCombined, part.dtype}, messages);
     }
   }
   return true;

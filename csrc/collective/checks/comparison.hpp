@@ -6,7 +6,6 @@
 #include <byzccl/report.hpp>
 #include <cstddef>
 #include <cstdint>
-#include <functional>
 #include <optional>
 #include <string>
 #include <vector>
@@ -15,7 +14,9 @@
 #include "csrc/collective/checks/checks.hpp"
 #include "csrc/collective/checks/message_reader.hpp"
 #include "csrc/collective/checks/repairs.hpp"
+#include "csrc/collective/checks/sealed_gather.hpp"
 #include "csrc/collective/checks/splits.hpp"
+#include "csrc/collective/checks/witnesses.hpp"
 #include "csrc/collective/subgroup.hpp"
 #include "csrc/integrity/sha256.hpp"
 
@@ -28,19 +29,25 @@ namespace byzccl::collective {
 ///    their result, so no rank can give them different results with the same digest.
 /// 2. Every rank broadcasts the digests of its result under that seed, and of the broadcasts that
 ///    it received (Checks::broadcasts()), including those from the ranks that hold other parts of
-///    its vector. So all ranks decide alike. If all digests agree, the comparison is done.
-/// 3. If a result differs, it is resent to the ranks that deviate: see Repairs. Then all ranks
+///    its vector. So all ranks decide alike.
+/// 3. Its receipts say whether it sees a difference. If it does not, the comparison is done.
+/// 4. If a result differs, it is resent to the ranks that deviate: see Repairs. Then all ranks
 ///    compare again under a new seed, so a resend from a malicious rank does no harm.
+///
+/// Under audits, the witnesses' projections travel in 1, their doubts in 2, and the revealed
+/// numbers in 3. A rank has all rows by then, so the numbers cannot influence doubts or
+/// differences.
 class Comparison {
  public:
   static constexpr int kRepairs = 3;  ///< rounds of repairs before the ranks give up
 
   /// @param parts   the ranks that hold the parts of this rank's vector
   /// @param totals  the checks that record the sums which those ranks send each other
-  Comparison(Subgroup& group, Checks& checks, const Subgroup& parts, const Checks& totals,
-             const MessageReader& reader)
+  Comparison(Subgroup& group, Checks& checks, SealedGather& gather, const Subgroup& parts,
+             const Checks& totals, const MessageReader& reader)
       : group_(group),
         checks_(checks),
+        gather_(gather),
         parts_(parts),
         totals_(totals),
         reader_(reader),
@@ -54,9 +61,17 @@ class Comparison {
   /// @throws ProtocolError       if a single rank differs from all others, or a sender from more
   /// than f
   /// @throws PeerError
-  void run() { run(false); }
-  /// Like run(), and then draws random numbers. @throws as run() and Beacon::reveal()
-  Beacon::Numbers run_and_draw();
+  void run() { run(false, nullptr); }
+  struct Draw {
+    Beacon::Numbers numbers;
+    bool is_doubted;  ///< whether any witness doubts its owner
+  };
+  /// Like run(), and also draws random numbers and hears the witnesses, which may be null.
+  /// @throws as run() and Beacon::draw()
+  Draw run_and_draw(const Witnesses* witnesses);
+  /// Compares [ranks, ranks] the Checks::broadcasts() of each rank, without a message.
+  /// @throws as run()
+  void compare_broadcasts(const std::vector<integrity::Digest>& table) const;
   /// The shards that had to be resent, each with the ranks that needed it.
   const std::vector<Healed>& healed() const { return healed_; }
 
@@ -67,19 +82,26 @@ class Comparison {
     DType dtype;
   };
 
-  /// @return as Checks::verify()
-  std::vector<int> exchange(const ContentTag& tag, const Transfers& messages,
-                            const std::function<bool()>& objects = nullptr);
-  void run(bool draws);
-  void take_digests(bool draws);
+  /// What a rank has seen in the table.
+  struct Answer {
+    std::uint32_t sees_difference = 0;
+    std::uint32_t sees_doubt = 0;
+  };
+
+  void run(bool draws, const Witnesses* witnesses);
+  void exchange_commitments(const Witnesses* witnesses);
+  Packet own_row() const;
+  void gather_table(bool draws);
+  void check_doubts() const;
   /// The number of parts whose sums are compared.
   int totals() const { return parts_.size() > 1 ? parts_.size() : 0; }
   // The layout of a row of the table.
   std::size_t first_hash() const;
   std::size_t first_result() const;
-  std::size_t row_bytes() const;
+  std::size_t row_size() const;
   bool differ() const;
   Held held(std::size_t column, int sender, std::string name) const;
+  std::vector<Held> broadcasts_in(const std::vector<integrity::Digest>& table) const;
   std::vector<Held> totals_received() const;
   std::optional<Split> split_before_results() const;
   std::vector<Held> results() const;
@@ -94,6 +116,7 @@ class Comparison {
 
   Subgroup& group_;
   Checks& checks_;
+  SealedGather& gather_;
   const Subgroup& parts_;
   const Checks& totals_;
   const MessageReader& reader_;
@@ -102,9 +125,17 @@ class Comparison {
   Beacon beacon_;
   Repairs repairs_;
   std::vector<Healed> healed_;
-  // These buffers are members because messages may still arrive in them after a failure.
+  bool doubts_ = false;  // whether this rank does, as a witness
   // The table is [ranks, ranks + totals() + hashes + results], with one row from each rank.
   std::vector<integrity::Digest> table_;
+  std::vector<int> doubters_;
+  // These are [ranks], or empty if the comparison has none.
+  std::vector<integrity::Sha256> commitments_;
+  std::vector<Answer> answers_;
+  std::vector<Beacon::Numbers> secrets_;
+  // These buffers are members because messages may still arrive in them after a failure.
+  std::vector<Packet> commitments_out_;
+  std::vector<Packet> commitments_in_;
   std::vector<integrity::Sha256> tables_;  // [ranks] the hash of each rank's table
 };
 

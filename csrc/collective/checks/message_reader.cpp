@@ -6,16 +6,6 @@ namespace byzccl::collective {
 using integrity::Digest;
 using integrity::Projection;
 
-/// Reads `count` values that the device is about to write. It drains the device first, because that
-/// wait has a timeout and the read does not.
-template <class T>
-std::vector<T> MessageReader::fetch(const std::shared_ptr<void>& values, std::size_t count) const {
-  drain_();
-  std::vector<T> here(count);
-  device_.read(here.data(), values.get(), count * sizeof(T));
-  return here;
-}
-
 std::vector<Digest> MessageReader::digests_on_host(std::span<const Message> messages) {
   std::vector<Digest> digests;
   for (const Message& m : messages) digests.push_back(m.digest(m.number, m.data, m.bytes));
@@ -23,43 +13,83 @@ std::vector<Digest> MessageReader::digests_on_host(std::span<const Message> mess
 }
 
 std::vector<Digest> MessageReader::digests(std::span<const Message> messages) const {
-  if (!device_.enqueues()) return digests_on_host(messages);
-  if (messages.empty()) {
+  PendingDigests pending(*this);
+  pending.add(messages);
+  return pending.read();
+}
+
+/// It drains the device first, because that wait has a timeout and the read does not.
+std::vector<std::byte> MessageReader::read(const void* data, std::size_t bytes) const {
+  drain_();
+  std::vector<std::byte> here(bytes);
+  if (bytes > 0) device_.read(here.data(), data, bytes);
+  return here;
+}
+
+Packet MessageReader::read(std::span<const Block> blocks) const {
+  if (blocks.size() == 1) return read(blocks.front().memory.get(), blocks.front().bytes);
+  std::size_t bytes = 0;
+  for (const Block& block : blocks) bytes += block.bytes;
+  if (bytes == 0) {
     drain_();  // The peers' timeout starts only once this rank's vectors are ready.
     return {};
   }
-  std::vector<rules::MessageView> views;
-  for (const Message& m : messages) {
-    views.push_back({m.data, static_cast<std::int64_t>(m.bytes), m.digest.seed()});
+  const std::shared_ptr<void> joined = device_.allocate(bytes);
+  auto* next = static_cast<std::byte*>(joined.get());
+  for (const Block& block : blocks) {
+    device_.copy(std::exchange(next, next + block.bytes), block.memory.get(), block.bytes);
   }
-  const auto chunks = fetch<rules::ChunkHashes>(device_.hash_chunks(views), views.size());
-  std::vector<Digest> digests;
-  for (std::size_t i = 0; i < messages.size(); ++i) {
-    const Message& m = messages[i];
-    digests.push_back(m.digest(m.number, m.bytes, chunks[i]));
+  return read(joined.get(), bytes);
+}
+
+void MessageReader::write(void* to, std::span<const std::byte> from) const {
+  drain_();
+  if (!from.empty()) device_.write(to, from.data(), from.size());
+}
+
+void PendingDigests::add(std::span<const MessageReader::Message> messages) {
+  std::vector<rules::MessageView> views;
+  for (const MessageReader::Message& m : messages) {
+    if (reader_.device().enqueues()) {
+      enqueued_.push_back(m);
+      views.push_back({m.data, static_cast<std::int64_t>(m.bytes), m.digest.seed()});
+    } else {
+      on_host_.push_back(m.digest(m.number, m.data, m.bytes));
+    }
+  }
+  if (views.empty()) return;
+  hashes_.push_back(
+      {reader_.device().hash_chunks(views), views.size() * sizeof(rules::ChunkHashes)});
+}
+
+std::vector<Digest> PendingDigests::read() const {
+  const Packet packet = reader_.read(hashes_);
+  Unpacker hashes(packet);
+  std::vector<Digest> digests = on_host_;
+  for (const MessageReader::Message& m : enqueued_) {
+    digests.push_back(m.digest(m.number, m.bytes, hashes.next<rules::ChunkHashes>()));
   }
   return digests;
 }
 
-std::vector<Projection> MessageReader::projections(std::span<const Columns> all,
-                                                   DType dtype) const {
-  std::vector<Projection> projections;
-  if (!device_.enqueues() || all.empty()) {
-    for (const Columns& c : all) projections.push_back(c.project(c.number, c.x, c.count, dtype));
-    return projections;
-  }
+void PendingProjections::add(std::span<const Columns> all, DType dtype) {
   std::vector<rules::ProjectedView> views;
   for (const Columns& c : all) {
-    views.push_back({c.x, c.count, rules::projection_seed(c.project.seed(), c.number)});
+    if (reader_.device().enqueues()) {
+      views.push_back({c.x, c.count, rules::projection_seed(c.project.seed(), c.number)});
+    } else {
+      on_host_.push_back(c.project(c.number, c.x, c.count, dtype));
+    }
   }
-  return fetch<Projection>(device_.project(views, dtype), views.size());
+  if (views.empty()) return;
+  enqueued_.push_back({reader_.device().project(views, dtype), views.size() * sizeof(Projection)});
 }
 
-std::vector<std::byte> MessageReader::read(const void* data, std::size_t bytes) const {
-  drain_();
-  std::vector<std::byte> here(bytes);
-  device_.read(here.data(), data, bytes);
-  return here;
+std::vector<Projection> PendingProjections::read() const {
+  const Packet packet = reader_.read(enqueued_);
+  std::vector<Projection> projections = on_host_;
+  Unpacker(packet).append_to(projections, packet.size() / sizeof(Projection));
+  return projections;
 }
 
 }  // namespace byzccl::collective

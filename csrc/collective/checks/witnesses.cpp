@@ -3,7 +3,6 @@
 
 #include <algorithm>
 #include <cmath>
-#include <iterator>
 #include <utility>
 
 #include "csrc/scheduler/scheduler.hpp"
@@ -15,114 +14,83 @@ namespace {
 /// an audit. An honest owner exceeds that only if its own vector dominates the sum.
 constexpr double kMaxNormRatio = 3;
 
-double squares_of(std::span<const integrity::Projection> projections) {
-  double squares = 0;
-  for (const integrity::Projection& projection : projections) squares += projection.squares;
-  return squares;
-}
-
 }  // namespace
 
-void Witnesses::post_seeds() {
+Witnesses::Witnesses(Subgroup& group, const MessageReader& reader, std::int64_t step)
+    : group_(group),
+      public_seed_(static_cast<std::uint64_t>(step)),
+      secret_(Scheduler::current().draw_secret()),
+      own_(reader),
+      results_(reader) {}
+
+void Witnesses::begin(std::vector<double> weights) {
+  weights_ = std::move(weights);
   if (!seeds_.empty()) return;
-  const auto n = static_cast<std::size_t>(group_.size());
-  seeds_.assign(n, 0);
-  sent_.resize(n);
-  received_.resize(n);
-  std::uint64_t& drawn = seeds_[static_cast<std::size_t>(owner())];
-  drawn = Scheduler::current().draw_secret();
+  seeds_.resize(static_cast<std::size_t>(group_.size()));
+  seeds_[group_.rank()] = secret_;
   Transfers transfers;
   for (const auto [to, from] : group_.peers()) {
-    const int of = owner_for(from);
-    if (of != group_.rank()) transfers.receive(from, &seeds_[of], sizeof drawn);
-    if (to != owner()) transfers.send(to, &drawn, sizeof drawn);
+    if (from != witness_of(group_.rank())) transfers.receive(from, &seeds_[from], sizeof secret_);
+    if (to != owner()) transfers.send(to, &secret_, sizeof secret_);
   }
-  posted_seeds_ = group_.post_uncut(Channel::kDigests, transfers);
+  group_.exchange_uncut(Channel::kDigests, transfers);
 }
 
-/// @param x  the first column of that owner's shard, in a vector or in the result
-MessageReader::Columns Witnesses::columns_of(int shard_owner, const BucketState& add,
-                                             const void* x) const {
-  return {integrity::Projector(seeds_[static_cast<std::size_t>(shard_owner)]),
-          static_cast<std::uint64_t>(add.index), x, shard(add.grid, shard_owner).size()};
+PendingProjections::Columns Witnesses::columns_of(int shard_owner, const BucketState& add,
+                                                  const void* vector) const {
+  const Range columns = shard(add.grid, shard_owner);
+  const bool is_secret = weights_[shard_owner] == 0;
+  return {integrity::Projector(is_secret ? seeds_[witness_of(shard_owner)] : public_seed_),
+          static_cast<std::uint64_t>(add.index),
+          static_cast<const std::byte*>(vector) + add.bytes(columns.begin), columns.size()};
 }
 
 void Witnesses::project(const BucketState& add) {
-  if (adds_.empty()) group_.wait_for(posted_seeds_);
   adds_.push_back(&add);
-  std::vector<MessageReader::Columns> all;
-  for (int offset = 1; offset < group_.size(); ++offset) {
-    const int of = group_.peer(offset);
-    all.push_back(columns_of(of, add, add.own(shard(add.grid, of).begin)));
-  }
-  int offset = 0;
-  for (const Projection& found : reader_.projections(all, add.bucket.dtype)) {
-    sent_[static_cast<std::size_t>(group_.peer(++offset))].push_back(found);
-  }
+  std::vector<PendingProjections::Columns> all;
+  all.reserve(weights_.size());
+  for (int of = 0; of < group_.size(); ++of) all.push_back(columns_of(of, add, add.bucket.x));
+  own_.add(all, add.bucket.dtype);
 }
 
 void Witnesses::project_result(const BucketState& add) {
-  const auto* const out = static_cast<const std::byte*>(add.bucket.out);
-  const MessageReader::Columns result =
-      columns_of(owner(), add, out + add.bytes(shard(add.grid, owner()).begin));
-  results_.push_back(reader_.projections({&result, 1}, add.bucket.dtype).front());
+  const PendingProjections::Columns result = columns_of(owner(), add, add.bucket.out);
+  results_.add({&result, 1}, add.bucket.dtype);
 }
 
-void Witnesses::project_own_columns() {
-  const int rank = group_.rank();
-  Transfers transfers;
-  transfers.send(owner(), &seeds_[owner()], sizeof(std::uint64_t));
-  transfers.receive(group_.peer(1), &seeds_[rank], sizeof(std::uint64_t));
-  group_.exchange_uncut(Channel::kDigests, transfers);
-  // A device is waited for once for each run of buckets with the same dtype.
-  std::vector<Projection>& sent = sent_[static_cast<std::size_t>(rank)];
-  for (auto add = adds_.begin(); add != adds_.end();) {
-    const DType dtype = (*add)->bucket.dtype;
-    std::vector<MessageReader::Columns> all;
-    for (; add != adds_.end() && (*add)->bucket.dtype == dtype; ++add) {
-      all.push_back(columns_of(rank, **add, (*add)->rows[static_cast<std::size_t>(rank)]));
-    }
-    std::ranges::copy(reader_.projections(all, dtype), std::back_inserter(sent));
-  }
-}
-
-void Witnesses::exchange_projections() {
+Witnesses::Table Witnesses::projections() const {
+  Table by_witness(static_cast<std::size_t>(group_.size()));
   Projection whole;
-  for (const std::vector<Projection>& of_shard : sent_) whole.squares += squares_of(of_shard);
-  for (std::vector<Projection>& of_shard : sent_) of_shard.push_back(whole);
-  const std::size_t bytes = (adds_.size() + 1) * sizeof(Projection);
-  Transfers transfers;
-  for (const auto [to, from] : group_.peers()) {
-    received_[from].resize(adds_.size() + 1);
-    transfers.receive(from, received_[from].data(), bytes);
-    transfers.send(to, sent_[owner_for(to)].data(), bytes);
+  int shards = 0;
+  for (const Projection& projection : own_.read()) {
+    by_witness[witness_of(shards++ % group_.size())].push_back(projection);
+    whole.squares += projection.squares;
   }
-  group_.exchange_uncut(Channel::kDigests, transfers);
-  received_[static_cast<std::size_t>(group_.rank())] = sent_[static_cast<std::size_t>(owner())];
+  for (std::vector<Projection>& row : by_witness) row.push_back(whole);
+  return by_witness;
 }
 
-bool Witnesses::doubts(std::span<const double> weights) {
-  if (adds_.empty()) return false;
-  project_own_columns();
-  exchange_projections();
+bool Witnesses::doubts(const Table& received) const {
   // If no vector has any weight, the result is NaN by design.
-  if (std::all_of(weights.begin(), weights.end(), [](double w) { return w == 0; })) return false;
-  for (std::size_t add = 0; add < adds_.size(); ++add) {
-    if (!is_weighted_sum(add, weights)) return true;
+  if (std::ranges::all_of(weights_, [](double w) { return w == 0; })) return false;
+  double squares = 0;
+  std::size_t add = 0;
+  for (const Projection& y : results_.read()) {
+    if (!is_weighted_sum(add++, y, received)) return true;
+    squares += y.squares;
   }
-  return is_too_large(weights);
+  return is_too_large(squares, received);
 }
 
-bool Witnesses::is_weighted_sum(std::size_t add, std::span<const double> weights) const {
+bool Witnesses::is_weighted_sum(std::size_t add, const Projection& y, const Table& received) const {
   double along = 0;
   double norms = 0;
-  for (std::size_t rank = 0; rank < weights.size(); ++rank) {
-    if (weights[rank] == 0) continue;
-    const Projection& x = received_[rank][add];
-    along += weights[rank] * x.along;
-    norms += std::fabs(weights[rank]) * std::sqrt(x.squares);
+  for (std::size_t rank = 0; rank < weights_.size(); ++rank) {
+    if (weights_[rank] == 0) continue;
+    const Projection& x = received[rank][add];
+    along += weights_[rank] * x.along;
+    norms += std::fabs(weights_[rank]) * std::sqrt(x.squares);
   }
-  const Projection& y = results_[add];
   // The result must be finite exactly if the vectors are.
   const bool x_is_finite = std::isfinite(along) && std::isfinite(norms);
   const bool y_is_finite = std::isfinite(y.along) && std::isfinite(y.squares);
@@ -137,20 +105,20 @@ bool Witnesses::is_weighted_sum(std::size_t add, std::span<const double> weights
 /// Compares the shard with the other ranks' terms of the sum, or with their median if that is
 /// larger. So an outlier that the rule has left out does not raise the limit. Their whole vectors
 /// count, because the owner may be the only rank with data in its shard.
-bool Witnesses::is_too_large(std::span<const double> weights) const {
-  if (weights[static_cast<std::size_t>(owner())] == 0) return false;
+bool Witnesses::is_too_large(double squares, const Table& received) const {
+  if (weights_[static_cast<std::size_t>(owner())] == 0) return false;
   double terms = 0;
   std::vector<double> norms;
-  for (std::size_t rank = 0; rank < weights.size(); ++rank) {
+  for (std::size_t rank = 0; rank < weights_.size(); ++rank) {
     if (std::cmp_equal(rank, owner())) continue;
-    const double norm = std::sqrt(received_[rank].back().squares);
-    if (weights[rank] != 0) terms += std::fabs(weights[rank]) * norm;
+    const double norm = std::sqrt(received[rank].back().squares);
+    if (weights_[rank] != 0) terms += std::fabs(weights_[rank]) * norm;
     if (std::isfinite(norm)) norms.push_back(norm);
   }
   if (!std::isfinite(terms)) return false;  // That explains a result that is not finite.
   std::ranges::sort(norms);
   const double median = norms.empty() ? 0 : norms[(norms.size() - 1) / 2];
-  return !(std::sqrt(squares_of(results_)) <= kMaxNormRatio * std::max(terms, median));
+  return !(std::sqrt(squares) <= kMaxNormRatio * std::max(terms, median));
 }
 
 }  // namespace byzccl::collective

@@ -123,13 +123,14 @@ std::int64_t promised_bytes(int n, int adds, std::int64_t vector,
   std::int64_t bytes = headers * (512 + n) * peers +
                        (ring ? peers * all : 2 * peers * all / n + 8 * pairs * peers * adds);
   if (options.integrity == Integrity::kNone) return bytes;
-  const int checked = ring ? adds : adds + 1;  // messages to each peer
-  bytes += (ring ? 41 * checked + 16 * (2 * n + 5) : 32 * (checked + n + 2)) * peers;
+  const int checked = ring ? adds : adds + 1;            // messages to each peer
+  const int with_sums = 16 * (n + (adds == 1 ? 1 : 2));  // A single call saves a receipt.
+  bytes += (ring ? 41 * checked + 32 * n + 104 : 32 * (checked + n) + 88 + with_sums) * peers;
   if (ring || options.integrity == Integrity::kChecked) return bytes;
-  bytes += 64 * peers;
-  bytes += (60 + 16 * adds) * peers;
+  bytes += 40 * peers;
+  bytes += (16 + 16 * adds) * peers;
   if (options.audit_rate == 0) return bytes;
-  return bytes + all + 32 * n * adds + (16 * n + 104) * peers + (40 + 16 * adds) * (n - 2);
+  return bytes + all + 32 * n * adds + (16 * n + 128) * peers + (40 + 16 * adds) * (n - 2);
 }
 
 TEST_CASE("bytes sent are those that the algorithm promises") {

@@ -86,8 +86,8 @@ TEST_CASE("A layout changes no result, and makes the rounds independent of the b
   const Seen apart = train({size, 10, GENERATE(0, 3)});
   check_same(together, apart);
   CHECK(apart.per_step(Channel::kHeaders) == 11);
-  CHECK(together.per_step(Channel::kHeaders) == 2);
-  CHECK(together.per_step(Channel::kEchoes) == 2);
+  CHECK(together.per_step(Channel::kHeaders) == size);  // Only voters have one to finish.
+  CHECK(together.per_step(Channel::kEchoes) == size);
   CHECK(together.per_step(Channel::kDigests) == train({size, 2}).per_step(Channel::kDigests));
 }
 
@@ -102,6 +102,20 @@ TEST_CASE("A corrupted message of a layout leaves no trace in the result or the 
   };
   check_same(train({.ranks_per_voter = 2, .link = flip}), train({.ranks_per_voter = 2}));
   CHECK(sent == 4 * (kSteps + 1));
+}
+
+TEST_CASE("Without voters, any corrupted payload leaves no trace either") {
+  const Seen clean = train({});
+  for (int corrupted = 0; corrupted < 10; ++corrupted) {  // 4 shards, sums, 4 results, the table
+    CAPTURE(corrupted);
+    int sent = 0;
+    const auto flip = [&](test::Message& m) {
+      if (m.from == 1 && m.peer == 0 && m.channel == Channel::kPayload && sent++ == corrupted)
+        m.flip(3, 0x80);
+    };
+    check_same(train({.link = flip}), clean);
+    CHECK(sent > 10 * kSteps);
+  }
 }
 
 TEST_CASE("A rank that departs from its layout fails the exchange, but not the communicator") {
@@ -136,7 +150,8 @@ TEST_CASE("A rank that departs from its layout fails the exchange, but not the c
 
 TEST_CASE("Under a layout, a vector is zero only if all of its buckets are") {
   const test::Simulation simulation(1);
-  test::run(4, {}, [](Communicator& communicator) {
+  const Integrity integrity = GENERATE(Integrity::kNone, Integrity::kChecked);
+  test::run(4, {.integrity = integrity}, [](Communicator& communicator) {
     std::array<float, 3> x{};
     if (communicator.rank() < 3) x[communicator.rank()] = 1;
     Exchange exchange = communicator.begin(Rule::parse("mda(f=1)"),

@@ -99,6 +99,15 @@ TEST_CASE("a link that alters a receipt is named by all") {
   check_link(reduce_over(link, Algorithm::kSharded, "mean"), "a receipt came that is none");
 }
 
+TEST_CASE("a link that always alters a sealed row is named by all, and its victim by none alone") {
+  const Content content = GENERATE(Content::kSums, Content::kHeld);
+  const auto link = [=](Message& m) {
+    if (m.peer == 2 && m.holds(content)) m.flip(0);
+  };
+  check_link(reduce_over(only_rank(1, {link}), Algorithm::kSharded, "mda(f=1)"),
+             "in 4 tries no seal fitted");
+}
+
 TEST_CASE("a link that always alters is named by all") {
   const auto always = [](int) { return true; };
   check_link(reduce_over(over_link(1, 2, Channel::kPayload, always), Algorithm::kSharded, "mean"),

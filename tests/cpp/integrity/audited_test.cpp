@@ -29,16 +29,17 @@ using namespace test::checked;
 
 constexpr int kOwner = 2;
 
-/// Like wrong_result(), for the sums of a shard.
-void alter_sums(Message& m) {
-  if (m.holds(Content::kSums) && m.goes_to_next_rank()) m.source[2] ^= std::byte{1};
+/// Like wrong_result(), for the sums of a shard. They get a matching seal when they are sent again.
+Script wrong_sums() {
+  return {.before_send = [is_first = true](Message& m) mutable {
+    if (m.holds(Content::kSums) && std::exchange(is_first, false)) m.source[2] ^= std::byte{1};
+  }};
 }
 
 /// Simulates faulty memory: corrupts rank 0's columns after their checksum has been verified.
-/// @param digests  the number of checksums and seeds that the rank sends before it verifies any
-Script bad_memory(int digests) {
+Script bad_memory() {
   const auto columns = std::make_shared<std::byte*>();
-  const auto send = [=](Message& m) mutable {
+  const auto send = [=, digests = kRanks - 1](Message& m) mutable {
     if (m.channel == Channel::kDigests && digests-- == 0) (*columns)[2] ^= std::byte{1};
   };
   const auto recv = [=](int peer, void* data, Channel channel) {
@@ -93,17 +94,14 @@ TEST_CASE("an owner that gives all the same wrong result is named alone") {
 
 TEST_CASE("an owner that gives all the same wrong sums is named alone") {
   for (const char* rule : {"krum(f=0)", "clip(tau=1)+mean", "arc+mda(f=1)", "geometric_median"}) {
-    check_all(only_rank(kOwner, {.before_send = alter_sums}), rule, {kOwner},
+    check_all(only_rank(kOwner, wrong_sums()), rule, {kOwner},
               "rank 2 broke the protocol: its sums over shard 2 are not those of the vectors");
   }
 }
 
 TEST_CASE("an owner that combines other columns than it was sent is named with their rank") {
-  // For a weighted sum, the owner also sends the two seeds of a witness.
-  for (const auto& [rule, digests] : {std::pair("median", 3), std::pair("mda(f=1)", 5)}) {
-    const auto scripts = [digests = digests](int rank, Bytes&) {
-      return rank == kOwner ? bad_memory(digests) : Script{};
-    };
+  for (const char* rule : {"median", "mda(f=1)"}) {
+    const auto scripts = [](int rank, Bytes&) { return rank == kOwner ? bad_memory() : Script{}; };
     check_all(scripts, rule, {0, kOwner},
               "rank 2 combined other columns of rank 0 than rank 0 says that it sent");
   }
@@ -165,9 +163,9 @@ TEST_CASE("a rank whose seal is false is named, whether it repeats that or not")
 
 TEST_CASE("audit: a seed that does not match its commitment blames its sender") {
   const auto reveal = [](Message& m) {
-    if (m.holds(Content::kHeld) && m.size() == 4 * sizeof(std::uint64_t)) m.flip(m.size() - 1);
+    if (m.size() == kRevealingBytes) m.flip(m.size() - kDigestBytes - 1);
   };
-  check_all(only_rank(1, fitting_lies(reveal)), "mean", {1},
+  check_all(only_rank(1, test::sealed_lies(reveal)), "mean", {1},
             "rank 1 broke the protocol: its revealed seed does not match its commitment");
 }
 

@@ -1,10 +1,8 @@
 // SPDX-License-Identifier: MIT
 // Tests the random beacon: ranks draw numbers together, and no single rank can choose them.
 
-#include <barrier>
 #include <byzccl/byzccl.hpp>
 #include <cstddef>
-#include <cstring>
 #include <string>
 #include <vector>
 
@@ -16,7 +14,6 @@ namespace byzccl::beacon_test {
 namespace {
 
 using collective::Beacon;
-using collective::Transfers;
 
 constexpr int kRanks = 3;
 
@@ -31,31 +28,22 @@ Draws draw(int parrot) {
   Draws draws;
   const Path path;
   auto ends = local_transports(kRanks);
-  std::vector<const void*> said(kRanks);
-  std::barrier together(kRanks);
-  test::run(kRanks, [&](int rank) {
-    const auto index = static_cast<std::size_t>(rank);
-    collective::Traffic traffic;
-    collective::Messenger messenger(*ends[index], path, traffic);
-    const collective::Subgroup among(messenger, 0, 1, kRanks);
-    const auto gather = [&](const Transfers& gathering) {
-      said[index] = gathering.out.front().data;
-      together.arrive_and_wait();
-      for (const collective::Incoming& in : gathering.in) {
-        std::memcpy(in.data, said[in.peer == parrot ? 0 : static_cast<std::size_t>(in.peer)],
-                    in.bytes);
+  std::vector<integrity::Sha256> commitments(kRanks);
+  for (const bool reveals : {false, true}) {
+    for (int rank = 0; rank < kRanks; ++rank) {
+      collective::Traffic traffic;
+      collective::Messenger messenger(*ends[rank], path, traffic);
+      const collective::Subgroup among(messenger, 0, 1, kRanks);
+      Beacon beacon(among);
+      if (reveals) {
+        draws.errors[rank] = test::message_of<PeerError>(
+            [&] { draws.all[rank] = beacon.draw(commitments, draws.secrets); });
+      } else {
+        commitments[rank] = rank == parrot ? commitments[0] : beacon.commit();
+        draws.secrets[rank] = rank == parrot ? draws.secrets[0] : beacon.secret();
       }
-      together.arrive_and_wait();
-    };
-    Beacon beacon(among);
-    beacon.commit(gather);
-    draws.errors[index] = test::message_of<PeerError>([&] {
-      draws.all[index] = beacon.reveal([&](const Transfers& gathering) {
-        std::memcpy(&draws.secrets[index], gathering.out.front().data, sizeof(Beacon::Numbers));
-        gather(gathering);
-      });
-    });
-  });
+    }
+  }
   return draws;
 }
 

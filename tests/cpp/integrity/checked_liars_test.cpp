@@ -85,7 +85,7 @@ TEST_CASE("ranks that received different digests repair nothing, and wait for no
     if (m.holds(Content::kCombined) && m.peer == 0) m.flip(2);
     // Tell rank 1 that the malicious rank needs shard 1 again, which rank 1 would have to send.
     constexpr std::size_t kDigest = sizeof(integrity::Digest);
-    if (m.holds(Content::kHeld) && m.peer == 1 && m.size() == 2 * kRanks * kDigest) {
+    if (m.holds(Content::kHeld) && m.peer == 1 && m.size() == kRowBytes) {
       m.flip((kRanks + 1) * kDigest);
     }
   };

@@ -3,8 +3,6 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <map>
-#include <memory>
 #include <string>
 #include <utility>
 #include <vector>
@@ -65,23 +63,9 @@ Scripts bad_memory_on(int bad, int times) {
 
 /// Claims in every receipt that it sees no difference between the results.
 Script denier() {
-  const auto headers = std::make_shared<std::map<int, const void*>>();  // by peer
-  const auto recv = [=](int peer, void* data, Channel channel) {
-    if (channel == Channel::kHeaders) (*headers)[peer] = data;
-  };
-  const auto send = [=](Message& m) {
-    if (m.channel != Channel::kDigests || m.size() != sizeof(integrity::Digest)) return;
-    const std::uint64_t nonce = test::nonce_of(headers->at(m.peer));
-    const auto says = [&](int delivery, std::uint64_t word) {
-      const std::uint64_t words[] = {1, word};  // 1: the first attempt
-      const int number = delivery * m.ranks + m.peer;
-      return integrity::Digester(0)(nonce + static_cast<unsigned>(number), words, sizeof words);
-    };
-    for (int delivery = 0; delivery < 20; ++delivery) {
-      if (m.read<integrity::Digest>() == says(delivery, 2)) m.write(says(delivery, 1));
-    }
-  };
-  return {.before_send = send, .before_recv = recv};
+  return test::sealed_lies([](Message& m) {
+    if (m.size() == kReceiptBytes) m.alter()[kAnswerAt] = std::byte{0};
+  });
 }
 
 Outcome reduce_in_ring_of_seven(const Scripts& scripts, const std::string& rule) {
@@ -189,8 +173,9 @@ TEST_CASE("in a ring nobody is named alone if few others sent it wrong results a
 
 TEST_CASE("a rank that tells one rank alone that it has another result makes nobody wait") {
   const auto tell = [](Message& m) {
-    const std::size_t table = sizeof(integrity::Digest) * 2 * kRanks;
-    if (m.peer == 0 && m.holds(Content::kHeld) && m.size() == table) m.flip(table - 1);
+    if (m.peer == 0 && m.holds(Content::kHeld) && m.size() == kRowBytes) {
+      m.flip(kRowBytes - kDigestBytes - 1);
+    }
   };
   const Outcome outcome =
       reduce_over(only_rank(1, fitting_lies(tell)), Algorithm::kSharded, "mean");

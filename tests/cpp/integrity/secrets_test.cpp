@@ -5,8 +5,10 @@
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <iterator>
 #include <set>
+#include <string>
 #include <utility>
 #include <vector>
 
@@ -70,22 +72,24 @@ TEST_CASE("no seed of a witness and no key of a seal is ever used again") {
   }
 }
 
-TEST_CASE("no owner gets the seed of its witness while it still can choose its result") {
+TEST_CASE("a witness tells its seed to all ranks but its owner") {
   constexpr int kOwner = 2;
-  int seeds = 0;
-  int seeds_before_result = -1;
-  const auto scripts = [&](int, Bytes&) -> Script {
-    return {.before_send = [&](Message& m) {
-      const bool is_seed = m.channel == Channel::kDigests && m.size() == sizeof(std::uint64_t);
-      if (is_seed && m.from == kOwner + 1 && m.peer == kOwner) ++seeds;
-      if (m.from != kOwner || !m.holds(Content::kCombined) || !m.goes_to_next_rank()) return;
-      pause_for(std::chrono::seconds(1));
-      seeds_before_result = seeds;
-    }};
+  constexpr std::size_t kSeedAt = kAnswerAt + kRanks * kDigestBytes;  // in the receipt of the sums
+  const std::string rule = GENERATE("mean", "mda(f=1)");
+  std::vector<std::uint64_t> told(kRanks);
+  const auto look = [&](Message& m) {
+    if (m.channel != Channel::kDigests) return;
+    std::uint64_t& seed = told[m.peer];
+    if (m.size() == sizeof seed) seed = m.read<std::uint64_t>();
+    if (m.size() == kSeedAt + sizeof seed + kDigestBytes) {
+      std::memcpy(&seed, &m.source[kSeedAt], sizeof seed);
+    }
   };
-  check_results(reduce_over(scripts, Algorithm::kSharded, "mean", Integrity::kAudited, 1), "mean");
-  CHECK(seeds_before_result == 0);
-  CHECK(seeds == 1);
+  check_results(
+      reduce_over(only_rank(kOwner + 1, {look}), Algorithm::kSharded, rule, Integrity::kAudited),
+      rule);
+  CHECK(told[0] != 0);
+  CHECK(told == std::vector<std::uint64_t>{told[0], told[0], 0, 0});
 }
 
 TEST_CASE("no key of a seal is revealed while an owner still can choose its columns") {
@@ -100,8 +104,7 @@ TEST_CASE("nobody can know the digests of results before") {
   std::vector<Bytes> tables;
   for (const std::uint64_t seed : {1, 2}) {
     const auto look = [&](Message& m) {
-      const std::size_t table = 2 * kRanks * sizeof(integrity::Digest);
-      if (m.peer == 1 && m.holds(Content::kHeld) && m.size() == table) {
+      if (m.peer == 1 && m.holds(Content::kHeld) && m.size() == kRowBytes) {
         tables.push_back(m.alter());
       }
     };

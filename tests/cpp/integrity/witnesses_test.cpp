@@ -2,8 +2,10 @@
 // Tests integrity="audited": for a weighted sum, a witness checks every shard in every call.
 
 #include <algorithm>
+#include <array>
 #include <cstddef>
 #include <cstdint>
+#include <cstring>
 #include <functional>
 #include <limits>
 #include <memory>
@@ -25,6 +27,12 @@ using test::Message;
 using test::Script;
 
 constexpr int kOwner = 2;
+constexpr std::size_t kProjectionsAt = 32;  // They follow the commitment.
+
+bool has_projections(const Message& m, std::size_t buckets) {
+  return m.channel == Channel::kDigests &&
+         m.size() == kProjectionsAt + (buckets + 1) * sizeof(integrity::Projection);
+}
 
 /// Runs fn on n ranks that audit only where a witness doubts. Rank kOwner follows `script`.
 /// @param audits  counts the messages that carry columns for audits
@@ -61,18 +69,13 @@ void scale_result(Message& m, float factor) {
   for (std::size_t i = 0; i < m.size() / sizeof *y; ++i) y[i] *= factor;
 }
 
-/// The owner also tells its witness that its own columns explain the change. That message follows
-/// the seed, which is the only one that the owner sends to the rank before it after the result.
+/// The owner also tells its witness that its own columns explain the change.
 Script scale_and_explain(float factor) {
-  return {.before_send = [=, has_combined = false, has_revealed = false](Message& m) mutable {
+  return {.before_send = [=](Message& m) {
     scale_result(m, factor);
-    has_combined = has_combined || m.holds(Content::kCombined);
-    if (!has_combined || m.channel != Channel::kDigests) return;
-    if (m.goes_to_next_rank() && std::exchange(has_revealed, false)) {
-      m.write(integrity::Projection{0, 1e60 * factor});
-    } else if (m.size() == sizeof(std::uint64_t)) {
-      has_revealed = true;
-    }
+    if (!m.goes_to_next_rank() || !has_projections(m, 1)) return;
+    const integrity::Projection excuse{0, 1e60 * factor};
+    std::memcpy(&m.alter()[kProjectionsAt], &excuse, sizeof excuse);
   }};
 }
 
@@ -175,6 +178,29 @@ TEST_CASE("an owner without weight cannot blame a change on its own columns") {
   });
 }
 
+TEST_CASE("an owner without weight cannot hide a change behind the public random vector") {
+  const auto hide = [](Message& m) {
+    if (!m.holds(Content::kCombined) || !m.goes_to_next_rank()) return;
+    const auto along = [](std::array<float, 2> x) {
+      return static_cast<float>(integrity::Projector(0)(0, x.data(), 2, DType::kFloat32).along);
+    };
+    auto* const y = reinterpret_cast<float*>(m.source.data());
+    y[0] += along({0, 1});
+    y[1] -= along({1, 0});
+  };
+  const bool has_weight = GENERATE(true, false);
+  int audits = 0;
+  run_witnessed(5, audits, {hide}, [&](Communicator& communicator) {
+    Bytes x = test::random_vector(communicator.rank(), 9000, DType::kFloat32);
+    if (communicator.rank() == (has_weight ? 0 : kOwner))
+      x = test::constant_vector(1000, 9000, DType::kFloat32);
+    const std::string message = test::message_of<TransportError>([&] {
+      communicator.all_reduce(x.data(), 9000, DType::kFloat32, Rule::parse("mda(f=1)")).wait();
+    });
+    CHECK(message.starts_with("rank 2 broke the protocol: shard 2") == !has_weight);
+  });
+}
+
 TEST_CASE("a shard in which only its owner has data causes no audit") {
   constexpr std::int64_t kShard = 2048;
   int audits = 0;
@@ -204,9 +230,7 @@ TEST_CASE("a result that the witness gets only when the ranks compare is audited
 
 TEST_CASE("a rank that tells a witness a false number causes an audit, and harms nobody") {
   const auto lie = [](Message& m) {
-    const bool has_projections =
-        m.channel == Channel::kDigests && m.size() == 4 * sizeof(integrity::Projection);
-    if (has_projections) m.flip(7, 0x40);  // the exponent
+    if (has_projections(m, 3)) m.flip(kProjectionsAt + 7, 0x40);  // the exponent
   };
   int audits = 0;
   run_witnessed(4, audits, {.before_send = lie}, [&](Communicator& communicator) {

@@ -19,6 +19,15 @@ namespace byzccl::test::checked {
 inline constexpr int kRanks = 4;
 inline constexpr std::int64_t kColumns = kRanks * 1024 + 100;
 
+// The sizes by which tests recognize the messages of a SealedGather.
+inline constexpr std::size_t kDigestBytes = 16;
+inline constexpr std::size_t kAnswerAt = 16;  ///< in a receipt
+/// A row of the table in a checked all_reduce by `sharded`.
+inline constexpr std::size_t kRowBytes = (2 * kRanks + 1) * kDigestBytes;
+/// The receipts of such a row, without and with the revealed numbers.
+inline constexpr std::size_t kReceiptBytes = kAnswerAt + 8 + kDigestBytes;
+inline constexpr std::size_t kRevealingBytes = kReceiptBytes + 32;
+
 /// The vector of a rank.
 Bytes vector_of(int rank);
 

@@ -7,6 +7,8 @@
 #include <cstdint>
 #include <functional>
 #include <map>
+#include <optional>
+#include <span>
 
 #include "csrc/integrity/digest.hpp"
 #include "support/scripted_transport.hpp"
@@ -24,8 +26,11 @@ class FittingDigests {
 
   /// Sets the rank's own nonce. Call this first.
   void take_nonce(std::uint64_t nonce) { nonce_ = nonce; }
-  /// Records that the rank sends `lie` to `peer` instead of `truth`.
-  void add(int peer, Content content, const Bytes& truth, const Bytes& lie);
+  /// Records that the rank sends `lie` to `peer` instead of `truth`. If that completes a sealed
+  /// row, the lie gets a matching seal.
+  void add(int peer, Content content, const Bytes& truth, Bytes& lie);
+  /// If `truth` ends with its own seal, gives `lie` a matching one.
+  void reseal(int peer, const Bytes& truth, Bytes& lie) const;
   /// If `message`, which goes to `peer` on the checksum channel, is the checksum of the true bytes,
   /// replaces it with that of the false ones.
   void fit(int peer, Bytes& message);
@@ -36,6 +41,12 @@ class FittingDigests {
     Bytes truth;
     Bytes lie;
   };
+
+  /// Returns the digest of `lie` under the number that gives `truth` the digest `of_truth`.
+  std::optional<integrity::Digest> forge(int peer, std::uint64_t seed,
+                                         const integrity::Digest& of_truth,
+                                         std::span<const std::byte> truth,
+                                         std::span<const std::byte> lie) const;
 
   const int rank_;
   const int ranks_;
@@ -48,5 +59,7 @@ class FittingDigests {
 /// Returns the script of a malicious rank that applies `change` to its payload messages in step 0,
 /// and gives them the checksums of the bytes that it actually sent.
 Script fitting_lies(std::function<void(Message&)> change, int parts = 1);
+/// The same for its messages on the checksum channel, of which those with a seal get a new one.
+Script sealed_lies(std::function<void(Message&)> change);
 
 }  // namespace byzccl::test

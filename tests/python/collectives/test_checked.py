@@ -100,32 +100,45 @@ class Owner:
         self.liar.send_all(bytes(N), ECHOES)
         self.liar.take_echoes()
 
-    def deliver(
-        self, out: dict[int, bytes], sizes: dict[int, int], objects: bool = False
-    ) -> dict[int, bytes]:
-        """Sends a message to each peer in `out`, and receives one from each peer in `sizes`."""
-        liar = self.liar
+    def next_numbers(self) -> dict[int, int]:
+        """Returns each rank's number for the next delivery."""
         first = self.deliveries * N
-        number = {r: (nonce + first + r) % 2**64 for r, nonce in self.nonces.items()}
         self.deliveries += 1
+        return {r: (nonce + first + r) % 2**64 for r, nonce in self.nonces.items()}
+
+    def deliver(self, out: dict[int, bytes], sizes: dict[int, int]) -> dict[int, bytes]:
+        """Sends a message to each peer in `out`, and receives one from each peer in `sizes`."""
+        liar, number = self.liar, self.next_numbers()
         for peer, data in out.items():
             liar.send(peer, data, PAYLOAD)
             liar.send(peer, self.digest(number[BAD], data), DIGESTS)
         came = {peer: liar.receive(peer, size, PAYLOAD) for peer, size in sizes.items()}
         for peer, data in came.items():
             assert liar.receive(peer, 16, DIGESTS) == self.digest(number[peer], data)
-        says = struct.pack("<2Q", 1, 1 + objects)
+        says = struct.pack("<2Q", 1, 1)
         for peer in came:
             liar.send(peer, self.digest(number[peer], says), DIGESTS)
         for peer in out:
             assert liar.receive(peer, 16, DIGESTS) == self.digest(number[BAD], says)
         return came
 
-    def tell(self, data: bytes, objects: bool = False) -> list[bytes]:
-        """Sends `data` to all peers, and returns every rank's message."""
-        peers = self.liar.peers
-        came = self.deliver(dict.fromkeys(peers, data), dict.fromkeys(peers, len(data)), objects)
-        return [came.get(rank, data) for rank in range(N)]
+    def gather(self, row: bytes, objects: bool) -> list[bytes]:
+        """Exchanges sealed rows and their receipts, and returns every rank's row."""
+        liar, number = self.liar, self.next_numbers()
+
+        def sealed(sender: int, data: bytes) -> bytes:
+            return data + self.digest(number[sender], data)
+
+        def receipt(sender: int, to: int) -> bytes:
+            return sealed(sender, struct.pack("<Q2H3I", number[to] + 1, 0, 0, 1, objects, 0))
+
+        liar.send_all(sealed(BAD, row), PAYLOAD)
+        came = {peer: liar.receive(peer, len(row) + 16, PAYLOAD)[:-16] for peer in liar.peers}
+        for peer in liar.peers:
+            liar.send(peer, receipt(BAD, peer), DIGESTS)
+        for peer in liar.peers:
+            assert liar.receive(peer, 40, DIGESTS) == receipt(peer, BAD)
+        return [came.get(rank, row) for rank in range(N)]
 
     def compare(self, result: list[bytes], objects: bool) -> list[bytes]:
         """Takes part in the comparison of checksums, and returns the rows of its table."""
@@ -136,7 +149,7 @@ class Owner:
         first, second = struct.unpack("<2I", sha256(b"".join(all_words))[:8])
         digest = Digester(first << 32 | second)
         digests = [digest(0, digest(0, shard)) for shard in result]
-        return self.tell(b"".join(told + digests), objects)
+        return self.gather(b"".join(told + digests), objects)
 
     def mislead(self, victim: int, lie: bytes, truth: bytes) -> None:
         """Sends `lie` as its result to `victim`, and then `truth` when it is asked again."""
@@ -147,7 +160,8 @@ class Owner:
             liar.send(peer, lie if peer == victim else truth, PAYLOAD)
         came = {peer: liar.receive(peer, size, PAYLOAD) for peer in liar.peers}
         result = [came.get(rank, truth) for rank in range(N)]
-        self.tell(sha256(b"".join(self.compare(result, objects=True))))
+        table = sha256(b"".join(self.compare(result, objects=True)))
+        self.deliver(dict.fromkeys(liar.peers, table), dict.fromkeys(liar.peers, len(table)))
         self.deliver({victim: truth}, {})
         self.compare(result, objects=False)
 

@@ -74,7 +74,7 @@ def test_a_steady_bias_is_left_out_also_after_a_restart(rank, is_sharded, option
     "options", [{}, {"static_graph": True}, {"gradient_as_bucket_view": True}], ids=str
 )
 @on_ranks(4)
-def test_a_step_has_two_rounds_of_headers_once_its_buckets_repeat(rank, options):
+def test_a_step_has_one_round_of_headers_once_its_buckets_repeat(rank, options):
     model = DistributedDataParallel(Echo(), bucket_cap_mb=0.004, **options)
     robust = byzccl.robustify(model, against="attackers")
     rounds = []
@@ -82,7 +82,7 @@ def test_a_step_has_two_rounds_of_headers_once_its_buckets_repeat(rank, options)
         x = rows(step, 7)[3:]
         torch.testing.assert_close(reduce(model, x[rank]), x.mean(0))
         rounds.append(sum(span.phase == "headers" for span in robust.report().spans))
-    assert sorted(rounds) == [2, 2, 2, 2, 4]  # One step has three new buckets.
+    assert sorted(rounds) == [1, 1, 1, 2, 4]  # One step has three new buckets.
 
 
 @on_ranks(4)

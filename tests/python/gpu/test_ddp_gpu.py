@@ -123,7 +123,8 @@ def test_a_rank_that_stalls_between_buckets_without_headers_is_named(options):
         x = batch(rank, 0).cuda()
         for _ in range(3):
             ddp(x).square().mean().backward()
-        assert sum(span.phase == "headers" for span in robust.report().spans) == 2
+        headers = sum(span.phase == "headers" for span in robust.report().spans)
+        assert headers == (1 if "against" in options else 2)
         if rank == 1:
             ddp.module.norm.bias.register_hook(lambda _: await_events("failed0", "failed2"))
         with pytest.raises(RuntimeError, match="TransportError"):

@@ -21,6 +21,10 @@ checked.pml models the checked exchange. Properties: all ranks that get a result
 which is correct if its owner is honest; all ranks terminate; a failure blames the malicious rank or
 the link.
 
+sealed.pml models the gather that carries the sums and the table of that exchange. Properties: no
+rank waits for a message or an audit that an honest peer leaves out; no row that depends on
+corrupted data is used; a failure blames the malicious rank or the link.
+
 verdict.pml models how ranks agree on whom to blame. Properties: all ranks terminate; no honest rank
 is blamed without the bad one; all blame exactly the bad one unless it is malicious; all that do not
 contest the verdict blame the same ranks.
@@ -50,6 +54,7 @@ FATES = {
     "survival": ("none dies", "1 may die", "2 may die"),
     "rejoining": tuple(f"{deaths} may die" for deaths in range(5)),
     "checked": ("links alter 3 messages", "one lies", "one sends wrong bytes"),
+    "sealed": ("a link alters rows", "one lies"),
     "verdict": ("one dies", "one stops", "one gives up", "one lies", "one is behind"),
 }
 MOST_MEMORY = 5000
@@ -102,6 +107,7 @@ QUICK = [
     Case("rejoining", 3, 2, calls=3),
     Case("rejoining", 5, 3, calls=3),
     *(Case("checked", 3, fate) for fate in range(3)),
+    *(Case("sealed", 3, fate) for fate in range(2)),
     *(Case("verdict", 3, fate) for fate in range(5)),
 ]
 WHOLE = [
@@ -121,6 +127,7 @@ WHOLE = [
     Case("rejoining", 4, 3, calls=4),
     Case("rejoining", 5, 4, calls=4),
     *(Case("checked", 4, fate) for fate in range(3)),
+    *(Case("sealed", 4, fate) for fate in range(2)),
     *(Case("verdict", 4, fate) for fate in range(5)),
 ]
 

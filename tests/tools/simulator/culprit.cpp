@@ -12,16 +12,9 @@ namespace byzccl::test {
 void Culprit::send(FaultyTransport& rank, Letter letter) {
   if (fault_ == nullptr || !fault_->fits) return deliver(rank, std::move(letter));
   if (!digests_) digests_.emplace(rank.rank(), rank.size(), step_, parts_);
-  if (letter.channel == Channel::kPayload) {
-    const Letter meant = letter;
-    deliver(rank, std::move(letter));
-    const Bytes& sent = sent_[meant.peer].back();
-    digests_->add(meant.peer, meant.tag.content, meant.bytes, sent);
-    has_voted_ = has_voted_ || (meant.part() == Part::kOwn && sent != meant.bytes);
-    return;
-  }
   if (letter.channel == Channel::kHeaders) digests_->take_nonce(nonce_of(letter.bytes.data()));
   if (letter.channel == Channel::kDigests) digests_->fit(letter.peer, letter.bytes);
+  truth_ = letter.bytes;
   deliver(rank, std::move(letter));
 }
 
@@ -59,6 +52,12 @@ bool Culprit::is_aimed_at(const Letter& letter) {
 }
 
 void Culprit::post(FaultyTransport& rank, Letter letter) {
+  if (digests_ && letter.channel == Channel::kDigests)
+    digests_->reseal(letter.peer, truth_, letter.bytes);
+  if (digests_ && letter.channel == Channel::kPayload) {
+    digests_->add(letter.peer, letter.tag.content, truth_, letter.bytes);
+    has_voted_ = has_voted_ || (letter.part() == Part::kOwn && letter.bytes != truth_);
+  }
   if (letter.channel == Channel::kPayload) sent_[letter.peer].push_back(letter.bytes);
   collective::Header header;
   if (letter.channel == Channel::kHeaders && letter.bytes.size() == sizeof header) {

@@ -100,6 +100,7 @@ class Culprit {
   std::map<int, std::vector<std::pair<int, Letter>>> meant_;  // payload by peer, with its step
   std::map<int, std::vector<Bytes>> sent_;                    // payload by peer
   std::vector<Letter> held_back_;
+  Bytes truth_;                            // the message that send() has got, if the fault fits
   std::optional<FittingDigests> digests_;  // for this call
 };
 

@@ -34,21 +34,27 @@ struct Group {
   int n = 3;
   int parts = 1;
   bool adds_up = false;  ///< an all_reduce whose result is a weighted sum
+  bool is_step = false;  ///< a step of DDP against attackers
 };
 
 /// Two calls that send the targeted kind of message, if such a group sends it at all.
 Scenario scenario_for(const Group& group, const Fault& fault, const Aim& aim) {
   // Only all_reduce sends results to all ranks and accepts vectors in parts.
   const bool whole = aim.part == Part::kCombined || group.parts > 1 || group.adds_up;
-  const Call call{.of = whole ? Call::Of::kAllReduce : Call::Of::kReduceScatter,
-                  .rule = group.adds_up ? "mda(f=0)" : "nnm(f=0)+median",
-                  .adds = {group.n * 1024}};
+  Call call{.of = whole ? Call::Of::kAllReduce : Call::Of::kReduceScatter,
+            .rule = group.adds_up ? "mda(f=0)" : "nnm(f=0)+median",
+            .adds = {group.n * 1024}};
+  if (group.is_step) {
+    call.rule = "arc+nnm+geometric_median(f=1)";
+    call.adds.push_back(300);
+    call.has_layout = call.has_history = true;
+  }
   Scenario scenario;
   scenario.n = group.n;
   scenario.options.algorithm = group.algorithm;
   scenario.options.fused = Fused::kNever;
   scenario.options.integrity = group.integrity;
-  scenario.options.audit_rate = 1;
+  scenario.options.audit_rate = group.is_step ? 0 : 1;
   scenario.options.timeout = milliseconds(1000);
   scenario.options.parts = group.parts;
   // Split a transfer into three messages. A ring sends whole vectors; otherwise each owner gets a
@@ -197,6 +203,38 @@ TEST_CASE("the same holds for an all_reduce that adds vectors up") {
     }
   }
   CHECK_FALSE(struck.empty());
+}
+
+constexpr Group kStep{Algorithm::kSharded, Integrity::kAudited, 4, 1, true, true};
+
+TEST_CASE("the same holds for a step against attackers") {
+  Struck struck;
+  strike(kStep, struck);
+  CHECK_FALSE(struck.empty());
+}
+
+// Random bits seldom hit the flags that decide whether a rank repeats, audits or refuses.
+TEST_CASE("no false flag under a matching seal makes honest ranks blame each other") {
+  // A receipt's flags follow its number, and those of a row precede its seal.
+  const auto [part, at] = GENERATE(table<Part, int>({{Part::kDigest, 8},
+                                                     {Part::kDigest, 10},
+                                                     {Part::kDigest, 12},
+                                                     {Part::kDigest, 16},
+                                                     {Part::kDigest, 20},
+                                                     {Part::kSums, -24},
+                                                     {Part::kSums, -20},
+                                                     {Part::kHeld, -24}}));
+  const auto flip = [at = at](Culprit& culprit, FaultyTransport& rank, Letter letter) {
+    Bytes& bytes = letter.bytes;
+    if (bytes.size() > 32) *((at < 0 ? bytes.end() : bytes.begin()) + at) ^= std::byte{1};
+    culprit.post(rank, std::move(letter));
+  };
+  const Fault lie{.name = "flips a flag", .of = Fault::Of::kPayload, .strike = flip, .fits = true};
+  int lies = 0;
+  for (const Aim& aim : aims_at(kStep, part)) {
+    if (aim.step == 0 && has_struck(check(scenario_for(kStep, lie, aim)))) ++lies;
+  }
+  CHECK(lies >= 4);
 }
 
 TEST_CASE("the same holds where vectors lie in parts") {

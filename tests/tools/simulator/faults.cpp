@@ -192,7 +192,14 @@ void fill_with_zeros(Culprit&, Letter& letter) {
 }
 
 /// Also changes the rank's own memory, so all ranks get the same bytes and the checksums match.
+/// Sealed sums get their matching seal when they are sent again, so that is left alone.
 void miscalculate(Culprit& culprit, Letter& letter) {
+  const auto before_seal = std::ssize(letter.bytes) - std::ptrdiff_t{sizeof(integrity::Digest)};
+  if (letter.part() == Part::kSums && before_seal > 0 &&
+      std::count(letter.bytes.begin(), letter.bytes.begin() + before_seal, std::byte{0}) ==
+          before_seal) {
+    return;
+  }
   fill_with_zeros(culprit, letter);
   std::memset(const_cast<void*>(letter.source), 0, letter.bytes.size());
 }
@@ -372,7 +379,7 @@ bool Fault::can_strike(Part part) const {
     case Of::kVectors:
       return part == Part::kOwn || part == Part::kRelayed || part == Part::kCombined;
     case Of::kPayload:
-      return part >= Part::kOwn && part <= Part::kHeld;
+      return part >= Part::kOwn;
     case Of::kWork:
       return part == Part::kSums || part == Part::kCombined;
     case Of::kHeaders:

@@ -17,7 +17,7 @@ struct Fault {
     kTime,      ///< any message: correct but late
     kBytes,     ///< any message: corrupted
     kVectors,   ///< corrupted vector elements
-    kPayload,   ///< any payload message: corrupted
+    kPayload,   ///< any payload, checksum or receipt: corrupted
     kWork,      ///< an owner's sums or result: also wrong in its own memory
     kHeaders,   ///< false headers
     kEchoes,    ///< false claims about the headers of others

@@ -128,6 +128,7 @@ class Member {
     }
     if (x.size() == 1) return communicator_->all_reduce(first, d, call.dtype, rule);
     Ballot ballot;
+    if (call.has_history) ballot.history = std::make_shared<HistoryFilter>(1);
     for (const std::int64_t columns : call.adds) {
       if (call.has_layout) ballot.layout.push_back({columns, call.dtype});
     }

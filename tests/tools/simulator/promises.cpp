@@ -61,7 +61,8 @@ std::vector<Reduction> reductions_of(const Call& call,
                            .report();
       return;
     }
-    Exchange exchange = communicator.begin(rule);
+    Exchange exchange = communicator.begin(
+        rule, {.history = call.has_history ? std::make_shared<HistoryFilter>(1) : nullptr});
     for (std::size_t add = 0; add < call.adds.size(); ++add) {
       exchange.add(x[index][add].data(), call.adds[add], call.dtype);
     }

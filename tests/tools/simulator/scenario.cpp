@@ -193,6 +193,14 @@ void announce_layouts(Scenario& scenario, Draw& draw) {
     // It does not wait for the refused call, so a Culprit could not tell its calls' messages apart.
     if (villain.whim == refuses) villain.fault = nullptr;
   }
+  // Behind a history filter, the threat model promises fair blame only with checks.
+  if (scenario.options.integrity == Integrity::kNone || !draw.one_in(2)) return;
+  for (Call& call : scenario.calls) {
+    if (!call.has_layout) continue;
+    call.has_history = true;
+    call.rule = concat(
+        "arc+nnm+geometric_median(f=", std::max<std::size_t>(1, scenario.villains.size()), ")");
+  }
 }
 
 }  // namespace
@@ -265,6 +273,7 @@ std::string to_text(const Scenario& scenario) {
     text += concat("call ", step, ": ", kOf[static_cast<int>(call.of)], " ", call.rule, " ",
                    to_text(call.dtype), ", d =");
     for (const std::int64_t d : call.adds) text += concat(" ", d);
+    if (call.has_history) text += ", with a history";
     if (call.has_layout) text += concat(", with a layout, odd bucket ", call.odd_add);
     text += call.of == Call::Of::kReduce ? concat(", root ", call.root, "\n") : "\n";
   }

@@ -40,8 +40,9 @@ struct Call {
   double scale = 1;                     ///< a factor on the vector's values
   std::chrono::milliseconds late{0};    ///< the delay before the call
   How how = How::kAsPlanned;
-  bool has_layout = false;  ///< whether the ballot announces the buckets
-  std::size_t odd_add = 0;  ///< the bucket to which `late` and kWithoutVector apply
+  bool has_layout = false;   ///< whether the ballot announces the buckets
+  std::size_t odd_add = 0;   ///< the bucket to which `late` and kWithoutVector apply
+  bool has_history = false;  ///< whether several buckets pass a new history filter
 };
 
 /// A way in which a bad caller differs from the others.
