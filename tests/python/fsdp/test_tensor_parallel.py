@@ -110,13 +110,14 @@ def test_replicate_and_sequence_parallelism_on_a_mesh_that_begins_with_tp(rank):
 @pytest.mark.parametrize(
     "sizes", [(3, 2), pytest.param((3, 1, 2), marks=pytest.mark.slow)], ids=["fsdp", "hsdp"]
 )
+@pytest.mark.parametrize("integrity", ["none", "audited"])
 @on_ranks(6, limit=60)
-def test_distances_are_those_of_whole_gradients(rank, sizes):
+def test_distances_are_those_of_whole_gradients(rank, sizes, integrity):
     """They would be larger if a replicated parameter counted once for each rank."""
     rule = "krum(f=0)"
     mesh = mesh_of(*sizes)
     model = fully_shard(split(mesh), mesh=mesh[mesh.mesh_dim_names[:-1]])
-    robust = byzccl.robustify(model, rule)
+    robust = byzccl.robustify(model, rule, integrity=integrity)
     once(model, rank // 2, 0)
     rows = unreduced(3)
     local, report = byzccl.explain(rows, rule), robust.report()

@@ -45,6 +45,25 @@ def test_a_reduction_that_lags_keeps_its_memory():
     on_gpus(3, body, nccl=True)
 
 
+def test_reductions_beside_the_next_layer_accumulate_the_plain_gradients() -> None:
+    def accumulated(rank: int, is_robust: bool) -> torch.Tensor:
+        torch.manual_seed(3)
+        model = torch.nn.Sequential(*[torch.nn.Linear(WIDTH, WIDTH) for _ in range(3)])
+        for part in (*model, model):
+            fully_shard(part)
+        if is_robust:
+            byzccl.robustify(model, against="attackers")
+        torch.manual_seed(rank)
+        for _ in range(2):
+            model(torch.randn(64, WIDTH)).square().mean().backward()
+        return gradients(model).cpu()
+
+    def body(rank: int) -> None:
+        torch.testing.assert_close(accumulated(rank, False), accumulated(rank, True))
+
+    on_gpus(3, body, nccl=True)
+
+
 def test_a_verified_reduce_scatter_gives_the_plain_gradients_and_no_alarm() -> None:
     def last_gradients(rank: int, is_robust: bool) -> torch.Tensor:
         torch.manual_seed(3)

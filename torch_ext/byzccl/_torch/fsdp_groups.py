@@ -77,6 +77,16 @@ class ParameterGroup:
 
         self._inner.post_backward = torch.compiler.disable(post_backward)
 
+    def after_reduction(self, call: Callable[[], None]) -> None:
+        """Like before_reduction(), once FSDP has created the gradients."""
+        reduce = self._inner.post_backward
+
+        def post_backward(*unused: object) -> None:
+            reduce(*unused)
+            call()
+
+        self._inner.post_backward = torch.compiler.disable(post_backward)
+
     @property
     def reduce_scatter(self) -> object:
         """The reduce-scatter implementation, which set_custom_reduce_scatter() replaces."""
@@ -113,6 +123,11 @@ class ParameterGroup:
         """Whether tensor or expert parallelism has spread a parameter over still more ranks."""
         ranks = ranks_of(self.mesh).numel()
         return any(parameter.device_mesh.size() > ranks for parameter in self.parameters)
+
+    @property
+    def divides_sums(self) -> bool:
+        """Whether FSDP may divide the output of a reduce-scatter that adds."""
+        return getattr(self._inner, "gradient_divide_factor", None) != 1
 
     @property
     def is_offloaded(self) -> bool:

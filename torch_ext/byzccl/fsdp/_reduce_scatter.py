@@ -3,7 +3,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from functools import partial
 from typing import Any, TypeAlias
 
 import torch
@@ -13,6 +15,7 @@ from torch.distributed import ReduceOp
 from byzccl._torch.fsdp_groups import ParameterGroup, ReduceScatter
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
+from byzccl.fsdp._held_gradient import HeldGradient, why_not_hold
 from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import TensorParallel
 
@@ -61,19 +64,93 @@ class RobustReduceScatter(ReduceScatter):
         `input_tensor` may be overwritten, because FSDP discards it.
         """
         self._selections.begin(input_tensor)
-        self._reduce(output_tensor, input_tensor, group.rank(), _factor(op, self._selections.n))
+        self._start(output_tensor, input_tensor, group.rank(), op)()
 
-    def _reduce(self, shard: torch.Tensor, whole: torch.Tensor, rank: int, factor: float) -> None:
+    def _start(
+        self, shard: torch.Tensor, whole: torch.Tensor, rank: int, op: _ReduceOp
+    ) -> Callable[[], object]:
+        """Returns the function that waits for the result."""
         # FSDP frees the input behind an event on this stream, so that the next layer reuses it.
         # After record_stream() each layer that the host is ahead would take a new one.
-        wait = self._selections.start(
-            self._name, self._communicator, whole, factor, shard,
+        return self._selections.start(
+            self._name, self._communicator, whole, _factor(op, self._selections.n), shard,
             index=self._index, records_stream=False, discards_input=True,
         )  # fmt: skip
-        wait()
 
 
-class SplitReduceScatter(RobustReduceScatter):
+def _runs_in_background(gradient: torch.Tensor) -> bool:
+    """On GPUs it cannot: NCCL needs one launch order on all ranks, with FSDP's all-gathers."""
+    return not gradient.is_cuda
+
+
+class GroupReduceScatter(RobustReduceScatter):
+    """Overlaps a reduction that needs the hosts with the backward pass of the next group.
+
+    FSDP gets zeros, which the result replaces before the next reduction. On a GPU the exchange only
+    starts then, when the next group's kernels are enqueued and keep the device busy.
+    """
+
+    def __init__(
+        self,
+        group: ParameterGroup,
+        communicator: Communicator,
+        selections: Selections,
+        index: int = 0,
+    ) -> None:
+        super().__init__(group.name, communicator, selections, index)
+        self._group = group
+        self._held: HeldGradient | None = None
+        if selections.waits_for_hosts:
+            group.after_reduction(self._restore_earlier)
+
+    def _restore_earlier(self) -> None:
+        """An exception in the next group must not lose what earlier passes have accumulated."""
+        held, self._held = self._held, None
+        if held is not None:
+            held.complete()
+            held.restore_earlier()
+
+    def _may_overlap(self, op: _ReduceOp) -> bool:
+        group = self._group
+        return self._selections.waits_for_hosts and not (
+            why_not_hold(group)
+            or group.all_reduce_hook is not None
+            or (op == ReduceOp.SUM and group.divides_sums)
+        )
+
+    def __call__(
+        self,
+        output_tensor: torch.Tensor,
+        input_tensor: torch.Tensor,
+        group: dist.ProcessGroup,
+        op: _ReduceOp,
+        async_op: bool = False,
+    ) -> None:
+        if not self._may_overlap(op):
+            super().__call__(output_tensor, input_tensor, group, op)
+            return
+        self._selections.begin(input_tensor)
+        shard = torch.empty_like(output_tensor)  # FSDP reads its output in the meantime.
+        held = self._held = HeldGradient(self._group, output_tensor.zero_(), None)
+        start = partial(self._start, shard, input_tensor, group.rank(), op)
+        started = start() if _runs_in_background(shard) else None
+        # FSDP's stream for reductions does not wait for the next group's kernels before finish().
+        stream = torch.cuda.current_stream(shard.device) if shard.is_cuda else None
+
+        def finish() -> None:
+            with torch.no_grad(), nullcontext() if stream is None else torch.cuda.stream(stream):
+                wait = started or start()
+                wait()
+                held.buffer.copy_(shard)
+                held.land()
+                held.add_to_earlier()
+            if stream is not None:  # This stream reuses the input, and reads the gradients.
+                torch.cuda.current_stream(shard.device).wait_stream(stream)
+
+        self._selections.defer(finish)
+
+
+class SplitReduceScatter(GroupReduceScatter):
     """The reduce-scatter under tensor parallelism. Each tensor-parallel group is one vote."""
 
     def __init__(
@@ -83,17 +160,23 @@ class SplitReduceScatter(RobustReduceScatter):
         selections: Selections,
         split: TensorParallel,
     ) -> None:
-        super().__init__(group.name, communicator, selections)
-        self._group = group
+        super().__init__(group, communicator, selections)
         self._split = split
 
-    def _reduce(self, shard: torch.Tensor, whole: torch.Tensor, rank: int, factor: float) -> None:
+    def _start(
+        self, shard: torch.Tensor, whole: torch.Tensor, rank: int, op: _ReduceOp
+    ) -> Callable[[], object]:
+        factor = _factor(op, self._selections.n)
         packing = self._split.packings[self._group]
         packed = packing.pack(whole, self._selections.n)
         # Vectors in parts have only an all-reduce, of whose result this rank keeps its shard.
         wait = self._selections.start(self._name, self._communicator, packed)
-        if wait():
-            packing.unpack(packed[rank], shard)
-            shard.mul_(factor)
-        else:
-            shard.fill_(torch.nan)
+
+        def wait_and_unpack() -> None:
+            if wait():
+                packing.unpack(packed[rank], shard)
+                shard.mul_(factor)
+            else:
+                shard.fill_(torch.nan)
+
+        return wait_and_unpack

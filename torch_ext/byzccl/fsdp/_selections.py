@@ -71,6 +71,7 @@ class Selections:
         self._device = torch.device("cpu")
         self._task = -1
         """The autograd graph task that was seen last."""
+        self._deferred: Callable[[], None] = _nothing
         self._in_step = False
 
     def use_rule(self, rule: _C.Rule) -> None:
@@ -142,6 +143,7 @@ class Selections:
             at_end_of_backward(self._end_step)
             if not self._in_step:
                 self._in_step, self.error = True, None
+                self._deferred = _nothing  # An exception may have ended the last pass.
                 try:
                     self.before_step()
                 except Exception as error:
@@ -153,7 +155,21 @@ class Selections:
 
     def abandon_step(self) -> None:
         """Ends the step, even if an exception ended its backward pass. Not for use in a pass."""
-        self._in_step = False
+        self._in_step, self._deferred = False, _nothing
+
+    @property
+    def waits_for_hosts(self) -> bool:
+        """Whether the hosts audit or filter each reduction, so that a wait takes many rounds."""
+        return self.step.history or self._options.integrity == "audited"
+
+    def defer(self, finish: Callable[[], None]) -> None:
+        """Leaves `finish` to the next finish_deferred(), or to the end of the backward pass."""
+        self._deferred = finish
+        at_end_of_backward(self.finish_deferred)
+
+    def finish_deferred(self) -> None:
+        finish, self._deferred = self._deferred, _nothing
+        finish()
 
     def begin(self, gradient: torch.Tensor) -> None:
         """Called before `gradient` is sent. An injected fault changes it here."""
@@ -285,5 +301,6 @@ class Selections:
         at_end_of_backward(self._raise)
 
     def _raise(self) -> None:
+        self.finish_deferred()  # The error ends the callbacks, and other ranks may not have one.
         if self.error is not None:
             raise self.error

@@ -28,7 +28,7 @@ from byzccl._training import capture, checkpoints, coverage, setting
 from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
-from byzccl.fsdp._reduce_scatter import RobustReduceScatter, SplitReduceScatter
+from byzccl.fsdp._reduce_scatter import GroupReduceScatter, SplitReduceScatter
 from byzccl.fsdp._robust import Robust, over_groups, over_rows
 from byzccl.fsdp._tensor_parallel import TensorParallel
 from byzccl.options import DEFAULT_RULE, FsdpKeywords, shows
@@ -69,6 +69,7 @@ class _Steps:
 
     def _before_reduction(self, group: ParameterGroup, ours: object) -> None:
         self._selections.enter()
+        self._selections.finish_deferred()
         if self._split is not None:
             try:
                 self._split.prepare(group)
@@ -133,7 +134,7 @@ def _over_shards(groups: list[ParameterGroup], arguments: Mapping[str, Any]) -> 
     robust = over_groups(distinct, arguments, _ShardCommunicator)
     for group, index in zip(groups, map(distinct.index, places), strict=True):
         communicator = robust.communicators[index]
-        reduction = RobustReduceScatter(group.name, communicator, robust._selections, index)
+        reduction = GroupReduceScatter(group, communicator, robust._selections, index)
         group.module.set_custom_reduce_scatter(reduction)
     return robust
 
