@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -17,30 +18,35 @@ from benchmarks.scaling.seconds import (
     WAIT,
     Cluster,
     computing,
-    counted,
     device_duration,
     nccl_default,
     over_nccl,
     seconds,
     split_collective,
 )
-from benchmarks.scaling.traffic import SUMMARY, Hop, Job, shards
+from benchmarks.scaling.traffic import FLOAT64, SUMMARY, Hop, Job, shards
 
 MIB = 2**20
 SMALL_BLOCKS = 2 * MIB  # kSlabBytes in csrc/device/cuda/scratch_cache.cpp
 SKETCHES = 4 * MIB  # the scratch of kernels/sketch.cu
 CONTROL = 8 * MIB  # the memory that peers write in a fused kernel
 AUDIT_RATE = 0.05
+RESULT_GROUP = 256 * MIB  # kResultGroupBytes in csrc/collective/algorithms/sharded.cpp
+CHECKSUM = 16
+HOST_RATE = 1e9  # bytes per second at which a host takes in, hashes and merges sums and records
 
-# The following counts are read from csrc/collective/. In a round, a host sends one small message to
-# each peer. These are the rounds of an exchange with the history filter, beside its agreements.
-ROUNDS = {"none": 1, "audited": 22}
-# By node, so many more run across the nodes, and inside each.
-NODE_ROUNDS = {"none": (0, 0), "audited": (6, 8)}
-# For each bucket the host waits so often for the device, which reads what the rank holds so often,
-# beside the pass for the distances.
-WAITS = {"none": 1, "audited": 7}
-PASSES = {"none": 2, "audited": 7}
+# tests/cuda/nccl_rounds_test.cpp counts these against attackers. In a round, a host sends one small
+# message to each peer. Without `integrity` they are read from csrc/collective/, as are all below.
+ROUNDS = {"none": 5, "audited": 6}  # in an exchange
+WAITS = {"none": 2, "audited": 14}  # of the host for the device, in an exchange
+LAUNCHES = {"none": 16, "audited": 22}  # kernels and copies for each bucket
+
+AUDIT_ROUNDS = 11
+# By node, so many more rounds run across the nodes, and inside each.
+NODE_ROUNDS = {"none": (0, 4), "audited": (9, 13)}
+# The device reads what the rank holds so often, beside the pass for the distances. An audited
+# all-reduce also projects the vector, and hashes the result.
+PASSES = {"none": 2, "audited": 5}
 
 
 @dataclass(frozen=True)
@@ -114,6 +120,11 @@ def inside_node(cluster: Cluster, job: Job, integrity: str) -> float:
     return passes + job.near * ring_step + results
 
 
+def record_bytes(n: int) -> int:
+    """The size of one rank's record of the histories (docs/internals/collectives.md)."""
+    return FLOAT64 * (n * (n - 1) // 2 + 7 * n + 2)
+
+
 def against_attackers(
     cluster: Cluster, n: int, step: Step, *, by_node: bool = False, integrity: str = "audited"
 ) -> Cost | None:
@@ -123,27 +134,32 @@ def against_attackers(
         return None
     voters = job.of_rail() if by_node else job
     is_audited = integrity == "audited"
-
-    # Each agreement has headers and echoes. An exchange has one for its buckets and one to finish.
-    agreements = 1 if step.scatters else 2
-    once = (2 * agreements + ROUNDS[integrity]) * round_among(cluster, voters.n)
-    once += GROUP + WAIT + nccl_default(cluster, replace(job, bytes=0, scatters=False))
     vectors, sums, *results = shards(voters)
-    all_sums = replace(sums, bytes=sums.bytes * step.buckets / step.exchanges)
-    once += over_nccl(cluster, voters, all_sums).total
 
-    there = over_nccl(cluster, voters, vectors).total
-    back = sum(over_nccl(cluster, voters, hop).total for hop in results)
+    def sending(hop: Hop, size: float) -> float:
+        return over_nccl(cluster, voters, replace(hop, bytes=size)).total
+
+    rounds = ROUNDS[integrity] + is_audited * AUDIT_RATE * AUDIT_ROUNDS
+    once = rounds * round_among(cluster, voters.n) + WAITS[integrity] * WAIT
+    once += GROUP + nccl_default(cluster, replace(job, bytes=0, scatters=False))
+    # An owner sends one set of distances and norms for all buckets, and its record.
+    row = sums.bytes + FLOAT64 * voters.n + record_bytes(voters.n)
+    once += sending(sums, row) + voters.n * row / HOST_RATE
+    # A reduce-scatter also sends the ends of a shard's result, and their checksum.
+    once += is_audited * (3 if step.scatters else 1) * sending(sums, CHECKSUM)
+    groups = math.ceil(step.buckets / math.ceil(RESULT_GROUP / voters.bytes))
+    once += sum(groups * sending(hop, hop.bytes * step.buckets / groups) for hop in results)
+
+    there = sending(vectors, vectors.bytes)
     measure, read = computing(cluster, voters, voters.bytes)
-    # The filter sketches each voter's columns in two kernels.
-    kernels = counted("sharded", replace(job, ends=False), "kernels", "copies") + 2 * voters.n
-    each = there + back + measure + PASSES[integrity] * read
-    each += kernels * LAUNCH + WAITS[integrity] * WAIT
-    each += is_audited * AUDIT_RATE * (there + measure + read)
+    passes = PASSES[integrity] + 2 * (is_audited and not step.scatters)
+    each = there + measure + passes * read + LAUNCHES[integrity] * LAUNCH
+    audit = there + measure + read + 2 * (WAIT + round_among(cluster, 2))
+    each += is_audited * AUDIT_RATE * audit
     if by_node:
         across, inside = NODE_ROUNDS[integrity]
         once += across * round_among(cluster, voters.n)
-        once += ((2 + is_audited) * agreements + inside) * round_among(cluster, job.near + 1)
+        once += inside * round_among(cluster, job.near + 1)
         each += inside_node(cluster, job, integrity)
     # An auditor holds another owner's columns beside its own.
     held = (1 + is_audited) * step.exchanged * voters.bytes / job.bytes

@@ -12,7 +12,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import torch
 
+import byzccl
 from benchmarks.scaling import steps, tables, traffic
 from benchmarks.scaling.seconds import (
     CLUSTERS,
@@ -101,13 +103,23 @@ def test_a_long_group_of_fsdp_costs_one_read_more_than_with_nccl(memory: float) 
     assert more == pytest.approx(step.buckets * step.bytes / memory, rel=1e-3)
 
 
-def test_the_hosts_of_ddp_send_no_more_for_more_buckets_against_attackers() -> None:
+def test_the_hosts_of_ddp_send_no_more_for_more_buckets_against_attackers(monkeypatch) -> None:
+    monkeypatch.setattr(steps, "AUDIT_RATE", 0)  # An audit checks each bucket.
+
     def of_messages(buckets):
         step, free = replace(steps.DDP, buckets=buckets), replace(CLUSTERS[0], message=0)
         real, ideal = (steps.against_attackers(one, 64, step) for one in (CLUSTERS[0], free))
         return real.seconds - ideal.seconds
 
     assert 0 < of_messages(4) == pytest.approx(of_messages(40))
+
+
+@pytest.mark.parametrize("n", [3, 8])
+def test_a_record_has_the_size_of_the_filters_state(n: int) -> None:
+    history = byzccl.HistoryFilter()
+    history.aggregate(torch.eye(n), "median")
+    _format, *record = history.state_dict()["history"]
+    assert steps.record_bytes(n) == 8 * len(record)
 
 
 def test_the_page_has_the_tables() -> None:
