@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 import byzccl
 from byzccl._training import checkpoints
 from byzccl.attack import inject
-from ranks import on_ranks
+from ranks import await_events, mark, on_ranks
 from shards import WIDTH, batch, gradients, net, once, sharded, train, unreduced
 
 pytestmark = pytest.mark.fresh_ranks  # DTensor's caches keep meshes with their groups.
@@ -103,6 +103,27 @@ def test_a_rank_that_dies_is_named_by_the_others(rank):
     with pytest.raises(byzccl.TransportError, match="rank 2") as caught:
         loss.backward()
     assert caught.value.suspects == (2,) and robust.error is caught.value
+
+
+@on_ranks(4, lost={2})
+def test_against_attackers_a_rank_that_dies_between_two_gathers_is_named(rank):
+    model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(5)))
+    for part in (*model, model):
+        fully_shard(part)
+    byzccl.robustify(model, against="attackers", timeout=5)
+
+    def after_gather(_):
+        mark(f"gathered{rank}")
+        if rank == 2:
+            await_events(*(f"gathered{other}" for other in range(4)))
+            os._exit(1)
+
+    def before_forward(layer, _):
+        layer.weight.register_hook(after_gather)
+
+    model[4].register_forward_pre_hook(before_forward)
+    with pytest.raises(byzccl.TransportError, match="rank 2"):
+        model(torch.ones(2, 4)).square().mean().backward()
 
 
 @on_ranks(3)

@@ -69,7 +69,7 @@ def test_an_optimizer_in_the_backward_pass_gets_the_aggregate(rank):
 
 @on_ranks(2)
 def test_an_exception_in_the_next_group_keeps_the_accumulated_gradient(rank):
-    model = sharded()
+    model = sharded(reshard_after_forward=False)
     byzccl.robustify(model, "mean", integrity="audited")
     once(model, rank, 0)
     weight = model[2].weight

@@ -87,6 +87,19 @@ class ParameterGroup:
 
         self._inner.post_backward = torch.compiler.disable(post_backward)
 
+    def before_gather(self, call: Callable[[], None]) -> None:
+        """Makes FSDP run `call` before it gathers this group's parameters, or waits for them."""
+        inner = self._inner
+        require(inner, "is_unsharded unshard")
+        gather = inner.unshard
+
+        def unshard(*args: object, **kwargs: object) -> None:
+            if not inner.is_unsharded:
+                call()
+            gather(*args, **kwargs)
+
+        inner.unshard = torch.compiler.disable(unshard)
+
     @property
     def reduce_scatter(self) -> object:
         """The reduce-scatter implementation, which set_custom_reduce_scatter() replaces."""

@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
 
+from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.fsdp_groups import ParameterGroup, ReduceScatter
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
@@ -78,9 +79,9 @@ class RobustReduceScatter(ReduceScatter):
         )  # fmt: skip
 
 
-def _runs_in_background(gradient: torch.Tensor) -> bool:
+def _runs_in_background(device: torch.device) -> bool:
     """On GPUs it cannot: NCCL needs one launch order on all ranks, with FSDP's all-gathers."""
-    return not gradient.is_cuda
+    return device.type == "cpu"
 
 
 class GroupReduceScatter(RobustReduceScatter):
@@ -102,6 +103,13 @@ class GroupReduceScatter(RobustReduceScatter):
         self._held: HeldGradient | None = None
         if selections.waits_for_hosts:
             group.after_reduction(self._restore_earlier)
+            if _runs_in_background(group.device):
+                group.before_gather(self._finish_before_gather)
+
+    def _finish_before_gather(self) -> None:
+        """On the CPU, an all-gather blocks this thread too, and would not name a lost rank."""
+        if is_in_backward():
+            self._selections.finish_deferred()
 
     def _restore_earlier(self) -> None:
         """An exception in the next group must not lose what earlier passes have accumulated."""
@@ -133,7 +141,7 @@ class GroupReduceScatter(RobustReduceScatter):
         shard = torch.empty_like(output_tensor)  # FSDP reads its output in the meantime.
         held = self._held = HeldGradient(self._group, output_tensor.zero_(), None)
         start = partial(self._start, shard, input_tensor, group.rank(), op)
-        started = start() if _runs_in_background(shard) else None
+        started = start() if _runs_in_background(shard.device) else None
         # FSDP's stream for reductions does not wait for the next group's kernels before finish().
         stream = torch.cuda.current_stream(shard.device) if shard.is_cuda else None
 
