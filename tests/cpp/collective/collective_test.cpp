@@ -130,7 +130,7 @@ std::int64_t promised_bytes(int n, int adds, std::int64_t vector,
   bytes += 40 * peers;
   bytes += (16 + 16 * adds) * peers;
   if (options.audit_rate == 0) return bytes;
-  return bytes + all + 32 * n * adds + (16 * n + 128) * peers + (40 + 16 * adds) * (n - 2);
+  return bytes + all + 32L * n * adds + (16 * n + 128) * peers + (40 + 16 * adds) * (peers - 1);
 }
 
 TEST_CASE("bytes sent are those that the algorithm promises") {

@@ -34,7 +34,7 @@ std::set<std::string> messages_of(int buckets) {
   Setting setting = setting_against(Threat::kAttackers, {.ranks = kRanks});
   setting.options.audit_rate = 0;
   std::map<std::pair<int, int>, std::string> sent;
-  const test::Script note{[&](test::Message& m) { sent[{m.from, m.peer}] += letter_of(m); }};
+  test::Script note{[&](test::Message& m) { sent[{m.from, m.peer}] += letter_of(m); }};
   const auto step = [&](Communicator& communicator) {
     std::vector x(buckets + 2, test::random_vector(communicator.rank(), kColumns, DType::kFloat32));
     Ballot ballot = setting.make_ballot();

@@ -43,7 +43,7 @@ Scenario scenario_for(const Group& group, const Fault& fault, const Aim& aim) {
   const bool whole = aim.part == Part::kCombined || group.parts > 1 || group.adds_up;
   Call call{.of = whole ? Call::Of::kAllReduce : Call::Of::kReduceScatter,
             .rule = group.adds_up ? "mda(f=0)" : "nnm(f=0)+median",
-            .adds = {group.n * 1024}};
+            .adds = {group.n * 1024L}};
   if (group.is_step) {
     call.rule = "arc+nnm+geometric_median(f=1)";
     call.adds.push_back(300);
