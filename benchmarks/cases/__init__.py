@@ -187,7 +187,7 @@ CASES = {
 
 DEFAULT = [
     "kernels", "peers", "all_reduce", "trace", "hosts", "sites", "one_host", "step_memory",
-    "sketch_size", "integrity", "watch", "node", "verify_cost", "verify_delay",
+    "sketch_size", "integrity", "watch", "node", "verify_cost", "verify_compiled", "verify_delay",
 ]
 """The cases that run if none is named."""
 # fmt: on

@@ -20,7 +20,7 @@ _FACTS = {
 """How a summary names the facts of the context that its results have."""
 _CASES = {
     "recipes": ("hosts", "sites", "one_host"),
-    "verification": ("verify_cost", "verify_delay"),
+    "verification": ("verify_cost", "verify_compiled", "verify_delay"),
     "features": ("integrity", "watch", "node"),
 }
 """The summaries that are not named after their only case."""
