@@ -38,7 +38,7 @@ HOST_RATE = 1e9  # bytes per second at which a host takes in, hashes and merges 
 # tests/cuda/nccl_rounds_test.cpp counts these against attackers. In a round, a host sends one small
 # message to each peer. Without `integrity` they are read from csrc/collective/, as are all below.
 ROUNDS = {"none": 5, "audited": 6}  # in an exchange
-WAITS = {"none": 2, "audited": 14}  # of the host for the device, in an exchange
+WAITS = {"none": 2, "audited": 14}  # The host synchronizes this often in an exchange.
 LAUNCHES = {"none": 16, "audited": 22}  # kernels and copies for each bucket
 
 AUDIT_ROUNDS = 11

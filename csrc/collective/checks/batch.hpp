@@ -53,7 +53,7 @@ class Batch {
   // The peer of each of those digests.
   std::vector<int> receivers_;
   std::vector<int> senders_;
-  std::uint64_t delivery_ = 0;       // of the checksums; those of repeat() follow it
+  std::uint64_t delivery_ = 0;       // It numbers the checksums. repeat() uses the next numbers.
   std::shared_ptr<void> checksums_;  // [2, ranks] on the device: the incoming, and the outgoing
   PostedRange posted_;
   std::set<int> altered_;
