@@ -132,10 +132,12 @@ def test_spawned_ranks_end_the_job_with_the_exit_code_of_a_fault(python, tmp_pat
 @pytest.mark.slow
 def test_torchrun_shows_a_fault_as_the_root_cause(python, tmp_path):
     torchrun = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
-    done = python(RANKS, f"{torchrun} {RUN} faulty")
+    # When the first rank has ended, torchrun sends this signal to those that are still exiting.
+    signal = "import atexit, signal; atexit.register(signal.raise_signal, signal.SIGTERM)"
+    done = python(signal + RANKS, f"{torchrun} {RUN} faulty")
     cause = done.stderr.partition("Root Cause")[2]
     assert "FaultyDeviceError: step 1" in cause and "the verdict on rank 1" in cause, done.stderr
-    assert "exitcode: 86" in done.stderr
+    assert "exitcode: 86" in done.stderr, done.stderr
     assert checks_in(tmp_path)[:3] == [(0, True), (5, True), (10, False)]
 
 

@@ -7,6 +7,7 @@ import atexit
 import json
 import multiprocessing.util
 import os
+import signal
 import sys
 import threading
 from collections.abc import Callable
@@ -184,6 +185,10 @@ def _exit_if_uncaught() -> None:
         if "TORCHELASTIC_ERROR_FILE" in os.environ:
             from torch.distributed.elastic.multiprocessing.errors import ErrorHandler
 
+            # When one rank has ended, torchrun terminates those that are still exiting, and may
+            # show that signal as the root cause. It follows up with SIGKILL if an exit hangs.
+            with suppress(ValueError):  # Only the main thread may set a handler.
+                signal.signal(signal.SIGTERM, signal.SIG_IGN)
             try:
                 raise error
             except FaultyDeviceError:  # The handler reads the exception that is being handled.
