@@ -26,19 +26,19 @@ namespace device = cpu::HWY_NAMESPACE;
 
 const hn::ScalableTag<double> kWide;
 using Doubles = hn::Vec<decltype(kWide)>;
-using Words = hn::Rebind<std::uint32_t, decltype(kWide)>;
 
 /// Vectorized rules::projection_element(). `places` holds (key + column) * kPlaceStep.
-HWY_INLINE Doubles random_elements(hn::Vec<Words> places) {
-  const Words words;
+template <class Words>
+HWY_INLINE void store_random(hn::Vec<Words> places, Words words, std::int32_t* elements) {
   auto bits = hn::Mul(hn::Xor(places, hn::ShiftRight<16>(places)), hn::Set(words, 0x7feb352du));
   bits = hn::Mul(hn::Xor(bits, hn::ShiftRight<15>(bits)), hn::Set(words, 0x846ca68bu));
-  const hn::Rebind<std::int32_t, decltype(kWide)> numbers;
-  return hn::PromoteTo(kWide, hn::BitCast(numbers, bits));
+  const hn::Rebind<std::int32_t, Words> numbers;
+  hn::Store(hn::BitCast(numbers, bits), numbers, elements);
 }
 
-HWY_INLINE Doubles widen(const float* x) {
-  return hn::PromoteTo(kWide, hn::LoadU(hn::Rebind<float, decltype(kWide)>(), x));
+template <class T>
+HWY_INLINE Doubles widen(const T* x) {
+  return hn::PromoteTo(kWide, hn::LoadU(hn::Rebind<T, decltype(kWide)>(), x));
 }
 HWY_INLINE Doubles widen(const double* x) { return hn::LoadU(kWide, x); }
 
@@ -48,15 +48,23 @@ Projection project(std::uint32_t key, const void* x, std::size_t columns, DType 
   with_dtype(dtype, [&]<class T>(Type<T>) HWY_ATTR {
     using C = Compute<T>;
     alignas(64) C values[kBlock + 64];
+    alignas(64) std::int32_t r[kBlock + 64];
+    const hn::Rebind<std::uint32_t, device::Lanes<C>> words;
+    auto places = hn::Mul(hn::Iota(words, key), hn::Set(words, rules::kPlaceStep));
+    const auto stride = static_cast<std::uint32_t>(hn::Lanes(words)) * rules::kPlaceStep;
+    // This pass waits for memory and has more lanes than the next, so it also computes r.
     device::for_each_vector(static_cast<const T*>(x), columns,
-                            [&](device::Vector<C> vector, std::size_t at)
-                                HWY_ATTR { hn::Store(vector, device::Lanes<C>(), values + at); });
+                            [&](device::Vector<C> vector, std::size_t at) HWY_ATTR {
+                              hn::Store(vector, device::Lanes<C>(), values + at);
+                              store_random(places, words, r + at);
+                              places = hn::Add(places, hn::Set(words, stride));
+                            });
     const std::size_t lanes = hn::Lanes(kWide);
     const std::size_t step = 2 * lanes;
-    for (std::size_t at = columns; at < (columns + step - 1) / step * step; ++at) values[at] = 0;
-    const Words words;
-    auto places = hn::Mul(hn::Iota(words, key), hn::Set(words, rules::kPlaceStep));
-    const auto next = hn::Set(words, static_cast<std::uint32_t>(lanes) * rules::kPlaceStep);
+    for (std::size_t at = columns; at < (columns + step - 1) / step * step; ++at) {
+      values[at] = 0;
+      r[at] = 0;
+    }
     auto along = hn::Zero(kWide);
     auto squares = hn::Zero(kWide);
     auto more_along = hn::Zero(kWide);
@@ -64,10 +72,8 @@ Projection project(std::uint32_t key, const void* x, std::size_t columns, DType 
     for (std::size_t at = 0; at < columns; at += step) {
       const auto first = widen(values + at);
       const auto second = widen(values + at + lanes);
-      along = hn::MulAdd(random_elements(places), first, along);
-      places = hn::Add(places, next);
-      more_along = hn::MulAdd(random_elements(places), second, more_along);
-      places = hn::Add(places, next);
+      along = hn::MulAdd(widen(r + at), first, along);
+      more_along = hn::MulAdd(widen(r + at + lanes), second, more_along);
       squares = hn::MulAdd(first, first, squares);
       more_squares = hn::MulAdd(second, second, more_squares);
     }
