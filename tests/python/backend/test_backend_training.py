@@ -11,8 +11,6 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from ranks import on_ranks
 
-pytestmark = pytest.mark.fresh_ranks  # DTensor's caches keep meshes with their groups.
-
 N = 3
 
 

@@ -25,8 +25,6 @@ from byzccl.attack import inject
 from ranks import on_ranks, run
 from shards import WIDTH, batch, once
 
-pytestmark = pytest.mark.fresh_ranks  # DTensor's caches keep meshes with their groups.
-
 SPLIT = ("0.weight", "0.bias", "2.weight")
 
 

@@ -15,8 +15,6 @@ from byzccl.attack import inject
 from ranks import await_events, mark, on_ranks
 from shards import WIDTH, batch, gradients, net, once, sharded, train, unreduced
 
-pytestmark = pytest.mark.fresh_ranks  # DTensor's caches keep meshes with their groups.
-
 
 @on_ranks(5)
 def test_each_parameter_group_is_a_vote_of_each_rank(rank):

@@ -16,8 +16,6 @@ from ranks import listen, on_ranks, run
 from shard_modes import Recomputed
 from shards import batch, mesh_of, net, sharded, train
 
-pytestmark = pytest.mark.fresh_ranks  # DTensor's caches keep meshes with their groups.
-
 RULE = "guarded_mean(f=1)"
 REPLICAS, SHARDS = 3, 2
 

@@ -18,8 +18,6 @@ from ranks import on_ranks, run
 from shard_modes import MODES, compare, model_of
 from shards import WIDTH, batch, gradients, mesh_of, net, once, sharded, shards, train, unreduced
 
-pytestmark = pytest.mark.fresh_ranks  # DTensor's caches keep meshes with their groups.
-
 
 @on_ranks(4, limit=60)
 def test_by_the_hook_where_fsdp_knows_nothing_of_replicas(rank):

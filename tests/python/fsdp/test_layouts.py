@@ -10,8 +10,6 @@ from ranks import on_ranks, run, same_on_all
 from shard_modes import MODES, compare
 from shards import mesh_of, once, sharded, shards, train
 
-pytestmark = pytest.mark.fresh_ranks  # DTensor's caches keep meshes with their groups.
-
 both = pytest.mark.parametrize("replicated", [False, True], ids=["FSDP", "HSDP"])
 
 

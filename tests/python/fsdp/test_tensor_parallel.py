@@ -22,8 +22,6 @@ from ranks import on_ranks, run
 from shard_modes import MODES
 from shards import WIDTH, gradients, net, once, sharded, shards, train, unreduced
 
-pytestmark = pytest.mark.fresh_ranks  # DTensor's caches keep meshes with their groups.
-
 REPLICATED = ("2.bias", "3.weight", "3.bias")
 """The first is a replicated DTensor, and tensor parallelism leaves the others alone."""
 

@@ -216,14 +216,27 @@ def _process_state() -> tuple[Any, ...]:
     return dict(os.environ), os.getcwd(), threads, handlers, hooks, muted
 
 
+def _forget_meshes() -> None:
+    """DTensor's caches would take a mesh with destroyed groups for a later one of its shape."""
+    if "torch.distributed.tensor" not in sys.modules:
+        return
+    from torch.distributed.tensor import _collective_utils, _redistribute, _sharding_prop, debug
+
+    debug._clear_sharding_prop_cache()
+    _redistribute.clear_redistribute_planner_cache()
+    for owner in _redistribute, _collective_utils.MeshTopoInfo, _sharding_prop.ShardingPropagator:
+        for _, cached in inspect.getmembers(owner, lambda each: hasattr(each, "cache_clear")):
+            cached.cache_clear()
+    for each in gc.get_objects():  # torch leaks meshes, whose groups would keep their threads.
+        if type(each) is dist.DeviceMesh:
+            each._pg_registry.clear()
+
+
 class Pool:
     """Ranks that stay alive between runs. Each run has a new process group.
 
     They get their work as a pickle, so they see no later change to this process. A rank that fails,
     or whose state a run has changed, exits and is replaced.
-
-    The threads that FSDP2 leaves behind must count as such a change. DTensor's caches keep the
-    mesh, and would take it for a later one of the same shape, although its groups are destroyed.
     """
 
     def __init__(self) -> None:
@@ -278,6 +291,7 @@ class Pool:
                 with warnings.catch_warnings():
                     attempt(rank)
                 del attempt
+                _forget_meshes()
                 gc.collect()
                 _logger.handlers.clear()  # This undoes listen().
                 _logger.setLevel(logging.NOTSET)
