@@ -14,7 +14,7 @@ from benchmarks.scaling.tables import size
 from benchmarks.scaling.traffic import BY_NODE, ELEMENT
 from byzccl.lab.style import COLOURS
 
-NAMES = ("sketched", "sharded", "fused sharded", "sharded" + BY_NODE)
+NAMES = ("sketched", "sharded", "fused sharded", "sharded" + BY_NODE, "ring", "fused ring")
 BYTES = [10 ** (k / 8) for k in range(6 * 8, 10 * 8 + 1)]
 TICKS = (1, 2, 5, 10, 20)
 
@@ -31,7 +31,7 @@ def draw_panel(axes: Axes, cluster: Cluster, n: int, names: Sequence[str]) -> No
     axes.set_xlabel("size of one call")
     axes.grid(axis="y", color="#e5e7eb")
     axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False)
+    axes.legend(frameon=False, loc="upper right", ncols=2)
 
 
 def draw(clusters: Sequence[Cluster], path: Path) -> None:
@@ -39,7 +39,7 @@ def draw(clusters: Sequence[Cluster], path: Path) -> None:
     figure = Figure(figsize=(9, 3.6), layout="constrained")
     left, right = figure.subplots(1, 2, sharey=True)
     n = max(2, cluster.gpus)
-    draw_panel(left, cluster, n, NAMES[:3])
+    draw_panel(left, cluster, n, (*NAMES[:3], *NAMES[4:]))
     draw_panel(right, cluster, 64, (*NAMES[:2], NAMES[3]))
     left.set_title(f"NVLink, {n} ranks", loc="left", fontweight="bold")
     right.set_title(f"{cluster.name}, 64 ranks", loc="left", fontweight="bold")
