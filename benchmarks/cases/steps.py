@@ -23,6 +23,7 @@ from benchmarks.harness.training import (
     SHARDED,
     SKETCHED,
     SKETCHED_MDA,
+    SKEWED,
     Trainer,
     Variant,
     Workload,
@@ -31,7 +32,7 @@ from benchmarks.harness.turns import compare, growth, take_turns
 
 _BY_NODE = {"ranks_per_voter": "node"}
 CLUSTERS = {
-    "4x1": [FAULTS, ATTACKERS],
+    "4x1": [FAULTS, ATTACKERS, SKEWED],
     "8x1": [FAULTS],
     "4x2": [
         FAULTS,
@@ -55,7 +56,7 @@ def _steps(variants: Sequence[Variant], work: Workload) -> dict[str, Callable[[]
 @on_ranks
 def one_host(cpu: str, megabytes: float, turns: int, seconds: float) -> Iterable[Row]:
     """No link limits the ranks, so this shows what the additional passes over the gradient cost."""
-    steps = _steps([FAULTS, ATTACKERS], Workload(megabytes, cpu))
+    steps = _steps([FAULTS, ATTACKERS, SKEWED], Workload(megabytes, cpu))
     return compare(take_turns(steps, turns, seconds), PLAIN.name).values()
 
 

@@ -87,6 +87,8 @@ class Variant:
     options: dict[str, Any] = field(default_factory=dict)
     against: str | None = None
     """A recipe takes the place of the rule and the algorithm."""
+    is_skewed: bool = False
+    """Whether each rank repeats its own batch, so that a history filter stands aside."""
 
     @property
     def name(self) -> str:
@@ -100,6 +102,7 @@ class Variant:
 PLAIN = Variant()
 FAULTS = Variant(against="faults")
 ATTACKERS = Variant(against="attackers")
+SKEWED = Variant(against="attackers", words="skewed data", is_skewed=True)
 SHARDED = Variant("clipped_mean(f=1)")
 SKETCHED = Variant("clipped_mean(f=1)", "sketched")
 SKETCHED_MDA = Variant("mda(f=1)", "sketched")
@@ -109,7 +112,8 @@ class Trainer:
     """One rank's DDP model for one variant. `ddp_options` go to DistributedDataParallel."""
 
     def __init__(self, variant: Variant, work: Workload, **ddp_options: Any) -> None:
-        self.x = work.x
+        self.x, self._is_skewed = work.x, variant.is_skewed
+        self._generator = torch.Generator().manual_seed(dist.get_rank())
         self.model = DistributedDataParallel(work.model(), **ddp_options)
         if variant.against is not None:
             self.robust = robustify(self.model, against=variant.against, **variant.options)
@@ -123,9 +127,8 @@ class Trainer:
     def zero_grad(self) -> None:
         self.model.zero_grad(set_to_none=not self.model.gradient_as_bucket_view)
 
-    def passes(self) -> None:
-        loss_of(self.model, self.x).backward()
-
     def step(self) -> None:
+        if not self._is_skewed:
+            self.x = torch.randn(self.x.shape, generator=self._generator)
         self.zero_grad()
-        self.passes()
+        loss_of(self.model, self.x).backward()

@@ -37,6 +37,9 @@ def recipes(rows: list[Row]) -> str:
     cells = []
     for row in rows:
         variant, *options = row["variant"].split(", ")
+        if options == ["skewed data"]:
+            cells.append({"line": _setting(row), "column": "on skewed data", "text": _time(row)})
+            continue
         line = {"line": ", ".join([_setting(row), *options])}
         cells.append(line | {"column": variant, "text": _time(row)})
         if "bytes_ratio" in row and variant not in _BASELINES:
