@@ -217,6 +217,7 @@ def main(
         print(json.dumps(content))
     else:
         show(findings)
+    sys.stdout.flush()  # A launcher terminates this rank as soon as another has exited with 1.
     if out is not None:
         try:
             out.write_text(json.dumps(content, indent=2) + "\n")
