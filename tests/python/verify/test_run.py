@@ -88,6 +88,7 @@ def collate(_):
 def train(rank, store):
     dist.init_process_group("gloo", store, rank=rank, world_size=2)
     os.chdir("code")
+    torch.manual_seed(rank)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
     optimizer = torch.optim.Adam(model.parameters())
     if "resumed" in sys.argv:  # torch.distributed.checkpoint takes a step before it loads.
