@@ -257,6 +257,8 @@ Table make_table() {
     table["max." + type] = lanewise<T, T>(Higher());
     table["setp.nan." + type] =
         lanewise<T, T>([](T a, T b) { return uint8_t{std::isunordered(a, b)}; });
+    table["setp.num." + type] =
+        lanewise<T, T>([](T a, T b) { return uint8_t{!std::isunordered(a, b)}; });
   };
   add_float(0.0f, "f32");
   add_float(0.0, "f64");
