@@ -79,7 +79,7 @@ CASES = {
     ),
     "one_host": Case(
         "steps", "a DDP step with each recipe against plain DDP",
-        {"cpu": ["busy", "idle"], "ranks": 4, "megabytes": [25, 100], "turns": 40, "seconds": 20},
+        {"cpu": ["busy", "idle"], "ranks": 4, "megabytes": [25, 100], "turns": 40, "seconds": 40},
         {"megabytes": 25, "turns": 3},
     ),
     "step_memory": Case(
