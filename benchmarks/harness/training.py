@@ -127,8 +127,11 @@ class Trainer:
     def zero_grad(self) -> None:
         self.model.zero_grad(set_to_none=not self.model.gradient_as_bucket_view)
 
+    def passes(self) -> None:
+        loss_of(self.model, self.x).backward()
+
     def step(self) -> None:
         if not self._is_skewed:
             self.x = torch.randn(self.x.shape, generator=self._generator)
         self.zero_grad()
-        loss_of(self.model, self.x).backward()
+        self.passes()
