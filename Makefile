@@ -85,15 +85,16 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
          soak stalls fuzz tidy gpu-report gpu-oldest
 
 .PHONY: docs-setup reference help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
-        slow-ctest slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
+        slow-test slow-ctest slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
         tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
         asan-build asan-whole tsan tsan-build tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
         models bench wheel wheel-aarch64 gpu-build gpu-oldest gpu-bundle gpu-suite gpu-report clean
 
 help:
 	@echo 'make demo       train beside an attacker, and then name a faulty device; ARGS replaces its --tour'
-	@echo 'make test       build, the C++, emulated CUDA and Python tests, and earlier releases'
-	@echo 'make ci         make test, then lint, docs, slow tests, test-torch-cuda, nvcc, all instruction sets, benchmarks, examples, clang-tidy and the install test'
+	@echo 'make test       the rules, the emulated kernels, the collectives, and each feature over real processes'
+	@echo 'make slow-test  the other tests that start processes; faults, integrity and the simulator; released C++ programs'
+	@echo 'make ci         make test, then lint, docs, slow-test, test-torch-cuda, nvcc, all instruction sets, benchmarks, examples, clang-tidy and the install test'
 	@echo 'make ctest-whole'
 	@echo '                the C++ tests with all cases of their sweeps, of which make test runs a sample'
 	@echo 'make ptx        the kernels as nvcc compiled them, on an interpreter of their PTX'
@@ -147,13 +148,23 @@ test: setup
 	@$(CONFIGURE_TEST)
 	@$(BUILD) byzccl_python
 	$(call stage,Python tests while the C++ tests build)
-	@$(call while_building,$(BUILD) all,$(PYTHON_TESTS) -m 'not slow and not nightly')
+	@$(call while_building,$(BUILD) quick_tests,$(PYTHON_TESTS) -m 'not slow and not nightly')
 	$(call stage,C++ tests)
 	@$(CTEST) build -LE 'ptx|slow|nightly' -j $$(($(CORES) + 3))
 	$(call stage,Earlier releases)
-	@$(RELEASED)
+	@$(RELEASED) --only python
 	$(call stage,make test passed)
 	@$(STAGE_TABLE)
+
+# The tests of the same build that `make test` leaves out.
+slow-test: setup
+	$(call stage,Slow Python tests while the slow C++ tests build)
+	@$(CONFIGURE_TEST)
+	@$(BUILD) byzccl_python
+	@$(call while_building,$(BUILD) all,$(PYTHON_TESTS) -m slow)
+	@$(SUBMAKE) -o test-build slow-ctest
+	$(call stage,C++ programs of earlier releases)
+	@$(RELEASED) --only cpp
 
 style: setup
 	$(call stage,Style and docs)
@@ -163,7 +174,7 @@ style: setup
 # Tests often leave a core idle, so clang-tidy runs in their background.
 ci: test tidy-setup
 	@$(call while_building,$(SUBMAKE) -o tidy-setup stage= tidy-new,\
-	  $(SUBMAKE) style slow-ctest slow-pytest test-torch-cuda whole-build-test install-test; \
+	  $(SUBMAKE) style slow-test test-torch-cuda whole-build-test install-test; \
 	  $(call begin_stage,clang-tidy))
 	$(call stage,make ci passed)
 	@$(STAGE_TABLE)
@@ -235,7 +246,7 @@ ctest: test-build
 
 slow-ctest: test-build
 	$(call stage,Slow C++ tests)
-	@$(CTEST) build -L slow
+	@$(CTEST) build -L slow -LE nightly -j $$(($(CORES) + 3))
 
 # The sweeps over sizes, dtypes and seeds in full, on the best instruction set of this machine.
 ctest-whole: build

@@ -78,7 +78,7 @@ endfunction()
 # Gives ctest one test for each of the FILES, which runs its cases in a process of its own, except
 # the hidden ones and those with the tag WITHOUT. SUFFIX replaces the "_test" in the file's name.
 function(add_file_tests program)
-  cmake_parse_arguments(PARSE_ARGV 1 arg "" "SUFFIX;WITHOUT" "FILES;PROPERTIES")
+  cmake_parse_arguments(PARSE_ARGV 1 arg "" "SUFFIX;WITHOUT" "FILES;LABELS;PROPERTIES")
   if(Catch2_VERSION VERSION_LESS 3)
     set(require_a_case --warn NoTests)  # version 3 does so by default
   endif()
@@ -94,37 +94,59 @@ function(add_file_tests program)
     endif()
     add_test(NAME ${name} COMMAND ${program} --filenames-as-tags ${require_a_case} "[#${stem}]${filter}")
     set_tests_properties(${name} PROPERTIES TIMEOUT ${test_seconds} ${arg_PROPERTIES})
+    set_property(TEST ${name} APPEND PROPERTY LABELS ${arg_LABELS})
   endforeach()
 endfunction()
 
-# These tests of bad links and malicious ranks run twice: on the host, and with the emulated devices
-# of device_support.
-select_tests(cpp_files cpp cpp/*)
-set(run_twice "/(altered_messages|audited|checked_liars|checked_parts|healing)_test")
-set(integrity_files ${cpp_files})
-list(FILTER integrity_files INCLUDE REGEX ${run_twice})
+# `make test` builds only this target, and `make ci` the rest. The tests of all other programs need
+# the label `slow`.
+add_custom_target(quick_tests)
 
+# Moves the files that match `regex` from the list `from` to the new list `to`.
+function(move_files from to regex)
+  set(moved ${${from}})
+  list(FILTER moved INCLUDE REGEX ${regex})
+  list(FILTER ${from} EXCLUDE REGEX ${regex})
+  set(${to} ${moved} PARENT_SCOPE)
+  set(${from} ${${from}} PARENT_SCOPE)
+endfunction()
+
+select_tests(cpp_files cpp cpp/*)
+move_files(cpp_files slow_cpp_files "/cpp/(faults|integrity)/[^/]+$")
 add_executable(cpp_tests ${cpp_files})
 compile_as_tests(cpp_tests ${HWY_LIBRARY})
 add_file_tests(cpp_tests FILES ${cpp_files})
-if(integrity_files AND NOT BYZCCL_SANITIZE)
-  add_library(integrity_cases OBJECT ${integrity_files})
-  compile_as_tests(integrity_cases)
-  list(FILTER cpp_files EXCLUDE REGEX ${run_twice})
-  set_target_properties(cpp_tests PROPERTIES SOURCES "${cpp_files};$<TARGET_OBJECTS:integrity_cases>")
-endif()
-target_include_directories(cpp_tests SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
+add_dependencies(quick_tests cpp_tests)
 # Its macros configure Highway, and it alone depends on the instruction sets of the build.
 set_source_files_properties(cpp/device/instruction_sets_test.cpp PROPERTIES
   SKIP_UNITY_BUILD_INCLUSION ON COMPILE_DEFINITIONS $<$<BOOL:${BYZCCL_ONLY_AVX2}>:BYZCCL_ONLY_AVX2>)
-# With -Og, gcc 12 has false alarms inside std::regex.
-target_compile_options(cpp_tests PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-maybe-uninitialized>)
+
+add_file_tests(slow_cpp_tests FILES ${slow_cpp_files} LABELS slow)
+if(NOT BYZCCL_SANITIZE)
+  # These tests of bad links and malicious ranks run twice: on the host, and with the emulated
+  # devices of device_support.
+  move_files(slow_cpp_files integrity_files
+    "/(altered_messages|audited|checked_liars|checked_parts|healing)_test")
+endif()
+add_executable(slow_cpp_tests ${slow_cpp_files})
+compile_as_tests(slow_cpp_tests ${HWY_LIBRARY})
+if(integrity_files)
+  add_library(integrity_cases OBJECT ${integrity_files})
+  compile_as_tests(integrity_cases)
+  target_sources(slow_cpp_tests PRIVATE $<TARGET_OBJECTS:integrity_cases>)
+endif()
+
+foreach(program cpp_tests slow_cpp_tests)
+  target_include_directories(${program} SYSTEM PRIVATE ${HWY_INCLUDE_DIR})
+  # With -Og, gcc 12 has false alarms inside std::regex.
+  target_compile_options(${program} PRIVATE $<$<CXX_COMPILER_ID:GNU>:-Wno-maybe-uninitialized>)
+endforeach()
 
 # CI runs the tests of the vector code again, with all instruction sets.
 foreach(name combine_columns conformance dtype instruction_sets message_digest pairwise_distances
     projector shared_mixes sketch weighted_sum)
   if(TEST ${name}_test)
-    set_tests_properties(${name}_test PROPERTIES LABELS instruction_sets)
+    set_property(TEST ${name}_test APPEND PROPERTY LABELS instruction_sets)
   endif()
 endforeach()
 
@@ -144,12 +166,18 @@ add_library(device_support OBJECT ${device_support})
 target_link_libraries(device_support PUBLIC test_support gpu_on_cpu)
 byzccl_unity_build(16 device_support)
 select_tests(cuda_files cuda)
+move_files(cuda_files slow_cuda_files "(_faults|/nccl_abort|/nccl_survival|/device_contract|/planned)_test\\.cpp$")
 add_executable(cuda_tests ${cuda_files})
 compile_as_tests(cuda_tests gpu_on_cpu device_support c_api_on_cpu)
-add_file_tests(cuda_tests FILES ${cuda_files} PROPERTIES LABELS emulator)
+add_file_tests(cuda_tests FILES ${cuda_files} LABELS emulator)
+add_dependencies(quick_tests cuda_tests)
+
+add_executable(slow_cuda_tests ${slow_cuda_files})
+compile_as_tests(slow_cuda_tests gpu_on_cpu device_support c_api_on_cpu)
+add_file_tests(slow_cuda_tests FILES ${slow_cuda_files} LABELS emulator slow)
 if(TARGET integrity_cases)
-  target_sources(cuda_tests PRIVATE $<TARGET_OBJECTS:integrity_cases>)
-  add_file_tests(cuda_tests SUFFIX _on_device FILES ${integrity_files} PROPERTIES LABELS emulator)
+  target_sources(slow_cuda_tests PRIVATE $<TARGET_OBJECTS:integrity_cases>)
+  add_file_tests(slow_cuda_tests SUFFIX _on_device FILES ${integrity_files} LABELS emulator slow)
   set_property(TEST altered_messages_on_device checked_parts_on_device APPEND PROPERTY LABELS nightly)
 endif()
 
@@ -159,7 +187,7 @@ if(TARGET byzccl_torch)
   add_executable(libtorch_tests libtorch/verified_collectives_test.cpp)
   target_link_libraries(libtorch_tests PRIVATE byzccl_torch test_support)
   target_compile_options(libtorch_tests PRIVATE -O0)
-  add_file_tests(libtorch_tests FILES libtorch/verified_collectives_test.cpp)
+  add_file_tests(libtorch_tests FILES libtorch/verified_collectives_test.cpp LABELS slow)
 endif()
 if(TARGET byzccl_torch AND TARGET wheel::c10_cuda AND NOT BYZCCL_SANITIZE)
   add_subdirectory(emulators/torch_on_cpu EXCLUDE_FROM_ALL)
@@ -172,16 +200,9 @@ if(NOT only_threads)
   add_executable(released_c_api released/old_758fefd.c)
   target_link_libraries(released_c_api PRIVATE c_api_on_cpu gpu_on_cpu byzccl_flags)
   add_test(NAME released_c_api COMMAND released_c_api)
-  set_tests_properties(released_c_api PROPERTIES TIMEOUT ${test_seconds} LABELS emulator
+  set_tests_properties(released_c_api PROPERTIES TIMEOUT ${test_seconds} LABELS "emulator;slow"
     ENVIRONMENT CUDA_ON_CPU_DEVICES=4)
 endif()
-
-# `make test` leaves these to `make ci`.
-foreach(name device_contract_test planned_test)
-  if(TEST ${name})
-    set_property(TEST ${name} APPEND PROPERTY LABELS slow)
-  endif()
-endforeach()
 
 # These wait for timeouts, so ctest starts them first.
 foreach(name device_contract_test planned_test nccl_survival_test c_api_test

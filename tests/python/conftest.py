@@ -15,6 +15,7 @@ if os.environ.get("BYZCCL_TESTED") != "installed":
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # for the package `benchmarks`
 
 import pytest
+import selection
 import torch
 import torch._dynamo
 import torch.distributed
@@ -36,18 +37,8 @@ with contextlib.suppress(OSError):
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_pycollect_makeitem(collector, name):
-    """Applies `slow_except`. This hook sees all cases of a test, also if only one is selected."""
-    cases = yield
-    if cases and isinstance(cases, list) and (mark := cases[0].get_closest_marker("slow_except")):
-        kept = {f"{name}[{case_id}]" for case_id in mark.args}
-        if unknown := kept - {case.name for case in cases}:
-            raise collector.CollectError(f"slow_except names unknown cases: {sorted(unknown)}")
-        for case in cases:
-            if case.name not in kept and not case.get_closest_marker("nightly"):
-                case.add_marker(pytest.mark.slow)
-    return cases
+def pytest_configure(config):
+    config.pluginmanager.register(selection)
 
 
 def pytest_collection_finish():

@@ -155,7 +155,6 @@ ON_THE_GROUPS = [
 ]
 
 
-@pytest.mark.slow_except("own-float", "group-list")
 @pytest.mark.parametrize("wrong", [1.5, np.ones(LARGE), [torch.ones(LARGE)], Wide()], ids=type)
 @pytest.mark.parametrize("shared", [False, True], ids=["own", "group"])
 @on_ranks(3)

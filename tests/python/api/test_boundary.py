@@ -64,7 +64,6 @@ class Unpacking(torch.nn.Sequential):
         return super().forward(given.x)
 
 
-@pytest.mark.slow_except("DistributedDataParallel")
 @pytest.mark.parametrize("wrap", [DistributedDataParallel, fully_shard])
 @on_ranks(N, limit=150)
 def test_steps_keep_no_batch_and_walk_no_stack_until_a_probe(wrap, monkeypatch):

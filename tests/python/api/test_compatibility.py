@@ -39,6 +39,7 @@ def test_a_wrong_type_reaches_the_handlers_of_both_releases(handled):
     assert isinstance(pickle.loads(pickle.dumps(caught.value)), handled)
 
 
+@pytest.mark.quick
 @on_ranks(3)
 def test_the_tamper_argument_warns_and_alters_the_gradient(rank):
     ddp = model(broadcast_buffers=False)

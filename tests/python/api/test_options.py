@@ -245,6 +245,7 @@ def test_fsdp_takes_weights_and_refuses_the_options_of_ddp(rank):
     torch.testing.assert_close(shards.gradients(net), (3 * x[0] + 2 * x[1] + x[2]) / 6)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["sharded", "ring", "sketched"])
 def test_without_enforce_the_result_is_the_mean_and_the_report_names_the_outlier(algorithm):
     n, given = 4, seeded(algorithm)

@@ -27,6 +27,7 @@ def robust_group(rule: str | None = RULE, min_numel: int = 1) -> dist.ProcessGro
     return dist.new_group(backend="byzccl", pg_options=byzccl.Options(rule, min_numel=min_numel))
 
 
+@pytest.mark.quick("dtype0")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16, torch.float64])
 @on_ranks(N)
 def test_sums_are_those_of_the_rule(rank, dtype):

@@ -53,7 +53,6 @@ def run_on(folder, backend, body, **given):
     return run(N, on_backend, init=False)
 
 
-@pytest.mark.slow_except("byzccl")
 @pytest.mark.parametrize("backend", ["byzccl", "cpu:byzccl", "cpu:byzccl,cuda:byzccl"])
 def test_the_default_group(tmp_path, backend):
     def body(rank):
@@ -188,7 +187,6 @@ def summed_within(seconds: float, how: str, rank: int, group: dist.ProcessGroup)
     return mine
 
 
-@pytest.mark.slow_except("set_timeout")
 @pytest.mark.parametrize("how", ["set_timeout", "in the call"])
 @on_ranks(N)
 def test_a_shorter_timeout_applies_after_the_first_sum(rank, how):
@@ -202,7 +200,6 @@ def test_a_shorter_timeout_applies_after_the_first_sum(rank, how):
     mark(f"failed{rank}")
 
 
-@pytest.mark.slow_except("in the call")
 @pytest.mark.parametrize("how", ["set_timeout", "in the call"])
 @on_ranks(N)
 def test_a_longer_timeout_applies_after_the_first_sum(rank, how):

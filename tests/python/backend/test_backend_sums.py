@@ -57,7 +57,6 @@ def batch(seed: int) -> torch.Tensor:
     return torch.randn(8, 6, generator=torch.Generator().manual_seed(seed))
 
 
-@pytest.mark.slow_except("True")
 @pytest.mark.parametrize("assume_gradients", [False, True])
 @on_ranks(N)
 def test_norms_of_sharded_gradients_are_exact(rank, assume_gradients):
@@ -136,7 +135,6 @@ def test_an_unrecognized_sum_gets_the_rule_and_one_warning_for_its_call_site():
         byzccl.Options(assume_gradients="no")
 
 
-@pytest.mark.slow_except("default", "join")
 @pytest.mark.parametrize("mode", ["default", "static_graph", "hook", "join"])
 @on_ranks(N)
 def test_the_gradients_of_ddp_get_the_rule_without_a_warning(rank, mode):

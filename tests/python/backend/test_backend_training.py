@@ -59,7 +59,7 @@ def gradients(wrap, rule: str | None, rank: int, bad: int = -1) -> list[torch.Te
     return [getattr(grad, "full_tensor", lambda grad=grad: grad)() for grad in found]
 
 
-@pytest.mark.slow_except("over_ddp", "over_fsdp")
+@pytest.mark.quick("over_ddp", "over_fsdp")
 @pytest.mark.parametrize("wrap", [over_ddp, over_fsdp, over_hsdp])
 @on_ranks(N, limit=60)
 def test_gradients_are_those_of_the_rule(rank, wrap):

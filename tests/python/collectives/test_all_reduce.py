@@ -19,7 +19,7 @@ def vector(rank: int, d: int, dtype: torch.dtype = torch.float32) -> torch.Tenso
     return torch.randn(d, generator=generator, dtype=torch.float64).to(dtype)
 
 
-@pytest.mark.slow_except("sharded-few-tcp", "ring-many-file")
+@pytest.mark.quick("sharded-few-tcp", "ring-many-file")
 @pytest.mark.parametrize(
     ("d", "dtype", "tcp"),
     [(0, torch.float32, False), (3, torch.float64, True), (40_001, torch.bfloat16, False)],
@@ -44,6 +44,7 @@ def test_equals_aggregate_bit_for_bit(algorithm, d, dtype, tcp):
     run(n, body, tcp=tcp)
 
 
+@pytest.mark.quick
 @on_ranks(3)
 def test_all_reduce_works_in_place_as_torchs_does(rank):
     expected = byzccl.aggregate(torch.stack([vector(r, 12) for r in range(3)]), "median")
@@ -100,7 +101,7 @@ def test_tensors_of_the_cpu_are_never_reduced_by_one_kernel(rank):
     assert not automatic.all_reduce(vector(rank, 9), "mean").report().fused
 
 
-@pytest.mark.slow_except("rule-sharded", "count-ring")
+@pytest.mark.quick("rule-sharded", "count-ring")
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 @pytest.mark.parametrize("what", ["rule", "dtype", "count"])
 @on_ranks(3)
@@ -151,6 +152,7 @@ def test_groups(rank):
         byzccl.Communicator(other)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 def test_reduce_and_reduce_scatter(algorithm):
     n, d = 3, 12
@@ -170,6 +172,7 @@ def test_reduce_and_reduce_scatter(algorithm):
     run(n, body)
 
 
+@pytest.mark.quick
 @on_ranks(5)
 def test_exchange_in_pieces_selects_once(rank):
     pieces = [vector(rank + 10 * i, 1000 + i) for i in range(3)]
@@ -186,7 +189,6 @@ def test_exchange_in_pieces_selects_once(rank):
     assert whole.numel() == report.d
 
 
-@pytest.mark.slow_except("group first-0", "communicator first-0", "neither-0")
 @pytest.mark.parametrize("turn", range(3))  # Repetitions make a race more likely to show.
 @pytest.mark.parametrize("order", ["group first", "communicator first", "neither"])
 @on_ranks(3, limit=15)

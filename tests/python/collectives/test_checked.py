@@ -43,6 +43,7 @@ def reduced(rank: int, rule: str, algorithm: str, **options: Any) -> Outcome:
     return outcome_of(call) | {"healed": healed}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 @on_ranks(N)
 def test_the_bits_are_those_without_checks(rank, algorithm):
@@ -166,6 +167,7 @@ class Owner:
         self.compare(result, objects=False)
 
 
+@pytest.mark.quick
 def test_rank_that_got_another_result_is_healed():
     truth, lie = bytes(COLUMNS // N * 4), b"\1" * (COLUMNS // N * 4)
 

@@ -13,7 +13,6 @@ CASES = [
 ]
 
 
-@pytest.mark.slow_except(*map(str, CASES[:3]))
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_others_get_the_right_result_or_an_error_that_names_the_rank(case):
     play(case)

@@ -116,7 +116,6 @@ USES = [
 ]
 
 
-@pytest.mark.slow_except("communicator", "failed_communicator", "model_with_robust_buffers")
 @pytest.mark.parametrize("use", USES)
 @on_ranks(3, tcp=True)
 def test_descriptors_come_back(use):
@@ -148,7 +147,6 @@ def settled_sockets() -> int:
     return counts[-1]
 
 
-@pytest.mark.slow_except("lo,lo")
 @pytest.mark.parametrize("names", ["lo", "lo,lo", "lo,lo,lo"])
 def test_a_failure_closes_the_connections_over_every_interface(names, monkeypatch):
     """The connections close even though the communicator object is still alive."""

@@ -78,7 +78,7 @@ def names_the_lost_rank(lost: int, tcp: bool, algorithm: str, moment: str, numbe
     assert (lost,) in named, named
 
 
-@pytest.mark.slow_except("SIGKILL-under way", "SIGSTOP-between adds")
+@pytest.mark.quick("SIGKILL-under way")
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda s: s.name)
 def test_lost_rank_is_named(number, moment):
@@ -87,13 +87,11 @@ def test_lost_rank_is_named(number, moment):
     names_the_lost_rank(2, False, algorithm, moment, number, None)
 
 
-@pytest.mark.slow_except("SIGKILL")
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda s: s.name)
 def test_lost_rank_that_hosts_the_store_is_named(number):
     names_the_lost_rank(0, True, "sharded", "between adds", number, None)
 
 
-@pytest.mark.slow_except("SIGKILL")
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda s: s.name)
 def test_survivors_go_on_in_a_new_group(number):
     port = free_port()
@@ -122,7 +120,6 @@ def test_dropping_an_exchange_that_is_under_way(rank):
     assert time.monotonic() - start < 5
 
 
-@pytest.mark.slow_except("sharded")
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 def test_rank_that_dies_in_the_middle_of_a_message_is_not_waited_for(algorithm):
     """Rank 0 is stopped while rank 1 fills their connection and dies. Gloo reports no error for a

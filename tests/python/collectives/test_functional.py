@@ -26,6 +26,7 @@ def exchanges() -> int:
     return byzccl.all_reduce(torch.ones(1), "mean", async_op=True).report().step
 
 
+@pytest.mark.quick
 @on_ranks(3)
 def test_the_result_is_new(rank):
     x = vector(rank)
@@ -118,7 +119,6 @@ def test_compiled_in_one_graph(rank):
     assert torch.equal(result, local(stack))
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("warm_compiler")
 @on_ranks(2, limit=120)
 def test_compiled_by_inductor(rank):

@@ -50,7 +50,7 @@ def new_communicator(rank):
 
 @pytest.mark.parametrize(
     "prepare",
-    [all_reduce, training_step, pytest.param(healing, marks=pytest.mark.slow), new_communicator],
+    [all_reduce, training_step, healing, new_communicator],
 )
 def test_repeated_calls_leave_no_objects(prepare):
     def body(rank):

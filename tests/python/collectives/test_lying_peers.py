@@ -19,7 +19,6 @@ from ranks import run
 SIZES = [0, 1, 511, 513, 584, PIECE]
 
 
-@pytest.mark.slow_except("511")
 @pytest.mark.parametrize("size", SIZES)
 def test_header_of_another_size_is_data(size):
     def lie(liar):
@@ -36,7 +35,7 @@ def payload_of(liar: Liar, data: bytes, raw: bool) -> None:
     (liar.send_raw_all if raw else liar.send_all)(data, PAYLOAD)
 
 
-@pytest.mark.slow_except("1-ring", "25001-sharded")
+@pytest.mark.quick("1-ring")
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 @pytest.mark.parametrize("size", [0, 1, 25_001, PIECE])
 def test_payload_of_another_size_is_data(size, algorithm):
@@ -45,14 +44,12 @@ def test_payload_of_another_size_is_data(size, algorithm):
     check_named(results, "rank 2 broke the protocol: it sent ", witness)
 
 
-@pytest.mark.slow_except("4096")
 @pytest.mark.parametrize("size", [1, 4096, PIECE - 1])
 def test_framed_payload_of_another_size_says_how_many_bytes_came(size):
     results = outcomes(lambda liar: payload_of(liar, os.urandom(size), False))
     check_named(results, f"it sent a message of {size} bytes where ")
 
 
-@pytest.mark.slow_except("1")
 @pytest.mark.parametrize("short_by", [1, 15, 16, 17, PIECE - 1, PIECE])
 def test_whole_piece_that_comes_short_is_seen(short_by):
     """Rank 2 owes rank 0 a shard of 3 MiB: three whole pieces and a closing one."""
@@ -71,7 +68,6 @@ def test_whole_piece_that_comes_short_is_seen(short_by):
     check_named(outcomes(lie, columns), "with a piece that is cut short")
 
 
-@pytest.mark.slow_except("none", "seals")
 @pytest.mark.parametrize("flaw", ["none", "block", "token", "size", "seals"])
 def test_message_that_is_not_in_shared_memory_is_seen(flaw):
     """Without a flaw, the ranks read rank 2's summary there, and reject only its next message."""
@@ -166,7 +162,6 @@ def test_header_of_noise():
     check_named(outcomes(lie), "rank 2 broke the protocol: a header ")
 
 
-@pytest.mark.slow_except("2-5", "3-0")
 @pytest.mark.parametrize("size", [0, N + 1, PIECE])
 @pytest.mark.parametrize("channel", [ECHOES, ACCOUNTS])
 def test_echo_or_account_of_another_size_is_data(channel, size):

@@ -59,7 +59,6 @@ def few_descriptors(free: int):
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-@pytest.mark.slow_except("SIGKILL-2")
 @pytest.mark.parametrize("lost", [0, 2])
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda s: s.name)
 def test_a_rank_that_is_lost_while_it_connects_is_named(number, lost):
@@ -94,7 +93,6 @@ def meets_without_the_host(rank: int, number: signal.Signals) -> byzccl.Transpor
     return error
 
 
-@pytest.mark.slow_except("SIGKILL")
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda s: s.name)
 @on_ranks(3, lost={0}, tcp=True)
 def test_the_host_of_the_store_is_named_though_it_never_came(rank, number):
@@ -142,7 +140,6 @@ def test_who_hosts_the_store_of_a_group(tcp):
     assert hosts == ([[0, 0], [0, -1], [0, 0, -1]] if tcp else [[-1, -1], [-1, -1], [-1, -1, -1]])
 
 
-@pytest.mark.slow_except("SIGKILL")
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda s: s.name)
 def test_the_host_of_a_store_that_was_given_is_named_once_all_have_come(number):
     port = free_port()
@@ -164,7 +161,6 @@ def test_the_host_of_a_store_that_was_given_is_named_once_all_have_come(number):
     run(3, body, lost={0}, init=False)
 
 
-@pytest.mark.slow_except("3-tcp")
 @pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "file"])
 @pytest.mark.parametrize("short", [0, 3])
 def test_a_rank_without_descriptors_says_so_to_all(short, tcp):
@@ -241,7 +237,6 @@ def test_bytes_on_the_store_are_data(rank):
     dist.barrier()
 
 
-@pytest.mark.slow_except("tcp")
 @pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "file"])
 def test_no_key_is_left_on_the_store(tcp):
     def body(rank):
@@ -260,7 +255,6 @@ def test_no_key_is_left_on_the_store(tcp):
         assert after == before
 
 
-@pytest.mark.slow_except("tcp")
 @pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "file"])
 def test_lazy_connections_blame_nobody_else(tcp):
     """Rank 0, which hosts any TCP store, dies before it has received a message."""
@@ -281,7 +275,6 @@ def test_lazy_connections_blame_nobody_else(tcp):
         run(3, body, lost={0}, tcp=tcp)
 
 
-@pytest.mark.slow_except("0")
 @pytest.mark.parametrize("delay_ms", [0, 1])
 @on_ranks(4, lost={0, 2}, tcp=True)
 def test_the_host_of_the_store_stays_until_the_others_have_read_who_is_lost(rank, delay_ms):

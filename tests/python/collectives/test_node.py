@@ -42,6 +42,7 @@ def exchange(node: byzccl.Node, steps: range, q: int, timeout: float = 20.0) -> 
     return heard
 
 
+@pytest.mark.quick("torch.float32")
 @pytest.mark.parametrize(
     "dtype", [torch.float32, torch.float16, torch.bfloat16, torch.float64], ids=str
 )
@@ -101,7 +102,6 @@ def test_a_vector_that_is_not_copied_stays_until_it_has_left(rank: int) -> None:
         dist.barrier()
 
 
-@pytest.mark.slow_except("short-killed", "long-stopped")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "stopped"])
 @pytest.mark.parametrize("big", [False, True], ids=["short", "long"])
 def test_one_lost_rank_costs_its_vote_alone(number: signal.Signals, big: bool) -> None:
@@ -200,7 +200,6 @@ def test_a_deadline_is_the_callers_alone(rank: int) -> None:
         dist.barrier()
 
 
-@pytest.mark.slow_except("interrupt")
 @pytest.mark.parametrize("kind", SIGNALS)
 @on_ranks(2)
 def test_a_signal_ends_collect_at_once_and_loses_nothing(rank: int, kind: str) -> None:

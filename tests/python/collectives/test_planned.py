@@ -21,6 +21,7 @@ def vector(rank, step=0, d=900):
     return x * (50 if rank == step % N else 1)
 
 
+@pytest.mark.quick
 @on_ranks(N)
 def test_a_repeated_call_sends_no_headers_and_has_the_same_bits(rank):
     agreed, planned = (byzccl.Communicator(planned=on, **SKETCHED) for on in (False, True))

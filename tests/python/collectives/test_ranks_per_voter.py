@@ -51,6 +51,7 @@ def check_node(rank: int, wanted: int) -> None:
     torch.testing.assert_close(own, byzccl.aggregate(means(x, wanted), "median"))
 
 
+@pytest.mark.quick
 @on_ranks(8, limit=60)
 def test_the_rule_takes_the_mean_of_each_voter(rank):
     x = rows(8)
@@ -189,7 +190,6 @@ def test_the_backend_sums_over_voters(rank):
         assert torch.equal(own, byzccl.aggregate(x[::2], "median"))
 
 
-@pytest.mark.slow_except("sketched")
 @pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
 @on_ranks(N, lost={3}, limit=60)
 def test_a_killed_rank_is_named_also_by_ranks_without_a_connection_to_it(rank, algorithm):

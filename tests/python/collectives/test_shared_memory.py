@@ -59,7 +59,6 @@ def segments():
     return found
 
 
-@pytest.mark.slow_except("1500001-options1-6")
 @pytest.mark.parametrize(
     ("columns", "options", "shared_bytes"),
     [

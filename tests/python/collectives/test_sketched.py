@@ -46,6 +46,7 @@ def flat_gradient(net: torch.nn.Module) -> torch.Tensor:
     return torch.cat([parameter.grad.flatten() for parameter in net.parameters()])
 
 
+@pytest.mark.quick("none")
 @pytest.mark.parametrize("integrity", ["none", "checked"])
 def test_results_are_those_of_the_rule_with_the_same_bits_on_all_ranks(integrity):
     def body(rank):
@@ -126,6 +127,7 @@ def test_what_sketches_cannot_do_is_refused_on_all_ranks_and_at_set_up():
     run(3, body)
 
 
+@pytest.mark.quick
 def test_ddp_trains_as_under_sharded_and_names_the_suspect():
     def train(rank, rule, **options):
         ddp = DistributedDataParallel(model(), bucket_cap_mb=0.001)
@@ -204,7 +206,6 @@ def test_buffers_and_replica_checks_take_exact_medians():
     run(3, body)
 
 
-@pytest.mark.slow_except("mda(f=1)")
 @pytest.mark.parametrize("rule", ["guarded_mean(f=1, threshold=1000)", "mda(f=1)"])
 def test_training_survives_a_lost_rank_as_under_sharded(rule):
     def train(algorithm):

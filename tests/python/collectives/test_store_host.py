@@ -34,7 +34,6 @@ def seconds_to_give_up(reason: str) -> float:
     return time.monotonic() - start
 
 
-@pytest.mark.slow_except("SIGKILL-ring")
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 @pytest.mark.parametrize("number", GONE, ids=lambda s: s.name)
 def test_all_name_the_host_though_they_wait_for_each_other(number, algorithm):
@@ -88,7 +87,6 @@ def test_a_host_that_gives_up_does_not_wait_for_ranks_that_never_look(rank):
         communicator.close()
 
 
-@pytest.mark.slow_except("sharded")
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 def test_a_rank_that_is_stopped_before_the_call_is_named_with_one_that_is_killed(algorithm):
     """A rank that is alive but busy with other work is not blamed."""

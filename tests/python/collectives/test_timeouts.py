@@ -169,7 +169,6 @@ LATE_CASES = [
 ]
 
 
-@pytest.mark.slow_except("0-of_the_group", "2-of_the_call")
 @pytest.mark.parametrize(("which", "short_one"), LATE_CASES)
 @on_ranks(3)
 def test_a_late_rank_is_named_after_the_timeout(rank, which, short_one):

@@ -55,7 +55,6 @@ def names_all(n: int, lost: tuple[int, ...], algorithm: str, moment: str, number
     assert len({message for message in messages if message}) == 1, messages
 
 
-@pytest.mark.slow_except("9-ring-mid")
 @pytest.mark.parametrize(
     ("number", "algorithm", "moment"),
     [

@@ -17,7 +17,6 @@ from ranks import await_events, mark, on_ranks, run
 LATE = 2.0  # seconds
 
 
-@pytest.mark.slow_except("wait-interrupt")
 @pytest.mark.parametrize(
     ("call", "kind"),
     [

@@ -57,7 +57,6 @@ def steps(
     return [*seen, *[buffer.double().clone() for buffer in ddp.module.buffers()]]
 
 
-@pytest.mark.slow_except("termination")
 @pytest.mark.parametrize("kind", SIGNALS)
 @on_ranks(N)
 def test_a_handler_that_raises_while_buffers_are_exchanged(rank, kind):

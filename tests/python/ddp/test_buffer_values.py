@@ -46,7 +46,6 @@ BUFFERS = {
 }
 
 
-@pytest.mark.slow_except("4")
 @pytest.mark.parametrize("n", [1, 3, 4])
 def test_buffers_that_all_ranks_share_stay_bit_for_bit(n):
     def body(rank):
@@ -70,7 +69,6 @@ def bits(tensor):
     return flat.reshape(-1).view(torch.uint8)
 
 
-@pytest.mark.slow_except("3")
 @pytest.mark.parametrize("n", [3, 4, 5])
 def test_one_rank_of_many_cannot_change_what_the_others_share(n):
     def body(rank):

@@ -73,8 +73,8 @@ def statistics(ddp):
     return torch.cat([b.flatten().double() for b in ddp.module.buffers()])
 
 
-@pytest.mark.slow_except("default-1", "no_broadcast-1")
-@pytest.mark.parametrize("bad_step", [1, pytest.param(LAST, marks=pytest.mark.slow)])
+@pytest.mark.quick("default-1")
+@pytest.mark.parametrize("bad_step", [1, LAST])
 @pytest.mark.parametrize("mode", MODES)
 @on_ranks(N)
 def test_one_nan_batch_on_rank_0_leaves_every_replica_finite(rank, mode, bad_step):
@@ -107,7 +107,6 @@ def test_rank_0_is_trusted_without_robust_buffers(rank):
     assert not ddp.module.eval()(torch.ones(2, 6)).isfinite().all()
 
 
-@pytest.mark.slow_except("1e+30")
 @pytest.mark.parametrize("by", [1.0, 1e30, -1e30, float("inf")])
 def test_a_rank_that_alters_its_buffers_changes_little(by):
     """Each statistic stays within the honest ranks' range, and the batch count equals theirs."""

@@ -96,9 +96,7 @@ def test_an_optimizer_with_parameters_outside_the_model(rank, build, caplog):
     assert [reference() for reference in references] == [None, None]
 
 
-@pytest.mark.parametrize(
-    "case", ["one rank", "backend", pytest.param("compiled", marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize("case", ["one rank", "backend", "compiled"])
 def test_optimizers_that_cause_no_warning(case, caplog):
     def body(rank):
         model, scale = DistributedDataParallel(net()), torch.nn.Parameter(torch.ones(3))

@@ -19,6 +19,7 @@ def flip(gradient: torch.Tensor) -> None:
     gradient.mul_(-100)
 
 
+@pytest.mark.quick
 def test_selection_is_made_over_the_whole_gradient():
     n = 5
 
@@ -52,6 +53,7 @@ def test_tamper_and_the_counts_of_exclusion(rank):
     return [p.detach() for p in ddp.parameters()]
 
 
+@pytest.mark.quick
 @on_ranks(2)
 def test_state_dict(rank, tmp_path):
     ddp = model()
@@ -275,7 +277,6 @@ def test_what_the_hook_cannot_see_is_refused():
         byzccl.ddp.robustify(stepping, "mean")
 
 
-@pytest.mark.slow_except("model first-0", "group first-0")
 @pytest.mark.parametrize("turn", range(3))  # Repetitions make a race more likely to show.
 @pytest.mark.parametrize("order", ["model first", "group first"])
 @on_ranks(2, limit=15)

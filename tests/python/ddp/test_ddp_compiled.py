@@ -42,8 +42,8 @@ def train(module: torch.nn.Module, rank: int) -> list[torch.Tensor]:
     ("backend", "optimize_ddp", "graphs"),
     [
         ("aot_eager", True, 2),
-        pytest.param("aot_eager", False, 1, marks=pytest.mark.slow),
-        pytest.param("inductor", True, 2, marks=pytest.mark.slow),  # It compiles C++.
+        ("aot_eager", False, 1),
+        ("inductor", True, 2),  # It compiles C++.
     ],
 )
 @pytest.mark.usefixtures("warm_compiler")

@@ -16,7 +16,7 @@ DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 HOOKS = {"bf16": default_hooks.bf16_compress_hook, "fp16": default_hooks.fp16_compress_hook}
 
 
-@pytest.mark.slow_except("options0-once-bf16", "options1-accumulating-fp16")
+@pytest.mark.quick("options0-once-bf16")
 @pytest.mark.parametrize("compress", DTYPES)
 @pytest.mark.parametrize(
     ("options", "backward"),

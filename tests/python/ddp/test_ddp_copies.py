@@ -53,7 +53,6 @@ CASES = {(how, options) for how in ("deepcopy", "pickle") for options in OPTIONS
 CASES |= {(how, "default") for how in COPIES}
 
 
-@pytest.mark.slow_except("copy-default", "deepcopy-default", "pickle-default")
 @pytest.mark.parametrize(("how", "options"), sorted(CASES))
 @on_ranks(3)
 def test_a_copy_refuses_to_be_trained_until_it_is_robustified(rank, how, options):

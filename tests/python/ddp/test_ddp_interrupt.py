@@ -43,7 +43,6 @@ def go_on(ddp: DistributedDataParallel, rank: int) -> list[torch.Tensor]:
     return [halfway, *train(ddp, rank, 2), *[p.detach().clone() for p in ddp.parameters()]]
 
 
-@pytest.mark.slow_except("krum(f=0)")
 @pytest.mark.parametrize("rule", RULES)
 @on_ranks(N)
 def test_a_handler_that_raises_while_a_rank_waits(rank, rule):
@@ -63,7 +62,6 @@ def test_a_handler_that_raises_while_a_rank_waits(rank, rule):
     return seen
 
 
-@pytest.mark.slow_except("mean-interrupt", "krum(f=0)-termination")
 @pytest.mark.parametrize("kind", SIGNALS)
 @pytest.mark.parametrize("rule", RULES[1:])
 @on_ranks(N)

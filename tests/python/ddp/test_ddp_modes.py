@@ -78,6 +78,7 @@ RING = ["default", "two_dtypes", "static_graph"]  # Other modes do not depend on
 CASES = [(mode, "sharded") for mode in MODES] + [(mode, "ring") for mode in RING]
 
 
+@pytest.mark.quick("default-sharded")
 @pytest.mark.parametrize(("mode", "algorithm"), CASES)
 @on_ranks(N)
 def test_mean_is_plain_ddp_and_krum_selects_once(rank, mode, algorithm):

@@ -36,6 +36,7 @@ def compare(n: int, program: Program, fresh: bool = False) -> None:
     same_on_all(n, body, fresh=fresh)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("unused", [False, True], ids=["", "find_unused_parameters"])
 def test_join_with_uneven_inputs(unused):
     def program(rank, rule):

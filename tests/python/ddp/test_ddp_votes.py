@@ -25,6 +25,7 @@ def samples(rank: int) -> torch.Tensor:
     return torch.randn(TOKENS[rank], WIDTH, generator=torch.Generator().manual_seed(rank))
 
 
+@pytest.mark.quick
 @on_ranks(5)
 def test_weighted_gradients_are_those_of_all_samples_together(rank):
     alone = linear()

@@ -22,6 +22,7 @@ def gradient(rank: int, step: int, middle: torch.dtype, skip: bool) -> torch.Ten
     return torch.cat([g.flatten().double() for g in grads])
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("middle", [torch.float32, torch.bfloat16], ids=["", "two dtypes"])
 @on_ranks(N)
 def test_each_rank_sends_the_mean_of_its_last_gradients(rank, middle):

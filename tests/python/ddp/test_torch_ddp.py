@@ -52,7 +52,6 @@ def results(tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.slow
 def test_of_pytorch(results, name):
     assert isinstance(results[name], int), results[name]
     assert results[name] > 0  # the number of DDP models that were robustified

@@ -11,9 +11,8 @@ from byzccl.lab.demo.coordinator import team
 from byzccl.lab.demo.runs import BASELINE, DemoResult, DemoSettings, Run, fit
 
 ATTACK = "sign_flip(scale=10)"
-SLOW = ["multi_krum", "bulyan", "geometric_median", "trimmed_mean"]
-SELECTORS = ["krum", "guarded_mean", pytest.param("mda", marks=pytest.mark.slow)]
-ROBUST = [*SELECTORS, "median", *(pytest.param(name, marks=pytest.mark.slow) for name in SLOW)]
+SELECTORS = ["krum", "guarded_mean", "mda"]
+ROBUST = [*SELECTORS, "median", "multi_krum", "bulyan", "geometric_median", "trimmed_mean"]
 SETTINGS = DemoSettings(workers=7, steps=20, batch=256, lr=0.08, model="mlp", evaluations=1, seed=7)
 
 

@@ -37,31 +37,35 @@ def output_of(name: str, *arguments: str, n: int = RANKS) -> str:
     return first
 
 
+@pytest.mark.quick
 def test_all_reduce():
     assert re.fullmatch(r"every rank has 1\.0[0-3]\n", output_of("all_reduce.py"))
 
 
+@pytest.mark.quick
 def test_ring_prints_what_its_guide_shows():
     guide = (EXAMPLES.parent / "guide" / "byzantine.md").read_text()
     assert output_of("ring.py", n=7) == re.search(r"\$ .*ring\.py\n([^`]+)", guide)[1]
 
 
+@pytest.mark.quick
 def test_ddp():
     loss, *excluded = map(float, re.findall(r"[\d.]+", output_of("ddp.py")))
     # Steps 0, 2 and 3 of 40 are verified, and the last results reach all ranks with step 4.
     assert loss < 0.01 and excluded == [0, 0, 0, 0, 35]
 
 
+@pytest.mark.quick
 def test_the_training_starts_from_the_majority_and_not_from_rank_0():
     healed, accuracy = output_of("untrusted_rank_0.py", n=4).splitlines()
     assert healed == "healed ranks: [0]" and float(accuracy.split()[-1]) > 0.85
 
 
+@pytest.mark.quick
 def test_backend():
     assert float(output_of("backend.py").removeprefix("loss ")) < 0.01
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "n", "faulty"), [("fsdp.py", 5, "rank 4"), ("hsdp.py", 6, "replica 2")]
 )
@@ -71,7 +75,6 @@ def test_sharded_examples_learn_and_name_the_faulty_device(name, n, faulty):
     assert found and float(found[1]) < 0.01, said
 
 
-@pytest.mark.slow
 def test_tensor_parallel():
     loss, *altered = map(float, re.findall(r"[\d.]+", output_of("tensor_parallel.py", n=6)))
     assert loss < 0.01 and altered == [0, 0, 20]
@@ -115,12 +118,13 @@ def test_train_gpt_learns_more_than_plain_ddp_beside_a_faulty_rank_and_names_it(
     assert robust["faulty devices"] == "none"
 
 
+@pytest.mark.quick
 def test_train_gpt_names_a_fault_inside_a_kernel_in_bfloat16():
     summary = train_gpt("--fault=kernel", "--bfloat16", "--steps=24", "--verify-every=2")
     assert summary["faulty devices"].startswith("rank 2 ") and "," not in summary["faulty devices"]
 
 
-@pytest.mark.slow_except("ddp")
+@pytest.mark.quick("ddp")
 @pytest.mark.parametrize("flags", [(), ("--fsdp",)], ids=["ddp", "fsdp"])
 def test_train_gpt_reports_a_bad_link_at_its_next_check(flags: tuple[str, ...]) -> None:
     summary = train_gpt("--fault=link", "--steps=10", "--verify-every=4", *flags)
@@ -128,14 +132,12 @@ def test_train_gpt_reports_a_bad_link_at_its_next_check(flags: tuple[str, ...]) 
     assert summary["faulty devices"] == "none"
 
 
-@pytest.mark.slow
 def test_train_gpt_names_a_device_whose_gradient_is_never_an_outlier():
     summary = train_gpt("--fault=device", "--steps=12", "--probe-every=4")
     assert re.fullmatch(r"rank 2 \(\S+\)", summary["faulty devices"])
     assert summary["suspects"] == "none"
 
 
-@pytest.mark.slow
 def test_replay_finds_the_device_that_no_rule_sees(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert re.fullmatch(r"rank 2 \(\S+\): device, suspect: False\n", output_of("replay.py"))

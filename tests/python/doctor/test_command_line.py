@@ -81,6 +81,7 @@ def broken() -> list[doctor.Finding]:
     return found
 
 
+@pytest.mark.quick
 @in_a_fork
 def test_doctor_finds_nothing_broken():
     status, said = printed()

@@ -28,6 +28,7 @@ def examine(rank: int, port: int, name: str, seconds: int = 20) -> Finding:
     )
 
 
+@pytest.mark.quick
 @on_ranks(4, init=False, limit=120)
 def test_a_bad_pair_or_rank_is_named_in_every_collective(rank: int, port: int) -> None:
     pair = "The fault lies between rank 1 (a) and rank 3 (b)"
@@ -47,7 +48,6 @@ def test_a_bad_pair_or_rank_is_named_in_every_collective(rank: int, port: int) -
     assert not healthy.broken and "2 of 6 pairs" in healthy.value
 
 
-@pytest.mark.slow
 @on_ranks(4, init=False, limit=120)
 def test_a_pair_that_hangs_is_named(rank: int, port: int) -> None:
     real = dist.all_reduce

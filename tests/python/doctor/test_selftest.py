@@ -195,7 +195,6 @@ def pretend_gpu(error: str = "", **build: object) -> None:
     torch.cuda.device_count, torch.cuda.get_device_properties = lambda: 1, properties
 
 
-@pytest.mark.slow_except("error-0", "cuda_unloadable-1")
 @pytest.mark.parametrize("faulty", [0, 1])
 @pytest.mark.parametrize("fault", ["error", "cuda_unloadable"])
 def test_a_broken_machine_takes_part_and_is_reported(faulty: int, fault: str) -> None:

@@ -40,6 +40,7 @@ def bits(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> list[list[
     return [tensor.view(torch.uint8).tolist() for tensor in tensors]
 
 
+@pytest.mark.quick
 @on_ranks(5)
 def test_what_drifted_is_named_and_healed_bit_for_bit(rank, caplog):
     model, optimizer = trained()

@@ -194,7 +194,6 @@ def raising_once_at_each_line(reached: set[str]) -> Callable[..., Any]:
     return trace
 
 
-@pytest.mark.slow
 @on_ranks(3, limit=100)
 def test_an_exception_at_any_line_of_a_check(rank):
     """A simulated signal interrupts the drifting rank, and the next forward pass resumes."""

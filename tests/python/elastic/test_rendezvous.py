@@ -128,7 +128,6 @@ def test_one_of_two_killed_processes_comes_back(port):
     assert ends[-1].steps[0] > 6
 
 
-@pytest.mark.slow_except("sketched")
 @pytest.mark.parametrize("algorithm", ["sharded", "sketched"])
 def test_a_process_comes_back_to_ranks_that_reduce_without_ddp(algorithm, port):
     size = 5
@@ -203,7 +202,6 @@ def test_where_too_few_are_left_they_wait_for_the_lost_one(port):
     assert ends[0].groups == [(0, 1, 2, 3)] * 2
 
 
-@pytest.mark.slow
 def test_a_loop_with_voters_goes_on_until_the_lost_voter_is_whole(port):
     size = 8
 
@@ -248,11 +246,11 @@ def values(model, optimizer) -> list:
 @pytest.mark.parametrize(
     ("steps", "agreed"),
     [
-        pytest.param((7, 7, 7), 7, marks=pytest.mark.slow),
+        ((7, 7, 7), 7),
         ((7,), 7),
         ((6, 7), 7),
-        pytest.param((2, 7, 7), 7, marks=pytest.mark.slow),
-        pytest.param((6, 6, 7, 7), 7, marks=pytest.mark.slow),
+        ((2, 7, 7), 7),
+        ((6, 6, 7, 7), 7),
         ((6, 6, 6, 7), 6),
     ],
     ids=str,

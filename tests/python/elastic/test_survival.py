@@ -44,7 +44,6 @@ def train(rank: int, lost: tuple[int, ...], at: int, end, **options) -> dict:
     }
 
 
-@pytest.mark.slow_except("(3,)-SIGSTOP", "(2, 5)-SIGKILL")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=lambda s: s.name)
 @pytest.mark.parametrize("lost", [(3,), (2, 5)], ids=str)
 def test_the_others_train_on_as_if_the_lost_had_never_been(number, lost):
@@ -63,7 +62,7 @@ def test_the_others_train_on_as_if_the_lost_had_never_been(number, lost):
     ("number", "options"),
     [
         (signal.SIGKILL, {"integrity": "audited"}),
-        pytest.param(signal.SIGSTOP, {}, marks=pytest.mark.slow),
+        (signal.SIGSTOP, {}),
     ],
 )
 def test_a_lost_rank_takes_its_voter_along(number, options):
@@ -87,7 +86,6 @@ def test_a_lost_rank_takes_its_voter_along(number, options):
         torch.testing.assert_close(result["parameters"], right)
 
 
-@pytest.mark.slow
 @on_ranks(10, lost={0, 1}, limit=60)
 def test_voters_keep_their_numbers_after_a_loss_until_too_few_are_left(rank):
     ddp = DistributedDataParallel(torch.nn.Linear(9, 1, bias=False))
@@ -118,12 +116,11 @@ def test_voters_keep_their_numbers_after_a_loss_until_too_few_are_left(rank):
     ("rule", "scores", "options"),
     [
         ("trimmed_mean(f=1)", 0, {}),
-        pytest.param("krum(f=1)", 6, {"compress": "bf16", "momentum": 0.5}, marks=pytest.mark.slow),
+        ("krum(f=1)", 6, {"compress": "bf16", "momentum": 0.5}),
         pytest.param(
             "bucketing(s=2)+mda(f=1)",
             3,
             {"algorithm": "ring", "integrity": "checked"},
-            marks=pytest.mark.slow,
         ),
     ],
 )
@@ -153,7 +150,6 @@ def test_whenever_a_rank_dies_the_others_stay_replicas(rank, rule, scores, optio
     assert robust.lost == (1,)
 
 
-@pytest.mark.slow
 def test_whichever_message_a_rank_dies_at_in_the_last_steps():
     """Some ranks may get the result and exit, while others see only the failure."""
     n = 6
@@ -297,6 +293,7 @@ def test_half_of_the_ranks_do_not_go_on(rank):
         assert robust.error.suspects == (2, 3)
 
 
+@pytest.mark.quick
 @on_ranks(6, lost={1, 4}, limit=60)
 def test_all_reduce_goes_on_without_lost_ranks(rank):
     def vector(rank, call):

@@ -87,7 +87,6 @@ def expected(rule, n=N, lost=(BAD,), first=FIRST_LIE, make=model):
     return weight.detach()
 
 
-@pytest.mark.slow_except("mda(f=1)")
 @pytest.mark.parametrize("rule", ["mda(f=1)", "krum(f=1)"])
 def test_an_owner_that_alters_its_shard_is_left_behind(rule):
     results = run(N, lambda rank: train(rank, rule), limit=60)
@@ -137,7 +136,6 @@ def with_one_owner():
     return torch.nn.Sequential(torch.nn.AvgPool1d(16), torch.nn.Linear(SHARD // 16, 1, bias=False))
 
 
-@pytest.mark.slow_except("4-sharded-equivocate-3-with_buffers-lost1", "4-ring-tamper-3-model-lost2")
 @pytest.mark.parametrize(
     ("n", "algorithm", "deceit", "first", "make", "lost"),
     [
@@ -174,7 +172,6 @@ def test_the_others_finish_beside_a_rank_that_alters_messages(
     check_weights(run(n, body, limit=90), lost, first, make)
 
 
-@pytest.mark.slow_except("tamper-3")
 @pytest.mark.parametrize(("deceit", "first"), [("tamper", FIRST_LIE), ("equivocate", 0)])
 def test_a_process_that_is_blamed_in_every_group_leaves_the_job(deceit, first, port):
     def body(rank):

@@ -16,7 +16,6 @@ TIMEOUT = timedelta(seconds=4)
 RULE = "trimmed_mean(f=1)"
 
 
-@pytest.mark.slow_except("{'async_op': True}-2")
 @pytest.mark.parametrize("mistakes", [1, 2])
 @pytest.mark.parametrize(
     "wrong", [{"async_op": True}, {"tensor": torch.ones(3, dtype=torch.int64)}], ids=str
@@ -39,7 +38,6 @@ def test_a_rank_that_refused_a_call_does_not_bring_its_next_vector_to_it(rank, w
     assert results == [2.0, *later]
 
 
-@pytest.mark.slow_except("True")
 @pytest.mark.parametrize("measured", [False, True])
 @on_ranks(5, lost={1})
 def test_a_model_stays_in_step_with_a_rank_that_refused_one(rank, measured):
@@ -64,7 +62,6 @@ def test_a_model_stays_in_step_with_a_rank_that_refused_one(rank, measured):
     torch.testing.assert_close(gradients(ddp), byzccl.aggregate(last[[0, 2, 3, 4]], RULE))
 
 
-@pytest.mark.slow_except("False")
 @pytest.mark.parametrize("static_graph", [False, True])
 @on_ranks(4, lost={1})
 def test_a_loss_before_ddp_has_agreed_on_its_buckets_is_survived(rank, static_graph):

@@ -35,7 +35,7 @@ def rendezvous_at(port: int, rank: int, size: int = SIZE, least: int = 1) -> byz
     return byzccl.Rendezvous(dist.TCPStore("127.0.0.1", port), rank, size, TIMEOUT, least=least)
 
 
-@pytest.mark.slow_except("backward", "collective after")
+@pytest.mark.quick("backward")
 @pytest.mark.parametrize("moment", ["backward", "collective before", "collective after"])
 def test_a_failure_neither_loses_a_step_nor_repeats_one(moment, port):
     def body(rank):

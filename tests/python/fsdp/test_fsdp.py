@@ -16,6 +16,7 @@ from ranks import await_events, mark, on_ranks
 from shards import WIDTH, batch, gradients, net, once, sharded, train, unreduced
 
 
+@pytest.mark.quick
 @on_ranks(5)
 def test_each_parameter_group_is_a_vote_of_each_rank(rank):
     rule = "krum(f=1)"
@@ -53,7 +54,7 @@ def test_what_takes_the_place_of_a_sum_is_as_large(rank):
     torch.testing.assert_close(half, mean / 2)
 
 
-@pytest.mark.slow_except("krum(f=1)")
+@pytest.mark.quick("krum(f=1)")
 @pytest.mark.parametrize("rule", ["mean", "krum(f=1)"])
 @on_ranks(5)
 def test_training_with_an_attacker(rank, rule):
@@ -124,6 +125,7 @@ def test_against_attackers_a_rank_that_dies_between_two_gathers_is_named(rank):
         model(torch.ones(2, 4)).square().mean().backward()
 
 
+@pytest.mark.quick
 @on_ranks(3)
 def test_a_checkpoint_has_the_counts(rank):
     model = sharded()
@@ -157,7 +159,6 @@ def test_refusals():
     assert robust.rule == "mean"
 
 
-@pytest.mark.slow_except("False")
 @pytest.mark.parametrize("whole", [True, False])
 @pytest.mark.usefixtures("warm_compiler")
 @on_ranks(3, limit=120)

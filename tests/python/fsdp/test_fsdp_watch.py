@@ -35,6 +35,7 @@ def ranks_of(replicated):
     return REPLICAS * SHARDS if replicated else 4
 
 
+@pytest.mark.quick("FSDP")
 @both
 def test_the_bad_one_is_named_once_without_asking(replicated):
     def body(rank):
@@ -57,7 +58,6 @@ def test_the_bad_one_is_named_once_without_asking(replicated):
     assert not any(others)
 
 
-@pytest.mark.slow_except("forward method")
 @pytest.mark.parametrize("hooked", [True, False], ids=["inner module", "forward method"])
 @on_ranks(3)
 def test_steps_are_counted_whichever_forward_is_called(rank, hooked):
@@ -89,7 +89,6 @@ def nan_in_layer_2(gradient):
         gradient[0] = math.nan
 
 
-@pytest.mark.slow_except("outlier")
 @pytest.mark.parametrize(
     ("tamper", "steps", "fields"),
     [
@@ -108,7 +107,6 @@ def test_the_record_of_a_suspect_says_what_is_wrong_and_where(rank, tamper, step
     assert robust.report().zeros == ((2,) if "zeros" in fields else ())
 
 
-@pytest.mark.slow_except("FSDP")
 @both
 def test_an_ignored_one_has_no_say_until_it_is_released(replicated):
     def body(rank):
@@ -133,7 +131,6 @@ def test_an_ignored_one_has_no_say_until_it_is_released(replicated):
     run(ranks_of(replicated), body)
 
 
-@pytest.mark.slow_except("FSDP")
 @both
 def test_distances_are_measured_for_a_column_rule_and_change_nothing(replicated):
     def body(rank):

@@ -72,6 +72,7 @@ def votes() -> torch.Tensor:
     return unreduced(dist.get_world_size()).unflatten(0, (-1, 2)).mean(1)
 
 
+@pytest.mark.quick
 def test_a_replica_is_judged_whole():
     """Each step has one selection, although three parameter groups each span two ranks."""
     rule = "krum(f=0)"
@@ -138,7 +139,6 @@ def test_one_selection_despite_reentrant_checkpoints_and_frozen_dtypes(rank):
         assert robust.state_dict()["steps"] == 2
 
 
-@pytest.mark.slow
 @on_ranks(6, limit=60)
 def test_a_mesh_whose_ranks_do_not_ascend(rank):
     mesh = DeviceMesh("cpu", [[0, 3], [1, 4], [2, 5]], mesh_dim_names=("replicate", "shard"))

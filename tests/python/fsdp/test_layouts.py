@@ -13,9 +13,7 @@ from shards import mesh_of, once, sharded, shards, train
 both = pytest.mark.parametrize("replicated", [False, True], ids=["FSDP", "HSDP"])
 
 
-@pytest.mark.parametrize(
-    "replicated", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["FSDP", "HSDP"]
-)
+@pytest.mark.parametrize("replicated", [False, True], ids=["FSDP", "HSDP"])
 def test_a_step_with_mean_equals_torchs_own(replicated):
     def body(rank):
         mesh = mesh_of(2, 2) if replicated else None
@@ -44,7 +42,6 @@ def test_a_mismatch_is_raised_on_all_and_the_next_step_begins_cleanly(rank, repl
     torch.testing.assert_close(shards(model), shards(plain))
 
 
-@pytest.mark.slow
 @both
 def test_integrity_changes_no_bits(replicated):
     def body(rank):
@@ -64,7 +61,6 @@ def test_integrity_changes_no_bits(replicated):
     run(6 if replicated else 3, body, limit=60)
 
 
-@pytest.mark.slow_except("FSDP")
 @both
 def test_a_rank_that_alters_results_is_named_on_all_ranks(replicated):
     """Ranks that hold other shards and receive nothing from the faulty rank also blame it.

@@ -57,9 +57,7 @@ def assert_mean_is_torchs(make, seed: int, backward=once, tolerance: float = 1e-
     assert robust.report().n == 2
 
 
-@pytest.mark.parametrize(
-    "sizes", [(2, 2), pytest.param((2, 2, 2), marks=pytest.mark.slow)], ids=["fsdp", "hsdp"]
-)
+@pytest.mark.parametrize("sizes", [(2, 2), (2, 2, 2)], ids=["fsdp", "hsdp"])
 def test_a_step_with_the_mean_equals_torchs_own(sizes):
     def body(rank):
         mesh = mesh_of(*sizes)
@@ -86,7 +84,6 @@ def test_a_step_with_the_mean_equals_torchs_own(sizes):
     run(2 ** len(sizes), body, limit=90)
 
 
-@pytest.mark.slow
 @on_ranks(4, limit=60)
 def test_replicate_and_sequence_parallelism_on_a_mesh_that_begins_with_tp(rank):
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("tp", "dp"))
@@ -105,9 +102,7 @@ def test_replicate_and_sequence_parallelism_on_a_mesh_that_begins_with_tp(rank):
     assert_mean_is_torchs(lambda: replicate(normed(), mesh=mesh["dp"]), rank % 2)
 
 
-@pytest.mark.parametrize(
-    "sizes", [(3, 2), pytest.param((3, 1, 2), marks=pytest.mark.slow)], ids=["fsdp", "hsdp"]
-)
+@pytest.mark.parametrize("sizes", [(3, 2), (3, 1, 2)], ids=["fsdp", "hsdp"])
 @pytest.mark.parametrize("integrity", ["none", "audited"])
 @on_ranks(6, limit=60)
 def test_distances_are_those_of_whole_gradients(rank, sizes, integrity):
@@ -125,9 +120,7 @@ def test_distances_are_those_of_whole_gradients(rank, sizes, integrity):
     return report.distances.tolist()
 
 
-@pytest.mark.parametrize(
-    "sizes", [(3, 2), pytest.param((3, 1, 2), marks=pytest.mark.slow)], ids=["fsdp", "hsdp"]
-)
+@pytest.mark.parametrize("sizes", [(3, 2), (3, 1, 2)], ids=["fsdp", "hsdp"])
 @on_ranks(6, limit=60)
 def test_a_bad_rank_is_stopped_and_its_replica_named(rank, sizes):
     mesh = mesh_of(*sizes)
@@ -148,9 +141,7 @@ def test_a_bad_rank_is_stopped_and_its_replica_named(rank, sizes):
             assert str(*robust.suspects()).startswith("replica 1 (ranks 2 to 3 on ")
 
 
-@pytest.mark.parametrize(
-    "sizes", [(3, 2), pytest.param((3, 1, 2), marks=pytest.mark.slow)], ids=["fsdp", "hsdp"]
-)
+@pytest.mark.parametrize("sizes", [(3, 2), (3, 1, 2)], ids=["fsdp", "hsdp"])
 @on_ranks(6, limit=60)
 def test_a_resume_continues_with_the_same_bits(rank, sizes, tmp_path):
     mesh = mesh_of(*sizes)

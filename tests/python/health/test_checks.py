@@ -48,6 +48,7 @@ def flip(tensor, rank=BAD):
         to_local(tensor.detach()).view(torch.int32)[0, 0] ^= 1 << 20
 
 
+@pytest.mark.quick("verify_every")
 @each_check
 @on_ranks(N, limit=150)
 def test_all_outputs_know_of_a_faulty_device(rank, check, tmp_path):
@@ -80,7 +81,6 @@ def test_all_outputs_know_of_a_faulty_device(rank, check, tmp_path):
     assert robust.excluded[BAD] == left_out
 
 
-@pytest.mark.slow_except("verify_every")
 @each_check
 @on_ranks(N, limit=150)
 def test_all_ranks_stop_before_the_same_step_under_fsdp(check):
@@ -94,7 +94,6 @@ def test_all_ranks_stop_before_the_same_step_under_fsdp(check):
     return robust.state_dict()["passes"]
 
 
-@pytest.mark.slow_except("verify_every")
 @each_check
 @on_ranks(N, limit=150)
 def test_a_job_on_fewer_ranks_checks_at_once_and_keeps_its_periods(rank, check):
@@ -113,7 +112,6 @@ def test_a_job_on_fewer_ranks_checks_at_once_and_keeps_its_periods(rank, check):
     assert clean == {5, 8, 10}
 
 
-@pytest.mark.slow_except("True-verify_every", "False-verify_every")
 @each_check
 @pytest.mark.parametrize("enforce", [True, False])
 @on_ranks(N, limit=150)
@@ -192,7 +190,6 @@ def test_a_repair_whose_source_is_lost_waits_for_the_next_check(rank):
     assert robust.check_replicas(optimizer) == ()
 
 
-@pytest.mark.slow_except("before the repair")
 @pytest.mark.parametrize(
     "short", [5, 7, 11], ids=["before the check", "before the repair", "never"]
 )
@@ -308,7 +305,6 @@ def test_a_repair_is_postponed_while_one_rank_runs_a_pass_alone(rank):
     assert robust.check_replicas(optimizer) == ()
 
 
-@pytest.mark.slow
 @on_ranks(3, limit=150, fresh=True)
 def test_a_compiled_optimizer_and_a_model_that_is_frozen_at_times_are_healed():
     ddp, robust = started("verify_every", 2)
@@ -325,7 +321,7 @@ def test_a_compiled_optimizer_and_a_model_that_is_frozen_at_times_are_healed():
     assert robust.check_replicas(optimizer) == ()
 
 
-@pytest.mark.slow_except("DDP")
+@pytest.mark.quick("DDP")
 @pytest.mark.parametrize("layout", ["DDP", "HSDP", "FSDP"])
 @on_ranks(6, limit=150)
 def test_an_observer_finds_the_replicas_and_a_damaged_one(rank, layout):
@@ -447,7 +443,6 @@ def test_what_differs_by_design_is_left_alone(rank, check, way):
     assert trained(way, rank, **{check: 2}) == trained(way, rank)
 
 
-@pytest.mark.slow_except("clamped-verify_every", "untrained-verify_every")
 @each_check
 @pytest.mark.parametrize("way", ["clamped", "untrained", "unfrozen later"])
 @on_ranks(N, limit=150)

@@ -69,7 +69,7 @@ def loss_of(checkpoint):
     return nn.functional.cross_entropy(model(x), x[:, :10].argmax(1)).item()
 
 
-@pytest.mark.slow_except("DDP")
+@pytest.mark.quick("DDP")
 @pytest.mark.parametrize("flags", ["", "--fsdp"], ids=["DDP", "FSDP2"])
 def test_a_job_names_rank_0_stops_and_recovers_without_it(flags, tmp_path, cli):
     healthy, run = tmp_path / "healthy/run", tmp_path / "run"

@@ -96,7 +96,6 @@ def test_a_rank_without_memory_for_its_checksums_misses_one_check(rank):
     assert clean_and_damaged(robust) == (3, 0)
 
 
-@pytest.mark.slow
 @on_ranks(N, limit=300)
 def test_an_observer_is_silent_about_shards_also_if_the_first_steps_change_nothing(rank):
     said, mesh = listen(), init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))

@@ -76,7 +76,6 @@ def test_a_new_watch_continues_the_log_of_robustify(rank, tmp_path):
     assert start["k"] == 2 and [each["event"] for each in entries].count("step") == 2
 
 
-@pytest.mark.slow_except("robustify")
 @each_form
 @on_ranks(3, fresh=True, init=False, limit=120)
 def test_a_job_ends_quietly_in_any_order(rank, form, tmp_path):

@@ -54,7 +54,6 @@ def content(out: Path) -> dict:
     return json.loads((out / "results.json").read_text())
 
 
-@pytest.mark.slow
 def test_the_demo_in_a_new_interpreter_prints_json_alone(tmp_path):
     """This is how a user starts it. The workers' own output would show here too."""
     flags = [*FLAGS, "--rules", "mean", "krum", "--attack", "nan", "--out", tmp_path]

@@ -192,7 +192,6 @@ def until(condition, seconds: float = 180) -> None:
         time.sleep(0.02)
 
 
-@pytest.mark.slow
 def test_a_killed_sweep_goes_on_without_a_lost_or_doubled_run(call, out, tmp_path):
     asked = quick(rule="mean krum", attack="none sign_flip", seed="1 2 3 4", steps="20")
     arguments = ["sweep", *asked, "--parallel", "2", "--out", str(out)]
@@ -225,7 +224,6 @@ def test_a_killed_sweep_goes_on_without_a_lost_or_doubled_run(call, out, tmp_pat
     assert before.items() <= finished().items()
 
 
-@pytest.mark.slow
 def test_two_sweeps_share_the_work(out, tmp_path):
     arguments = ["sweep", *SWEEP, "--out", str(out)]
     with (

@@ -61,7 +61,6 @@ def run(e: Experiment) -> Outcome:
     return outcome
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_both_engines_give_the_same_bits(name: str) -> None:
     e = SYSTEMS[name]
@@ -85,7 +84,6 @@ def test_sketches_leave_out_the_node_that_exact_distances_leave_out() -> None:
     assert any("exact distances" in note for note in simulated.notes)
 
 
-@pytest.mark.slow
 def test_nodes_that_check_messages_name_who_tampers() -> None:
     e = replace(
         SMALL, system="sharded", rule="krum", workers=5, attack="tamper", integrity="audited"
@@ -107,7 +105,6 @@ def test_what_an_asynchronous_run_heard_replays() -> None:
     assert again.spread == real.spread and again.node_accuracy == real.node_accuracy
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("system", ["parameter_server", "byzsgd", "gossip"])
 def test_killed_nodes_cost_their_vote(system: str) -> None:
     """Nodes die mid-run without notice, and nodes that wait for all detect it at once."""
@@ -200,7 +197,6 @@ def test_the_launcher_names_the_rank_that_failed_unless_it_may_fail(capsys) -> N
     assert call((1, True), needs_all=False) == 7 and seen == [(3, 0.5)]
 
 
-@pytest.mark.slow
 def test_the_history_of_sharded_leaves_out_only_the_attacker():
     e = replace(SYSTEMS["ring, history"], system="sharded", steps=30)
     outcome = run(e)

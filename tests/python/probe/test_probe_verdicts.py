@@ -40,6 +40,7 @@ def noise(size):
     return lambda g: g * (1 + size * torch.randn(g.shape, generator=generator))
 
 
+@pytest.mark.quick
 @on_ranks(N, limit=150)
 def test_a_small_error_is_named_with_the_parameter_that_it_reaches_first(rank):
     net, _ddp, robust = started()

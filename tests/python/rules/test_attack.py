@@ -109,6 +109,7 @@ def test_dissensus_stops_the_step_of_gossip():
             craft(rows, "dissensus", weights=weights, **who)
 
 
+@pytest.mark.quick
 def test_what_acts_otherwise_is_refused():
     honest = torch.zeros(3, 4)
     with pytest.raises(ValueError, match="use an Adversary"):
@@ -130,6 +131,7 @@ def test_what_acts_otherwise_is_refused():
     run(1, body)
 
 
+@pytest.mark.quick
 @on_ranks(N)
 def test_equivocation_goes_unnoticed_without_integrity(rank):
     """attack_transport_test checks both attacks on messages bit for bit, under both algorithms."""

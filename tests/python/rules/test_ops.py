@@ -163,6 +163,7 @@ def test_meta():
     assert out.device.type == "meta" and out.shape == (3, 2) and out.dtype == torch.bfloat16
 
 
+@pytest.mark.quick
 @on_ranks(1, init=False)  # runs in a child: after a backward pass a process cannot fork ranks
 def test_backward_raises():
     x = torch.randn(5, 3, requires_grad=True)
@@ -173,6 +174,7 @@ def test_backward_raises():
     assert not byzccl.aggregate(x.detach(), "median").requires_grad
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("warm_compiler")
 @on_ranks(1, init=False, limit=60)
 def test_opcheck():

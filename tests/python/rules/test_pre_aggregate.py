@@ -173,6 +173,7 @@ def test_mistakes_in_the_stack():
         byzccl.pre_aggregate(torch.ones(5, 3), "nnm", step=1.5)
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("warm_compiler")
 @on_ranks(1, init=False, limit=60)  # After a backward pass a process cannot fork ranks.
 def test_compiled_checked_and_without_a_gradient():

@@ -33,6 +33,7 @@ def test_operator_and_explain_take_the_previous_output():
         byzccl.explain(x, RULE, own=5)
 
 
+@pytest.mark.quick
 def test_all_reduce_takes_it_and_tells_ranks_that_differ():
     n = 3
 
@@ -79,6 +80,7 @@ def gradient_of(module: torch.nn.Module, rank: int, step: int) -> torch.Tensor:
     return torch.cat([p.grad.flatten() for p in module.parameters()])
 
 
+@pytest.mark.quick
 def test_ddp_keeps_it_by_parameter_whatever_the_buckets():
     n = 3
 
@@ -112,6 +114,7 @@ def test_ddp_keeps_it_by_parameter_whatever_the_buckets():
     same_on_all(n, body)
 
 
+@pytest.mark.quick
 @on_ranks(3)
 def test_ddp_keeps_the_older_one_when_a_step_fails_closed(rank):
     bad = []
@@ -134,6 +137,7 @@ def test_ddp_keeps_the_older_one_when_a_step_fails_closed(rank):
     assert gradient_of(ddp, rank, 2).isfinite().all()
 
 
+@pytest.mark.quick
 @on_ranks(3)
 def test_ddp_keeps_it_alike_when_a_tamper_raises(rank):
     ddp = make_ddp()

@@ -69,6 +69,7 @@ def test_mistakes():
         byzccl.aggregate(x, "median", weights=WEIGHTS)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
 @on_ranks(6)
 def test_among_ranks_each_says_its_own(rank, algorithm):
@@ -93,6 +94,7 @@ def test_among_ranks_each_says_its_own(rank, algorithm):
     assert torch.equal(pieces[0], byzccl.aggregate(x, "mean", weights=WEIGHTS))
 
 
+@pytest.mark.quick
 @on_ranks(3)
 def test_all_reduce_tells_every_rank_of_mistakes(rank):
     x = torch.ones(4)

@@ -28,7 +28,6 @@ def test_the_formulas_of_the_page_are_what_the_library_counts():
     ranks.run(n, body)
 
 
-@pytest.mark.slow_except("1.02-1")
 @pytest.mark.parametrize(("factor", "status"), [(1.0, 0), (1.02, 1), (0.98, 1)])
 def test_the_command_fails_if_the_wire_differs_from_the_formula(
     factor, status, monkeypatch, tmp_path, capfd

@@ -12,7 +12,6 @@ import pytest
 TESTS = Path(__file__).parents[2]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("spin"), reason="needs spin")
 def test_protocols_hold_and_need_each_of_their_parts():
     run = subprocess.run(

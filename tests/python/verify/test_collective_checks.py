@@ -28,6 +28,7 @@ pytestmark = pytest.mark.fresh_ranks  # The tests replace torch's collectives.
 LIMIT = 180
 
 
+@pytest.mark.quick
 def test_every_form_of_a_healthy_collective_is_verified():
     def body(rank):
         # Gloo's sequence numbers count these too, and then differ among the ranks.
@@ -44,7 +45,6 @@ def test_every_kind_of_fault_is_found():
     run(3, lambda _: calls.check_faulty_forms("cpu"), limit=LIMIT)
 
 
-@pytest.mark.slow_except("3-kinds0-options0")
 @pytest.mark.parametrize(
     ("n", "kinds", "options"),
     [(3, calls.KINDS, {}), (3, ["tail"], {"planned": True}), (6, ["tail"], {"ranks_per_voter": 2})],
@@ -162,7 +162,7 @@ def train_with_fault(model, optimizer, link):
         optimizer.step()
 
 
-@pytest.mark.slow_except("verify-faults0", "robustify-faults1")
+@pytest.mark.quick("robustify-faults1")
 @pytest.mark.parametrize(
     ("form", "faults"),
     [

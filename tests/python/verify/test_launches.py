@@ -29,7 +29,7 @@ def hookable():
     return [dict(vars(each)) for each in (*modules, graph, torch.cuda.CUDAGraph)]
 
 
-MARKS = {"plain": (), "optimizer": pytest.mark.slow, "overlapping": pytest.mark.slow}
+MARKS = {"plain": (), "optimizer": (), "overlapping": ()}
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,6 @@ def test_a_job_keeps_its_bits_and_a_faulty_kernel_is_named_in_three_checks(name)
     compiling(body)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
 def test_the_rank_with_the_faulty_kernel_is_named(kind):
     def body(rank):
@@ -76,7 +75,6 @@ def test_the_rank_with_the_faulty_kernel_is_named(kind):
     assert run(3, body, limit=900) == [{BAD: "device"}] * 3
 
 
-@pytest.mark.slow
 def test_racing_additions_and_stores_are_not_verified():
     def body():
         add = torch.compile(lambda table, rows, x: table.index_add_(0, rows, x))
@@ -90,7 +88,6 @@ def test_racing_additions_and_stores_are_not_verified():
     compiling(body, threads=2)
 
 
-@pytest.mark.slow
 def test_what_cannot_be_launched_again_is_counted_and_does_no_harm():
     def body():
         from torch._inductor.codecache import PyCodeCache

@@ -23,7 +23,7 @@ def sweep(dtypes, samples, threads, max_bytes):
 @pytest.mark.parametrize(
     ("dtypes", "samples", "threads", "max_bytes", "least"),
     [
-        pytest.param(DTYPES[:1], 2, 1, 1 << 20, 10_000, marks=pytest.mark.slow),
+        (DTYPES[:1], 2, 1, 1 << 20, 10_000),
         # These three verify more than a million operators together.
         pytest.param(DTYPES[2:4], 5, 1, 4096, 100_000, marks=pytest.mark.nightly),
         pytest.param(DTYPES[:2], 6, 3, 4096, 135_000, marks=pytest.mark.nightly),

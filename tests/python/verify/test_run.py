@@ -115,6 +115,7 @@ elif __name__ == "__main__":
 RUN = "-m byzccl run --run-log run.jsonl --every 5 --on-fault raise code/train.py"
 
 
+@pytest.mark.quick
 def test_forked_ranks_are_verified_from_the_step_of_a_loaded_optimizer(python, tmp_path):
     done = python(RANKS, f"{RUN} fork resumed")
     (line,) = done.stderr.splitlines()
@@ -123,14 +124,12 @@ def test_forked_ranks_are_verified_from_the_step_of_a_loaded_optimizer(python, t
     assert not list(tmp_path.glob("byzccl-run-*"))
 
 
-@pytest.mark.slow
 def test_spawned_ranks_end_the_job_with_the_exit_code_of_a_fault(python, tmp_path):
     done = python(RANKS, f"{RUN} spawn faulty")
     assert done.returncode == byzccl.FaultyDeviceError.exit_code, done.stderr
     assert checks_in(tmp_path)[:3] == [(0, True), (5, True), (10, False)]
 
 
-@pytest.mark.slow
 def test_torchrun_shows_a_fault_as_the_root_cause(python, tmp_path):
     torchrun = "-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
     # When the first rank has ended, torchrun sends this signal to those that are still exiting.
@@ -169,7 +168,6 @@ def test_a_script_that_does_not_train_has_the_backend_and_is_verified(python):
     assert "were verified" in line and "only the beginning" in line and "Verdicts: none" in line
 
 
-@pytest.mark.slow
 def test_a_fault_before_any_training_is_reported_and_a_compilation_is_not_verified(python):
     done = python(FAULTY_INFERENCE, RUN)
     assert (done.returncode, done.stdout) == (0, "False\n"), done.stderr
@@ -189,7 +187,6 @@ child.join()
 """
 
 
-@pytest.mark.slow
 def test_a_job_without_checks_is_told_why(python):
     early, end, child, last = python(WITHOUT_OPTIMIZER, RUN).stderr.splitlines()
     assert "16 backward passes" in early and "manual_steps" in early and end == "the end"

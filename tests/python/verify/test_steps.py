@@ -175,7 +175,6 @@ WAYS = [
 ]
 
 
-@pytest.mark.slow_except("a_wrapped_optimizer", "two_models", "probes_on_rank_0", "three_phases")
 @pytest.mark.parametrize("way", WAYS)
 def test_all_ranks_count_the_scripts_steps_and_stop_together(way):
     def body(rank):

@@ -96,7 +96,6 @@ def test_verification_goes_on_without_a_private_name():
     interpreting(body)
 
 
-@pytest.mark.slow
 def test_the_triton_kernels_of_inductor(warm_compiler):
     def body(_):
         use_inductor()

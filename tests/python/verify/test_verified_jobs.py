@@ -40,7 +40,7 @@ def guard(form, model, every, **options):
     return byzccl.robustify(model, against="faults", verify_every=every, **options)
 
 
-@pytest.mark.slow_except("ddp-1-verify", "ddp-3-robustify", "fsdp-3-verify")
+@pytest.mark.quick("ddp-1-verify", "ddp-3-robustify", "fsdp-3-verify")
 @pytest.mark.parametrize("form", ["robustify", "verify"])
 @pytest.mark.parametrize(("wrapper", "n"), [("ddp", 1), ("ddp", 2), ("ddp", 3), ("fsdp", 3)])
 def test_a_job_keeps_its_bits_until_a_defect_is_named(form, wrapper, n, tmp_path):

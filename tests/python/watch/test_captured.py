@@ -66,7 +66,6 @@ def test_a_thread_names_the_suspect_and_logs_each_step_once(kind, tmp_path):
     assert [line["step"] for line in lines if line["event"] == "step"] == [0, 1, 2, 3]
 
 
-@pytest.mark.slow_except("DDP")
 @both
 def test_a_callback_neither_repeats_nor_loses_the_other_steps_of_a_batch(kind, tmp_path):
     log = tmp_path / "run.jsonl"
@@ -94,7 +93,6 @@ def test_a_callback_neither_repeats_nor_loses_the_other_steps_of_a_batch(kind, t
     assert [line["step"] for line in lines if line["event"] == "step"] == [0, 1, 2, 3]
 
 
-@pytest.mark.slow_except("DDP")
 @both
 @on_ranks(3)
 def test_a_new_watch_follows_the_steps_after_a_load(rank, kind):

@@ -38,7 +38,6 @@ def test_a_bad_rank_in_16_accumulated_passes_leaves_the_others_gradient_whole(ra
     assert guarded @ clean > 0.97 * clean @ clean
 
 
-@pytest.mark.slow_except("DDP")
 @pytest.mark.parametrize("kind", [replicas, shards], ids=["DDP", "FSDP"])
 def test_the_first_altered_gradient_is_logged_and_frequent_ones_get_advice(kind):
     def body(rank):
@@ -138,6 +137,7 @@ def test_a_member_of_a_voter_is_named_only_if_its_norm_is_evidence(rank, factor,
     assert [(suspect.rank, suspect.member) for suspect in robust.suspects()] == [(1, member)]
 
 
+@pytest.mark.quick("4")
 @pytest.mark.parametrize("n", [1, 2, 4])
 def test_against_faults_runs_on_any_number_of_ranks_and_says_what_it_chose(n):
     def body(rank):
@@ -158,6 +158,7 @@ def test_against_faults_runs_on_any_number_of_ranks_and_says_what_it_chose(n):
     assert all(line.endswith(chosen) if n == 4 else "guards nothing" in line for line in lines)
 
 
+@pytest.mark.quick
 def test_against_attackers_only_a_rank_that_deviates_is_named():
     def body(rank):
         ddp = DistributedDataParallel(torch.nn.Linear(50, 1, bias=False))

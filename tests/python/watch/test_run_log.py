@@ -311,7 +311,6 @@ def test_the_prometheus_example_escapes_labels(tmp_path, monkeypatch):
     assert r'{rank="0",host="a\"b\\c\nd",gpu=' in out.read_text()
 
 
-@pytest.mark.slow_except("one file")
 @pytest.mark.parametrize("shared", [True, False], ids=["one file", "a file on each host"])
 def test_the_log_goes_on_when_rank_0_is_lost(shared, tmp_path):
     def body(rank):

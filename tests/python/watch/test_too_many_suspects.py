@@ -90,7 +90,6 @@ def scaled(model, **options):
         return byzccl.robustify(model, RULE, **options), factor
 
 
-@pytest.mark.slow_except("read late")
 @pytest.mark.parametrize("late", [False, True], ids=["at once", "read late"])
 def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
     """`late` reads reports with a delay, as on CUDA."""
@@ -133,7 +132,6 @@ def test_too_many_suspects_under_fsdp(rank):
     return found
 
 
-@pytest.mark.slow_except("DDP")
 @pytest.mark.parametrize("fsdp", [False, True], ids=["DDP", "FSDP"])
 def test_robustify_alone_warns_once_and_trains_on(fsdp, caplog):
     def body(rank):

@@ -37,6 +37,7 @@ def spoil(ddp, name: str) -> None:
     dict(ddp.module.named_parameters())[name].register_hook(put_nan)
 
 
+@pytest.mark.quick
 def test_a_bad_rank_is_named_once_without_asking():
     def body(rank):
         heard = listen()
@@ -224,6 +225,7 @@ def test_a_suspect_voter_names_the_rank_inside_it(tmp_path):
     assert start["kind"] == "voter" and len(start["ranks"]) == len(step["waited"]) == 3
 
 
+@pytest.mark.quick
 def test_a_rule_that_is_not_enforced_says_what_it_would_have_done(tmp_path):
     path = tmp_path / "run.jsonl"
 
@@ -303,6 +305,7 @@ def test_ranks_that_read_the_same_data_are_reported_once(tmp_path):
     assert equal["step"] == 2 and equal["ranks"] == [1, 3]
 
 
+@pytest.mark.quick
 @on_ranks(N)
 def test_an_ignored_rank_has_no_say_until_it_is_released(rank):
     """The rule would accept the rank's gradient again from the fourth step on."""

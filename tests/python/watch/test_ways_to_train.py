@@ -159,8 +159,8 @@ def local_gradients(model):
     [
         ("ddp", {"against": "faults"}),
         ("fsdp2", {}),
-        pytest.param("ddp", {}, marks=pytest.mark.slow),
-        pytest.param("fsdp2", {"against": "faults"}, marks=pytest.mark.slow),
+        ("ddp", {}),
+        ("fsdp2", {"against": "faults"}),
     ],
     ids=str,
 )

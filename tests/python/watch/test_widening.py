@@ -134,7 +134,6 @@ def test_the_decisions_and_the_state_are_those_of_the_definition(n, steps):
     run(n, body, limit=150)
 
 
-@pytest.mark.slow_except("4-{}", "4-{'wrapper': 'fsdp2'}")
 @pytest.mark.parametrize(
     ("n", "options"),
     [
@@ -162,7 +161,6 @@ def test_outliers_in_turn_pass_without_a_warning_but_huge_ones_never(n, options)
     assert warnings[0].startswith(f"step 12: {RULE} has limited")
 
 
-@pytest.mark.slow_except("10-1-3", "1e+36-1-1")
 @pytest.mark.parametrize(
     ("factor", "period", "named"),
     [(10, 1, 3), (1e6, 1, 3), (1e6, 10, 30), (1e36, 1, 1), (0, 1, 3)],
@@ -223,7 +221,6 @@ def test_the_first_nan_that_makes_no_suspect_is_logged(scale):
     assert warnings == ([nan] if scale == 1 else [])
 
 
-@pytest.mark.slow_except("ddp")
 @pytest.mark.parametrize("wrapper", ["ddp", "fsdp2"])
 @on_ranks(4)
 def test_a_rule_that_the_user_names_does_not_widen(wrapper):

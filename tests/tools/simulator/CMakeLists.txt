@@ -29,10 +29,7 @@ compile_as_tests(simulate_losses losses)
 select_tests(files . losses)
 add_executable(simulator_tests ${files})
 compile_as_tests(simulator_tests losses)
-add_file_tests(simulator_tests FILES ${files} PROPERTIES COST 10)  # They are long, so they start early.
-if(TEST fault_matrix_test)
-  set_tests_properties(fault_matrix_test PROPERTIES LABELS slow)
-endif()
+add_file_tests(simulator_tests FILES ${files} LABELS slow PROPERTIES COST 10)  # They are long, so they start early.
 set_target_properties(simulate simulate_losses simulator_tests PROPERTIES
   RUNTIME_OUTPUT_DIRECTORY ${PROJECT_BINARY_DIR}/tests)
 
@@ -47,4 +44,4 @@ add_test(NAME simulate COMMAND simulate 0:${seeds})
 add_test(NAME simulate_nodes COMMAND simulate ${seeds}:${twice})
 add_test(NAME simulate_losses COMMAND simulate_losses 0:${seeds})
 set_tests_properties(simulate_nodes PROPERTIES ENVIRONMENT LOCAL_WORLD_SIZE=2)
-set_tests_properties(simulate simulate_nodes simulate_losses PROPERTIES TIMEOUT ${test_seconds})
+set_tests_properties(simulate simulate_nodes simulate_losses PROPERTIES TIMEOUT ${test_seconds} LABELS slow)
