@@ -2,6 +2,7 @@
 """The history filter under robustify."""
 
 import io
+import logging
 
 import pytest
 import torch
@@ -45,6 +46,7 @@ def reduce(model, x):
     return shards.gradients(model)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("is_sharded", "options"), [(False, {}), (False, {"algorithm": "ring"}), (True, {})], ids=str
 )
@@ -102,6 +104,17 @@ def test_one_warning_says_that_the_filter_keeps_standing_aside(rank):
         assert step < 10 or robust.report().filter_stood_aside
     found = [line for line in lines if "the history filter has stood aside in 50 of" in line]
     assert len(found) == (rank == 0)
+
+
+@on_ranks(4)
+def test_a_wider_limit_is_logged_once_more_than_f_ranks_repeat_outliers(rank):
+    robust, lines = byzccl.robustify(model := ddp(), against="attackers"), listen(logging.INFO)
+    for rare, expected in ({1}, 0), ({0, 1}, rank == 0):
+        for step in range(24):
+            scale = 100 if rank in rare and step % 6 == rank + 2 else 1
+            reduce(model, scale * rows(100 * len(rare) + step, 7)[3 + rank])
+        robust.watch.look()
+        assert sum("limit has widened" in line for line in lines) == expected, lines
 
 
 @on_ranks(5, lost=[1])

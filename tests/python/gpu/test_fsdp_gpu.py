@@ -81,6 +81,7 @@ def test_a_verified_reduce_scatter_gives_the_plain_gradients_and_no_alarm() -> N
         if robust:
             verified = robust.verified()
             assert verified.in_backward and not verified.evidence and not robust.verdicts()
+            assert verified.collectives["byzccl.reduce_scatter"] > 0, verified
         return gradients(model).cpu()
 
     def body(rank: int) -> None:

@@ -8,7 +8,6 @@ import pytest
 import torch
 
 import byzccl
-from byzccl._watch.filter_notices import FilterNotices
 
 RECIPE = "arc+nnm+geometric_median"
 
@@ -202,14 +201,14 @@ def test_one_wild_step_of_honest_rows_excuses_no_outlier_of_an_attacker(wild):
     assert left_out(steps)[12::8].count(()) == 0
 
 
-def test_only_outliers_that_more_than_f_rows_repeat_widen_the_limit_and_that_is_logged():
-    history, notices, events = byzccl.HistoryFilter(seed=0), FilterNotices(), []
+def test_only_outliers_that_more_than_f_rows_repeat_widen_the_limit():
+    history, limits, outliers = byzccl.HistoryFilter(seed=0), [], (25, 55, 95)
     for step, x in enumerate(gradients("healthy")):
-        x[0] *= 100 if step in (25, 55, 95) else 1
+        x[0] *= 100 if step in outliers else 1
         x[1] *= 100 if step % 10 == 0 else 1
         history.aggregate(x, f"{RECIPE}(f=1)")
-        events += [(step, event) for event, *_ in notices.observe([history.report])]
-    assert events == [(96, "widened")]
+        limits.append(history.report.filter_limit)
+    assert max(limits[: outliers[-1]]) <= limits[0] < limits[-1]
 
 
 @pytest.mark.parametrize("attack", ["erase", "burst", "adaptive"])

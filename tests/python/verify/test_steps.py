@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: MIT
 """Under byzccl.verify(), a step is one iteration of the script, and the same on all ranks."""
 
+import gc
 import itertools
+import socket
 import threading
 
 import pytest
@@ -14,7 +16,7 @@ from torch.optim import SGD, AdamW
 
 import byzccl
 from byzccl.attack import DefectiveKernels
-from ranks import listen, run
+from ranks import await_events, free_port, listen, mark, run
 
 STEPS, FIRST_BAD = 60, 42
 
@@ -255,7 +257,7 @@ def test_a_rank_without_an_optimizer_is_reported_early():
     assert run(3, body, limit=300) == [[], [True], []]
 
 
-def test_a_job_ends_quietly_in_any_order(tmp_path):
+def test_a_job_ends_quietly_in_any_order(tmp_path, capfd):
     def body(rank):
         said = listen()
         for k, (steps, order) in enumerate(
@@ -263,15 +265,25 @@ def test_a_job_ends_quietly_in_any_order(tmp_path):
         ):
             verifier = byzccl.verify(5, log=tmp_path / "run.jsonl")
             probe(3 * (rank == k == 0))  # Steps before the process group are not the job's.
-            dist.init_process_group("gloo", f"file://{tmp_path}/{k}", rank=rank, world_size=2)
+            dist.init_process_group("gloo", f"tcp://127.0.0.1:{ports[k]}", rank=rank, world_size=2)
             train(model := DistributedDataParallel(network()), SGD(model.parameters()), steps)
             dist.barrier()
+            if rank == 1:  # Rank 0 hosts the store, and ends first.
+                await_events(f"ended{k}")
+                with pytest.raises(ConnectionRefusedError):
+                    socket.create_connection(("127.0.0.1", ports[k]))
             for index in order:
                 (dist.destroy_process_group, verifier.metrics, verifier.close)[index]()
             assert verifier.state_dict()["step"] == steps
+            del model, verifier
+            gc.collect()  # The store lives as long as anything refers to it.
+            mark(f"ended{k}")
         return said
 
+    ports = list({free_port() for _ in range(48)})  # Each of the 24 jobs needs its own.
     assert run(2, body, init=False, limit=300) == [[], []]
+    errors = capfd.readouterr().err
+    assert "TCPStore" not in errors and "Traceback" not in errors, errors
 
 
 def test_an_optimizer_may_hold_parameters_that_are_still_lazy():
