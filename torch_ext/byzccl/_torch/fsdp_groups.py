@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -44,12 +44,27 @@ class ParameterGroup:
         return [parameter.sharded_param for parameter in self._inner.fsdp_params]
 
     @property
-    def shard_sizes(self) -> list[int]:
-        """How many elements each parameter takes in the output of the reduce-scatter."""
-        return [p.padded_sharded_param_size.numel() for p in self._inner.fsdp_params]
+    def padded_shapes(self) -> list[torch.Size]:
+        """The shape that each parameter's shard has in the output of the reduce-scatter."""
+        return [p.padded_sharded_param_size for p in self._inner.fsdp_params]
+
+    @property
+    def buffer_order(self) -> Sequence[int]:
+        """The indices of the parameters in that output, which torch 2.16 groups by grad_dtype."""
+        in_turn = range(len(self._inner.fsdp_params))
+        return getattr(self._inner, "_reduce_scatter_param_indices", in_turn)
+
+    def reduces_if_unused(self, index: int) -> bool:
+        """Returns whether the next reduction has zeros for this parameter if it has no gradient."""
+        inner, parameter = self._inner, self._inner.fsdp_params[index]
+        if not hasattr(parameter, "_unsharded_param"):
+            return False
+        partial_sum = getattr(inner, "_get_partial_reduce_grad", lambda _: None)(parameter)
+        reduces_all = getattr(inner, "reduce_scatter_unused_params", False)
+        return partial_sum is not None or (reduces_all and parameter.unsharded_param.requires_grad)
 
     def unreduced_gradients(self) -> list[torch.Tensor | None]:
-        """Returns each parameter's unsharded gradient, or None if FSDP will not reduce one."""
+        """Returns each parameter's unsharded gradient, or None if it has none."""
         gradients: list[torch.Tensor | None] = []
         for parameter in self._inner.fsdp_params:
             gradient = None
@@ -167,11 +182,15 @@ def groups_of(model: object) -> list[ParameterGroup]:
             require(
                 inner, "_all_reduce_hook _reduce_scatter_comm fsdp_params mesh_info post_backward"
             )
+            if torch.__version__ >= "2.16":
+                require(inner, "_get_partial_reduce_grad _reduce_scatter_param_indices")
             for dimension in ("replicate", "shard"):
                 if getattr(inner.mesh_info, f"{dimension}_mesh_dim") is not None:
                     require(inner.mesh_info, f"{dimension}_process_group")
             for parameter in inner.fsdp_params:
-                require(parameter, "_module_info offload_to_cpu sharded_param")
+                require(
+                    parameter, "_module_info offload_to_cpu padded_sharded_param_size sharded_param"
+                )
             groups.setdefault(id(inner), ParameterGroup(name, module, inner))
     return list(groups.values())
 

@@ -9,6 +9,7 @@ import torch
 
 from byzccl._torch.autograd import accumulation_hooks, is_in_backward
 from byzccl._torch.fsdp_groups import ParameterGroup
+from byzccl.fsdp._buffer_layout import BufferLayout
 from byzccl.fsdp._tensor_parallel import Packing
 
 
@@ -18,6 +19,7 @@ class HeldGradient:
     def __init__(
         self, group: ParameterGroup, buffer: torch.Tensor, packing: Packing | None
     ) -> None:
+        self._group = group
         self._packing = packing
         self._sent = buffer
         self.buffer = buffer
@@ -55,17 +57,18 @@ class HeldGradient:
                 earlier.to_local().add_(new.to_local())
 
     def land(self) -> None:
-        """Copies the aggregate from the buffer into the gradients that are not views of it."""
+        """Copies the aggregate from the buffer into the gradients that are not views of it.
+
+        Raises Error if the buffer does not have the expected layout.
+        """
+        layout = BufferLayout(self._group, [gradient is not None for gradient in self._new])
+        layout.check(self._new, self.buffer)
         if self._packing is not None:
             self._packing.unpack(self._sent, self.buffer)
-        for gradient in self._new:
-            if gradient is None:
-                continue
-            local = gradient.to_local()
+        for index in layout.offsets:
+            local = self._new[index].to_local()
             if local.untyped_storage().data_ptr() != self.buffer.untyped_storage().data_ptr():
-                # FSDP has converted the whole buffer, so the same strides and offset apply.
-                where = (local.size(), local.stride(), local.storage_offset())
-                local.copy_(self.buffer.as_strided(*where))
+                local.copy_(layout.view(self.buffer, index, local.shape))
 
     def accumulate(self) -> None:
         """Adds the new gradients to those of earlier backward passes."""

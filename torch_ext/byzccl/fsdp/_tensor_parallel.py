@@ -8,6 +8,7 @@ slices of the aggregate, which leaves their copies bitwise equal even if one ran
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -15,9 +16,11 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
+from byzccl._torch.autograd import accumulation_hooks
 from byzccl._torch.fsdp_groups import ParameterGroup
 from byzccl._training.tensor_parallel import Layout, Share, is_copy
 from byzccl.errors import Error, InvalidArgument
+from byzccl.fsdp._buffer_layout import BufferLayout
 
 
 class _Segment(NamedTuple):
@@ -115,9 +118,9 @@ class TensorParallel:
         """This is a collective operation. Raises InvalidArgument for an unsupported mesh."""
         *data_parallel, peers = _mesh_of(groups).get_all_groups()
         shares = [
-            (group, Share(size, parameter.dtype, _is_replicated(parameter, group)))
+            (group, Share(shape.numel(), parameter.dtype, _is_replicated(parameter, group)))
             for group in groups
-            for size, parameter in zip(group.shard_sizes, group.parameters, strict=True)
+            for shape, parameter in zip(group.padded_shapes, group.parameters, strict=True)
         ]
         self.layout = Layout([share for _, share in shares], peers, data_parallel, groups[0].device)
         self._segments: dict[ParameterGroup, list[_Segment]] = {group: [] for group in groups}
@@ -126,13 +129,26 @@ class TensorParallel:
         self.packings: dict[ParameterGroup, Packing] = {}
         """The packing of each group's current reduction."""
         self._checked: set[ParameterGroup] = set()
+        self._expected: dict[ParameterGroup, BufferLayout] = {}
+        for group in groups:
+            group.after_reduction(partial(self._check_buffer, group))
+
+    @torch.no_grad()
+    def _check_buffer(self, group: ParameterGroup) -> None:
+        if (expected := self._expected.pop(group, None)) is not None:
+            expected.check([parameter.grad for parameter in group.parameters])
 
     def prepare(self, group: ParameterGroup) -> None:
         """Called before FSDP reduces `group`. Raises InvalidArgument if supposed copies differ."""
         # FSDP's buffer leaves out frozen and unused parameters, which may change in every step.
         gradients = group.unreduced_gradients()
-        pairs = zip(self._segments[group], gradients, strict=True)
-        self.packings[group] = Packing([s for s, g in pairs if g is not None], self.layout.peers)
+        is_reduced = [g is not None or group.reduces_if_unused(i) for i, g in enumerate(gradients)]
+        expected = BufferLayout(group, is_reduced)
+        segments = [self._segments[group][index] for index in expected.offsets]
+        self.packings[group] = Packing(segments, self.layout.peers)
+        # An accumulated gradient has an earlier buffer's layout, and a hook may replace a new one.
+        if not any(p.grad is not None or accumulation_hooks(p) for p in group.parameters):
+            self._expected[group] = expected
         plain = [g for g in gradients if g is not None and not isinstance(g, DTensor)]
         if plain and group not in self._checked:
             self.layout.check_copies(plain, f'"{group.name}"')
