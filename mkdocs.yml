@@ -80,6 +80,7 @@ nav:
   - Reference:
       - reference/options.md
       - reference/training.md
+      - reference/messages.md
       - reference/watch.md
       - reference/outliers.md
       - reference/probe.md

@@ -21,6 +21,7 @@ from torchft.manager import WorldSizeMode
 
 import byzccl
 import ranks
+from byzccl._health.monitor import Source
 from byzccl.integrations.torchft import RobustProcessGroup, robustify
 from torchrun import N, check_example, output
 
@@ -544,6 +545,14 @@ def test_what_torchft_or_sketches_cannot_do_is_refused():
     groups(body)
 
 
+class SeenSteps(Source, set):
+    name = "steps"
+
+    def after_step(self, monitor, step):
+        self.add(step.number)
+        return ()
+
+
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_damaged_group_recovers_from_another(is_async):
     def body(group):
@@ -551,8 +560,7 @@ def test_a_damaged_group_recovers_from_another(is_async):
         robust = robustify(manager, against="faults", verify_every=3, model=net)
         model = torchft.DistributedDataParallel(manager, net)
         optimizer = torchft.Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
-        seen = set()
-        robust._job.after_step.append(lambda job, step, suspects: seen.add(step))
+        robust._job.monitor.add(seen := SeenSteps())
         while (step := manager.current_step()) < 9:
             net[0].weight.data[0, 0] += 0.01 * ((group, step) == (1, 2))
             optimizer.zero_grad()

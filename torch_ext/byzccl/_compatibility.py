@@ -61,7 +61,7 @@ MOVED_MODULES = {
     "managed": "ddp._managed",
     "other_hooks": "ddp._managed",
     "rank_watch": "_watch.rank_watch",
-    "reasons": "_watch.rank_watch",
+    "reasons": "_watch.outliers",
     "rendezvous": "_elastic.rendezvous",
     "replica_checks": "_elastic.replica_checks",
     "replica_parts": "_elastic.replica_parts",

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Protocol
@@ -12,16 +11,16 @@ from typing import Any, Protocol
 from typing_extensions import Self
 
 from byzccl import _C
-from byzccl._health.saved import Saved
+from byzccl._health.saved import Saved, optional_count
 from byzccl._health.settings import settings_of
 from byzccl._health.verdict import Verdict
 from byzccl._probe.prober import NEEDS, Prober
 from byzccl._training import robust_state
-from byzccl._training.job import Job
 from byzccl._training.voters import Voters
 from byzccl._verify.verified import Verified
 from byzccl._verify.watched import WatchedChecks
-from byzccl._watch.rank_watch import Source, Watch
+from byzccl._watch.job import Job, Reductions
+from byzccl._watch.rank_watch import Watch
 from byzccl._watch.rule_traits import tolerated
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
@@ -65,14 +64,11 @@ class Robust(ABC):
         """It exists if `_watch` does."""
         self._prober: Prober | None = None
         self._verification: WatchedChecks | None = None
-        self._left_out: dict[int, int] = {}
-        """For each voter that is left out as faulty: the selections before that."""
-        self._once_left_out: Counter[int] = Counter()
 
-    def _begin_job(self, source: Source, voters: Voters) -> None:
-        """Starts the record of health, the count of steps and the default watch."""
-        self._job = Job(voters, lambda: source.begun)
-        self._watch = Watch(self, source, voters, on_exceed="warn")
+    def _begin_job(self, reductions: Reductions, voters: Voters) -> None:
+        """Starts the monitor, with the default watch and the sources that need no option."""
+        self._job = Job(self, reductions, voters)
+        self._watch = Watch(self, reductions, voters, on_exceed="warn")
 
     @property
     def rule(self) -> str:
@@ -149,19 +145,13 @@ class Robust(ABC):
     def _counts(self) -> _C.StepCounts:
         """Adds the faulty devices, which the core counts as absent."""
         core = self._reducer.counts()
-        excluded = [
-            count + self._once_left_out[voter] + core.steps - self._left_out.get(voter, core.steps)
-            for voter, count in enumerate(core.excluded)
-        ]
+        if self._watch is None:
+            return core
+        missed = self._job.exclusions.missed
+        excluded = [count + missed(row, core.steps) for row, count in enumerate(core.excluded)]
         return _C.StepCounts(
             core.steps, excluded, core.broken, core.altered, core.unguarded, core.passes
         )
-
-    def _count_as_excluded(self, voter: int, from_now_on: bool) -> None:
-        selections = self._reducer.counts().steps
-        self._once_left_out[voter] += selections - self._left_out.pop(voter, selections)
-        if from_now_on:
-            self._left_out[voter] = selections
 
     @property
     def altered(self) -> tuple[int, ...]:
@@ -204,7 +194,7 @@ class Robust(ABC):
         wrong, the verdict "collective" comes last.
         """
         self.watch._take_in()
-        return self._job.health.verdicts()
+        return self._job.monitor.record.verdicts()
 
     def metrics(self) -> dict[str, float]:
         """Returns finite numbers for a dashboard, under keys that never change during a job.
@@ -215,7 +205,7 @@ class Robust(ABC):
         if self._watch is None:
             return {}
         self._watch._take_in()
-        return self._job.health.metrics()
+        return self._job.monitor.metrics()
 
     @property
     def verifies_next_step(self) -> bool:
@@ -227,7 +217,7 @@ class Robust(ABC):
         if self._verification is None:
             return False
         self.watch._take_in()  # An error or a suspect in the last step makes this one due.
-        return self._verification.verifies_next_step(self._job)
+        return self._verification.verifies_next_step()
 
     def verified(self) -> Verified:
         """Returns what this rank has verified in the steps whose results have arrived.
@@ -236,16 +226,17 @@ class Robust(ABC):
         """
         if self._verification is None:
             raise InvalidArgument("nothing is verified without robustify(verify_every=...)")
-        return self._verification.checks.verified()
+        return self._verification.verified()
 
     def _configure(self, arguments: Mapping[str, Any]) -> Self:
         """Takes the settings for the ranks' health from the `arguments` of robustify."""
         settings = settings_of(arguments)
         if self._watch is not None:
-            self._job.health.configure(settings)
-            self._watch._open_log(settings.log)
+            self._job.monitor.configure(settings)
+            self._job.monitor.open_log(settings.log)
             if settings.verify_every:
-                self._verification = WatchedChecks(self, self._job)
+                self._verification = WatchedChecks(self._job)
+                self._job.monitor.add(self._verification)
         elif settings.verify_every or settings.log:
             option = "verify_every" if settings.verify_every else "log"
             raise InvalidArgument(
@@ -255,7 +246,9 @@ class Robust(ABC):
         return self
 
     def _health_state(self) -> dict[str, Any]:
-        return Saved(None, {}).write() if self._watch is None else self._job.health.state_dict()
+        if self._watch is None:
+            return Saved(None, {}).write() | {"optimizer_steps": None}
+        return self._job.monitor.state_dict() | {"optimizer_steps": self._job.optimizers.count()}
 
     def probe(
         self, loss: Callable[[Any], object] | None = None, batch: object = None
@@ -292,13 +285,15 @@ class Robust(ABC):
         """
         state = robust_state.resized(state, self._voters)
         Saved.read(state)  # A malformed state must change nothing.
+        updates = optional_count(state, "optimizer_steps")
         self._load(state)
         counts = self._reducer.counts()
-        self._left_out, self._once_left_out = dict.fromkeys(self._left_out, counts.steps), Counter()
         if self._watch is not None:
             self._watch.begin_anew()
             self._job.align(counts.passes)
-            self._job.health.load_state_dict(state)
+            self._job.exclusions.count_from(counts.steps)
+            self._job.optimizers.resume(None if self._job.is_replayed else updates)
+            self._job.monitor.load_state_dict(state)
 
     @abstractmethod
     def _load(self, state: Mapping[str, Any]) -> None:

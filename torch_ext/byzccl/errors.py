@@ -121,8 +121,9 @@ class FaultyDeviceError(Error, RuntimeError):
 
     Every rank raises it before the same step, and before each later one until the rank is
     released. `verdicts` has a Verdict for each such device. Resume without them, from a checkpoint
-    of at most `last_clean_step` steps, which is None if no check was passed. A checkpoint that was
-    saved before the Unix time `last_clean_time` has no more steps than that.
+    of at most `last_clean_optimizer_step` optimizer steps, or one that was saved before the Unix
+    time `last_clean_time`. These and `last_clean_step` are as in Verdict, and are None if no check
+    was passed.
     """
 
     exit_code = 86
@@ -134,11 +135,13 @@ class FaultyDeviceError(Error, RuntimeError):
         verdicts: Sequence[Any] = (),
         last_clean_step: int | None = None,
         last_clean_time: float | None = None,
+        last_clean_optimizer_step: int | None = None,
     ) -> None:
         super().__init__(message)
         self.verdicts = tuple(verdicts)
         self.last_clean_step = last_clean_step
         self.last_clean_time = last_clean_time
+        self.last_clean_optimizer_step = last_clean_optimizer_step
 
 
 class CollectiveError(FaultyDeviceError):

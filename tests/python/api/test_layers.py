@@ -12,7 +12,7 @@ import byzccl
 
 PACKAGE = Path(byzccl.__file__).parent
 LAYERS = [  # from the bottom up
-    "_C errors machine",
+    "_C _messages errors machine",
     "_torch",
     "_compatibility _inputs",
     "_health",

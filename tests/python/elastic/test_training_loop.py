@@ -302,5 +302,7 @@ def test_the_watch_gives_the_step_and_the_rank_of_the_job_after_a_rejoin(caplog,
         return [line for line in caplog.messages if "rejoining" not in line]
 
     said = run(SIZE, body, lost={0}, init=False, limit=60)[1]
-    assert re.match(r"step 4: rank 3 .* not finite", said[0])
-    assert re.match(r"step 5: rank 1 .*, rank 2 .* the same gradient 3 times", said[1])
+    assert re.match(r"\[suspect-rank\] step 4: rank 3 .* not finite", said[0])
+    assert re.match(
+        r"\[equal-gradients\] step 5: rank 1 .*, rank 2 .* the same gradient 3 times", said[1]
+    )

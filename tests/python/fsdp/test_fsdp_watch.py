@@ -53,8 +53,12 @@ def test_the_bad_one_is_named_once_without_asking(replicated):
     name = r"replica 2 \(ranks 4 to 5 on \S+\)" if replicated else r"rank 2 \(\S+\)"
     farther = r"is [\d,]+ times farther out than most, 3rd time in 20 steps"
     farther += "" if replicated else r"(, and deviates most in \S+)?"  # The root has no name.
-    assert len(said) == 2 and re.fullmatch(f"step 2: {name} {farther}", said[1]), said
-    assert re.match(rf"step 0: \S+ has left out the gradient of {name}", said[0])
+    assert len(said) == 2 and re.match(rf"\[suspect-rank\] step 2: {name} {farther}\. ", said[1]), (
+        said
+    )
+    assert re.match(
+        rf"\[outlier-gradient\] step 0: \S+ has left out the gradient of {name}", said[0]
+    )
     assert not any(others)
 
 

@@ -267,11 +267,11 @@ def test_the_advice_knows_of_accumulation_and_of_a_sharded_optimizer():
     def take_steps():
         for step in range(12):
             ddp(batch(step)).square().mean().backward()
-            if step % 2:
+            for _ in range(step % 2 * 2):  # ZeRO makes one call for each group of parameters.
                 optimizer.step()
 
     take_steps()
-    words = "owns a shard .* step 8 .* about 2 for each step of its optimizer"
+    words = "owns a shard .* optimizer step 4 or earlier"
     with fault("verify_every", ddp.module), pytest.raises(byzccl.FaultyDeviceError, match=words):
         take_steps()
 

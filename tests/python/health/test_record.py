@@ -9,33 +9,37 @@ import signal
 from functools import partial
 
 import pytest
+from monitors import Scripted
 
 import byzccl
+from byzccl._health.findings import Failed, NotCovered, Notice, Passed, WrongCollective
 from byzccl._health.interrupts import is_interrupt
-from byzccl._health.record import Health, Ranks
+from byzccl._health.monitor import Source, Step
 from byzccl._health.replica_comparison import ReplicaComparison
-from byzccl._health.settings import settings_of
-from byzccl._health.verdict import Finding
+from byzccl._health.verdict import Diagnosis
 from byzccl._watch.run_files import RunFiles
 from byzccl._watch.run_view import follow
 from byzccl.machine import Machine, node_name
 from ranks import listen, run
 
-DEVICE, TRANSIENT = Finding("device", "mm was wrong twice"), Finding("transient", "mm was wrong")
+DEVICE, TRANSIENT = (
+    Diagnosis("device", "mm was wrong twice"),
+    Diagnosis("transient", "mm was wrong"),
+)
 
 
 def record(nodes=range(4), log=None, **options):
     machines = [Machine(f"node-{k}", f"GPU-{k}") for k in nodes]
-    return Health(Ranks(machines, range(len(machines)), 0), settings_of(options), log)
+    return Scripted(machines, log, **options)
 
 
 def test_the_last_clean_step_precedes_the_first_error_of_a_faulty_device():
     health = record(on_fault="raise")
     health.passed(100)
-    health.publish(200, {2: TRANSIENT})
+    health.failed(200, {2: TRANSIENT})
     health.passed(201)
     assert health.last_clean_step == 201
-    health.publish(202, {2: DEVICE})
+    health.failed(202, {2: DEVICE})
     health.passed(300)
     with pytest.raises(byzccl.FaultyDeviceError, match="checkpoint of step 100 or") as raised:
         health.act()
@@ -52,7 +56,7 @@ def test_the_last_clean_step_precedes_the_first_error_of_a_faulty_device():
 def test_a_restart_warns_only_if_the_device_is_still_there(memory, tmp_path, caplog):
     options = {} if memory == "state" else {memory: tmp_path / "file"}
     first = record(**options)
-    first.publish(5, {2: DEVICE})
+    first.failed(5, {2: DEVICE})
     first.close()
     for nodes in ([0, 1, 3], [2, 3]):
         caplog.clear()
@@ -66,7 +70,7 @@ def test_a_restart_warns_only_if_the_device_is_still_there(memory, tmp_path, cap
 @pytest.mark.parametrize("is_rotated", [False, True])
 def test_the_log_remembers_a_device_until_it_is_released(is_rotated, tmp_path, caplog):
     health = record(log=(log := tmp_path / "run.jsonl"))
-    health.publish(5, {2: DEVICE})
+    health.failed(5, {2: DEVICE})
     for restart in range(3):
         health.close()
         if is_rotated:
@@ -84,21 +88,67 @@ def test_the_log_remembers_a_device_until_it_is_released(is_rotated, tmp_path, c
 
 def test_a_clean_step_needs_equal_replicas():
     health = record(range(2))
-    health.replicas = ReplicaComparison()
+    health.add(ReplicaComparison())
     health.passed(0)
     assert health.last_clean_step is None
-    health.note_replicas(100, True, {}, False)
+    health.take("replicas", [Passed(100)])
     health.passed(135)
     assert health.last_clean_step == 100
-    health.note_replicas(200, False, {}, False)
+    health.take("replicas", [Failed(200)])
     health.passed(200)
-    assert health.publish(300, {0: DEVICE})[0].last_clean_step == 100
+    assert health.failed(300, {0: DEVICE})[0].last_clean_step == 100
+
+
+class Sums(Source):
+    """Finds a contained error in step 1, one that stops the job in 2, and a harmful one in 3."""
+
+    name, wrong = "sums", 0
+
+    def after_step(self, monitor, step):
+        self.wrong += 1
+        notice = Notice("wrong-collective", step.number, {"reason": "a sum was wrong"})
+        yield NotCovered("small errors")
+        yield WrongCollective(step.number, "sum", "", notice, (), step.number < 3, step.number == 2)
+
+    def metrics(self):
+        return {"wrong": self.wrong}
+
+    counters = metrics
+
+    def resume(self, counters):
+        self.wrong = counters.get("wrong", 0)
+
+
+def test_a_source_warns_stops_the_job_ends_the_clean_steps_and_keeps_its_count(tmp_path, caplog):
+    health, resumed = record(log=(log := tmp_path / "run.jsonl"), on_fault="raise"), record()
+    health.add(Sums())
+    for step in (1, 2):
+        health.act()
+        health.after_step(Step(step))
+        health.passed(step + 1)
+    with pytest.raises(byzccl.CollectiveError, match=r"step 2 or earlier.* covered small errors"):
+        health.act()
+    (warning,) = caplog.records
+    assert warning.code == json.loads(log.read_text().splitlines()[1])["code"] == "wrong-collective"
+    assert warning.message.startswith("[wrong-collective] step 1: ") and health.release_collective()
+    health.after_step(Step(3))
+    health.act()
+    health.close()
+    resumed.add(Sums())
+    resumed.load_state_dict(health.state_dict())
+    resumed.passed(10)
+    assert (resumed.last_clean_step, resumed.metrics()["byzccl/wrong"]) == (3, 3)
 
 
 def test_bad_options_and_states_are_refused():
     with pytest.raises(byzccl.InvalidArgument, match="on_fault must be"):
         record(on_fault="stop")
-    for state in ({"last_clean_step": -1}, {"faulty_devices": 3}, {"faulty_devices": [(1, "", 1)]}):
+    for state in (
+        {"last_clean_step": -1},
+        {"faulty_devices": 3},
+        {"counters": [1]},
+        {"faulty_devices": [(1, "", 1)]},
+    ):
         with pytest.raises(byzccl.InvalidArgument, match=next(iter(state))):
             record().load_state_dict(state)
 
@@ -123,7 +173,7 @@ def test_writes_are_repeated_after_a_full_disk(tmp_path):
         said = listen()
         resource.setrlimit(resource.RLIMIT_FSIZE, (size, -1))
         health = record([1, 17], log, exclude_file=hosts)
-        health.publish(5, {1: DEVICE})
+        health.failed(5, {1: DEVICE})
         health.act()
         resource.setrlimit(resource.RLIMIT_FSIZE, (-1, -1))
         assert hosts.read_text() == before
@@ -140,7 +190,7 @@ def test_top_and_report_lead_with_the_device_also_after_a_restart(tmp_path, cli,
     monkeypatch.setenv("COLUMNS", "160")
     health = record(range(256), log := tmp_path / "run.jsonl")
     health.passed(100)
-    health.publish(200, {201: DEVICE})
+    health.failed(200, {201: DEVICE})
     health.close()
     lines = cli("top", log, "--once")[1].splitlines()
     assert lines[0].startswith("Faulty device: rank 201 (node-201 GPU-201), since step 200, ")
@@ -165,7 +215,7 @@ def test_a_rotated_log_keeps_its_verdict(rotation, tmp_path, cli):
     health = record(log=(log := tmp_path / "run.jsonl"))
     for step in range(10):
         health.passed(step)
-    health.publish(10, {2: DEVICE})
+    health.failed(10, {2: DEVICE})
     with RunFiles(log) as files:
         live = follow(files.entries())
         if rotation != "delete":

@@ -1,15 +1,16 @@
 # SPDX-License-Identifier: MIT
 """The comparison of replicas, among ranks that take turns in this process."""
 
+import json
+
 import pytest
 import torch
+from monitors import Scripted
 from torch import nn
 
 import byzccl
 from byzccl._health.may_differ import matches
-from byzccl._health.record import Health, Ranks
 from byzccl._health.rounding import is_rounding, sketches
-from byzccl._health.settings import settings_of
 from byzccl._verify.observed_replicas import ObservedReplicas
 from byzccl.machine import Machine
 
@@ -22,23 +23,23 @@ class Job:
     def __init__(self, size=4, values=lambda rank: map(noise, range(5)), **options):
         self.values = [list(map(nn.Parameter, values(rank))) for rank in range(size)]
         self.optimizers = [[torch.optim.SGD(each)] for each in self.values]
-        self.replicas = list(map(ObservedReplicas, self.optimizers))
-        ranks = [Ranks([Machine("host", "")] * size, range(size), k) for k in range(size)]
-        self.records = [Health(each, settings_of(options)) for each in ranks]
+        self.replicas = [ObservedReplicas() for _ in range(size)]
+        self.records = [
+            Scripted([Machine("host", "")] * size, own=k, **options) for k in range(size)
+        ]
         for record, replicas in zip(self.records, self.replicas, strict=True):
-            record.replicas = replicas
+            record.add(replicas)
         self.step = -1
 
     def is_clean(self):
         self.step += 1
-        ranks = list(zip(self.replicas, self.records, strict=True))
-        reports = {
-            k: each.report(self.step, record.settings.may_differ)
-            for k, (each, record) in enumerate(ranks)
-        }
-        self.outcome = self.replicas[-1].merge(self.records[-1], reports)
-        for each, record in ranks:
-            each.apply(record, self.step, self.outcome)
+        for record, optimizers in zip(self.records, self.optimizers, strict=True):
+            for optimizer in optimizers:
+                record.optimizers.note(optimizer)
+        reports = {k: record.report(self.step) for k, record in enumerate(self.records)}
+        self.outcome = json.dumps(self.records[-1].merge(reports))
+        for record in self.records:
+            record.judge(self.step, json.loads(self.outcome))
             record.passed(self.step)
         (clean,) = {each.last_clean_step for each in self.records}
         return clean == self.step

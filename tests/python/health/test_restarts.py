@@ -8,12 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 import torch.distributed.checkpoint as dcp
+from monitors import Scripted
 
 import byzccl
 from byzccl import CollectiveError, newest_clean_checkpoint
-from byzccl._health.record import Health, Ranks
-from byzccl._health.settings import settings_of
-from byzccl._health.verdict import Finding
+from byzccl._health.advice import Moment
+from byzccl._health.findings import Failed, Notice
+from byzccl._health.verdict import Diagnosis
+from byzccl._verify.checks import Checks
 from byzccl.machine import Machine
 
 START = 1_800_000_000  # 2027-01-15 08:00:00 UTC
@@ -27,12 +29,15 @@ class Job:
 
     def run(self, first, end, faults=(), hosts="abc", state=None, **options):
         """`faults` has the outcome of each check that fails."""
-        ranks, faults = Ranks([Machine(host, "") for host in hosts], range(3), 0), dict(faults)
-        health = Health(ranks, settings_of({"verify_every": 10, **options}), self.log)
+        machines, faults = [Machine(host, "") for host in hosts], dict(faults)
+        health = Scripted(machines, self.log, verify_every=10, **options)
+        self.checks = Checks(health)
+        self.checks.finish(health)
+        health.add(self.checks)
         health.load_state_dict(state or {})
         for step in range(first, end):
             if step % 10 == 0 or step == first:
-                health.note_time(step, self.now)
+                health.note_moment(Moment(step, self.now))
                 self._check(health, step, faults)
             self.now += 60
             if (step + 1) % 5 == 0:
@@ -43,13 +48,13 @@ class Job:
 
     def _check(self, health, step, faults):
         if faults.get(step) in ("device", "transient", "inconclusive"):
-            health.publish(step, {0: Finding(faults[step], "mm was wrong")})
+            health.failed(step, {0: Diagnosis(faults[step], "mm was wrong")})
             return
         if step in faults:
-            health.note_collective(SimpleNamespace(
+            health.take("operators", [self.checks.count(SimpleNamespace(
                 step=step, name="all_reduce", group="ranks 0-2", dtype="float32", elements=8,
                 job_ranks=[1], reason="a sum was wrong", recurs=step > min(faults),
-            ))  # fmt: skip
+            ))])  # fmt: skip
         health.passed(step)
 
     def choices(self):
@@ -75,7 +80,7 @@ def test_a_wrong_collective_warns_twice_and_blames_no_host(job, caplog, cli):
     health = job.run(0, 60, wrong, on_fault=called.append, exclude_file=hosts)
     health.act()
     assert not called and not hosts.exists() and len(caplog.messages) == 2
-    (verdict,) = health.verdicts()
+    (verdict,) = health.record.verdicts()
     assert (verdict.outcome, verdict.host, verdict.differing_ranks) == ("collective", "", (1,))
     shown = json.loads(cli("top", job.log, "--json")[1])
     assert shown["faults"] == [] and not any(rank["state"] for rank in shown["ranks"])
@@ -111,7 +116,7 @@ def test_no_step_is_clean_after_a_checkpoint_with_wrong_data(job, caplog, cli):
 
 def test_the_clean_time_goes_back_with_the_clean_step(job):
     health = job.run(0, 2001, {20: "transient", 2000: "device"})
-    assert health.verdicts()[0].last_clean_time == START + 600
+    assert health.record.verdicts()[0].last_clean_time == START + 600
     assert job.choices() == (10, 10)
 
 
@@ -146,11 +151,12 @@ def test_a_check_that_proves_nothing_costs_no_checkpoint(job):
 
 
 def test_replicas_that_split_are_not_shown_as_well(job, cli):
-    health = Health(Ranks([Machine("a", "")] * 2, range(2), 0), log=job.log)
-    health.note_time(0, START)
+    health = Scripted([Machine("a", "")] * 2, job.log)
+    health.note_moment(Moment(0, START))
     health.passed(0)
-    health.note_difference(10, "tie", "the replicas differ")
-    health.note_replicas(10, False, {}, False)
+    split = Notice("replicas-split", 10, {"parameter": "weight", "groups": "0 | 1"})
+    health.take("replicas", [Failed(10, split)])
+    health.passed(10)
     health.close()
     (notice,) = json.loads(cli("top", job.log, "--json")[1])["answer"]
     assert notice["bad"] and "saved before 2027-01-15 08:00:00" in notice["lines"][0]
@@ -196,9 +202,9 @@ def test_the_facts_of_a_log_do_not_depend_on_its_wording(job, cli):
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 def test_a_distributed_checkpoint_of_a_verifier_may_lack_the_newer_entries(tmp_path):
     old = {"step": 7, "last_clean_step": 5, "faulty_devices": ()}
-    new = old | {"last_clean_time": 1.5, "wrong_collective_step": 6}
+    new = old | {"last_clean_time": 1.5, "wrong_collective_step": 6, "last_clean_optimizer_step": 5}
     for name, state in ("old", old), ("new", new):
         dcp.save({"verifier": state}, checkpoint_id=tmp_path / name)
         with byzccl.verify(manual_steps=True) as verifier:
             dcp.load({"verifier": verifier}, checkpoint_id=tmp_path / name)
-            assert verifier.state_dict() == dict.fromkeys(new) | state
+            assert verifier.state_dict() == dict.fromkeys(new) | state | {"counters": ()}

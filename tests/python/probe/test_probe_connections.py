@@ -61,7 +61,7 @@ def test_a_frozen_store_ends_the_probes_and_not_the_training():
 
     with hosted_store(host) as port:
         (warning,), steps = same_on_all(3, body, init=False, limit=150)
-    assert warning.startswith("no more probes run, because the store has failed") and steps == 5
+    assert "no more probes run, because the store has failed" in warning and steps == 5
 
 
 @pytest.mark.nightly

@@ -84,13 +84,14 @@ def test_a_confirmed_device_is_logged_ignored_and_excluded(enforce, tmp_path):
 
     (first, second), verdicts, ignored, counted = on_all(body)
     assert re.fullmatch(
-        rf'step 3: the verdict on rank 2 \({socket.gethostname()}\) is "device": its result on the '
-        r"same batch differs from the other ranks', first in 2\.(weight|bias) \(by 1e-04\)"
-        + "; its gradient no longer counts" * enforce
-        + r"\. Restart without it, .*: no passed check is on record",
+        rf"\[faulty-device\] step 3: rank 2 \({socket.gethostname()}\) has a faulty device "
+        r'\(verdict "device"\)\. Evidence: its result on the same batch differs from the other '
+        r"ranks', first in 2\.(weight|bias) \(by 1e-04\)\. Action taken: "
+        + ("Its gradient no longer counts" if enforce else "No later step is clean")
+        + r".*\. Restart without it, .*: no passed check is on record\.",
         first,
     )
-    assert second.startswith("step 6: the verdict on rank 1 ")
+    assert second.startswith("[faulty-device] step 6: rank 1 ")
     assert ("still counts" in second) == enforce
     assert verdicts == ["", "device", "device", ""]
     assert ignored == [False, False, enforce, False]
@@ -98,7 +99,9 @@ def test_a_confirmed_device_is_logged_ignored_and_excluded(enforce, tmp_path):
     if enforce:
         assert counted == (0, 1, 3) and hosts.read_text() == f"{socket.gethostname()}\n"
     entries = [json.loads(line) for line in log.read_text().splitlines()]
-    assert [e["said"] for e in entries if e["event"] == "verdict"] == [first[8:], second[8:]]
+    assert [e["said"] for e in entries if e["event"] == "verdict"] == [
+        x.partition(": ")[2] for x in (first, second)
+    ]
 
 
 @pytest.mark.nightly
@@ -246,7 +249,7 @@ def test_a_new_suspect_is_probed_at_once(rank):
             corrupt(net[2], lambda gradient: 100 * gradient)
         with logged() as said:
             train(ddp, 6, lambda step: scale * ddp(batch(step)).square().mean())  # noqa: B023
-        assert len(said) == 1 and said[0].startswith("step 3: the verdict on rank 2 ")
+        assert len(said) == 1 and "] step 3: rank 2 " in said[0]
         found += [record.verdict for record in robust.suspects()]
     assert found == ["device", "data"]
 

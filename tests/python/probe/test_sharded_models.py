@@ -99,8 +99,8 @@ def test_a_device_is_named_and_its_replica_no_longer_counts(kind):
         return said, blamed, [record.ignored for record in robust.watch.ranks()]
 
     (failed, named), blamed, ignored = on_all(body, RANKS[kind])
-    assert 'the verdict on all ranks is "inconclusive"' in failed
-    assert named.startswith("step 4: the verdict on rank 3 ") and "no longer counts" in named
+    assert "a check of all ranks proves nothing" in failed
+    assert "] step 4: rank 3 " in named and "no longer counts" in named
     assert blamed in ([(3, "blocks.0.up.weight")], [(3, "blocks.0.up.bias")])
     assert ignored == ([False, False, False, True] if kind == "FSDP2" else [False, True, False])
 
@@ -126,7 +126,8 @@ def test_probes_keep_the_bits_with_accumulation_and_mixed_precision(kind):
                 loss(9)
             net.reshard()
         return bits(net), str(
-            robust.state_dict() | dict.fromkeys(("last_clean_step", "last_clean_time"))
+            robust.state_dict()
+            | dict.fromkeys(("last_clean_step", "last_clean_time", "last_clean_optimizer_step"))
         )
 
     def body(rank):
@@ -159,7 +160,7 @@ def test_tensor_parallelism_is_probed_if_the_rule_only_reports():
         return said
 
     (warning,) = on_all(body, 6)
-    assert warning.startswith("step 1: the verdict on rank 3 ")
+    assert "] step 1: rank 3 " in warning
 
 
 def test_a_forward_method_of_another_name_needs_a_function():

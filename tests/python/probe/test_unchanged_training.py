@@ -120,6 +120,7 @@ def restless_training(every, passes, no_sync, reentrant, scaled, options):
             forward(step)
     state = robust.state_dict()
     assert (state.pop("last_clean_step") is None) == (every == 0)
+    assert (state.pop("last_clean_optimizer_step") is None) == (every == 0)
     assert (state.pop("last_clean_time") is None) == (every == 0)
     kept = {k: str(v) for k, v in state.items()}, str(optimizer.state_dict())
     return bits(net), net.calls, net.losses, net.total.item(), scaler.state_dict(), kept
@@ -279,7 +280,7 @@ def test_a_rank_that_evaluates_alone_with_gradients_only_postpones_the_probe(ran
         store_meeting.PATIENCE = 60
         dist.barrier()
         train(ddp, 2)
-    assert said == ["step 3: a probe finds 4 of 4 ranks healthy"]
+    assert said == ["[probe-summary] step 3: a probe finds 4 of 4 ranks healthy."]
 
 
 @pytest.mark.nightly
@@ -325,7 +326,7 @@ def test_join_ends_the_schedule_with_a_warning():
         return said
 
     (warning,) = on_all(body)
-    assert warning.startswith("probe_every has no effect from now on, because the model is in a J")
+    assert "probe_every has no effect from now on, because the model is in a J" in warning
 
 
 @pytest.mark.nightly

@@ -136,7 +136,9 @@ def test_torchrun_shows_a_fault_as_the_root_cause(python, tmp_path):
     signal = "import atexit, signal; atexit.register(signal.raise_signal, signal.SIGTERM)"
     done = python(signal + RANKS, f"{torchrun} {RUN} faulty")
     cause = done.stderr.partition("Root Cause")[2]
-    assert "FaultyDeviceError: step 1" in cause and "the verdict on rank 1" in cause, done.stderr
+    assert "FaultyDeviceError: [faulty-device] step 1" in cause and ": rank 1 (" in cause, (
+        done.stderr
+    )
     assert "exitcode: 86" in done.stderr, done.stderr
     assert checks_in(tmp_path)[:3] == [(0, True), (5, True), (10, False)]
 

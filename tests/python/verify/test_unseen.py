@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
 """Each check says what it has not seen, and is not clean without a pass."""
 
+import re
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -33,7 +35,7 @@ def test_no_step_is_clean_while_one_rank_hides_its_passes(tmp_path, cli):
     (warning,), others = run(2, body)
     assert "step 8: verification covers little of rank 1" in warning and others == []
     assert "does not make a step clean" in warning and "verifies_next_step" in warning
-    assert "have not seen the backward pass" in " ".join(
+    assert "have not covered the backward pass" in " ".join(
         cli("top", tmp_path / "log", "--once")[1].split()
     )
 
@@ -71,7 +73,8 @@ def test_the_warning_the_summary_and_the_advice_name_transformer_engine(tmp_path
 
     (texts,) = run(1, body, init=False)
     report = " ".join(cli("top", tmp_path / "log", "--once")[1].split()).partition("To do")[2]
-    assert all("not seen Transformer Engine's modules" in text for text in (*texts, report[:250]))
+    words = "not (seen|covered) Transformer Engine's modules"
+    assert all(re.search(words, text) for text in (*texts, report[:250]))
 
 
 @pytest.mark.parametrize("uses_rule", [False, True])

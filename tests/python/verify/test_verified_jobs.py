@@ -223,7 +223,9 @@ def test_two_optimizers_make_one_step_and_a_loaded_state_is_verified_at_once():
             "step": 60,
             "last_clean_step": 57,
             "last_clean_time": None,
+            "last_clean_optimizer_step": 57,
             "faulty_devices": (),
+            "counters": (),
             "wrong_collective_step": None,
         }
         with pytest.raises(byzccl.InvalidArgument, match="manual_steps"):

@@ -58,7 +58,10 @@ def test_the_first_altered_gradient_is_logged_and_frequent_ones_get_advice(kind)
 
     (first, frequent), *others = run(4, body)
     assert others == [[], [], []]
-    assert first.startswith("step 1: clipped_mean") and "the gradient of rank 1 (" in first
+    assert (
+        first.startswith("[outlier-gradient] step 1: clipped_mean")
+        and "the gradient of rank 1 (" in first
+    )
     assert "has altered 5 of 6 steps" in frequent and "robust.weights" in frequent
 
 
@@ -107,7 +110,7 @@ def test_a_small_persistent_fault_only_warns_until_it_grows():
         return lines
 
     lines = run(4, body)[0]
-    assert "rank 2 (" in lines[0] and lines[0].endswith("it is faulty, or its data differ")
+    assert "rank 2 (" in lines[0] and "it is faulty, or its data differ" in lines[0]
     assert "times farther out than most, 3rd time" in lines[-1]
 
 

@@ -113,7 +113,7 @@ def test_a_faulty_device_is_confirmed_logged_and_excluded(tmp_path):
     entries = [json.loads(line) for line in log.read_text().splitlines()]
     logged = [(e["step"], e["rank"], e["outcome"]) for e in entries if e["event"] == "verdict"]
     assert logged == outcomes
-    assert sum('is "device"' in line for line in follow(entries).said) == 2
+    assert sum('verdict "device"' in line for line in follow(entries).said) == 2
 
 
 @pytest.mark.nightly

@@ -17,9 +17,10 @@ import torch
 from torch.distributed import HashStore
 
 import byzccl
+from byzccl._health.log_file import LogFile
 from byzccl._training.voters import Voters
 from byzccl._watch.rank_watch import Watch
-from byzccl._watch.run_log import Damage, RunLog, entries
+from byzccl._watch.run_log import Damage, entries, start_fields, step_fields
 from byzccl._watch.suspicion import Limits, Suspicion
 from byzccl.machine import Machine
 from byzccl.report import Healed
@@ -31,14 +32,14 @@ MACHINES = [Machine(f"node-{rank}", f"GPU-{rank:08d}-0000") for rank in range(N)
 
 def write(path, steps: int, bad: int, rule: str = "krum(f=2)") -> None:
     """Logs a run in which one rank is an outlier from step 3 on, and non-finite once."""
-    log = RunLog(path)
-    log.start(rule, "warn", Limits(), MACHINES)
+    log = LogFile(path)
+    log.write("start", **start_fields(rule, "warn", Limits(), MACHINES))
     suspicion = Suspicion(N, Limits())
     for step in range(steps):
         stack = torch.randn(N, 50, generator=torch.Generator().manual_seed(step))
         stack[bad] *= math.nan if step == 8 else 50 if step >= 3 else 1
         report = byzccl.explain(stack, rule)
-        log.step(step, suspicion.observe(step, [report]), [report])
+        log.write("step", **step_fields(step, suspicion.observe(step, [report]), [report]))
         if suspicion.suspects() and step == 5:
             log.write("suspect", step=step, rank=bad, said=f"rank {bad} <is> bad")
     log.close()
@@ -91,12 +92,15 @@ def test_top_shows_the_newest_run(tmp_path, cli, monkeypatch):
 
 def test_top_and_report_say_that_a_rule_is_not_enforced(tmp_path, cli):
     path = tmp_path / "run.jsonl"
-    log = RunLog(path)
-    log.start("clipped_mean(f=1)", "warn", Limits(), MACHINES, "voter", enforced=False)
+    log = LogFile(path)
+    log.write(
+        "start",
+        **start_fields("clipped_mean(f=1)", "warn", Limits(), MACHINES, "voter", enforced=False),
+    )
     stack = torch.eye(N)
     stack[4] *= 50
     report = byzccl.explain(stack, "clipped_mean(f=1)")
-    log.step(0, Suspicion(N, Limits()).observe(0, [report]), [report])
+    log.write("step", **step_fields(0, Suspicion(N, Limits()).observe(0, [report]), [report]))
     log.close()
     title = "clipped_mean(f=1) (not enforced), 7 voters"
     assert title in cli("top", path, "--once")[1]
@@ -197,7 +201,7 @@ def test_what_cannot_be_read_is_reported_in_a_line(tmp_path, cli):
 
 
 def test_a_full_disk_does_not_end_the_training(caplog):
-    log = RunLog("/dev/full")
+    log = LogFile("/dev/full")
     log.write("step")
     log.write("step")
     log.close()

@@ -10,7 +10,7 @@ import torch
 
 import byzccl
 from byzccl._watch.equal_gradients import EqualGradients
-from byzccl._watch.rank_watch import reason, reason_for
+from byzccl._watch.outliers import reason, reason_for
 from byzccl._watch.rule_traits import tolerated
 from byzccl._watch.suspicion import Limits, Suspicion
 from byzccl.machine import Machine

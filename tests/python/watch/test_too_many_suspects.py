@@ -29,7 +29,7 @@ RULE = "guarded_mean(f=1)"
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     """These tests need no self-reports, and a single-process watch would wait for them in vain."""
-    monkeypatch.setattr("byzccl._watch.rank_watch._PATIENCE", 0.0)
+    monkeypatch.setattr("byzccl._watch.outliers._PATIENCE", 0.0)
 
 
 def in_turn(rank, step):
@@ -117,7 +117,9 @@ def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
     ((step, suspects, said),) = set(run(N, body, limit=90))
     assert (step, suspects) == (21 if late else 20, (1, 3))
     why = r"\(\S+\) was an outlier in 10 steps in a row, and in step {} [\d,]+ times farther out"
-    assert said.startswith(f"step 19: 2 ranks are suspects, and {RULE} tolerates 1: ")
+    assert said.startswith(
+        f"[too-many-suspects] step 19: 2 ranks are suspects, and {RULE} tolerates 1: "
+    )
     assert re.search(f"rank 1 {why.format(9)}.*; rank 3 {why.format(19)}", said)
     assert 'add on_exceed="warn" to byzccl.watch(robust, ...)' in said
 
@@ -140,10 +142,12 @@ def test_robustify_alone_warns_once_and_trains_on(fsdp, caplog):
         train = shards.train if fsdp else replicas.train
         assert until_it_raises(lambda _: train(model, rank, 1), factor, rank, 24) is None
         assert [suspect.rank for suspect in robust.suspects()] == [1, 3]
-        return [line for line in caplog.messages if line.endswith("The training continues")]
+        return [line for line in caplog.messages if "The training continues" in line]
 
     (said,), *others = run(N, body, limit=90)
-    assert said.startswith(f"step 19: 2 ranks are suspects, and {RULE} tolerates 1: rank 1 ")
+    assert said.startswith(
+        f"[too-many-suspects] step 19: 2 ranks are suspects, and {RULE} tolerates 1: rank 1 "
+    )
     assert others == [[]] * (N - 1)
 
 
@@ -177,7 +181,7 @@ def test_the_log_has_the_evidence_once_and_a_release_lets_training_go_on(tmp_pat
     (entry,) = [entry for entry in entries if entry["event"] == "exceeded"]
     assert (entry["step"], entry["ranks"], len(entry["evidence"])) == (19, [1, 3], 2)
     assert all(why in str(raised.value) for why in entry["evidence"])
-    assert str(raised.value).startswith(f"{follow(entries).exceeded}. To train on")
+    assert str(raised.value) == f"[too-many-suspects] {follow(entries).exceeded}"
 
 
 @pytest.mark.parametrize("way", ["close", "begin_anew"])
@@ -229,12 +233,12 @@ def test_only_a_rule_that_promises_something_ends_the_training(rule, ends):
 
 
 def test_a_rank_that_is_interrupted_in_the_deciding_step_stops_with_the_others(monkeypatch):
-    def interrupt(step):
+    def interrupt(*_):
         raise KeyboardInterrupt
 
     steps = Steps()
     steps.train(19)
-    monkeypatch.setattr(steps.watching, "_tell", interrupt)
+    monkeypatch.setattr(steps.watching._outliers, "_changes", interrupt)
     with pytest.raises(KeyboardInterrupt):
         steps.train(1)
     with pytest.raises(byzccl.SuspectError, match="step 19"):

@@ -53,10 +53,13 @@ def test_a_bad_rank_is_named_once_without_asking():
     results = run(N, body)
     assert len({suspect for suspect, _ in results}) == 1
     altered, said = results[0][1]
-    assert altered.startswith(f"step 0: {RULE} has left out the gradient of rank 2 (")
+    assert altered.startswith(
+        f"[outlier-gradient] step 0: {RULE} has left out the gradient of rank 2 ("
+    )
     assert re.fullmatch(
+        r"\[suspect-rank\] "
         r"step 2: rank 2 \(\S+\) is [\d,]+ times farther out than most, 3rd time in 20 steps, "
-        r"and deviates most in \S+",
+        r"and deviates most in \S+ Action taken: .*",
         said,
     )
     assert all(lines == [] for _, lines in results[1:])
@@ -220,7 +223,7 @@ def test_a_suspect_voter_names_the_rank_inside_it(tmp_path):
     assert [found for found, _ in results] == [wanted] * 6
     lines = [line for _, said in results for line in said if "robust.altered" not in line]
     assert len(lines) == 3
-    assert all(re.match(r"step \d: rank 3 \(\S+\) of voter 1 ", line) for line in lines)
+    assert all(re.match(r"\S+ step \d: rank 3 \(\S+\) of voter 1 ", line) for line in lines)
     start, step, *_ = map(json.loads, path.read_text().splitlines())
     assert start["kind"] == "voter" and len(start["ranks"]) == len(step["waited"]) == 3
 
@@ -248,8 +251,8 @@ def test_a_rule_that_is_not_enforced_says_what_it_would_have_done(tmp_path):
         return heard
 
     guarded, clipped = run(N, body)[0]
-    assert guarded.endswith(f"; {RULE} would have left out its gradient, but is not enforced")
-    assert clipped.endswith("(f=1) would have limited its gradient, but is not enforced")
+    assert f"; {RULE} would have left out its gradient, but is not enforced" in guarded
+    assert "(f=1) would have limited its gradient, but is not enforced" in clipped
     entries = [json.loads(line) for line in path.read_text().splitlines()]
     assert [entry["enforced"] for entry in entries if entry["event"] == "start"] == [False] * 2
     last = [entry for entry in entries if entry["event"] == "step"][-1]
@@ -296,8 +299,9 @@ def test_ranks_that_read_the_same_data_are_reported_once(tmp_path):
     said, *others = run(N, body)
     assert others == [[]] * (N - 1)
     assert len(said) == 1 and re.fullmatch(
-        r"step 2: rank 1 \(\S+\), rank 3 \(\S+\) have sent the same gradient 3 times in a row: "
-        r"do they read the same data\?",
+        r"\[equal-gradients\] "
+        r"step 2: rank 1 \(\S+\), rank 3 \(\S+\) have sent the same gradient 3 times in a row\. "
+        r".* whether they read the same data\.",
         said[0],
     )
     entries = [json.loads(line) for line in path.read_text().splitlines()]

@@ -8,18 +8,19 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 import torch
+from torch.optim import Optimizer
 
 from byzccl._elastic.replica_repair import Repair
 from byzccl._health.checksums import values_of
-from byzccl._health.record import Health
+from byzccl._health.model import Model
+from byzccl._health.monitor import Monitor
 from byzccl._health.replica_comparison import Held, ReplicaComparison
 from byzccl._health.replica_vote import Outcome
-from byzccl._probe.trial import Model
 from byzccl._torch.autograd import version_of
 from byzccl._torch.optim import is_zero_redundancy
 from byzccl._torch.tensors import without_torch_function
 from byzccl._training import coverage
-from byzccl._training.job import Job
+from byzccl._watch.job import Job
 from byzccl.communicator import Communicator
 
 
@@ -35,14 +36,19 @@ class ModelReplicas(ReplicaComparison):
         with without_torch_function():  # A lazy parameter refuses most calls.
             self._agreed_versions = {k: version_of(x) for k, x in model().parameters.items()}
 
-    def _state(self, name: str, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
+    def applies(self, monitor: Monitor) -> bool:
+        return len(monitor.ranks.machines) > 1
+
+    def _state(
+        self, name: str, parameter: torch.Tensor, optimizers: list[Optimizer]
+    ) -> dict[str, torch.Tensor]:
         return {}
 
-    def _held(self) -> dict[str, Held]:
-        root, parameters, ddp, *_ = self._model()
+    def _held(self, monitor: Monitor) -> dict[str, Held]:
+        root, parameters, ddp = self._model()
         kinds = torch.nn.Embedding, torch.nn.EmbeddingBag  # max_norm rewrites the rows of a batch.
         renormed = {path for path, x in root.named_modules() if isinstance(x, kinds) and x.max_norm}
-        trained, optimizers, held = coverage.trained_ids(), coverage.optimizers(), {}
+        trained, optimizers, held = coverage.trained_ids(), monitor.optimizers.all(), {}
         may_train_copies = ddp is None or trained.isdisjoint(map(id, parameters.values()))
         for name, each in parameters.items():
             # Master weights are plain tensors, and may be made later.
@@ -54,7 +60,7 @@ class ModelReplicas(ReplicaComparison):
             )
             has_state = any(each in optimizer.state for optimizer in optimizers)
             is_trained = may_train_copies or has_state or id(each) in trained
-            held[name] = Held(name, each, label, is_trained, self._state(name, each))
+            held[name] = Held(name, each, label, is_trained, self._state(name, each, optimizers))
         return held
 
 
@@ -73,11 +79,10 @@ class ReplicaGuard(ModelReplicas):
         self._has_seen_join = self._has_joined = False
         self._checked = self._agreements = self._resumptions = 0
 
-    def has_sharded_optimizer(self) -> bool:
-        return any(map(is_zero_redundancy, coverage.optimizers()))
-
-    def _state(self, name: str, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
-        optimizers, found = coverage.optimizers(), dict[str, torch.Tensor | None]()
+    def _state(
+        self, name: str, parameter: torch.Tensor, optimizers: list[Optimizer]
+    ) -> dict[str, torch.Tensor]:
+        found = dict[str, torch.Tensor | None]()
         sharded = [getattr(each, "optim", None) for each in filter(is_zero_redundancy, optimizers)]
         for optimizer in (each for each in optimizers if each not in sharded):
             # Use get(), because indexing this defaultdict would create an entry.
@@ -86,9 +91,9 @@ class ReplicaGuard(ModelReplicas):
         own = self._own_state
         return {k: x for k, x in sorted(found.items()) if x is not None and (name, k) not in own}
 
-    def _held(self) -> dict[str, Held]:
+    def _held(self, monitor: Monitor) -> dict[str, Held]:
         """A rank that has run out of data keeps older values until the end of the Join."""
-        return {} if self._has_joined else super()._held()
+        return {} if self._has_joined else super()._held(monitor)
 
     def _progress(self, held: list[Held]) -> tuple[int, int | None]:
         return self._skipped, self._agreements if self._has_seen_join else None
@@ -101,31 +106,35 @@ class ReplicaGuard(ModelReplicas):
             yield
         finally:
             self._has_joined = False
-        self.heal(job.health, step := job.next_step())
+        job.monitor.repair(step := job.next_step())
         if has_joined:
             self._skipped, self._last_skipped = zlib.crc32(b"%d," % step, self._skipped), step
 
     def _can_heal(self) -> bool:
         return True
 
-    def _learn(self, health: Health, step: int, out: Outcome) -> None:
+    def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
         before, communicator = self._vote.last.own_state, self._communicator
         # State that was damaged just before a check reaches its parameter by the next one.
         for name, keys in out.own_state.items():
             self._own_state.update((name, key) for key in keys if key in before.get(name, ()))
-        if self._resumptions != health.resumptions:
-            self._resumptions, self._agreements = health.resumptions, 0
+        if self._resumptions != monitor.record.resumptions:
+            self._resumptions, self._agreements = monitor.record.resumptions, 0
         is_odd = any(groups[0] == [communicator.rank] for _, groups, _ in out.findings)
         self._agreements += not is_odd and not out.own_state
         self._checked, self._repair = step, None
-        for donors, wanted in out.repairs if health.settings.enforces else ():
+        for donors, wanted in out.repairs if monitor.settings.enforces else ():
             if donors[0] % communicator._options.parts == self._part:
                 self._repair = Repair(communicator, out.nonce, donors, dict(wanted))
 
-    def heal(self, health: Health, step: int, has_met: bool = False) -> None:
-        if self._repair is None or self._repair.is_over or self._resumptions != health.resumptions:
+    def repair(self, monitor: Monitor, step: int, has_met: bool) -> None:
+        if (
+            self._repair is None
+            or self._repair.is_over
+            or self._resumptions != monitor.record.resumptions
+        ):
             return
-        held, out = self._undeclared(health.settings.may_differ), self._vote.last
+        held, out = self._undeclared(monitor), self._vote.last
         tensors = {
             name: {"": values}
             | {k: x for k, x in each.state.items() if k not in out.own_state.get(name, ())}

@@ -21,6 +21,7 @@ from byzccl._distributed.reduction_sequence import ReductionSequence
 from byzccl._distributed.store_meeting import meet, timed
 from byzccl._elastic import drift
 from byzccl._elastic.replica_parts import Part
+from byzccl._messages import say
 from byzccl._training.voters import MeshCommunicator
 from byzccl.communicator import Communicator
 from byzccl.errors import DriftError, Error, MismatchError
@@ -69,7 +70,7 @@ class Repair:
                 self._wait()
         except (Error, torch.OutOfMemoryError) as error:
             if self.is_over and job.rank in self._wanted:
-                _logger.warning("this rank's replica stays damaged until the next check: %s", error)
+                say("repair-failed", error=error)
         if interrupts:
             raise interrupts[0]
 

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from byzccl._health.record import Health
+from byzccl._health.advice import Moment
 from byzccl._health.saved import Saved
 from byzccl._torch.ddp import remove_autograd_hooks
 from byzccl._torch.gloo import is_connection_error
@@ -93,19 +93,20 @@ def _blame_in(robust: Robust | None) -> TransportError | None:
     return None
 
 
-def _share_clean_step(health: Health, has_survived: bool) -> None:
+def _of_survivors(saved: Saved, has_survived: bool) -> Saved:
     """Takes the survivors' step. A restarted process may have loaded one from before a verdict."""
-    saved, unknown = health.saved(), 2**62
-    own = [
-        -1 if saved.last_clean_step is None else saved.last_clean_step,
-        -1 if saved.last_clean_time is None else int(1000 * saved.last_clean_time),
-        unknown if saved.wrong_collective_step is None else saved.wrong_collective_step,
-    ]
-    least = torch.tensor(own if has_survived else [unknown, unknown, own[2]])
+    unknown, (step, time, updates) = 2**62, saved.clean or Moment(-1)
+    own = [step, -1 if time is None else int(1000 * time), -1 if updates is None else updates]
+    own += (count for _, count in saved.counters)
+    since = unknown if saved.wrong_collective_step is None else saved.wrong_collective_step
+    least = torch.tensor([since, *(own if has_survived else [unknown] * len(own))])
     dist.all_reduce(least, dist.ReduceOp.MIN)
-    if least[0] != unknown:
-        step, ms, wrong = (None if each in (-1, unknown) else each for each in least.tolist())
-        health.take_clean_step(Saved(step, {}, ms and ms / 1000, wrong))
+    if least[1] == unknown:
+        return saved
+    wrong, first, ms, updates = (None if x in (-1, unknown) else x for x in least[:4].tolist())
+    clean = None if first is None else Moment(first, ms and ms / 1000, updates)
+    counters = zip(dict(saved.counters), least[4:].tolist(), strict=True)
+    return Saved(clean, saved.faulty, wrong, tuple(counters))
 
 
 class _Members(Protocol):
@@ -176,9 +177,11 @@ class Loop:
             ddp, robust = self.wrap()
             if self.on_join is not None:
                 self.on_join(robust, self.progress.step)
-            robust._continue_at(self.progress.step, self._health)  # on_join may have loaded counts
-            if self.progress.step:
-                _share_clean_step(robust._job.health, self._health is not None)
+            saved = None
+            if self.progress.step:  # on_join may have loaded a state.
+                own = self._health or robust._job.monitor.saved()
+                saved = _of_survivors(own, has_survived=self._health is not None)
+            robust._continue_at(self.progress.step, saved)
             while self.progress.step < steps:
                 self._take_step(ddp, self.progress.step)
                 self.after_step(self.progress.step)
@@ -201,7 +204,7 @@ class Loop:
             raise _GroupFailed(error, named, blame) from error
         finally:
             if robust is not None:
-                self._health = robust._job.health.saved()
+                self._health = robust._job.monitor.saved()
             if ddp is not None:  # the program may still refer to it
                 remove_autograd_hooks(ddp)
 

@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""The record of each rank's health, and what follows from a verdict."""
+"""The monitor of a job's health: its sources' findings, its record and its run log."""

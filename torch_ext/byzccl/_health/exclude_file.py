@@ -3,14 +3,12 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 from pathlib import Path
 
 from byzccl._health.interrupts import is_interrupt
-
-_logger = logging.getLogger("byzccl")
+from byzccl._messages import say
 
 
 def _hosts_in(content: bytes) -> set[str]:
@@ -31,12 +29,12 @@ class ExcludeFile:
         try:
             nearest = next(path for path in (self.path, *self.path.parents) if path.exists())
             if not os.access(nearest, os.W_OK) or nearest.is_dir() == (nearest == self.path):
-                _logger.warning("the exclude file %s cannot be written", self.path)
+                say("exclude-file-unusable", path=self.path, problem="written")
             return _hosts_in(self.path.read_bytes()) if self.path.is_file() else set()
         except OSError as error:
             if is_interrupt(error):
                 raise
-            _logger.warning("the exclude file %s cannot be read: %s", self.path, error)
+            say("exclude-file-unusable", path=self.path, problem=f"read: {error}")
             return set()
 
     def flush(self) -> None:
@@ -47,9 +45,7 @@ class ExcludeFile:
                 raise
             if not self._has_warned:
                 hosts = ", ".join(sorted(self.pending))
-                _logger.warning(
-                    "%s could not be added to %s, which is tried again: %s", hosts, self.path, error
-                )
+                say("host-not-listed", hosts=hosts, path=self.path, error=error)
             self._has_warned = True
         else:
             self.pending, self._has_warned = set(), False

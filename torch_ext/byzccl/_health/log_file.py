@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import glob
 import json
-import logging
 import math
 import os
 import re
@@ -19,8 +18,7 @@ from typing import Any
 from byzccl._health.interrupts import is_interrupt
 from byzccl._inputs.input_limits import MIB
 from byzccl._inputs.user_input import open_lines, user_path
-
-_logger = logging.getLogger("byzccl")
+from byzccl._messages import say
 
 _MAX_UNWRITTEN = 4 * MIB
 """Routine entries are dropped once so many bytes wait for the disk, and all at twice as many."""
@@ -129,7 +127,7 @@ class LogFile:
             if is_interrupt(error):
                 raise
             if not self._has_failed:
-                _logger.warning("%s cannot be written, which is tried again: %s", self.path, error)
+                say("log-not-written", path=self.path, error=error)
             self._has_failed = True
 
     def close(self) -> None:

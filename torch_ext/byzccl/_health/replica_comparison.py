@@ -1,9 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Compares the replicas in each check of the devices.
-
-Each rank makes a report(), one rank calls merge() on all of them, and each rank passes the result
-to apply(). That needs no collective, so it cannot stall ranks that take different numbers of steps.
-"""
+"""The source that compares the replicas in each periodic check."""
 
 from __future__ import annotations
 
@@ -13,30 +9,22 @@ import json
 import os
 import zlib
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
 from byzccl._health.checksums import digests, values_of
-from byzccl._health.interrupts import is_interrupt
+from byzccl._health.findings import Failed, Finding, Notice, Passed
 from byzccl._health.may_differ import Declaration, matches
-from byzccl._health.record import Health
+from byzccl._health.monitor import Inspection, Monitor
 from byzccl._health.replica_vote import Outcome, Report, Row, Vote
 from byzccl._health.rounding import sketches
-from byzccl._inputs.user_input import error_line
 from byzccl._torch.autograd import version_of
 from byzccl._torch.tensors import without_torch_function
 
-_DECLARE = "If that is intended, declare it with may_differ= or --may-differ"
-_UNCLEAN = f"No step counts as clean while that lasts. {_DECLARE}"
-_ADVICE = {
-    "differs": "It is left alone, because the first rank changes it, does not train it, or has "
-    f"taken other steps, as under Join. {_UNCLEAN}",
-    "tie": f"No majority agrees, so nothing is healed. {_UNCLEAN}",
-    "rounding": f"The difference is within rounding, so steps still count as clean. {_DECLARE}",
-}
+_CODES = {"differs": "replica-changed", "tie": "replicas-split", "rounding": "replica-rounding"}
 
 
 class Held(NamedTuple):
@@ -64,8 +52,10 @@ def _unpack(text: str) -> Report:
     return Report({key: Row(*row) for key, row in rows.items()}, *rest)
 
 
-class ReplicaComparison:
-    """Implements byzccl._health.record.Replicas. A subclass says what this rank holds."""
+class ReplicaComparison(Inspection):
+    """A subclass says what this rank holds."""
+
+    name = "replicas"
 
     def __init__(self) -> None:
         self._vote = Vote()
@@ -74,9 +64,10 @@ class ReplicaComparison:
         self._versions: dict[int, dict[str, int]] = {}
         """For each check whose outcome is due, the parameters' counts of in-place operations."""
         self._agreed_versions: dict[str, int] = {}
-        self._compared, self._total, self._unmatched = 0, 0, ""
+        self._compared = self._total = self._damages = 0
+        self._unmatched: dict[str, str] = {}
 
-    def _held(self) -> dict[str, Held]:
+    def _held(self, monitor: Monitor) -> dict[str, Held]:
         """Returns the parameters, under keys that are the same on their replicas."""
         raise NotImplementedError
 
@@ -88,42 +79,38 @@ class ReplicaComparison:
         """Returns the groups of replicas among the ranks of one label."""
         return [reports]
 
-    def _learn(self, health: Health, step: int, out: Outcome) -> None:
+    def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
         """Gets each outcome before it becomes the vote's last one."""
 
     def _can_heal(self) -> bool:
         return False
 
-    def heal(self, health: Health, step: int, has_met: bool = False) -> None:
-        """There is never a repair to make."""
+    def metrics(self) -> dict[str, float]:
+        return {"damaged_replicas": self._damages}
 
-    def has_sharded_optimizer(self) -> bool:
-        return False
-
-    def report(self, step: int, may_differ: Sequence[Declaration]) -> str:
-        try:
-            return json.dumps([os.urandom(8).hex(), self._pack(step, may_differ)])
-        except Exception as error:  # A lack of memory, say, must not end the training.
-            if is_interrupt(error):
-                raise
-            return json.dumps([error_line(error), None])
-
-    def _undeclared(self, may_differ: Sequence[Declaration]) -> dict[str, Held]:
-        held, declared = self._held(), set[int]()
-        named = {each.name: each.parameter for each in held.values()}
-        self._total, self._unmatched = len(held), ""
-        for each in may_differ:
+    def _declared(
+        self, keyword: str, declarations: Sequence[Declaration], named: Mapping[str, torch.Tensor]
+    ) -> set[int]:
+        """Returns the ids of the declared parameters, and notes an entry that matches none."""
+        declared = set[int]()
+        for each in declarations:
             declared.update(found := [id(named[name]) for name in matches(each, named)])
             if named and not found:
-                self._unmatched = (
-                    f"may_differ has {repr(each) if isinstance(each, str) else 'an object'}, which "
-                    f"matches none of this rank's parameters, such as {min(named)}"
-                )
+                entry = repr(each) if isinstance(each, str) else "an object"
+                self._unmatched = {"keyword": keyword, "entry": entry, "example": min(named)}
+        return declared
+
+    def _undeclared(self, monitor: Monitor) -> dict[str, Held]:
+        self._unmatched = {}
+        held = self._held(monitor)
+        named = {each.name: each.parameter for each in held.values()}
+        self._total = len(named)
+        declared = self._declared("may_differ", monitor.settings.may_differ, named)
         return {k: x for k, x in held.items() if x.label and id(x.parameter) not in declared}
 
-    def _pack(self, step: int, may_differ: Sequence[Declaration]) -> dict[str, tuple[str, str]]:
-        """Returns a hash and a Report for each label. Equal hashes spare reading the reports."""
-        held = self._undeclared(may_differ)
+    def report(self, monitor: Monitor, step: int) -> dict[str, Any]:
+        """Has a hash and a Report for each label. Equal hashes spare unpacking the reports."""
+        held = self._undeclared(monitor)
         values = {key: values_of(x.parameter) for key, x in held.items()}
         dense = {k: _in_memory_order(x) for k, x in values.items() if x is not None and x.numel()}
         states = [_in_memory_order(x) for key in dense for x in held[key].state.values()]
@@ -143,17 +130,15 @@ class ReplicaComparison:
             text = json.dumps(Report(rows, *self._progress([held[key] for key in rows])))
             bits = short_hash([(key, row.checksum, row.state) for key, row in rows.items()])
             packed[each] = bits, base64.b64encode(zlib.compress(text.encode())).decode()
-        return packed
+        return {"nonce": os.urandom(8).hex(), "labels": packed}
 
-    def merge(self, health: Health, reports: Mapping[int, str]) -> str:
+    def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> dict[str, Any]:
         out, labels = Outcome(), defaultdict[str, dict[int, tuple[str, str]]](dict)
-        for rank, text in sorted(reports.items()):
-            out.nonce, packed = json.loads(text) if text else ("none have arrived", None)
-            if packed is None:
-                return json.dumps(f"{health.ranks.name([rank])} has no checksums: {out.nonce}")
-            for label, entry in packed.items():
+        for rank, report in reports.items():
+            out.nonce = report["nonce"]
+            for label, entry in report["labels"].items():
                 labels[label][rank] = entry
-        unpack, faulty = cache(_unpack), set(filter(health.is_faulty, reports))
+        unpack, faulty = cache(_unpack), set(filter(monitor.is_faulty, reports))
         groups: set[tuple[int, ...]] = set()
         paired = {label.partition(":")[0] for label, each in labels.items() if len(each) > 1}
         for label, entries in labels.items():
@@ -169,40 +154,45 @@ class ReplicaComparison:
         if any(out.unequal.values()):  # The warning of rounding says that the step is clean.
             out.findings = [each for each in out.findings if each[0] != "rounding"]
         out.groups, out.ranks = len(groups), len(set().union(*groups))
-        return json.dumps({name: value for name, value in vars(out).items() if value})
+        return {name: value for name, value in vars(out).items() if value}
 
-    def apply(self, health: Health, step: int, outcome: str) -> bool:
-        versions = self._versions.get(step, {})
+    def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
+        out, versions = Outcome(**merged), self._versions.get(step, {})
         self._versions = {k: each for k, each in self._versions.items() if k > step}
-        if isinstance(fields := json.loads(outcome), str):
-            health.note_uncompared(step, fields)
-            return False
-        out, heals = Outcome(**fields), health.settings.enforces and self._can_heal()
         if self._unmatched and self._vote.last.nonce:  # Some optimizer may begin a little later.
-            health.note_difference(step, "unmatched", self._unmatched)
+            yield Notice("unmatched-declaration", step, self._unmatched)
         self._compared = sum(out.unshared.get(key, True) for key in versions)
         self._agreed_versions |= {k: x for k, x in versions.items() if not out.unequal.get(k)}
-        damaged = {}
-        lasting = {(kind, groups[0][0]) for kind, groups, _ in self._vote.last.findings}
-        lasting |= {("rounding", rank) for rank in self._rounded}
-        self._rounded |= {groups[0][0] for kind, groups, _ in out.findings if kind == "rounding"}
-        for kind, groups, place in out.findings:
-            place = f"in the values of the parameter {place}"
-            if kind == "damaged":
-                done = "it gets the majority's" if heals else "byzccl.check_replicas() can heal it"
-                damaged[groups[0][0]] = (
-                    f"the replica of {health.ranks.name(groups[0])} differs from most {place}; "
-                    f"{done}. Do not use a checkpoint that it has saved since the last check. "
-                    + _DECLARE
-                )
-            elif not any(k == kind and (k == "tie" or rank == groups[0][0]) for k, rank in lasting):
-                shown = [_listed([str(health.ranks.job_ranks[k]) for k in g], ", ") for g in groups]
-                said = f"the replicas differ {place} (ranks {_listed(shown, ' | ')})"
-                health.note_difference(step, kind, f"{said}. {_ADVICE[kind]}")
-        self._learn(health, step, out)
+        self._damages += len(
+            {groups[0][0] for kind, groups, _ in out.findings if kind == "damaged"}
+        )
+        yield from self._news(monitor, step, out)
+        self._learn(monitor, step, out)
         self._vote.remember(out)
-        health.note_replicas(step, is_equal := not any(out.unequal.values()), damaged, heals)
-        return is_equal
+        yield Failed(step) if any(out.unequal.values()) else Passed(step)
+
+    def _news(self, monitor: Monitor, step: int, out: Outcome) -> Iterator[Finding]:
+        """Reports each difference once while it lasts."""
+        ranks, heals = monitor.ranks, monitor.settings.enforces and self._can_heal()
+        known = {(kind, groups[0][0]) for kind, groups, _ in self._vote.last.findings}
+        known |= {("rounding", rank) for rank in self._rounded}
+        for kind, groups, parameter in out.findings:
+            rank = groups[0][0]
+            if any(k == kind and (k == "tie" or other == rank) for k, other in known):
+                continue
+            known.add((kind, rank))
+            if kind == "damaged":
+                case = "healed" if heals else "kept"
+                values = {"who": ranks.name([rank]), "parameter": parameter, "case": case}
+                fields = {"rank": rank // ranks.per_row, "heals": heals}
+                yield Failed(step, Notice("replica-mismatch", step, values, fields), [rank])
+                continue
+            shown = [_listed([str(ranks.job_ranks[k]) for k in group], ", ") for group in groups]
+            values = {"parameter": parameter, "groups": _listed(shown, " | ")}
+            notice = Notice(_CODES[kind], step, values, key=tuple(values.values()))
+            if kind == "rounding":
+                self._rounded.add(rank)
+            yield notice if kind == "rounding" else Failed(step, notice)
 
     def summary(self) -> str:
         last = self._vote.last

@@ -1,17 +1,16 @@
 # SPDX-License-Identifier: MIT
-"""What a check says about a rank or a collective, and the advice that follows."""
+"""What a check says about a rank or a collective."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
+
+from byzccl._health.findings import Failed, NotCovered
 
 NO_RANK = -1
 """The rank of a verdict on a collective."""
-
-SELFTEST = "Run `byzccl doctor --selftest` on the same hosts, under the same launcher"
 
 
 @dataclass(frozen=True)
@@ -30,7 +29,7 @@ class Verdict:
     """The GPU's UUID, as `nvidia-smi -L` lists it; empty on the CPU."""
     outcome: str
     """One of "healthy", "data", "software", "transient", "device", "collective" and
-    "inconclusive". docs/guide/rollout.md says what to do about each."""
+    "inconclusive". docs/reference/messages.md says what to do about each."""
     reason: str
     """The evidence, as written in the log."""
     parameter: str = ""
@@ -47,30 +46,14 @@ class Verdict:
     differing_ranks: tuple[int, ...] = ()
     """The ranks of the job whose result of a collective differs from most. The cause may be on
     another rank."""
+    last_clean_optimizer_step: int | None = None
+    """The optimizer steps before `last_clean_step`, which under robustify counts reductions. Resume
+    from a checkpoint with at most that many. None if they were not counted."""
+    not_covered: tuple[str, ...] = ()
+    """What the checks say nothing about, such as "CUDA graph replays"."""
 
 
-class WrongCollective(Protocol):
-    """What the verifier reports about a collective."""
-
-    @property
-    def step(self) -> int: ...
-    @property
-    def name(self) -> str: ...
-    @property
-    def group(self) -> str: ...
-    @property
-    def dtype(self) -> str: ...
-    @property
-    def elements(self) -> int: ...
-    @property
-    def job_ranks(self) -> Sequence[int]: ...
-    @property
-    def reason(self) -> str: ...
-    @property
-    def recurs(self) -> bool: ...
-
-
-class Finding(NamedTuple):
+class Diagnosis(NamedTuple):
     """The part of a Verdict that the evidence gives."""
 
     outcome: str
@@ -81,31 +64,7 @@ class Finding(NamedTuple):
     operator: str = ""
 
 
-def date(seconds: float) -> str:
-    """Rounds down, so that the text is never later than the time."""
-    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(max(0, seconds), 2**35)))
-
-
-def advice(step: int | None, seconds: float | None, *, has_device: bool = True) -> str:
-    """Says where to restart, given the last clean step and its time."""
-    said = "Restart without it, from a checkpoint" if has_device else "Restart from a checkpoint"
-    if step is None:
-        start = "its work in the job" if has_device else "the job's work on these hosts"
-        return f"{said} that is older than {start}: no passed check is on record"
-    said += f" of step {step} or earlier, when all ranks last passed a check"
-    return said if seconds is None else f"{said} (saved before {date(seconds)})"
-
-
-def caveat(unseen: str) -> str:
-    """Returns a remark to follow a statement about the clean step."""
-    return unseen and f". The checks have not seen {unseen}"
-
-
-def unit(step: int | None, reductions: int) -> str:
-    """Returns a remark to follow advice(), if a step of the optimizer has several reductions."""
-    if not step or reductions <= 1:
-        return ""
-    return (
-        f". These steps count reductions, of which this job has about {reductions} for each step "
-        "of its optimizer"
-    )
+def finding_of(step: int, diagnoses: Iterable[Diagnosis]) -> Failed | NotCovered:
+    """Returns what a check that has not passed says about the devices."""
+    has_error = any(each.outcome in ("software", "transient", "device") for each in diagnoses)
+    return Failed(step) if has_error else NotCovered(blocks=True)

@@ -7,7 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping
 
-from byzccl._health.verdict import Finding
+from byzccl._health.verdict import Diagnosis
 
 _CHANCE = 1e-6
 """The probability that noise on all ranks makes one rank stand out often enough."""
@@ -25,11 +25,11 @@ class Evidence:
         self._needed = max(4, 1 + math.ceil(math.log(_CHANCE) / -math.log(max(ranks, 2))))
         self._clear: Counter[int] = Counter()
         self._unclear: dict[int, float] = {}
-        self.confirmed: dict[int, Finding] = {}
+        self.confirmed: dict[int, Diagnosis] = {}
 
     def add(
-        self, findings: Mapping[int, Finding], errors: Mapping[int, bool]
-    ) -> dict[int, Finding]:
+        self, findings: Mapping[int, Diagnosis], errors: Mapping[int, bool]
+    ) -> dict[int, Diagnosis]:
         """Takes the Result for one batch. Returns the findings on its wrong ranks."""
         self._unclear = {
             rank: score if rank in errors else score - _FADING
@@ -42,12 +42,12 @@ class Evidence:
             self._unclear[rank] = self._unclear.get(rank, 0) + 1
             _, reason, parameter, *_ = findings[rank]
             if self._clear[rank] >= 2 or self._unclear[rank] >= self._needed:
-                found[rank] = self.confirmed[rank] = Finding("device", reason, parameter)
+                found[rank] = self.confirmed[rank] = Diagnosis("device", reason, parameter)
             elif is_clear:
-                found[rank] = Finding("transient", f"{reason}, but only once", parameter)
+                found[rank] = Diagnosis("transient", f"{reason}, but only once", parameter)
             else:
                 reason += ", which the noise of all ranks may explain"
-                found[rank] = Finding("inconclusive", reason, parameter, is_quiet=True)
+                found[rank] = Diagnosis("inconclusive", reason, parameter, is_quiet=True)
         return found
 
     def forget(self, rank: int) -> None:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl._health.interrupts import is_interrupt
-from byzccl._health.verdict import Finding
+from byzccl._health.verdict import Diagnosis
 from byzccl._inputs.user_input import error_line
 from byzccl._probe.comparison import Comparison, Deviation
 from byzccl._probe.loan import lending
@@ -32,12 +32,12 @@ _MAX_TOLERANCE = 0.25
 """If the tolerance is larger, agreement within it says nothing."""
 _LEAST_TIE = 0.01
 """Code that depends on the rank changes the gradient by at least this much."""
-EMPTY = Finding("inconclusive", "the gradient is zero or not finite on most ranks")
-_MATCHING = Finding("healthy", "its result matches that of the other ranks")
-_EAGER = Finding(
+EMPTY = Diagnosis("inconclusive", "the gradient is zero or not finite on most ranks")
+_MATCHING = Diagnosis("healthy", "its result matches that of the other ranks")
+_EAGER = Diagnosis(
     "software", "it runs eagerly while most ranks use torch.compile; its device is not at fault"
 )
-_ERRATIC = Finding("inconclusive", "the pass does not repeat its result")
+_ERRATIC = Diagnosis("inconclusive", "the pass does not repeat its result")
 
 
 class Site(NamedTuple):
@@ -67,7 +67,7 @@ class _Status(NamedTuple):
 class Result(NamedTuple):
     """The findings on one batch."""
 
-    findings: dict[int, Finding]
+    findings: dict[int, Diagnosis]
     errors: dict[int, bool]
     """For each rank with a wrong result: whether noise is ruled out."""
     gradients: dict[int, torch.Tensor]
@@ -113,7 +113,7 @@ class Examination:
                 with lending(self._site.peers, self._model, self._survey.loans):
                     self._compare(self._broadcast(source), seed, tolerances, is_first, result)
         except _NoResult as error:
-            finding = Finding("inconclusive", str(error))
+            finding = Diagnosis("inconclusive", str(error))
             result = Result({r: finding for group in self._survey.groups for r in group}, {}, {})
         for rank in self._survey.eager:
             if rank in result.findings and result.findings[rank].outcome == "healthy":
@@ -267,26 +267,26 @@ class Examination:
         if earlier is not None and deviations[earlier].time <= deviation.time:
             reason = f"{said}, but the cause may be rank {site.names[earlier]}, which sends to it"
             is_later = deviations[earlier].time < deviation.time
-            finding = Finding("inconclusive", reason, parameter, is_quiet=is_later)
+            finding = Diagnosis("inconclusive", reason, parameter, is_quiet=is_later)
         elif deviation.is_rounding:
             reason = f"{said}, which the rounding of other kernels can explain"
-            finding = Finding("inconclusive", reason, parameter)
+            finding = Diagnosis("inconclusive", reason, parameter)
         elif may_explain("closures"):
             reason = f"{said}, but a function among its arguments holds data of its own"
-            finding = Finding("inconclusive", reason, parameter)
+            finding = Diagnosis("inconclusive", reason, parameter)
         elif is_forward and may_explain("attributes") and group[0] not in site.constants:
             reason = f"{said}, but the attributes of its modules vary, and may explain that"
-            finding = Finding("inconclusive", reason, parameter)
+            finding = Diagnosis("inconclusive", reason, parameter)
         elif is_forward and is_unusual("draws"):
-            finding = Finding("software", f"{said}, and it draws other random numbers", parameter)
+            finding = Diagnosis("software", f"{said}, and it draws other random numbers", parameter)
         elif is_forward and is_unusual("attributes"):
             reason = f"{said}, and the attributes of its modules differ too"
-            finding = Finding("software", reason, parameter)
+            finding = Diagnosis("software", reason, parameter)
         elif self._may_win_ties(rank, deviation, statuses[rank]):
             reason = f"{said}, but the model exchanges activations, and may depend on the rank"
-            finding = Finding("inconclusive", reason, parameter)
+            finding = Diagnosis("inconclusive", reason, parameter)
         else:
-            finding = Finding("transient", said, parameter)
+            finding = Diagnosis("transient", said, parameter)
             result.errors[rank] = deviation.is_clear
         result.findings[rank] = finding
 
@@ -304,7 +304,7 @@ class Examination:
         return not any(isinstance(module, torch.nn.SyncBatchNorm) for module in modules)
 
 
-def _at_first_sight(comparison: Comparison, tolerance: torch.Tensor | None) -> Finding | None:
+def _at_first_sight(comparison: Comparison, tolerance: torch.Tensor | None) -> Diagnosis | None:
     """Returns the finding for all ranks of a group, or None if that takes a second pass."""
     if comparison.is_empty():
         return EMPTY
@@ -316,15 +316,15 @@ def _at_first_sight(comparison: Comparison, tolerance: torch.Tensor | None) -> F
     return finding if finding.outcome == "healthy" else None
 
 
-def _agreement(comparison: Comparison, tolerance: torch.Tensor) -> Finding:
+def _agreement(comparison: Comparison, tolerance: torch.Tensor) -> Diagnosis:
     """Returns the finding for the ranks of a group that do not stand out."""
     if comparison.is_unanimous():
         return _MATCHING
     if comparison.is_exact():
-        return Finding("healthy", "its result agrees with that of most other ranks")
+        return Diagnosis("healthy", "its result agrees with that of most other ranks")
     if (typical := comparison.typical(tolerance)) > _MAX_TOLERANCE:
         return _ERRATIC
     if comparison.is_scattered(tolerance):
-        return Finding("inconclusive", "no majority of the ranks gets the same result")
+        return Diagnosis("inconclusive", "no majority of the ranks gets the same result")
     reason = f"its result agrees with the other ranks' within {typical:.0e}, the noise of all ranks"
-    return Finding("healthy", reason)
+    return Diagnosis("healthy", reason)

@@ -3,8 +3,6 @@
 
 from __future__ import annotations
 
-import logging
-import time
 import weakref
 import zlib
 from collections import Counter
@@ -17,12 +15,16 @@ import torch
 
 from byzccl import _C
 from byzccl._distributed import jobs
+from byzccl._health.advice import Moment
+from byzccl._health.findings import Notice, Passed
 from byzccl._health.interrupts import is_interrupt
+from byzccl._health.model import WeakModel
 from byzccl._health.record import Ranks
-from byzccl._health.verdict import Finding, Verdict
+from byzccl._health.verdict import Diagnosis, Verdict, finding_of
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.input_limits import MIB
 from byzccl._inputs.user_input import error_line
+from byzccl._messages import say
 from byzccl._probe.evidence import Evidence
 from byzccl._probe.examination import EMPTY, Examination, Result, Site
 from byzccl._probe.local_state import Constants
@@ -38,14 +40,12 @@ from byzccl._torch.compiler import is_in_compiled_call, outside_compiler
 from byzccl._torch.isolation import is_isolated
 from byzccl._torch.tensors import is_transformed
 from byzccl._training import capture
-from byzccl._training.job import Job
+from byzccl._watch.job import Job
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
 from byzccl.options import LEAST_MAJORITY
-
-_logger = logging.getLogger("byzccl")
 
 NEEDS = (
     "needs a model under DDP, or under FSDP2 with all parameters sharded over the same ranks: "
@@ -126,13 +126,13 @@ class Prober:
         self,
         communicator: Communicator,
         layout: Layout,
-        model: Callable[[], Model],
+        model: WeakModel,
         steps: Steps,
         job: Job,
         settings: Settings,
     ) -> None:
-        self._communicator, self.model, self.settings = communicator, model, settings
-        self._steps, self._job, self._health = steps, job, job.health
+        self._communicator, self._model, self.settings = communicator, model, settings
+        self._steps, self._job, self._monitor = steps, job, job.monitor
         ranks = communicator.global_ranks
         names = jobs.ranks_in_job(ranks)
         self.site = Site(
@@ -161,10 +161,13 @@ class Prober:
         if settings.every and communicator.size // layout.computing < LEAST_MAJORITY:
             self.settings = settings._replace(every=0)
             if communicator.rank == 0 and not settings.has_recipe:
-                _logger.warning("probe_every has no effect with fewer than three replicas")
+                say("probes-need-replicas")
         if self.settings.every:  # A job that cannot connect must fail now, and not hours later.
             self.prepare()
             self.site.peers.connect()
+
+    def model(self) -> Model:
+        return Model(*self._model())
 
     def prepare(self) -> None:
         """Called once the program asks for probes. Raises InvalidArgument for an unsuited torch."""
@@ -206,7 +209,7 @@ class Prober:
             self._unschedule("the training does not call the model's forward()")
 
     def _probe_if_due(self, watch: Watch, call: _Call, step: int) -> None:
-        period = self._health.resumptions, self._job.next_step() // self.settings.every
+        period = self._monitor.record.resumptions, self._job.next_step() // self.settings.every
         suspects = self._suspects.due(watch) if self._is_watched_alike(watch) else []
         if period == self._period and not suspects:
             return
@@ -219,15 +222,11 @@ class Prober:
         elif self._meet(f"{step} {[record.rank for record in suspects]}"):
             self._period = period
             self._run(watch, self._work_of(call), suspects)
-            self._health.act()
+            self._monitor.act()
 
     def _unschedule(self, reason: str) -> None:
         self.settings = self.settings._replace(every=0)
-        self._health.ended(
-            self._job.next_step(),
-            f"probe_every has no effect from now on, because {reason}. Call "
-            "robust.probe(loss, batch) on all ranks between two steps instead",
-        )
+        self._monitor.tell(Notice("probes-unscheduled", self._job.next_step(), {"reason": reason}))
 
     def _meet(self, key: str) -> bool:
         has_met = False
@@ -238,7 +237,7 @@ class Prober:
             self._misses -= 2
             self._next_try += max(self.settings.every, _MAX_MISSES)
             reason = "the ranks did not begin a step at about the same time, which a probe needs"
-            self._health.missed(self._job.next_step(), reason)
+            self._monitor.missed(self._job.next_step(), reason)
         if not has_met:
             self.raise_interrupt()
         return has_met
@@ -293,11 +292,11 @@ class Prober:
             finding = without_replay(record, watch.limits.k)
             is_first = subjects[sources[0]] is record and sources[0] in gradients
             if is_first and not gradients[sources[0]].isfinite().all():
-                finding = Finding("data", "no rank gets a finite gradient from its batch")
+                finding = Diagnosis("data", "no rank gets a finite gradient from its batch")
             self.explain(findings, watch, record, finding)
         self.publish(step, findings, subjects)
         self.raise_interrupt()
-        verdict_of = partial(self._health.verdict_of, step, among=self._ranks)
+        verdict_of = partial(self._monitor.verdict_of, step, among=self._ranks)
         return tuple(verdict_of(rank, findings[rank]) for rank in sorted(findings))
 
     def next_step(self) -> int:
@@ -316,7 +315,7 @@ class Prober:
         return range(record.rank * size, (record.rank + 1) * size)
 
     def explain(
-        self, findings: dict[int, Finding], watch: Watch, record: RankRecord, finding: Finding
+        self, findings: dict[int, Diagnosis], watch: Watch, record: RankRecord, finding: Diagnosis
     ) -> None:
         """Gives `finding` to a suspect's ranks, unless the probe has found another cause."""
         ranks = self.ranks_of(watch, record)
@@ -326,14 +325,14 @@ class Prober:
     @outside_compiler
     def examine(
         self, number: int, work: Work, sources: Sequence[int], max_bytes: int
-    ) -> tuple[dict[int, Finding], dict[int, torch.Tensor]]:
+    ) -> tuple[dict[int, Diagnosis], dict[int, torch.Tensor]]:
         """Runs the batches of `sources`, and those of the next ranks while a result is wrong.
 
         Returns a finding for every rank, and the `gradients` of the first batch's Result.
         `number` is the job's step.
         """
         site, evidence, size = self.site, self._evidence, self.site.peers.size
-        released, self._has_passed = self._health.releases - self._releases, False
+        released, self._has_passed = self._monitor.record.releases - self._releases, False
         self._releases += released
         for rank in map(site.names.index, released):
             for member in site.layout.team(rank):
@@ -349,35 +348,32 @@ class Prober:
                 step = self._steps.begun
                 awaits = self._forwarded == step or (model.ddp.static_graph and step == 0)
                 model = model._replace(awaits_backward=awaits)
-            self._health.note_time(number, float(site.peers.gather_json(time.time())[0]))
-            are_equal = self._compare_replicas(number)
+            is_sound = self._inspect(number)
             examination = Examination(
                 site, model, work, evidence.confirmed, max_bytes, self._interrupts
             )
             findings, gradients = self._run_batches(examination, sources)
-            self._has_passed = are_equal and all(
+            self._has_passed = is_sound and all(
                 each.outcome == "healthy" for each in findings.values()
             )
             return findings, gradients
-        stopped = Finding("inconclusive", self._why_stopped, is_quiet=True)
+        stopped = Diagnosis("inconclusive", self._why_stopped, is_quiet=True)
         return dict.fromkeys(range(size), stopped) | evidence.confirmed, {}
 
-    def _compare_replicas(self, step: int) -> bool:
-        """Returns whether the replicas of all ranks were equal."""
-        health, peers = self._health, self.site.peers
-        if (replicas := health.replicas) is None:
-            return True
-        own = replicas.report(step, health.settings.may_differ)
-        by_job_rank = dict(zip(self.site.names, peers.gather_json(own), strict=True))
-        reports = {rank: by_job_rank[each] for rank, each in enumerate(health.ranks.job_ranks)}
-        are_equal = replicas.apply(health, step, replicas.merge(health, reports))
-        replicas.heal(health, step, has_met=True)
-        return peers.agree(int(are_equal)) and are_equal
+    def _inspect(self, step: int) -> bool:
+        """Runs the monitor's inspections. Returns whether they have passed on all ranks."""
+        monitor, peers = self._monitor, self.site.peers
+        monitor.note_moment(Moment(*peers.gather_json(monitor.moment(step))[0]))
+        gathered = dict(zip(self.site.names, peers.gather_json(monitor.report(step)), strict=True))
+        reports = {rank: gathered[each] for rank, each in enumerate(monitor.ranks.job_ranks)}
+        has_passed = monitor.judge(step, monitor.merge(reports))
+        monitor.repair(step, has_met=True)
+        return peers.agree(int(has_passed)) and has_passed
 
     def _run_batches(
         self, examination: Examination, sources: Sequence[int]
-    ) -> tuple[dict[int, Finding], dict[int, torch.Tensor]]:
-        results, wrong, source = list[Result](), dict[int, Finding](), 0
+    ) -> tuple[dict[int, Diagnosis], dict[int, torch.Tensor]]:
+        results, wrong, source = list[Result](), dict[int, Diagnosis](), 0
         for turn in range(_MAX_BATCHES):
             source = sources[turn] if turn < len(sources) else source + self.site.layout.computing
             self._batches += 1
@@ -409,20 +405,20 @@ class Prober:
 
     def _stop(self, reason: str, is_local: bool) -> None:
         if not self._why_stopped:
-            said = f"no more probes run, because {reason}"
-            self._health.ended(self._job.next_step(), said, is_local)
+            step, values = self._job.next_step(), {"reason": reason}
+            self._monitor.tell(Notice("probes-ended", step, values, is_local=is_local))
         self._why_stopped, self._call = reason, None
 
     def publish(
-        self, step: int, findings: Mapping[int, Finding], subjects: Collection[int]
+        self, step: int, findings: Mapping[int, Diagnosis], subjects: Collection[int]
     ) -> list[Verdict]:
         """Records and returns the verdicts on `subjects`, and those on others that are news."""
-        verdicts = self._health.publish(step, findings, subjects, self._ranks, self._has_passed)
+        verdicts = self._monitor.publish(step, findings, subjects, self._ranks)
+        devices = Passed(step) if self._has_passed else finding_of(step, findings.values())
+        self._monitor.conclude(step, devices)
         if not verdicts and self._ranks.speaks():
             healthy = sum(finding.outcome == "healthy" for finding in findings.values())
-            _logger.info(
-                "step %d: a probe finds %d of %d ranks healthy", step, healthy, len(findings)
-            )
+            say("probe-summary", step, healthy=healthy, count=len(findings))
         return verdicts
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl import _C
-from byzccl._health.verdict import Finding, Verdict
+from byzccl._health.verdict import Diagnosis, Verdict
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._probe import random_state
@@ -182,7 +182,7 @@ class Replay:
         elif record is not None:
             prober.explain(findings, watch, record, without_replay(record, watch.limits.k))
         verdicts = prober.publish(step, findings, ranks)
-        self._robust._job.health.exclude(verdicts, self._exclude_file)
+        self._robust._job.monitor.list_hosts(verdicts, self._exclude_file)
         for verdict in verdicts:
             if self._on_verdict:
                 self._on_verdict(verdict)
@@ -190,7 +190,7 @@ class Replay:
 
     def _against_step(
         self, record: RankRecord, rank: int, right: torch.Tensor, passes: list[_Kept]
-    ) -> Finding:
+    ) -> Diagnosis:
         """Compares a suspect's step with the sums [parameters, SUMS] that all ranks have got."""
         error = None
         if self._own is not None:
@@ -203,21 +203,21 @@ class Replay:
         try:
             error, is_poisoned = self._peers.gather_json([error, is_poisoned])[rank]
         except Impossible as impossible:
-            return Finding("inconclusive", str(impossible))
+            return Diagnosis("inconclusive", str(impossible))
         overflow = _OVERFLOW_FP16 if self._robust._compress == torch.float16 else _OVERFLOW
         if not right.norm() < overflow:
             if is_poisoned:
-                return Finding("inconclusive", "the step has left NaN in its buffers")
-            return Finding("data", "its gradient overflows or is not finite in the replay too")
+                return Diagnosis("inconclusive", "the step has left NaN in its buffers")
+            return Diagnosis("data", "its gradient overflows or is not finite in the replay too")
         if record.streak and not math.isfinite(record.reach):
-            return Finding("transient", "its gradient is finite in the replay on all ranks")
+            return Diagnosis("transient", "its gradient is finite in the replay on all ranks")
         if error is not None and error > _LEAST_TRANSIENT:
-            return Finding("transient", "its gradient differs from its own repetition")
+            return Diagnosis("transient", "its gradient differs from its own repetition")
         if self._robust._has_momentum:
-            return Finding("inconclusive", "with momentum, an earlier step may be the cause")
+            return Diagnosis("inconclusive", "with momentum, an earlier step may be the cause")
         if error is None:
             return without_replay(record, self._robust.watch.limits.k)
-        return Finding("data", "all ranks get its gradient from its batch")
+        return Diagnosis("data", "all ranks get its gradient from its batch")
 
 
 def _prober_of(robust: Any) -> Prober:

@@ -13,7 +13,7 @@ import torch
 
 from byzccl._health.checksums import digests, values_of
 from byzccl._health.replica_vote import groups_of
-from byzccl._health.verdict import Finding
+from byzccl._health.verdict import Diagnosis
 from byzccl._probe.loan import Loan
 from byzccl._probe.local_state import Constants
 from byzccl._probe.peers import Peers
@@ -49,7 +49,7 @@ class Survey:
         constants: Constants,
     ) -> None:
         """This is a collective operation. The ranks in `faulty` are not compared."""
-        self.findings: dict[int, Finding] = {}
+        self.findings: dict[int, Diagnosis] = {}
         self.groups: list[list[int]] = []
         """The ranks of each group should get the same result."""
         self.buffers: set[str] = set()
@@ -62,7 +62,7 @@ class Survey:
         """The ranks that train eagerly beside a compiled majority. A probe still compares them."""
         if any(each["parameters"] != own["parameters"] for each in facts):
             reason = "the ranks have different numbers of parameters"
-            self.findings = dict.fromkeys(range(peers.size), Finding("inconclusive", reason))
+            self.findings = dict.fromkeys(range(peers.size), Diagnosis("inconclusive", reason))
             return
         values = [values_of(parameter) for parameter in model.parameters.values()]
         sizes = [0 if each is None else each.nbytes for each in values]
@@ -95,13 +95,13 @@ class Survey:
                 continue
             usual, other = (values[group[0]] for group in groups[:2])
             if 2 * len(groups[0]) <= len(ranks):
-                finding = Finding("inconclusive", f"the ranks differ in {describe(other, usual)}")
+                finding = Diagnosis("inconclusive", f"the ranks differ in {describe(other, usual)}")
                 self.findings |= dict.fromkeys(ranks, finding)
                 return []
             for rank in ranks:
                 if values[rank] != usual:
                     reason = f"it differs from the other ranks in {describe(values[rank], usual)}"
-                    self.findings[rank] = Finding("software", reason)
+                    self.findings[rank] = Diagnosis("software", reason)
             if describe != self._describe_parameters or not self._can_lend:
                 ranks = groups[0]
         return ranks
@@ -143,7 +143,7 @@ class Survey:
         for name, rank in lone.items():
             if name.rpartition(".")[0] not in variable:
                 reason = f"it differs from the other ranks in the values of the buffer {name}"
-                self.findings.setdefault(rank, Finding("software", reason))
+                self.findings.setdefault(rank, Diagnosis("software", reason))
 
     def _group(self, ranks: Sequence[int], usable: Collection[int]) -> None:
         kinds = defaultdict[tuple[str, ...], list[int]](list)
@@ -153,13 +153,13 @@ class Survey:
                 kinds[tuple(self._facts[other]["kind"] for other in team)].append(rank)
             else:
                 reason = "it computes its gradient together with a rank that cannot be compared"
-                self.findings[rank] = Finding("inconclusive", reason, is_quiet=True)
+                self.findings[rank] = Diagnosis("inconclusive", reason, is_quiet=True)
         for group in kinds.values():
             if len(group) > 1:
                 self.groups.append(group)
             else:
                 reason = "no two other ranks have its kind of device"
-                self.findings[group[0]] = Finding("inconclusive", reason)
+                self.findings[group[0]] = Diagnosis("inconclusive", reason)
 
 
 def _describe_flags(own: Sequence[str], usual: Sequence[str]) -> str:

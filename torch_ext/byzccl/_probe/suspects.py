@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from byzccl._health.verdict import Finding
+from byzccl._health.verdict import Diagnosis
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 
@@ -36,12 +36,12 @@ class Suspects:
         self._probed[record.rank] = record.suspect_since, step + max(_LEAST_PAUSE, age)
 
 
-def without_replay(record: RankRecord, k: int) -> Finding:
+def without_replay(record: RankRecord, k: int) -> Diagnosis:
     """Returns the finding on a suspect whose device is right, if its bad step was not repeated.
 
     It became a suspect after `k` bad steps.
     """
     right = "its device computes the same results as the other ranks"
     if record.only_warns or max(record.streak, record.zeros) >= k:
-        return Finding("data", f"{right}, so look at its data and at code outside of the model")
-    return Finding("inconclusive", f"{right}, so the cause is a batch or a fault that has passed")
+        return Diagnosis("data", f"{right}, so look at its data and at code outside of the model")
+    return Diagnosis("inconclusive", f"{right}, so the cause is a batch or a fault that has passed")

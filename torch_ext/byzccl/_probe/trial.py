@@ -31,11 +31,10 @@ from byzccl.errors import InvalidArgument
 
 
 class Model(NamedTuple):
-    """What a probe tests."""
+    """What a probe tests: the monitor's Model, and the state in which the probe finds it."""
 
     root: torch.nn.Module
     parameters: Mapping[str, torch.Tensor]
-    """The parameters whose gradients the rule reduces, in the same order on all ranks."""
     ddp: DistributedDataParallel | None = None
     has_compiled_caller: bool = False
     """Whether the training calls `root` from within torch.compile."""

@@ -99,9 +99,7 @@ class _ScriptVerifier(Verifier):
                 return
             _write_status(self._status)
             cause = _ONLY_BEGINNING
-        said = str(self.verified())
-        if self._replicas is not None:
-            said += f"; {self._replicas.summary()}"
+        said = self._source.summary()
         if not self.metrics()["byzccl/checks"]:
             cause = cause or self._cause or "the job ended before all ranks had reported one"
             said += f". No check was completed, because {cause}"

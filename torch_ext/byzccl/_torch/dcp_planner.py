@@ -29,7 +29,12 @@ _SAVED_LATER = (
     "last_clean_step",
     "faulty_devices",
 )
-_HEALTH_SAVED_LATER = ("last_clean_time", "wrong_collective_step")
+_HEALTH_SAVED_LATER = (
+    "last_clean_time",
+    "last_clean_optimizer_step",
+    "counters",
+    "wrong_collective_step",
+)
 """The state of a Verifier has these too."""
 
 
@@ -47,10 +52,10 @@ def _wrap(planner_class: Any) -> None:
     @functools.wraps(original)
     def create_local_plan(self: Any) -> Any:
         for prefix in _prefixes(self.state_dict, ("faulty_devices", *_HEALTH_SAVED_LATER)):
-            for name in _HEALTH_SAVED_LATER:
-                if prefix + name not in self.metadata.state_dict_metadata:
-                    _reset(self, prefix + name, None)
-                    del self.state_dict[prefix + name]
+            for key in (prefix + name for name in (*_HEALTH_SAVED_LATER, "optimizer_steps")):
+                if key in self.state_dict and key not in self.metadata.state_dict_metadata:
+                    _reset(self, key, None)
+                    del self.state_dict[key]
         for prefix in _prefixes(self.state_dict, _ALWAYS_SAVED):
             _drop_missing(self, prefix)
         return original(self)

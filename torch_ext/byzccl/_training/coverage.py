@@ -13,10 +13,10 @@ import torch.distributed as dist
 from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
+from byzccl._health.optimizers import Listener, listen
 from byzccl._inputs.arguments import to_local
 from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import trainable_ids
-from byzccl._torch.optim import StepHooks
 from byzccl._training import capture
 
 _logger = logging.getLogger("byzccl")
@@ -72,7 +72,6 @@ class _Stepped:
     counts_by_id: dict[int, _Counts] = field(default_factory=dict)
     """The same for each parameter, as an optimizer may step its parameters in several calls."""
     is_stepping: bool = False
-    updates: int = 0
 
 
 # These are shared by all calls of robustify, because each may guard one part of a model. They do
@@ -104,7 +103,7 @@ def guard(
     ids = set(map(id, parameters))
     counter = None if reductions is None else weakref.WeakMethod(reductions)
     _guarded[reducer] = _Guarded(ids, ids.union(map(id, copies)), counter)
-    _step_hooks.keep_for(reducer)
+    listen(_listener, reducer)
 
 
 def before_pass(reducer: object, module: torch.nn.Module, *, is_reduced: bool) -> None:
@@ -129,27 +128,9 @@ def before_pass(reducer: object, module: torch.nn.Module, *, is_reduced: bool) -
         ]
 
 
-def note_optimizer(optimizer: torch.optim.Optimizer) -> None:
-    """Records a step that this module's hooks may have missed, as they do under torch.compile."""
-    if optimizer not in _stepped:
-        _stepped[optimizer] = _Stepped()
-
-
-def optimizers() -> list[torch.optim.Optimizer]:
-    """Returns the optimizers that are known to have taken a step, the newest last."""
-    return list(_stepped)
-
-
 def trained_ids() -> set[int]:
     """Returns the ids of the guarded parameters to which an optimizer has applied a gradient."""
     return set[int]().union(*(each.counts_by_id for each in _stepped.values()))
-
-
-def updates_of(model: torch.nn.Module) -> int:
-    """Returns the steps of the model's optimizer, or of any if that steps copies of parameters."""
-    ids, known = set(map(id, model.parameters())), list(_stepped.values())
-    own = [each for each in known if not ids.isdisjoint(each.ids)]
-    return max((each.updates for each in own or known), default=0)
 
 
 def _guarded_ids() -> list[set[int]]:
@@ -177,7 +158,7 @@ class Coverage:
         self._named: set[tuple[int, str]] = set()
         _coverages.add(self)
         for root in self.roots():
-            _step_hooks.keep_for(root)
+            listen(_listener, root)
 
     def roots(self) -> list[torch.nn.Module]:
         return [root for reference in self._roots if (root := reference()) is not None]
@@ -217,13 +198,10 @@ def _has_peers() -> bool:
     return not _backend_guards and dist.is_initialized() and dist.get_world_size() > 1
 
 
-def _before_step(optimizer: torch.optim.Optimizer, args: object, keywords: object) -> None:
+def _before_step(optimizer: torch.optim.Optimizer) -> None:
     """Checks an optimizer in its first step, and whenever its trainable parameters change."""
-    if torch.compiler.is_compiling():  # The check would add guards and graph breaks.
-        return
     stepped = _stepped.setdefault(optimizer, _Stepped())
     stepped.is_stepping = True
-    stepped.updates += 1
     ids = [id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
     if ids != stepped.ids:
         stepped.ids = ids
@@ -231,10 +209,8 @@ def _before_step(optimizer: torch.optim.Optimizer, args: object, keywords: objec
             warn_of_strays(optimizer, [group["params"] for group in optimizer.param_groups])
 
 
-def _after_step(optimizer: torch.optim.Optimizer, args: object, keywords: object) -> None:
+def _after_step(optimizer: torch.optim.Optimizer) -> None:
     """Looks for a bypass. That must wait until after the step, whose closure may run the rule."""
-    if torch.compiler.is_compiling():
-        return
     stepped = _stepped.get(optimizer)
     counts = {each: each.reductions() for each in _guarded.values()}
     if stepped is None or all(count is None for count in counts.values()):
@@ -257,7 +233,12 @@ def _after_step(optimizer: torch.optim.Optimizer, args: object, keywords: object
             stepped.counts_by_id[id(parameter)] = counts
 
 
-_step_hooks = StepHooks(_before_step, _after_step)
+class _Listener(Listener):
+    before_call = staticmethod(_before_step)
+    after_call = staticmethod(_after_step)
+
+
+_listener = _Listener()
 
 
 def _check_idle(

@@ -128,7 +128,7 @@ def resized(state: object, size: int) -> Mapping[str, Any]:
         len(excluded),
         size,
     )
-    of_job = ("version", "steps", "passes", *Saved(None, {}).write())
+    of_job = ("version", "steps", "passes", "optimizer_steps", *Saved(None, {}).write())
     fresh = {"excluded": [0] * size, "broken": [0] * size, "parameters": {}}
     return {name: entries[name] for name in of_job if name in entries} | fresh
 

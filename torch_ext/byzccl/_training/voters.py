@@ -51,7 +51,7 @@ class Voters(NamedTuple):
         """Returns the processes behind the rows."""
         devices, own = self.devices or self.machines, self.own if self.rank is None else self.rank
         width, job_ranks = len(self.ranks_of(0)), self.job_ranks or range(len(devices))
-        return Ranks(devices, job_ranks, own, lambda: width * min(self.left()))
+        return Ranks(devices, job_ranks, own, lambda: width * min(self.left()), width)
 
     def ranks_of(self, row: int) -> range:
         """Returns the ranks of the communicator that share a row."""

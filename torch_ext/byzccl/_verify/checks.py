@@ -1,36 +1,34 @@
 # SPDX-License-Identifier: MIT
-"""Runs the verifier from step to step, and writes what it finds to the record of health."""
+"""The source that verifies operators and collectives. Its checks also carry the inspections."""
 
 from __future__ import annotations
 
 import json
-import logging
 import os
 import threading
 import time
 import weakref
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import torch
 from torch.optim import Optimizer
 
 from byzccl import _C
-from byzccl._health.record import Health, Replicas
-from byzccl._health.settings import Settings
-from byzccl._health.verdict import Finding
+from byzccl._health.advice import Moment
+from byzccl._health.findings import Failed, Finding, NotCovered, Notice, Passed, WrongCollective
+from byzccl._health.monitor import Monitor, Source, Step
+from byzccl._health.optimizers import Listener, listen
+from byzccl._health.verdict import Diagnosis, finding_of
 from byzccl._torch.autograd import is_in_backward
-from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.custom_operators import observe_flash_attn
-from byzccl._torch.optim import StepHooks
 from byzccl._verify.collective_coverage import CollectiveCoverage
 from byzccl._verify.launches import check_trust, follow_launches
 from byzccl._verify.unseen import Unseen
 from byzccl._verify.verified import Verified
-
-_logger = logging.getLogger("byzccl")
 
 _FILE_CLOCK_LAG = 0.02
 """Linux takes the times of files from a coarse clock, which is behind by less than this."""
@@ -40,30 +38,39 @@ def is_capturing() -> bool:
     return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
 
 
-class Checks:
+class Checks(Source):
     """One rank's verifier. It follows the optimizers of the thread that begins the steps."""
 
-    def __init__(self, every: int, max_bytes: int, save_operands: str) -> None:
+    name = "operators"
+
+    def __init__(self, monitor: Monitor, max_bytes: int = _C.MAX_VERIFIED_BYTES) -> None:
         """Raises InvalidArgument. Call check_callbacks() before the first step."""
         check_trust()
-        self.core = _C.Verifier(every, max_bytes, save_operands)
-        self.after_optimizer: Callable[[Optimizer], None] = lambda _: None
-        self._every, self._period = every, -1
-        """The period in which the replicas were last compared."""
-        self._attached: dict[str, str] = {}
-        self.unseen = Unseen()
+        self._monitor: Monitor = weakref.proxy(monitor)
+        self._every = monitor.settings.verify_every
+        self.core = _C.Verifier(self._every, max_bytes, monitor.settings.save_operands)
+        self._period = -1
+        """The period in which the model was last inspected."""
+        self._attached: dict[str, Any] = {}
+        """What _merge() gets from this rank about the step that has begun last."""
+        self._unseen = Unseen()
         self._is_check = False
-        """Whether the step that has begun last is verified from its beginning."""
+        """Whether that step is verified from its beginning."""
         self._passes: Verified | None = None
         """That step's first part, if an evaluation has interrupted it before the optimizer."""
         self._thread: tuple[int, int] | None = None
         self._lacks_optimizer = False
         """Whether no optimizer has stepped since the last verified step began."""
         self._unfollow: Callable[[], None] | None = None
-        self._said: set[str] = set()
-        self._collectives = CollectiveCoverage()
-        _ALL.append(weakref.ref(self, _ALL.remove))
-        _HOOKS.keep_for(self)
+        self._collectives, self._wrong_collectives = CollectiveCoverage(), 0
+        self._listener: _BeforeUpdate | None = _BeforeUpdate(self)
+
+    def _may_idle(self) -> bool:
+        """Returns whether this rank may have had no backward pass to run."""
+        return False
+
+    def _lost_ranks(self) -> Sequence[int]:
+        return ()
 
     def begin_early(self) -> None:
         """Verifies operators until restart(). Unlike a step, this does not import Dynamo."""
@@ -74,14 +81,20 @@ class Checks:
         self.end_step()
         self._thread = os.getpid(), threading.get_ident()
         if self._is_check and (check := Verified(**self.core.current())).steps:
-            self.attach("unseen", self.unseen.describe(_joined(self._passes, check)))
+            whole, root = _joined(self._passes, check), self._monitor.root()
+            self._attached["unseen"] = self._unseen.describe(whole, root, self._may_idle())
+        self._send()
         self._attached, self._passes = {}, None
         self._is_check = self.core.begin_step(step)
         if self._is_check:
             self._lacks_optimizer = True
             observe_flash_attn()
-            self.attach("time", str(time.time()))
+            self._attached["moment"] = self._monitor.moment(step)
             self._follow_launches()
+
+    def _send(self) -> None:
+        if self._attached:
+            self.core.attach(json.dumps(self._attached))
 
     def is_checking(self) -> bool:
         return self._is_check and self._unfollow is not None
@@ -91,6 +104,8 @@ class Checks:
             self._unfollow = weakref.finalize(self, follow_launches(self.core.pause))
 
     def end_step(self, wait: bool = False) -> None:
+        if wait:
+            self._send()
         self.core.end_step(wait)
         if self._unfollow is not None:
             self._unfollow()
@@ -99,93 +114,113 @@ class Checks:
     def restart(self) -> None:
         """Makes the next step due, whose number may be any. Call it on every rank."""
         self.core.restart()
-        self._period, self._is_check = -1, False
+        self._period, self._is_check, self._attached = -1, False, {}
 
-    def attach(self, topic: str, text: str) -> None:
-        """Adds a text for _merge() to this rank's summary of the step that has begun last."""
-        if text:
-            self._attached[topic] = text
-            self.core.attach(json.dumps(self._attached))
+    def before_update(self, optimizer: Optimizer) -> None:
+        if not self._lacks_optimizer or self._thread != (os.getpid(), threading.get_ident()):
+            return
+        if is_in_backward() or is_capturing():  # A callback would end with the pass's node.
+            return
+        self._lacks_optimizer = False
+        # A step that has begun in the optimizer's hook includes the saving of the step before.
+        if began := self._attached.get("moment"):
+            now = max(began.time, time.time() - _FILE_CLOCK_LAG)
+            self._attached["moment"] = began._replace(time=now)
+        if not self.is_checking():
+            self._passes = Verified(**self.core.current())
+        self.core.verify_rest()
+        self._follow_launches()
 
-    def _advance_time(self) -> None:
-        """A step that has begun in the optimizer's hook includes the saving of the step before."""
-        if began := self._attached.get("time"):
-            self.attach("time", str(max(float(began), time.time() - _FILE_CLOCK_LAG)))
-
-    def replica_report(self, replicas: Replicas, step: int, settings: Settings) -> str:
-        """Returns a text to attach, once in each period. Call it while nothing is verified."""
+    def inspect(self, step: int) -> dict[str, Any]:
+        """Returns reports to attach(), once in each period. Call it while nothing is verified."""
         if step // self._every == self._period:
-            return ""
-        text, self._period = replicas.report(step, settings.may_differ), step // self._every
-        return text
+            return {}
+        reports, self._period = self._monitor.report(step), step // self._every
+        return {"reports": reports}
+
+    def attach(self, reports: dict[str, Any]) -> None:
+        self._attached |= reports
 
     def verified(self) -> Verified:
-        return self.unseen.added_to(Verified(**self.core.operators()))
+        return self._unseen.added_to(Verified(**self.core.operators()))
 
-    def collect(self, step: int, health: Health, lost: Sequence[int] = ()) -> None:
-        """Takes in the results of all ranks. Call it for every step, on every rank."""
-        found = self.core.collect(step, lost, partial(_merge, health))
-        verdicts, checked, problem = found.verdicts, found.step, found.problem
+    def summary(self) -> str:
+        clauses = (each.summary() for each in self._monitor.inspections())
+        return "; ".join([str(self.verified()), *filter(None, clauses)])
+
+    def metrics(self) -> dict[str, float]:
+        return {"wrong_collectives": self._wrong_collectives}
+
+    def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
+        """Takes in the results of all ranks."""
+        found = self.core.collect(step.number, self._lost_ranks(), partial(_merge, monitor))
+        checked = step.number if found.step is None else found.step
         topics = [(attached, json.loads(text)) for attached, text in found.attachments]
-        for attached, merged in topics:  # The advice of a verdict says what is unseen.
+        for attached, merged in topics:  # The advice of a verdict says what is not covered.
             if "unseen" in merged:
-                self.unseen.record(attached, merged["unseen"], health)
-        for wrong in found.collectives:
-            health.note_collective(wrong)
-        if verdicts:
-            findings = {
-                rank: Finding(outcome, reason, operator=name)
-                for rank, outcome, reason, name in verdicts
-            }
-            health.publish(step if checked is None else checked, findings)
+                yield from self._unseen.judge(attached, merged["unseen"], monitor.ranks)
+        yield from map(self.count, found.collectives)
+        diagnoses = {
+            rank: Diagnosis(outcome, reason, operator=name)
+            for rank, outcome, reason, name in found.verdicts
+        }
+        if diagnoses:
+            monitor.publish(checked, diagnoses)
         for attached, merged in topics:
-            if "time" in merged:
-                health.note_time(attached, float(merged["time"]))
-            if (outcome := merged.get("replicas")) and health.replicas is not None:
-                health.replicas.apply(health, attached, outcome)
-        if checked is not None:
-            self._report(checked, health)
-            self._collectives.after_check(checked, self.verified(), health)
-            if found.passed and self.unseen.has_seen_passes:
-                health.passed(checked)
-            elif not verdicts:
-                health.note_check(checked, passed=False, inconclusive=found.passed)
-        if problem:
-            health.missed(step, problem)
-            self._warn_of_own_errors(health)
+            if "moment" in merged:
+                monitor.note_moment(Moment(*merged["moment"]))
+            if "reports" in merged:
+                monitor.judge(attached, merged["reports"])
+        if found.step is not None:
+            yield Notice("check-summary", checked, {"summary": self.summary()})
+            yield from self._collectives.after_check(checked, self.verified())
+        if diagnoses:
+            monitor.conclude(checked, finding_of(checked, diagnoses.values()))
+        if found.passed and self._unseen.has_seen_passes:
+            monitor.conclude(checked, Passed(checked))
+        elif found.step is not None and not diagnoses:
+            monitor.conclude(checked, NotCovered(blocks=True) if found.passed else Failed(checked))
+        if found.problem:
+            monitor.missed(step.number, found.problem)
+            yield from self._own_errors(monitor)
 
-    def finish(self, health: Health) -> None:
+    def count(self, wrong: _C.WrongCollective) -> WrongCollective:
+        """Counts a wrong collective, and returns its finding."""
+        self._wrong_collectives += 1
+        code = "wrong-collective-again" if wrong.recurs else "wrong-collective"
+        fields = {name: getattr(wrong, name) for name in ("group", "dtype", "elements", "recurs")}
+        notice = Notice(code, wrong.step, {"reason": wrong.reason}, fields)
+        return WrongCollective(
+            wrong.step, wrong.name, wrong.reason, notice, wrong.job_ranks, stops=wrong.recurs
+        )
+
+    def finish(self, monitor: Monitor) -> None:
         """Waits for the last results, which the other ranks may no longer be there to read."""
+        self._listener = None
         if self._thread is None or self._thread[0] != os.getpid():
             return
         self.end_step(wait=not is_capturing())
         self._thread = None
-        if not health.is_faulty(health.ranks.own):
-            self._warn_of_own_errors(health)
+        if not monitor.is_faulty(monitor.ranks.own):
+            monitor.take(self.name, self._own_errors(monitor))
 
-    def _warn_of_own_errors(self, health: Health) -> None:
-        verified, ranks = self.verified(), health.ranks
-        if verified.failed and self._is_new("errors"):
-            _logger.warning(
-                "%s has found %d of its results wrong: %s",
-                ranks.name([ranks.own]),
-                sum(verified.failed.values()),
-                verified.evidence[next(iter(verified.failed))],
-            )
+    def _own_errors(self, monitor: Monitor) -> Iterator[Notice]:
+        if failed := (verified := self.verified()).failed:
+            who, evidence = monitor.ranks.name([monitor.ranks.own]), verified.evidence[min(failed)]
+            values = {"who": who, "count": sum(failed.values()), "evidence": evidence}
+            yield Notice("unshared-errors", None, values, is_local=True)
 
-    def _report(self, step: int, health: Health) -> None:
-        """Says once what was verified."""
-        if health.ranks.speaks() and self._is_new("verified"):
-            said = str(self.verified())
-            if health.replicas is not None:
-                said += f"; {health.replicas.summary()}"
-            _logger.info("step %d: %s", step, said)
-            health.write("verified", step=step, said=said)
 
-    def _is_new(self, topic: str) -> bool:
-        is_new = topic not in self._said
-        self._said.add(topic)
-        return is_new
+class _BeforeUpdate(Listener):
+    """The hooks in torch end with this object, although the program may keep its Verifier."""
+
+    def __init__(self, checks: Checks) -> None:
+        self._checks = weakref.ref(checks)
+        listen(self, breaks_graphs=True)
+
+    def before_call(self, optimizer: Optimizer) -> None:
+        if (checks := self._checks()) is not None:
+            checks.before_update(optimizer)
 
 
 def _joined(first: Verified | None, rest: Verified) -> Verified:
@@ -199,44 +234,14 @@ def _joined(first: Verified | None, rest: Verified) -> Verified:
     return replace(rest, **sums, skip_reason=rest.skip_reason or first.skip_reason)
 
 
-def _merge(health: Health, step: int, texts: Mapping[int, str]) -> str:
+def _merge(monitor: Monitor, step: int, texts: Mapping[int, str]) -> str:
     """Runs on one rank, and returns what all learn about each topic."""
-    topics, merged = {rank: json.loads(text or "{}") for rank, text in texts.items()}, {}
-    reports = {rank: each.get("replicas", "") for rank, each in topics.items()}
-    if any(reports.values()) and health.replicas is not None:
-        merged["replicas"] = health.replicas.merge(health, reports)
-    if timed := [rank for rank, each in topics.items() if "time" in each]:
-        merged["time"] = topics[min(timed)]["time"]  # Others go on while rank 0 is still saving.
+    topics = {rank: json.loads(text or "{}") for rank, text in sorted(texts.items())}
+    merged: dict[str, Any] = {}
+    if any("reports" in each for each in topics.values()):
+        merged["reports"] = monitor.merge({k: each.get("reports") for k, each in topics.items()})
+    if moments := [each["moment"] for each in topics.values() if "moment" in each]:
+        merged["moment"] = moments[0]
     if unseen := {rank: each["unseen"] for rank, each in topics.items() if "unseen" in each}:
         merged["unseen"] = Unseen.merge(unseen)
     return json.dumps(merged)
-
-
-def _of_this_thread() -> list[Checks]:
-    """A callback that is added in a backward pass would end with its node."""
-    if is_in_backward() or is_capturing():
-        return []
-    thread = os.getpid(), threading.get_ident()
-    return [each for ref in _ALL[:] if (each := ref()) is not None and each._thread == thread]
-
-
-@outside_compiler
-def _before_optimizer(*_: object) -> None:
-    for checks in _of_this_thread():
-        if checks._lacks_optimizer:
-            checks._lacks_optimizer = False
-            checks._advance_time()
-            if not checks.is_checking():
-                checks._passes = Verified(**checks.core.current())
-            checks.core.verify_rest()
-            checks._follow_launches()
-
-
-@outside_compiler
-def _after_optimizer(optimizer: Optimizer, *_: object) -> None:
-    for checks in _of_this_thread():
-        checks.after_optimizer(optimizer)
-
-
-_ALL: list[weakref.ref[Checks]] = []
-_HOOKS = StepHooks(_before_optimizer, _after_optimizer)

@@ -3,13 +3,11 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
+from collections.abc import Iterator
 
-from byzccl._health.record import Health
+from byzccl._health.findings import NotCovered, Notice
 from byzccl._verify.verified import Verified
-
-_logger = logging.getLogger("byzccl")
 
 _CHECKS = 3
 """So many checks in a row without a verified collective cause the warning."""
@@ -20,9 +18,9 @@ _IN_PART = ("only its results were compared", "may have overflowed")
 class CollectiveCoverage:
     def __init__(self) -> None:
         self._verified, self._unverified = 0, Counter[str]()
-        self._checks, self._has_warned = 0, False
+        self._checks = 0
 
-    def after_check(self, step: int, counts: Verified, health: Health) -> None:
+    def after_check(self, step: int, counts: Verified) -> Iterator[NotCovered]:
         verified, unverified = (
             sum(counts.collectives.values()),
             Counter(counts.unverified_collectives),
@@ -31,14 +29,6 @@ class CollectiveCoverage:
         has_verified = verified > self._verified or any(name.endswith(_IN_PART) for name in new)
         self._verified, self._unverified = verified, unverified
         self._checks = self._checks + 1 if new and not has_verified else 0
-        if self._checks < _CHECKS or self._has_warned:
-            return
-        self._has_warned = True
-        reason, _ = new.most_common(1)[0]
-        said = (
-            f"no collective was verified in the last {_CHECKS} checks ({reason}), so a clean step "
-            "says nothing about this job's links. `byzccl doctor --selftest` tests them"
-        )
-        if health.ranks.speaks():
-            _logger.warning("step %d: %s", step, said)
-        health.write("verified", step=step, said=said)
+        if self._checks == _CHECKS:
+            values = {"checks": _CHECKS, "reason": new.most_common(1)[0][0]}
+            yield NotCovered("collectives", Notice("collectives-not-covered", step, values))

@@ -4,14 +4,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Any
 
 from torch.nn.parameter import is_lazy
-from torch.optim import Optimizer
 
 from byzccl._health.checksums import digests, values_of
-from byzccl._health.record import Health
+from byzccl._health.monitor import Monitor
 from byzccl._health.replica_comparison import Held, ReplicaComparison, short_hash
 from byzccl._health.replica_vote import Outcome, Report, Row, by_parameter, groups_of
 from byzccl._health.rounding import is_constant
@@ -35,21 +34,23 @@ def _shard_of(parameter: Any) -> list[int] | None:
 class ObservedReplicas(ReplicaComparison):
     """Ranks are replicas of the parameters on which they, or most ranks, agreed at first."""
 
-    def __init__(self, optimizers: Iterable[Optimizer]) -> None:
-        """`optimizers` are those that have stepped so far, in the order of their first steps."""
+    def __init__(self, has_peers: bool = True) -> None:
         super().__init__()
-        self._optimizers = optimizers
+        self._has_peers = has_peers
         self._unshared: dict[str, bool] = {}
         self._skipped = 0
+
+    def applies(self, monitor: Monitor) -> bool:
+        return self._has_peers
 
     def note_skipped(self, first: int, end: int) -> None:
         """Records steps that this rank has left out under Join. Its optimizer's state may lag."""
         self._skipped = hash((self._skipped, first, end))
 
-    def _held(self) -> dict[str, Held]:
+    def _held(self, monitor: Monitor) -> dict[str, Held]:
         held, seen = {}, Counter[str]()
         firsts = sorted(each for each in self._first.items() if self._unshared.get(each[0]))
-        for optimizer in list(self._optimizers):
+        for optimizer in monitor.optimizers.all():
             groups, kind = optimizer.param_groups, type(optimizer).__name__
             # An optimizer that only some ranks have must not change the keys of the others.
             shapes = short_hash(
@@ -101,5 +102,5 @@ class ObservedReplicas(ReplicaComparison):
         }
         return [{k: shared[k] for k in ranks if shared[k].rows} for ranks in equal_at_first(parts)]
 
-    def _learn(self, health: Health, step: int, out: Outcome) -> None:
+    def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
         self._unshared |= out.unshared

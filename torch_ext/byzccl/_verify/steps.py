@@ -7,7 +7,6 @@ all ranks have made an offer, so no rank waits. docs/reference/steps.md describe
 
 from __future__ import annotations
 
-import logging
 import weakref
 import zlib
 from collections import Counter
@@ -20,10 +19,10 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from byzccl import _C
+from byzccl._health.optimizers import parameters_of
+from byzccl._messages import say
 from byzccl._torch.progress import count_communication, count_nodes
 from byzccl.errors import Error
-
-_logger = logging.getLogger("byzccl")
 
 _PATIENCE = 16
 """Another series is offered after this many updates without one of the series that counts."""
@@ -40,10 +39,6 @@ class StepEnd(NamedTuple):
     """The job's steps so far."""
     goes_back: bool = False
     """Whether some rank has counted updates that have proved not to be the job's steps."""
-
-
-def _parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
-    return [each for group in optimizer.param_groups for each in group["params"]]
 
 
 def _shape_of(parameter: torch.Tensor) -> tuple[int, ...]:
@@ -68,7 +63,7 @@ class _Series:
         self.description = ""
         self._nodes, self._collectives = count_nodes(), count_communication()
         self._sees_passes, self._repeats = sees_passes, Counter[tuple[bool, ...]]()
-        self._has_gradients = any(each.grad is not None for each in _parameters_of(optimizer))
+        self._has_gradients = any(each.grad is not None for each in parameters_of(optimizer))
 
     def advance(self, parameters: list[torch.Tensor], has_pass: bool) -> bool:
         """Returns whether a call of step() is a new update, and not a part of the last one."""
@@ -159,7 +154,7 @@ class Steps:
 
     def after_update(self, optimizer: Optimizer, has_pass: bool) -> StepEnd | None:
         """Returns None unless the update ends a step. `has_pass` if it surely follows a pass."""
-        parameters = _parameters_of(optimizer)
+        parameters = parameters_of(optimizer)
         identity = _identity_of(parameters)
         for known in reversed(self._counting):
             if known.optimizer() is optimizer and known.identity == identity:
@@ -238,7 +233,7 @@ class Steps:
             return series.updates >= patience
         described = sum(bool(each.description) for each in self._others.values())
         if not series.description and described < _MOST_DESCRIBED:
-            shapes = [_shape_of(each) for each in _parameters_of(optimizer)]
+            shapes = [_shape_of(each) for each in parameters_of(optimizer)]
             options = [x for x in optimizer.defaults.values() if isinstance(x, (int, float))]
             text = f"{type(optimizer).__name__}{shapes}{options}"
             series.description = f"optimizer/{zlib.crc32(text.encode())}"
@@ -281,6 +276,4 @@ class Steps:
 
     def _say(self, step: int, optimizer: Optimizer, what: str) -> None:
         if self._rank == 0:
-            _logger.info(
-                "step %d: the updates of a further %s %s", step, type(optimizer).__name__, what
-            )
+            say("further-optimizer", step, optimizer=type(optimizer).__name__, effect=what)

@@ -3,19 +3,17 @@
 
 from __future__ import annotations
 
-import json
-import logging
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from typing import Any
 
 import torch
 
-from byzccl._health.record import Health
+from byzccl._health.findings import NotCovered, Notice
+from byzccl._health.record import Ranks
 from byzccl._torch.modules import count_modules_of
 from byzccl._verify.verified import Verified
-
-_logger = logging.getLogger("byzccl")
 
 # These are the keys of Verified.unseen. Some are followed by a detail in parentheses.
 BACKWARD = "the backward pass"
@@ -54,12 +52,9 @@ def _kind(key: str) -> str:
 
 
 class Unseen:
-    """Each rank calls describe() for a check, one calls merge(), and all call record()."""
+    """Each rank calls describe() for a check, one calls merge(), and all call judge()."""
 
     def __init__(self) -> None:
-        self.may_idle: Callable[[], bool] = lambda: False
-        """Whether this rank may have had no data, as under Join."""
-        self.model: Callable[[], torch.nn.Module | None] = lambda: None
         self.has_seen_passes = False
         """Whether the last recorded check has seen the passes of all ranks."""
         self._counts: Counter[str] = Counter()
@@ -69,46 +64,45 @@ class Unseen:
     def added_to(self, verified: Verified) -> Verified:
         return replace(verified, unseen=dict(Counter(verified.unseen) + self._counts))
 
-    def describe(self, check: Verified) -> str:
-        """Returns this rank's text for one check."""
-        if self.may_idle() and not (check.in_backward or check.skipped or check.unseen):
-            return json.dumps([[], ""])
+    def describe(
+        self, check: Verified, model: torch.nn.Module | None, may_idle: bool
+    ) -> tuple[list[str], str]:
+        """Returns what this rank's check has not seen, and a summary of the rest."""
+        if may_idle and not (check.in_backward or check.skipped or check.unseen):
+            return [], ""
         if self._engine_modules is None:  # The model exists once the first step has ended.
-            self._engine_modules = count_modules_of("transformer_engine", self.model())
+            self._engine_modules = count_modules_of("transformer_engine", model)
         counts = +Counter({BACKWARD: int(not check.in_backward), _ENGINE: self._engine_modules})
         self._counts += counts
         keys = [*counts, *check.unseen]
         keys += [_MOST] * (check.other_bytes > 0 and check.share < _LITTLE)
-        return json.dumps([keys, str(replace(check, unseen={})) if keys else ""])
+        return keys, str(replace(check, unseen={})) if keys else ""
 
     @staticmethod
-    def merge(texts: Mapping[int, str]) -> str:
+    def merge(described: Mapping[int, Any]) -> dict[str, tuple[list[int], str]]:
         """Gives each key its ranks, and the summary of the first of them."""
         merged: dict[str, tuple[list[int], str]] = {}
-        for rank in sorted(texts):
-            keys, summary = json.loads(texts[rank])
+        for rank, (keys, summary) in described.items():
             for key in keys:
                 merged.setdefault(key, ([], summary))[0].append(rank)
-        return json.dumps(merged)
+        return merged
 
-    def record(self, step: int, text: str, health: Health) -> None:
+    def judge(self, step: int, merged: Mapping[str, Any], ranks: Ranks) -> Iterator[NotCovered]:
         """Takes in what merge() has returned, and warns once of each kind."""
-        merged, ranks = json.loads(text), health.ranks
         self.has_seen_passes = BACKWARD not in merged and BACKWARD_REPLAYS not in merged
         new = [key for key in merged if _kind(key) not in self._said]
         self._said |= dict.fromkeys(map(_kind, new))
-        health.unseen = ", ".join(self._said)
         if not new:
             return
         who = sorted({rank for key in new for rank in merged[key][0]})
         share = "only a part" if self.has_seen_passes and _MOST not in merged else "little"
-        sentences = [
-            f"verification covers {share} of {ranks.name(who)}: it has not seen {', '.join(new)}",
-            *["Such a check does not make a step clean"] * (not self.has_seen_passes),
-            *dict.fromkeys(_ADVICE[_kind(key)] for key in new),
-            f"Of what it has seen, {merged[new[0]][1]}",
-        ]
-        said = ". ".join(sentences)
-        if ranks.speaks():
-            _logger.warning("step %d: %s", step, said)
-        health.write("verified", step=step, said=said, unseen=health.unseen)
+        values = {
+            "share": share,
+            "who": ranks.name(who),
+            "unseen": ", ".join(new),
+            "summary": merged[new[0]][1],
+            "case": "clean" if self.has_seen_passes else "unclean",
+            "remedies": ". ".join(dict.fromkeys(_ADVICE[_kind(key)] for key in new)),
+        }
+        yield from (NotCovered(_kind(key)) for key in new)
+        yield NotCovered(notice=Notice("operators-not-covered", step, values))

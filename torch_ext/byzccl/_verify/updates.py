@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 from torch.optim import Optimizer
 
+from byzccl._health.optimizers import Listener, listen
 from byzccl._torch.autograd import is_in_backward, works_for
 from byzccl._torch.compiler import outside_compiler
-from byzccl._torch.optim import StepHooks
 from byzccl._torch.progress import (
     around_backward,
     count_communication,
@@ -27,7 +27,7 @@ _FEW, _MANY = 16, 1024
 _USE_MANUAL_STEPS = "use byzccl.verify(manual_steps=True), and call its step() after each update"
 
 
-class Updates:
+class Updates(Listener):
     """Follows the thread that makes it, until close()."""
 
     def __init__(
@@ -51,8 +51,8 @@ class Updates:
         self._pending: dict[int, Optimizer] = {}
         self._first_of_pass = weakref.WeakKeyDictionary[Optimizer, weakref.ref[Optimizer]]()
         self._unwrap = around_backward(self._around_pass) if follows_passes else None
-        _ALL.append(self)
-        _HOOKS.keep_for(self)
+        self._is_open = True
+        listen(self, breaks_graphs=True)
 
     def cause(self) -> str:
         """Says why no update was seen, and what helps. It is empty if there was one."""
@@ -73,7 +73,7 @@ class Updates:
         return self._collectives not in (None, count_communication())
 
     def close(self) -> None:
-        _ALL.remove(self)
+        self._is_open = False
         self._ignore_passes()
 
     def _ignore_passes(self) -> None:
@@ -81,7 +81,9 @@ class Updates:
             self._unwrap()
             self._unwrap = None
 
-    def _after_call(self, optimizer: Optimizer) -> None:
+    def after_call(self, optimizer: Optimizer) -> None:
+        if not self._is_open:
+            return
         if not works_for(self._thread):
             self._calls_elsewhere += 1
             if self._calls_elsewhere == _FEW and self.cause():
@@ -120,14 +122,3 @@ class Updates:
             self._passes += 1
             if self._passes == _MANY or (self._passes == _FEW and not has_built_optimizer()):
                 self._warn(self.cause())
-
-
-@outside_compiler
-def _after_optimizer(optimizer: Optimizer, *_: object) -> None:
-    for updates in _ALL[:]:
-        if updates._process == os.getpid():
-            updates._after_call(optimizer)
-
-
-_ALL: list[Updates] = []
-_HOOKS = StepHooks(lambda *_: None, _after_optimizer)

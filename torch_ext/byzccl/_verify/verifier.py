@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import atexit
-import logging
 import os
 import weakref
 from collections.abc import Callable, Mapping
@@ -21,11 +20,13 @@ from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._distributed.store_meeting import timed
 from byzccl._health.may_differ import MayDiffer
-from byzccl._health.record import Health, Ranks
+from byzccl._health.monitor import Monitor, Step
+from byzccl._health.record import Ranks
 from byzccl._health.settings import OnFault, Settings, settings_of, steps_of
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.user_input import user_path
+from byzccl._messages import say
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl._torch.compiler import check_callbacks, outside_compiler
@@ -38,8 +39,6 @@ from byzccl._verify.updates import Updates
 from byzccl._verify.verified import Verified
 from byzccl.errors import Error, InvalidArgument
 from byzccl.machine import Machine, this_machine, with_index
-
-_logger = logging.getLogger("byzccl")
 
 _MOST_UNENDED = 1024
 """With `manual_steps`, a warning follows this many updates before the first call of step()."""
@@ -97,29 +96,28 @@ class Verifier:
     def __init__(
         self, settings: Settings, log: str | os.PathLike[str] | None, max_bytes: int, manual: bool
     ) -> None:
-        checks = Checks(settings.verify_every, max_bytes, settings.save_operands)
-        self._core, self._settings, self._is_manual = checks.core, settings, manual
+        self._monitor = Monitor(_alone(), settings)
+        self._source = checks = Checks(self._monitor, max_bytes)
+        self._monitor.add(checks)
+        self._core, self._is_manual = checks.core, manual
         self._log = None if log is None else user_path(log).absolute()
         if self._log and _job_rank() == 0:
             self._log.open("a").close()
-        self._health = Health(_alone())
         self._group: Callable[[], dist.ProcessGroup | None] = lambda: None
         self._read_ranks: Callable[[], Ranks] | None = _alone
-        """Gives the ranks of a new record, if one is due."""
+        """Gives the monitor's new ranks, if they are due."""
         self._store: _C.TimedStore | None = None
         self._replicas: ObservedReplicas | None = None
         self._resumption: Resumption | None = None
         """It is for a script that cannot call load_state_dict()."""
         self._resumed_at: int | None = None
         """The steps of that script's checkpoint, until the run log has them."""
-        self._optimizers = weakref.WeakKeyDictionary[Optimizer, None]()
-        """All that have stepped, in the order of their first steps."""
         self._step, self._has_stepped, self._process = 0, False, os.getpid()
         self._rank, self._unended = _job_rank(), 0
         self._cause = ""
         """Why no step ends, once a warning has said so."""
         self._checks: Checks | None = checks
-        self._unseen = checks.unseen
+        """It is None after close()."""
         self._updates: Updates | None = None
         self._ignore_joins: Callable[[], None] = lambda: None
         self._begin(checks)
@@ -157,27 +155,27 @@ class Verifier:
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Returns the last verdict of each rank that has one, and then that on a collective."""
-        return self._health.verdicts()
+        return self._monitor.record.verdicts()
 
     def verified(self) -> Verified:
         """Returns what this rank has verified in the steps whose results have arrived."""
-        return self._unseen.added_to(Verified(**self._core.operators()))
+        return self._source.verified()
 
     def metrics(self) -> dict[str, float]:
         """Returns finite numbers for a dashboard; docs/reference/watch.md lists them."""
-        return self._health.metrics()
+        return self._monitor.metrics()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the number of steps, the last clean step and the confirmed devices."""
         step = self._step if self._is_manual else self._steps.count()
-        return {"step": step, **self._health.state_dict()}
+        return {"step": step, **self._monitor.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a state_dict() of any number of ranks, on every rank. Raises InvalidArgument."""
         if not isinstance(state, Mapping):
             raise WrongType(f"state must be a dict, got {type_name(state)}")
         step = count_of(state.get("step"), "step")
-        self._health.load_state_dict(state)
+        self._monitor.load_state_dict(state)
         self._steps.restart(step)
         self._restart(step)
         if self._checks is not None:
@@ -194,12 +192,12 @@ class Verifier:
         self._ignore_joins()
         self._follow_rank()
         checks.end_step(wait=not is_capturing())
-        if self.verified().failed and len(self._health.ranks.machines) == 1 and not self._store:
-            self._collect(checks, self._step)
-        checks.finish(self._health)
+        if self.verified().failed and len(self._monitor.ranks.machines) == 1 and not self._store:
+            self._collect(self._step)
+        checks.finish(self._monitor)
         if self._resumption is not None and self._rank == 0:  # The store may have gone with rank 0.
             self._resumption.end(self._store)
-        self._health.close()
+        self._monitor.close()
         self._report_end("" if self._is_manual or updates is None else updates.cause())
 
     def __enter__(self) -> Self:
@@ -219,7 +217,7 @@ class Verifier:
         if not self._cause:
             self._cause = cause
             if self._rank == 0 or is_local:
-                _logger.warning("verification completes no check, because %s", cause)
+                say("no-steps", cause=cause)
 
     def _report_end(self, cause: str) -> None:
         if cause:
@@ -231,7 +229,7 @@ class Verifier:
             self._rank = dist.get_rank()
 
     def _note(self, optimizer: Optimizer) -> None:
-        self._optimizers[optimizer] = None
+        self._monitor.optimizers.note(optimizer)
         if self._resumption is not None:
             self._resumption.note(optimizer)
 
@@ -277,40 +275,34 @@ class Verifier:
             self._resumed_at = (self._resumed_at or 0) + resumed - self._step
             self._steps.restart(resumed)
         if resumed > self._step or end.goes_back:
-            clean = self._health.last_clean_step if resumed <= self._step else None
-            self._health.last_clean_step = clean and min(clean, self._step - 1)
+            self._monitor.rewind(self._step - 1 if resumed <= self._step else None)
             self._restart(self._steps.count())
             checks.begin_step(self._step)
             return
-        if self._replicas is not None:
-            checks.attach("replicas", checks.replica_report(self._replicas, ended, self._settings))
+        checks.attach(checks.inspect(ended))
         checks.begin_step(self._step)
         if is_new_group and dist.get_world_size() > 1:
             self._core.collect(ended, ())  # No results can be there before the next step.
         else:
-            self._collect(checks, ended)
-        self._health.act()
+            self._collect(ended)
+        self._monitor.act()
 
     def _resumed_step(self) -> int:
         if self._resumption is None or (optimizer := self._steps.optimizer()) is None:
             return 0
         return self._resumption.after_step(optimizer, self._store)
 
-    def _collect(self, checks: Checks, step: int) -> None:
+    def _collect(self, step: int) -> None:
         if self._read_ranks is not None:
-            ranks, self._read_ranks, old = self._read_ranks(), None, self._health
-            old.close()
-            try:
-                self._health = Health(ranks, self._settings, None if self._rank else self._log)
-            except OSError as error:  # It must not end the training.
-                _logger.warning("%s is not written: %s", self._log, error)
-                self._health = Health(ranks, self._settings)
-            self._health.resume(old.saved())
-            self._health.replicas, self._health.optimizers = self._replicas, self._optimizers
+            ranks, self._read_ranks = self._read_ranks(), None
+            self._monitor.regroup(ranks)
+            with suppress(OSError):  # The monitor warns, and tries again.
+                self._monitor.open_log(None if self._rank else self._log)
+            self._monitor.start_log()
         if self._resumed_at is not None:
-            self._health.write("resumed", step=self._resumed_at)
+            self._monitor.write("resumed", step=self._resumed_at)
             self._resumed_at = None
-        checks.collect(step, self._health)
+        self._monitor.after_step(Step(step))
 
     def _join(self, checks: Checks, group: dist.ProcessGroup) -> None:
         """Publishes this rank's machine. The others read it after the next step's all-reduce."""
@@ -320,12 +312,13 @@ class Verifier:
         self._store = shared = timed(store)
         self._rank = rank
         if starts_again := self._steps.connect(shared, rank, size):
-            self._health.last_clean_step = None
+            self._monitor.rewind(None)
             self._restart(self._steps.count())
         self._core.connect(store, rank, size)
         if starts_again:
             checks.begin_step(self._step)
-        self._replicas = ObservedReplicas(self._optimizers) if size > 1 else None
+        self._replicas = ObservedReplicas(has_peers=size > 1)
+        self._monitor.add(self._replicas)
         with suppress(Error):  # The next check reports a store that has failed.
             shared.put(f"machine/{rank}", _own_machine().text)
 

@@ -8,6 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
+from byzccl._health.findings import Notice
 from byzccl._watch.rule_traits import alters_only_outliers, scales_toward_zero
 from byzccl._watch.suspicion import Reported, Sight, may_be_scaled
 
@@ -37,13 +38,14 @@ class Alterations:
 
     def observe(
         self,
+        step: int,
         sights: Sequence[Sight],
         reports: Sequence[Reported],
         buckets: Sequence[str],
         suspects: Collection[int],
         names: Callable[[Iterable[int]], str],
-    ) -> Iterator[tuple[str, int, str]]:
-        """Takes one step, and yields the event, the log level and the text of each due message.
+    ) -> Iterator[Notice]:
+        """Takes one step, and yields the messages that are due.
 
         Suspects are left out, because they have their own warning. `buckets` names the buckets of
         all `reports`, and `names` describes ranks.
@@ -52,11 +54,7 @@ class Alterations:
         rule, widening = reports[0].rule, max(report.widening for report in reports)
         if widening > 1 and not self._has_told_widening:
             self._has_told_widening = True
-            said = (
-                f"the limit of {rule} has widened {math.sqrt(widening):.1f}-fold, because several "
-                "ranks have been outliers in turn, which points to rare samples and not to a fault"
-            )
-            yield "widened", logging.INFO, said
+            yield Notice("limit-widened", step, {"rule": rule, "factor": math.sqrt(widening)})
         flagged = [rank for rank, sight in enumerate(sights) if sight.flagged]
         if not flagged or not reports[0].enforced or not alters_only_outliers(rule):
             return
@@ -65,8 +63,8 @@ class Alterations:
             level = logging.INFO if may_be_scaled(reports) else logging.WARNING
             if broken and level > self._not_finite_level:
                 self._not_finite_level = level
-                said = f"{rule} has left out the gradient of {names(broken)}, which is not finite"
-                yield "altered", level, said
+                who = names(broken)
+                yield Notice("non-finite-gradient", step, {"rule": rule, "who": who}, level=level)
             flagged = [rank for rank in flagged if rank not in broken]
             if not flagged:
                 return
@@ -87,11 +85,9 @@ class Alterations:
         if is_first:
             done = "left out" if rule.startswith("guarded") else "limited"
             place = f" in {where[0]}" if len(buckets) > 1 else ""
-            said = (
-                f"{rule} has {done} the gradient of {names(ranks)}{place} as an outlier; "
-                f"robust.altered counts such steps from now on{_caution(rule)}"
-            )
-            yield "altered", level, said
+            case = "uncentered" if scales_toward_zero(rule) else "centered"
+            values = {"rule": rule, "done": done, "who": names(ranks), "place": place, "case": case}
+            yield Notice("outlier-gradient", step, values, level=level)
         if may_be_data and self._steps <= _SETTLING_STEPS:
             self._expected_steps = min(self._expected_steps + 1, 10 + len(sights))
         usual = max(_FEWEST_STEPS, self._usual_rate * self._steps)
@@ -101,18 +97,6 @@ class Alterations:
             return
         self._has_told_rate = True
         place = f", most often in {self._buckets.most_common(1)[0][0]}" if len(buckets) > 1 else ""
-        said = (
-            f"{rule} has altered {self._altered_steps} of {self._steps} steps{place}, for outliers "
-            f"of {names(self._ranks)}. If these ranks are healthy, set robust.weights to each "
-            "rank's number of tokens, use larger batches, or raise the rule's threshold"
-        )
-        yield "altered", logging.WARNING, said
-
-
-def _caution(rule: str) -> str:
-    if not scales_toward_zero(rule):
-        return ""
-    return (
-        ". If you accumulate gradients without no_sync(), give the rule centered=1: it otherwise "
-        "shrinks the earlier passes too"
-    )
+        values = {"rule": rule, "who": names(self._ranks), "place": place}
+        counts = {"altered": self._altered_steps, "steps": self._steps}
+        yield Notice("frequent-outliers", step, values | counts)

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 from contextlib import suppress
@@ -13,6 +12,7 @@ from typing import NamedTuple
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import text_of, type_name
 from byzccl._inputs.user_input import user_path
+from byzccl._messages import say
 from byzccl._watch.run_checks import Status
 from byzccl._watch.run_files import RunFiles
 from byzccl._watch.run_view import RunView, follow
@@ -78,19 +78,17 @@ def newest_clean_checkpoint(
         if not isinstance(value, (str, os.PathLike)):
             raise WrongType(f"{name} must be a path, got {type_name(value)}")
     pattern = None if pattern is None else text_of(pattern, "pattern")
-    folder, log, logger = user_path(folder), user_path(log), logging.getLogger("byzccl")
+    folder, log = user_path(folder), user_path(log)
     if not folder.exists():
         return None
     found = checkpoints_in(folder, pattern, view := _read(log))
     if found and view is None:
-        logger.warning("no checkpoint is known to be clean, because %s has no run", log)
+        say("log-empty", path=log)
     accepted = ("clean", "unchecked") if allow_unchecked else ("clean",)
     chosen = next((each.path for each in found if each.status in accepted), None)
     if found and chosen != found[0].path:
         why = "is unchecked" if found[0].status == "unchecked" else found[0].status
-        logger.warning(
-            "the newest checkpoint, %s, %s, so %s is chosen", found[0].path, why, chosen or "none"
-        )
+        say("checkpoint-skipped", newest=found[0].path, status=why, chosen=chosen or "None")
     return chosen
 
 

@@ -3,11 +3,11 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import deque
 from collections.abc import Iterator, Sequence
 
+from byzccl._health.findings import Notice
 from byzccl._watch.suspicion import Reported
 
 _WINDOW = 100
@@ -25,29 +25,19 @@ class FilterNotices:
         self._has_warned = False
         self._next_limit = _FIRST_LIMIT
 
-    def observe(self, reports: Sequence[Reported]) -> Iterator[tuple[str, int, str]]:
-        """Takes one step, and yields the event, the log level and the text of each due message."""
+    def observe(self, step: int, reports: Sequence[Reported]) -> Iterator[Notice]:
+        """Takes one step, and yields the messages that are due."""
         limit = max(report.filter_limit for report in reports)
         if not limit:
             return
         if limit > self._next_limit:
             self._next_limit = 100 * limit  # Limits are squared distances.
-            said = (
-                f"the history filter's limit has widened to {math.sqrt(limit):.1f} times the usual "
-                "distance, because several ranks keep sending outliers. Rare samples need that, "
-                "but corrupt batches and attackers of that size now count too"
-            )
-            yield "widened", logging.INFO, said
+            yield Notice("filter-widened", step, {"factor": math.sqrt(limit)})
         aside = sum(report.filter_stood_aside for report in reports)
         self._stood_aside.append(aside > 0)
         if not aside or self._has_warned or 2 * sum(self._stood_aside) < _WINDOW:
             return
         self._has_warned = True
         where = f", now for {aside} of {len(reports)} parts of the model" * (len(reports) > 1)
-        said = (
-            f"the history filter has stood aside in {sum(self._stood_aside)} of the last "
-            f"{len(self._stood_aside)} steps{where}: the ranks' data differ, or more ranks deviate "
-            f"than it can leave out. {reports[0].rule} then decides alone, and misses a bias that "
-            "hides in the noise. Shuffle the data across the ranks if you can"
-        )
-        yield "unfiltered", logging.WARNING, said
+        counts = {"count": sum(self._stood_aside), "steps": len(self._stood_aside)}
+        yield Notice("filter-inactive", step, {"where": where, "rule": reports[0].rule} | counts)

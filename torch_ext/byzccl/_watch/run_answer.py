@@ -3,7 +3,8 @@
 
 from __future__ import annotations
 
-from byzccl._health.verdict import SELFTEST, advice, caveat, date
+from byzccl._health.advice import Moment, advice, caveat, date
+from byzccl._messages import SELFTEST
 from byzccl._page import Notice
 from byzccl._watch.run_view import Fault, RunView, WrongCollectives
 
@@ -18,7 +19,7 @@ _ADVICE = {
 def _of_fault(view: RunView, fault: Fault) -> Notice:
     who = f"rank {fault.rank} ({fault.machine.text.strip()})"
     when, evidence = f"step {fault.step}, {date(fault.time)}", f"Evidence: {fault.reason}."
-    restart = advice(fault.last_clean_step, fault.last_clean_time)
+    restart = advice(_moment(fault))
     action = f"To do: Drain {fault.machine.host}. {restart}{fault.unit}{caveat(fault.unseen)}."
     if fault.run == view.run:
         now = (
@@ -41,7 +42,7 @@ def _of_collectives(view: RunView, wrong: WrongCollectives) -> Notice:
     if wrong.run != view.run:
         return _of_earlier_run(f"Wrong collective in run {wrong.run}, at {when}", [evidence], wrong)
     now = "The job has stopped." if view.has_stopped else "No later step is clean."
-    restart = advice(wrong.last_clean_step, wrong.last_clean_time, has_device=False)
+    restart = advice(_moment(wrong), has_device=False)
     action = f"To do: {SELFTEST}. {restart}{wrong.unit}{caveat(view.unseen)}."
     lines = [evidence, f"No device is blamed. {now}", action]
     return Notice(f"Wrong collective: in {count} since {when}", lines, bad=True)
@@ -60,9 +61,15 @@ def _of_earlier_run(title: str, lines: list[str], incident: Fault | WrongCollect
     return Notice(title, lines, is_late)
 
 
+def _moment(known: RunView | Fault | WrongCollectives) -> Moment | None:
+    if known.last_clean_step is None:
+        return None
+    return Moment(known.last_clean_step, known.last_clean_time, known.last_clean_optimizer_step)
+
+
 def _clean(known: RunView | Fault | WrongCollectives) -> str:
     time = "" if known.last_clean_time is None else f", {date(known.last_clean_time)}"
-    return f"step {known.last_clean_step}{time}"
+    return f"{_moment(known)}{time}"
 
 
 def _of_checks(view: RunView) -> str:
@@ -80,7 +87,7 @@ def answer(view: RunView) -> list[Notice]:
     notices += [_of_collectives(view, wrong) for wrong in reversed(view.collectives)]
     if view.wrong_collective_step is not None and not any(notice.bad for notice in notices):
         title = f"The model has values from a wrong collective at step {view.wrong_collective_step}"
-        restart = advice(view.last_clean_step, view.last_clean_time, has_device=False)
+        restart = advice(_moment(view), has_device=False)
         notices.append(Notice(title, [f"To do: {restart}."], bad=True))
     for k, rank in view.worst_first():
         if rank.state and rank.verdict != "device":
@@ -90,7 +97,7 @@ def answer(view: RunView) -> list[Notice]:
             notices.append(Notice(title, lines, bad=True))
     if view.failed_at is not None and not any(notice.bad for notice in notices):
         title = f"The newest check, at step {view.failed_at}, has not passed"
-        notices.append(Notice(title, [view.difference or _of_checks(view)], bad=True))
+        notices.append(Notice(title, [view.failure or _of_checks(view)], bad=True))
     if not any(notice.bad for notice in notices):
         title = "No faulty device and no suspect" + " in the newest run" * (view.run > 1)
         notices.insert(0, Notice(title, [_of_checks(view)]))

@@ -28,6 +28,7 @@ class RunChecks:
         self.clean_step: int | None = None
         """The last clean step among this run's own checks."""
         self.clean_time = -math.inf
+        self.clean_optimizer_step: int | None = None
         self._devices, self._faulty = set(devices), set[Machine]()
         self._unlogged = int(start.get("verify_every", 0)) + _UNLOGGED_STEPS
         self._last_step = 0
@@ -57,7 +58,7 @@ class RunChecks:
             case "verdict" if entry["outcome"] == "device":
                 self._faulty.add(Machine(str(entry["host"]), str(entry["gpu"])))
                 self._fail()
-            case "damaged" | "collective":
+            case event if entry.get("failed", event in ("damaged", "collective")):
                 self._fail()
 
     def _begin(self, step: int) -> None:
@@ -84,6 +85,7 @@ class RunChecks:
         self.clean_step, self.clean_time = None, -math.inf
         if self._has_passed and clean is not None and clean >= (self.first_step or 0):
             self.clean_step = int(clean)
+            self.clean_optimizer_step = entry.get("last_clean_optimizer_step")
             self.clean_time = float(
                 entry.get("last_clean_time") or self._times.get(clean, -math.inf)
             )

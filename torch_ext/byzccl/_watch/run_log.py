@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Writes and reads the run log of a watch, which has one JSON object per line."""
+"""The entries that a watch adds to the run log, and the reader of its lines of JSON."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, BinaryIO
 
-from byzccl._health.log_file import LogFile
 from byzccl._inputs.input_limits import MAX_LINE_BYTES, MIB
 from byzccl._watch.suspicion import Limits, Reported, Sight, listed
 from byzccl.machine import Machine
@@ -28,44 +27,38 @@ Entry = dict[str, Any]
 time in seconds. NaN and infinity, which JSON lacks, are written as null."""
 
 
-class RunLog(LogFile):
-    """The log of a watch, which also has an entry for each step."""
+def start_fields(
+    rule: str,
+    policy: str,
+    limits: Limits,
+    machines: Sequence[Machine],
+    kind: str = "rank",
+    enforced: bool = True,
+    devices: Sequence[Machine] = (),
+) -> Entry:
+    """Returns those of the entry that precedes the first step. `kind` is as in RankRecord."""
+    more = {} if kind == "rank" else {"devices": [each._asdict() for each in devices]}
+    return {
+        "rule": rule, "enforced": enforced, "policy": policy, **limits._asdict(), "kind": kind,
+        "ranks": [machine._asdict() for machine in machines], **more,
+    }  # fmt: skip
 
-    def start(
-        self,
-        rule: str,
-        policy: str,
-        limits: Limits,
-        machines: Sequence[Machine],
-        kind: str = "rank",
-        enforced: bool = True,
-        devices: Sequence[Machine] = (),
-    ) -> None:
-        """Writes the entry that precedes the first step. `kind` is as in RankRecord."""
-        ranks = [machine._asdict() for machine in machines]
-        more = {} if kind == "rank" else {"devices": [each._asdict() for each in devices]}
-        self.write(
-            "start", rule=rule, enforced=enforced, policy=policy, **limits._asdict(), kind=kind,
-            ranks=ranks, **more,
-        )  # fmt: skip
 
-    def step(
-        self, step: int, sights: Sequence[Sight], reports: Sequence[Reported], **more: Any
-    ) -> None:
-        waited = [0.0] * len(sights)
-        for report in reports:
-            waits = listed(report.waits)
-            for rank, seconds in enumerate(waits):
-                waited[rank * len(sights) // len(waits)] += seconds
-        self.write(
-            "step", step=step,
-            times_farther=[round(math.sqrt(sight.ratio), 2) for sight in sights],
-            not_finite=[rank for rank, sight in enumerate(sights) if not sight.finite],
-            excluded=[rank for rank, sight in enumerate(sights) if sight.excluded],
-            flagged=[rank for rank, sight in enumerate(sights) if sight.flagged],
-            zeros=[rank for rank, sight in enumerate(sights) if sight.zero],
-            waited=[round(seconds, 4) for seconds in waited], **more,
-        )  # fmt: skip
+def step_fields(step: int, sights: Sequence[Sight], reports: Sequence[Reported]) -> Entry:
+    waited = [0.0] * len(sights)
+    for report in reports:
+        waits = listed(report.waits)
+        for rank, seconds in enumerate(waits):
+            waited[rank * len(sights) // len(waits)] += seconds
+    return {
+        "step": step,
+        "times_farther": [round(math.sqrt(sight.ratio), 2) for sight in sights],
+        "not_finite": [rank for rank, sight in enumerate(sights) if not sight.finite],
+        "excluded": [rank for rank, sight in enumerate(sights) if sight.excluded],
+        "flagged": [rank for rank, sight in enumerate(sights) if sight.flagged],
+        "zeros": [rank for rank, sight in enumerate(sights) if sight.zero],
+        "waited": [round(seconds, 4) for seconds in waited],
+    }
 
 
 @dataclass

@@ -14,7 +14,7 @@ import numpy as np
 from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
 
-from byzccl._health.verdict import date
+from byzccl._health.advice import date
 from byzccl._inputs.user_input import printable
 from byzccl._page import Cell, Notice, Picture, Section, Table, html, literal, picture
 from byzccl._watch.clean_checkpoints import Checkpoint, checkpoints_in

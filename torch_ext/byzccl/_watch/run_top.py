@@ -81,6 +81,7 @@ def content(view: RunView) -> dict[str, Any]:
         "faults": [vars(each) | {"machine": each.machine._asdict()} for each in view.faults],
         "metrics": view.metrics, "last_clean_time": view.last_clean_time,
         "collectives": list(map(asdict, view.collectives)),
+        "last_clean_optimizer_step": view.last_clean_optimizer_step,
     }  # fmt: skip
 
 

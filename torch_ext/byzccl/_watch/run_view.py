@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from byzccl._health.verdict import unit
+from byzccl._health.advice import Moment, unit
+from byzccl._health.saved import clean_fields
 from byzccl._watch.run_checks import RunChecks
 from byzccl._watch.run_log import Entry
 from byzccl.machine import Machine
@@ -90,6 +91,7 @@ class Fault:
     """The earliest step at which a later run began."""
     last_clean_time: float | None = None
     unseen: str = ""
+    last_clean_optimizer_step: int | None = None
 
 
 @dataclass
@@ -107,6 +109,7 @@ class WrongCollectives:
     checks: int = 0
     last_step: int | None = None
     resumed_at: int | None = None
+    last_clean_optimizer_step: int | None = None
 
 
 class Event(NamedTuple):
@@ -144,13 +147,14 @@ class RunView:
     first_step: int | None = None
     last_clean_step: int | None = None
     last_clean_time: float | None = None
+    last_clean_optimizer_step: int | None = None
     wrong_collective_step: int | None = None
     """It may come from the checkpoint that the run has loaded."""
     checks: RunChecks = field(default_factory=lambda: RunChecks({}, (), []))
     failed_at: int | None = None
     """The step of the newest check, if that has failed."""
-    difference: str = ""
-    """The last warning about replicas that differ, without a damaged one."""
+    failure: str = ""
+    """The last warning that has ended the clean steps."""
     ended: str = ""
     missed: str = ""
     """Why the newest check did not run."""
@@ -191,23 +195,26 @@ class RunView:
         if self.first_step is None:
             self._begin(entry)
         self.checks.add(entry)
+        seen = str(entry.get("seen", said))
+        if entry.get("failed", entry["event"] in ("tie", "differs")):
+            self.failed_at, self.failure = step, line if said else self.failure
         match entry["event"]:
             case "step":
                 self._add_step(entry)
             case "check":
                 self.last_clean_step, self.missed = entry["last_clean_step"], ""
                 self.last_clean_time = _clean_time(entry)
+                self.last_clean_optimizer_step = entry.get("last_clean_optimizer_step")
                 self.wrong_collective_step = entry.get("wrong_collective_step")
                 self.failed_at = None if entry.get("passed", True) else step
-            case "tie" | "differs":
-                self.difference = line
+                self.failure = "" if self.failed_at is None else self.failure
             case "collective":
                 self._add_collective(entry)
                 self.said += [line] * bool(said)
             case "suspect":
                 rank = self.ranks[entry["rank"]]
                 state = "ignored" if self.policy == "ignore" else "suspect"
-                rank.suspicion, rank.evidence = f"{state} since step {step}", said
+                rank.suspicion, rank.evidence = f"{state} since step {step}", seen
                 self.suspected.add(entry["rank"])
                 self.said.append(line)
             case "verdict" if entry["outcome"] == "healthy":
@@ -217,7 +224,7 @@ class RunView:
                 self.said.append(line)
             case "damaged":
                 rank = self.ranks[entry["rank"]]
-                rank.damaged_at, rank.evidence = step, rank.evidence or said
+                rank.damaged_at, rank.evidence = step, rank.evidence or seen
             case "exceeded" | "ended" | "missed" as event:
                 setattr(self, event, line)
             case "stopped":
@@ -272,30 +279,33 @@ class RunView:
             return
         facts = entry if "left_out" in entry else _facts_of_old_warning(entry["said"])
         rank.left_out |= bool(facts["left_out"])
-        clean, time = self._last_clean(entry)
+        clean = self._last_clean(entry)
         self.faults.append(Fault(
             self.run, row, number, machine, entry["step"], float(entry["time"]), entry["reason"],
-            clean, bool(facts["left_out"]), bool(facts["owns_shard"]),
-            unit(clean, facts["reductions"]), last_clean_time=time, unseen=self.unseen,
+            is_left_out=bool(facts["left_out"]), owns_shard=bool(facts["owns_shard"]),
+            unit=unit(clean, facts["reductions"]), unseen=self.unseen, **clean_fields(clean),
         ))  # fmt: skip
 
     def _add_collective(self, entry: Entry) -> None:
         if not self.collectives or self.collectives[-1].run != self.run:
-            clean, time = self._last_clean(entry)
+            clean = self._last_clean(entry)
             self.collectives.append(WrongCollectives(
                 self.run, entry["step"], float(entry["time"]), entry["reason"],
-                entry["differing_ranks"], clean, time, unit(clean, entry.get("reductions", 0)),
+                entry["differing_ranks"], unit=unit(clean, entry.get("reductions", 0)),
+                **clean_fields(clean),
             ))  # fmt: skip
         wrong = self.collectives[-1]
         wrong.checks += entry["step"] != wrong.last_step
         wrong.last_step = entry["step"]
 
-    def _last_clean(self, verdict: Entry) -> tuple[int | None, float | None]:
+    def _last_clean(self, verdict: Entry) -> Moment | None:
         """A checkpoint knows only the checks before it, whereas the log also has the later ones."""
         step = None if verdict.get("last_clean_step") is None else int(verdict["last_clean_step"])
         if (parent := self.checks.clean_parent()) and (step or 0) < (self.first_step or 0):
-            return parent.clean_step, parent.clean_time if parent.clean_time > 0 else None
-        return step, _clean_time(verdict)
+            time = parent.clean_time if parent.clean_time > 0 else None
+            return Moment(parent.clean_step or 0, time, parent.clean_optimizer_step)
+        updates = verdict.get("last_clean_optimizer_step")
+        return None if step is None else Moment(step, _clean_time(verdict), updates)
 
     def _release(self, row: int) -> None:
         rank, width = self.ranks[row], len(self.devices) // len(self.ranks)

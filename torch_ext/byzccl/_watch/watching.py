@@ -53,8 +53,8 @@ def watch(
     krum leaves out all ranks but one. docs/reference/outliers.md has the other causes. Rank 0 logs
     a warning for each new suspect to the logger "byzccl":
 
-        step 1042: rank 5 (node-17 GPU-ab12cd34) is 41 times farther out than most, 3rd time in 20
-        steps, and deviates most in blocks.7.mlp.weight
+        [suspect-rank] step 1042: rank 5 (node-17 GPU-ab12cd34) is 41 times farther out than most,
+        3rd time in 20 steps, and deviates most in blocks.7.mlp.weight. Action taken: ...
 
     Args:
         log: a file to which rank 0 appends one JSON object for each step and for each suspect.
@@ -101,7 +101,7 @@ def watch(
     n = len(old.voters.machines)
     if every == 0 and not measures_ranks(robust.rule, n):
         warnings.warn(blindness(robust.rule), UserWarning, stacklevel=2)
-    log = old._job.health.settings.log if log is None else log
+    log = old._job.monitor.settings.log if log is None else log
     old.close()
     new = Watch(
         robust, old.source, old.voters,

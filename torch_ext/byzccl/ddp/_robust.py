@@ -18,14 +18,14 @@ from byzccl._distributed import injection, jobs, launch_order
 from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import Replicas
 from byzccl._elastic.replica_guard import ReplicaGuard
+from byzccl._health.model import WeakModel
 from byzccl._health.saved import Saved
 from byzccl._probe import prober
 from byzccl._probe.survey import Layout
-from byzccl._probe.trial import Model
 from byzccl._torch import ddp as torch_ddp
 from byzccl._training import capture, checkpoints, coverage, robust_state
-from byzccl._training.job import Job
 from byzccl._training.voters import MeshCommunicator, ranks
+from byzccl._watch.job import Job
 from byzccl.communicator import Communicator
 from byzccl.ddp import _buffers, _tensor_parallel
 from byzccl.ddp._copies import Copied, connect
@@ -41,30 +41,24 @@ def _may_join(model: weakref.ref[DistributedDataParallel]) -> bool:
     return ddp is None or torch_ddp.may_join(ddp)
 
 
+def _model_of(ddp: DistributedDataParallel, holders: Sequence[torch.nn.Module]) -> WeakModel:
+    """`holders` contain the module to which replicate() was applied, if there is one."""
+    root = torch_ddp.root_of(ddp, holders)
+    # torch takes tensor-parallel parameters out of their modules in the first forward pass.
+    known = {id(parameter): name for name, parameter in root.named_parameters()}
+    names = [known.get(id(p), f"parameter {i}") for i, p in enumerate(torch_ddp.parameters(ddp))]
+    return WeakModel(root, lambda x: dict(zip(names, torch_ddp.parameters(x), strict=True)), ddp)
+
+
 def _prober_of(
     ddp: DistributedDataParallel,
-    holders: Sequence[torch.nn.Module],
+    model: WeakModel,
     communicator: Communicator,
     hook: _C.ReducerHook,
     job: Job,
     settings: prober.Settings,
 ) -> prober.Prober:
-    """Describes a DDP model and its ranks to the probe.
-
-    `holders` contain the module to which replicate() was applied, if there is one.
-    """
-    root = torch_ddp.root_of(ddp, holders)
-    # torch takes tensor-parallel parameters out of their modules in the first forward pass.
-    known = {id(parameter): name for name, parameter in root.named_parameters()}
-    names = [known.get(id(p), f"parameter {i}") for i, p in enumerate(torch_ddp.parameters(ddp))]
-    weak_root, weak_ddp = weakref.ref(root), weakref.ref(ddp)
-
-    def describe() -> Model:
-        root, ddp = weak_root(), weak_ddp()
-        if root is None or ddp is None:
-            raise Error("the model that was to be probed is gone")
-        return Model(root, dict(zip(names, torch_ddp.parameters(ddp), strict=True)), ddp)
-
+    """Describes the ranks of a DDP model to the probe."""
     if settings.every and communicator._options.parts == 1 and _tensor_parallel.meshes_of(ddp):
         # With enforce=False the rule sees only DDP's group, but a pass needs the whole mesh.
         ranks = _tensor_parallel.TensorParallel(ddp).layout.ranks
@@ -73,7 +67,7 @@ def _prober_of(
         communicator._dependents.add(of_mesh)
         communicator = of_mesh
     parts = communicator._options.parts
-    return prober.Prober(communicator, Layout(parts, parts), describe, hook, job, settings)
+    return prober.Prober(communicator, Layout(parts, parts), model, hook, job, settings)
 
 
 class Robust(_robust.Robust):
@@ -172,7 +166,7 @@ class Robust(_robust.Robust):
         may_join = partial(_may_join, self._replicas.model)
         voters = ranks(communicator)._replace(momentum=step.momentum, may_join=may_join)
         self._begin_job(self._hook, voters)
-        self._probe_with(model, [], prober.Settings())
+        self._describe(model, [], prober.Settings())
         coverage.guard(model.reducer, managed, self._reductions)
         connect(model, self._before_forward)
         torch_ddp.before_reduction_in_join(model, self._before_reduction_in_join)
@@ -250,29 +244,25 @@ class Robust(_robust.Robust):
         for drift in drifts:
             in_job = self._replicas.communicator.global_ranks[drift.rank]
             rank = self.communicator.global_ranks.index(in_job)
-            self._job.health.note_healed(self._job.next_step(), rank, drift.first)
+            self._job.monitor.note_repair(self._job.next_step(), rank, drift.first)
 
-    def _probe_with(
+    def _describe(
         self,
         model: DistributedDataParallel,
         holders: list[torch.nn.Module],
         settings: prober.Settings,
     ) -> None:
-        self._prober = _prober_of(
-            model, holders, self.communicator, self._hook, self._job, settings
-        )
-        self._root = weakref.ref(self._prober.model().root)
-        health = self._job.health
-        health.model = self._root
-        self._guard = ReplicaGuard(self._prober.model, self.communicator)
-        health.replicas = self._guard
+        described, job = _model_of(model, holders), self._job
+        self._root, self._guard = described.root, ReplicaGuard(described, self.communicator)
+        job.describe(described)
+        job.monitor.add(self._guard)
+        self._prober = _prober_of(model, described, self.communicator, self._hook, job, settings)
 
-    def _continue_at(self, step: int, saved: Saved | None = None) -> None:
-        """Gives the first backward pass this number. `saved` is from the job's last group."""
+    def _continue_at(self, step: int, saved: Saved | None) -> None:
+        """Gives the first backward pass and the first update this number."""
         self._job.first = step - self._hook.counts().passes
-        if step:
-            self._job.health.resume(saved or self._job.health.saved())
-        self._job.health.resumptions = int(step > 0)  # Only some ranks may have loaded a state.
+        self._job.optimizers.resume(step)
+        self._job.monitor.rejoin(saved)
 
     def _before_forward(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         model = self._replicas.model()

@@ -142,7 +142,7 @@ def robustify(
         robust._split = split
         split.attach(ddp)
     holders = modules_of(model)
-    robust._probe_with(ddp, holders, probes)
+    robust._describe(ddp, holders, probes)
     robust._coverage = coverage.Coverage([ddp.module, *holders])
     if of_buffers is not None:
         robust._replicas.communicator = of_buffers

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import logging
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -17,8 +16,9 @@ from typing_extensions import Unpack
 from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._elastic.replica_guard import ReplicaGuard
+from byzccl._health.model import WeakModel
 from byzccl._inputs.arguments import type_name
-from byzccl._probe import prober, trial
+from byzccl._probe import prober
 from byzccl._probe.survey import Layout
 from byzccl._torch import fsdp
 from byzccl._torch.autograd import is_in_backward
@@ -178,24 +178,18 @@ def _check_probes(groups: Sequence[ParameterGroup]) -> None:
 
 
 def _prober_of(
-    model: torch.nn.Module,
+    model: WeakModel,
     robust: Robust,
     split: TensorParallel | None,
     has_replicas: bool,
     settings: prober.Settings,
 ) -> prober.Prober:
-    """Describes a model under FSDP2 or HSDP, and its ranks, to the probe."""
-    reference, communicator = weakref.ref(model), robust.communicators[0]
-
-    def describe() -> trial.Model:
-        if (root := reference()) is None:
-            raise Error("the model that was to be probed is gone")
-        return trial.Model(root, fsdp.shards(root))
-
+    """Describes the ranks of a model under FSDP2 or HSDP to the probe."""
+    communicator = robust.communicators[0]
     computing = 1 if split is None else split.layout.peers.size()
     holding = communicator._options.parts if has_replicas else communicator.size
     layout, steps = Layout(computing, holding), robust._selections.watched
-    return prober.Prober(communicator, layout, describe, steps, robust._job, settings)
+    return prober.Prober(communicator, layout, model, steps, robust._job, settings)
 
 
 @shows(FsdpKeywords, unsupported=True)
@@ -267,16 +261,14 @@ def robustify(
         robust = _over_split_shards(groups, arguments, split)
     else:
         robust = _over_shards(groups, arguments)
-    if robust._watch is not None:
-        robust._prober = _prober_of(model, robust, split, reduction is not None, probes)
-    _Steps(model, groups, robust, reduction, split)
     shards = [group.shard_group.size() for group in groups if group.shard_group is not None]
     if robust._watch is not None:
-        robust._job.health.has_shards = max(shards, default=1) > 1
-        robust._job.health.model = weakref.ref(model)
-    if robust._prober is not None and reduction is not None:
-        guard = ReplicaGuard(robust._prober.model, robust.communicators[0])
-        robust._job.health.replicas = guard
+        described = WeakModel(model, fsdp.shards, has_shards=max(shards, default=1) > 1)
+        robust._job.describe(described)
+        robust._prober = _prober_of(described, robust, split, reduction is not None, probes)
+        if reduction is not None:
+            robust._job.monitor.add(ReplicaGuard(described, robust.communicators[0]))
+    _Steps(model, groups, robust, reduction, split)
     is_first = robust.communicators[0].rank == 0
     if robust.against == "attackers" and max(shards, default=1) > 1 and is_first:
         logging.getLogger("byzccl").warning(

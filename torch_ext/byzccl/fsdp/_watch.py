@@ -10,7 +10,7 @@ from byzccl._training import capture
 
 
 class WatchedSelections:
-    """Gives a watch the steps of a tally. It implements byzccl._watch.rank_watch.Source.
+    """Gives a watch the steps of a tally. It implements byzccl._watch.job.Reductions.
 
     A watch must not keep its Robust alive, so it cannot hold the Selections, whose callbacks do.
     """

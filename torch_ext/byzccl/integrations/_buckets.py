@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -13,7 +12,7 @@ import torch.distributed as dist
 
 from byzccl import fsdp
 from byzccl._elastic.replica_guard import ReplicaGuard
-from byzccl._probe.trial import Model
+from byzccl._health.model import WeakModel
 from byzccl._torch.autograd import is_in_backward
 from byzccl.fsdp._robust import over_groups
 from byzccl.fsdp._selections import Wait
@@ -33,24 +32,21 @@ def describe(
     *,
     has_shards: bool,
 ) -> None:
-    """Tells the record of health about the model. `has_shards` if each rank updates only a part.
+    """Tells the monitor about the model. `has_shards` if each rank updates only a part.
 
     `stepped(module)` gives the tensors that the optimizer updates, which may be master weights.
     """
-    health, root = robust._job.health, weakref.ref(module)
-    health.model, health.has_shards = root, has_shards
 
-    def model() -> Model:
-        found = root()
-        assert found is not None  # Only its own steps are checked.
-        parameters: dict[str, torch.Tensor] = dict(found.named_parameters())
-        masters = enumerate(x for x in stepped(found) if not isinstance(x, torch.nn.Parameter))
-        return Model(
-            found, parameters | {f"{k} of the master weights": each for k, each in masters}
-        )
+    def parameters(root: torch.nn.Module) -> dict[str, torch.Tensor]:
+        own: dict[str, torch.Tensor] = dict(root.named_parameters())
+        masters = enumerate(x for x in stepped(root) if not isinstance(x, torch.nn.Parameter))
+        return own | {f"{k} of the master weights": each for k, each in masters}
 
-    if not has_shards:
-        health.replicas = ReplicaGuard(model, robust.communicators[0], has_masters=True)
+    if has_shards:
+        robust._job.describe(WeakModel(module, has_shards=True))
+    else:
+        robust._job.describe(model := WeakModel(module, parameters))
+        robust._job.monitor.add(ReplicaGuard(model, robust.communicators[0], has_masters=True))
 
 
 def before_each_pass(model: torch.nn.Module, call: Callable[[], None]) -> None:

@@ -19,11 +19,11 @@ from torch.distributed import AllreduceOptions, HashStore, ReduceOp, Work
 
 from byzccl import _C, _robust
 from byzccl._health.may_differ import MayDiffer
+from byzccl._health.model import WeakModel
 from byzccl._health.settings import OnFault, settings_of
-from byzccl._probe.trial import Model
 from byzccl._training import coverage, setting
 from byzccl._training.voters import Voters
-from byzccl._watch.rank_watch import Selected
+from byzccl._watch.job import Selected
 from byzccl._watch.rule_traits import measures_ranks
 from byzccl._watch.suspicion import Limits, RankRecord
 from byzccl.errors import InvalidArgument, TransportError
@@ -264,9 +264,12 @@ class Robust(_robust.Robust):
 
     def _follow(self, manager: Manager) -> None:
         """Runs the watch before each quorum, and gives it the selections of each committed step."""
-        model, health = self._group._model, self._job.health
-        health.model = lambda: model
-        replica = None if model is None else lambda: Model(model, dict(model.named_parameters()))
+        model = None if self._group._model is None else WeakModel(self._group._model)
+        self._replicas: GroupReplicas | None = None
+        # A group that has recovered from another has not seen that one's optimizer steps.
+        self._job.optimizers.resume(None)
+        if model is not None:
+            self._job.describe(model)
 
         @around(manager, "start_quorum")
         def watched_start(start_quorum: Any, *arguments: Any, **keywords: Any) -> None:
@@ -285,9 +288,10 @@ class Robust(_robust.Robust):
                 self._restart_watch(quorum.voters, reopens=self._job.is_watched)
                 self._selections.renumber(quorum.members)
                 # Under DiLoCo and LocalSGD, the replicas differ whenever a quorum begins.
-                if replica is not None and self._group._sums.content == "gradients":
-                    health.replicas = GroupReplicas(manager, replica)
-            heals = isinstance(health.replicas, GroupReplicas) and health.replicas.prevent_commit()
+                if model is not None and self._group._sums.content == "gradients":
+                    self._replicas = GroupReplicas(manager, model, self._replicas)
+                    self._job.monitor.add(self._replicas)
+            heals = self._replicas is not None and self._replicas.prevent_commit()
             commits: bool = should_commit(*arguments, **keywords)
             if heals:
                 self._selections.skipped = manager.current_step()
@@ -325,10 +329,10 @@ class Robust(_robust.Robust):
         """The user may hold the watch, so it keeps its identity."""
         self.watch.close()
         self._selections.ignored = ()
-        self._left_out.clear()
-        self._once_left_out.clear()
+        self._job.exclusions.clear(len(voters.machines))
         if reopens:
             self._job.regroup(voters)
+            self._job.optimizers.resume(None)
             self.watch._reopen()
 
 

@@ -8,27 +8,31 @@ from collections.abc import Callable
 from torchft.manager import Manager
 
 from byzccl._elastic.replica_guard import ModelReplicas
-from byzccl._health.record import Health
+from byzccl._health.model import Model
+from byzccl._health.monitor import Monitor
 from byzccl._health.replica_comparison import Held
 from byzccl._health.replica_vote import Outcome
-from byzccl._probe.trial import Model
 from byzccl.errors import Error
 
 
 class GroupReplicas(ModelReplicas):
     """A damaged group skips a commit. It is then behind, and torchft sends it another's state."""
 
-    def __init__(self, manager: Manager, model: Callable[[], Model]) -> None:
+    def __init__(
+        self, manager: Manager, model: Callable[[], Model], earlier: GroupReplicas | None
+    ) -> None:
+        """The metrics continue those of the `earlier` quorum."""
         super().__init__(model)
+        self._damages: int = 0 if earlier is None else earlier._damages
         self._manager, self._is_damaged = manager, False
 
-    def _held(self) -> dict[str, Held]:
+    def _held(self, monitor: Monitor) -> dict[str, Held]:
         """A group whose last step has failed keeps older values until the next quorum."""
-        return {} if self._manager.errored() else super()._held()
+        return {} if self._manager.errored() else super()._held(monitor)
 
-    def _learn(self, health: Health, step: int, out: Outcome) -> None:
-        is_wanted = any(health.ranks.own in dict(wanted) for _, wanted in out.repairs)
-        self._is_damaged = is_wanted and health.settings.enforces and self._can_heal()
+    def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
+        is_wanted = any(monitor.ranks.own in dict(wanted) for _, wanted in out.repairs)
+        self._is_damaged = is_wanted and monitor.settings.enforces and self._can_heal()
 
     def _can_heal(self) -> bool:
         """The step in which a group recovers may fail too, for lack of participants."""

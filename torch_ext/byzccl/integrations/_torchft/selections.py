@@ -9,7 +9,7 @@ from typing import NamedTuple, NoReturn
 
 from byzccl import _C
 from byzccl._training.voters import Voters
-from byzccl._watch.rank_watch import Selected
+from byzccl._watch.job import Selected
 from byzccl.errors import InvalidArgument
 from byzccl.machine import Machine
 from byzccl.options import (
@@ -32,7 +32,7 @@ def machine_of(member: bytes) -> Machine:
 
 
 class Selections:
-    """The selections of the committed steps. It is a Robust's Reducer and its watch's Source."""
+    """The selections of the committed steps. It is a Robust's Reducer and its Reductions."""
 
     def __init__(self, check_measuring: Callable[[], None], step: Callable[[], int]) -> None:
         self._check_measuring, self._step = check_measuring, step

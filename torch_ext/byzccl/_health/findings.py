@@ -1,0 +1,82 @@
+# SPDX-License-Identifier: MIT
+"""What the sources tell the monitor. All ranks must yield the same findings at the same step."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias
+
+
+@dataclass(frozen=True)
+class Notice:
+    """A message of the table in _messages.py, for the logger and the run log."""
+
+    code: str
+    step: int | None
+    values: Mapping[str, Any] = field(default_factory=dict)
+    """They fill in the message's texts."""
+    fields: Mapping[str, Any] = field(default_factory=dict)
+    """They go into its entry. With any, an entry is written even if the message is not due."""
+    key: Hashable = None
+    """The occurrences of a message are counted separately for each key."""
+    level: int | None = None
+    """It replaces the table's. NOTSET keeps the message from the logger."""
+    is_local: bool = False
+    """Whether no other rank may know of it, so that this one logs it."""
+
+
+@dataclass(frozen=True)
+class Entry:
+    """An entry of the run log that has no message."""
+
+    event: str
+    fields: Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Passed:
+    """The source has evidence that the model was sound before this step."""
+
+    step: int
+
+
+@dataclass(frozen=True)
+class Failed:
+    """The model may be damaged. No step is clean until the same source has passed again."""
+
+    step: int
+    notice: Notice | None = None
+    ranks: Sequence[int] = ()
+    """If one of these is confirmed as faulty later, its errors began here at the latest."""
+
+
+@dataclass(frozen=True)
+class NotCovered:
+    """The source has no evidence about something."""
+
+    what: str = ""
+    """A noun phrase, which all later advice on checkpoints lists."""
+    notice: Notice | None = None
+    blocks: bool = False
+    """Whether no step is clean until the same source has passed again."""
+
+
+@dataclass(frozen=True)
+class WrongCollective:
+    """A failure that gives the verdict "collective"."""
+
+    step: int
+    operator: str
+    reason: str
+    notice: Notice
+    job_ranks: Sequence[int] = ()
+    """As Verdict.differing_ranks."""
+    is_contained: bool = False
+    """Whether the result never reached the model. Otherwise no later step is clean, also in a run
+    that loads a later checkpoint."""
+    stops: bool = False
+    """Whether `on_fault="raise"` raises CollectiveError before the next step."""
+
+
+Finding: TypeAlias = Passed | Failed | NotCovered | WrongCollective | Notice | Entry

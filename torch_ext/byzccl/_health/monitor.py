@@ -1,0 +1,675 @@
+# SPDX-License-Identifier: MIT
+"""The monitor, which runs the sources of findings in each step, and acts on what they find.
+
+It alone changes the record, and writes the run log. docs/internals/architecture.md has a picture.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections import Counter, defaultdict
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import torch
+
+from byzccl import _C
+from byzccl._health.advice import Moment, advice, caveat, unit
+from byzccl._health.exclude_file import ExcludeFile
+from byzccl._health.findings import (
+    Entry,
+    Failed,
+    Finding,
+    NotCovered,
+    Notice,
+    Passed,
+    WrongCollective,
+)
+from byzccl._health.interrupts import is_interrupt
+from byzccl._health.log_file import LogFile
+from byzccl._health.model import WeakModel
+from byzccl._health.optimizers import Optimizers
+from byzccl._health.record import Ranks, Record, Standing
+from byzccl._health.save_warning import before_save
+from byzccl._health.saved import Saved, clean_fields
+from byzccl._health.settings import Settings
+from byzccl._health.verdict import NO_RANK, Diagnosis, Verdict
+from byzccl._inputs.user_input import error_line, user_path
+from byzccl._messages import MESSAGES, Repeat, emit, line, say
+from byzccl._torch.dcp_planner import allow_missing_state
+from byzccl._torch.optim import has_shards, is_zero_redundancy
+from byzccl.errors import CollectiveError, FaultyDeviceError, InvalidArgument
+from byzccl.machine import Machine, is_unknown_node
+
+_CODES = {
+    "device": "faulty-device",
+    "transient": "transient-error",
+    "software": "software-error",
+    "data": "unusual-data",
+    "inconclusive": "inconclusive-check",
+    "healthy": "healthy-device",
+}
+_DEVICES = "devices"
+"""Verification and probes both give their evidence under this name."""
+
+
+class Step(NamedTuple):
+    """A step that has ended. On a CUDA device it reaches the monitor one step late."""
+
+    number: int
+    reductions: Sequence[Any] = ()
+    """Each is like a _C.StepReport. There are none under byzccl.verify()."""
+
+    @property
+    def reports(self) -> list[_C.Report]:
+        return [each.report for each in self.reductions]
+
+
+class Source:
+    """A source of findings. It overrides what it needs, and must not keep the monitor alive."""
+
+    name: str
+    """A source replaces an earlier one of the same name."""
+
+    def before_step(self, monitor: Monitor) -> Iterable[Finding]:
+        """Runs before each forward pass of a robustified model."""
+        return ()
+
+    def after_step(self, monitor: Monitor, step: Step) -> Iterable[Finding]:
+        """Gets each step once. After the capture of a CUDA graph, another thread may call it."""
+        return ()
+
+    def metrics(self) -> Mapping[str, float]:
+        """Returns the same keys throughout a job, without the prefix "byzccl/"."""
+        return {}
+
+    def counters(self) -> Mapping[str, int]:
+        """Returns the counts that a checkpoint keeps. Their names depend only on the options."""
+        return {}
+
+    def resume(self, counters: Mapping[str, int]) -> None:
+        """Gets the counters() of all sources from a checkpoint, which may lack any of them."""
+
+    def log_header(self) -> Mapping[str, Any]:
+        """Returns fields for the start entry of the run log."""
+        return {}
+
+    def repeat_entries(self, since: int) -> Iterable[Entry]:
+        """Returns the entries from that step on that still hold, for a rank that takes the log."""
+        return ()
+
+
+class Inspection(Source):
+    """A source that looks at the model in each periodic check. No step is clean unless it passes.
+
+    Each rank makes a report(), one rank calls merge() on all of them, and each rank passes the
+    result to judge(). That needs no collective, so it cannot stall ranks that take different
+    numbers of steps. Reports and results travel as JSON.
+    """
+
+    def applies(self, monitor: Monitor) -> bool:
+        return True
+
+    def report(self, monitor: Monitor, step: int) -> Any:
+        """It may wait for the device. If it raises, the check counts as missed."""
+        raise NotImplementedError
+
+    def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
+        """It must change nothing, so that any rank can do it for all."""
+        raise NotImplementedError
+
+    def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterable[Finding]:
+        raise NotImplementedError
+
+    def repair(self, monitor: Monitor, step: int, has_met: bool) -> None:
+        """Repairs what judge() has found. `has_met` if all ranks are known to make this call."""
+
+    def summary(self) -> str:
+        """Returns a clause that says what the last check has covered, or ""."""
+        return ""
+
+
+class Gradients(Protocol):
+    """The one action that robustify adds. A row is a voter."""
+
+    def exclude(self, row: int) -> bool:
+        """Excludes a faulty device's gradient. Returns False if the rule cannot."""
+
+    def include(self, row: int) -> None: ...
+
+
+class Monitor:
+    """All ranks give it the same findings at the same step, so they act alike."""
+
+    def __init__(
+        self,
+        ranks: Ranks,
+        settings: Settings = Settings(),  # noqa: B008
+        optimizers: Optimizers | None = None,
+        gradients: Gradients | None = None,
+    ) -> None:
+        self.ranks, self.settings, self.record = ranks, settings, Record()
+        self.optimizers, self._gradients = optimizers or Optimizers(), gradients
+        self.model: WeakModel | None = None
+        self._sources: dict[str, Source] = {}
+        self._occurrences: Counter[tuple[str, Hashable]] = Counter()
+        self._counts = dict.fromkeys(
+            ("checks", "missed_checks", "damaged_replicas", "wrong_collectives", "checks_ended"), 0
+        )
+        self._checked: int | None = None
+        self._misses, self._why_missed = 0, ""
+        self._excluded: set[int | None] = set()
+        """The job ranks whose verdict "device" has excluded their gradient."""
+        self._uncalled: list[Verdict] = []
+        self._continuations = 0
+        """How often the program has cleared the verdict "collective"."""
+        self._has_stopped = self._has_warned_of_save = self._has_shards = False
+        self._exclude_files: dict[Path, ExcludeFile] = {}
+        self._logged_faults: dict[Machine, int] = {}
+        """Those of the log's earlier runs. Only its writer knows them, so checkpoints lack them."""
+        self._log: LogFile | None = None
+        self.open_log(None)
+
+    # Setting up
+
+    def add(self, source: Source) -> None:
+        """Sources run in the order in which their names were first added."""
+        self._sources[source.name] = source
+
+    def describe(self, model: WeakModel) -> None:
+        self.model, self._has_shards = model, model.has_shards
+
+    def root(self) -> torch.nn.Module | None:
+        return None if self.model is None else self.model.root()
+
+    def configure(self, settings: Settings) -> None:
+        """Takes other settings, and warns if the exclude file lists a host of this job."""
+        self.settings = settings
+        if (path := settings.exclude_file) is None or not self.ranks.speaks():
+            return
+        if is_unknown_node():
+            say("node-name-unknown", path=path)
+        if hosts := ExcludeFile(path).hosts().intersection(x.host for x in self.ranks.machines):
+            say("excluded-host-present", hosts=", ".join(sorted(hosts)), path=path)
+
+    # The steps
+
+    def before_step(self) -> None:
+        for source in list(self._sources.values()):
+            self.take(source.name, source.before_step(self))
+
+    def after_step(self, step: Step) -> None:
+        if self._awaits_log and self.ranks.speaks():
+            self._take_over_log(step.number)
+        self._has_steps = True
+        for source in list(self._sources.values()):
+            self.take(source.name, source.after_step(self, step))
+
+    def act(self) -> None:
+        """Applies `on_fault`. Call it on all ranks before each step. Raises FaultyDeviceError.
+
+        A function gets only confirmed devices, because it may drain a host or leave out a rank.
+        """
+        self.flush()
+        on_fault, self._has_warned_of_save = self.settings.on_fault, False
+        while callable(on_fault) and self._uncalled:
+            if (verdict := self._uncalled.pop(0)) in self.record.faulty():
+                on_fault(verdict)
+        error = self._error() if on_fault == "raise" else None
+        was_stopped, self._has_stopped = self._has_stopped, error is not None
+        if error is not None:
+            if not was_stopped:
+                last = max(error.verdicts, key=lambda each: each.step)
+                self.write("stopped", step=last.step, outcome=last.outcome)
+            raise error
+
+    def _error(self) -> FaultyDeviceError | None:
+        causes = [each for _, each in sorted(self.record.standing.items()) if each.stops]
+        if not causes:
+            return None
+        devices = [each for each in causes if each.verdict.outcome == "device"]
+        kind, causes = (FaultyDeviceError, devices) if devices else (CollectiveError, causes)
+        lines = dict.fromkeys(line(each.code, each.verdict.step, each.said) for each in causes)
+        verdicts = [each.verdict for each in causes]
+        return kind("\n".join(lines), verdicts, **clean_fields(self.record.clean))
+
+    # Findings
+
+    def take(self, source: str, findings: Iterable[Finding]) -> None:
+        """Acts on each finding before it asks for the next."""
+        for finding in findings:
+            match finding:
+                case Entry(event, fields):
+                    self.write(event, **fields)
+                case Notice():
+                    self.tell(finding)
+                case Passed():
+                    self.record.note(source, finding)
+                case Failed(_, notice, ranks):
+                    self.record.note(source, finding)
+                    for rank in ranks:
+                        self.record.note_error(self.ranks.job_ranks[rank])
+                    if notice is not None:
+                        self.tell(notice, failed=True)
+                case NotCovered(_, notice):
+                    self.record.note(source, finding)
+                    if notice is not None:
+                        self.tell(notice, **self._coverage())
+                case WrongCollective():
+                    self._take_collective(finding)
+
+    def tell(self, notice: Notice, **more: Any) -> bool:
+        """Logs a message and writes its entry, with `more` fields. Returns whether it was due."""
+        code, message = notice.code, MESSAGES[notice.code]
+        self._occurrences[code, notice.key] += 1
+        is_due = message.repeat.is_due(self._occurrences[code, notice.key])
+        said = self._text(notice) if is_due else ""
+        level = message.level if notice.level is None else notice.level
+        if is_due and level and (notice.is_local or self.ranks.speaks()):
+            emit(code, notice.step, said, level)
+        if message.event == "ended":
+            self._counts["checks_ended"] = 1
+            more["metrics"] = self.metrics()
+        if message.event and (is_due or notice.fields):
+            seen = message.seen.format_map(notice.values) if is_due else ""
+            fields = {"step": notice.step, "code": code, "said": said, "seen": seen}
+            self.write(message.event, **{**fields, **more, **notice.fields})
+        return is_due
+
+    def _text(self, notice: Notice) -> str:
+        return MESSAGES[notice.code].text({"restart": self._advice(), **notice.values})
+
+    def _advice(self, has_device: bool = False) -> str:
+        clean = self.record.clean
+        remarks = unit(clean, self.optimizers.reductions_per_update())
+        remarks += caveat(self._coverage().get("unseen", ""))
+        return advice(clean, has_device=has_device) + remarks
+
+    def _coverage(self) -> dict[str, str]:
+        return {"unseen": ", ".join(self.record.not_covered)} if self.record.not_covered else {}
+
+    def _take_collective(self, wrong: WrongCollective) -> None:
+        if not wrong.is_contained:
+            if self.record.wrong_since is None:
+                before_save(self.root(), self.optimizers.all(), self._warn_of_save)
+            self.record.note_wrong_data(wrong.step)
+        verdict = Verdict(
+            wrong.step, NO_RANK, "", "", "collective", wrong.reason, "", NO_RANK, wrong.operator,
+            differing_ranks=tuple(wrong.job_ranks), not_covered=self.record.not_covered,
+            **clean_fields(self.record.clean),
+        )  # fmt: skip
+        notice = replace(wrong.notice, key=(wrong.notice.key, self._continuations))
+        is_due = self.tell(notice, **self._fields_of(verdict), failed=not wrong.is_contained)
+        if is_due or wrong.stops:
+            standing = Standing(verdict, notice.code, self._text(notice), wrong.stops)
+            self.record.uphold(NO_RANK, standing)
+
+    def note_repair(self, step: int, rank: int, place: str) -> None:
+        """Records a repair by check_replicas(), which has given its own warning."""
+        self._counts["damaged_replicas"] += 1
+        self.record.note_error(self.ranks.job_ranks[rank])
+        values = {"place": place, "who": self.ranks.name([rank])}
+        fields = {"rank": rank // self.ranks.per_row, "heals": True}
+        self.tell(Notice("replica-repaired", step, values, fields))
+
+    # Checks, which verification and probes carry out
+
+    def inspections(self) -> list[Inspection]:
+        return [x for x in self._sources.values() if isinstance(x, Inspection) and x.applies(self)]
+
+    def moment(self, step: int) -> Moment:
+        """Returns the present, for a step that is about to begin."""
+        return Moment(step, time.time(), self.optimizers.updates_before(step))
+
+    def note_moment(self, moment: Moment) -> None:
+        """Takes the moment() of the lowest rank, which may still be saving while others go on."""
+        self.record.note_moment(moment)
+
+    def report(self, step: int) -> dict[str, Any] | str:
+        """Returns this rank's reports, or why it has none. Call it while nothing is verified."""
+        try:
+            return {each.name: each.report(self, step) for each in self.inspections()}
+        except Exception as error:  # A lack of memory, say, must not end the training.
+            if is_interrupt(error):
+                raise
+            return error_line(error)
+
+    def merge(self, reports: Mapping[int, dict[str, Any] | str | None]) -> dict[str, Any] | str:
+        """Returns what all ranks learn from their report(), or why they learn nothing."""
+        inspections, whole = self.inspections(), {}
+        for rank, report in sorted(reports.items()):
+            if not isinstance(report, dict) or any(x.name not in report for x in inspections):
+                why = report if isinstance(report, str) else "no report has arrived"
+                return f"the model of {self.ranks.name([rank])} could not be inspected: {why}"
+            whole[rank] = report
+        return {x.name: x.merge(self, {k: whole[k][x.name] for k in whole}) for x in inspections}
+
+    def judge(self, step: int, merged: dict[str, Any] | str) -> bool:
+        """Takes the result of merge(). Returns whether all inspections have passed."""
+        inspections, passed = self.inspections(), 0
+        if isinstance(merged, str):
+            for each in inspections:
+                self.record.note(each.name, NotCovered(blocks=True))
+            self.missed(step, merged)
+            return False
+        for each in inspections:
+            findings = list(each.judge(self, step, merged[each.name]))
+            passed += Passed(step) in findings
+            self.take(each.name, findings)
+        return passed == len(inspections)
+
+    def repair(self, step: int, has_met: bool = False) -> None:
+        for each in self.inspections():
+            each.repair(self, step, has_met)
+
+    def conclude(self, step: int, devices: Passed | Failed | NotCovered) -> None:
+        """Ends a check, given what it has found about the devices."""
+        self.record.note(_DEVICES, devices)
+        outcome = self.record.conclude([_DEVICES, *(each.name for each in self.inspections())])
+        if outcome is NotCovered and isinstance(devices, Passed):  # An inspection was missed.
+            return
+        if self._misses:
+            self.tell(Notice("checks-resumed", step))
+        self._counts["checks"] += step != self._checked
+        self._checked, self._misses = step, 0
+        saved = self.saved()
+        self.write(
+            "check", step=step, passed=outcome is Passed, inconclusive=outcome is NotCovered,
+            **saved._replace(faulty=self._logged_faults | saved.faulty).write(),
+            **self._coverage(), metrics=self.metrics(),
+        )  # fmt: skip
+
+    def missed(self, step: int, reason: str) -> None:
+        """Records that a check did not run. It warns of a new cause, and of the 10th, 100th, ..."""
+        self._counts["missed_checks"] += 1
+        self._misses += 1
+        checks = "a check was" if self._misses == 1 else f"{self._misses} checks in a row were"
+        is_new, self._why_missed = self._misses == 1 and reason != self._why_missed, reason
+        is_due = is_new or Repeat.TENFOLD.is_due(self._counts["missed_checks"])
+        values, level = {"checks": checks, "reason": reason}, None if is_due else logging.NOTSET
+        self.tell(Notice("check-missed", step, values, {"metrics": self.metrics()}, level=level))
+
+    # Verdicts on devices
+
+    def verdict(self, rank: int) -> Verdict | None:
+        """Returns the rank's last verdict that was not "healthy". "device" stays until released."""
+        found = self.record.standing.get(self.ranks.job_ranks[rank])
+        return None if found is None else found.verdict
+
+    def is_faulty(self, rank: int) -> bool:
+        return self.record.outcome(self.ranks.job_ranks[rank]) == "device"
+
+    def verdict_of(self, step: int, rank: int, diagnosis: Diagnosis, among: Ranks) -> Verdict:
+        return Verdict(
+            step, rank, *among.machines[rank], *diagnosis[:3], among.job_ranks[rank],
+            diagnosis.operator, not_covered=self.record.not_covered,
+            **clean_fields(self.record.clean),
+        )  # fmt: skip
+
+    def publish(
+        self,
+        step: int,
+        diagnoses: Mapping[int, Diagnosis],
+        subjects: Collection[int] = (),
+        among: Ranks | None = None,
+    ) -> list[Verdict]:
+        """Returns the verdicts on `subjects`, and those on others that are news.
+
+        It runs no code of the user, which act() does. `among` are the ranks that `diagnoses`
+        numbers, if they are not those of this monitor.
+        """
+        among, news = among or self.ranks, defaultdict[Diagnosis, list[int]](list)
+        for rank in [*subjects, *(rank for rank in sorted(diagnoses) if rank not in subjects)]:
+            diagnosis, job_rank = diagnoses[rank], among.job_ranks[rank]
+            outcome = diagnosis.outcome
+            is_kernel = outcome == "software" and diagnosis.operator
+            if is_kernel and self.record.outcome(job_rank) == "device":
+                self._retract(step, rank, among)
+            if outcome in ("transient", "device"):
+                self.record.note_error(job_rank, is_confirmed=outcome == "device")
+            is_notable = outcome != "healthy" and not diagnosis.is_quiet
+            is_new = self.record.outcome(job_rank) not in (outcome, "device")
+            if rank in subjects or (is_notable and is_new):
+                news[diagnosis].append(rank)
+        return [each for item in news.items() for each in self._announce(step, *item, among)]
+
+    def _retract(self, step: int, rank: int, among: Ranks) -> None:
+        """A kernel with a bug may fail on one rank long before it does on the others."""
+        self.record.withdraw(among.job_ranks[rank])
+        row = self.ranks.row_of(among.job_ranks[rank])
+        if row not in (self.ranks.row_of(x.job_rank) for x in self.record.faulty()):
+            if self._gradients is not None and row is not None:
+                self._gradients.include(row)
+            self.write("released", step=step, rank=row)
+        self.tell(Notice("device-cleared", step, {"who": among.name([rank])}))
+
+    def _announce(
+        self, step: int, diagnosis: Diagnosis, ranks: Sequence[int], among: Ranks
+    ) -> list[Verdict]:
+        verdicts = [self.verdict_of(step, rank, diagnosis, among) for rank in ranks]
+        code, is_device = _CODES[diagnosis.outcome], diagnosis.outcome == "device"
+        values = {"who": among.name(ranks), "reason": diagnosis.reason}
+        if is_device:
+            optimizers = self.optimizers.all()
+            self._has_shards |= any(is_zero_redundancy(x) or has_shards(x) for x in optimizers)
+            code = "faulty-shard-owner" if self._has_shards else code
+            values |= {"case": self._exclude(verdicts), "restart": self._advice(has_device=True)}
+            if among.own in ranks or self._has_shards:
+                before_save(self.root(), optimizers, self._warn_of_save)
+        said = MESSAGES[code].text(values)
+        for rank, verdict in zip(ranks, verdicts, strict=True):
+            standing = Standing(verdict, code, said, stops=is_device)
+            if self.record.uphold(among.job_ranks[rank], standing) and is_device:
+                self._uncalled.append(verdict)
+            self._write_verdict(standing)
+        self.list_hosts(verdicts, self.settings.exclude_file)
+        if among.speaks():
+            emit(code, step, said, logging.INFO if diagnosis.is_quiet else MESSAGES[code].level)
+        return verdicts
+
+    def _exclude(self, verdicts: Sequence[Verdict]) -> str:
+        """Excludes the devices' gradients if it may. Returns the `case` of the message."""
+        if not self.settings.enforces or self._gradients is None:
+            return "observed"
+        for verdict in verdicts:
+            self._excluded.discard(verdict.job_rank)
+            row = self.ranks.row_of(verdict.job_rank)
+            if row is not None and self._gradients.exclude(row):
+                self._excluded.add(verdict.job_rank)
+        return "excluded" if all(x.job_rank in self._excluded for x in verdicts) else "kept"
+
+    def list_hosts(self, verdicts: Sequence[Verdict], path: Path | None) -> None:
+        """Adds the hosts of the faulty devices among `verdicts` to an exclude file."""
+        if path is not None:
+            file = self._exclude_files.setdefault(path, ExcludeFile(path))
+            file.pending.update(each.host for each in verdicts if each.outcome == "device")
+            self.flush()
+
+    def release(self, rank: int) -> None:
+        # No call can release a rank of another group. The next check restores its verdict.
+        for other in self.record.standing.keys() - {NO_RANK, *self.ranks.job_ranks}:
+            self.record.withdraw(other)
+        self.record.release(self.ranks.job_ranks[rank], self.ranks.machines[rank])
+        self._logged_faults.pop(self.ranks.machines[rank], None)
+
+    def release_collective(self) -> bool:
+        """Lets the job go on. Returns whether a collective was ever wrong."""
+        was_wrong = NO_RANK in self.record.standing or self.record.wrong_since is not None
+        self.record.withdraw(NO_RANK)
+        self._continuations += was_wrong
+        return self._continuations > 0
+
+    # Metrics and checkpoints
+
+    def metrics(self) -> dict[str, float]:
+        outcomes = Counter(each.verdict.outcome for each in self.record.standing.values())
+        step, _, updates = self.record.clean or Moment(-1)
+        values: dict[str, float] = {
+            "faulty_devices": outcomes["device"],
+            "transient_devices": outcomes["transient"],
+            "last_clean_step": step,
+            "last_clean_optimizer_step": -1 if updates is None else updates,
+            **self._counts,
+        }
+        for source in self._sources.values():
+            values |= {name: values.get(name, 0) + x for name, x in source.metrics().items()}
+        return {f"byzccl/{name}": float(value) for name, value in values.items()}
+
+    def saved(self) -> Saved:
+        counters = (item for each in self._sources.values() for item in each.counters().items())
+        return self.record.saved()._replace(counters=tuple(counters))
+
+    def state_dict(self) -> dict[str, Any]:
+        allow_missing_state()
+        self._warn_of_save()
+        return self.saved().write()
+
+    def _warn_of_save(self) -> None:
+        own, speaks = self.ranks.own, self.ranks.speaks()
+        is_affected = self.is_faulty(own) or (self._has_shards and speaks)
+        has_device = is_affected and bool(self.record.faulty())
+        is_wrong = self.record.wrong_since is not None and speaks
+        if (has_device or is_wrong) and not self._has_warned_of_save:
+            self._has_warned_of_save = True
+            cause = "faulty device" if has_device else "wrong collective"
+            who, restart = self.ranks.name([own]), self._advice(has_device)
+            say("saving-after-fault", who=who, cause=cause, restart=restart)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Takes a state of any number of ranks. Verdicts stay. Raises InvalidArgument."""
+        clean, faulty, wrong_since, _ = saved = Saved.read(state)
+        if late := [str(x) for x, step in faulty.items() if clean is None or step > clean.step]:
+            hosts, restart = ", ".join(late), advice(clean)
+            self.tell(Notice("loading-after-fault", None, {"hosts": hosts, "restart": restart}))
+        if wrong_since is not None:
+            values = {"since": wrong_since, "restart": advice(clean, has_device=False)}
+            self.tell(Notice("loading-after-wrong-collective", None, values))
+        self.resume(saved)
+
+    def resume(self, saved: Saved, *, has_other_ranks: bool = False) -> None:
+        self.record.resume(saved, has_other_ranks=has_other_ranks)
+        self._checked = None
+        for source in self._sources.values():
+            source.resume(dict(saved.counters))
+        self._warn_of_present(saved.faulty)
+
+    def rejoin(self, saved: Saved | None) -> None:
+        """Begins in a group of which only some ranks may have loaded a state. None is step 0."""
+        if saved is not None:
+            self.resume(saved)
+        self.record.align(has_resumed=saved is not None)
+
+    def regroup(self, ranks: Ranks) -> None:
+        """Continues among other processes, as a restarted job would."""
+        self.ranks = ranks
+        self.release_collective()
+        self.resume(self.saved(), has_other_ranks=True)
+        self.configure(self.settings)
+
+    def rewind(self, step: int | None) -> None:
+        """Follows a count of steps that has proved too high, or with None meaningless."""
+        self.record.rewind(step)
+
+    def _warn_of_present(self, faulty: Mapping[Machine, int]) -> None:
+        for machine, since in sorted(faulty.items()):
+            ranks = [rank for rank, each in enumerate(self.ranks.machines) if each == machine]
+            if ranks and self.ranks.speaks():
+                values = {"machine": machine, "since": since, "who": self.ranks.name(ranks)}
+                self.tell(Notice("faulty-device-present", None, values, key=machine))
+
+    # The run log
+
+    def open_log(self, path: str | os.PathLike[str] | None) -> None:
+        """Begins a run in that file. After an OSError, each step tries to open it again."""
+        if self._log is not None:
+            self._log.close()
+        self.log_path = None if path is None else user_path(path).absolute()
+        self._log, self._opened_at = None, time.time()
+        self._awaits_log = path is not None
+        """Whether this rank opens the file once all lower ranks are lost."""
+        self._has_started = self._has_steps = self._has_failed_to_open = False
+        if self.log_path is not None and self.ranks.speaks():
+            self._log, self._awaits_log = LogFile(self.log_path), False
+            if not self._counts["checks"]:  # A clean checkpoint predates the log's faulty devices.
+                with suppress(InvalidArgument):
+                    self._logged_faults = Saved.read(self._log.last("check")).faulty
+                self._warn_of_present(self._logged_faults)
+
+    def has_log(self) -> bool:
+        return self._log is not None
+
+    def start_log(self) -> None:
+        """Writes the start entry, which otherwise waits for the first other one."""
+        if self._log is None or self._has_started:
+            return
+        self._has_started = True
+        header = {k: x for each in self._sources.values() for k, x in each.log_header().items()}
+        header = header or {
+            "rule": "", "policy": "warn", "kind": "rank",
+            "ranks": [machine._asdict() for machine in self.ranks.machines],
+            "verify_every": self.settings.verify_every,
+        }  # fmt: skip
+        self._log.write("start", **header)
+        self._repeat_verdicts()
+
+    def write(self, event: str, **content: Any) -> None:
+        """Writes an entry to the run log, if this process has one."""
+        if self._log is not None:
+            self.start_log()
+            self._log.write(event, **content)
+
+    def _take_over_log(self, step: int) -> None:
+        """Continues the lost rank's file, or starts one if this host does not share it."""
+        assert self.log_path is not None
+        try:
+            status = self.log_path.stat() if self.log_path.exists() else None
+            self._log = LogFile(self.log_path)
+        except OSError as error:  # It must not end the training.
+            if is_interrupt(error):
+                raise
+            if not self._has_failed_to_open:
+                say("log-not-written", path=self.log_path, error=error)
+            self._has_failed_to_open = True
+            return
+        is_shared = status is not None and status.st_size > 0 and status.st_mtime > self._opened_at
+        self._awaits_log, self._has_started = False, is_shared and self._has_steps
+        if self._has_started:
+            self._repeat_verdicts()
+        for source in self._sources.values():  # The lost rank has not logged its last step.
+            self.take(source.name, source.repeat_entries(step - 1 if is_shared else 0))
+
+    def _fields_of(self, verdict: Verdict) -> dict[str, Any]:
+        return asdict(verdict) | {"reductions": self.optimizers.reductions_per_update()}
+
+    def _repeat_verdicts(self) -> None:
+        for standing in self.record.standing.values():
+            self._write_verdict(standing)
+
+    def _write_verdict(self, standing: Standing) -> None:
+        verdict, code, said, _ = standing
+        fields = {"code": code, "said": said} | self._fields_of(verdict)
+        if verdict.outcome == "collective":
+            self.write(MESSAGES[code].event, **fields, failed=self.record.wrong_since is not None)
+        elif (row := self.ranks.row_of(verdict.job_rank)) is not None:
+            left_out = verdict.outcome == "device" and verdict.job_rank in self._excluded
+            self.write("verdict", **fields, row=row, left_out=left_out, owns_shard=self._has_shards)
+
+    def flush(self) -> None:
+        """Repeats failed writes. All ranks keep the hosts, in case those below them are lost."""
+        for file in self._exclude_files.values():
+            if file.pending and self.ranks.speaks():
+                file.flush()
+        if self._log is not None:
+            self._log.flush()
+
+    def close(self) -> None:
+        """Ends the run in the log. open_log() may begin another."""
+        self.flush()
+        if self._log is not None:
+            self._log.close()
+        self._log, self._awaits_log = None, False

@@ -1,0 +1,142 @@
+# SPDX-License-Identifier: MIT
+"""The observer of optimizers: one pair of hooks in torch, which serves all listeners."""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Callable
+
+import torch
+from torch.optim import Optimizer
+
+from byzccl._torch.compiler import outside_compiler
+from byzccl._torch.optim import StepHooks
+
+
+class Listener:
+    """Sees each call of step() in its process, on any thread. A nested call counts too."""
+
+    def before_call(self, optimizer: Optimizer) -> None:
+        pass
+
+    def after_call(self, optimizer: Optimizer) -> None:
+        pass
+
+
+_listeners: dict[weakref.ref[Listener], int] = {}
+"""Each has the id of its process, because a forked child inherits them."""
+_breaking: list[int] = []
+"""The ids of the listeners for which a compiled step() gets graph breaks."""
+
+
+def listen(listener: Listener, owner: object = None, *, breaks_graphs: bool = False) -> None:
+    """Adds a listener, held weakly. The hooks stay while `owner`, or else the listener, lives.
+
+    Listeners see a step() under torch.compile only while one of them `breaks_graphs`.
+    """
+    _listeners[weakref.ref(listener, lambda gone: _listeners.pop(gone, None))] = os.getpid()
+    _hooks.keep_for(listener if owner is None else owner)
+    if breaks_graphs:
+        _breaking.append(id(listener))
+        weakref.finalize(listener, _breaking.remove, id(listener))
+
+
+def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
+    return [each for group in optimizer.param_groups for each in group["params"]]
+
+
+@outside_compiler
+def _tell(optimizer: Optimizer, has_ended: bool) -> None:
+    for reference, process in _listeners.copy().items():
+        if process == os.getpid() and (listener := reference()) is not None:
+            (listener.after_call if has_ended else listener.before_call)(optimizer)
+
+
+def _before(optimizer: Optimizer, *_: object) -> None:
+    if not torch.compiler.is_compiling() or _breaking:
+        _tell(optimizer, False)
+
+
+def _after(optimizer: Optimizer, *_: object) -> None:
+    if not torch.compiler.is_compiling() or _breaking:
+        _tell(optimizer, True)
+
+
+_hooks = StepHooks(_before, _after)
+
+
+class Optimizers:
+    """The optimizers of a job in which each step is one update, as under byzccl.verify()."""
+
+    def __init__(self) -> None:
+        self._stepped = weakref.WeakKeyDictionary[Optimizer, bool]()
+        """For each, whether it is known to hold parameters of the model."""
+
+    def note(self, optimizer: Optimizer) -> None:
+        self._stepped[optimizer] = True
+
+    def all(self) -> list[Optimizer]:
+        """Returns those that have updated the model, in the order of their first steps."""
+        return list(self._stepped)
+
+    def updates_before(self, step: int) -> int | None:
+        """Returns the job's optimizer steps when `step` begins, or None if they are unknown."""
+        return step
+
+    def reductions_per_update(self) -> int:
+        """Returns 0 if that is unknown."""
+        return 0
+
+
+class ModelOptimizers(Optimizers, Listener):
+    """The optimizers of a robustified model, whose steps are reductions.
+
+    An update is the first call of step() after a reduction, however many more calls it takes. Any
+    optimizer counts until one holds a parameter of the model, because ZeRO steps only copies.
+    """
+
+    def __init__(self, reductions: Callable[[], int]) -> None:
+        super().__init__()
+        self._reductions = reductions
+        self._ids: Callable[[], set[int]] = set
+        self._has_own = False
+        self._updates = self._updated_at = self._resumed_at = 0
+        self._earlier: int | None = 0
+
+    def follow(self, owner: object, ids: Callable[[], set[int]]) -> None:
+        """Counts while `owner` lives. `ids` gives those of the model's parameters."""
+        self._ids = ids
+        listen(self, owner)
+
+    def note(self, optimizer: Optimizer) -> None:
+        if optimizer not in self._stepped:
+            is_own = not self._ids().isdisjoint(map(id, parameters_of(optimizer)))
+            self._stepped[optimizer] = is_own
+            if is_own and not self._has_own:
+                self._has_own, self._updates, self._updated_at = True, 0, self._resumed_at
+
+    def after_call(self, optimizer: Optimizer) -> None:
+        self.note(optimizer)
+        if self._stepped[optimizer] == self._has_own and self._reductions() != self._updated_at:
+            self._updates, self._updated_at = self._updates + 1, self._reductions()
+
+    def all(self) -> list[Optimizer]:
+        return [each for each, is_own in self._stepped.items() if is_own == self._has_own]
+
+    def resume(self, updates: int | None) -> None:
+        """Continues from that many optimizer steps, or from an unknown number."""
+        self._earlier, self._updates = updates, 0
+        self._updated_at = self._resumed_at = self._reductions()
+
+    def count(self) -> int | None:
+        """Returns None if no update was seen, as the program may have no optimizer of torch."""
+        if self._earlier is None or (not self._updates and self._reductions() != self._resumed_at):
+            return None
+        return self._earlier + self._updates
+
+    def updates_before(self, step: int) -> int | None:
+        return self.count()
+
+    def reductions_per_update(self) -> int:
+        return self._updates and round((self._updated_at - self._resumed_at) / self._updates)

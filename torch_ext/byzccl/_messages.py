@@ -1,0 +1,421 @@
+# SPDX-License-Identifier: MIT
+"""The table of log messages. docs/reference/messages.py generates their reference page from it.
+
+A code is stable across releases, whereas the wording may change. A message takes one line, so that
+it stays whole among the output of many ranks.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from enum import Enum
+from logging import ERROR, INFO, WARNING
+from typing import Any, NamedTuple
+
+
+class Repeat(Enum):
+    """Which occurrences of a message the monitor logs."""
+
+    ALWAYS = "always"
+    ONCE = "once"
+    TENFOLD = "the 1st, 10th, 100th, ... time"
+
+    def is_due(self, count: int) -> bool:
+        if self is Repeat.TENFOLD:
+            return str(count).rstrip("0") == "1"
+        return self is Repeat.ALWAYS or count == 1
+
+
+class Message(NamedTuple):
+    """The texts are format strings. From a mapping, the value `case` selects one.
+
+    The monitor supplies `restart`, which says from which checkpoint to restart.
+    """
+
+    seen: str
+    action: str | Mapping[str, str] = ""
+    advice: str | Mapping[str, str] = ""
+    event: str = ""
+    """The `event` of its entry in the run log; empty if it has none."""
+    level: int = WARNING
+    repeat: Repeat = Repeat.ALWAYS
+
+    def text(self, values: Mapping[str, Any]) -> str:
+        parts = {"": self.seen, "Action taken: ": self.action, "What to do: ": self.advice}
+        chosen = {k: x if isinstance(x, str) else x[values["case"]] for k, x in parts.items()}
+        return " ".join(f"{label}{x.format_map(values)}." for label, x in chosen.items() if x)
+
+
+SELFTEST = "Run `byzccl doctor --selftest` on the same hosts, under the same launcher"
+_CONTINUES = "Training continues"
+_NOT_CLEAN = "No step counts as clean while this lasts"
+_RETRIES = "The write is tried again in each step"
+_REPAIR_STORAGE = "Free some space, or correct the path or its permissions"
+_DECLARE = "If the parameter should differ between ranks, pass it to may_differ= or --may-differ"
+_DIFFER = "the replicas differ in the values of the parameter {parameter} (ranks {groups})"
+_DEVICE = '{who} has a faulty device (verdict "device"). Evidence: {reason}'
+_DEVICE_ACTIONS = {
+    "excluded": "Its gradient no longer counts, and no later step is clean",
+    "kept": "No later step is clean. Its gradient still counts, because the rule can exclude no "
+    "more ranks",
+    "observed": "No later step is clean. The rank stays in the job, and what it saves may be "
+    "damaged",
+}
+
+_DEVICES = {
+    "faulty-device": Message(_DEVICE, _DEVICE_ACTIONS, "Remove its host. {restart}", "verdict"),
+    "faulty-shard-owner": Message(
+        _DEVICE,
+        _DEVICE_ACTIONS,
+        "Stop the job now, because the device still owns a shard of the parameters and can destroy "
+        "the model. Remove its host. {restart}",
+        "verdict",
+    ),
+    "transient-error": Message(
+        '{who} computed a wrong result (verdict "transient"). Evidence: {reason}',
+        "Training continues, and further errors will confirm the device as faulty",
+        "Note the host",
+        "verdict",
+    ),
+    "software-error": Message(
+        'results on {who} differ because of software (verdict "software"). Evidence: {reason}',
+        "No device is blamed",
+        "Correct the kernel, the code or the setting that the evidence identifies",
+        "verdict",
+    ),
+    "unusual-data": Message(
+        '{who} has unusual gradients but a sound device (verdict "data"). Evidence: {reason}',
+        _CONTINUES,
+        "Inspect the rank's data loader",
+        "verdict",
+    ),
+    "inconclusive-check": Message(
+        'a check of {who} proves nothing (verdict "inconclusive"). Evidence: {reason}',
+        "No device is blamed",
+        "If this recurs, run the same work on another device",
+        "verdict",
+    ),
+    "healthy-device": Message(
+        '{who} passed a check (verdict "healthy"). Evidence: {reason}', event="verdict", level=INFO
+    ),
+    "device-cleared": Message(
+        "{who} is not faulty after all, because the same kernel fails on other ranks",
+        "Its gradient counts again",
+        "Remove its host from any exclude file",
+    ),
+    "unshared-errors": Message(
+        "{who} has found {count} of its results wrong: {evidence}",
+        "None, because the ranks have not compared enough checks to confirm a fault",
+        "Note the host, and run the job's next checks with save_operands",
+        repeat=Repeat.ONCE,
+    ),
+    "faulty-device-present": Message(
+        "{machine} was confirmed as faulty at step {since}, and is still in this job, running "
+        "{who}",
+        "Its gradient counts until the fault is confirmed again",
+        "Remove the host. If it was repaired, call robust.watch.release() or start a new run log",
+        repeat=Repeat.ONCE,
+    ),
+    "excluded-host-present": Message(
+        "{hosts} is still in this job, although {path} lists it as faulty",
+        _CONTINUES,
+        "Remove the host from the job or, if it was repaired, from the file",
+    ),
+    "probe-summary": Message("a probe finds {healthy} of {count} ranks healthy", level=INFO),
+}
+
+_COLLECTIVES = {
+    "wrong-collective": Message(
+        'a collective gave a wrong result (verdict "collective"). Evidence: {reason}',
+        "No device is blamed, and no later step is clean",
+        SELFTEST + ". {restart}",
+        "collective",
+        repeat=Repeat.ONCE,
+    ),
+    "wrong-collective-again": Message(
+        'a collective gave a wrong result again (verdict "collective"). Evidence: {reason}',
+        "No device is blamed, and no later step is clean",
+        SELFTEST + ". {restart}",
+        "collective",
+        repeat=Repeat.ONCE,
+    ),
+}
+
+_MODEL = {
+    "replica-mismatch": Message(
+        "the replica of {who} differs from most in the values of the parameter {parameter}",
+        {"healed": "byzccl will overwrite it with the majority's copy", "kept": _NOT_CLEAN},
+        {
+            "healed": "Discard the checkpoints that this rank has saved since the last check. "
+            + _DECLARE,
+            "kept": _DECLARE + ". Otherwise repair it with byzccl.check_replicas(), or stop the "
+            "job. {restart}",
+        },
+        "damaged",
+    ),
+    "replica-changed": Message(
+        _DIFFER,
+        "It is left alone, because the first of these ranks changes it, does not train it, or has "
+        f"taken other steps, as under Join. {_NOT_CLEAN}",
+        _DECLARE + ". Otherwise correct the program. {restart}",
+        "differs",
+        repeat=Repeat.ONCE,
+    ),
+    "replicas-split": Message(
+        _DIFFER,
+        f"No majority agrees, so nothing is overwritten. {_NOT_CLEAN}",
+        _DECLARE + ". Otherwise make sure that the ranks start from the same values, reduce its "
+        "gradient and have the same settings. {restart}",
+        "tie",
+        repeat=Repeat.ONCE,
+    ),
+    "replica-rounding": Message(
+        _DIFFER + ". The difference is within rounding",
+        "Steps still count as clean",
+        _DECLARE,
+        "rounding",
+        repeat=Repeat.ONCE,
+    ),
+    "replica-repaired": Message(
+        "check_replicas() has healed {place} on {who}", event="damaged", level=INFO
+    ),
+    "repair-failed": Message(
+        "this rank's replica stays damaged until the next check: {error}",
+        "That check will try the repair again",
+        "Discard the checkpoints that this rank saves until then",
+    ),
+    "unmatched-declaration": Message(
+        "{keyword} has {entry}, which matches none of this rank's parameters, such as {example}",
+        "The entry is ignored",
+        "Correct it",
+        "unmatched",
+        repeat=Repeat.ONCE,
+    ),
+}
+
+_OUTLIER = "{rule} has {done} the gradient of {who}{place} as an outlier"
+_EXCESS = "{count} {kind}s are suspects, and {rule} tolerates {tolerated}: {evidence}"
+
+_GRADIENTS = {
+    "suspect-rank": Message(
+        "{who} {reason}",
+        {
+            "reported": "The rank is now a suspect, and the rule still decides in each step",
+            "ignored": "Its gradient is ignored until it is released",
+            "weak": "None, because either it is faulty, or its data differ",
+            "excess": "None; {count} are suspects now, and {rule} tolerates less",
+            "unenforced": "None; {rule} would have {done} its gradient, but is not enforced",
+        },
+        "Unless a check finds its device faulty, inspect its data",
+        "suspect",
+    ),
+    "too-many-suspects": Message(
+        _EXCESS,
+        {"warn": "The training continues", "raise": "All ranks raise SuspectError"},
+        {
+            "warn": "Replace their hosts or correct their data, and resume from a checkpoint",
+            "raise": 'Replace their hosts or correct their data. To train on, add on_exceed="warn" '
+            "to byzccl.watch(robust, ...) on every rank",
+        },
+        "exceeded",
+    ),
+    "outlier-gradient": Message(
+        _OUTLIER,
+        "robust.altered counts such steps from now on",
+        {
+            "centered": "Nothing, unless it becomes frequent",
+            "uncentered": "If you accumulate gradients without no_sync(), give the rule "
+            "centered=1: it otherwise shrinks the earlier passes too",
+        },
+        "altered",
+    ),
+    "non-finite-gradient": Message(
+        "{rule} has left out the gradient of {who}, which is not finite",
+        "The step uses the other ranks' gradients",
+        "If it recurs, inspect the rank's data and host",
+        "altered",
+    ),
+    "frequent-outliers": Message(
+        "{rule} has altered {altered} of {steps} steps{place}, for outliers of {who}",
+        _CONTINUES,
+        "If these ranks are healthy, set robust.weights to each rank's number of tokens, use "
+        "larger batches, or raise the rule's threshold",
+        "altered",
+    ),
+    "equal-gradients": Message(
+        "{who} have sent the same gradient {times} times in a row",
+        _CONTINUES,
+        "Check whether they read the same data",
+        "equal",
+    ),
+    "limit-widened": Message(
+        "the limit of {rule} has widened {factor:.1f}-fold, because several ranks have been "
+        "outliers in turn, which points to rare samples and not to a fault",
+        event="widened",
+        level=INFO,
+    ),
+    "filter-widened": Message(
+        "the history filter's limit has widened to {factor:.1f} times the usual distance, because "
+        "several ranks keep sending outliers. Rare samples need that, but corrupt batches and "
+        "attackers of that size now count too",
+        event="widened",
+        level=INFO,
+    ),
+    "filter-inactive": Message(
+        "the history filter has stood aside in {count} of the last {steps} steps{where}: the "
+        "ranks' data differ, or more ranks deviate than it can leave out",
+        "{rule} decides alone in those steps, and misses a bias that hides in the noise",
+        "Shuffle the data across the ranks if you can",
+        "unfiltered",
+    ),
+}
+
+_COVERAGE = {
+    "check-summary": Message("{summary}", event="verified", level=INFO, repeat=Repeat.ONCE),
+    "operators-not-covered": Message(
+        "verification covers {share} of {who}: it has not seen {unseen}. Of what it has seen, "
+        "{summary}",
+        {
+            "clean": "Advice on checkpoints lists this as not covered",
+            "unclean": "Such a check does not make a step clean",
+        },
+        "{remedies}",
+        "verified",
+    ),
+    "collectives-not-covered": Message(
+        "no collective was verified in the last {checks} checks ({reason})",
+        "Steps still count as clean, but that says nothing about this job's links",
+        "Test the links with `byzccl doctor --selftest`",
+        "verified",
+        repeat=Repeat.ONCE,
+    ),
+    "check-missed": Message(
+        "{checks} missed, because {reason}",
+        "Later ones are still tried",
+        "If it recurs, look for a slow rank or store",
+        "missed",
+    ),
+    "checks-resumed": Message("the devices are checked again", level=INFO),
+    "no-steps": Message(
+        "verification completes no check, because {cause}",
+        "Training continues, and no step is clean",
+        "See docs/reference/steps.md for how steps are counted",
+    ),
+    "further-optimizer": Message("the updates of a further {optimizer} {effect}", level=INFO),
+    "watch-closed": Message(
+        "no more steps are verified, because the watch is closed",
+        _CONTINUES,
+        "Keep the watch open, or open another with byzccl.watch()",
+        "ended",
+        repeat=Repeat.ONCE,
+    ),
+    "graph-not-verified": Message(
+        "no more steps are verified, because a CUDA graph replays them",
+        _CONTINUES,
+        "Use byzccl.verify() instead of verify_every, and run a step without the graph whenever "
+        "its verifies_next_step is true",
+        "ended",
+        repeat=Repeat.ONCE,
+    ),
+    "probes-unscheduled": Message(
+        "probe_every has no effect from now on, because {reason}",
+        _CONTINUES,
+        "Call robust.probe(loss, batch) on all ranks between two steps instead",
+        "ended",
+        repeat=Repeat.ONCE,
+    ),
+    "probes-ended": Message(
+        "no more probes run, because {reason}",
+        _CONTINUES,
+        "Remove that cause, or use verify_every",
+        "ended",
+        repeat=Repeat.ONCE,
+    ),
+    "probes-need-replicas": Message(
+        "probe_every has no effect with fewer than three replicas",
+        _CONTINUES,
+        "Use verify_every, which works on any number of ranks",
+    ),
+    "watch-error": Message(
+        "an error occurred while the watch processed a step",
+        "The watch goes on with the next steps",
+        "Report the traceback as a bug",
+        level=ERROR,
+    ),
+    "callback-error": Message(
+        "on_suspect has raised, which cannot stop the replays of a graph",
+        _CONTINUES,
+        "Let the function set a flag that your loop reads",
+        level=ERROR,
+    ),
+}
+
+_FILES = {
+    "saving-after-fault": Message(
+        "the checkpoint that {who} is saving may be damaged, because it has values from a {cause}",
+        "It is saved all the same",
+        "Keep the older ones. {restart}",
+    ),
+    "loading-after-fault": Message(
+        "this checkpoint may be damaged, because it was saved after a device of {hosts} was "
+        "confirmed as faulty",
+        "It is loaded all the same",
+        "{restart}",
+    ),
+    "loading-after-wrong-collective": Message(
+        "this checkpoint may be damaged, because it was saved after a collective was wrong at step "
+        "{since}",
+        "It is loaded, but no step of this run is clean",
+        "{restart}",
+    ),
+    "checkpoint-skipped": Message(
+        "the newest checkpoint, {newest}, {status}",
+        "{chosen} is chosen",
+        "Run `byzccl report` on the run log for the reason",
+    ),
+    "log-empty": Message(
+        "no checkpoint is known to be clean, because {path} has no run",
+        "All checkpoints count as unchecked",
+        "Give all runs of the job this file as log=",
+    ),
+    "log-not-written": Message("{path} cannot be written: {error}", _RETRIES, _REPAIR_STORAGE),
+    "host-not-listed": Message(
+        "{hosts} could not be added to {path}: {error}", _RETRIES, _REPAIR_STORAGE
+    ),
+    "exclude-file-unusable": Message(
+        "the exclude file {path} cannot be {problem}",
+        _CONTINUES,
+        "Correct the path or its permissions",
+    ),
+    "node-name-unknown": Message(
+        "{path} would get the names of pods, which no scheduler can exclude",
+        _CONTINUES,
+        "Set BYZCCL_NODE_NAME from spec.nodeName",
+    ),
+}
+
+SECTIONS = {
+    "Devices": _DEVICES,
+    "Collectives": _COLLECTIVES,
+    "The model and its replicas": _MODEL,
+    "Gradients": _GRADIENTS,
+    "What the checks cover": _COVERAGE,
+    "Checkpoints and files": _FILES,
+}
+MESSAGES = {code: message for section in SECTIONS.values() for code, message in section.items()}
+
+
+def line(code: str, step: int | None, text: str) -> str:
+    return f"[{code}] {text}" if step is None else f"[{code}] step {step}: {text}"
+
+
+def emit(code: str, step: int | None, text: str, level: int) -> None:
+    """The record gets the attribute `code`, and at the level ERROR the current traceback."""
+    logger, said = logging.getLogger("byzccl"), line(code, step, text)
+    logger.log(level, "%s", said, extra={"code": code}, exc_info=level >= ERROR or None)
+
+
+def say(code: str, step: int | None = None, /, **values: object) -> None:
+    """Logs a message on this rank. A source of the monitor yields a Notice instead."""
+    emit(code, step, MESSAGES[code].text(values), MESSAGES[code].level)
