@@ -3,6 +3,7 @@
 
 #include <cstdint>
 
+#include "kernels/completion.cuh"
 #include "kernels/device/launch_kernel.cuh"
 #include "kernels/device/view_table.hpp"
 #include "kernels/plan_check.cuh"
@@ -15,21 +16,16 @@ constexpr unsigned kThreads = 128;
 
 using Results = ViewTable<std::span<std::byte>, 128>;
 
-/// An element whose bits are all 1 is NaN in every floating-point dtype.
 template <class Word>
-__device__ void set_bits(std::byte* begin, std::size_t bytes) {
+__device__ void set_bits(std::byte* begin, std::size_t bytes, std::uint64_t bits) {
   for (std::size_t i = threadIdx.x; i < bytes / sizeof(Word); i += kThreads) {
-    reinterpret_cast<Word*>(begin)[i] = static_cast<Word>(~Word{0});
+    reinterpret_cast<Word*>(begin)[i] = static_cast<Word>(bits);
   }
 }
 
 __global__ void __launch_bounds__(1) begin_completion_kernel(int ranks, const unsigned* aborted,
                                                              unsigned* count, CompletionSum* sum) {
-  const unsigned number = read_word(count);
-  SystemFlag(*count).store(number + 1, ::cuda::memory_order_relaxed);
-  // Tokens of 36 bits add up exactly in any order.
-  const auto token = static_cast<double>(1 + (rules::draw(0, number) >> 28));
-  *sum = {read_word(aborted) == 0 ? token : 0, token * ranks};
+  *sum = next_completion(ranks, aborted, count);
 }
 
 /// No host may see the end of an incomplete exchange before it knows of the failure.
@@ -46,13 +42,16 @@ __device__ void end_completion_check(const Failures& failures) {
 /// then, and the call fails anyway.
 __device__ void fill_nan(const Failures& failures, const Results& results) {
   end_completion_check(failures);
-  if (read_word(failures.aborted) == 0 && read_word(failures.faulted) == 0) return;
+  const bool has_failed = read_word(failures.aborted) != 0 || read_word(failures.faulted) != 0;
+  if (!has_failed && (failures.sum == nullptr || failures.sum->discards == 0)) return;
+  // An element whose bits are all 1 is NaN in every floating-point dtype.
+  const std::uint64_t bits = has_failed ? ~std::uint64_t{0} : 0;
   for (std::size_t i = 0; i < results.count; ++i) {
     std::byte* const begin = results.at[i].data();
     const std::size_t bytes = results.at[i].size();
     const std::size_t wide = reinterpret_cast<std::uintptr_t>(begin) % 8 == 0 ? bytes / 8 * 8 : 0;
-    set_bits<std::uint64_t>(begin, wide);
-    set_bits<std::uint16_t>(begin + wide, bytes - wide);
+    set_bits<std::uint64_t>(begin, wide, bits);
+    set_bits<std::uint16_t>(begin + wide, bytes - wide, bits);
   }
 }
 

@@ -18,8 +18,9 @@
 namespace byzccl::kernels {
 
 struct CompletionSum {
-  double value;   ///< this rank's token, and then the sum of all ranks' tokens
-  double wanted;  ///< that sum if no rank has aborted
+  double value;               ///< this rank's token, and then the sum of all ranks' tokens
+  double wanted;              ///< that sum if no rank has aborted
+  std::int64_t discards = 0;  ///< If it is not 0, the check of the results has found them harmful.
 };
 
 /// Writes *sum. The stream's earlier messages must be all of the exchange.
@@ -35,8 +36,8 @@ struct Failures {
   unsigned* incomplete = nullptr;      ///< is set if that check fails
 };
 
-/// Fills `results` with NaN if the exchange has failed when the kernel runs, and otherwise touches
-/// nothing. After a failed completion check it holds the stream until the host has aborted.
+/// Fills `results` with NaN if the exchange has failed when the kernel runs, or with zeros if they
+/// are discarded. After a failed completion check it holds the stream until the host has aborted.
 /// @param results  vectors of any floating-point dtype in device memory
 void fill_nan_if(const Failures& failures, std::span<const std::span<std::byte>> results,
                  cudaStream_t stream);

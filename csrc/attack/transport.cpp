@@ -145,7 +145,8 @@ class DefectiveLink final : public Transport {
   }
 
  private:
-  /// The protocol's own sums overtake the others, or have at most so many bytes for each rank.
+  /// The protocol's own sums say so, overtake the others, or have at most so many bytes for each
+  /// rank.
   static constexpr std::size_t kProtocolBytes = 64;
 
   struct Split final : Collectives {
@@ -168,22 +169,31 @@ class DefectiveLink final : public Transport {
     return copy;
   }
 
+  void write_altered(void* to, const void* from, std::size_t bytes, DType dtype) {
+    if (device_->capture() == 0)
+      return device_->write(to, altered(from, bytes, dtype).data(), bytes);
+    const std::size_t element = size_of(dtype);
+    if (to != from) device_->copy(to, from, bytes);
+    device_->fill(static_cast<std::byte*>(to) + bytes / element / 2 * element,
+                  *defect_.captured_byte, element);
+  }
+
   void sum_among(Collectives& group, int ranks, PlainSum sum) {
     const std::int64_t elements = sum.scatters ? sum.count * ranks : sum.count;
     const std::size_t in_bytes = static_cast<std::size_t>(elements) * size_of(sum.dtype);
     const std::size_t out_bytes = static_cast<std::size_t>(sum.count) * size_of(sum.dtype);
-    if (sum.overlap == PlainSum::Overlap::kEarlierSums ||
-        in_bytes <= kProtocolBytes * static_cast<std::size_t>(size()) || device_->capture() != 0 ||
-        !defect_.strikes(elements)) {
+    if (sum.content != Content::kOwn || sum.overlap == PlainSum::Overlap::kEarlierSums ||
+        in_bytes <= kProtocolBytes * static_cast<std::size_t>(size()) ||
+        (device_->capture() != 0 && !defect_.captured_byte) || !defect_.strikes(elements)) {
       return group.sum(sum);
     }
     sum.overlap = PlainSum::Overlap::kNothing;  // The device's next work needs the sum's end.
     if (defect_.alters_results) {
       group.sum(sum);
-      return device_->write(sum.out, altered(sum.out, out_bytes, sum.dtype).data(), out_bytes);
+      return write_altered(sum.out, sum.out, out_bytes, sum.dtype);
     }
     const std::shared_ptr<void> sent = device_->allocate(in_bytes);
-    device_->write(sent.get(), altered(sum.x, in_bytes, sum.dtype).data(), in_bytes);
+    write_altered(sent.get(), sum.x, in_bytes, sum.dtype);
     inner_->await_device();
     sum.x = sent.get();
     group.sum(sum);

@@ -20,7 +20,9 @@ struct Call {
   Operation operation = Operation::kAllReduce;
   int root = 0;  ///< the root of a reduce
   Algorithm algorithm = Algorithm::kSharded;
-  bool enforces = true;  ///< as Ballot::enforce
+  bool enforces = true;              ///< as Ballot::enforce
+  bool checks_result = false;        ///< whether Ballot::checks_result is set and has an effect
+  bool discards_non_finite = false;  ///< as in Ballot
 };
 
 /// Columns [begin, end) of a bucket, or consecutive buckets.

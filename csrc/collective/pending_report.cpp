@@ -68,6 +68,56 @@ void read_norms_of_ranks(const PendingReport& pending, Device& device, Report& r
   report.zeros.erase(std::unique(report.zeros.begin(), report.zeros.end()), report.zeros.end());
 }
 
+/// The ranks whose digest differs from that of most ranks with the same part.
+std::vector<int> ranks_outside_majority(const rules::ResultCheck& check) {
+  std::vector<int> ranks;
+  for (int part = 0; part < check.parts; ++part) {
+    std::map<double, int> counts;
+    for (int rank = part; rank < check.ranks; rank += check.parts) ++counts[check.digests()[rank]];
+    for (const auto& [digest, count] : counts) {
+      if (2 * count * check.parts <= check.ranks) continue;
+      for (int rank = part; rank < check.ranks; rank += check.parts) {
+        if (check.digests()[rank] != digest) ranks.push_back(rank);
+      }
+    }
+  }
+  std::ranges::sort(ranks);
+  return ranks;
+}
+
+/// Callers act on these fields, so ranks that have different ones must not get them.
+void remove_statistics(Report& report) {
+  report.weights = report.scores = report.reach = report.distances = {};
+  report.norms = report.step_reach = {};
+  report.broken = report.flagged = report.zeros = report.filtered = {};
+  report.buckets.clear();
+  report.typical_reach = report.typical_step_reach = report.widening = report.previous_weight = 0;
+  report.nan_columns = 0;
+  report.failed = false;
+  report.failure.clear();
+}
+
+/// Fills in Report::check from a verdict in host memory.
+void describe_verdict(const rules::ResultCheck& check, Report& report) {
+  using enum ResultFinding;
+  CheckedResult& found = report.check;
+  // The verdict is arbitrary if it was read during the first replay of a CUDA graph.
+  found.finding = std::clamp(check.verdict->finding, kNotChecked, kDecisionsDiffer);
+  if (check.ranks == 1 && found.finding == kIdentical) found.finding = kNotChecked;
+  if (found.finding == kNotChecked) return;
+  found.discarded = check.verdict->discards != 0;
+  if (found.finding == kResultsDiffer) found.differing_ranks = ranks_outside_majority(check);
+  if (found.finding == kDecisionsDiffer) remove_statistics(report);
+  if (check.sums == 0) return;
+  const auto severity = [](const rules::SumVerdict& sum) {
+    return std::pair(sum.finding, sum.limit > 0 ? sum.error / sum.limit : 0);
+  };
+  const auto worst = std::ranges::max(std::span(check.sum_verdicts(), check.sums), {}, severity);
+  found.error = worst.error;
+  found.limit = worst.limit;
+  found.terms = worst.terms;
+}
+
 std::size_t nan_counts_of(const PendingReport& pending) {
   return pending.nan_counts > 0 ? pending.nan_counts
                                 : static_cast<std::size_t>(pending.selection.votes.ranks);
@@ -76,6 +126,7 @@ std::size_t nan_counts_of(const PendingReport& pending) {
 /// Visits the memory that PendingReport::read() reads.
 void for_each_block(PendingReport& pending, const BlockVisitor& visit) {
   visit(pending.step, sizeof(std::int64_t));
+  visit(pending.verdict, pending.check.verdict_bytes());
   pending.selection.for_each_block(visit);
   for (PendingReport::OfAdd& add : pending.adds) add.selection.for_each_block(visit);
   visit(pending.nan_columns, sizeof(std::int64_t) * nan_counts_of(pending));
@@ -141,12 +192,15 @@ void PendingReport::read(Device& device, Report& report) const {
   if (!adds.empty()) merge_adds(*this, device, report);
   if (norms_of_ranks) read_norms_of_ranks(*this, device, report);
   unite(report.zeros, declared_zeros);
-  if (!nan_columns) return;
   try {
-    report.nan_columns = count_nan_columns(device);
+    if (nan_columns) report.nan_columns = count_nan_columns(device);
   } catch (const ProtocolError&) {
     report.nan_columns = -1;
   }
+  if (!verdict) return;
+  rules::ResultCheck on_host = check;
+  on_host.verdict = static_cast<rules::ResultVerdict*>(verdict.get());
+  describe_verdict(on_host, report);
 }
 
 std::int64_t PendingReport::count_nan_columns(Device& device) const {

@@ -52,6 +52,8 @@ struct PendingReport {
   /// Under `sketched`, this rank's rules::Share of each bucket's sum, and of its voter's mean.
   std::vector<std::shared_ptr<void>> shares = {};
   std::shared_ptr<void> share_in_voter = nullptr;
+  rules::ResultCheck check = {};            ///< Only its sizes are valid after the exchange.
+  std::shared_ptr<void> verdict = nullptr;  ///< rules::ResultCheck::verdict; null without a check
 
   /// Waits for the device and fills in `report` from the decision. An impossible NaN count does not
   /// throw here, because ranks read reports independently and one would fail alone.

@@ -108,6 +108,13 @@ class Reduction {
   virtual PendingReport pending_report() const;
   /// Returns the report of one bucket, if that has its own decision. It waits for the device.
   std::optional<Report> report_of_add(std::int64_t add) const;
+  /// What this rank has put into the sum of a bucket. The reduction owns the memory.
+  struct Term {
+    rules::SketchedView view;  ///< It has the seed of the summaries.
+    rules::OwnTerm own;
+  };
+  /// It is empty unless `sketched` has begun that sum, with Call::checks_result.
+  virtual Term term_of(std::size_t /*add*/) const { return {}; }
   /// Whether a result that has been written can no longer change, as it may in a repair.
   virtual bool is_final(std::int64_t /*add*/) const { return !checks_.on(); }
   virtual bool defers_results() const { return keeps_vectors() && !decides_per_bucket(); }

@@ -119,7 +119,7 @@ void Executor::carry_out(const Task& task) {
     if (has_previous) bucket.previous = take_previous(task);
     ++request.adds;  // The next header may be sent during add().
     request.reduction->add(bucket);
-    if (device().enqueues()) request.outputs.push_back(output_of(task));
+    note_output(task);
     announce_previous_result(task);
     if (!task.finishes) return expect_next_bucket(request);
     if (!all_finish) agree(task, MessageKind::kFinish, 0);
@@ -148,8 +148,16 @@ void Executor::add_agreed_bucket(const Task& task) {
   agreement_.search_for_nonzero(task);
   ++request.adds;
   request.reduction->add(task.bucket);
-  if (device().enqueues()) request.outputs.push_back(output_of(task));
+  note_output(task);
   expect_next_bucket(request);
+}
+
+void Executor::note_output(const Task& task) {
+  Request& request = *task.request;
+  if (device().enqueues()) request.outputs.push_back(output_of(task));
+  if (!request.checker) return;
+  request.checker->add(task.bucket, output_of(task));
+  request.checker->read_earlier_results(*request.reduction);
 }
 
 /// The peers post the messages of all agreed buckets, and cannot cancel them. They learn of this
@@ -180,6 +188,7 @@ void Executor::announce_previous_result(const Task& task) {
   const OnResult on_result = std::exchange(request.on_result, task.on_result);
   const std::int64_t add = request.adds - 2;
   if (!on_result || !path().announces_results || !request.reduction->is_final(add)) return;
+  if (request.checker && request.call.enforces) return;  // The result may still be discarded.
   if (const auto report = request.reduction->report_of_add(add)) on_result(*report);
 }
 
@@ -247,6 +256,9 @@ void Executor::prepare_reduction(const Task& task, bool whole) {
   try {
     if (!request.reduction) {
       request.reduction = reductions_.make(tools_for(request), task, whole);
+      if (request.call.checks_result || request.call.discards_non_finite) {
+        request.checker.emplace(tools_for(request), request.call, request.scratch);
+      }
       request.follows_layout = collective::common_layout(agreement_.headers()) != 0 &&
                                request.reduction->expect_buckets(request.ballot.layout.size());
       // The receipts of a single bucket can travel with those of its sums, too.
@@ -266,12 +278,23 @@ void Executor::finish(const Task& task) {
   Request& request = *task.request;
   group_.messenger.waits().enter(Stage::kLeaving);
   request.reduction->finish();
-  const std::shared_ptr<void> completion = check_completion(request);
-  Result result{group_.device, nullptr, request.reduction->pending_report(), report_of(request),
-                task.capture};
+  collective::PendingReport pending = request.reduction->pending_report();
+  pending.rule = request.named_rule;
+  const std::shared_ptr<void> completion = check_results(request, pending);
+  Result result{group_.device, nullptr, std::move(pending), report_of(request), task.capture};
   end_exchange(task, completion.get(), result);
   request.result = std::move(result);
   group_.messenger.waits().enter(Stage::kRendezvous);
+}
+
+/// Returns the completion check, which a check of the results among the ranks includes.
+std::shared_ptr<void> Executor::check_results(Request& request, collective::PendingReport& report) {
+  if (!request.checker) return check_completion(request);
+  std::shared_ptr<void> outcome = request.checker->finish(*request.reduction, request.step, report);
+  if (request.call.checks_result) return outcome;
+  // This discards a result that is not finite. The NaN of a failed exchange comes afterwards.
+  device().fill_nan_if_aborted(request.outputs, outcome.get());
+  return check_completion(request);
 }
 
 /// Enqueues the sum that shows whether any rank has aborted during the exchange. Fused kernels need

@@ -119,6 +119,7 @@ class Executor {
   bool agree(const Task& task, collective::MessageKind message, std::uint64_t previous);
   bool agree_without_header(const Task& task);
   void add_agreed_bucket(const Task& task);
+  void note_output(const Task& task);
   void add_zeros_for_missing_buckets(Request& request);
   void expect_next_bucket(const Request& request);
   void send_next_header(const Request& request);
@@ -126,6 +127,7 @@ class Executor {
   void drain(const Request& request);
   void prepare_reduction(const Task& task, bool whole);
   void finish(const Task& task);
+  std::shared_ptr<void> check_results(Request& request, collective::PendingReport& report);
   std::shared_ptr<void> check_completion(Request& request);
   collective::Tools tools_for(Request& request);
   Report report_of(const Request& request);

@@ -28,6 +28,21 @@ bool devices_always_vote(const Path& path, const collective::Call& call, const B
   }
 }
 
+/// Adds what follows from the ballot and the path.
+collective::Call complete_call(collective::Call call, const Ballot& ballot, const Path& path) {
+  const bool is_sketched = call.algorithm == Algorithm::kSketched;
+  call.discards_non_finite = ballot.discards_non_finite;
+  call.checks_result = ballot.checks_result && !path.is_checked() &&
+                       path.voters * path.ranks_per_vector() > 1 &&
+                       (is_sketched || call.operation == Operation::kAllReduce);
+  // The plain mean measures nothing. This rule has its bits, and sees a vector that is not finite.
+  const bool is_against_faults = is_sketched && ballot.lowers_f && ballot.widens;
+  if (is_against_faults && path.voters == 2 && call.rule == Rule() && ballot.ignored.empty()) {
+    call.rule = {.kind = RuleKind::kClippedMean, .f = 0};
+  }
+  return call;
+}
+
 /// Returns Header::layout. A plan needs no header, and a previous output needs one for its digest.
 std::uint64_t hash_of_layout(const Request& request, const Path& path) {
   if (request.ballot.layout.empty() || request.call.algorithm != Algorithm::kSharded ||
@@ -45,7 +60,8 @@ std::uint64_t hash_of_layout(const Request& request, const Path& path) {
 }  // namespace
 
 Request::Request(const Path& path, collective::Call made, Ballot cast)
-    : call(std::move(made)),
+    : named_rule(made.rule),
+      call(complete_call(std::move(made), cast, path)),
       ballot(std::move(cast)),
       always_votes(devices_always_vote(path, call, ballot)),
       budget(ballot.budget, ballot.widens) {}

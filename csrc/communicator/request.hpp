@@ -8,6 +8,7 @@
 #include <exception>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <span>
 #include <string>
 #include <utility>
@@ -16,6 +17,7 @@
 #include "csrc/collective/agreement/agreement.hpp"
 #include "csrc/collective/agreement/header.hpp"
 #include "csrc/collective/algorithms/fused.hpp"
+#include "csrc/collective/checks/result_checker.hpp"
 #include "csrc/collective/pending_report.hpp"
 #include "csrc/communicator/call_plans.hpp"
 #include "csrc/communicator/in_flight.hpp"
@@ -80,11 +82,13 @@ struct Request {
   /// Whether the ranks exchange another header only if one of them refuses the call.
   bool ends_without_header() const { return follows_layout && reduction->carries_statuses(); }
   void free_scratch() noexcept {
+    checker.reset();
     reduction.reset();
     scratch.clear();
     on_result = nullptr;
   }
 
+  const Rule named_rule;  ///< The caller has given it. Call::rule may carry it out in another form.
   const collective::Call call;
   const Ballot ballot;
   /// Whether the devices count the votes even without weights, so that a rank may stay out of a
@@ -95,6 +99,7 @@ struct Request {
   BudgetUse budget;
   Phases phases;
   std::unique_ptr<collective::Reduction> reduction;
+  std::optional<collective::ResultChecker> checker;
   /// Once it is set, the rest of the exchange is skipped. At the end the executor gives it to the
   /// outcome and keeps no copy, because the waiting thread reads it.
   std::exception_ptr error;

@@ -11,6 +11,7 @@
 #include <byzccl/rules/decision.hpp>
 #include <byzccl/rules/message_digest.hpp>
 #include <byzccl/rules/projection.hpp>
+#include <byzccl/rules/result_check.hpp>
 #include <byzccl/rules/share.hpp>
 #include <byzccl/rules/sketch.hpp>
 #include <chrono>
@@ -173,6 +174,15 @@ class Device {
   /// Begins the completion check of an exchange among so many ranks (kernels/fill_nan.hpp), behind
   /// its messages. Sum the float64 at the beginning of the result over all ranks.
   virtual std::shared_ptr<void> begin_completion_check(int /*ranks*/) { return nullptr; }
+  /// Begins a completion check that also checks the results: reads `blocks` behind all messages,
+  /// and writes the copies of this rank's record. Sum those over the ranks, and then pass the
+  /// returned value to judge_records(). Both are available only if enqueues().
+  virtual std::shared_ptr<void> write_record(const rules::ResultCheck& /*check*/,
+                                             std::span<const rules::CheckedBlock> /*blocks*/) {
+    return nullptr;
+  }
+  /// Writes the verdict. If that discards the results, fill_nan_if_aborted() fills them with zeros.
+  virtual void judge_records(const rules::ResultCheck& /*check*/, void* /*completion*/) {}
   /// Enqueues work that fills `results` with NaN if messages or fused kernels have been aborted by
   /// then. The caller's later work runs in that case too, and must not mistake them for results.
   /// @param completion  from begin_completion_check(), or null. If that check fails, the device

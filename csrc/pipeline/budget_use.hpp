@@ -29,6 +29,8 @@ class BudgetUse {
   void use_device(std::shared_ptr<Device> device, bool is_captured);
   /// A budget's first decision clears its history, which a graph would repeat in every replay.
   bool can_be_captured() const;
+  /// The budget's state on the device, or null if it has not decided there yet.
+  rules::BudgetState* state() const;
   /// Sets BudgetCall::zeros for the next decision.
   void count_zeros(int zeros) { zeros_ = zeros; }
 

@@ -163,6 +163,13 @@ bool BudgetUse::can_be_captured() const {
   return budget_->state_->has_run_eagerly;
 }
 
+rules::BudgetState* BudgetUse::state() const {
+  if (!budget_) return nullptr;
+  StepBudget::State& state = *budget_->state_;
+  const std::lock_guard lock(state.mutex);
+  return state.device == device_ ? static_cast<rules::BudgetState*>(state.memory.get()) : nullptr;
+}
+
 std::optional<rules::BudgetCall> BudgetUse::next(const Plan& plan, const Votes& votes,
                                                  std::shared_ptr<void>& record) {
   if (!budget_ || !plan.separable) return std::nullopt;

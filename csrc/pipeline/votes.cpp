@@ -119,9 +119,9 @@ void check_ballot(const Ballot& ballot, const Rule& rule, int ranks) {
 
 Plan plan(const Rule& rule, const Votes& votes, int ignored, Planner planner) {
   try {
-    const Plan plan =
-        planner(less_tolerant(rule, votes, ignored), static_cast<int>(votes.voters.size()));
+    Plan plan = planner(less_tolerant(rule, votes, ignored), static_cast<int>(votes.voters.size()));
     if (!votes.weights.empty()) check_takes_weights(plan, rule);
+    plan.keeps_finite_row = votes.lowers_f && plan.n == 2 && plan.separable && plan.has_norm_line();
     return plan;
   } catch (const InvalidArgument& error) {
     constexpr std::size_t kLongList = 400;

@@ -70,6 +70,7 @@ Report Members::for_callers(Report report) const {
     if (healed.owner >= 0) healed.owner = named({healed.owner}).front();
     healed.ranks = named(std::move(healed.ranks));
   }
+  report.check.differing_ranks = named(std::move(report.check.differing_ranks));
   const Members rows = voters();
   const std::vector<int>& left = rows.ranks;
   rows.spread(report.weights, 0);

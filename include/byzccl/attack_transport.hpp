@@ -10,6 +10,7 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <span>
 
 namespace byzccl {
@@ -48,11 +49,14 @@ struct LinkDefect {
   std::function<void(std::span<std::byte>, DType)> alter;
   /// If false, only the terms of a sum are altered, so all ranks get the same wrong result.
   bool alters_results = false;
+  /// The replays of a CUDA graph cannot call `alter`. If this is set, a sum that goes wrong during
+  /// the capture does so in every replay: each byte of its middle element gets this value.
+  std::optional<std::uint8_t> captured_byte = std::nullopt;
 };
 
 /// Wraps `inner` in a transport that silently alters vectors, for drills. On the CPU it alters the
-/// columns that this rank sends. On a device it alters the transport's own sums, except in CUDA
-/// graphs, and waits for the device each time. The protocol's own messages stay intact. Pass the
+/// columns that this rank sends. On a device it alters the transport's own sums, and outside of
+/// CUDA graphs it waits for the device each time. The protocol's own messages stay intact. Pass the
 /// transport directly to a Communicator.
 /// @throws InvalidArgument if `inner` or a function is null
 std::shared_ptr<Transport> defective_transport(std::shared_ptr<Transport> inner, LinkDefect defect);

@@ -95,8 +95,8 @@ class Exchange {
   }
   /// Like add(). If the bucket has its own decision, the communicator's thread calls `on_result`
   /// while later buckets are in flight. It does not for the last bucket, on a CUDA device, with
-  /// voters, or if `integrity` has yet to verify the result. The function must not block or throw.
-  /// The exchange can still fail.
+  /// voters, if `integrity` has yet to verify the result, or if the Ballot may discard it. The
+  /// function must not block or throw. The exchange can still fail.
   void add_with_callback(void* x, std::int64_t d, DType dtype, const void* previous,
                          OnResult on_result);
   /// Signals that all buckets were added. Call it once.

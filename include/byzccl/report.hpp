@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include <byzccl/checked_result.hpp>
 #include <cstdint>
 #include <string>
 #include <vector>
@@ -105,6 +106,10 @@ struct Report {
   /// Whether the filter could not tell bad vectors from honest ones, as on skewed data, so that the
   /// rule has run on all of them.
   bool filter_stood_aside = false;
+
+  /// What Ballot::checks_result has found. If the ranks' decisions differ, the report has no
+  /// weights, distances, norms or outliers.
+  CheckedResult check;
 };
 
 }  // namespace byzccl

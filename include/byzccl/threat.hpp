@@ -44,7 +44,8 @@ struct Setting {
 };
 
 /// Returns the rule against `threat` for so many voters, with f = max(1, voters / 4). One or two
-/// voters have no majority, and get the plain mean against faults.
+/// voters have no majority, and get the plain mean against faults. With the options and the ballot
+/// of that setting, the mean of two excludes a vector that is not finite.
 /// @throws InvalidArgument for fewer than three voters against attackers
 Rule rule_against(Threat threat, int voters);
 

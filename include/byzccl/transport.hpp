@@ -81,6 +81,7 @@ struct PlainSum {
   /// One element of `dtype` in device memory, by which this rank's x is multiplied as the sum reads
   /// it. It must be given on all ranks or none.
   const void* factor = nullptr;
+  Content content = Content::kOwn;  ///< as in ContentTag
 };
 
 /// The collectives that a library such as NCCL has itself, among some ranks.

@@ -56,7 +56,8 @@ struct Ballot {
   /// search ends at the first non-zero value. Vectors on a CUDA device are not searched.
   bool finds_zeros = false;
   /// If true, f is at most what the participating vectors allow for a majority. One or two then get
-  /// their plain mean from most rules, instead of an error. It is the same on all ranks.
+  /// their plain mean from most rules, instead of an error. If only one of two is finite,
+  /// clipped_mean returns that one (docs/rules.md, section 6). It is the same on all ranks.
   bool lowers_f = false;
   /// The budget of the training step to which this reduction belongs. If it is null, an Exchange
   /// that decides per bucket is one step, with a budget that the communicator keeps.
@@ -75,6 +76,14 @@ struct Ballot {
   /// If true, a reduce_scatter may overwrite all of its input. With `Algorithm::kSketched` on a
   /// device, that saves a copy of it. No result depends on it, and it may differ between ranks.
   bool discards_input = false;
+  /// If true, the ranks check that they have the same result, and under `Algorithm::kSketched` that
+  /// it is the weighted sum of their vectors. With `enforce`, they replace a harmful result by
+  /// zeros, so read Report::check. It is the same on all ranks. It has no effect with `integrity`,
+  /// which has its own checks, or on a reduce_scatter by another algorithm.
+  bool checks_result = false;
+  /// If true, a result that is not finite is replaced by zeros, unless `enforce` is false. Leave it
+  /// off if a loss scaler needs to see overflows. It is the same on all ranks.
+  bool discards_non_finite = false;
 };
 
 }  // namespace byzccl

@@ -222,7 +222,7 @@ TEST_CASE("a repeated call only launches, as often as the cost model assumes") {
             rank.number, std::int64_t{700} * rank.communicator.size() * buckets, kFloat);
         const auto call = [&] {
           return rank.reduce(x, to_text(rule_against(Threat::kFaults, 3)), buckets,
-                             {.lowers_f = true});
+                             {.lowers_f = true, .checks_result = true});
         };
         Pending first = call();  // It keeps the memory of its report.
         expect(!first.report().planned, "the first call has no plan");

@@ -52,6 +52,10 @@ struct DataParallelOptions {
   /// With options such as `{.every = 100}`, a Verifier observes the constructing thread. Its steps
   /// end with backward(). Against faults, the gradient of a confirmed device no longer counts.
   std::optional<VerifierOptions> verify = std::nullopt;
+  /// Whether the result of every step is checked, and a harmful one is replaced by a gradient of
+  /// zeros (Ballot::checks_result). hook().counts() has the numbers, and the lowest rank warns.
+  bool checks_result = true;
+  bool discards_non_finite = false;  ///< as Ballot::discards_non_finite
 
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
@@ -129,8 +133,8 @@ class RobustDataParallel {
   VerifiedOperators verified() const {
     return verifier_ ? verifier_->operators() : VerifiedOperators();
   }
-  /// The first wrong collective of each check, oldest first. The lowest rank warns of the first
-  /// two.
+  /// The wrong reductions of the gradients, and the first wrong collective of each verified step,
+  /// oldest first. The lowest rank warns of the first ones.
   const std::vector<WrongCollective>& wrong_collectives() const { return wrong_collectives_; }
   VerifiedCollectives verified_collectives() const {
     return verifier_ ? verifier_->collectives() : VerifiedCollectives();
@@ -138,6 +142,8 @@ class RobustDataParallel {
 
  private:
   void warn_if_altered();
+  void report_failed_check();
+  bool is_lowest_rank() const;
   void next_verified_step();
   bool leave_out(int rank);
   void warn(const std::string& text) const;
@@ -153,6 +159,14 @@ class RobustDataParallel {
   std::vector<WrongCollective> wrong_collectives_;
   std::vector<int> left_out_;  ///< the voters with a confirmed device
   std::int64_t most_left_out_ = 0;
+  bool has_kept_wrong_sum_ = false;
+  std::int64_t elements_ = 0;  ///< the size of the gradient
+  std::string dtype_;          ///< that of the first parameter's gradient, as it is sent
+  std::int64_t last_failed_step_ = -1;
+  std::int64_t failed_steps_ = 0;
+  std::int64_t verifier_findings_ = 0;
+  /// A bit for each of the latest steps, which is set if its gradient was discarded.
+  std::uint32_t recently_discarded_ = 0;
 };
 
 }  // namespace byzccl::torch

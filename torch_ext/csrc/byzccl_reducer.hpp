@@ -54,6 +54,8 @@ struct ReducerHookOptions {
   bool lowers_f = false;  ///< as Ballot::lowers_f
   bool widens = false;    ///< as Ballot::widens, in the steps that use `rule`
   std::shared_ptr<HistoryFilter> history = nullptr;  ///< as Ballot::history
+  bool checks_result = false;                        ///< as Ballot::checks_result
+  bool discards_non_finite = false;                  ///< as Ballot::discards_non_finite
 };
 
 /// Statistics over all steps of a hook.
@@ -68,6 +70,10 @@ struct StepCounts {
   /// Backward passes. FSDP and its like make several selections in each, and all counts above count
   /// selections.
   std::int64_t passes = 0;
+  std::int64_t wrong_sums = 0;  ///< steps whose Report::check is wrong, whether discarded or not
+  std::int64_t discarded_sums = 0;  ///< steps whose result was replaced by zeros, for any reason
+  CheckedResult last_failed_check = {};  ///< that of the latest step that one of these two counts
+  std::int64_t last_failed_step = -1;
 };
 
 /// Where this rank's gradient contained NaN or Inf.

@@ -188,7 +188,7 @@ class Communicator {
  private:
   std::shared_ptr<byzccl::Communicator> core() const;
   void check_complete() const;
-  std::shared_ptr<Pending::InFlight> launch(ReductionKind kind);
+  std::shared_ptr<Pending::InFlight> launch(ReductionKind kind, const Ballot& ballot = {});
   void drop_ended();
   /// Runs `checks`. A usage error that they find is sent to the other ranks before it is thrown.
   template <class F>

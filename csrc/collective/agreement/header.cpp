@@ -29,6 +29,8 @@ void write_ballot(const Ballot& ballot, Header& header) {
   header.abstains = ballot.vote.participates ? 0 : 1;
   header.lowers_f = ballot.lowers_f ? 1 : 0;
   header.widens = ballot.widens ? 1 : 0;
+  header.checks_result = ballot.checks_result ? 1 : 0;
+  header.discards_non_finite = ballot.discards_non_finite ? 1 : 0;
   header.has_history = ballot.history ? 1 : 0;
   header.weighs = ballot.vote.weight ? 1 : 0;
   header.weight = std::bit_cast<std::uint64_t>(ballot.vote.weight.value_or(0));
@@ -87,7 +89,7 @@ std::string find_fault(const Header& header, int peer) {
       header.integrity > Integrity::kAudited || header.abstains > 1 || header.weighs > 1 ||
       header.path > FusedPath::kKernel || header.observes > 1 || header.zero > 1 ||
       header.planned > 1 || header.lowers_f > 1 || header.has_summary > 1 || header.widens > 1 ||
-      header.has_history > 1 ||
+      header.has_history > 1 || header.checks_result > 1 || header.discards_non_finite > 1 ||
       (header.nonce != 0 && !has_nonce(header.algorithm, header.integrity))) {
     return "a header with an unknown value";
   }

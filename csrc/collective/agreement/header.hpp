@@ -19,7 +19,7 @@ namespace byzccl::collective {
 enum class MessageKind : std::uint8_t { kAdd, kFinish };
 
 inline constexpr std::uint32_t kMagic = 0x4c43425au;  // "ZBCL" in memory
-inline constexpr std::uint32_t kVersion = 17;
+inline constexpr std::uint32_t kVersion = 18;
 
 /// Far below the value at which incrementing a step would overflow.
 inline constexpr std::int64_t kMaxStep = std::int64_t{1} << 53;
@@ -56,7 +56,9 @@ struct Header {
   char kind[32] = {};                     ///< Device::kind
   char rule[192] = {};                    ///< canonical text
   std::uint64_t layout = 0;               ///< a hash of Ballot::layout; 0 if there is none
-  char reason[127] = {};                  ///< truncated to fit
+  char reason[125] = {};                  ///< truncated to fit
+  std::uint8_t checks_result = 0;         ///< Ballot::checks_result
+  std::uint8_t discards_non_finite = 0;   ///< Ballot::discards_non_finite
   std::uint8_t widens = 0;                ///< Ballot::widens
   std::uint8_t has_history = 0;           ///< 1: Ballot::history is set
   std::uint8_t has_summary = 0;           ///< 1: the bucket's summary travels beside this header

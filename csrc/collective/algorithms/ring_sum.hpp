@@ -20,6 +20,10 @@ namespace byzccl::collective {
 /// The columns whose sum ends at rank k of n. If n divides d, all shards are equally long.
 Range ring_shard(std::int64_t d, int n, int k);
 
+/// A bound on how often a term is rounded in a sum over n ranks: as a weight, as a product, in each
+/// of n - 1 additions, and with a previous output.
+inline int roundings_in_sum(int n) { return n + 2; }
+
 /// Whether the steps inside a node run in slices, between those that send `shard_bytes` at a time
 /// across the nodes. Slices multiply the messages inside a node, so small shards are not sliced.
 bool is_worth_slicing(std::size_t shard_bytes, const Path& path);

@@ -12,6 +12,7 @@
 //     5. Sum.       Each rank applies its own weight, and the vectors are summed (ring_sum.hpp).
 //     6. Check.     With `integrity`, the ranks compare their results, and the sketch of the result
 //                   must be the weighted sum of the sketches (sum_checks.hpp).
+//                   Without it, the executor may check the same (result_checker.hpp).
 //
 // A separable rule decides per bucket, so 4 and 5 follow 3 immediately. If the rule is not
 // enforced, 5 does. The plain mean needs no summary, unless it is checked.
@@ -86,6 +87,7 @@ class Sketched final : public Reduction {
     } else if (checks_.on() && !is_same_on_all_ranks(add.summaries, index)) {
       replace_summaries(add);
     }
+    if (call_.checks_result && !tools_.vectors.path().has_voters()) keep_own_summary(add);
     if (takes_measures()) {
       decide_on_device(add);  // 3. and 4.
     } else if (decides_per_bucket()) {
@@ -99,6 +101,15 @@ class Sketched final : public Reduction {
 
   bool is_final(std::int64_t add) const override {
     return !checks_.on() || std::cmp_less(add, sum_checks_.verified());
+  }
+
+  Term term_of(std::size_t index) const override {
+    if (!call_.checks_result) return {};
+    const Add& add = adds_[index];
+    return {add.view,
+            {.share = static_cast<const rules::Share*>(add.share.get()),
+             .summary = add.own_summary.get(),
+             .previous = has_previous(add) ? add.summaries.row_of(votes_.ranks) : nullptr}};
   }
 
   void drain() override { sum_.drain(); }
@@ -142,10 +153,26 @@ class Sketched final : public Reduction {
     std::shared_ptr<void> share = nullptr;   ///< rules::Share, from the decision or the sum
     std::shared_ptr<void> factor = nullptr;  ///< PlainSum::factor, if the decision has included it
     std::shared_ptr<void> copy = nullptr;    ///< of a vector that the decision must not clear
+    std::shared_ptr<void> own_summary = nullptr;  ///< It is kept for Call::checks_result.
   };
 
   bool has_previous(const Add& add) const {
     return add.bucket.previous != nullptr && !forgets_previous();
+  }
+
+  /// A small table is kept whole, which saves a device a copy for each bucket.
+  void keep_own_summary(Add& add) {
+    constexpr int kMostKeptRows = 16;
+    const CheckTable& table = add.summaries;
+    const int rank = tools_.vectors.rank();
+    if (table.memory && table.ranks <= kMostKeptRows) {
+      add.own_summary = {table.memory, table.row_of(rank)};
+      return;
+    }
+    const std::size_t bytes = summary_bytes(add.bucket.dtype);
+    add.own_summary = tools_.device.allocate(bytes);
+    if (!table.memory) return tools_.device.summarize(add.view, add.own_summary.get());
+    tools_.device.copy(add.own_summary.get(), table.row_of(rank), bytes);
   }
 
   /// Whether all ranks hold the same summaries, which have traveled without checksums.

@@ -67,6 +67,9 @@ class Voters final : public Reduction {
     {
       const Timed timed(tools_.phases.exchange, static_cast<int>(adds_.size()));
       add_norm(bucket);  // 1.
+      if (call_.checks_result && call_.algorithm == Algorithm::kSketched) {
+        summarize_input(bucket, part.previous, own);
+      }
     }
     tools_.echoes.settle();
     if (!expects_buckets_) across_->drain();
@@ -127,7 +130,38 @@ class Voters final : public Reduction {
     return report;
   }
 
+  /// The term is this rank's own vector, so the check also covers the messages inside the voter.
+  Term term_of(std::size_t add) const override {
+    if (inputs_.empty()) return {};
+    const auto& [view, summaries] = inputs_[add];
+    const rules::OwnTerm of_voter = across_->term_of(add).own;
+    return {view,
+            {of_voter.share, static_cast<const rules::Share*>(share_.get()), summaries.row_of(0),
+             of_voter.previous != nullptr ? summaries.row_of(1) : nullptr}};
+  }
+
  private:
+  struct Input {
+    rules::SketchedView view;
+    CheckTable summaries;  ///< of this rank's vector, and of its part of the previous output
+  };
+
+  /// The seed must be the same on all ranks, and they know different nonces, so it uses none.
+  void summarize_input(const Bucket& bucket, const void* previous, Range part) {
+    const std::size_t bytes = summary_bytes(bucket.dtype);
+    const int index = static_cast<int>(inputs_.size());
+    rules::SketchedView view = sketched_view(bucket, index, {}, 0, plan_.step, tools_.device_step);
+    const CheckTable summaries{tools_.device.allocate(2 * bytes), bytes};
+    inputs_.push_back({view, summaries});
+    share_ = inside_.applied_share();
+    tools_.device.summarize(view, summaries.row_of(0));
+    if (previous == nullptr) return;
+    view.x = previous;
+    view.first = part.begin;
+    view.columns = part.size();
+    tools_.device.summarize(view, summaries.row_of(1));
+  }
+
   double* norm_of(int rank) const { return static_cast<double*>(norms_.get()) + rank; }
 
   void add_norm(const Bucket& bucket) {
@@ -241,6 +275,7 @@ class Voters final : public Reduction {
   const bool participates_;
   bool expects_buckets_ = false;  // If so, the spread results are verified as one batch.
   std::vector<Bucket> adds_;
+  std::vector<Input> inputs_;           // They are kept for Call::checks_result.
   std::size_t spread_ = 0;              // the number of buckets whose results have been spread
   std::vector<std::int32_t> repaired_;  // [members] whether its part has been repaired
   const std::shared_ptr<void> norms_;   // [all ranks] float64, squared

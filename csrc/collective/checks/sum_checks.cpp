@@ -2,10 +2,8 @@
 #include "csrc/collective/checks/sum_checks.hpp"
 
 #include <algorithm>
-#include <byzccl/rules/sketch.hpp>
-#include <cmath>
+#include <byzccl/rules/sum_test.hpp>
 #include <cstring>
-#include <limits>
 #include <span>
 #include <utility>
 
@@ -19,83 +17,6 @@ std::size_t row_bytes_of(DType dtype) { return sizeof(Digest) + summary_bytes(dt
 
 /// The maximum number of buckets whose sketches are checked in one round of messages.
 constexpr std::size_t kCheckedTogether = 16;
-
-/// One rounding to a dtype changes a number by at most `relative` times itself, or by `absolute`.
-struct Rounding {
-  double relative;
-  double absolute;
-};
-
-Rounding rounding_of(DType dtype) {
-  switch (dtype) {
-    case DType::kFloat16:
-      return {0x1p-11, 0x1p-25};
-    case DType::kBFloat16:
-      return {0x1p-8, 0x1p-134};
-    case DType::kFloat64:
-      return {0x1p-53, std::numeric_limits<double>::denorm_min()};
-    case DType::kFloat32:
-      break;
-  }
-  return {0x1p-24, 0x1p-150};
-}
-
-/// The values are scaled, so that their squares neither overflow nor underflow.
-double norm_of(std::span<const double> values) {
-  double scale = std::numeric_limits<double>::min();
-  for (const double value : values) scale = std::max(scale, std::fabs(value));
-  double squares = 0;
-  for (const double value : values) squares += (value / scale) * (value / scale);
-  return scale * std::sqrt(squares);
-}
-
-/// Reads the summaries of vectors of one dtype, which lie `stride` bytes apart in host memory.
-class Summaries {
- public:
-  Summaries(std::span<const std::byte> bytes, DType dtype, std::size_t stride)
-      : bytes_(bytes), dtype_(summary_dtype(dtype)), stride_(stride) {}
-
-  double at(std::size_t row, int value) const {
-    return dtype_ == DType::kFloat64 ? read<double>(row, value)
-                                     : static_cast<double>(read<float>(row, value));
-  }
-
-  /// Adds `weight` times the sketch in `row` to `sum` [rules::kSketchValues].
-  void add_to(std::span<double> sum, std::size_t row, double weight) const {
-    for (int i = 0; i < rules::kSketchValues; ++i) sum[i] += weight * at(row, i);
-  }
-
-  /// Returns the sum of the first `rows` sketches.
-  std::vector<double> total(int rows) const {
-    std::vector<double> sum(rules::kSketchValues);
-    for (int row = 0; row < rows; ++row) add_to(sum, static_cast<std::size_t>(row), 1);
-    return sum;
-  }
-
- private:
-  template <class C>
-  C read(std::size_t row, int index) const {
-    C value;
-    std::memcpy(&value, &bytes_[row * stride_ + index * sizeof(C)], sizeof(C));
-    return value;
-  }
-
-  const std::span<const std::byte> bytes_;
-  const DType dtype_;
-  const std::size_t stride_;
-};
-
-/// A column is rounded twice by each rank at most, and a value of a sketch once for each row. The
-/// random signs make the errors of the rows add up as a random walk. The factors leave room for
-/// the error of the sketch itself.
-double allowed_error(const Bucket& bucket, int ranks, double size) {
-  const Rounding ring = rounding_of(bucket.dtype);
-  const Rounding sketch = rounding_of(summary_dtype(bucket.dtype));
-  const auto d = static_cast<double>(bucket.d);
-  const double of_ring = (ranks + 2) * (ring.relative * size + ring.absolute * std::sqrt(d));
-  const double of_sketches = sketch.relative * size * std::sqrt(d / rules::kSketchValues + 1);
-  return 2 * of_ring + 8 * of_sketches;
-}
 
 }  // namespace
 
@@ -172,9 +93,7 @@ void SumChecks::await_rows() {
   for (std::size_t at = 0; at < rows_.size(); at += row_bytes) {
     if (std::memcmp(&rows_[at], rows_.data(), sizeof(Digest)) != 0) return;
   }
-  const auto summaries = std::span(rows_).subspan(sizeof(Digest));
-  const Summaries shards(summaries, dtype, row_bytes);
-  if (find_fault(row_of_, shards.total(group_.size())).empty()) ++verified_;
+  if (find_fault(row_of_, &rows_[sizeof(Digest)], row_bytes).empty()) ++verified_;
 }
 
 std::size_t SumChecks::verified_by_any_rank() {
@@ -236,9 +155,7 @@ std::size_t SumChecks::check_sketches(std::size_t first) {
   const std::vector<std::byte> table =
       reduction_.reader_.read(of_results_.get(), row_bytes * group_.size());
   for (std::size_t i = 0; i < own.size(); ++i) {
-    const auto column = std::span(table).subspan(i * summary_bytes(dtype));
-    const Summaries shards(column, dtype, row_bytes);
-    const std::string fault = find_fault(first + i, shards.total(group_.size()));
+    const std::string fault = find_fault(first + i, &table[i * summary_bytes(dtype)], row_bytes);
     if (fault.empty()) continue;
     std::vector<int> all(static_cast<std::size_t>(group_.size()));
     for (int rank = 0; rank < group_.size(); ++rank) all[rank] = group_.rank_of(rank);
@@ -248,30 +165,29 @@ std::size_t SumChecks::check_sketches(std::size_t first) {
 }
 
 /// Returns how the sketch of a result fails to match its terms, or an empty string.
-std::string SumChecks::find_fault(std::size_t index, std::vector<double> sketch) const {
+/// @param pieces  the summary of each rank's own_result(), `stride` bytes apart
+std::string SumChecks::find_fault(std::size_t index, const std::byte* pieces,
+                                  std::size_t stride) const {
   const Sum& sum = sums_[index];
   const std::vector<double> weights = weights_of(sum);
   if (weights.empty()) return "";
   const std::size_t rows = weights.size();
   const std::size_t bytes = summary_bytes(sum.bucket.dtype);
   const std::vector<std::byte> table = reduction_.reader_.read(sum.terms.row_of(0), rows * bytes);
-  const Summaries terms(table, sum.bucket.dtype, bytes);
 
-  double size = 0;  // It bounds the norm of every partial sum.
+  const rules::SumShape shape{sum.bucket.d, sum.bucket.dtype, roundings_in_sum(group_.size())};
+  rules::SumEvidence evidence{};
   for (std::size_t row = 0; row < rows; ++row) {
-    if (weights[row] == 0) continue;
-    terms.add_to(sketch, row, -weights[row]);
-    std::vector<double> term(rules::kSketchValues);
-    terms.add_to(term, row, 1);
-    // The exact norm is 0 if the squares underflow.
-    size += weights[row] * std::max(norm_of(term), terms.at(row, rules::kNormAt));
+    rules::add_term(rules::Solo{}, shape, weights[row], &table[row * bytes], evidence);
   }
-  if (!std::isfinite(size)) return "";  // The plain mean propagates non-finite values.
-  const double error = norm_of(sketch);
-  const double allowed = allowed_error(sum.bucket, group_.size(), size);
-  if (error <= allowed) return "";
+  for (int rank = 0; rank < group_.size(); ++rank) {
+    const std::int64_t columns = ring_shard(shape.d, group_.size(), rank).size();
+    rules::subtract_result(shape, columns, pieces + rank * stride, evidence);
+  }
+  const rules::SumVerdict verdict = rules::judge_sum(evidence);
+  if (verdict.finding < ResultFinding::kWrong) return "";
   return concat("a rank or a link has altered the sum of add ", index, ": its sketch is off by ",
-                error, ", and rounding explains ", allowed);
+                verdict.error, ", and rounding explains ", verdict.limit);
 }
 
 }  // namespace byzccl::collective

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // With `integrity`, `sketched` checks each sum: all ranks must hold the same result, and its sketch
-// must be the weighted sum of the sketches of the vectors.
+// must be the weighted sum of the sketches of the vectors (rules/sum_test.hpp). Unlike a
+// ResultChecker, these checks trust no single rank, and they repair the result or fail the call.
 
 #pragma once
 
@@ -61,7 +62,7 @@ class SumChecks {
   std::size_t verified_by_any_rank();
   void compare_from(std::size_t first);
   std::size_t check_sketches(std::size_t first);
-  std::string find_fault(std::size_t index, std::vector<double> sketch) const;
+  std::string find_fault(std::size_t index, const std::byte* pieces, std::size_t stride) const;
 
   Reduction& reduction_;
   const RingSum& ring_;

@@ -17,6 +17,7 @@
 #include "kernels/integrity/launch_integrity.hpp"
 #include "kernels/join_shards.hpp"
 #include "kernels/launch.hpp"
+#include "kernels/result_check.hpp"
 
 namespace byzccl::cuda {
 namespace {
@@ -128,6 +129,27 @@ class CudaDevice final : public Device {
                                     static_cast<kernels::CompletionSum*>(sum.get()),
                                     streams_->comm());
     return sum;
+  }
+
+  std::shared_ptr<void> write_record(const rules::ResultCheck& job,
+                                     std::span<const rules::CheckedBlock> blocks) override {
+    // The stream of the messages reads the digests, so they must live as long as the sum.
+    std::shared_ptr<void> memory =
+        allocate(sizeof(kernels::CompletionSum) + blocks.size() * sizeof(std::uint64_t));
+    auto* const sum = static_cast<kernels::CompletionSum*>(memory.get());
+    auto* const digests = reinterpret_cast<std::uint64_t*>(sum + 1);
+    const auto scratch = allocate(kernels::read_results_scratch_bytes(blocks, job.sums));
+    streams_->await_sums();
+    kernels::read_results(job, blocks, digests, scratch.get(), stream_);
+    if (job.ranks > 1) streams_->comm_after_compute();
+    kernels::complete_record(job, {digests, blocks.size()}, streams_->aborted_word(),
+                             streams_->completion_count(), sum,
+                             job.ranks > 1 ? streams_->comm() : stream_);
+    return memory;
+  }
+
+  void judge_records(const rules::ResultCheck& job, void* completion) override {
+    kernels::judge_records(job, static_cast<kernels::CompletionSum*>(completion), stream_);
   }
 
   void fill_nan_if_aborted(std::span<const std::span<std::byte>> results,

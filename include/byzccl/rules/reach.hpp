@@ -74,4 +74,23 @@ BYZCCL_HD bool find_broken(Team team, const Plan& plan, const Distances& distanc
   return M < kInfinity;
 }
 
+/// A loss scaler raises its scale until some rank overflows, and must then get NaN. Gradients
+/// without a scaler have much smaller squared norms than this.
+inline constexpr double kLeastScaledSquares = 1e6;
+
+/// Selects the finite one of two rows, which takes no majority. Returns false if both or none are
+/// finite, or if a loss scaler explains the overflow.
+/// @param norms  [2] squared
+template <class Team>
+BYZCCL_HD bool select_finite_row(Team team, const double* norms, const Decision& decision) {
+  const int kept = is_finite(norms[0]) ? 0 : 1;
+  if (is_finite(norms[1 - kept]) || !(norms[kept] < kLeastScaledSquares)) return false;
+  team.once([=] {
+    decision.weights[kept] = decision.outcome->divisor = 1;
+    decision.reach[kept] = decision.scores[kept] = decision.outcome->typical_reach = 0;
+    decision.broken[kept] = decision.flagged[kept] = 0;
+  });
+  return true;
+}
+
 }  // namespace byzccl::rules

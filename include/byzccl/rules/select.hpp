@@ -44,6 +44,9 @@ BYZCCL_ALWAYS_INLINE void select_by_distance(Team team, const Plan& plan,
   Index* neighbors = static_cast<Index*>(scratch);
   sort_neighbors(team, plan.n, distances.D, neighbors);
   if (!find_broken(team, plan, distances, neighbors, decision)) {
+    constexpr int kNormsOfTwo = 2 * 2;  // They follow the distances.
+    if (plan.keeps_finite_row && select_finite_row(team, distances.D + kNormsOfTwo, decision))
+      return;
     fail_closed(team, plan, decision, Failure::kTooManyBroken);
     return;
   }

@@ -2,7 +2,8 @@
 # The tests of the kernels once more, against the CUDA runtime and the code that nvcc built. They
 # compile everywhere; without a GPU they run nothing, and end with 77.
 set(files aggregate_cuda cuda_device digest fused_all_reduce fused_measure fused_mixes fused_processes
-  fingerprint golden_bits graph_capture integrity_kernels pairwise_kernels sketch_kernels)
+  fingerprint golden_bits graph_capture integrity_kernels pairwise_kernels result_check_kernels
+  sketch_kernels)
 list(TRANSFORM files REPLACE ".+" "../\\0_test.cpp")
 set(gpu_files ${files} PARENT_SCOPE)
 

@@ -39,15 +39,16 @@ std::function<Result(Arguments...)> caller_of(py::object function) {
   };
 }
 
-void set_defect(Wire& wire, py::object strikes, py::object alter, bool alters_results) {
+void set_defect(Wire& wire, py::object strikes, py::object alter, bool alters_results,
+                std::optional<std::uint8_t> captured_byte) {
   const auto call = caller_of<void, py::handle, std::string>(std::move(alter));
   const auto alter_bytes = [call](std::span<std::byte> bytes, DType dtype) {
     const py::gil_scoped_acquire gil;
     call(py::memoryview::from_memory(bytes.data(), std::ssize(bytes), false),
          std::string(to_text(dtype)));
   };
-  wire.defect =
-      LinkDefect{caller_of<bool, std::int64_t>(std::move(strikes)), alter_bytes, alters_results};
+  wire.defect = LinkDefect{caller_of<bool, std::int64_t>(std::move(strikes)), alter_bytes,
+                           alters_results, captured_byte};
 }
 
 }  // namespace
@@ -77,7 +78,7 @@ void bind_wire(py::module_& m) {
            py::arg("delay_ms") = 0, py::arg("deceit") = "none",
            py::arg("before_message") = py::none(), py::arg("deceit_if") = py::none())
       .def("set_defect", &set_defect, py::arg("strikes"), py::arg("alter"),
-           py::arg("alters_results"));
+           py::arg("alters_results"), py::arg("captured_byte"));
 }
 
 namespace {

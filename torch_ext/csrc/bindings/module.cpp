@@ -219,6 +219,8 @@ void bind_communicator(py::module_& m) {
            py::arg("finds_zeros") = false, py::arg("ignored") = std::vector<int>(),
            py::arg("lowers_f") = false, py::arg("budget") = py::none(), py::arg("widens") = false,
            py::arg("history") = py::none())
+      .def_readwrite("checks_result", &Ballot::checks_result)
+      .def_readwrite("discards_non_finite", &Ballot::discards_non_finite)
       .def_readwrite("discards_input", &Ballot::discards_input);
 
   py::class_<Job>(m, "Job").def_readonly("ranks", &Job::ranks);

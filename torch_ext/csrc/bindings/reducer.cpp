@@ -87,7 +87,8 @@ std::shared_ptr<ReducerHook> attach_to(
     c10d::Reducer& reducer, const std::shared_ptr<Communicator>& communicator, const Rule& rule,
     NamedTensors parameters, bool buckets_may_be_skipped, py::object tamper,
     std::optional<at::ScalarType> compress, double weight_cap, double momentum, bool enforce,
-    bool keeps_launch_order, bool lowers_f, bool widens, std::shared_ptr<HistoryFilter> history) {
+    bool keeps_launch_order, bool lowers_f, bool widens, std::shared_ptr<HistoryFilter> history,
+    bool checks_result, bool discards_non_finite) {
   ReducerHookOptions options{rule,
                              weight_cap,
                              momentum,
@@ -99,7 +100,9 @@ std::shared_ptr<ReducerHook> attach_to(
                              keeps_launch_order,
                              lowers_f,
                              widens,
-                             std::move(history)};
+                             std::move(history),
+                             checks_result,
+                             discards_non_finite};
   const py::gil_scoped_release release;
   std::shared_ptr<ReducerHook> hook(new ReducerHook(reducer, communicator, std::move(options)),
                                     WithoutGil<ReducerHook>());
@@ -147,7 +150,8 @@ void bind_reducer(py::module_& m) {
            py::arg("tamper") = py::none(), py::arg("compress") = py::none(),
            py::arg("weight_cap") = kWeightCap, py::arg("momentum") = 0.0, py::arg("enforce") = true,
            py::arg("keeps_launch_order") = false, py::arg("lowers_f") = false,
-           py::arg("widens") = false, py::arg("history") = py::none())
+           py::arg("widens") = false, py::arg("history") = py::none(),
+           py::arg("checks_result") = false, py::arg("discards_non_finite") = false)
       .def("use_rule", &ReducerHook::use_rule, py::arg("rule"))
       .def(
           "use_vote",

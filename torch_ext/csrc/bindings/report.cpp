@@ -73,7 +73,19 @@ void bind_report(py::module_& m) {
       .def_readonly("norms", &BucketReport::norms)
       .def_readonly("flagged", &BucketReport::flagged);
 
+  py::class_<CheckedResult>(m, "CheckedResult")
+      .def_property_readonly("finding",
+                             [](const CheckedResult& check) { return to_text(check.finding); })
+      .def_property_readonly("wrong", &CheckedResult::is_wrong)
+      .def_property_readonly("reason", &CheckedResult::reason)
+      .def_readonly("discarded", &CheckedResult::discarded)
+      .def_readonly("error", &CheckedResult::error)
+      .def_readonly("limit", &CheckedResult::limit)
+      .def_readonly("terms", &CheckedResult::terms)
+      .def_readonly("differing_ranks", &CheckedResult::differing_ranks);
+
   py::class_<Report>(m, "Report")
+      .def_readonly("check", &Report::check)
       .def_readonly("buckets", &Report::buckets)
       .def_readonly("step_reach", &Report::step_reach)
       .def_readonly("typical_step_reach", &Report::typical_step_reach)

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
 #include <algorithm>
+#include <bit>
 #include <byzccl/error.hpp>
 #include <charconv>
 #include <cstddef>
@@ -154,9 +155,14 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
                              .enforce = options.enforce,
                              .lowers_f = options.lowers_f,
                              .widens = widens(options, *communicator_),
-                             .history = history_for(options)})),
+                             .history = history_for(options),
+                             .checks_result = options.checks_result,
+                             .discards_non_finite = options.discards_non_finite})),
       device_(trained(parameters).front().second.device()) {
   attach(hook_, *reducer_);
+  const std::vector<at::Tensor> tensors = tensors_of(trained(parameters));
+  for (const at::Tensor& tensor : tensors) elements_ += tensor.numel();
+  dtype_ = c10::getDtypeNames(options.compress.value_or(tensors.front().scalar_type())).first;
   if (!options.verify) return;
   if (options.enforce && widens(options, *communicator_))
     most_left_out_ = options.rule.f.value_or(0);
@@ -179,13 +185,49 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
     throw;
   }
   if (warns_) warn_if_altered();
+  report_failed_check();
   if (verifier_ && !is_capturing(device_)) next_verified_step();
+}
+
+bool RobustDataParallel::is_lowest_rank() const {
+  const std::vector<int> gone = lost();
+  const int rank = communicator_->rank();
+  return std::ranges::lower_bound(gone, rank) - gone.begin() == rank;
+}
+
+/// It warns when the count reaches a power of two, and regularly while the job is not learning.
+void RobustDataParallel::report_failed_check() {
+  constexpr int kWindow = 32;
+  const StepCounts counts = hook_->counts_so_far();
+  const CheckedResult& check = counts.last_failed_check;
+  const std::int64_t step = counts.last_failed_step;
+  const bool is_new = std::exchange(last_failed_step_, step) != step && step >= 0;
+  recently_discarded_ = recently_discarded_ << 1 | (is_new && check.discarded ? 1 : 0);
+  if (!is_new) return;
+  const std::string reason =
+      "the all-reduce of the gradients has failed its check: " + check.reason();
+  if (check.is_wrong()) {
+    wrong_collectives_.push_back({step, "byzccl.all_reduce",
+                                  concat("ranks 0-", communicator_->size() - 1), dtype_, elements_,
+                                  check.differing_ranks, reason, !wrong_collectives_.empty()});
+  }
+  const bool is_stuck = 2 * std::popcount(recently_discarded_) > kWindow;
+  const auto failed = static_cast<std::uint64_t>(++failed_steps_);
+  const bool is_first_kept = !check.discarded && !std::exchange(has_kept_wrong_sum_, true);
+  const bool is_due = std::has_single_bit(failed) || (is_stuck && failed % kWindow == 0);
+  if (!(is_due || is_first_kept) || !is_lowest_rank()) return;
+  warn(concat(
+      "step ", step, ": ", reason,
+      check.discarded ? ". All ranks use a gradient of zeros in this step"
+                      : ". The optimizer gets this gradient, so do not trust later checkpoints",
+      is_stuck ? ". Most steps are discarded, so the job is not learning" : "", ". So far, ",
+      counts.wrong_sums, " sums were wrong and ", counts.discarded_sums, " were discarded",
+      check.is_wrong() ? ". Run `byzccl doctor --selftest` on these hosts" : ""));
 }
 
 void RobustDataParallel::next_verified_step() {
   const std::vector<int> gone = lost();
-  const int rank = communicator_->rank();
-  const bool speaks = std::ranges::lower_bound(gone, rank) - gone.begin() == rank;
+  const bool speaks = is_lowest_rank();
   const std::int64_t step = hook_->begun() - 1;
   const VerifierResults results = verifier_->collect(step, gone);
   if (speaks && !results.problem.empty()) warn("a check was missed, because " + results.problem);
@@ -198,7 +240,7 @@ void RobustDataParallel::next_verified_step() {
   }
   for (const WrongCollective& wrong : results.collectives) {
     wrong_collectives_.push_back(wrong);
-    if (!speaks || wrong_collectives_.size() > 2) continue;
+    if (!speaks || ++verifier_findings_ > 2) continue;
     warn(concat("step ", wrong.step, ": ", wrong.reason,
                 ". Run `byzccl doctor --selftest` on these hosts, and restart from a checkpoint "
                 "that is older than the last check without an error"));

@@ -54,6 +54,8 @@ class StepChoices {
     ballot_.enforce = options.enforce;
     ballot_.finds_zeros = true;
     ballot_.lowers_f = options.lowers_f;
+    ballot_.checks_result = options.checks_result;
+    ballot_.discards_non_finite = options.discards_non_finite;
     ballot_.budget = budget_;
     ballot_.history = options.history;
     if (options.history) check_history(options_);

@@ -55,6 +55,12 @@ void StepStatistics::keep(StepReport step) {
   }
   counts_.unguarded += !report.failed && report.n >= kLeastMajority &&
                        std::ssize(report.participating) < kLeastMajority;
+  counts_.wrong_sums += report.check.is_wrong();
+  counts_.discarded_sums += report.check.discarded;
+  if (report.check.is_wrong() || report.check.discarded) {
+    counts_.last_failed_check = report.check;
+    counts_.last_failed_step = step.step;
+  }
   last_ = std::make_shared<StepReport>(std::move(step));
   if (!watched_) return;
   kept_.push_back(last_);

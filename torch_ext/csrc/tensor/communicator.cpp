@@ -306,11 +306,12 @@ void Communicator::drop_ended() {
                  ended.base());
 }
 
-std::shared_ptr<Pending::InFlight> Communicator::launch(ReductionKind kind) {
+std::shared_ptr<Pending::InFlight> Communicator::launch(ReductionKind kind, const Ballot& ballot) {
   follow_torch_threads();
   const auto flight = std::make_shared<Pending::InFlight>(device_, core_, turn_, members_);
   flight->follow_stream();
-  flight->observed = ObservedReduction::begin({kind, *core_, options_, transport_, device_});
+  flight->observed =
+      ObservedReduction::begin({kind, *core_, options_, transport_, device_, ballot.checks_result});
   drop_ended();
   return flights_.emplace_back(flight);
 }
@@ -337,7 +338,7 @@ Pending Communicator::all_reduce_once(at::Tensor tensor, const Rule& rule,
   mark_written(tensor);
   const std::int64_t d = tensor.numel();
   const DType dtype = dtype_of(tensor.scalar_type());
-  auto flight = launch(ReductionKind::kAllReduce);
+  auto flight = launch(ReductionKind::kAllReduce, ballot);
   flight->show_operands(tensor, tensor);
   void* const x = flight->keep(std::move(tensor));
   const void* const v = flight->keep(std::move(previous));
@@ -375,7 +376,7 @@ Pending Communicator::reduce_scatter(at::Tensor out, at::Tensor in, const Rule& 
   mark_written(out);
   if (ballot.discards_input) mark_written(in);
   const DType dtype = dtype_of(in.scalar_type());
-  auto flight = launch(ReductionKind::kReduceScatter);
+  auto flight = launch(ReductionKind::kReduceScatter, ballot);
   flight->show_operands(in, out);
   const void* from = flight->keep(std::move(in));
   void* to = flight->keep(std::move(out));
@@ -385,7 +386,7 @@ Pending Communicator::reduce_scatter(at::Tensor out, at::Tensor in, const Rule& 
 
 Exchange Communicator::begin(const Rule& rule, const Ballot& ballot) {
   const std::lock_guard lock(*turn_);
-  auto flight = launch(ReductionKind::kAllReduce);
+  auto flight = launch(ReductionKind::kAllReduce, ballot);
   return {std::move(flight), core_->begin(rule, members_->for_core(ballot))};
 }
 

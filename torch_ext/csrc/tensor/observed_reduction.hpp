@@ -21,6 +21,7 @@ class ObservedReduction {
     const CommunicatorOptions& options;
     std::weak_ptr<Transport> transport;
     at::Device device;
+    bool checks_result;  ///< as in Ballot
   };
 
   /// Returns null unless this thread is in a verified step.

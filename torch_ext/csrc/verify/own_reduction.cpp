@@ -1,6 +1,10 @@
 // SPDX-License-Identifier: MIT
-// Verifies byzccl's own reductions. Under `sketched` each is a weighted sum, whose weights are read
-// after the step. Of other algorithms, only the results of an all-reduce are compared.
+// Shows byzccl's own reductions to the verifier.
+//
+// A model's reduction checks its own result in every step, and its report has the finding. It is
+// only counted here. A direct call has no such check, so it gets fingerprints like a collective of
+// torch: under `sketched` it is a weighted sum, whose weights are read after the step, and of other
+// algorithms only the results of an all-reduce are compared.
 
 #include <bit>
 #include <byzccl/error.hpp>
@@ -35,6 +39,9 @@ std::uint64_t key_of(const std::weak_ptr<Transport>& connection) {
 
 void read_decision(byzccl::Pending& pending, std::uint64_t key, std::vector<Transfer>& transfers) {
   const Report report = pending.report();
+  const ResultFinding finding = report.check.finding;
+  BYZCCL_CHECK(finding != ResultFinding::kNotFinite,
+               "it has values that are not finite, or may have overflowed");
   const std::vector<double> weights = pending.own_weights();
   std::uint64_t decision = 0;
   for (const double each : report.weights)
@@ -56,7 +63,9 @@ void read_decision(byzccl::Pending& pending, std::uint64_t key, std::vector<Tran
 class OwnReduction final : public ObservedReduction {
  public:
   OwnReduction(const Description& reduction, Steps steps)
-      : steps_(std::move(steps)), transport_(reduction.transport) {
+      : steps_(std::move(steps)),
+        transport_(reduction.transport),
+        checks_itself_(reduction.checks_result && reduction.core.size() > 1) {
     // The ranks that hold the same part of the vectors form a group.
     const int parts = reduction.options.parts;
     record_.kind = reduction.core.rank() % parts;
@@ -80,6 +89,7 @@ class OwnReduction final : public ObservedReduction {
       record_.dtype = input.scalar_type();
       record_.elements = input.numel();
       Transfer transfer{record_};
+      if (checks_itself_) return check_->add(std::move(transfer), steps_.front()->pinned);
       transfer.inputs = {transfer.operand(input, 0)};
       Tensors tensors{input};
       if (result.defined()) {
@@ -110,6 +120,7 @@ class OwnReduction final : public ObservedReduction {
  private:
   Steps steps_;
   const std::weak_ptr<Transport> transport_;
+  const bool checks_itself_;
   CollectiveRecord record_;
   CollectiveChecks::Check check_;
   std::once_flag ended_;
