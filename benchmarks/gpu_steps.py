@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import torch
@@ -31,6 +31,18 @@ STEPS = 3
 """The steps between synchronizations. The warm-up has as many, so DDP has rebuilt its buckets."""
 
 
+def data_parallel(
+    wrapper: str, model: nn.Module, layers: Sequence[nn.Module], group: dist.ProcessGroup
+) -> nn.Module:
+    """Under FSDP2, each of `layers` is a parameter group."""
+    if wrapper == "DDP":
+        return DistributedDataParallel(model, process_group=group)
+    mesh = DeviceMesh.from_group(group, "cuda")
+    for module in [*layers, model]:
+        fully_shard(module, mesh=mesh)
+    return model
+
+
 def training(
     wrapper: str, against: str | None, group: dist.ProcessGroup, args: argparse.Namespace
 ) -> Callable[[], None]:
@@ -40,13 +52,7 @@ def training(
         nn.TransformerEncoderLayer(args.width, HEADS, 4 * args.width, 0.0, batch_first=True)
         for _ in range(args.layers)
     ]
-    model: nn.Module = nn.Sequential(*layers).cuda()
-    if wrapper == "DDP":
-        model = DistributedDataParallel(model, process_group=group)
-    else:
-        mesh = DeviceMesh.from_group(group, "cuda")
-        for module in [*layers, model]:
-            fully_shard(module, mesh=mesh)
+    model = data_parallel(wrapper, nn.Sequential(*layers).cuda(), layers, group)
     if against is not None:
         byzccl.robustify(model, against=against)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -67,14 +73,19 @@ def training(
     return steps
 
 
-def measure(wrapper: str, args: argparse.Namespace) -> dict[str, Row]:
+def join_nccl() -> dist.ProcessGroup:
+    """Selects this rank's GPU, and returns a group of all ranks."""
     rank, gpus = dist.get_rank(), torch.cuda.device_count()
     if dist.get_world_size() > gpus:  # NCCL lets ranks share a GPU only if their hosts differ.
         os.environ.update(
             NCCL_HOSTID=f"byzccl-{rank}", NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1"
         )
     torch.cuda.set_device(rank % gpus)
-    group = dist.new_group(backend="nccl")
+    return dist.new_group(backend="nccl")
+
+
+def measure(wrapper: str, args: argparse.Namespace) -> dict[str, Row]:
+    group = join_nccl()
     variants = {
         against or "plain": training(wrapper, against, group, args)
         for against in (None, "faults", "attackers")

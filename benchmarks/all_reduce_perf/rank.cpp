@@ -105,6 +105,7 @@ CommunicatorOptions communicator_options(const Options& options) {
 Ballot new_ballot(const Setting& setting) {
   Ballot ballot = setting.make_ballot();
   if (setting.widens) ballot.budget = std::make_shared<StepBudget>();
+  ballot.checks_result = setting.widens;  // Only the recipe against faults widens.
   return ballot;
 }
 

@@ -31,16 +31,18 @@ from benchmarks.harness.training import (
 from benchmarks.harness.turns import compare, growth, take_turns
 
 _BY_NODE = {"ranks_per_voter": "node"}
+UNCHECKED = Variant(against="faults", words="no check of sums", options={"integrity": "none"})
 CLUSTERS = {
-    "4x1": [FAULTS, ATTACKERS, SKEWED],
-    "8x1": [FAULTS],
+    "4x1": [FAULTS, UNCHECKED, ATTACKERS, SKEWED],
+    "8x1": [FAULTS, UNCHECKED],
     "4x2": [
         FAULTS,
+        UNCHECKED,
         Variant(against="faults", words="checked", options={"integrity": "checked"}),
         ATTACKERS,
         Variant(against="attackers", words="one voter per node", options=_BY_NODE),
     ],
-    "2x4": [FAULTS],
+    "2x4": [FAULTS, UNCHECKED],
 }
 """The variants for each cluster, whose name is its number of hosts times the ranks of a host."""
 _M_MMAP_THRESHOLD = -3

@@ -106,13 +106,17 @@ SELECTION, ENTRY = 12 * US, 1.3e-3 * US
 
 COUNTED = Path(__file__).parents[2] / "tests" / "counted_launches.json"
 LAUNCHES = {row["path"]: row for row in json.loads(COUNTED.read_text())}
-"""What planned calls of one to three buckets launch among three voters on the emulator."""
+"""What planned calls of one to three buckets launch among three voters on the emulator.
+
+They are all-reduces that check their results, as those of a model do.
+"""
 LAUNCHES["fused sharded, in place"] = LAUNCHES["fused sharded"] | {
     "copies": [count - 2 * (i + 1) for i, count in enumerate(LAUNCHES["fused sharded"]["copies"])]
 }
 
 # The plan check of `sketched` has kSmallSumCtas of the 16 channels that NCCL uses between nodes.
 CHECK_CHANNELS = 8 / 16
+RESULT_KERNELS = 3  # kernels/result_check.cu adds so many to a completion check.
 HEAD_PARTS = 8  # kHeadParts in csrc/collective/algorithms/ring_sum.cpp
 
 OPERATIONS = 33.5e12  # a device's float32 operations per second
@@ -233,16 +237,34 @@ def nccl_collective(cluster: Cluster, job: Job, hop: Hop) -> Duration:
     return Duration(pieces * wire, pieces * (latency + copies), 2 * job.bytes / cluster.memory)
 
 
+def checks_result(algorithm: str, job: Job) -> bool:
+    return not job.scatters or algorithm.startswith("sketched")
+
+
+def reading_result(cluster: Cluster, algorithm: str, job: Job) -> float:
+    """The check digests all of an all-reduce's result, and sketches a rank's share of a sum.
+
+    A rank that is part of a voter also sketches its own vector.
+    """
+    reads = float(not job.scatters)
+    if algorithm.startswith("sketched"):
+        reads += 1 / job.n + (algorithm.endswith(BY_NODE) and job.near > 0)
+    return reads * job.bytes / cluster.memory
+
+
 def counted(algorithm: str, job: Job, *kinds: str) -> int:
     """Returns the count for a whole call, or what one more bucket adds to it."""
     row = LAUNCHES[algorithm if job.near else algorithm.removesuffix(BY_NODE)]
     count: int = sum(row[kind][0] if job.ends else row[kind][2] - row[kind][1] for kind in kinds)
+    if job.ends and not checks_result(algorithm, job):
+        is_fused = algorithm.startswith("fused")  # It then needs no completion check either.
+        count -= (RESULT_KERNELS + is_fused) * ("kernels" in kinds)
     # That reduce-scatter needs no kernel for the weight.
     return count - (job.scatters and algorithm == "sketched" and "kernels" in kinds)
 
 
 def checks_completion(algorithm: str, job: Job) -> bool:
-    return job.ends and not algorithm.startswith("fused")
+    return job.ends and (checks_result(algorithm, job) or not algorithm.startswith("fused"))
 
 
 def nccl_groups(algorithm: str, job: Job) -> int:
@@ -269,14 +291,15 @@ def overlapped(cluster: Cluster, job: Job, alone: Duration) -> Duration:
     bytes of the plan check, because these compete with the sum for bandwidth.
     """
     own = weighted_nccl_sum(cluster, job)
-    preparation = alone.total - own.bytes - own.latency
+    checking = reading_result(cluster, "sketched", job)  # It follows the last sum.
+    preparation = alone.total - own.bytes - own.latency - checking
     # NCCL's protocol for small messages sends as many bytes of flags as of data.
     on_links = 2 * moving(
         cluster, *nccl_ring_sum(replace(job, bytes=job.n * (SUMMARY + CACHE_LINE)))
     )
     measure, _ = computing(cluster, job, job.n * SUMMARY)
     summing = own + Duration(on_links, GAP, job.bytes / cluster.memory + measure)
-    return summing + Duration(latency=max(0, preparation - summing.total))
+    return summing + Duration(latency=max(0, preparation - summing.total), computing=checking)
 
 
 def duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
@@ -297,6 +320,7 @@ def device_duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
     # Each NCCL group waits for the stream of the kernels, which then waits for it.
     gaps = counted(algorithm, job, "kernels", "copies") - barriers + 2 * nccl_groups(algorithm, job)
     moved = Duration(latency=barriers * KERNEL + gaps * GAP)
+    moved += Duration(computing=reading_result(cluster, algorithm, job))
     if checks_completion(algorithm, job):
         moved += Duration(latency=nccl_default(cluster, replace(job, bytes=0, scatters=False)))
     for hop in hops:

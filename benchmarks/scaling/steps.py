@@ -29,6 +29,8 @@ from benchmarks.scaling.traffic import FLOAT64, SUMMARY, Hop, Job, shards
 MIB = 2**20
 SMALL_BLOCKS = 2 * MIB  # kSlabBytes in csrc/device/cuda/scratch_cache.cpp
 SKETCHES = 4 * MIB  # the scratch of kernels/sketch.cu
+RESULT_PARTS = MIB // 2  # the scratch of kernels/result_check.cu
+MOST_KEPT_ROWS = 16  # kMostKeptRows in csrc/collective/algorithms/sketched.cpp
 CONTROL = 8 * MIB  # the memory that peers write in a fused kernel
 AUDIT_RATE = 0.05
 RESULT_GROUP = 256 * MIB  # kResultGroupBytes in csrc/collective/algorithms/sharded.cpp
@@ -99,7 +101,10 @@ def against_faults(cluster: Cluster, n: int, step: Step, *, queued: bool = False
         alone = device_duration(cluster, "sketched", job).total
         return in_series if queued else max(in_series, alone)
 
-    return Cost(step.total(step.job(cluster, n), time), SMALL_BLOCKS + SKETCHES + n * SUMMARY)
+    # The check of the sums keeps a summary for each bucket, or in a small group all of them.
+    kept = step.buckets // step.exchanges * (n if n <= MOST_KEPT_ROWS else 1)
+    memory = SMALL_BLOCKS + SKETCHES + RESULT_PARTS + (n + kept) * SUMMARY
+    return Cost(step.total(step.job(cluster, n), time), memory)
 
 
 def round_among(cluster: Cluster, ranks: int) -> float:

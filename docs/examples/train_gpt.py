@@ -4,7 +4,7 @@
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault spike --rule none
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault kernel --bfloat16
-    torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault link --fsdp
+    torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault flaky-link --fsdp
     torchrun --nproc-per-node 4 docs/examples/train_gpt.py --fault sign-flip --against attackers
 
 The second command is plain DDP. On several hosts, add torchrun's --nnodes and --rdzv-endpoint.
@@ -53,6 +53,7 @@ FAULTS = {
 HARDWARE_FAULTS = {
     "kernel": "one matrix product in 10 has four wrong elements",
     "link": "what the rank sends in a collective arrives as zeros",
+    "flaky-link": "in every 10th step, the rank's link flips bits of the gradients' sum",
 }
 ALL_FAULTS = FAULTS | HARDWARE_FAULTS
 FAULTY_MATRIX = "blocks.1.mlp.1.weight"
@@ -213,6 +214,13 @@ def validate(model: nn.Module, rows: Tensor) -> float:
     return float(getattr(model, "module", model)(rows.to(next(model.parameters()).device)))
 
 
+def compare_replicas(model: nn.Module) -> str:
+    bits = nn.utils.parameters_to_vector(model.parameters()).detach().view(torch.int32)
+    replicas = [torch.empty_like(bits) for _ in range(dist.get_world_size())]
+    dist.all_gather(replicas, bits)
+    return "bitwise identical" if all(map(bits.equal, replicas)) else "different"
+
+
 def show_progress(done: int, total: int, loss: Tensor) -> None:
     """Redraws one line on a terminal, and prints ten lines to a file."""
     redraw = sys.stdout.isatty() and done < total
@@ -255,7 +263,7 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     if args.text and not args.text.is_file():
         parser.error(f"{args.text} is not a file")
     if args.fsdp and args.fault not in ("none", *HARDWARE_FAULTS):
-        parser.error(f"--fsdp takes only the faults {' and '.join(HARDWARE_FAULTS)}")
+        parser.error(f"--fsdp takes only the faults {', '.join(HARDWARE_FAULTS)}")
     if args.verify_every is None:
         args.verify_every = 100 if args.probe_every is None else 0
     return args
@@ -271,23 +279,29 @@ def main() -> None:
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
     training_rows, validation_rows = read_text(args.text)
-    link = byzccl.attack.DefectiveCollectives(rate=0)
-    with link if args.fault == "link" else nullcontext():
+    link, period = byzccl.attack.DefectiveCollectives(rate=0), 1
+    if args.fault == "flaky-link":
+        sums = ["byzccl", "all_reduce", "reduce_scatter"]
+        link, period = byzccl.attack.DefectiveCollectives(0, sums, kind="bit_in_result"), 10
+    with link if args.fault.endswith("link") else nullcontext():
         model, optimizer, robust = build(args, device)
         start = time.perf_counter()
         for step, loss in train(args, model, optimizer, training_rows, range(args.steps)):
             if dist.get_rank() == 0:
                 show_progress(step + 1, args.steps, loss)
-            if dist.get_rank() == args.faulty_rank and step == args.steps // 2:
-                link.rate = 1
+            if dist.get_rank() == args.faulty_rank and step >= args.steps // 2:
+                link.rate = (step - args.steps // 2) % period == 0
     seconds = time.perf_counter() - start
 
     if robust:
         robust.watch.close()  # On a GPU, this reads the reports of the last steps.
     validation_loss = validate(model, validation_rows)
+    replicas = None if args.fsdp else compare_replicas(model)
     if dist.get_rank() == 0:
         print(f"validation loss: {validation_loss:.3f} nats per byte")
         print(f"time per step: {1000 * seconds / args.steps:.1f} ms")
+        if replicas:
+            print("replicas:", replicas)
         if robust:
             suspects = [f"{suspect} {suspect.reason}" for suspect in robust.suspects()]
             print("suspects:", "; ".join(suspects) or "none")
@@ -296,7 +310,8 @@ def main() -> None:
             wrong = [v.step for v in robust.verdicts() if v.outcome == "collective"]
             if wrong:
                 print(f"last wrong collective: step {wrong[-1]}")
-                print(f"last clean step: {robust.metrics()['byzccl/last_clean_step']:.0f}")
+                for name in ("wrong_sums", "discarded_sums", "last_clean_step"):
+                    print(f"{name.replace('_', ' ')}: {robust.metrics()[f'byzccl/{name}']:.0f}")
             print("altered steps of each rank:", *robust.altered)
     dist.barrier()
     dist.destroy_process_group()

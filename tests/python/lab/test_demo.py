@@ -115,6 +115,9 @@ def test_the_tour_withstands_an_attacker_and_names_the_faulty_device(cli, tmp_pa
     [verdict] = device["named"]
     assert verdict["rank"] == 1 and 8 <= device["wrong_steps"][0] <= verdict["step"]
     assert device["weights"][0][1] > 0 and device["weights"][-1][1] == 0
+    plain, checked = content["link"]
+    assert plain["wrong_steps"] == checked["wrong_steps"] == checked["discarded_steps"] == [15]
+    assert checked["replicas_identical"] and checked["accuracy"] > plain["accuracy"] + 0.3
     png = base64.b64encode((tmp_path / "summary.png").read_bytes()).decode()
     assert png in (tmp_path / "index.html").read_text()
 

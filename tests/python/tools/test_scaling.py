@@ -97,10 +97,10 @@ def test_a_reduce_scatter_sends_each_foreign_shard_once(algorithm: str) -> None:
 
 
 @pytest.mark.parametrize("memory", DEVICES.values())
-def test_a_long_group_of_fsdp_costs_one_read_more_than_with_nccl(memory: float) -> None:
+def test_a_long_group_of_fsdp_costs_a_read_of_its_input_and_of_its_shard(memory: float) -> None:
     cluster, step = replace(CLUSTERS[0], memory=memory), replace(steps.FSDP2, bytes=1e12)
     more = steps.against_faults(cluster, 8, step).seconds - steps.of_nccl(cluster, 8, step)
-    assert more == pytest.approx(step.buckets * step.bytes / memory, rel=1e-3)
+    assert more == pytest.approx(step.buckets * step.bytes * (1 + 1 / 8) / memory, rel=1e-3)
 
 
 def test_the_hosts_of_ddp_send_no_more_for_more_buckets_against_attackers(monkeypatch) -> None:

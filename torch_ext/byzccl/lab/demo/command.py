@@ -66,6 +66,7 @@ def main(args: argparse.Namespace) -> int:
         console.print(sentence)
     if args.tour:
         runs.append(Run("faults", "none", [], faulty=settings.workers // 2))
+        runs += [Run(rule, "none", [], link=settings.workers // 2) for rule in (BASELINE, "faults")]
     start = time.perf_counter()
     try:
         with bars(console) as progress:
@@ -77,13 +78,15 @@ def main(args: argparse.Namespace) -> int:
     except KeyboardInterrupt:
         console.print("demo: stopped", style="red")
         return 130
-    device = results.pop() if args.tour else None
-    content = write(args.out, settings, dataset.name, results, compared, device)
+    faults = None
+    if args.tour:
+        results, faults = results[:-3], tour.Faults(*results[-3:])
+    content = write(args.out, settings, dataset.name, results, compared, faults)
     if args.json:
         print(content)
     for table in tables.both(results):
         show_table(table, console)
-    for sentence in tables.verdict(results) + (tour.sentences(device) if device else []):
+    for sentence in tables.verdict(results) + (tour.sentences(faults) if faults else []):
         console.print(sentence)
     console.print(
         f"{len(runs)} runs in {time.perf_counter() - start:.0f} s. "
@@ -150,7 +153,7 @@ def write(
     dataset: str,
     results: list[DemoResult],
     compared: dict[str, Outcome],
-    device: DemoResult | None = None,
+    faults: tour.Faults | None = None,
 ) -> str:
     """Writes results.json, the plots and index.html, and removes old plots. Returns the JSON."""
     for old in ("accuracy.png", "weights.png", "systems.png", "summary.png"):
@@ -159,7 +162,8 @@ def write(
         "settings": asdict(settings), "data": dataset, "versions": environment(),
         "runs": [asdict(result) for result in results],
         "systems": {name: outcome.to_json() for name, outcome in compared.items()},
-        "device": asdict(device) if device else None,
+        "device": asdict(faults.device) if faults else None,
+        "link": [asdict(faults.plain_link), asdict(faults.checked_link)] if faults else None,
     }  # fmt: skip
     text = json.dumps(json_content(content), allow_nan=False)
     (out / "results.json").write_text(text, encoding="utf-8")
@@ -174,8 +178,8 @@ def write(
     title = f"{dataset}, {settings.workers} ranks, {up_to}{settings.byzantine} Byzantine"
     note = "Test accuracy over the training steps, with one panel for each attack."
     sections = [section("accuracy.png", plots.accuracy_curves(results, title), "Accuracy", note)]
-    if device:
-        figure, note = tour.summary(results, device, title), " ".join(tour.sentences(device))
+    if faults:
+        figure, note = tour.summary(results, faults, title), " ".join(tour.sentences(faults))
         sections.insert(0, section("summary.png", figure, "Summary", note))
     attack = next((r.attack for r in results if r.attack != "none" and r.byzantine), None)
     if weighted := [r for r in results if r.attack == attack and r.weights]:

@@ -45,6 +45,7 @@ def train(
     with team(settings, dataset) as workers:
         for run in runs:
             threat = attack_label(run.attack) if run.faulty is None else "a faulty device"
+            threat = threat if run.link is None else "a faulty link"
             name, begin = f"{rule_label(run.rule)}, {threat}", time.perf_counter()
             results.append(workers.train(run, partial(show_step, bars, current, name)))
             bars.advance(every)

@@ -67,7 +67,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         nargs=0,
         default=False,
         help="what `make demo` runs: Krum, Brute, Bulyan and the attackers' recipe on 7 ranks, and "
-        "then a faulty device; give it before the flags that change it",
+        "then a faulty device and link; give it before the flags that change it",
     )
     add("--workers", type=int, default=d.workers, help="processes, one rank each")
     add("--byzantine", type=int, default=d.byzantine, help="how many of them, the last ranks, lie")

@@ -19,6 +19,8 @@ RECIPES = ("faults", "attackers")
 # The run with a faulty device is short, so it is checked more often than a real job.
 VERIFY_EVERY = 15
 DEFECT_RATE = 0.25
+# The faulty link damages one step in so many.
+LINK_PERIOD = 10
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,7 @@ class Run:
     attack: str
     byzantine: list[int]
     faulty: int | None = None  # the rank whose kernels go wrong after a third of the steps
+    link: int | None = None  # the rank whose link flips bits from then on
 
     def rule_text(self, workers: int) -> str:
         """The rule, which for a recipe depends on the number of ranks."""
@@ -72,8 +75,10 @@ class DemoResult:
     replicas_identical: bool = True  # bitwise, ignoring ranks that alter messages
     losses: list[float] = field(default_factory=list)  # rank 0's loss at each step
     faulty: int | None = None
-    wrong_steps: list[int] = field(default_factory=list)  # in which that rank computed wrongly
+    wrong_steps: list[int] = field(default_factory=list)  # in which a device or link went wrong
     named: list[Verdict] = field(default_factory=list)  # the first "device" verdict of each rank
+    link: int | None = None
+    discarded_steps: list[int] = field(default_factory=list)
 
     def honest(self) -> list[int]:
         return [rank for rank in range(self.workers) if rank not in self.byzantine]

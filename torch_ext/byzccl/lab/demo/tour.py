@@ -1,12 +1,14 @@
 # SPDX-License-Identifier: MIT
-"""The tour's summary, in one picture and in words: the rules under attack, and a faulty device."""
+"""The tour's summary, in one picture and in words: the rules under attack, and two faults."""
 
 from __future__ import annotations
+
+from typing import Any, NamedTuple
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from byzccl.lab.demo.plots import ACCURACY, BYZANTINE, STEP
+from byzccl.lab.demo.plots import ACCURACY, BYZANTINE, PLAIN, STEP
 from byzccl.lab.demo.runs import DEFECT_RATE, VERIFY_EVERY, DemoResult
 from byzccl.lab.demo.tables import by_attack, rule_label
 from byzccl.lab.results import attack_label
@@ -15,25 +17,42 @@ from byzccl.lab.style import COLOURS
 COUNTS, LEFT_OUT = "#A6D3EE", "#E8E8E8"
 
 
-def sentences(device: DemoResult) -> list[str]:
+class Faults(NamedTuple):
+    """The runs with simulated hardware faults."""
+
+    device: DemoResult
+    plain_link: DemoResult
+    checked_link: DemoResult
+
+
+def sentences(faults: Faults) -> list[str]:
+    device, plain, checked = faults
     fault = (
         f"A simulated defect on rank {device.faulty} flipped bits in {100 * DEFECT_RATE:g} % of "
         f"its matrix products after a third of the steps, with verify_every={VERIFY_EVERY}."
     )
     named = [f"Step {v.step}: rank {v.rank} has a faulty device: {v.reason}." for v in device.named]
-    return [fault, *(named or ["No device was named before the run ended."])]
+    link = (
+        f"A simulated link of rank {checked.link} flipped bits of the all-reduce in "
+        f"{len(checked.wrong_steps)} steps. Plain DDP ended with an accuracy of "
+        f"{100 * plain.accuracy:.1f} %. byzccl discarded {len(checked.discarded_steps)} sums, and "
+        f"ended with {100 * checked.accuracy:.1f} %."
+    )
+    return [fault, *(named or ["No device was identified before the run ended."]), link]
 
 
-def summary(results: list[DemoResult], device: DemoResult, title: str) -> Figure:
-    figure = Figure(figsize=(10, 3.6), layout="constrained")
-    left, right = figure.subplots(1, 2)
+def summary(results: list[DemoResult], faults: Faults, title: str) -> Figure:
+    figure = Figure(figsize=(13.5, 3.8), layout="constrained")
+    left, middle, right = figure.subplots(1, 3)
     _accuracies(left, results, title)
-    _timeline(right, device)
-    for axes in (left, right):
-        axes.invert_yaxis()
+    _timeline(middle, faults.device)
+    _link(right, faults.plain_link, faults.checked_link)
+    left.invert_yaxis()
+    middle.invert_yaxis()
+    for axes in (left, middle, right):
         axes.spines[["top", "right"]].set_visible(False)
         axes.legend(
-            loc="upper center", bbox_to_anchor=(0.5, -0.18), ncols=3, frameon=False, fontsize=9
+            loc="upper center", bbox_to_anchor=(0.5, -0.18), ncols=2, frameon=False, fontsize=9
         )
     return figure
 
@@ -51,18 +70,29 @@ def _accuracies(axes: Axes, results: list[DemoResult], title: str) -> None:
     axes.set(title=title, xlabel=ACCURACY, xlim=(0, 100))
 
 
+def _link(axes: Axes, plain: DemoResult, checked: DemoResult) -> None:
+    styles: list[dict[str, Any]] = [PLAIN, {"color": COLOURS[0], "linewidth": 2.4}]
+    for result, style in zip((plain, checked), styles, strict=True):
+        steps, accuracies = zip(*result.curve, strict=True)
+        axes.plot(steps, [100 * a for a in accuracies], label=rule_label(result.rule), **style)
+    damaged = checked.wrong_steps
+    axes.plot(damaged, [3] * len(damaged), "x", color=BYZANTINE, label="damaged all-reduce")
+    title = f"A faulty link: {len(checked.discarded_steps)} sums are discarded"
+    axes.set(title=title, xlabel=STEP, ylabel=ACCURACY, ylim=(0, 100))
+
+
 def _timeline(axes: Axes, device: DemoResult) -> None:
     ranks, steps = range(device.workers), len(device.losses)
-    axes.barh(ranks, steps, 0.7, color=COUNTS, label="gradient counts")
+    axes.barh(ranks, steps, 0.7, color=COUNTS, label="gradient is used")
     out = [(r, step) for step, row in enumerate(device.weights) for r in ranks if row[r] == 0]
     if out:
         rows, starts = zip(*out, strict=True)
-        axes.barh(rows, 1, 0.7, starts, color=LEFT_OUT, label="left out")
+        axes.barh(rows, 1, 0.7, starts, color=LEFT_OUT, label="gradient is excluded")
     wrong = [step + 0.5 for step in device.wrong_steps]
     row = [device.faulty or 0] * len(wrong)
     axes.plot(wrong, row, "x", color=BYZANTINE, markersize=4, label="wrong product")
     for verdict in device.named:
         axes.axvline(verdict.step + 0.5, color="black", linestyle="--", linewidth=1)
-    named = ", ".join(f"rank {v.rank} is named in step {v.step}" for v in device.named)
+    named = ", ".join(f"rank {v.rank} is identified in step {v.step}" for v in device.named)
     axes.set_yticks(ranks, [f"rank {rank}" for rank in ranks])
-    axes.set(title=f"A faulty device: {named or 'not named'}", xlabel=STEP, xlim=(0, steps))
+    axes.set(title=f"A faulty device: {named or 'not identified'}", xlabel=STEP, xlim=(0, steps))

@@ -22,6 +22,7 @@ from byzccl.lab.data import CLASSES, Dataset
 from byzccl.lab.demo.runs import (
     BASELINE,
     DEFECT_RATE,
+    LINK_PERIOD,
     RECIPES,
     VERIFY_EVERY,
     DemoResult,
@@ -54,6 +55,13 @@ class Worker:
 
     def train(self, run: Run, progress: Progress) -> DemoResult:
         """Executes one run. The initial parameters and the batches depend only on the seed."""
+        link = byzccl.attack.DefectiveCollectives(0, ["all_reduce", "byzccl"], kind="bit")
+        with link if self.rank == run.link else nullcontext():
+            return self._train(run, progress, link)
+
+    def _train(
+        self, run: Run, progress: Progress, link: byzccl.attack.DefectiveCollectives
+    ) -> DemoResult:
         settings = self.settings
         model = build(settings.model, self.side, settings.seed)
         ddp = DistributedDataParallel(model)
@@ -73,7 +81,7 @@ class Worker:
             labels = CLASSES - 1 - labels
 
         result = DemoResult(
-            run.rule, run.attack, run.byzantine, settings.workers, faulty=run.faulty
+            run.rule, run.attack, run.byzantine, settings.workers, faulty=run.faulty, link=run.link
         )
         defect = byzccl.attack.DefectiveKernels(DEFECT_RATE, seed=settings.seed)
         strikes = torch.zeros(settings.steps)
@@ -87,11 +95,13 @@ class Worker:
                 attacker.begin(step)
             chosen = torch.randint(len(labels), (settings.batch,), generator=batches)
             is_defective = self.rank == run.faulty and step >= settings.steps // 3
+            link.rate = step >= settings.steps // 3 and step % LINK_PERIOD == LINK_PERIOD // 2
             with defect if is_defective else nullcontext():
                 loss = nn.functional.cross_entropy(ddp(self.images[chosen]), labels[chosen])
                 optimizer.zero_grad()
                 loss.backward()
-            strikes[step], defect.strikes = defect.strikes, 0
+            strikes[step] = defect.strikes + link.strikes
+            defect.strikes = link.strikes = link.rate = 0
             optimizer.step()
             decay.step()
             if robust is not None and run.rule != BASELINE:
@@ -137,13 +147,18 @@ def attach(
         return byzccl.robustify(ddp, against=run.rule, verify_every=VERIFY_EVERY)
     lies = adversary.on_messages(run.attack)
     if run.rule != BASELINE or lies:
+        # These runs show what altered messages do to a rule, so no result is discarded.
+        options: dict[str, Any] = {"integrity": "none"} if lies else {}
         lies = lies and dist.get_rank() in run.byzantine
         with byzccl.attack.inject(tamper=attacker, deceit=run.attack if lies else "none"):
             if run.rule in RECIPES:
-                robust = byzccl.ddp.robustify(ddp, against=run.rule)
+                robust = byzccl.ddp.robustify(ddp, against=run.rule, **options)
             else:
-                robust = byzccl.ddp.robustify(ddp, run.rule, algorithm=settings.algorithm)
-        robust.watch.close()  # the demo already knows which ranks are Byzantine
+                robust = byzccl.ddp.robustify(
+                    ddp, run.rule, algorithm=settings.algorithm, **options
+                )
+        if run.link is None:
+            robust.watch.close()  # the demo already knows which ranks are Byzantine
         return robust
     if attacker is not None:
 
@@ -163,6 +178,8 @@ def record(result: DemoResult, report: byzccl.Report) -> None:
         result.excluded = result.excluded or [0] * result.workers
         for rank, weight in enumerate(weights):
             result.excluded[rank] += weight == 0.0
+    if report.check.discarded:
+        result.discarded_steps.append(len(result.losses))
     result.failed_steps += report.failed
     result.bytes_sent += report.bytes_sent
 
