@@ -62,6 +62,7 @@ nav:
       - guide/flower.md
       - guide/cuda.md
       - guide/clusters.md
+      - guide/wrong_sums.md
       - guide/verify.md
       - guide/outliers.md
       - guide/recovering.md
@@ -102,6 +103,7 @@ nav:
       - internals/architecture.md
       - internals/numerics.md
       - internals/collectives.md
+      - internals/result_check.md
       - internals/integrity_protocol.md
       - internals/failure_protocol.md
       - internals/gpu_protocol.md

@@ -29,7 +29,7 @@ SECTIONS = {
         Verdict newest_clean_checkpoint watch Watch
         RankRecord Replay""",
     "Replica checks and fault tolerance": "check_replicas Drift Rendezvous",
-    "Vectors in one process": "aggregate explain pre_aggregate Report",
+    "Vectors in one process": "aggregate explain pre_aggregate Report report.CheckedResult",
     "Collectives": """
         all_reduce functional.all_reduce forget Communicator HistoryFilter Exchange Pending Node
         Collected""",

@@ -49,7 +49,18 @@ class BucketReport:
     norms: Final[list[float]]
     flagged: Final[list[int]]
 
+class CheckedResult:
+    finding: Final[str]
+    wrong: Final[bool]
+    reason: Final[str]
+    discarded: Final[bool]
+    error: Final[float]
+    limit: Final[float]
+    terms: Final[float]
+    differing_ranks: Final[list[int]]
+
 class Report:
+    check: Final[CheckedResult]
     buckets: Final[list[BucketReport]]
     step_reach: Final[list[float]]
     typical_step_reach: Final[float]
@@ -147,6 +158,8 @@ class Ballot:
         history: HistoryFilter | None = None,
     ) -> None: ...
     discards_input: bool
+    checks_result: bool
+    discards_non_finite: bool
 
 class Wire:
     def __init__(
@@ -161,6 +174,7 @@ class Wire:
         strikes: Callable[[int], bool],
         alter: Callable[[memoryview, str], None],
         alters_results: bool,
+        captured_byte: int | None,
     ) -> None: ...
 
 class Adversary:
@@ -420,6 +434,8 @@ class ReducerHook:
         lowers_f: bool = False,
         widens: bool = False,
         history: HistoryFilter | None = None,
+        checks_result: bool = False,
+        discards_non_finite: bool = False,
     ) -> None: ...
     budget: Final[StepBudget]
     begun: Final[int]

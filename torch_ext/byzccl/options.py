@@ -129,7 +129,9 @@ class CommunicatorOptions:
     integrity: str = _DefaultText("none")
     """"checked" detects messages that are altered in transit, and ranks that send different results
     to different ranks. "audited" also detects, eventually, a rank that sends the same wrong result
-    to all (docs/guide/integrity.md). Results do not depend on this option."""
+    to all (docs/guide/integrity.md). If robustify is not given this option, it checks the result of
+    every reduction and discards a harmful one (docs/guide/wrong_sums.md); an explicit "none" turns
+    that off. The results of healthy ranks do not depend on this option."""
 
     audit_rate: float | None = None
     """For integrity="audited": the share of reductions in which each rank audits another one, from
@@ -280,6 +282,14 @@ class StepOptions:
     """For `history`: the seed of its sketches, from 0 to 2^63 - 1, which makes a run repeatable.
     With None each rank draws a secret seed, so that no bias can be fitted to the sketches."""
 
+    discard_non_finite: bool = False
+    """If too many ranks have a gradient that is not finite, the result is NaN, which a GradScaler
+    needs to see. With True it is zero instead, so that a job without a scaler loses only that
+    batch. The optimizer still applies its momentum and weight decay."""
+
+    _checks_result: bool = False
+    """robustify sets it unless it is given `integrity`."""
+
     @property
     def _lowers_f(self) -> bool:
         return self.against is not None and _lowers_f(self.against)
@@ -300,6 +310,7 @@ class StepOptions:
             weight_cap=number_of(self.weight_cap, "weight_cap"),
             enforce=flag_of(self.enforce, "enforce"),
             survive=flag_of(self.survive, "survive"),
+            discard_non_finite=flag_of(self.discard_non_finite, "discard_non_finite"),
             momentum=number_of(self.momentum, "momentum"),
             history=not is_default(self.history) and flag_of(self.history, "history"),
         )
@@ -319,7 +330,7 @@ class StepOptions:
         widens: bool = False,
         history: _C.HistoryFilter | None = None,
     ) -> _C.Ballot:
-        return _C.Ballot(
+        ballot = _C.Ballot(
             self.participating,
             self.weights,
             self.weight_cap,
@@ -331,6 +342,9 @@ class StepOptions:
             widens=widens,
             history=history,
         )
+        ballot.checks_result = self._checks_result
+        ballot.discards_non_finite = self.discard_non_finite
+        return ballot
 
 
 @cache
@@ -387,6 +401,7 @@ class TrainingKeywords(_ProtocolKeywords, VoteKeywords, total=False):
     fused: str
     history: bool
     history_seed: int | None
+    discard_non_finite: bool
     verify_every: int
     save_operands: str | os.PathLike[str] | None
     may_differ: MayDiffer
@@ -456,6 +471,7 @@ _UNSUPPORTED: dict[type, dict[str, str]] = {
                 "robust_buffers",
                 "history",
                 "history_seed",
+                "discard_non_finite",
             ),
             "is for robustify: a process group cannot tell gradients from other sums",
         ),

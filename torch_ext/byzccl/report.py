@@ -50,6 +50,33 @@ class Bucket(NamedTuple):
     flagged: tuple[int, ...]
 
 
+class CheckedResult(NamedTuple):
+    """What the check of a model's reduction has found. All ranks get the same finding."""
+
+    finding: str = "not_checked"
+    """The most severe finding of all buckets: "not_checked", "correct", "identical", "not_finite",
+    "wrong", "harmful", "results_differ" or "decisions_differ" (docs/guide/wrong_sums.md)."""
+    wrong: bool = False
+    """Whether the finding is one of the last four."""
+    discarded: bool = False
+    """Whether the result was replaced by zeros."""
+    reason: str = ""
+    """What is wrong with the result; empty if nothing is."""
+    error: float = 0.0
+    """An estimate for the Euclidean norm of the error, in the worst bucket. It is 0, like the next
+    two, if no sum was tested."""
+    limit: float = 0.0
+    """The largest error that rounding explains in that bucket."""
+    terms: float = 0.0
+    """The sum of the norms of the ranks' weighted vectors in that bucket."""
+    differing_ranks: tuple[int, ...] = ()
+    """The ranks of the communicator whose result differs from that of a majority. Any rank or link
+    may have caused that."""
+
+
+_NOT_CHECKED = CheckedResult()
+
+
 @dataclass(frozen=True, eq=False)
 class Report:
     """Describes one reduction. Tensors are float64, and empty if they do not apply to the rule."""
@@ -142,6 +169,9 @@ class Report:
     filter_stood_aside: bool = False
     """Whether the filter could not tell bad rows from honest ones, as on skewed data, so that the
     rule has run on all of them."""
+    check: CheckedResult = _NOT_CHECKED
+    """Whether the result was right. If the ranks' decisions differ, the report has no weights,
+    distances, norms or outliers."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(_compatibility.report_fields(state))
@@ -162,7 +192,7 @@ def read(raw: _C.Report) -> Report:
     def vector(values: list[float]) -> torch.Tensor:
         return torch.tensor(values, dtype=torch.float64, device="cpu")
 
-    distances = raw.distance_tensor
+    distances, check = raw.distance_tensor, raw.check
     rows = math.isqrt(len(distances))  # after bucketing, the rows are buckets
     return Report(
         rule=raw.rule,
@@ -203,6 +233,16 @@ def read(raw: _C.Report) -> Report:
         step_reach=vector(raw.step_reach),
         typical_step_reach=raw.typical_step_reach,
         widening=raw.widening,
+        check=CheckedResult(
+            check.finding,
+            check.wrong,
+            check.discarded,
+            check.reason,
+            check.error,
+            check.limit,
+            check.terms,
+            tuple(check.differing_ranks),
+        ),
     )
 
 

@@ -29,7 +29,15 @@ DEFAULTS = {
 }
 SHARED = {"algorithm", "integrity", "audit_rate", "sketch_seed", "planned"}
 VOTE = {"weights", "participating", "weight_cap"}
-OF_TRAINING = {"timeout", "enforce", "against", "fused", "history", "history_seed"}
+OF_TRAINING = {
+    "timeout",
+    "enforce",
+    "against",
+    "fused",
+    "history",
+    "history_seed",
+    "discard_non_finite",
+}
 OF_DDP = {"ranks_per_voter", "survive", "momentum", "compress", "robust_buffers"}
 TAKEN = {
     byzccl.Communicator: {field.name for field in dataclasses.fields(CommunicatorOptions)},

@@ -24,8 +24,10 @@ from byzccl._torch.collective_kernels import (
 from byzccl.errors import InvalidArgument
 
 _COLLECTIVES = (*OPERATORS, "byzccl")
-_INPUT_KINDS = ("zeros", "tail", "exponent")
-_KINDS = (*_INPUT_KINDS, "scale", "stale", "order")
+_INPUT_KINDS = ("zeros", "tail", "exponent", "nan", "bit")
+_KINDS = (*_INPUT_KINDS, "scale", "stale", "order", "nan_in_result", "bit_in_result")
+_CAPTURED_BYTES = {"nan": 0xFF, "bit": 0x7B}
+"""An element that consists of this byte is NaN, or huge, in every dtype."""
 _entered: list[DefectiveCollectives] = []
 
 
@@ -44,7 +46,8 @@ class DefectiveCollectives:
 
     byzccl's own reductions go wrong only if their communicator or robustified model is created in
     the block. On the CPU, the vectors in this rank's messages are altered. On CUDA, NCCL's sums of
-    the algorithm "sketched" are altered, except in a CUDA graph.
+    the algorithm "sketched" are altered. A CUDA graph can capture only the kinds with NaN or a bit:
+    a sum that goes wrong during the capture gets a NaN or a huge element in every replay.
 
     Raises InvalidArgument for an unknown kind or collective, for a number that is out of range, and
     if blocks are nested.
@@ -58,6 +61,8 @@ class DefectiveCollectives:
             elements, and "exponent" multiplies its largest element by 16. Three alter this rank's
             result. "scale" multiplies 512 elements by 0.75, "stale" replaces the first 120 bytes by
             the last, and "order" rotates the ranks' parts, which a reduce-scatter has in its input.
+            "nan" replaces the middle element of what this rank sends by NaN, and "bit" flips the
+            highest bit of its exponent. "nan_in_result" and "bit_in_result" do that to the result.
         min_elements: a call with fewer input elements never goes wrong.
         peer: if it is given, only groups that contain this global rank are affected, as they are by
             one bad link.
@@ -143,6 +148,10 @@ class DefectiveCollectives:
             x[-8:].zero_()
         elif self._kind == "exponent":
             x[x.abs().argmax(0, keepdim=True)] *= 16
+        elif self._kind.startswith("nan"):
+            x[len(x) // 2] = torch.nan
+        elif self._kind.startswith("bit"):
+            x.view(torch.uint8)[(len(x) // 2 + 1) * x.itemsize - 1] ^= 0x40
         elif self._kind == "scale":
             x[len(x) // 8 :][:512].mul_(0.75)
         elif self._kind == "stale":
@@ -154,7 +163,8 @@ class DefectiveCollectives:
     def _add_to(self, wire: _C.Wire, global_ranks: list[int]) -> None:
         if "byzccl" in self._collectives and self._peer in (None, *global_ranks):
             alter = partial(self._alter_message, len(global_ranks))
-            wire.set_defect(self._goes_wrong, alter, self._kind not in _INPUT_KINDS)
+            captured = _CAPTURED_BYTES.get(self._kind.removesuffix("_in_result"))
+            wire.set_defect(self._goes_wrong, alter, self._kind not in _INPUT_KINDS, captured)
 
 
 def add_defect(wire: _C.Wire, global_ranks: list[int]) -> None:

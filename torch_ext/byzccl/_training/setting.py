@@ -61,6 +61,8 @@ def choose(
     A function without the keyword `ranks_per_voter` gets a setting without it.
     Without `ranks` the result serves only to check the arguments. Raises InvalidArgument.
     """
+    is_checked = is_default(arguments.get("integrity", CommunicatorOptions.integrity))
+    arguments = {**arguments, "_checks_result": is_checked}
     if arguments.get("against") is not None:
         arguments = {**arguments, **_chosen(arguments, ranks, device)}
     options, step = collect(CommunicatorOptions, arguments), collect(StepOptions, arguments)

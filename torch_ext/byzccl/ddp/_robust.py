@@ -115,6 +115,8 @@ class Robust(_robust.Robust):
         against: str | None = StepOptions.against,
         history: bool = StepOptions.history,
         history_seed: int | None = StepOptions.history_seed,
+        discard_non_finite: bool = StepOptions.discard_non_finite,
+        _checks_result: bool = True,
     ) -> None:
         step = collect(StepOptions, locals() | {"compress": None})  # `compress` is a dtype here
         self.communicator = communicator
@@ -151,6 +153,8 @@ class Robust(_robust.Robust):
             lowers_f=step._lowers_f,
             widens=step._widens(rule),
             history=self._history,
+            checks_result=step._checks_result,
+            discards_non_finite=step.discard_non_finite,
         )
         n = communicator.size // communicator.ranks_per_voter // communicator._options.parts
         super().__init__(self._hook, [communicator], rule, step, n)

@@ -135,6 +135,8 @@ def robustify(
             against=step.against,
             history=step.history,
             history_seed=step.history_seed,
+            discard_non_finite=step.discard_non_finite,
+            _checks_result=step._checks_result,
         )
     setting.announce(chosen, robust.watch.voters)
     robust._configure(arguments)

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.model_averaging.averagers import ModelAverager
 from torch.distributed.algorithms.model_averaging.utils import get_params_to_average
 
+from byzccl import _C
 from byzccl._inputs.arguments import integer_of
 from byzccl._training import coverage, setting
 from byzccl.errors import InvalidArgument
@@ -69,7 +70,8 @@ class RobustModelAverager(ModelAverager):
         """Counts a step, and averages those parameters that have a gradient if that is due.
 
         `params` are parameters or an optimizer's param_groups. If the reduction fails, it raises
-        its Error and leaves the parameters unchanged.
+        its Error and leaves the parameters unchanged. If its result is discarded, each rank keeps
+        its own parameters until the next average.
         """
         if self.step >= self.warmup_steps and (self.step - self.warmup_steps) % self.period == 0:
             self._average(get_params_to_average(params))
@@ -82,10 +84,15 @@ class RobustModelAverager(ModelAverager):
         with joined(parameters) as values:
             center = None
             if finder := center_rule(self.robust.rule, communicator.size):
-                communicator.all_reduce(center := values.clone(), finder).wait()
+                # A discarded center is zero on all ranks, so the rule sees whole parameters once.
+                ballot = _C.Ballot()
+                ballot.checks_result = self.robust._step._checks_result
+                communicator._all_reduce(center := values.clone(), finder, None, ballot).wait()
                 values -= center
             self._reducer.start("parameters", values)()
-            self.robust.reports()  # On a GPU, a failure would otherwise leave NaN without an error.
-            if center is not None:
+            # On a GPU, a failure would leave NaN without an error if the report were not read.
+            if self.robust.reports()["parameters"].check.discarded:
+                values.copy_(torch.cat([each.detach().flatten() for each in parameters]))
+            elif center is not None:
                 values += center
         self.robust._begin_step()

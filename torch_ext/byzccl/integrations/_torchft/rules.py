@@ -29,7 +29,7 @@ _MANY_STEPS = 10
 
 class Rules:
     def __init__(self, rule: RuleLike, against: str | None) -> None:
-        self.step = StepOptions(against=against)
+        self.step = StepOptions(against=against, _checks_result=True)
         self.given_rule = None if against and is_default(rule) else core_rule(rule).text
         """None if `against` chooses a rule for each quorum."""
         self.widens = self.step._widens(rule)
@@ -82,4 +82,4 @@ def sums_for(manager: Any, rules: Rules, algorithm: str | None, sketch_seed: int
             "use a rule whose result is one weighted sum, such as clipped_mean(f=1)"
         ) from error
     device = torch.device("cuda" if "nccl" in manager._pg.getBackendName() else "cpu")
-    return SketchedSums(rules.rule_for, options, device, rules.step._lowers_f, rules.widens)
+    return SketchedSums(rules.rule_for, options, device, rules.step, rules.widens)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Literal, NamedTuple
@@ -22,7 +23,7 @@ from byzccl.errors import InvalidArgument, TransportError
 from byzccl.integrations._parameters import center_rule, measuring_rule
 from byzccl.local import aggregate
 from byzccl.machine import this_machine, with_index
-from byzccl.options import CommunicatorOptions
+from byzccl.options import CommunicatorOptions, StepOptions
 from byzccl.rule import core_rule
 
 Explain = Callable[[bool], _C.Report]
@@ -202,13 +203,13 @@ class SketchedSums(Sums):
         rules: Rules,
         options: CommunicatorOptions,
         device: torch.device,
-        lowers_f: bool,
+        step: StepOptions,
         widens: bool,
     ) -> None:
         self._rules = rules
         self.options = options
         self._device = with_index(device)
-        self._lowers_f, self._widens = lowers_f, widens
+        self._step, self._widens = step, widens
         self._communicator: _C.Communicator | None = None
         self._budget = _C.StepBudget()
         """It restarts with each quorum, so it is equal in all groups."""
@@ -242,6 +243,8 @@ class SketchedSums(Sums):
         if not sums or self._communicator is None:
             return
         values, n = _join([tensor for tensor, _ in sums], self._device), self._communicator.size
+        if self.content == "parameters" and len(sums) == 1:
+            values = values.clone()  # A discarded result must not reach the parameter.
         # A ballot's `ignored` must be the same in all groups, which their watches do not ensure.
         # An ignored group sends a broken vector instead, which the rule leaves out.
         if self._is_ignored:
@@ -266,13 +269,8 @@ class SketchedSums(Sums):
         assert self._communicator is not None
         # Fragments differ in scale, so none is judged by the history of the others.
         budget = self._budget if self.content == "gradients" else _C.StepBudget()
-        ballot = _C.Ballot(
-            self._votes,
-            finds_zeros=True,
-            lowers_f=self._lowers_f,
-            budget=budget,
-            widens=self._widens,
-        )
+        step = replace(self._step, participating=self._votes)
+        ballot = step._ballot(finds_zeros=True, budget=budget, widens=self._widens)
         return self._communicator.begin(core_rule(rule), ballot)
 
     def begin_step(self) -> None:
@@ -290,8 +288,12 @@ class SketchedSums(Sums):
         finally:
             self._exchange = None
         for values, sums, center in buckets:
-            _split(values if center is None else values.add_(center), sums)
-        if report.d > 1:
+            if report.check.discarded and self.content == "parameters":
+                for tensor, factor in sums:  # Each group keeps its own until the next average.
+                    tensor.mul_(factor)
+            else:
+                _split(values if center is None else values.add_(center), sums)
+        if report.d > 1 or report.check.wrong:
             yield lambda measures: report
 
     def abort(self, reason: str) -> None:
