@@ -122,7 +122,7 @@ TEST_CASE("the check accepts the weighted sum of any rule, and of tiny buckets")
 }
 
 TEST_CASE("a sum that overflows float16 by rounding stays infinite for the loss scaler") {
-  CheckedJob job("sketched", 7);
+  CheckedJob job("sketched", 10);
   job.dtype = DType::kFloat16;
   check_unchanged(job, kNotFinite, constant(job, 65504, job.ranks));
 }

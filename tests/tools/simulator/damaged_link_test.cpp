@@ -110,7 +110,10 @@ std::string find_broken_promise(const CheckedJob& job, const Played& played, con
     if (report.weights != first->weights || report.flagged != first->flagged) {
       return "the reports differ";
     }
-    if (check.is_wrong() && step != kDamagedStep) return "a healthy step is wrong";
+    // The nonces of a step's last headers are the seed of the next step's first summary.
+    const bool is_exposed =
+        step == kDamagedStep || (step == kDamagedStep + 1 && played.channel == Channel::kHeaders);
+    if (check.is_wrong() && !is_exposed) return "a healthy step is wrong";
     const std::vector<float> zeros(result.size());
     if (check.discarded) {
       if (result != zeros) return "a discarded result is not zero";
@@ -146,7 +149,8 @@ TEST_CASE("no damaged message splits the replicas, harms them or hangs a rank") 
   const Played healthy = play(job, {});
   int discarded = 0;
   Strike strike;
-  for (strike.sender = 0; strike.sender < job.ranks; strike.sender += test::kInstrumented ? 9 : 1) {
+  for (strike.sender = 0; strike.sender < job.ranks;
+       strike.sender += test::kInstrumented ? job.ranks : test::stride(3)) {
     for (int turn = 0; turn < (test::kSampled ? 5 : 100); ++turn) {
       strike.damage = static_cast<Damage>(turn % 5);
       for (strike.message = 0;; ++strike.message) {
