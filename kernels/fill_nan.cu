@@ -11,7 +11,7 @@
 namespace byzccl::kernels {
 namespace {
 
-/// One block suffices, because the kernel writes only after a failure.
+/// One block suffices, because the kernel writes only after a failure or a fault.
 constexpr unsigned kThreads = 128;
 
 using Results = ViewTable<std::span<std::byte>, 128>;

@@ -31,7 +31,7 @@ constexpr std::size_t kLeastBytesOfReader = std::size_t{32} << 10;
 
 /// The CheckedBlocks of one launch. A reader is a thread block of read_results_kernel().
 struct ReadJobs {
-  static constexpr int kMost = 30;
+  static constexpr int kMost = 28;
 
   CheckedBlock at[kMost];
   int first_reader[kMost + 1];
@@ -176,7 +176,7 @@ __global__ void __launch_bounds__(kReadThreads)
     evidence.terms = evidence.limit = evidence.range = evidence.squares = 0;
     rules::count_result(block.shape, block.piece.columns, totals.squares, evidence);
   });
-  rules::add_own_term(team, block, evidence);
+  rules::add_own_term(team, block, evidence, shared_memory<rules::LaneMaxima>());
 }
 
 constexpr int kRecordThreads = rules::LaneMaxima::kLanes;
@@ -243,8 +243,10 @@ void read_results(const rules::ResultCheck& check, std::span<const CheckedBlock>
            {.blocks = jobs.first_reader[jobs.count], .threads = kReadThreads, .shared = kShared},
            stream, jobs, parts);
     launch("collect_evidence", collect_evidence_kernel,
-           {.blocks = jobs.count, .threads = kReadThreads, .shared = kShared}, stream, jobs,
-           static_cast<const ReadPart*>(parts), digests + first,
+           {.blocks = jobs.count,
+            .threads = kReadThreads,
+            .shared = std::max(kShared, sizeof(rules::LaneMaxima))},
+           stream, jobs, static_cast<const ReadPart*>(parts), digests + first,
            jobs.sums > 0 ? &check.evidence(0, first) : nullptr);
   }
 }

@@ -101,8 +101,8 @@ def against_faults(cluster: Cluster, n: int, step: Step, *, queued: bool = False
         alone = device_duration(cluster, "sketched", job).total
         return in_series if queued else max(in_series, alone)
 
-    # The check of the sums keeps a summary for each bucket, or in a small group all of them.
-    kept = step.buckets // step.exchanges * (n if n <= MOST_KEPT_ROWS else 1)
+    # The check of the sums keeps its summary as sent and as returned, or in a small group all.
+    kept = 2 * step.buckets // step.exchanges * (n if n <= MOST_KEPT_ROWS else 1)
     memory = SMALL_BLOCKS + SKETCHES + RESULT_PARTS + (n + kept) * SUMMARY
     return Cost(step.total(step.job(cluster, n), time), memory)
 

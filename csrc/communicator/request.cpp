@@ -32,9 +32,9 @@ bool devices_always_vote(const Path& path, const collective::Call& call, const B
 collective::Call complete_call(collective::Call call, const Ballot& ballot, const Path& path) {
   const bool is_sketched = call.algorithm == Algorithm::kSketched;
   call.discards_non_finite = ballot.discards_non_finite;
-  call.checks_result = ballot.checks_result && !path.is_checked() &&
-                       path.voters * path.ranks_per_vector() > 1 &&
-                       (is_sketched || call.operation == Operation::kAllReduce);
+  call.checks_result =
+      ballot.checks_result && !path.is_checked() && path.voters * path.ranks_per_vector() > 1 &&
+      (is_sketched || call.operation == Operation::kAllReduce || ballot.discards_non_finite);
   // The plain mean measures nothing. This rule has its bits, and sees a vector that is not finite.
   const bool is_against_faults = is_sketched && ballot.lowers_f && ballot.widens;
   if (is_against_faults && path.voters == 2 && call.rule == Rule() && ballot.ignored.empty()) {

@@ -43,6 +43,8 @@ struct CheckTable {
   // PlannedDevice::compare() writes those of the following that are not null.
   std::shared_ptr<void> weights = nullptr;   ///< [ranks] float64, each rank's LaunchedPlan::weight
   std::shared_ptr<void> measures = nullptr;  ///< as Device::measure_summaries()
+  /// If `memory` is the sum of the ranks' tables of summaries, this is the table of this rank.
+  std::shared_ptr<void> sent = nullptr;
 
   std::byte* row_of(int rank) const {
     return static_cast<std::byte*>(memory.get()) + row_bytes * rank;

@@ -8,10 +8,12 @@
 #include <functional>
 #include <optional>
 #include <string>
+#include <utility>
 
 #include "benchmarks/gpu/graph.hpp"
 #include "support/catch.hpp"
 #include "support/checked_steps.hpp"
+#include "support/scripted_transport.hpp"
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
@@ -43,6 +45,25 @@ struct Trainer {
     expect(check.discarded == discarded, "the report is wrong about discarding");
     expect(test::is_all_zero(job.result_in(x, communicator.rank())) == discarded, "wrong zeros");
   }
+};
+
+/// Damages one value of the table of summaries inside its sum, so that all ranks get the same.
+class DamagedSummaries final : public test::ScriptedTransport {
+ public:
+  explicit DamagedSummaries(const test::NcclRank& rank)
+      : ScriptedTransport(rank.transport, {}), device_(rank.device) {}
+
+  void sum(const PlainSum& sum) override {
+    ScriptedTransport::sum(sum);
+    if (sum.overlap != PlainSum::Overlap::kEarlierSums || value < 0) return;
+    device_->fill(static_cast<float*>(sum.out) + std::exchange(value, -1), byte, sizeof(float));
+  }
+
+  int value = -1;
+  std::uint8_t byte = 0;
+
+ private:
+  const std::shared_ptr<Device> device_;
 };
 
 void train(const CheckedJob& job, bool alters_results, const std::function<void(Trainer&)>& body) {
@@ -93,11 +114,35 @@ TEST_CASE("devices discard a harmful sum, also in a replay, and keep the next on
   });
 }
 
+TEST_CASE("a summary that all devices get damaged costs one step, and blames no rank") {
+  const CheckedJob job("sketched, planned", GENERATE(2, 3));
+  const test::Devices devices(job.ranks);
+  const auto on_rank = [&](test::NcclRank& rank) {
+    const auto link = std::make_shared<DamagedSummaries>(rank);
+    const cuda::Stream stream;
+    Communicator communicator(link, job.options);
+    communicator.use_stream(stream.get());
+    std::atomic<int> unused = -1;
+    Trainer trainer{job, communicator, stream.get(), unused};
+    for (const auto& [value, byte] :
+         {std::pair{-1, 0}, {5, 0xff}, {5, 0x3f}, {rules::kNormAt, 0xff}, {-1, 0}}) {
+      link->value = value;
+      link->byte = static_cast<std::uint8_t>(byte);
+      trainer.refill();
+      Pending pending = trainer.start();
+      trainer.expect_outcome(pending, value < 0 ? kCorrect : kDecisionsDiffer, value >= 0);
+      expect(pending.report().flagged.empty(), "a healthy rank is flagged");
+    }
+  };
+  test::run_nccl(job.ranks, on_rank, test::Way::kControl, std::chrono::seconds(120), job.options);
+}
+
 TEST_CASE("devices compare the results of other algorithms, and discard NaN on request") {
   const std::string path = GENERATE("ring", "ring, fused", "sharded, fused, planned",
                                     "sharded, planned", "sharded, fused, planned, scatters");
   CAPTURE(path);
-  const CheckedJob job(path);
+  CheckedJob job(path);
+  if (job.options.planned) job.rule = Rule::parse("clipped_mean(f=1)");
   train(job, false, [&](Trainer& trainer) {
     trainer.expect_outcome(trainer.start(), job.scatters ? kNotChecked : kIdentical, false);
     trainer.x = test::constant_vector(std::nan(""), job.d, job.dtype);

@@ -35,8 +35,10 @@ class Rank {
     Row summary = test::summary_for(dtype);
     make_cpu_device()->summarize({x[0].data(), d, dtype, rules::bucket_seed(9, 4, 1)},
                                  summary.data());
-    const rules::OwnTerm term{keep(rules::Share{{}, {0.5, 1}}), nullptr,
-                              rows_.emplace_back(summary, stream_.get()).data()};
+    rules::OwnTerm term{keep(rules::Share{{}, {0.5, 1}}), nullptr,
+                        rows_.emplace_back(summary, stream_.get()).data()};
+    term.returned = static_cast<const float*>(term.summary);
+    term.returned_values = dtype == DType::kFloat32 ? rules::kSummaryValues : 0;
     Row result(d, dtype, rank * size_of(dtype));  // The ranks differ in their alignment.
     std::memcpy(result.data(), x[0].data(), result.bytes());
     const std::int64_t first = rank == 0 ? 0 : d / 3;

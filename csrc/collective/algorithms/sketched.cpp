@@ -109,7 +109,9 @@ class Sketched final : public Reduction {
     return {add.view,
             {.share = static_cast<const rules::Share*>(add.share.get()),
              .summary = add.own_summary.get(),
-             .previous = has_previous(add) ? add.summaries.row_of(votes_.ranks) : nullptr}};
+             .previous = has_previous(add) ? add.summaries.row_of(votes_.ranks) : nullptr,
+             .returned = static_cast<const float*>(add.returned_summary.get()),
+             .returned_values = add.returned_values}};
   }
 
   void drain() override { sum_.drain(); }
@@ -153,26 +155,36 @@ class Sketched final : public Reduction {
     std::shared_ptr<void> share = nullptr;   ///< rules::Share, from the decision or the sum
     std::shared_ptr<void> factor = nullptr;  ///< PlainSum::factor, if the decision has included it
     std::shared_ptr<void> copy = nullptr;    ///< of a vector that the decision must not clear
-    std::shared_ptr<void> own_summary = nullptr;  ///< It is kept for Call::checks_result.
+    // These are kept for Call::checks_result, as rules::OwnTerm describes them.
+    std::shared_ptr<void> own_summary = nullptr;
+    std::shared_ptr<void> returned_summary = nullptr;
+    int returned_values = 0;
   };
 
   bool has_previous(const Add& add) const {
     return add.bucket.previous != nullptr && !forgets_previous();
   }
 
-  /// A small table is kept whole, which saves a device a copy for each bucket.
   void keep_own_summary(Add& add) {
-    constexpr int kMostKeptRows = 16;
     const CheckTable& table = add.summaries;
-    const int rank = tools_.vectors.rank();
-    if (table.memory && table.ranks <= kMostKeptRows) {
-      add.own_summary = {table.memory, table.row_of(rank)};
-      return;
+    if (!table.memory) {
+      add.own_summary = tools_.device.allocate(summary_bytes(add.bucket.dtype));
+      return tools_.device.summarize(add.view, add.own_summary.get());
     }
-    const std::size_t bytes = summary_bytes(add.bucket.dtype);
-    add.own_summary = tools_.device.allocate(bytes);
-    if (!table.memory) return tools_.device.summarize(add.view, add.own_summary.get());
-    tools_.device.copy(add.own_summary.get(), table.row_of(rank), bytes);
+    add.own_summary = keep_own_row(table.sent ? table.sent : table.memory, table.row_bytes);
+    if (!table.sent) return;
+    add.returned_summary = keep_own_row(table.memory, table.row_bytes);
+    add.returned_values = static_cast<int>(table.row_bytes / sizeof(float));
+  }
+
+  /// A small table is kept whole, which saves a device a copy for each bucket.
+  std::shared_ptr<void> keep_own_row(const std::shared_ptr<void>& table, std::size_t row_bytes) {
+    constexpr int kMostKeptRows = 16;
+    std::byte* const row = static_cast<std::byte*>(table.get()) + row_bytes * tools_.vectors.rank();
+    if (votes_.ranks <= kMostKeptRows) return {table, row};
+    std::shared_ptr<void> copy = tools_.device.allocate(row_bytes);
+    tools_.device.copy(copy.get(), row, row_bytes);
+    return copy;
   }
 
   /// Whether all ranks hold the same summaries, which have traveled without checksums.

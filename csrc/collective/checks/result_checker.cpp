@@ -61,7 +61,7 @@ void ResultChecker::add_decision(const PendingReport& report) {
     if (each.memory && each.plan.rows > 0) include(each.decision().weights, each.plan.ranks);
   };
   const Selection& selection = report.selection;
-  include(selection.distances.get(), selection.plan.n * selection.plan.n);
+  include(selection.distances.get(), selection.plan.lines * selection.plan.n);
   include(selection.norms.get(), selection.plan.ranks);
   include(report.norms_of_ranks.get(), selection.votes.ranks * report.ranks_per_voter);
   if (report.adds.empty()) include_weights(selection);
@@ -85,7 +85,8 @@ void ResultChecker::read_on_host(const Reduction& reduction, std::size_t end) {
     tools_.device.summarize(block.piece, summary.get());
     rules::SumEvidence& evidence = evidence_.emplace_back();
     rules::subtract_result(block.shape, block.piece.columns, summary.get(), evidence);
-    rules::add_own_term(rules::Solo{}, block, evidence);
+    rules::LaneMaxima maxima{};
+    rules::add_own_term(rules::Solo{}, block, evidence, maxima);
   }
 }
 

@@ -24,6 +24,10 @@ struct OwnTerm {
   const Share* share_in_voter = nullptr;  ///< null without voters
   const void* summary = nullptr;
   const void* previous = nullptr;  ///< the summary of the previous output that it has added, if any
+  /// If the summaries have traveled in a sum, all ranks may hold the same damaged copy of one, and
+  /// only its owner can tell. These values of that copy must equal those at `summary`.
+  const float* returned = nullptr;
+  int returned_values = 0;
 };
 
 /// Memory that a rank reads for its record: the result of a bucket, or a part of the decision.
@@ -90,9 +94,44 @@ BYZCCL_HD inline double check_token(std::uint64_t number) {
   return static_cast<double>(1 + (draw(0, number) >> 28));
 }
 
+/// The scratch memory with which a team finds the largest of many small numbers.
+struct LaneMaxima {
+  static constexpr int kLanes = 256;
+  int of_lane[kLanes];
+  int of_all;
+};
+
+/// Returns the largest of 0 and value_of(i) for i < count, on all threads.
+template <class Team, class ValueOf>
+BYZCCL_HD int largest_of(Team team, LaneMaxima& maxima, int count, ValueOf value_of) {
+  const int lanes = count < LaneMaxima::kLanes ? count : LaneMaxima::kLanes;
+  team.for_each(lanes, [&](int lane) {
+    int most = 0;
+    for (int i = lane; i < count; i += lanes) {
+      const auto value = static_cast<int>(value_of(i));
+      most = value > most ? value : most;
+    }
+    maxima.of_lane[lane] = most;
+  });
+  team.once([&] {
+    int most = 0;
+    for (int i = 0; i < lanes; ++i) most = maxima.of_lane[i] > most ? maxima.of_lane[i] : most;
+    maxima.of_all = most;
+  });
+  return maxima.of_all;
+}
+
 template <class Team>
-BYZCCL_HD void add_own_term(Team team, const CheckedBlock& block, SumEvidence& evidence) {
+BYZCCL_HD void add_own_term(Team team, const CheckedBlock& block, SumEvidence& evidence,
+                            LaneMaxima& maxima) {
   const OwnTerm& term = block.term;
+  // A sum with zeros may change the sign of a zero or the bits of a NaN, and may flush a subnormal.
+  const int altered = largest_of(team, maxima, term.returned_values, [&](int i) {
+    const float sent = static_cast<const float*>(term.summary)[i];
+    if (!is_finite(sent)) return is_finite(term.returned[i]);
+    return !(std::fabs(sent - term.returned[i]) <= 0x1p-126F);
+  });
+  team.once([&] { evidence.altered = altered; });
   if (term.share == nullptr || term.share->outcome.failure != Failure::kNone) {
     return team.once([&] { evidence.terms = kInfinity; });
   }
@@ -120,33 +159,6 @@ BYZCCL_HD void complete_record(Team team, const ResultCheck& check, double token
     if (i == 1 + check.ranks + check.rank) value = digest_of(check.results, blocks);
     for (int copy = 0; copy < ResultCheck::kCopies; ++copy) check.record(copy)[i] = value;
   });
-}
-
-/// The scratch memory with which a team finds the largest of many small numbers.
-struct LaneMaxima {
-  static constexpr int kLanes = 256;
-  int of_lane[kLanes];
-  int of_all;
-};
-
-/// Returns the largest of 0 and value_of(i) for i < count, on all threads.
-template <class Team, class ValueOf>
-BYZCCL_HD int largest_of(Team team, LaneMaxima& maxima, int count, ValueOf value_of) {
-  const int lanes = count < LaneMaxima::kLanes ? count : LaneMaxima::kLanes;
-  team.for_each(lanes, [&](int lane) {
-    int most = 0;
-    for (int i = lane; i < count; i += lanes) {
-      const auto value = static_cast<int>(value_of(i));
-      most = value > most ? value : most;
-    }
-    maxima.of_lane[lane] = most;
-  });
-  team.once([&] {
-    int most = 0;
-    for (int i = 0; i < lanes; ++i) most = maxima.of_lane[i] > most ? maxima.of_lane[i] : most;
-    maxima.of_all = most;
-  });
-  return maxima.of_all;
 }
 
 /// How much value i of two intact copies may differ, because NCCL adds each in another order.

@@ -26,6 +26,7 @@ struct SumEvidence {
   double limit;    ///< as CheckedResult::limit
   double range;    ///< a bound on the result, in units of the largest norm that cannot overflow
   double squares;  ///< the squared norm of the result
+  double altered;  ///< the number of summaries that their owners have got back damaged
 };
 
 /// How a sum was computed.
@@ -117,6 +118,7 @@ struct SumVerdict {
 };
 
 BYZCCL_HD inline SumVerdict judge_sum(const SumEvidence& evidence) {
+  if (evidence.altered != 0) return {ResultFinding::kDecisionsDiffer};
   const double terms = evidence.terms;
   const double limit = evidence.limit;
   if (!is_finite(evidence.squares)) {

@@ -170,7 +170,8 @@ TEST_CASE("the rank whose result differs in its last bits is identified") {
 }
 
 TEST_CASE("huge errors that cancel in the sketch are harmful") {
-  const rules::SumEvidence evidence{{}, /*terms=*/1, /*limit=*/1e-6, /*range=*/0, /*squares=*/9};
+  const rules::SumEvidence evidence{{},          /*terms=*/1,   /*limit=*/1e-6,
+                                    /*range=*/0, /*squares=*/9, /*altered=*/0};
   CHECK(rules::judge_sum(evidence).finding == kHarmful);
 }
 

@@ -28,6 +28,7 @@ struct CheckedJob {
     options.sketch_seed = 0;
     ranks = voters * options.parts * options.ranks_per_voter;
     scatters = has("scatters");
+    has_history = has("history");
     is_sketched = has("sketched");
     rule = is_sketched ? rule_against(Threat::kFaults, voters) : Rule::parse("mda(f=1)");
   }
@@ -37,6 +38,7 @@ struct CheckedJob {
     return {.lowers_f = is_sketched,
             .budget = std::make_shared<StepBudget>(),
             .widens = is_sketched,
+            .history = has_history ? std::make_shared<HistoryFilter>(1) : nullptr,
             .checks_result = true};
   }
 
@@ -68,6 +70,7 @@ struct CheckedJob {
   Rule rule;
   int ranks;
   bool scatters;
+  bool has_history;
   bool is_sketched;
   std::int64_t d = 3600;
   DType dtype = DType::kFloat32;

@@ -141,10 +141,10 @@ bool may_end_job(Channel channel, Damage damage) {
 
 TEST_CASE("no damaged message splits the replicas, harms them or hangs a rank") {
   using Case = std::pair<std::string, int>;
-  const auto [path, voters] =
-      GENERATE(Case{"sketched", 4}, Case{"sketched", 2}, Case{"sketched, planned", 3},
-               Case{"sketched, scatters", 3}, Case{"sketched, voters", 3},
-               Case{"sketched, parts", 3}, Case{"ring", 4}, Case{"sharded", 3});
+  const auto [path, voters] = GENERATE(
+      Case{"sketched", 4}, Case{"sketched", 2}, Case{"sketched, planned", 3},
+      Case{"sketched, scatters", 3}, Case{"sketched, voters", 3}, Case{"sketched, parts", 3},
+      Case{"ring", 4}, Case{"ring, history", 3}, Case{"sharded", 3});
   const CheckedJob job(path, voters);
   const Played healthy = play(job, {});
   int discarded = 0;

@@ -8,7 +8,9 @@ center comes from the same vectors: a rank that has just joined does not know th
 
 from __future__ import annotations
 
+from byzccl import _C
 from byzccl._watch.rule_traits import tolerated
+from byzccl.report import Report
 from byzccl.rule import core_rule
 
 _FROM_ZERO = {"arc", "centered_clipping", "cge", "clip", "clipped_mean"}
@@ -24,3 +26,11 @@ def center_rule(rule: str, n: int) -> str | None:
     terms = core_rule(rule).terms
     needs_one = any(name in _FROM_ZERO and not given.get("centered") for name, given in terms)
     return measuring_rule(rule, n) if needs_one else None
+
+
+def spoils_parameters(report: Report | _C.Report) -> bool:
+    """Returns whether the ranks must keep their own parameters instead of this result.
+
+    Zeros would erase the model, and an error that a gradient can bear may be as large as the model.
+    """
+    return report.enforced and (report.check.wrong or report.check.discarded)

@@ -16,7 +16,7 @@ from byzccl._inputs.arguments import integer_of
 from byzccl._training import coverage, setting
 from byzccl.errors import InvalidArgument
 from byzccl.integrations._buckets import connect, joined
-from byzccl.integrations._parameters import center_rule
+from byzccl.integrations._parameters import center_rule, spoils_parameters
 from byzccl.options import DEFAULT_RULE, TrainingKeywords
 from byzccl.rule import RuleLike
 
@@ -70,7 +70,7 @@ class RobustModelAverager(ModelAverager):
         """Counts a step, and averages those parameters that have a gradient if that is due.
 
         `params` are parameters or an optimizer's param_groups. If the reduction fails, it raises
-        its Error and leaves the parameters unchanged. If its result is discarded, each rank keeps
+        its Error and leaves the parameters unchanged. If its result is wrong, each rank keeps
         its own parameters until the next average.
         """
         if self.step >= self.warmup_steps and (self.step - self.warmup_steps) % self.period == 0:
@@ -80,19 +80,27 @@ class RobustModelAverager(ModelAverager):
     def _average(self, parameters: list[torch.Tensor]) -> None:
         if not parameters:
             return
-        communicator = self.robust.communicators[0]
         with joined(parameters) as values:
-            center = None
-            if finder := center_rule(self.robust.rule, communicator.size):
-                # A discarded center is zero on all ranks, so the rule sees whole parameters once.
-                ballot = _C.Ballot()
-                ballot.checks_result = self.robust._step._checks_result
-                communicator._all_reduce(center := values.clone(), finder, None, ballot).wait()
-                values -= center
-            self._reducer.start("parameters", values)()
-            # On a GPU, a failure would leave NaN without an error if the report were not read.
-            if self.robust.reports()["parameters"].check.discarded:
+            if not self._reduce(values):
                 values.copy_(torch.cat([each.detach().flatten() for each in parameters]))
-            elif center is not None:
-                values += center
         self.robust._begin_step()
+
+    def _reduce(self, values: torch.Tensor) -> bool:
+        """Replaces `values` by their aggregate, and returns whether the model may get it."""
+        communicator, center = self.robust.communicators[0], None
+        if finder := center_rule(self.robust.rule, communicator.size):
+            ballot = _C.Ballot()
+            ballot.checks_result = self.robust._step._checks_result and self.robust.enforce
+            found = communicator._all_reduce(center := values.clone(), finder, None, ballot)
+            found.wait()
+            if spoils_parameters(found.report()):
+                # This reduction takes the place of the average in the reports.
+                self.robust._selections.select("parameters", lambda: found, lambda _: found)
+                return False
+            values -= center
+        self._reducer.start("parameters", values)()
+        # On a GPU, a failure would leave NaN without an error if the report were not read.
+        report = self.robust.reports()["parameters"]
+        if center is not None:
+            values += center
+        return not spoils_parameters(report)

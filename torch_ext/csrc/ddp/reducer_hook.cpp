@@ -500,7 +500,8 @@ class ReducerHook::Impl {
       step_report = describe(step.pending->report());
     }
     // Keep the outputs even if `tamper` threw on this rank, because all other ranks keep theirs.
-    if (!step_report->report.failed) step.keep_outputs(outputs_);
+    const Report& report = step_report->report;
+    if (!report.failed && !report.check.discarded) step.keep_outputs(outputs_);
     statistics_.add(std::move(*step_report));
   }
 

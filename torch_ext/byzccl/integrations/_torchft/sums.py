@@ -20,7 +20,7 @@ from byzccl._inputs.timeouts import in_milliseconds
 from byzccl._torch.c10d import AllgatherOptions
 from byzccl._training.voters import Voters
 from byzccl.errors import InvalidArgument, TransportError
-from byzccl.integrations._parameters import center_rule, measuring_rule
+from byzccl.integrations._parameters import center_rule, measuring_rule, spoils_parameters
 from byzccl.local import aggregate
 from byzccl.machine import this_machine, with_index
 from byzccl.options import CommunicatorOptions, StepOptions
@@ -217,6 +217,7 @@ class SketchedSums(Sums):
         self._in_flight: list[_Bucket] = []
         self._held: list[tuple[torch.Tensor, int]] = []
         self._votes, self._is_ignored = True, False
+        self._wrong_center: _C.Report | None = None
         if device.type == "cuda":
             launch_order.warn()
         close_at_exit(self)
@@ -244,7 +245,7 @@ class SketchedSums(Sums):
             return
         values, n = _join([tensor for tensor, _ in sums], self._device), self._communicator.size
         if self.content == "parameters" and len(sums) == 1:
-            values = values.clone()  # A discarded result must not reach the parameter.
+            values = values.clone()  # A wrong result must not reach the parameter.
         # A ballot's `ignored` must be the same in all groups, which their watches do not ensure.
         # An ignored group sends a broken vector instead, which the rule leaves out.
         if self._is_ignored:
@@ -255,7 +256,9 @@ class SketchedSums(Sums):
                 self._exchange = self._begin(finder)
                 self._exchange.add(center := values.clone())
                 exchange, self._exchange = self._exchange, None
-                exchange.finish().wait()
+                (found := exchange.finish()).wait()
+                if spoils_parameters(report := found.report()):
+                    self._wrong_center = report
                 values -= center
             if self._exchange is None:
                 self._exchange = self._begin(rule)
@@ -281,14 +284,16 @@ class SketchedSums(Sums):
         if self._exchange is None:
             return
         buckets, self._in_flight = self._in_flight, []
+        wrong_center, self._wrong_center = self._wrong_center, None
         try:
             pending = self._exchange.finish()
             pending.wait()
             report = pending.report()  # An error on a GPU must be known before the commit.
         finally:
             self._exchange = None
+        report = wrong_center or report
         for values, sums, center in buckets:
-            if report.check.discarded and self.content == "parameters":
+            if self.content == "parameters" and spoils_parameters(report):
                 for tensor, factor in sums:  # Each group keeps its own until the next average.
                     tensor.mul_(factor)
             else:
@@ -303,3 +308,4 @@ class SketchedSums(Sums):
 
     def close(self) -> None:
         self._exchange, self._communicator, self._in_flight, self._held = None, None, [], []
+        self._wrong_center = None
