@@ -307,9 +307,7 @@ def main() -> None:
             print("suspects:", "; ".join(suspects) or "none")
             faulty = [str(rank) for rank in robust.watch.ranks() if rank.verdict == "device"]
             print("faulty devices:", ", ".join(faulty) or "none")
-            wrong = [v.step for v in robust.verdicts() if v.outcome == "collective"]
-            if wrong:
-                print(f"last wrong collective: step {wrong[-1]}")
+            if robust.metrics()["byzccl/wrong_collectives"]:
                 for name in ("wrong_sums", "discarded_sums", "last_clean_step"):
                     print(f"{name.replace('_', ' ')}: {robust.metrics()[f'byzccl/{name}']:.0f}")
             print("altered steps of each rank:", *robust.altered)

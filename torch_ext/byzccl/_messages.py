@@ -140,6 +140,39 @@ _COLLECTIVES = {
         "collective",
         repeat=Repeat.ONCE,
     ),
+    "sum-discarded": Message(
+        "the reduction of the gradients was wrong: {reason} (wrong sums so far: {wrong_sums})",
+        "All ranks replaced this result by zeros, so the model is intact and training continues",
+        SELFTEST + ", to find the faulty link",
+        "discarded",
+        repeat=Repeat.TENFOLD,
+    ),
+    "wrong-sum-kept": Message(
+        "the reduction of the gradients was wrong: {reason} (wrong sums so far: {wrong_sums})",
+        {
+            "small": "The optimizer got this result, because the error is smaller than a gradient. "
+            "No later step is clean",
+            "observed": "The optimizer got this result, because enforce is False. No later step is "
+            "clean",
+        },
+        SELFTEST + ". {restart}",
+        "collective",
+        repeat=Repeat.TENFOLD,
+    ),
+    "non-finite-discarded": Message(
+        "too many ranks had a gradient that is not finite (discarded sums so far: "
+        "{discarded_sums})",
+        "The result was replaced by zeros, as discard_non_finite=True asks",
+        "If this recurs, check the data and the learning rate",
+        "discarded",
+        repeat=Repeat.TENFOLD,
+    ),
+    "not-learning": Message(
+        "the job is not learning: {discarded} of the last {steps} steps had a discarded gradient",
+        "Training continues, but the optimizer applies only its momentum and weight decay there",
+        "Stop the job, and correct the cause that the earlier warnings give",
+        "not_learning",
+    ),
 }
 
 _MODEL = {

@@ -23,6 +23,7 @@ from byzccl._watch.job import Job, Reductions
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.rule_traits import tolerated
 from byzccl._watch.suspicion import RankRecord
+from byzccl._watch.wrong_sums import WrongSums
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
 from byzccl.options import StepOptions
@@ -69,6 +70,7 @@ class Robust(ABC):
         """Starts the monitor, with the default watch and the sources that need no option."""
         self._job = Job(self, reductions, voters)
         self._watch = Watch(self, reductions, voters, on_exceed="warn")
+        self._job.monitor.add(WrongSums())
 
     @property
     def rule(self) -> str:
