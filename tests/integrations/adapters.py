@@ -42,7 +42,7 @@ from trainers import hugging_face_trainer, lightning_trainer
 from transformers import TrainerCallback
 
 import byzccl
-from byzccl.attack import DefectiveKernels
+from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from byzccl.integrations import accelerate, torchtitan
 from byzccl.integrations.lightning import RobustDDPStrategy, RobustModelParallelStrategy
 from byzccl.integrations.torchft import robustify as robustify_torchft
@@ -66,6 +66,8 @@ class Job:
     bypass: bool = False
     is_defective: bool = False
     """Whether the matrix products of rank BAD are wrong."""
+    has_bad_link: bool = False
+    """Whether all vectors that rank BAD sends contain NaN."""
     is_universal: bool = False
     """Whether the checkpoint is in DeepSpeed's universal format."""
 
@@ -93,6 +95,7 @@ class Outcome:
     suspects: list | None = None
     verdicts: dict | None = None
     collectives: dict | None = None
+    discarded_sums: float | None = None
     said: list = field(default_factory=list)
     """byzccl's warnings, and the error with which it has refused a bypass."""
 
@@ -409,8 +412,11 @@ class Adapter:
         logging.getLogger("byzccl").addHandler(handler)
         for job in jobs:
             outcomes.append(outcome := Outcome())
+            fault = DefectiveKernels(1) if job.is_defective and rank == BAD else nullcontext()
+            if job.has_bad_link:
+                fault = DefectiveCollectives(rank == BAD, "byzccl", kind="nan", min_elements=1)
             try:
-                with DefectiveKernels(1) if job.is_defective and rank == BAD else nullcontext():
+                with fault:
                     model, robust = self.train(job, rank, n)
             except byzccl.Error as error:
                 if not job.bypass:
@@ -421,6 +427,7 @@ class Adapter:
             if robust and robust.rule != "mean":
                 outcome.suspects = [record.rank for record in robust.suspects()]
                 outcome.verdicts = {each.job_rank: each.outcome for each in robust.verdicts()}
+                outcome.discarded_sums = robust.metrics()["byzccl/discarded_sums"]
                 if job.guard.get("verify_every"):
                     outcome.collectives = robust.verified().collectives
                 outcome.counts = robust.excluded if robust.state_dict() else None

@@ -85,3 +85,11 @@ def test_verification_keeps_the_bits_and_names_a_defective_device(name):
     assert (healthy.said, healthy.verdicts) == ([], {})
     assert any(call.startswith("byzccl.") for call in healthy.collectives), healthy.collectives
     assert defective.verdicts == {BAD: "device"}
+
+
+@pytest.mark.parametrize("name", ADAPTERS)
+def test_a_wrong_sum_does_not_reach_the_model(name):
+    # With the same data, replicas are equal even if each keeps its own parameters.
+    (got,) = ADAPTERS[name].run(N, [Job(FAULTS, has_bad_link=True, same_data=True)])
+    assert got.parameters.isfinite().all() and got.parameters.any()
+    assert got.discarded_sums > 0 and any("[sum-discarded]" in said for said in got.said)

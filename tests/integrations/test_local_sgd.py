@@ -13,6 +13,7 @@ from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
+from byzccl.attack import DefectiveCollectives
 from byzccl.integrations.accelerate import RobustLocalSGD, robustify
 from byzccl.integrations.local_sgd import RobustModelAverager
 from torchrun import N, torchrun
@@ -104,6 +105,23 @@ def test_an_average_that_fails_after_its_launch_leaves_the_parameters():
         averager.robust.reports = Mock(side_effect=byzccl.TransportError("rank 1 is lost"))
         with pytest.raises(byzccl.TransportError):
             averager.average_parameters(net.parameters())
+        return net.bias.item()
+
+    assert torchrun(body) == list(range(N))
+
+
+@pytest.mark.parametrize("guard", [GUARDS[0], GUARDS[1] | {"algorithm": "sketched"}], ids=str)
+def test_each_rank_keeps_its_own_parameters_instead_of_a_wrong_average(guard):
+    def body(rank):
+        dist.init_process_group("gloo")
+        net = linear()
+        net(torch.ones(8)).backward()
+        torch.nn.init.constant_(net.bias, rank)
+        with DefectiveCollectives(rank == BAD, "byzccl", kind="nan_in_result", min_elements=1):
+            averager = RobustModelAverager(net, 1, **guard)
+            averager.average_parameters(net.parameters())
+        assert averager.robust.metrics()["byzccl/wrong_sums"] == 1
+        assert (net.weight == 9.5).all()
         return net.bias.item()
 
     assert torchrun(body) == list(range(N))

@@ -9,6 +9,7 @@
 #include <byzccl_data_parallel.hpp>
 #include <deque>
 #include <future>
+#include <limits>
 #include <string>
 #include <thread>
 #include <torch/csrc/distributed/c10d/HashStore.hpp>
@@ -229,6 +230,34 @@ TEST_CASE("RobustDataParallel verifies its own all-reduce and the program's") {
     CHECK((wrong[1].step == 6 && wrong[1].recurs));
   }
   CHECK(warnings.size() == 2);
+}
+
+TEST_CASE("RobustDataParallel checks every sum, and can discard one that is not finite") {
+  const auto store = c10::make_intrusive<c10d::HashStore>();
+  std::vector<std::string> warnings;
+  const auto train = [&](int rank) {
+    const at::Tensor weight = at::ones({64}).requires_grad_();
+    DataParallelOptions options{.rule = Rule::parse("mean"), .discards_non_finite = true};
+    options.communicator.algorithm = Algorithm::kSketched;
+    if (rank == 0) options.communicator.warn = [&](const auto& text) { warnings.push_back(text); };
+    RobustDataParallel replica({{"weight", weight}}, {},
+                               make_process_group(store, rank, 2, std::chrono::minutes(5)),
+                               options);
+    std::vector<std::pair<std::string, float>> steps;
+    for (const double factor : {2.0, std::numeric_limits<double>::infinity(), 3.0}) {
+      weight.mutable_grad().reset();
+      replica.backward((weight * factor).sum());
+      steps.emplace_back(to_text(replica.hook().report().value().check.finding),
+                         weight.grad().mean().item<float>());
+    }
+    return steps;
+  };
+  auto other = std::async(std::launch::async, train, 1);
+  const auto steps = train(0);
+  CHECK(steps == other.get());
+  CHECK(steps == decltype(steps){{"correct", 2}, {"not_finite", 0}, {"correct", 3}});
+  REQUIRE(warnings.size() == 1);
+  CHECK(warnings.front().find("All ranks use a gradient of zeros") != std::string::npos);
 }
 
 }  // namespace

@@ -11,12 +11,12 @@ from ranks import on_ranks
 
 @on_ranks(N, fresh=True)
 def test_every_form_goes_wrong_only_while_the_defect_is_on(rank: int) -> None:
-    check_torch(rank, "cpu", "zeros tail exponent scale stale order")
+    check_torch(rank, "cpu", "zeros tail exponent scale stale order nan bit bit_in_result")
     check_own(rank, "cpu")
 
 
 def test_mistakes_are_named() -> None:
-    mistakes = {"rate": 2, "collectives": ["send"], "kind": "bit", "min_elements": 0, "peer": "1"}
+    mistakes = {"rate": 2, "collectives": ["send"], "kind": "cut", "min_elements": 0, "peer": "1"}
     for name, value in mistakes.items():
         with pytest.raises(InvalidArgument, match=name):
             DefectiveCollectives(**{name: value})

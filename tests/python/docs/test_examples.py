@@ -124,12 +124,20 @@ def test_train_gpt_names_a_fault_inside_a_kernel_in_bfloat16():
     assert summary["faulty devices"].startswith("rank 2 ") and "," not in summary["faulty devices"]
 
 
+@pytest.mark.parametrize("flags", [(), ("--fsdp",)], ids=["ddp", "fsdp"])
+def test_train_gpt_reports_a_bad_link_in_every_step(flags: tuple[str, ...]) -> None:
+    summary = train_gpt("--fault=link", "--steps=10", "--verify-every=4", *flags)
+    assert int(summary["wrong sums"]) >= 4 and summary["last clean step"] == "4"
+    assert summary["faulty devices"] == "none"
+
+
 @pytest.mark.quick("ddp")
 @pytest.mark.parametrize("flags", [(), ("--fsdp",)], ids=["ddp", "fsdp"])
-def test_train_gpt_reports_a_bad_link_at_its_next_check(flags: tuple[str, ...]) -> None:
-    summary = train_gpt("--fault=link", "--steps=10", "--verify-every=4", *flags)
-    assert summary["last wrong collective"] == "step 8" and summary["last clean step"] == "4"
-    assert summary["faulty devices"] == "none"
+def test_train_gpt_trains_on_over_a_flaky_link(flags: tuple[str, ...]) -> None:
+    healthy = train_gpt("--steps=24", "--rule=none", *flags)
+    flaky = train_gpt("--fault=flaky-link", "--steps=24", *flags)
+    assert float(flaky["loss"].split()[0]) < float(healthy["loss"].split()[0]) + 0.05
+    assert flaky["wrong sums"] == flaky["discarded sums"] != "0"
 
 
 def test_train_gpt_names_a_device_whose_gradient_is_never_an_outlier():

@@ -53,7 +53,8 @@ def check_torch(rank: int, device: str, kinds: str) -> None:
             wrong = ranks_with_errors(results_of_all_forms(x), right)
             assert link.strikes == len(right) * (rank == BAD)
             verified = verify_once(partial(dist.all_reduce, x.clone()))
-        assert all(wrong) and wrong[0] == (N if kind in ("zeros", "tail", "exponent") else 1), kind
+        is_in_input = kind in ("zeros", "tail", "exponent", "nan", "bit")
+        assert all(wrong) and wrong[0] == (N if is_in_input else 1), kind
         assert (verified.verified, verified.unknown) == ({}, {})
     assert torch.equal(results_of_all_forms(x), right)
 

@@ -70,6 +70,8 @@ def train(name, wrapper, recipe, rank):
             altered.append(step)
     error = error_of(way, model)
     if robust:
+        metrics = robust.metrics()
+        assert (metrics["byzccl/wrong_sums"], metrics["byzccl/discarded_sums"]) == (0, 0)
         robust.watch.close()
     elif verifier:
         verifier.close()

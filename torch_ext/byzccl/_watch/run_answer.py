@@ -98,6 +98,10 @@ def answer(view: RunView) -> list[Notice]:
     if view.failed_at is not None and not any(notice.bad for notice in notices):
         title = f"The newest check, at step {view.failed_at}, has not passed"
         notices.append(Notice(title, [view.failure or _of_checks(view)], bad=True))
+    if view.discarded:
+        title = f"Discarded sums: {view.metrics.get('byzccl/discarded_sums', 1):,.0f}"
+        lines = [view.discarded, view.not_learning, "The job has stopped." * view.has_stopped]
+        notices.append(Notice(title, [*filter(None, lines), _of_checks(view)], bad=True))
     if not any(notice.bad for notice in notices):
         title = "No faulty device and no suspect" + " in the newest run" * (view.run > 1)
         notices.insert(0, Notice(title, [_of_checks(view)]))

@@ -155,6 +155,9 @@ class RunView:
     """The step of the newest check, if that has failed."""
     failure: str = ""
     """The last warning that has ended the clean steps."""
+    discarded: str = ""
+    """The last warning about a discarded result."""
+    not_learning: str = ""
     ended: str = ""
     missed: str = ""
     """Why the newest check did not run."""
@@ -225,7 +228,10 @@ class RunView:
             case "damaged":
                 rank = self.ranks[entry["rank"]]
                 rank.damaged_at, rank.evidence = step, rank.evidence or seen
-            case "exceeded" | "ended" | "missed" as event:
+            case "discarded" if said:
+                self.discarded = line
+                self.said.append(line)
+            case "exceeded" | "ended" | "missed" | "not_learning" as event:
                 setattr(self, event, line)
             case "stopped":
                 is_device = entry.get("outcome", "device") == "device"
