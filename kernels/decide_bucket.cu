@@ -13,6 +13,7 @@
 #include "kernels/device/launch_kernel.cuh"
 #include "kernels/device/ordered_sums.cuh"
 #include "kernels/device/participants.cuh"
+#include "kernels/healthy_bucket.cuh"
 #include "kernels/plan_check.cuh"
 
 namespace byzccl::kernels {
@@ -103,22 +104,23 @@ constexpr int kDecideThreads = 512;  // as in select.cu
 static_assert(sizeof(rules::BucketDecision) + sizeof(rules::BudgetCall) + sizeof(double*) <= 4096,
               "the arguments exceed the size that every CUDA version allows a kernel");
 
-/// Writes D [n + 1, n] of the voters, whose last line has the squared norms.
-__device__ void spread_measures(const rules::BucketDecision& job, const rules::BudgetCall& call,
-                                double* D) {
-  const int n = job.plan.n;
-  BlockTeam{}.for_each((n + 1) * n, [&](int item) {
-    const int i = item / n < n ? call.vector[item / n] : -1;
-    const int j = call.vector[item % n];
-    double sum = 0;
-    if (i != j) {
-      const int index = i < 0 ? rules::pair_count(call.vectors) + j
-                              : rules::pair_index(i < j ? i : j, i < j ? j : i, call.vectors);
-      sum = add_in_order(job.measures + index, job.parts, rules::measure_count(call.vectors));
-    }
-    D[item] = rules::finite_sum_or_infinity(sum);
-    job.totals[item] = job.is_first ? D[item] : job.totals[item] + D[item];
-  });
+/// Writes entry `item` of the voters' D [n + 1, n], whose last line has the squared norms, adds it
+/// to the totals, and returns it. It belongs to the vectors i and j, where i is -1 for a norm.
+__device__ double spread_measure(const rules::BucketDecision& job, int vectors, int i, int j,
+                                 int item, double* D) {
+  const double total = job.is_first ? 0 : job.totals[item];
+  double sum = 0;
+  if (i != j) {
+    const int index = i < 0 ? rules::pair_count(vectors) + j
+                            : rules::pair_index(i < j ? i : j, i < j ? j : i, vectors);
+    sum = job.parts == 1
+              ? job.measures[index]
+              : add_in_order(job.measures + index, job.parts, rules::measure_count(vectors));
+  }
+  const double entry = rules::finite_sum_or_infinity(sum);
+  D[item] = entry;
+  job.totals[item] = total + entry;
+  return entry;
 }
 
 __device__ void write_factor(const rules::Share& share, DType dtype, void* factor) {
@@ -150,18 +152,17 @@ __device__ void prepare_premultiplied(const rules::BucketDecision& job, int vect
   }
 }
 
-/// The selector and the list of participants take turns in the shared memory.
-/// @param all  scratch for two matrices [n + 1, n], and then for the selector
+/// Decides for any bucket, with the code of the host. The selector and the list of participants
+/// take turns in the shared memory.
+/// @param all  begins with the voters' D
 template <class R>
-__global__ void __launch_bounds__(kDecideThreads, 1)
-    decide_bucket_kernel(const __grid_constant__ rules::BucketDecision job,
-                         const __grid_constant__ rules::BudgetCall call, double* all) {
+__device__ __forceinline__ void decide_by_rule(const rules::BucketDecision& job,
+                                               const rules::BudgetCall& call, double* all) {
   const BlockTeam team;
   const int n = job.plan.n;
   const rules::Decision& decision = job.decision;
   auto* const bytes = reinterpret_cast<std::uint8_t*>(decision.outcome);
   team.for_each(static_cast<int>(rules::decision_bytes(job.plan)), [=](int i) { bytes[i] = 0; });
-  spread_measures(job, call, all);
 
   Plan plan = job.plan;
   double* D = all;
@@ -192,6 +193,26 @@ __global__ void __launch_bounds__(kDecideThreads, 1)
   }
   __syncthreads();
   if (threadIdx.x == 0) *job.share = rules::take_share(n, decision, {job.own});
+}
+
+/// @param all  scratch for two matrices [n + 1, n], and then for the selector
+template <class R>
+__global__ void __launch_bounds__(kDecideThreads, 1)
+    decide_bucket_kernel(const __grid_constant__ rules::BucketDecision job,
+                         const __grid_constant__ rules::BudgetCall call, double* all) {
+  const int n = job.plan.n;
+  bool is_decided = false;
+  if (may_be_healthy(job.plan, call)) {
+    is_decided = decide_healthy(job, call, [&](int i, int j) {
+      return spread_measure(job, n, i < n ? i : -1, j, i * n + j, all);
+    });
+  } else {
+    BlockTeam{}.for_each((n + 1) * n, [&](int item) {
+      const int i = item / n < n ? call.vector[item / n] : -1;
+      spread_measure(job, call.vectors, i, call.vector[item % n], item, all);
+    });
+  }
+  if (!is_decided) decide_by_rule<R>(job, call, all);
   if (job.premultiplied.factor == nullptr) return;
   __syncthreads();
   prepare_premultiplied(job, call.vectors);
@@ -226,14 +247,16 @@ void decide_bucket(const rules::BucketDecision& job, rules::BudgetCall call, voi
   const int n = job.plan.n;
   auto* const all = static_cast<double*>(scratch);
   call.norms = all + std::int64_t{n} * n;
-  // A block that may have to clear the vector needs all threads.
-  const int items = job.premultiplied.factor != nullptr ? kDecideThreads : n * (n + 1);
-  const int threads = std::min((items + kWarp - 1) / kWarp * kWarp, kDecideThreads);
+  // A warp takes a line of D. A block that may have to clear the vector needs all threads.
+  const int threads = job.premultiplied.factor != nullptr
+                          ? kDecideThreads
+                          : std::min((n + 1) * kWarp, kDecideThreads);
   launch("decide_bucket",
          job.plan.kind == RuleKind::kClippedMean ? decide_bucket_kernel<rules::ClippedMean>
                                                  : decide_bucket_kernel<rules::GuardedMean>,
          {.threads = static_cast<unsigned>(threads),
-          .shared = std::max(sizeof(SortShared<kDecideThreads>), sizeof(Participants))},
+          .shared = std::max(
+              {sizeof(SortShared<kDecideThreads>), sizeof(Participants), sizeof(HealthyShared)})},
          stream, job, call, all);
 }
 

@@ -6,7 +6,9 @@
 #include <bit>
 #include <byzccl/rules/digest.hpp>
 #include <byzccl/rules/exact.hpp>
+#include <type_traits>
 
+#include "kernels/combine/column_words.cuh"
 #include "kernels/device/block.cuh"
 #include "kernels/device/elements.cuh"
 #include "kernels/device/flag.cuh"
@@ -26,7 +28,7 @@ constexpr std::int64_t kBlocks = 512;
 /// exceed the bandwidth-delay product.
 constexpr int kPairs = 4;
 
-struct DigestWords {
+struct alignas(16) DigestWords {
   std::uint64_t word[rules::kDigestWords];
 };
 
@@ -37,42 +39,70 @@ struct Add {
   }
 };
 
+/// The terms of a pair of words, the first of which is word `index` of the vector.
+__device__ std::uint64_t terms_of(const DigestWords& pair, std::uint64_t index) {
+  return rules::digest_term(pair.word[0], index) + rules::digest_term(pair.word[1], index + 1);
+}
+
+/// Counts the elements that are not finite. If there is none, that takes one instruction for each
+/// register.
+template <class T>
+__device__ unsigned count_odd(const DigestWords (&pairs)[kPairs]) {
+  using W = std::conditional_t<sizeof(T) == 2, PairWord<T>, WideWord<T>>;
+  FiniteCheck<W> check;
+#pragma unroll
+  for (const DigestWords& pair : pairs) {
+    const auto words = std::bit_cast<Pack<W, kWidest<W>>>(pair);
+#pragma unroll
+    for (const W& word : words.value) check.add(word);
+  }
+  if (check.passes()) return 0;
+  unsigned odd = 0;
+#pragma unroll
+  for (const DigestWords& pair : pairs) {
+    const auto elements = std::bit_cast<PackedWords<T, kWidest<T>>>(pair);
+#pragma unroll
+    for (int v = 0; v < kWidest<T>; ++v) odd += !rules::is_finite(elements[v]);
+  }
+  return odd;
+}
+
 /// Adds to `sums`, which must start at zero, and copies x to `copy` unless that is null.
 template <class T>
 __global__ void __launch_bounds__(kThreads)
     digest_kernel(const T* x, std::int64_t columns, rules::DigestSums* sums, T* copy) {
   constexpr int V = kWidest<T>;
   using P = Pack<T, V>;
-  static_assert(sizeof(P) == sizeof(DigestWords));
   constexpr std::int64_t kApart = std::int64_t{kThreads} * V;  // stride between a thread's pairs
+  constexpr std::uint64_t kWordsApart = std::uint64_t{kThreads} * rules::kDigestWords;
   const bool aligned = is_aligned<P>(x);
   rules::DigestSums own;
   for (std::int64_t first = blockIdx.x * kPairs * kApart + threadIdx.x * V; first < columns;
        first += gridDim.x * kPairs * kApart) {
-    P pairs[kPairs];
+    const std::uint64_t index = static_cast<std::uint64_t>(first) / (V / rules::kDigestWords);
+    DigestWords pairs[kPairs];
     if (aligned && first + (kPairs - 1) * kApart + V <= columns) {
 #pragma unroll
-      for (int k = 0; k < kPairs; ++k) pairs[k] = load_whole<P>(x + first + k * kApart);
+      for (int k = 0; k < kPairs; ++k) pairs[k] = load_whole<DigestWords>(x + first + k * kApart);
+#pragma unroll
+      for (int k = 0; k < kPairs; ++k) own.words += terms_of(pairs[k], index + k * kWordsApart);
     } else {
 #pragma unroll
       for (int k = 0; k < kPairs; ++k) {
         const std::int64_t column = first + k * kApart;
-        pairs[k] = load<T, V>(x + column, columns - column);
+        pairs[k] = std::bit_cast<DigestWords>(load<T, V>(x + column, columns - column));
+      }
+#pragma unroll
+      for (int k = 0; k < kPairs; ++k) {
+        if (first + k * kApart < columns) own.words += terms_of(pairs[k], index + k * kWordsApart);
       }
     }
+    own.odd += count_odd<T>(pairs);
+    if (copy == nullptr) continue;
 #pragma unroll
     for (int k = 0; k < kPairs; ++k) {
       const std::int64_t column = first + k * kApart;
-      if (column >= columns) break;
-      const DigestWords words = std::bit_cast<DigestWords>(pairs[k]);
-      const std::uint64_t index = static_cast<std::uint64_t>(column) / (V / rules::kDigestWords);
-#pragma unroll
-      for (unsigned w = 0; w < rules::kDigestWords; ++w) {
-        own.words += rules::digest_term(words.word[w], index + w);
-      }
-#pragma unroll
-      for (int v = 0; v < V; ++v) own.odd += !rules::is_finite(to_compute(pairs[k].value[v]));
-      if (copy != nullptr) store<T, V>(pairs[k], copy + column, columns - column);
+      if (column < columns) store(std::bit_cast<P>(pairs[k]), copy + column, columns - column);
     }
   }
   own = reduce_block<kThreads>(own, Add());

@@ -11,6 +11,7 @@
 #include "kernels/device/block.cuh"
 #include "kernels/device/launch_kernel.cuh"
 #include "kernels/launch.hpp"
+#include "kernels/select_mda.hpp"
 
 namespace byzccl::kernels {
 namespace {
@@ -78,6 +79,9 @@ SelectKernel kernel_of(RuleKind kind, rules::List<R...>) {
 
 void select(const Plan& plan, const rules::Distances& distances, const rules::Decision& decision,
             void* scratch, cudaStream_t stream, const Plan* chosen) {
+  if (plan.kind == RuleKind::kMda && plan.n <= kMdaRows && !plan.has_pre_aggregations()) {
+    return select_mda(plan, distances, decision, stream, chosen);
+  }
   const SelectKernel kernel = plan.has_pre_aggregations() ? select_pre_aggregated_kernel
                                                           : kernel_of(plan.kind, rules::AllRules());
   launch("select", kernel,

@@ -4,6 +4,7 @@
 // on the vector, and equal vectors have the distance 0.
 
 #include <algorithm>
+#include <bit>
 
 #include "kernels/device/block.cuh"
 #include "kernels/device/elements.cuh"
@@ -36,81 +37,120 @@ constexpr int kColumns = std::min(4, kWidest<T>);
 template <class T>
 constexpr int kLoads = kSketchValues / (kThreads * kColumns<T>);
 
+/// Rows that a thread has in flight.
+constexpr int kAhead = 2;
+/// Rows whose random numbers the block draws at a time, so that no thread repeats another's hash.
+constexpr int kDrawnRows = 16;
+static_assert(kDrawnRows % kAhead == 0);
+
 template <class C>
 struct SketchShared {
   C sums[kSketchValues];
+  std::uint64_t draws[kDrawnRows * rules::kDrawsOfRow];
 };
 
 /// A thread's elements of one row.
 template <class T>
 struct RowPart {
-  Pack<T, kColumns<T>> packs[kLoads<T>];
+  PackedWords<T, kColumns<T>> packs[kLoads<T>];
 };
 
-/// Columns outside the view are zeros.
+/// The rows of one block, counted from 0. Columns outside the view are zeros.
 template <class T>
-__device__ RowPart<T> load_row(const SketchedView& vector, std::int64_t row) {
-  constexpr int V = kColumns<T>;
-  const auto* const x = static_cast<const T*>(vector.x);
-  const std::int64_t begin = row * kSketchValues - vector.first;
-  const std::int64_t own = begin + static_cast<std::int64_t>(threadIdx.x) * V;
-  RowPart<T> part{};
-  if (begin >= 0 && begin + kSketchValues <= vector.columns && is_aligned<Pack<T, V>>(x + begin)) {
+class BlockRows {
+ public:
+  __device__ BlockRows(const SketchedView& vector, std::int64_t first, int count)
+      : x_(static_cast<const T*>(vector.x)), columns_(vector.columns) {
+    const std::int64_t begin = first * kSketchValues - vector.first;
+    const bool aligned =
+        (reinterpret_cast<std::uintptr_t>(x_) + begin * sizeof(T)) % alignof(Words) == 0;
+    own_ = begin + std::int64_t{threadIdx.x} * V;
+    first_whole_ = begin < 0 ? 1 : 0;
+    end_whole_ = !aligned ? 0 : count - (begin + std::int64_t{count} * kSketchValues > columns_);
+  }
+
+  __device__ RowPart<T> load(int row) const {
+    const std::int64_t own = own_ + std::int64_t{row} * kSketchValues;
+    RowPart<T> part;
+    if (row >= first_whole_ && row < end_whole_) {
+#pragma unroll
+      for (int j = 0; j < kLoads<T>; ++j) {
+        part.packs[j] = load_whole<Words>(x_ + own + std::int64_t{j} * kThreads * V);
+      }
+      return part;
+    }
 #pragma unroll
     for (int j = 0; j < kLoads<T>; ++j) {
-      part.packs[j] = load_whole<Pack<T, V>>(x + own + std::int64_t{j} * kThreads * V);
+      Pack<T, V> pack{};
+#pragma unroll
+      for (int v = 0; v < V; ++v) {
+        const std::int64_t at = own + std::int64_t{j} * kThreads * V + v;
+        if (at >= 0 && at < columns_) pack.value[v] = x_[at];
+      }
+      part.packs[j] = std::bit_cast<Words>(pack);
     }
     return part;
   }
-#pragma unroll
-  for (int j = 0; j < kLoads<T>; ++j) {
-#pragma unroll
-    for (int v = 0; v < V; ++v) {
-      const std::int64_t at = own + std::int64_t{j} * kThreads * V + v;
-      if (at >= 0 && at < vector.columns) part.packs[j].value[v] = x[at];
-    }
-  }
-  return part;
+
+ private:
+  static constexpr int V = kColumns<T>;
+  using Words = PackedWords<T, V>;
+
+  const T* x_;
+  std::int64_t columns_;
+  std::int64_t own_;  ///< the index in x_ of the thread's first element of row 0
+  int first_whole_;   ///< The rows from here to end_whole_ are aligned, and lie within the view.
+  int end_whole_;
+};
+
+/// The sum of the sketch value `value` + V `steps`, modulo kSketchValues. The lanes of a warp
+/// access values that are V apart, which this layout makes adjacent to avoid bank conflicts. It
+/// counts in bytes, so that another `steps` costs only an addition and one logical instruction.
+template <int V, class C>
+__device__ C& sum_at(C* sums, unsigned value, unsigned steps) {
+  constexpr unsigned kSize = sizeof(C);
+  constexpr unsigned kLine = kSketchValues / V * kSize;
+  const unsigned at = value % V * kLine | (value / V * kSize + steps * kSize) % kLine;
+  return *reinterpret_cast<C*>(reinterpret_cast<std::byte*>(sums) + at);
 }
 
-/// The index of a sketch value in shared memory. The lanes of a warp access values that are V
-/// apart, which this layout makes adjacent to avoid bank conflicts.
-template <int V>
-__device__ unsigned place_of(unsigned value) {
-  return value % V * (kSketchValues / V) + value / V;
+/// Negates `value` if the highest bit of `signs` is set.
+__device__ float with_sign(float value, std::uint32_t signs) {
+  return std::bit_cast<float>(std::bit_cast<std::uint32_t>(value) ^ (signs & 0x80000000u));
+}
+__device__ double with_sign(double value, std::uint32_t signs) {
+  return signs >> 31 != 0 ? -value : value;
 }
 
 /// Adds a thread's elements of a row to the sketch, and returns the sum of their squares. A
 /// rotation maps every column to a different value, so threads never conflict within a row.
+/// @param draws  [kDrawsOfRow] the row's rules::sign_words(), of which the last is its rotation
 template <class T>
-__device__ Compute<T> add_row(const RowPart<T>& part, std::uint64_t seed, std::int64_t row,
+__device__ Compute<T> add_row(const RowPart<T>& part, const std::uint64_t* draws,
                               Compute<T>* sums) {
   using C = Compute<T>;
   constexpr int V = kColumns<T>;
   static_assert(V % 2 == 0 && kThreads * V % kSignWords == 0);
   const unsigned own = threadIdx.x * V;
-  const unsigned rotated = own + static_cast<unsigned>(rules::row_offset(seed, row));
-  const auto place = [&](int v, int j) {
-    return place_of<V>((rotated + j * kThreads * V + v) % kSketchValues);
-  };
+  const unsigned rotated = own + static_cast<unsigned>(draws[rules::kDrawsOfRow - 1]);
   // The compiler cannot know that the places differ, so a load after a store would wait for it.
+  std::uint32_t signs[V];
   C before[V][kLoads<T>];
 #pragma unroll
   for (int v = 0; v < V; ++v) {
+    const std::uint64_t two = draws[own % kSignWords / 2 + v / 2];
+    signs[v] = static_cast<std::uint32_t>(v % 2 == 0 ? two : two >> 32) >> own / kSignWords;
 #pragma unroll
-    for (int j = 0; j < kLoads<T>; ++j) before[v][j] = sums[place(v, j)];
+    for (int j = 0; j < kLoads<T>; ++j) before[v][j] = sum_at<V>(sums, rotated + v, j * kThreads);
   }
   C squares = 0;
 #pragma unroll
   for (int v = 0; v < V; ++v) {
-    const std::uint64_t two =
-        rules::sign_words(seed, row, static_cast<int>((own % kSignWords + v) / 2));
-    const auto word = static_cast<std::uint32_t>(v % 2 == 0 ? two : two >> 32) >> own / kSignWords;
 #pragma unroll
     for (int j = 0; j < kLoads<T>; ++j) {
-      const C value = to_compute(part.packs[j].value[v]);
-      const bool negated = (word >> (j * kThreads * V / kSignWords) & 1) != 0;
-      sums[place(v, j)] = before[v][j] + (negated ? -value : value);
+      const C value = part.packs[j][v];
+      sum_at<V>(sums, rotated + v, j * kThreads) =
+          before[v][j] + with_sign(value, signs[v] << (31 - j * kThreads * V / kSignWords));
       squares = fused(value, value, squares);
     }
   }
@@ -123,21 +163,41 @@ template <class T>
 __device__ __forceinline__ double sketch_rows(const SketchedView& vector, unsigned part,
                                               std::int64_t rows, Compute<T>* sketches) {
   using C = Compute<T>;
-  C* const sums = shared_memory<SketchShared<C>>().sums;
-  for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) sums[i] = 0;
-  std::int64_t row = vector.first_row() + part * rows;
-  const std::int64_t end = row + rows < vector.end_row() ? row + rows : vector.end_row();
+  constexpr int V = kColumns<T>;
+  auto& shared = shared_memory<SketchShared<C>>();
+  const std::int64_t first = vector.first_row() + part * rows;
+  const auto count = static_cast<int>(std::min(rows, vector.end_row() - first));
+  const BlockRows<T> x(vector, first, count);
+  RowPart<T> ahead[kAhead];
+#pragma unroll
+  for (int k = 0; k < kAhead; ++k) ahead[k] = x.load(k);
+#pragma unroll
+  for (int i = 0; i < kSketchValues; i += kThreads) shared.sums[i + threadIdx.x] = 0;
   double own_squares = 0;
-  RowPart<T> next = load_row<T>(vector, row);
-  for (; row < end; ++row) {
-    const RowPart<T> loaded = next;
-    if (row + 1 < end) next = load_row<T>(vector, row + 1);  // prefetch the next row
-    __syncthreads();
-    own_squares += static_cast<double>(add_row(loaded, vector.seed, row, sums));
+  for (int row = 0; row < count; row += kAhead) {
+    if (row % kDrawnRows == 0) {
+      const int draws = std::min(count - row, int{kDrawnRows}) * rules::kDrawsOfRow;
+#pragma unroll 1
+      for (int i = static_cast<int>(threadIdx.x); i < draws; i += kThreads) {
+        // The draws of consecutive rows are consecutive.
+        shared.draws[i] = rules::sign_words(vector.seed, first + row, i);
+      }
+      __syncthreads();
+    }
+#pragma unroll
+    for (int k = 0; k < kAhead; ++k) {
+      if (row + k == count) break;
+      const int drawn = (row % kDrawnRows + k) * rules::kDrawsOfRow;
+      own_squares += static_cast<double>(add_row(ahead[k], shared.draws + drawn, shared.sums));
+      if (row + k + kAhead < count) ahead[k] = x.load(row + k + kAhead);
+      __syncthreads();
+    }
   }
-  __syncthreads();
-  for (unsigned i = threadIdx.x; i < kSketchValues; i += kThreads) {
-    sketches[std::int64_t{blockIdx.x} * kSketchValues + i] = sums[place_of<kColumns<T>>(i)];
+  if (count == 0) __syncthreads();  // No row has ordered the zeros before the loads below.
+  C* const sketch = sketches + std::int64_t{blockIdx.x} * kSketchValues + threadIdx.x;
+#pragma unroll
+  for (int i = 0; i < kSketchValues; i += kThreads) {
+    sketch[i] = sum_at<V>(shared.sums, threadIdx.x, i / V);
   }
   return own_squares;
 }

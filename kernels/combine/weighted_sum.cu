@@ -26,10 +26,9 @@ void weigh_vector(const Vectors& vectors, const rules::Decision& decision, void*
                   cudaStream_t stream) {
   if (vectors.columns == 0) return;
   with_dtype(vectors.dtype, [&]<class T>(Type<T>) {
-    const std::int64_t blocks = (vectors.columns + kSumWidth<T> - 1) / kSumWidth<T>;
-    launch("weigh_vector", weigh_vector_kernel<T>,
-           {.blocks = std::min(blocks, kMaxBlocks), .threads = kSumThreads}, stream,
-           static_cast<const T*>(vectors.x[0]),
+    const std::int64_t blocks = (vectors.columns + kWeighedWidth<T> - 1) / kWeighedWidth<T>;
+    launch("weigh_vector", weigh_vector_kernel<T>, {.blocks = blocks, .threads = kSumThreads},
+           stream, static_cast<const T*>(vectors.x[0]),
            static_cast<const T*>(vectors.x.size() > 1 ? vectors.x[1] : nullptr), vectors.columns,
            decision, static_cast<T*>(out));
   });

@@ -65,6 +65,39 @@ __global__ void __launch_bounds__(kSumThreads)
                               });
 }
 
+/// Accesses of each thread of weigh_vector_kernel(). Reading the decision takes more instructions
+/// than one of them.
+inline constexpr int kWeighedPacks = 4;
+
+/// Columns of each block of weigh_vector_kernel().
+template <class T>
+inline constexpr std::int64_t kWeighedWidth = kSumWidth<T> * kWeighedPacks;
+
+/// Writes `weight` times the elements of kWeighedPacks aligned packs, which are kSumWidth apart.
+template <class T>
+__device__ void scale_packs(const T* x, Compute<T> weight, T* out) {
+  constexpr int V = kSumColumns<T>;
+  PackedWords<T, V> packs[kWeighedPacks];
+#pragma unroll
+  for (int k = 0; k < kWeighedPacks; ++k) {
+    packs[k] = load_whole<PackedWords<T, V>>(x + k * kSumWidth<T>);
+  }
+#pragma unroll
+  for (int k = 0; k < kWeighedPacks; ++k) {
+    PackedWords<T, V>& pack = packs[k];
+    if constexpr (sizeof(T) == 2) {
+#pragma unroll
+      for (int v = 0; v < V; v += 2) {
+        pack.words.value[v / 2] = narrow_halves<T>(weight * pack[v], weight * pack[v + 1]);
+      }
+    } else {
+#pragma unroll
+      for (T& value : pack.words.value) value *= weight;
+    }
+    store_whole(pack, out + k * kSumWidth<T>);
+  }
+}
+
 /// Like weighted_sum_kernel() for W of one vector, which needs no list. `previous` may be null.
 template <class T>
 __global__ void __launch_bounds__(kSumThreads)
@@ -76,8 +109,14 @@ __global__ void __launch_bounds__(kSumThreads)
   const bool none = outcome.failure != rules::Failure::kNone || outcome.rows == 0;
   const double weight = decision.weights[0];
   const double of_previous = previous != nullptr ? outcome.previous_weight : 0;
-  for (std::int64_t column = blockIdx.x * kSumWidth<T> + threadIdx.x * V; column < columns;
-       column += gridDim.x * kSumWidth<T>) {
+  const std::int64_t end = (blockIdx.x + 1) * kWeighedWidth<T>;
+  const std::int64_t first = end - kWeighedWidth<T> + std::int64_t{threadIdx.x} * V;
+  const bool only_scales = !none && weight != 0 && weight != 1 && of_previous == 0;
+  if (only_scales && end <= columns && is_aligned<Pack<T, V>>(x) && is_aligned<Pack<T, V>>(out)) {
+    return scale_packs(x + first, static_cast<C>(weight), out + first);  // a healthy bucket
+  }
+#pragma unroll 1
+  for (std::int64_t column = first; column < end && column < columns; column += kSumWidth<T>) {
     const std::int64_t count = columns - column;
     Pack<T, V> result = load<T, V>(weight != 0 ? x + column : nullptr, count);
     if (none || weight != 1 || of_previous != 0) {

@@ -7,10 +7,12 @@
 #include <cuda_runtime.h>
 
 #include <algorithm>
+#include <bit>
 #include <byzccl/dtype.hpp>
 #include <cstddef>
 #include <cstdint>
 #include <span>
+#include <type_traits>
 #if defined(__CUDACC__)
 #include <cuda_fp16.h>
 #endif
@@ -39,6 +41,25 @@ __device__ inline float to_compute(Float16 x) {
   return widen(x);
 #endif
 }
+
+/// The bits of a Pack<T, V>, in whole registers. The compiler gives each 16-bit element of a Pack a
+/// register of its own, which costs instructions and makes a thread wait for its load at once.
+template <class T, int V>
+struct PackedWords {
+  std::conditional_t<sizeof(T) == 2, Pack<std::uint32_t, V / 2>, Pack<T, V>> words;
+
+  /// Element v, in the compute type.
+  __device__ Compute<T> operator[](int v) const {
+    if constexpr (sizeof(T) > 2) {
+      return words.value[v];
+    } else if constexpr (std::is_same_v<T, BFloat16>) {
+      const std::uint32_t halves = words.value[v / 2];
+      return std::bit_cast<float>(v % 2 == 0 ? halves << 16 : halves & 0xffff0000u);
+    } else {
+      return to_compute(T{static_cast<std::uint16_t>(words.value[v / 2] >> v % 2 * 16)});
+    }
+  }
+};
 
 __device__ inline float fused(float a, float b, float c) { return fmaf(a, b, c); }
 __device__ inline double fused(double a, double b, double c) { return fma(a, b, c); }

@@ -61,6 +61,23 @@ __device__ inline std::int64_t nanoseconds() {
 template <class T>
 inline constexpr std::uint32_t kInfinityBits = std::is_same_v<T, Float16> ? 0x7c00 : 0x7f80;
 
+/// Rounds two values as narrow() does, except that a NaN may get another sign and payload. It is
+/// one instruction on compute capability 8.0 and later.
+template <class T>
+__device__ std::uint32_t narrow_halves(float low, float high) {
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 800
+  std::uint32_t halves;
+  if constexpr (std::is_same_v<T, Float16>) {
+    asm("cvt.rn.f16x2.f32 %0, %1, %2;" : "=r"(halves) : "f"(high), "f"(low));
+  } else {
+    asm("cvt.rn.bf16x2.f32 %0, %1, %2;" : "=r"(halves) : "f"(high), "f"(low));
+  }
+  return halves;
+#else
+  return std::uint32_t{narrow<T>(high).bits} << 16 | narrow<T>(low).bits;
+#endif
+}
+
 /// Returns a mask of the halves whose highest bit is set.
 __device__ inline std::uint32_t spread_high_bits(std::uint32_t halves) {
 #if defined(__CUDA_ARCH__)

@@ -33,6 +33,11 @@ constexpr int kThreads = 256;
 constexpr int kWarps = kThreads / kWarp;
 /// The maximum blocks per launch, which its messages share.
 constexpr std::int64_t kBlocks = 512;
+/// A block needs most registers of an SM, so an H100 runs about kResidentBlocks at once. A warp's
+/// keys and powers cost more than a group of chunks, so a launch has more blocks than that only if
+/// each warp still gets kLeastGroups groups.
+constexpr std::int64_t kResidentBlocks = 128;
+constexpr std::int64_t kLeastGroups = 4;
 
 /// Each message of a launch gets as many blocks as the longest one needs.
 using Messages = ViewTable<MessageView, 64>;
@@ -134,6 +139,7 @@ __global__ void __launch_bounds__(kThreads)
   const int lane = static_cast<int>(threadIdx.x) % kWarp;
   const std::int64_t chunks = rules::chunk_count(message.bytes);
   const std::int64_t groups = (chunks + kGroup - 1) / kGroup;
+  if (std::int64_t{blockIdx.x % blocks} * kWarps >= groups) return;  // The message is a short one.
   const std::int64_t before = groups * kGroup - chunks;
   const std::int64_t apart = std::int64_t{blocks} * kWarps;
   const bool aligned = is_aligned<Piece>(message.data);
@@ -193,7 +199,9 @@ void message_digests(std::span<const MessageView> messages, ChunkHashes* hashes,
     for (std::int64_t i = 0; i < count; ++i) longest = std::max(longest, table.at[i].bytes);
     if (longest == 0) continue;
     constexpr std::int64_t kBytes = kWarps * kGroup * kChunkBytes;
-    const std::int64_t blocks = std::min((longest + kBytes - 1) / kBytes, kBlocks / count);
+    const std::int64_t most = (longest + kBytes - 1) / kBytes;
+    const std::int64_t blocks =
+        std::min(most, std::clamp(most / kLeastGroups, kResidentBlocks / count, kBlocks / count));
     launch("message_digest", message_digest_kernel,
            {.blocks = blocks * count,
             .threads = kThreads,

@@ -3,12 +3,14 @@
 
 #include "kernels/device/block.cuh"
 
+#include <algorithm>
 #include <byzccl/rules/order.hpp>
 #include <cstddef>
 #include <cstdint>
 #include <vector>
 
 #include "cuda_on_cpu/run_kernel.hpp"
+#include "kernels/device/warp_rows.cuh"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
 #include "support/stack.hpp"
@@ -29,6 +31,27 @@ __global__ void sort_lines(int n, const double* D, std::uint8_t* neighbors, std:
   // Read the nearest neighbour from a row of D that another warp sorted.
   const int line = static_cast<int>(threadIdx.x + 32) % kThreads;
   seen[threadIdx.x] = neighbors[line * n];
+}
+
+__global__ void find_nth(const double* values, int n, int place, double* found) {
+  found[threadIdx.x] = nth_value(warp_rows(n, [=](int i) { return values[i]; }), n, place);
+}
+
+TEST_CASE("every lane gets the n-th value of a warp's rows, also among ties and infinities") {
+  test::SplitMix random(3);
+  for (const int n : {1, 32, 33, 64}) {
+    std::vector<double> values(n);
+    for (double& value : values) value = random.below(8) == 0 ? rules::kInfinity : random.below(n);
+    std::vector<double> sorted = values;
+    std::ranges::sort(sorted);
+    for (const int place : {0, n / 2, n - 1}) {
+      test::each_way([&] {
+        std::vector<double> found(kWarp, -1);
+        test::run_kernel({1, kWarp, 0}, find_nth, values.data(), n, place, found.data());
+        CHECK(found == std::vector<double>(kWarp, sorted[place]));
+      });
+    }
+  }
 }
 
 TEST_CASE("block argmin: lowest index on ties, -1 if empty") {

@@ -266,6 +266,34 @@ TEST_CASE("lines of D have the CPU's order, however long, and where values tie")
   }
 }
 
+TEST_CASE(
+    "mda selects the CPU's rows where its search branches, distances tie and rows are broken") {
+  const int n = GENERATE(1, 2, 3, 8, 13, 17, 32, 33, 64, 65);
+  const cuda::Stream stream;
+  for (int seed = 0; seed < (test::kSampled ? 6 : 18); ++seed) {
+    test::SplitMix random(100 * n + seed);
+    const int f = seed == 0 ? (n - 1) / 4 : seed == 1 ? 0 : std::min((n - 1) / 2, 31);
+    CAPTURE(n, f, seed);
+    const Plan plan = byzccl::plan(Rule::parse("mda(f=" + std::to_string(f) + ")"), n);
+    // Independent distances give graphs with little structure, in which the search must branch.
+    const int values = seed % 3 == 2 ? 2 + n / 4 : 1'000'000;
+    const int broken = seed % 6 == 4 ? (f + 1) / 2 : seed == 5 ? f + 1 : 0;
+    std::vector<double> D(static_cast<std::size_t>(n) * n);
+    for (int i = 0; i < n; ++i) {
+      for (int j = 0; j < i; ++j) {
+        const double far = j % 2 == 1 && broken <= f ? 1e20 : rules::kInfinity;
+        D[i * n + j] = D[j * n + i] = j < broken ? far : random.below(values);
+      }
+    }
+    test::Side cpu(make_cpu_device(), plan, {});
+    test::Side gpu(cuda::make_device(stream.get()), plan, {});
+    const auto on_device = test::upload(D, stream.get());
+    cpu.device->select(plan, {D.data()}, cpu.decision);
+    gpu.device->select(plan, {static_cast<const double*>(on_device.get())}, gpu.decision);
+    CHECK(cpu.decided(plan) == gpu.decided(plan));
+  }
+}
+
 TEST_CASE("the output may be one of the vectors") {
   for (const char* rule :
        {"krum(f=1)", "mean", "median(f=1)", "bulyan(f=1)", "multi_bulyan(f=1)"}) {
@@ -304,8 +332,9 @@ TEST_CASE("Results become NaN if either word is set, and no byte beside them cha
 }
 
 TEST_CASE("Votes that the device counts give the bits of the host's decision among the voters") {
-  const std::string text = GENERATE("mean", "multi_krum(f=2)", "cge(f=2)", "clipped_mean(f=2)",
-                                    "clipped_mean(f=2,centered=1)", "arc+geometric_median");
+  const std::string text =
+      GENERATE("mean", "multi_krum(f=2)", "cge(f=2)", "clipped_mean(f=2)",
+               "clipped_mean(f=2,centered=1)", "arc+geometric_median", "mda(f=2)");
   const Rule rule = Rule::parse(text);
   const int n = text == "mean" ? kMaxVectors : 45;  // The voters span several warps.
   CAPTURE(text);

@@ -37,4 +37,5 @@ def test_the_ring_has_16_loads_in_flight_and_one_fence_for_a_chunk(kernel):
 
 def test_the_sketch_loads_the_16_sums_of_a_row_before_it_stores_any():
     code = instructions("sketch", "sketch_kernelIf", L="LDS", S="STS", B="BAR.SYNC")
-    assert re.search("BL{16}S{16}", code), code
+    # The other loads are the row's rotation and its signs, which take one load or two.
+    assert re.search("BL{18,19}S{16}B", code), code

@@ -11,6 +11,7 @@
 
 #include "cuda_on_cpu/block.hpp"
 #include "cuda_on_cpu/fiber.hpp"
+#include "cuda_on_cpu/lane.hpp"
 
 namespace cuda_on_cpu {
 namespace {
@@ -126,8 +127,14 @@ class FiberBlock final : public Block {
     own.value = value;
     own.result = result;
     if (Meeting& warp = warps_[own.index / kWarp]; arrives_last(warp, here)) {
+      const bool is_ballot = lane_mask == kAllLanes;
+      unsigned ballot = 0;
+      if (is_ballot) {
+        for (const FiberLane* lane : warp.waiting)
+          ballot |= *static_cast<const unsigned*>(lane->value);
+      }
       for (const FiberLane* lane : warp.waiting) {
-        std::memcpy(lane->result, lanes_[lane->partner].value, bytes);
+        std::memcpy(lane->result, is_ballot ? &ballot : lanes_[lane->partner].value, bytes);
       }
       ready_.add_warp(warp.waiting);
       warp.waiting.clear();

@@ -19,6 +19,9 @@ namespace cuda_on_cpu {
 /// __syncthreads(). All lanes of a block must call it from the same source location.
 void block_barrier(std::source_location here);
 
+/// As a `lane_mask`, it gives each lane the bitwise OR of the 32-bit values of all lanes.
+inline constexpr int kAllLanes = -1;
+
 /// Exchanges values among the lanes of a warp. It orders no memory, as on a GPU: TSan sees none.
 void shuffle_xor(unsigned mask, int lane_mask, const void* value, void* result, std::size_t bytes,
                  std::source_location here);

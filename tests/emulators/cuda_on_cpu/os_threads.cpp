@@ -108,8 +108,12 @@ class ThreadBlock final : public Block {
       sched_yield();
     }
     std::atomic_thread_fence(std::memory_order_acquire);
-    word = warp.slots[turn % 2][lane ^ static_cast<unsigned>(lane_mask)].load(
-        std::memory_order_relaxed);
+    const auto& slots = warp.slots[turn % 2];
+    if (lane_mask == kAllLanes) {
+      for (const auto& slot : slots) word |= slot.load(std::memory_order_relaxed);
+    } else {
+      word = slots[lane ^ static_cast<unsigned>(lane_mask)].load(std::memory_order_relaxed);
+    }
     std::memcpy(result, &word, bytes);
   }
 

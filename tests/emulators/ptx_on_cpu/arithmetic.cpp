@@ -228,6 +228,9 @@ void add_half_conversions(Table& table, const std::string& type) {
     return static_cast<float>(static_cast<double>(half));
   });
   table["cvt.rn." + type + ".f32"] = lanewise<float>([](float a) { return H(double{a}).bits; });
+  table["cvt.rn." + type + "x2.f32"] = lanewise<float, float>([](float high, float low) {
+    return uint32_t{H(double{high}).bits} << 16 | H(double{low}).bits;
+  });
 }
 
 Table make_table() {

@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: MIT
 // Instructions that move bytes between registers and between lanes.
 
+#include <algorithm>
+
 #include "ptx_on_cpu/lanes.hpp"
 #include "ptx_on_cpu/operations.hpp"
 
@@ -62,6 +64,18 @@ Operation shuffle(F) {
   };
 }
 
+/// Sets operand 1 of every lane to what F(result, operand 2, lane) makes of all lanes, from 0.
+template <class F>
+Operation reduction(F) {
+  return [](const Instruction& in, Warp& warp, Lanes lanes) {
+    uint32_t result = 0;
+    for_each(lanes, [&](int lane) {
+      result = F()(result, to<uint32_t>(warp[in.operand[2]][lane]), lane);
+    });
+    for_each(lanes, [&](int lane) { warp[in.operand[1]][lane] = result; });
+  };
+}
+
 }  // namespace
 
 void add_exchanges(Table& table) {
@@ -73,6 +87,12 @@ void add_exchanges(Table& table) {
   table["shfl.sync.bfly.b32"] = shuffle([](int lane, int b) { return lane ^ b; });
   table["shfl.sync.up.b32"] = shuffle([](int lane, int b) { return lane - b; });
   table["shfl.sync.down.b32"] = shuffle([](int lane, int b) { return lane + b; });
+  table["shfl.sync.idx.b32"] = shuffle([](int, int b) { return b; });
+  table["vote.sync.ballot.b32"] =
+      reduction([](uint32_t all, uint32_t a, int lane) { return all | (a & 1) << lane; });
+  table["redux.sync.add.s32"] = reduction([](uint32_t all, uint32_t a, int) { return all + a; });
+  table["redux.sync.max.u32"] =
+      reduction([](uint32_t all, uint32_t a, int) { return std::max(all, a); });
   table["activemask.b32"] = [](const Instruction& in, Warp& warp, Lanes lanes) {
     for_each(lanes, [&](int lane) { warp[in.operand[0]][lane] = lanes; });
   };

@@ -161,6 +161,13 @@ class Parser {
       made.operand[1] = find(results[0]);
       made.operand[2] = results.size() > 1 ? find(results[1]) : registers_++;
       for (int i = 1; i < 4; ++i) made.operand[i + 2] = find(operands[i]);
+    } else if (name.starts_with("vote.sync") || name.starts_with("redux.sync")) {
+      made.kind = Kind::kShuffle;
+      made.run = find_arithmetic(std::string(name));
+      if (made.run == nullptr) refuse(made.text);
+      made.operand[0] = find(operands[2]);
+      made.operand[1] = find(operands[0]);
+      made.operand[2] = find(operands[1]);
     } else {
       return false;
     }

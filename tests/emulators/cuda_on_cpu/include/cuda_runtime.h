@@ -6,6 +6,7 @@
 
 #include <cuda_runtime_api.h>
 
+#include <bit>
 #include <cmath>
 #include <functional>
 #include <source_location>
@@ -34,6 +35,19 @@ T __shfl_xor_sync(unsigned mask, T value, int lane_mask,
   cuda_on_cpu::shuffle_xor(mask, lane_mask, &value, &result, sizeof(T), here);
   return result;
 }
+
+template <class T>
+T __shfl_sync(unsigned mask, T value, int lane,
+              std::source_location here = std::source_location::current()) {
+  return __shfl_xor_sync(mask, value, static_cast<int>((threadIdx.x ^ lane) % 32), here);
+}
+
+inline unsigned __ballot_sync(unsigned mask, bool holds,
+                              std::source_location here = std::source_location::current()) {
+  return __shfl_xor_sync(mask, unsigned{holds} << threadIdx.x % 32, cuda_on_cpu::kAllLanes, here);
+}
+
+inline int __popcll(unsigned long long bits) { return std::popcount(bits); }
 
 /// Orders no memory here. No kernel relies on that, and the emulated CUB has no accesses to order.
 inline void __syncwarp() { __shfl_xor_sync(~0u, 0, 0); }
