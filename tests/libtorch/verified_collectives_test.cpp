@@ -14,6 +14,7 @@
 #include <thread>
 #include <torch/csrc/distributed/c10d/HashStore.hpp>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
+#include <tuple>
 #include <vector>
 
 #include "torch_ext/csrc/verify/observer.hpp"
@@ -187,6 +188,89 @@ TEST_CASE("only one of 1024 ranks reads more than the ranks of a small job do") 
   const std::vector<std::size_t> few = bytes_read_by(4), many = bytes_read_by(1024);
   CHECK(many[1022] < few[0] + 64);  // Its numbers have more digits.
   CHECK(many[1023] > 1024 * sizeof(CollectiveRecord));
+}
+
+/// Like torch 2.16's NCCL backend for calls that are complete, it records no wait. It has one rank.
+class UnrecordedWaits : public c10d::Backend {
+ public:
+  using Work = c10::intrusive_ptr<c10d::Work>;
+
+  UnrecordedWaits() : Backend(0, 1) {}
+
+  static c10::intrusive_ptr<c10d::ProcessGroup> make_group() {
+    auto group = c10::make_intrusive<c10d::ProcessGroup>(0, 1);
+    group->setBackend(at::kCPU, c10d::ProcessGroup::CUSTOM, c10::make_intrusive<UnrecordedWaits>());
+    return group;
+  }
+
+  // NOLINTNEXTLINE(readability-const-return-type): torch declares it so.
+  const std::string getBackendName() const override { return "nccl2"; }
+  c10::intrusive_ptr<Options> getBackendOptions() override {
+    return c10::make_intrusive<Options>("nccl2");
+  }
+  std::uint64_t getSequenceNumberForGroup() override { return calls_; }
+  Work broadcast(Tensors& x, const c10d::BroadcastOptions& /*options*/) override {
+    return complete(x);
+  }
+  Work allreduce(Tensors& x, const c10d::AllreduceOptions& /*options*/) override {
+    return complete(x);
+  }
+
+ private:
+  Work complete(const Tensors& x) {
+    ++calls_;
+    const auto future = c10::make_intrusive<c10::ivalue::Future>(c10::ListType::ofTensors());
+    future->markCompleted(x);
+    return c10d::Work::create_from_future(future);
+  }
+
+  std::uint64_t calls_ = 0;
+};
+
+TEST_CASE("a result whose wait was not seen is neither kept nor read late") {
+  const auto group = UnrecordedWaits::make_group();
+  const at::Tensor weight = at::ones({4}).requires_grad_();
+  weight.register_hook([&](const at::Tensor& gradient) {
+    Tensors bucket{at::ones({64})};
+    const auto reduced = group->allreduce(bucket)->getFuture();
+    for (const bool sums : {false, true}) {
+      Tensors x{at::ones({64})};
+      auto work = sums ? group->allreduce(x) : group->broadcast(x);
+      std::ignore = gradient.sin();
+      work->wait();
+      work.reset();
+      *x.front().mutable_data_ptr<float>() = 2;
+      std::ignore = x.front().sin();
+      CHECK(x.front().storage().unique());
+      CHECK(x.front().use_count() == 1);
+    }
+    reduced->wait();
+  });
+  Verifier verifier;
+  verifier.begin_step(0);
+  weight.sum().backward();
+  verifier.end_step(true);
+  CHECK(verifier.collect(0).passed);
+  CHECK(total(verifier.collectives().verified) == 1);
+  CHECK(total(verifier.collectives().unverified) == 2);
+}
+
+TEST_CASE("a check keeps at most 256 MiB of results for a later wait") {
+  CollectiveChecks checks;
+  std::vector<c10::weak_intrusive_ptr<c10::StorageImpl>> storages;
+  for (int call = 0; call < 5; ++call) {
+    const at::Tensor result = at::empty({100 << 20}, at::kByte);
+    storages.push_back(result.storage().getWeakStorageImpl());
+    const auto future = c10::make_intrusive<c10::ivalue::Future>(c10::TensorType::get());
+    future->markCompleted(result);
+    const auto check = std::make_shared<CollectiveCheck>("all_gather", at::kCPU);
+    check->will_write({result});
+    checks.add(check);
+    check->expect({.kind = Completion::kStream, .work = c10d::Work::create_from_future(future)});
+  }
+  checks.poll();
+  CHECK(std::ranges::count_if(storages, [](const auto& each) { return each.expired(); }) == 3);
+  CHECK(checks.poll().size() == 2);
 }
 
 thread_local bool loses_input = false;

@@ -72,7 +72,7 @@ def test_calls_that_nccl_has_only_queued_are_no_errors():
         for work, count, reason in [
             (in_a_region, 0, "coalescing") if is_old else (in_a_region, 2, None),
             (chained, 0, "in flight"),
-            (awaiting_the_last, 4, None) if is_old else (awaiting_the_last, 2, "not waited"),
+            (awaiting_the_last, 4, None) if is_old else (awaiting_the_last, 2, "not seen"),
         ]:
             wrong, verified, unverified = check(work)
             assert (wrong, sum(verified.values())) == (None, count)

@@ -102,8 +102,9 @@ bool read_after_future(const Check& check) {
 void read_after_backward(const Check& check) {
   if (!is_in_backward()) return;
   const auto read = [check] {
-    if (check->is_work_dropped()) read_after_future(check);
+    const bool is_dropped = check->is_work_dropped();
     const Completion completion = check->completion();
+    if (is_dropped && (completion.records_waits || completion.is_bucket)) read_after_future(check);
     if (completion.kind == Completion::kFuture && completion.future &&
         completion.future->completed()) {
       check->read_results(/*wait=*/true);
@@ -121,7 +122,7 @@ void follow_work(const Check& check, const C10dCall& call, const Carrier& carrie
   if (carrier.is_nccl() && !is_on_this_stream) {
     const auto number = static_cast<std::int64_t>(carrier.number());
     check->expect({Completion::kStream, future, carrier.name(), number, work, call.only_copies(),
-                   !carrier.is_nccl2()});
+                   !carrier.is_nccl2(), !call.only_copies() && is_in_backward()});
     read_after_backward(check);
   } else if (future) {
     check->expect({Completion::kFuture, future});
@@ -131,7 +132,7 @@ void follow_work(const Check& check, const C10dCall& call, const Carrier& carrie
     read_after_backward(check);
   } else if (call.is_async()) {
     BYZCCL_CHECK(!call.has_input_lists(), "its backend does not show when it is complete");
-    check->expect({Completion::kCopy});
+    check->expect({.kind = Completion::kCopy, .work = work});
   } else {
     const at::DisableRecordFunctionGuard callbacks;
     const at::AutoDispatchBelowADInplaceOrView versions;
@@ -228,8 +229,9 @@ AfterFunction observe_use(const Call& call, const Check& check) {
   if (completion.kind == Completion::kStream &&
       (waits || writes || (reads && !completion.keeps_input))) {
     if (waits && completion.records_waits) return nullptr;
-    // After an unseen wait, a fused optimizer may have scaled the result without any operator.
-    const bool is_in_time = completion.records_waits || waits || is_in_backward();
+    // After an unseen wait, a kernel may have changed the result without any operator.
+    const bool is_in_time =
+        completion.records_waits || waits || (completion.is_bucket && is_in_backward());
     is_lost = !is_in_time || !read_after_future(check);
   }
   const bool may_be_wait = (writes && call.name() == "aten::copy_") || waits;
@@ -237,7 +239,7 @@ AfterFunction observe_use(const Call& call, const Check& check) {
     const bool is_last = check->is_last_result(call.operands.front().toTensor());
     return [check, is_last](c10::ArrayRef<c10::IValue> /*outputs*/, bool has_thrown) {
       if (has_thrown) return check->close("it has failed");
-      is_last ? check->read_results() : check->expect({Completion::kCopy});
+      is_last ? check->read_results() : check->expect(check->completion());
     };
   }
   if (is_lost) check->close("its result may have changed before it could be read");

@@ -22,6 +22,8 @@ using verification::Fingerprint;
 
 /// It limits the memory of a step that never ends.
 constexpr std::size_t kMostCollectives = 16'384;
+/// The limit for results that are kept after the program has dropped their Work.
+constexpr std::int64_t kMostKeptBytes = std::int64_t{256} << 20;
 
 /// Hides our own operators from callbacks, dispatch modes, autocast and autograd.
 class BackendOnly {
@@ -128,6 +130,7 @@ void CollectiveCheck::will_write(const Tensors& tensors) {
   const std::lock_guard lock(mutex_);
   for (const at::Tensor& x : tensors) {
     if (x.numel() > 0) written_.push_back(AddressRange::of(x));
+    if (has_memory(x)) storages_.push_back(x.storage().getWeakStorageImpl());
   }
 }
 
@@ -206,6 +209,28 @@ void CollectiveCheck::close(const std::string& reason) {
   const std::lock_guard lock(mutex_);
   if (is_open_ && skipped_.empty()) skipped_ = reason;
   release(released);
+}
+
+void CollectiveCheck::limit_memory(std::int64_t& allowance) {
+  Released released;
+  const std::lock_guard lock(mutex_);
+  if (!completion_.work) {
+    // Freed addresses may now belong to other tensors.
+    const auto is_freed = [](const auto& storage) { return storage.expired(); };
+    if (!skipped_.empty() && std::ranges::all_of(storages_, is_freed)) release(released);
+    return;
+  }
+  const bool is_dropped = completion_.work.unique();
+  completion_.is_bucket &= is_dropped;
+  if (!is_dropped || completion_.is_bucket) return;
+  // The program may still wait for the future, or for a later call on the same stream.
+  if (completion_.kind == Completion::kStream && completion_.records_waits) {
+    for (const auto& [begin, end] : written_) allowance -= static_cast<std::int64_t>(end - begin);
+    if (allowance >= 0) return;
+  }
+  if (skipped_.empty()) skipped_ = "its wait was not seen";
+  release(released);
+  is_open_ = completion_.kind == Completion::kStream;  // It may be in flight.
 }
 
 bool CollectiveCheck::is_open() const {
@@ -299,7 +324,9 @@ std::vector<CollectiveChecks::Check> CollectiveChecks::poll() {
   const std::vector<Check> checks = open_;
   lock.unlock();
   std::vector<Check> open;
+  std::int64_t allowance = kMostKeptBytes;
   for (const Check& check : checks) {
+    check->limit_memory(allowance);
     // A future wakes its waiters before it runs our callback.
     const Completion completion = check->completion();
     if (completion.kind == Completion::kFuture && completion.future &&

@@ -86,6 +86,9 @@ struct Completion {
   /// Whether the program may read a part of the result before it waits, because that is the input.
   bool keeps_input = false;
   bool records_waits = true;  ///< whether the observer sees every Work::wait() of its thread
+  /// Whether it is a sum in a backward pass whose Work was dropped before the next operator. DDP
+  /// does that with its buckets, and waits for their futures.
+  bool is_bucket = false;
 };
 
 /// One call on this rank. It is open until its results are read, or it is closed. The class is
@@ -111,6 +114,9 @@ class CollectiveCheck {
   void skip(const std::string& reason);
   /// Leaves the call unverified if it is still open.
   void close(const std::string& reason);
+  /// Call it before each operator. If only this check may be keeping the results alive, it
+  /// subtracts their bytes from `allowance`, or releases them and leaves the call unverified.
+  void limit_memory(std::int64_t& allowance);
 
   at::Device device() const { return device_; }
   bool is_open() const;
@@ -136,6 +142,7 @@ class CollectiveCheck {
   bool is_open_ = true;
   std::string skipped_;
   std::vector<AddressRange> written_;
+  std::vector<c10::weak_intrusive_ptr<c10::StorageImpl>> storages_;  ///< those of `written_`
   std::vector<Transfer> transfers_;
   Tensors fingerprints_;  ///< on the host: those of the input and the result of each transfer
   Completion completion_;
