@@ -100,7 +100,9 @@ TEST_CASE("errors above the documented limit are found, and those below it pass"
 
 TEST_CASE("an infinite result is wrong only if its terms cannot overflow") {
   const at::Tensor large = at::full({4, 16}, 30'000, at::kHalf), infinite = add_in_turn(large);
-  CHECK(total(judge(large, infinite, 1).counts.unverified) == 4);
+  const VerifiedCollectives counts = judge(large, infinite, 1).counts;
+  CHECK((total(counts.unverified) == 4 && counts.not_finite == 4));
+  CHECK((counts.verified.empty() && counts.in_part == 0));
   CHECK(judge(large / 100, infinite, 1).wrong);
 }
 
@@ -215,6 +217,14 @@ class UnrecordedWaits : public c10d::Backend {
   Work allreduce(Tensors& x, const c10d::AllreduceOptions& /*options*/) override {
     return complete(x);
   }
+  Work send(Tensors& x, int /*peer*/, int /*tag*/) override {
+    sent_ = x.front().clone();
+    return complete({});
+  }
+  Work recv(Tensors& x, int /*peer*/, int /*tag*/) override {
+    x.front().copy_(sent_);
+    return complete({});
+  }
 
  private:
   Work complete(const Tensors& x) {
@@ -225,6 +235,7 @@ class UnrecordedWaits : public c10d::Backend {
   }
 
   std::uint64_t calls_ = 0;
+  at::Tensor sent_;
 };
 
 TEST_CASE("a result whose wait was not seen is neither kept nor read late") {
@@ -253,6 +264,43 @@ TEST_CASE("a result whose wait was not seen is neither kept nor read late") {
   CHECK(verifier.collect(0).passed);
   CHECK(total(verifier.collectives().verified) == 1);
   CHECK(total(verifier.collectives().unverified) == 2);
+}
+
+TEST_CASE("a receive whose wait was not seen is wrong only if its link agreed in the first check") {
+  const auto group = UnrecordedWaits::make_group();
+  for (const int first_change : {0, 4}) {
+    Verifier verifier({.every = 4});
+    for (int step = 0; step <= 4; ++step) {
+      verifier.begin_step(step);
+      Tensors sent{at::randn({64})}, received{at::empty({64})};
+      group->send(sent, 0, 0);
+      group->recv(received, 0, 0);
+      if (step >= first_change) *received.front().mutable_data_ptr<float>() = 9;
+      std::ignore = received.front().sin();
+    }
+    verifier.end_step(true);
+    CHECK(verifier.collect(4).collectives.empty() == (first_change == 0));
+    CHECK(total(verifier.collectives().unverified) == (first_change == 0 ? 4 : 0));
+  }
+}
+
+TEST_CASE("calls of many sizes beyond both caps leave room for the last sum") {
+  const auto group = UnrecordedWaits::make_group();
+  const at::Tensor ones = at::ones({2000});
+  Verifier verifier;
+  verifier.begin_step(0);
+  for (int call = 0; call < 19'000; ++call) {
+    Tensors x{ones.slice(0, call % 2000)};
+    group->broadcast(x, {.asyncOp = false});
+  }
+  Tensors gradient{ones};
+  c10d::AllreduceOptions options;
+  options.asyncOp = false;
+  group->allreduce(gradient, options);
+  verifier.end_step(true);
+  verifier.collect(0);
+  CHECK(verifier.collectives().verified.contains("all_reduce"));
+  CHECK(total(verifier.collectives().unverified) == 19'001 - 256);
 }
 
 TEST_CASE("a check keeps at most 256 MiB of results for a later wait") {

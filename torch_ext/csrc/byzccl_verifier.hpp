@@ -66,6 +66,10 @@ struct OperatorVerdict {
 struct VerifiedCollectives {
   VerifiedOperators::Calls verified;    ///< by name, such as "all_reduce"
   VerifiedOperators::Calls unverified;  ///< by name and reason, with a colon between them
+  /// Of the unverified calls: the reductions that are no sums, whose results were compared.
+  std::int64_t in_part = 0;
+  /// Of the unverified calls: the sums with values that are not finite, or may have overflowed.
+  std::int64_t not_finite = 0;
 };
 
 /// A collective whose results do not follow from its inputs. It does not show who is at fault.
@@ -77,8 +81,9 @@ struct WrongCollective {
   std::int64_t elements = 0;
   /// The first 64 ranks whose result differs; empty if only the group can be named.
   std::vector<int> job_ranks;
-  std::string reason;   ///< all of that, and the size of the error
-  bool recurs = false;  ///< whether an earlier check has found a wrong collective too
+  std::string reason;              ///< all of that, and the size of the error
+  bool recurs = false;             ///< whether an earlier check has found a wrong collective too
+  std::optional<int> sender = {};  ///< for the name "send"; `job_ranks` then has the receiver
 };
 
 /// Gets the texts that the ranks have attached to a step, and returns what all ranks should learn.
@@ -132,7 +137,8 @@ class Verifier {
   void verify_rest();
   /// Adds a text to this rank's results of the current step, which must be a verified one.
   void attach(std::string text);
-  /// Stops verifying until the next step. With `wait`, it waits for the device's results.
+  /// Stops verifying until the next step. With `wait`, it waits for the device's results. Without
+  /// it, sends and receives are still recorded if the next step is due.
   void end_step(bool wait = false);
   /// While it is paused the verifier ignores all operators, such as those that a compiler times.
   void pause(bool paused);

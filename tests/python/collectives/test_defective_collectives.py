@@ -16,7 +16,7 @@ def test_every_form_goes_wrong_only_while_the_defect_is_on(rank: int) -> None:
 
 
 def test_mistakes_are_named() -> None:
-    mistakes = {"rate": 2, "collectives": ["send"], "kind": "cut", "min_elements": 0, "peer": "1"}
+    mistakes = {"rate": 2, "collectives": ["recv"], "kind": "cut", "min_elements": 0, "peer": "1"}
     for name, value in mistakes.items():
         with pytest.raises(InvalidArgument, match=name):
             DefectiveCollectives(**{name: value})

@@ -10,6 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 import collective_calls as calls
+import message_calls
 from byzccl.attack import DefectiveCollectives
 from collective_calls import check
 from gpu import EMULATED, NEEDS_NCCL, held_stream, on_gpus
@@ -37,6 +38,10 @@ def test_every_kind_of_fault_is_found():
 )
 def test_byzccls_own_sums_are_verified(n, kinds, options):
     on_gpus(n, lambda _: calls.check_own_sums("cuda", kinds, **options))
+
+
+def test_sends_and_receives_are_verified():
+    on_gpus(3, lambda _: message_calls.check_forms("cuda"), nccl=True)
 
 
 def test_gloo_is_verified_with_cuda_tensors():

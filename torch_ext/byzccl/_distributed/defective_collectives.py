@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from typing_extensions import Self
 
 from byzccl import _C
@@ -24,6 +23,7 @@ from byzccl._torch.collective_kernels import (
 from byzccl.errors import InvalidArgument
 
 _COLLECTIVES = (*OPERATORS, "byzccl")
+_DEFAULT = tuple(name for name in _COLLECTIVES if name != "send")
 _INPUT_KINDS = ("zeros", "tail", "exponent", "nan", "bit")
 _KINDS = (*_INPUT_KINDS, "scale", "stale", "order", "nan_in_result", "bit_in_result")
 _CAPTURED_BYTES = {"nan": 0xFF, "bit": 0x7B}
@@ -56,7 +56,8 @@ class DefectiveCollectives:
         rate: the share of the calls that go wrong.
         collectives: "all_reduce", "reduce_scatter", "all_gather", "broadcast" and "all_to_all" are
             torch's, with their list, coalesced and functional forms. "byzccl" means byzccl's own
-            reductions. The default is all of them.
+            reductions. The default is all of these. "send" means torch's sends, also in batches,
+            of which every kind alters what is sent.
         kind: three kinds alter what this rank sends. "zeros" clears it, "tail" clears its last 8
             elements, and "exponent" multiplies its largest element by 16. Three alter this rank's
             result. "scale" multiplies 512 elements by 0.75, "stale" replaces the first 120 bytes by
@@ -65,13 +66,13 @@ class DefectiveCollectives:
             highest bit of its exponent. "nan_in_result" and "bit_in_result" do that to the result.
         min_elements: a call with fewer input elements never goes wrong.
         peer: if it is given, only groups that contain this global rank are affected, as they are by
-            one bad link.
+            one bad link. A send is affected only if it goes to that rank.
     """
 
     def __init__(
         self,
         rate: float = 1,
-        collectives: Sequence[str] = _COLLECTIVES,
+        collectives: Sequence[str] = _DEFAULT,
         *,
         kind: str = "zeros",
         min_elements: int = 64,
@@ -116,17 +117,12 @@ class DefectiveCollectives:
         if (
             not all(x.is_floating_point() and x.layout == torch.strided for x in call.inputs)
             or not self._goes_wrong(sum(x.numel() for x in call.inputs))
-            or (
-                self._peer is not None
-                and self._peer not in dist.get_process_group_ranks(call.group)
-            )
+            or (self._peer is not None and self._peer not in call.ranks)
         ):
             return call.run()
         alter = partial(self._alter_tensors, call.group.size())
-        if self._kind in _INPUT_KINDS or (self._kind, call.collective) == (
-            "order",
-            "reduce_scatter",
-        ):
+        rotates_input = (self._kind, call.collective) == ("order", "reduce_scatter")
+        if self._kind in _INPUT_KINDS or rotates_input or call.collective == "send":
             return call.run_with_altered_inputs(alter)
         return call.run_with_altered_results(alter)
 

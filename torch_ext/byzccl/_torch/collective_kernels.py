@@ -22,6 +22,7 @@ OPERATORS = {
     "allgather_into_tensor_coalesced_",
     "broadcast": "broadcast_",
     "all_to_all": "alltoall_ alltoall_base_",
+    "send": "send",
 }
 """The operators of each collective. The functional collectives call them too."""
 
@@ -49,7 +50,7 @@ class CollectiveCall:
 
     @property
     def _input_index(self) -> int:
-        return 0 if self.collective in ("all_reduce", "broadcast") else 1
+        return 0 if self.collective in ("all_reduce", "broadcast", "send") else 1
 
     @property
     def inputs(self) -> list[torch.Tensor]:
@@ -59,14 +60,20 @@ class CollectiveCall:
     def group(self) -> dist.ProcessGroup:
         return dist.ProcessGroup.unbox(self._args[self._input_index + 1])
 
+    @property
+    def ranks(self) -> list[int]:
+        """The global ranks of the group, or that of a send's receiver."""
+        ranks = dist.get_process_group_ranks(self.group)
+        return [ranks[self._args[2]]] if self.collective == "send" else ranks
+
     def run(self) -> Any:
         return self._proceed(*self._args)
 
     def run_with_altered_inputs(self, alter: Alter) -> Any:
         """The caller's inputs change only if the collective works in place."""
         with unobserved():
-            if self._input_index == 1:
-                self._args[1] = tree_map(torch.clone, self._args[1])
+            if (index := self._input_index) == 1 or self.collective == "send":
+                self._args[index] = tree_map(torch.clone, self._args[index])
             alter(self.inputs)
         return self.run()
 

@@ -87,6 +87,7 @@ void bind_results(py::module_& m) {
       .def_readonly("elements", &WrongCollective::elements)
       .def_readonly("job_ranks", &WrongCollective::job_ranks)
       .def_property_readonly("reason", decoding(&WrongCollective::reason))
+      .def_readonly("sender", &WrongCollective::sender)
       .def_readonly("recurs", &WrongCollective::recurs);
   py::class_<VerifierResults>(m, "VerifierResults")
       .def_property_readonly("verdicts", &listed_verdicts)
@@ -95,6 +96,11 @@ void bind_results(py::module_& m) {
       .def_property_readonly("problem", decoding(&VerifierResults::problem))
       .def_readonly("collectives", &VerifierResults::collectives)
       .def_property_readonly("attachments", &listed_attachments);
+}
+
+template <auto Count>
+std::int64_t count_collectives(const Verifier& verifier) {
+  return verifier.collectives().*Count;
 }
 
 template <auto Get>
@@ -137,6 +143,8 @@ void bind_verifier(py::module_& m) {
       .def("follow_suspect", &Verifier::follow_suspect, NoGil())
       .def("release", &Verifier::release, py::arg("rank"), NoGil())
       .def("restart", &Verifier::restart, NoGil())
+      .def("collectives_in_part", &count_collectives<&VerifiedCollectives::in_part>, NoGil())
+      .def("collectives_not_finite", &count_collectives<&VerifiedCollectives::not_finite>, NoGil())
       .def("operators", &verified_operators<&Verifier::operators>)
       .def("current", &verified_operators<&Verifier::current>);
   m.attr("MAX_VERIFIED_BYTES") = VerifierOptions().max_bytes;

@@ -1,8 +1,11 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/verify/c10d_call.hpp"
 
+#include <torch/csrc/autograd/graph_task.h>
+
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <byzccl/error.hpp>
 #include <string_view>
 #include <utility>
@@ -27,6 +30,9 @@ constexpr auto kCollectives = std::to_array<std::pair<std::string_view, Collecti
     {"c10d::alltoall_base_", Collective::kAllToAll},
     {"c10d::gather_", Collective::kGather},
     {"c10d::scatter_", Collective::kScatter},
+    {"c10d::send", Collective::kSend},
+    {"c10d::recv_", Collective::kSend},
+    {"c10d::recv_any_source_", Collective::kSend},
 });
 
 /// No message between two ranks has more elements.
@@ -56,6 +62,8 @@ void check_disjoint(const std::vector<Transfer>& transfers) {
 
 }  // namespace
 
+bool is_in_backward() { return ::torch::autograd::get_current_graph_task_id() >= 0; }
+
 C10dCall::C10dCall(Call call) : call_(std::move(call)) {
   for (const auto& [known, collective] : kCollectives) {
     if (known == call_.name()) collective_ = collective;
@@ -74,6 +82,26 @@ bool C10dCall::is_async() const {
 c10::intrusive_ptr<c10d::ProcessGroup> C10dCall::group() const {
   BYZCCL_CHECK(collective_, "it is no known collective");
   return call_.operand("process_group").toCustomClass<c10d::ProcessGroup>();
+}
+
+LinkEnd C10dCall::link_end(std::uint64_t group_key, bool has_tags) const {
+  const c10::IValue peer = call_.operand(sends() ? "dst" : "src");
+  BYZCCL_CHECK(peer.isInt(), "it is received from any rank");
+  const std::int64_t own = group()->getRank(), tag = has_tags ? call_.operand("tag").toInt() : 0;
+  return {hash_of(group_key, sends() ? own : peer.toInt(), sends() ? peer.toInt() : own, tag),
+          sends()};
+}
+
+Transfer C10dCall::message() const {
+  const Tensors tensors = tensors_in(call_.operands.front());
+  BYZCCL_CHECK(tensors.size() == 1, kUnknownForm);
+  const at::Tensor& x = tensors.front();
+  BYZCCL_CHECK(has_memory(x) && !x.is_conj() && !x.is_neg() && x.is_non_overlapping_and_dense(),
+               "its tensors are not dense");
+  Transfer transfer{
+      {.elements = x.numel(), .collective = Collective::kSend, .dtype = x.scalar_type()}};
+  (sends() ? transfer.inputs : transfer.results).push_back(transfer.operand(x, 0));
+  return transfer;
 }
 
 std::vector<C10dCall::Lists> C10dCall::split_coalesced() const {
@@ -120,6 +148,9 @@ std::vector<Transfer> C10dCall::transfers(std::uint64_t group_key, std::uint64_t
     }
     if (reduces(*collective_)) set_weight(transfer);
     transfer.record.kind = hash_of(kind, *collective_, like.scalar_type());
+    const std::uint64_t common_size = has_receivers(*collective_) ? 0 : transfer.record.elements;
+    transfer.record.category = hash_of(group_key, *collective_, like.scalar_type(),
+                                       std::bit_width(common_size), is_in_backward());
     all.push_back(std::move(transfer));
   }
   check_disjoint(all);

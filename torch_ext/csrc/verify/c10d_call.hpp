@@ -11,8 +11,11 @@
 #include <vector>
 
 #include "torch_ext/csrc/verify/collective_check.hpp"
+#include "torch_ext/csrc/verify/message_records.hpp"
 
 namespace byzccl::torch::verify {
+
+bool is_in_backward();
 
 class C10dCall {
  public:
@@ -21,7 +24,14 @@ class C10dCall {
   /// Returns a name such as "all_reduce".
   std::string name() const;
   /// The tensors that the call may write.
-  Tensors written() const { return tensors_in(call_.operands.front()); }
+  Tensors written() const { return sends() ? Tensors() : tensors_in(call_.operands.front()); }
+  /// Whether it is a send or a receive.
+  bool is_message() const { return collective_ == Collective::kSend; }
+  bool sends() const { return call_.name() == "c10d::send"; }
+  /// @throws InvalidArgument for a receive from any rank
+  LinkEnd link_end(std::uint64_t group_key, bool has_tags) const;
+  /// Like transfers(), for a send or a receive.
+  Transfer message() const;
   bool is_async() const;
   bool only_copies() const { return collective_ && !reduces(*collective_); }
   /// Whether a reduce-scatter has a tensor for each rank.

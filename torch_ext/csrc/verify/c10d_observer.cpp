@@ -3,7 +3,6 @@
 
 #include <ATen/core/LegacyTypeDispatch.h>
 #include <dlfcn.h>
-#include <torch/csrc/autograd/graph_task.h>
 
 #include <algorithm>
 #include <byzccl/error.hpp>
@@ -23,8 +22,17 @@ using Check = CollectiveChecks::Check;
 
 /// What a backend does inside of a collective is a part of that call.
 thread_local bool is_in_collective = false;
+/// The number of the Work or batch that NCCL has given the current send or receive, or -1.
+thread_local std::int64_t batch_number = -1;
 
-bool is_in_backward() { return ::torch::autograd::get_current_graph_task_id() >= 0; }
+/// The groups of one split may share their name.
+std::uint64_t key_of_group(const std::string& name, c10d::Backend& backend, bool is_nccl) {
+  std::uint64_t key = hash_of(std::hash<std::string>()(name), is_nccl);
+  const auto options = backend.getBackendOptions();
+  if (!options) return key;
+  for (const std::uint64_t rank : options->global_ranks_in_group) key = hash_of(key, rank);
+  return key;
+}
 
 /// Inside a group of NCCL calls, a collective returns before it is launched. Torch has no function
 /// that tells this, but exports its thread-local count of open groups.
@@ -57,13 +65,7 @@ class Carrier {
   /// for a synchronous one, and does not record the wait for one that it knows to be complete.
   bool is_nccl2() const { return is_nccl2_; }
   const std::string& name() const { return backend_->getGroupUid(); }
-  /// The groups of one split may share their name.
-  std::uint64_t key() const {
-    std::uint64_t key = hash_of(std::hash<std::string>()(owner_->getGroupUid()), is_nccl_);
-    const auto options = backend_->getBackendOptions();
-    for (const std::uint64_t rank : options->global_ranks_in_group) key = hash_of(key, rank);
-    return key;
-  }
+  std::uint64_t key() const { return key_of_group(owner_->getGroupUid(), *backend_, is_nccl_); }
   /// The number of the next collective, which is the same on all ranks.
   std::uint64_t number() const {
     return is_nccl_ ? backend_->getSequenceNumberForGroup() : *next_gloo_tag(*backend_);
@@ -141,6 +143,73 @@ void follow_work(const Check& check, const C10dCall& call, const Carrier& carrie
   }
 }
 
+/// A receive over Gloo has no future, and a second wait() would hang. But its wait() ends by
+/// calling a function for the profiler, on the waiting thread.
+void read_in_wait(const Check& check, c10d::Work& work) {
+  struct Subclass : c10d::Work {
+    using Work::exception_;
+    using Work::recordFunctionEndCallback_;
+  };
+  std::function<void()>& at_end = work.*&Subclass::recordFunctionEndCallback_;
+  const std::exception_ptr* const error = &(work.*&Subclass::exception_);
+  at_end = [error, profilers = std::move(at_end), weak = std::weak_ptr(check)] {
+    if (profilers) profilers();
+    if (const Check alive = weak.lock())
+      *error ? alive->close("it has failed") : alive->read_results();
+  };
+}
+
+/// It never waits, because the peer may send only after this rank has gone on.
+void follow_message(const Check& check, const C10dCall& call, const Carrier& carrier,
+                    const c10::intrusive_ptr<c10d::Work>& work) {
+  const bool is_gloo = !carrier.is_nccl() && work && work->retrieveOpType() == c10d::OpType::RECV;
+  if (call.sends() || (is_gloo && work->isCompleted())) {
+    check->read_results();
+  } else if (is_gloo) {
+    check->expect({Completion::kOwn});
+    read_in_wait(check, *work);
+  } else if (batch_number >= 0 && !carrier.is_nccl2()) {
+    check->expect({.kind = Completion::kBatch, .group = carrier.name(), .number = batch_number});
+  } else {
+    check->expect({Completion::kUse});
+  }
+}
+
+std::vector<Transfer> transfers_of(const C10dCall& call, const Carrier& carrier,
+                                   at::Device device) {
+  if (call.is_message()) {
+    BYZCCL_CHECK(carrier.is_nccl() || device.is_cpu(), "its backend does not support its device");
+    return {call.message()};
+  }
+  if (carrier.is_nccl() && !carrier.is_nccl2()) check_launches_at_once();
+  BYZCCL_CHECK(!carrier.is_nccl() || !call.has_lists_by_rank(),
+               "its lists of tensors are not supported");
+  return call.transfers(carrier.key(), carrier.number());
+}
+
+/// NCCL ignores tags.
+LinkEnd link_end_of(const C10dCall& call, at::Device device) {
+  const auto backend = without_debug_wrapper(call.group()->getBackend(device.type()));
+  return call.link_end(key_of_group(backend->getGroupUid(), *backend, device.is_cuda()),
+                       /*has_tags=*/device.is_cpu());
+}
+
+void add_to_steps(const Check& check, const std::optional<LinkEnd>& end,
+                  const std::vector<Transfer>& transfers, const Steps& steps) {
+  bool is_wanted = false;
+  for (const auto& step : steps) {
+    if (end || step->only_records_messages) {
+      step->collectives.follow(check);
+      is_wanted |= end && step->messages && step->messages->add(*end, check);
+    } else {
+      step->collectives.add(check,
+                            transfers.empty() ? CollectiveRecord() : transfers.front().record);
+      is_wanted = true;
+    }
+  }
+  if (!is_wanted) check->skip(kNotInSample);
+}
+
 AfterFunction begin_collective(Call operands, const Steps& steps) {
   const Tensors tensors = tensors_in(operands.operands);
   // A subclass calls the operator again with its plain tensors.
@@ -152,62 +221,77 @@ AfterFunction begin_collective(Call operands, const Steps& steps) {
   const C10dCall call(std::move(operands));
   const Check check = std::make_shared<CollectiveCheck>(call.name(), device);
   check->will_write(call.written());
-  for (const auto& step : steps) step->collectives.add(check);
   std::optional<Carrier> carrier;
+  std::optional<LinkEnd> end;
+  std::vector<Transfer> transfers;
   try {
-    for (const auto& step : steps) step->collectives.note_operands(check, tensors);
+    if (call.is_message()) end = link_end_of(call, device);
     BYZCCL_CHECK(!is_capturing(device), "a CUDA graph was captured");
-    carrier.emplace(*call.group(), device.type());
-    if (carrier->is_nccl() && !carrier->is_nccl2()) check_launches_at_once();
-    BYZCCL_CHECK(!carrier->is_nccl() || !call.has_lists_by_rank(),
-                 "its lists of tensors are not supported");
-    for (Transfer& transfer : call.transfers(carrier->key(), carrier->number())) {
-      check->add(std::move(transfer), steps.front()->pinned);
-    }
+    transfers = transfers_of(call, carrier.emplace(*call.group(), device.type()), device);
   } catch (const std::exception& error) {
     check->skip(reason_of(error));
   }
+  for (const auto& step : steps) step->collectives.note_operands(check, tensors);
+  add_to_steps(check, end, transfers, steps);
+  for (Transfer& transfer : transfers) check->add(std::move(transfer), steps.front()->pinned);
+  batch_number = -1;
   is_in_collective = true;
   return [=](c10::ArrayRef<c10::IValue> outputs, bool has_thrown) {
     is_in_collective = false;
     try {
       if (has_thrown || !carrier || outputs.empty()) return check->close("it has failed");
-      follow_work(check, call, *carrier, outputs.back().toCustomClass<c10d::Work>());
+      const auto follow = call.is_message() ? follow_message : follow_work;
+      follow(check, call, *carrier, outputs.back().toCustomClass<c10d::Work>());
     } catch (const std::exception& error) {
       check->close(reason_of(error));
     }
   };
 }
 
-/// NCCL's Work::wait() records itself for the profiler, with these inputs first: a pair of its
-/// number and whether it is point-to-point, a pair that begins with its group, a rank, and "wait".
-AfterFunction observe_wait(c10::ArrayRef<const c10::IValue> inputs, const Steps& steps) {
-  const bool is_nccl2 = !inputs.empty() && inputs[0].isTensorList();  // It puts a list before them.
-  if (is_nccl2) inputs = inputs.slice(1);
-  if (inputs.size() < 4 || !inputs[3].isString() || inputs[3].toStringRef() != "wait" ||
-      !inputs[0].isTuple() || !inputs[1].isTuple() ||
-      inputs[0].toTupleRef().elements()[1].toBool()) {
-    return nullptr;
+/// What torch's NCCL backends tell the profiler about a call, or about a Work::wait().
+struct NcclRecord {
+  /// After a list of tensors, if there is one, the inputs are: a pair of the number and whether the
+  /// call is point-to-point, a pair that begins with the group, a rank, and the name.
+  static std::optional<NcclRecord> of(const at::RecordFunction& function) {
+    if (std::string_view(function.name()) != at::kParamCommsCallName) return std::nullopt;
+    c10::ArrayRef<const c10::IValue> inputs = function.inputs();
+    if (!inputs.empty() && inputs[0].isTensorList()) inputs = inputs.slice(1);
+    if (inputs.size() < 4 || !inputs[0].isTuple() || !inputs[1].isTuple() || !inputs[3].isString())
+      return std::nullopt;
+    const auto& sequence = inputs[0].toTupleRef().elements();
+    return NcclRecord{inputs[1].toTupleRef().elements()[0].toStringRef(), sequence[0].toInt(),
+                      sequence[1].toBool(), inputs[3].toStringRef() == "wait"};
   }
-  const std::int64_t number = inputs[0].toTupleRef().elements()[0].toInt();
-  const std::string group = inputs[1].toTupleRef().elements()[0].toStringRef();
-  return [=](c10::ArrayRef<c10::IValue> /*outputs*/, bool has_thrown) {
-    for (const auto& step : steps) {
-      const Check awaited = step->collectives.find(group, number);
-      if (has_thrown || !awaited) continue;
-      // There, a send has the number of the collective before it.
-      if (const auto future = awaited->completion().future; future && is_nccl2) future->wait();
-      awaited->read_results();
-      // A group's asynchronous calls share a stream, so a program may wait only for the last.
-      for (const Check& check : step->collectives.poll()) {
-        const Completion earlier = check->completion();
-        if (earlier.kind == Completion::kStream && earlier.records_waits &&
-            earlier.group == group && earlier.number < number) {
-          read_after_future(check);
-        }
-      }
+
+  std::string group;
+  std::int64_t number;
+  bool is_message, is_wait;
+};
+
+void read_after_wait(const NcclRecord& wait, CollectiveChecks& checks) {
+  const Completion::Kind kind = wait.is_message ? Completion::kBatch : Completion::kStream;
+  const std::vector<Check> awaited = checks.find(kind, wait.group, wait.number);
+  for (const Check& check : awaited) {
+    // With torch 2.16, a send has the number of the collective before it.
+    const Completion completion = check->completion();
+    if (completion.future && !completion.records_waits) completion.future->wait();
+    check->read_results();
+  }
+  if (awaited.empty() || wait.is_message) return;
+  // A group's asynchronous calls share a stream, so a program may wait only for the last.
+  for (const Check& check : checks.poll()) {
+    const Completion earlier = check->completion();
+    if (earlier.kind == Completion::kStream && earlier.records_waits &&
+        earlier.group == wait.group && earlier.number < wait.number) {
+      read_after_future(check);
     }
-  };
+  }
+}
+
+/// Whether an operator needs the elements of its operands, and not only their shapes.
+bool needs_elements(const Call& call, c10::DispatchKey backend) {
+  return call.name() == "aten::copy_" || call.name() == "aten::cat" ||
+         (call.name().starts_with("aten::") && computes(call.op, backend));
 }
 
 Tensors written_operands(const Call& call) {
@@ -221,8 +305,13 @@ Tensors written_operands(const Call& call) {
 /// Handles an operator that has a result of an open call among its operands.
 AfterFunction observe_use(const Call& call, const Check& check) {
   const Completion completion = check->completion();
+  const auto backend = check->device().is_cpu() ? c10::DispatchKey::CPU : c10::DispatchKey::CUDA;
+  if (completion.kind == Completion::kUse && needs_elements(call, backend)) {
+    check->read_results();
+    return nullptr;
+  }
   const bool writes = check->writes_to(written_operands(call));
-  const bool reads = call.op.schema().is_mutable() || computes(call.op, c10::DispatchKey::CUDA);
+  const bool reads = call.op.schema().is_mutable() || computes(call.op, backend);
   bool is_lost =
       writes && completion.kind != Completion::kUnknown && completion.kind != Completion::kFuture;
   const bool waits = call.name() == "_c10d_functional::wait_tensor";
@@ -250,12 +339,21 @@ AfterFunction observe_use(const Call& call, const Check& check) {
 
 AfterFunction observe_collectives(const at::RecordFunction& function,
                                   const std::optional<Call>& call, const Steps& steps) {
-  if (is_in_collective) return nullptr;
+  const std::optional<NcclRecord> record = NcclRecord::of(function);
+  if (is_in_collective) {
+    if (record && record->is_message) batch_number = record->number;
+    return nullptr;
+  }
   std::vector<Check> open;
   for (const auto& step : steps)
     std::ranges::move(step->collectives.poll(), std::back_inserter(open));
   const std::string_view name = function.name();
-  if (name == at::kParamCommsCallName) return observe_wait(function.inputs(), steps);
+  if (record && record->is_wait) {
+    return [wait = *record, steps](c10::ArrayRef<c10::IValue> /*outputs*/, bool has_thrown) {
+      if (has_thrown) return;
+      for (const auto& step : steps) read_after_wait(wait, step->collectives);
+    };
+  }
   const bool communicates = (name.starts_with("c10d::") || name.starts_with("symm_mem::")) &&
                             name.find("barrier") == std::string_view::npos;
   if (!call || (!communicates && open.empty())) return nullptr;

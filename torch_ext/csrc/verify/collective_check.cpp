@@ -20,8 +20,11 @@ namespace {
 
 using verification::Fingerprint;
 
-/// It limits the memory of a step that never ends.
+/// These limit the memory of a step that never ends. The gradients' sum comes last, so each kind
+/// and category of call has some places beyond the cap.
 constexpr std::size_t kMostCollectives = 16'384;
+constexpr int kMoreOfKind = 256, kMoreOfCategory = 1024;
+constexpr std::size_t kMostRecent = 1024;
 /// The limit for results that are kept after the program has dropped their Work.
 constexpr std::int64_t kMostKeptBytes = std::int64_t{256} << 20;
 
@@ -188,7 +191,7 @@ void CollectiveCheck::read_results(bool wait) {
     const c10::Stream stream = cuda.getStream(device_);
     is_first ? read_.emplace(c10::kCUDA).record(stream) : read_->block(stream);
     if (wait) read_->synchronize();
-    if (completion_.kind != Completion::kStream) return;
+    if (completion_.kind != Completion::kStream && completion_.kind != Completion::kBatch) return;
     // The program may wait on a stream that it does not use afterwards.
     for (const std::vector<Operand>& results : released.results) {
       for (const Operand& each : results)
@@ -215,6 +218,14 @@ void CollectiveCheck::limit_memory(std::int64_t& allowance) {
   Released released;
   const std::lock_guard lock(mutex_);
   if (!completion_.work) {
+    // A receive has one result, and keeps no Work.
+    const bool is_receive =
+        completion_.kind == Completion::kBatch || completion_.kind == Completion::kUse;
+    if (is_receive && is_open_ && !storages_.empty() && !transfers_.empty() &&
+        storages_.front().use_count() == 1) {
+      skipped_ = "its wait was not seen";
+      release(released);
+    }
     // Freed addresses may now belong to other tensors.
     const auto is_freed = [](const auto& storage) { return storage.expired(); };
     if (!skipped_.empty() && std::ranges::all_of(storages_, is_freed)) release(released);
@@ -301,14 +312,27 @@ bool CollectiveCheck::report(CollectiveRecords& out, bool wait) {
   return true;
 }
 
-void CollectiveChecks::add(const Check& check) {
+void CollectiveChecks::add(const Check& check, const CollectiveRecord& record) {
+  follow(check);
   const std::lock_guard lock(mutex_);
-  if (has_ended_ || all_.size() >= kMostCollectives) {
-    check->close("it was not in the check's sample");
-    check->report(records_, false);
-    return;
-  }
-  all_.push_back(check);
+  const auto take_place = [&] {
+    const std::uint64_t category = hash_of(record.category, record.is_own);
+    int& of_category = beyond_cap_[category];
+    if (of_category == kMoreOfCategory) return false;
+    int& of_kind = beyond_cap_[hash_of(category, record.kind)];
+    if (of_kind == kMoreOfKind) return false;
+    ++of_category;
+    ++of_kind;
+    return true;
+  };
+  if (!has_ended_ && (all_.size() < kMostCollectives || take_place())) return all_.push_back(check);
+  check->skip(kNotInSample);
+  check->report(records_, false);
+}
+
+void CollectiveChecks::follow(const Check& check) {
+  const std::lock_guard lock(mutex_);
+  if (has_ended_ || open_.size() >= kMostCollectives) return check->close(kNotInSample);
   open_.push_back(check);
 }
 
@@ -337,20 +361,25 @@ std::vector<CollectiveChecks::Check> CollectiveChecks::poll() {
       open.push_back(check);
     } else {
       const std::lock_guard erasing(mutex_);
-      std::erase(open_, check);
+      if (std::erase(open_, check) > 0 && completion.number >= 0) recent_.push_back(check);
+      if (recent_.size() > kMostRecent) recent_.pop_front();
     }
   }
   return open;
 }
 
-CollectiveChecks::Check CollectiveChecks::find(const std::string& group, std::int64_t number) {
+std::vector<CollectiveChecks::Check> CollectiveChecks::find(Completion::Kind kind,
+                                                            const std::string& group,
+                                                            std::int64_t number) {
+  const auto matches = [&](const Check& check) {
+    const Completion completion = check->completion();
+    return completion.kind == kind && completion.number == number && completion.group == group;
+  };
   const std::lock_guard lock(mutex_);
-  for (auto check = all_.rbegin(); check != all_.rend(); ++check) {
-    const Completion completion = (*check)->completion();
-    if (completion.group != group || completion.number > number) continue;
-    return completion.number == number ? *check : nullptr;
-  }
-  return nullptr;
+  std::vector<Check> found;
+  std::ranges::copy_if(open_, std::back_inserter(found), matches);
+  if (found.empty()) std::ranges::copy_if(recent_, std::back_inserter(found), matches);
+  return found;
 }
 
 void CollectiveChecks::end() {

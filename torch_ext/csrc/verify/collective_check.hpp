@@ -8,7 +8,9 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <deque>
 #include <functional>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -73,10 +75,12 @@ struct Transfer {
 struct Completion {
   enum Kind {
     kUnknown,
-    kOwn,     ///< byzccl's communicator says so.
+    kOwn,     ///< byzccl's communicator says so, or a callback in Work::wait().
     kFuture,  ///< The future completes.
     kCopy,    ///< Work::wait() copies them into place.
     kStream,  ///< A stream waits for the Work or for its future.
+    kBatch,   ///< A stream waits for the Work of a receive, or for that of its batch.
+    kUse,     ///< An operator reads what was received, so the program must have waited.
   };
   Kind kind = kUnknown;
   c10::intrusive_ptr<c10::ivalue::Future> future = {};
@@ -128,7 +132,8 @@ class CollectiveCheck {
   /// Whether torch has counted a write to a result, or to its base, since expect().
   bool was_written() const;
 
-  /// Adds the call, which must not be open, to `out`. Returns false if a device has not finished.
+  /// Adds the call, which must be skipped or closed, to `out`. Returns false if a device has not
+  /// finished.
   bool report(CollectiveRecords& out, bool wait);
 
  private:
@@ -156,15 +161,17 @@ class CollectiveChecks {
  public:
   using Check = std::shared_ptr<CollectiveCheck>;
 
-  /// If the step has ended or has too many calls, the call is only counted.
-  void add(const Check& check);
+  /// If the step has ended or has too many calls like `record`, the call is only counted.
+  void add(const Check& check, const CollectiveRecord& record = {.is_own = 1});
+  /// Follows a call until it is complete, without reporting it.
+  void follow(const Check& check);
   /// Call it before a collective uses `tensors`. If an earlier one may still write to them, neither
   /// can be verified.
   void note_operands(const Check& check, const Tensors& tensors);
   /// Reads the results whose futures have completed, and returns the calls that are still open.
   std::vector<Check> poll();
-  /// Returns the call with this Completion, or null.
-  Check find(const std::string& group, std::int64_t number);
+  /// Returns the open and the recent calls with this Completion.
+  std::vector<Check> find(Completion::Kind kind, const std::string& group, std::int64_t number);
   /// Closes the open calls, because nothing observes what the program does to their results later.
   void end();
   /// Moves the records to `out`, after end(). Returns false if a device has not finished them.
@@ -174,6 +181,9 @@ class CollectiveChecks {
   std::mutex mutex_;
   bool has_ended_ = false;
   std::vector<Check> all_, open_;
+  std::deque<Check> recent_;  ///< They are complete, but a second stream may yet wait for them.
+  std::map<std::uint64_t, int>
+      beyond_cap_;  ///< the calls by their category, and by their kind in it
   std::size_t reported_ = 0;
   CollectiveRecords records_;
 };

@@ -19,7 +19,7 @@ namespace byzccl::torch::verify {
 namespace {
 
 constexpr std::size_t kBytesWithoutSums = offsetof(CollectiveRecord, peak);
-static_assert(kBytesWithoutSums == 168 && sizeof(CollectiveRecord) == 432);
+static_assert(kBytesWithoutSums == 176 && sizeof(CollectiveRecord) == 440);
 
 /// Each cell's residual, divided by its bound, is sub-Gaussian with variance 1. The sum of their
 /// squares exceeds kCells + 2 sqrt(kCells t) + 2 t with a probability below exp(-t), here for t
@@ -39,18 +39,6 @@ NumberFormat format_of(c10::ScalarType dtype) {
   if (dtype == c10::kFloat) return {0x1p-24, 0x1p-126, 0x1p127};
   if (dtype == c10::kDouble) return {0x1p-53, 0x1p-500, 0x1p500};  // The squares must fit too.
   return {0, 0, std::ldexp(1, 8 * static_cast<int>(c10::elementSize(dtype)) - 1) - 1};
-}
-
-/// Returns a text such as "ranks 0-3, 8".
-std::string describe_ranks(const std::vector<int>& ranks) {
-  std::string text = ranks.size() == 1 ? "rank " : "ranks ";
-  for (std::size_t i = 0, shown = 0; i < ranks.size(); ++i, ++shown) {
-    if (shown == kMostShownRanges) return concat(text, " and ", ranks.size() - i, " more");
-    const int first = ranks[i];
-    while (i + 1 < ranks.size() && ranks[i + 1] == ranks[i] + 1) ++i;
-    text += concat(shown > 0 ? ", " : "", first, ranks[i] > first ? concat("-", ranks[i]) : "");
-  }
-  return text;
 }
 
 std::optional<CollectiveRecord> parse_record(std::string_view bytes) {
@@ -87,6 +75,7 @@ class MatchedCall {
     const bool is_verified = unverified_.empty() || !error_.empty();
     (is_verified ? counts.verified[name] : counts.unverified[name + ": " + unverified_]) +=
         std::ssize(records_);
+    if (!is_verified && tally_ != nullptr) counts.*tally_ += std::ssize(records_);
     return error_.empty() ? std::nullopt : std::optional(describe(name));
   }
 
@@ -175,7 +164,10 @@ class MatchedCall {
       if (each.roundings < 0) unverified_ = "it is no sum, so only its results were compared";
       peak += each.peak;
     }
-    if (!unverified_.empty()) return;
+    if (!unverified_.empty()) {
+      if (first().collective == Collective::kAllReduce) tally_ = &VerifiedCollectives::in_part;
+      return;
+    }
     const auto [unit, underflow, largest] = format_of(first().dtype);
     const double n = first().size, roundings = first().roundings;
     const double count = std::ceil(static_cast<double>(first().elements) / kCells);
@@ -194,6 +186,7 @@ class MatchedCall {
       }
       if (!std::isfinite(norm) || (may_overflow && (unit == 0 || !std::isfinite(residual)))) {
         unverified_ = "it has values that are not finite, or may have overflowed";
+        tally_ = &VerifiedCollectives::not_finite;
         continue;
       }
       if (residual != 0) squares += std::pow(residual / (relative * norm + absolute), 2);
@@ -224,13 +217,25 @@ class MatchedCall {
   std::vector<CollectiveRecord> records_;
   std::vector<int> named_;
   std::string error_, unverified_;
+  std::int64_t VerifiedCollectives::*tally_ = nullptr;  ///< It counts the reason in `unverified_`.
 };
 
 }  // namespace
 
+std::string describe_ranks(const std::vector<int>& ranks) {
+  std::string text = ranks.size() == 1 ? "rank " : "ranks ";
+  for (std::size_t i = 0, shown = 0; i < ranks.size(); ++i, ++shown) {
+    if (shown == kMostShownRanges) return concat(text, " and ", ranks.size() - i, " more");
+    const int first = ranks[i];
+    while (i + 1 < ranks.size() && ranks[i + 1] == ranks[i] + 1) ++i;
+    text += concat(shown > 0 ? ", " : "", first, ranks[i] > first ? concat("-", ranks[i]) : "");
+  }
+  return text;
+}
+
 std::string collective_name(Collective collective, bool is_own) {
-  constexpr std::array kNames{"all_reduce", "reduce_scatter", "reduce", "all_gather",
-                              "broadcast",  "all_to_all",     "gather", "scatter"};
+  constexpr std::array kNames{"all_reduce", "reduce_scatter", "reduce",  "all_gather", "broadcast",
+                              "all_to_all", "gather",         "scatter", "send"};
   return concat(is_own ? "byzccl." : "", kNames.at(static_cast<std::size_t>(collective)));
 }
 
@@ -253,19 +258,21 @@ void CollectiveRecord::measure(const verification::Fingerprint& input, double we
 }
 
 std::string CollectiveRecords::text() const {
-  // Each kind of call gets a place before any gets a second, so that thousands of equal calls leave
-  // room for the gradients' all-reduce. The hashes make it another sample in each check.
+  // The categories take turns, and so do the kinds within each, so that thousands of other calls
+  // leave room for the gradients' sum. The hashes make it another sample in each check.
   std::vector<std::size_t> order(records.size()), turns(records.size());
   std::iota(order.begin(), order.end(), 0);
   std::ranges::sort(order, {}, [&](std::size_t i) { return records[i].call ^ records[i].kind; });
-  std::map<std::uint64_t, std::size_t> seen;
-  for (const std::size_t i : order) turns[i] = seen[records[i].kind]++;
-  std::ranges::stable_sort(order, {}, [&](std::size_t i) { return turns[i]; });
+  for (const bool by_kind : {true, false}) {
+    std::map<std::pair<std::uint64_t, std::uint64_t>, std::size_t> seen;
+    for (const std::size_t i : order)
+      turns[i] = seen[{records[i].category, by_kind ? records[i].kind : 0}]++;
+    std::ranges::stable_sort(order, {}, [&](std::size_t i) { return turns[i]; });
+  }
   VerifiedOperators::Calls left_out = unverified;
   for (; order.size() > kMostRecords; order.pop_back()) {
     const CollectiveRecord& record = records[order.back()];
-    ++left_out[collective_name(record.collective, record.is_own != 0) +
-               ": it was not in the check's sample"];
+    ++left_out[collective_name(record.collective, record.is_own != 0) + ": " + kNotInSample];
   }
   std::ranges::sort(order);
 
@@ -304,9 +311,11 @@ CollectiveOutcome judge_collectives(const std::map<int, std::string_view>& texts
 
 std::string CollectiveOutcome::text() const {
   FieldWriter out;
-  out << counts.verified << counts.unverified;
+  out << counts.verified << counts.unverified << counts.in_part << counts.not_finite
+      << (is_undecided ? 1 : 0);
   if (wrong) {
-    out << wrong->name << wrong->group << wrong->dtype << wrong->reason << wrong->elements;
+    out << wrong->name << wrong->group << wrong->dtype << wrong->reason << wrong->elements
+        << wrong->sender.value_or(-1);
     for (const int rank : wrong->job_ranks) out << rank;
   }
   return std::move(out.bytes);
@@ -317,11 +326,15 @@ CollectiveOutcome CollectiveOutcome::parse(std::string_view text) {
   FieldReader in(text);
   in.add_to(outcome.counts.verified);
   in.add_to(outcome.counts.unverified);
+  outcome.counts.in_part = in.count();
+  outcome.counts.not_finite = in.count();
+  outcome.is_undecided = in.number() != 0;
   if (!in.has_more()) return outcome;
   WrongCollective& call = outcome.wrong.emplace();
   for (std::string* field : {&call.name, &call.group, &call.dtype, &call.reason})
     *field = in.text();
   call.elements = in.number();
+  if (const auto sender = static_cast<int>(in.number()); sender >= 0) call.sender = sender;
   while (in.has_more()) call.job_ranks.push_back(static_cast<int>(in.number()));
   return outcome;
 }

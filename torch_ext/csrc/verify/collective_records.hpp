@@ -33,16 +33,25 @@ enum class Collective : std::uint8_t {
   kAllToAll,
   kGather,
   kScatter,
+  // It stands for receives too. Both are published as a MessageRecord.
+  kSend,
 };
+
+inline constexpr const char* kNotInSample = "it was not in the check's sample";
 
 inline bool reduces(Collective collective) { return collective <= Collective::kReduce; }
 inline bool has_receivers(Collective collective) { return collective >= Collective::kAllToAll; }
 /// Returns a name such as "all_reduce", or "byzccl.all_reduce" if `is_own`.
 std::string collective_name(Collective collective, bool is_own);
+/// Returns a text such as "ranks 0-3, 8". The ranks must ascend.
+std::string describe_ranks(const std::vector<int>& ranks);
 
 /// One rank's part in one call. It is sent as it lies in memory, so it has no padding.
 struct CollectiveRecord {
   std::uint64_t kind = 0;  ///< a hash of the group, the collective, its dtype and its size
+  /// Like `kind`, but of the size's power of two, and of whether a backward pass has made the call.
+  /// A step has few categories even if its sizes vary, so the caps leave room for each.
+  std::uint64_t category = 0;
   std::uint64_t call = 0;  ///< a hash of the call's number in its group
   std::int64_t elements = 0;
   std::int32_t rank = 0, size = 1;  ///< in the group
@@ -67,7 +76,7 @@ struct CollectiveRecord {
 
 /// The collectives of one rank in one check.
 struct CollectiveRecords {
-  /// The cap for what one rank publishes. A record has 168 bytes, and 432 for a sum.
+  /// The cap for what one rank publishes. A record has 176 bytes, and 440 for a sum.
   static constexpr std::size_t kMostRecords = 256;
 
   std::vector<CollectiveRecord> records;
@@ -81,6 +90,8 @@ struct CollectiveRecords {
 struct CollectiveOutcome {
   VerifiedCollectives counts;
   std::optional<WrongCollective> wrong;  ///< the first one, without `step` and `recurs`
+  /// Whether messages differ, and only the step before could have shown that they are wrong.
+  bool is_undecided = false;
 
   std::string text() const;
   static CollectiveOutcome parse(std::string_view text);

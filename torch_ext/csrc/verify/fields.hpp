@@ -38,28 +38,34 @@ class FieldReader {
   explicit FieldReader(std::string_view bytes) : rest_(bytes) {}
 
   bool has_more() const { return !rest_.empty(); }
+  /// Whether a field was missing or cut short.
+  bool has_overrun() const { return has_overrun_; }
   std::int64_t number() {
     std::int64_t value = 0;
     const std::string_view bytes = take(sizeof value);
     if (bytes.size() == sizeof value) std::memcpy(&value, bytes.data(), sizeof value);
     return value;
   }
+  /// Reads a number, and limits it so that sums of counts cannot overflow.
+  std::int64_t count() { return std::clamp<std::int64_t>(number(), 0, 1'000'000'000); }
   std::string_view text() { return take(static_cast<std::size_t>(number())); }
   void add_to(VerifiedOperators::Calls& calls) {
     for (FieldReader all(text()); all.has_more();) {
-      std::int64_t& count = calls[std::string(all.text())];
-      count += std::clamp<std::int64_t>(all.number(), 0, 1'000'000'000);
+      std::int64_t& sum = calls[std::string(all.text())];
+      sum += all.count();
     }
   }
 
  private:
-  std::string_view take(std::size_t count) {
-    const std::string_view bytes = rest_.substr(0, count);
+  std::string_view take(std::size_t size) {
+    const std::string_view bytes = rest_.substr(0, size);
+    has_overrun_ |= bytes.size() < size;
     rest_.remove_prefix(bytes.size());
     return bytes;
   }
 
   std::string_view rest_;
+  bool has_overrun_ = false;
 };
 
 }  // namespace byzccl::torch::verify

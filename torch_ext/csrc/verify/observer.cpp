@@ -265,16 +265,42 @@ struct CollectiveContext : at::ObserverContext {
   const int exceptions = std::uncaught_exceptions();
 };
 
+std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function);
+
+Steps observed_steps() {
+  Steps steps;
+  std::vector<at::CallbackHandle> ended;
+  const std::lock_guard lock(registry().mutex);
+  for (const auto& entry : at::get_record_function_tls_().sorted_tls_callbacks_) {
+    if (entry.callback_.start() != &before) continue;
+    const auto found = registry().steps.find(entry.handle_);
+    if (found == registry().steps.end() ||
+        (found->second->only_records_messages && found->second->messages->is_overlong())) {
+      ended.push_back(entry.handle_);
+    } else if (!found->second->is_paused) {
+      steps.push_back(found->second);
+    }
+  }
+  for (const at::CallbackHandle handle : ended) at::removeCallback(handle);
+  return steps;
+}
+
+Steps verified_among(Steps steps) {
+  std::erase_if(steps, [](const auto& step) { return step->only_records_messages; });
+  return steps;
+}
+
 /// Torch catches and logs whatever a callback throws.
 std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function) {
   if (Observed::is_inside) return nullptr;
-  Steps steps = current_steps();
+  Steps steps = observed_steps();
   if (steps.empty()) return nullptr;
   std::optional<Call> call = is_intercepted() ? std::nullopt : call_of(function);
   if (AfterFunction finish = observe_collectives(function, call, steps)) {
     return std::make_unique<CollectiveContext>(std::move(finish));
   }
-  return call ? observe_operator(std::move(*call), std::move(steps)) : nullptr;
+  steps = verified_among(std::move(steps));
+  return call && !steps.empty() ? observe_operator(std::move(*call), std::move(steps)) : nullptr;
 }
 
 void after(const at::RecordFunction& function, at::ObserverContext* context) {
@@ -289,22 +315,7 @@ void after(const at::RecordFunction& function, at::ObserverContext* context) {
 
 }  // namespace
 
-Steps current_steps() {
-  Steps steps;
-  std::vector<at::CallbackHandle> ended;
-  const std::lock_guard lock(registry().mutex);
-  for (const auto& entry : at::get_record_function_tls_().sorted_tls_callbacks_) {
-    if (entry.callback_.start() != &before) continue;
-    const auto found = registry().steps.find(entry.handle_);
-    if (found == registry().steps.end()) {
-      ended.push_back(entry.handle_);
-    } else if (!found->second->is_paused) {
-      steps.push_back(found->second);
-    }
-  }
-  for (const at::CallbackHandle handle : ended) at::removeCallback(handle);
-  return steps;
-}
+Steps current_steps() { return verified_among(observed_steps()); }
 
 Observer::Observer(std::shared_ptr<StepCheck> step)
     : handle_(at::addThreadLocalCallback(at::RecordFunctionCallback(before, after)

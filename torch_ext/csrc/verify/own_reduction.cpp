@@ -39,9 +39,6 @@ std::uint64_t key_of(const std::weak_ptr<Transport>& connection) {
 
 void read_decision(byzccl::Pending& pending, std::uint64_t key, std::vector<Transfer>& transfers) {
   const Report report = pending.report();
-  const ResultFinding finding = report.check.finding;
-  BYZCCL_CHECK(finding != ResultFinding::kNotFinite,
-               "it has values that are not finite, or may have overflowed");
   const std::vector<double> weights = pending.own_weights();
   std::uint64_t decision = 0;
   for (const double each : report.weights)
@@ -51,6 +48,12 @@ void read_decision(byzccl::Pending& pending, std::uint64_t key, std::vector<Tran
     record.kind = hash_of(record.kind, key, record.collective, record.dtype, record.elements);
     record.call = hash_of(record.call, report.step);
     record.decision = static_cast<std::uint32_t>(decision);
+    if (report.check.finding == ResultFinding::kNotFinite) {
+      // Its terms then count as not finite, although no fingerprint has read them.
+      record.roundings = kRoundingsOfWeight;
+      transfers[i].weight = std::nan("");
+      continue;
+    }
     if (weights.size() != transfers.size() || std::isnan(weights[i])) {
       BYZCCL_CHECK(record.collective == Collective::kAllReduce, "it is no sum");
       continue;

@@ -19,6 +19,7 @@
 
 #include "torch_ext/csrc/byzccl_verifier.hpp"
 #include "torch_ext/csrc/verify/collective_check.hpp"
+#include "torch_ext/csrc/verify/message_log.hpp"
 #include "torch_ext/csrc/verify/operator_check.hpp"
 
 namespace byzccl::torch::verify {
@@ -81,8 +82,12 @@ class StepCheck {
   const std::int64_t step;
   std::atomic<bool> is_paused = false;
   bool is_rest = false;  ///< whether Verifier::verify_rest() has begun it
+  bool only_records_messages =
+      false;  ///< It then serves the next step's check, and verifies nothing.
   PinnedMemory pinned;
   CollectiveChecks collectives;
+  /// Those of the whole step and of the step before. Each is null if it was not observed.
+  std::shared_ptr<MessageLog> messages, previous_messages;
 
  private:
   void take_finished(bool wait);

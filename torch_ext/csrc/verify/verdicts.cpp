@@ -3,11 +3,10 @@
 
 #include <algorithm>
 #include <cstddef>
-#include <iomanip>
-#include <locale>
 #include <set>
-#include <sstream>
+#include <utility>
 
+#include "torch_ext/csrc/verify/fields.hpp"
 #include "torch_ext/csrc/verify/operators.hpp"
 
 namespace byzccl::torch::verify {
@@ -23,22 +22,19 @@ constexpr int kConfirmingChecks = 3;
 constexpr int kChecksPerFailingPeer = 5;
 /// Peers that have had other shapes get this many more checks to meet the same bug.
 constexpr int kChecksForOtherShapes = 3;
-/// Counts from the store are limited, so that their sums cannot overflow.
-constexpr std::int64_t kLargestCount = 1'000'000'000;
 
 using RanksByOperator = std::map<std::string, int>;
 
-void write_list(std::ostream& out, const std::vector<std::uint64_t>& list) {
-  out << ' ' << list.size();
-  for (const std::uint64_t each : list) out << ' ' << each;
+std::string text_of_list(const std::vector<std::uint64_t>& list) {
+  FieldWriter out;
+  for (const std::uint64_t each : list) out << static_cast<std::int64_t>(each);
+  return std::move(out.bytes);
 }
 
-bool read_list(std::istream& in, std::vector<std::uint64_t>& list) {
-  std::size_t size = 0;
-  in >> size;
-  list.clear();
-  for (std::uint64_t each = 0; list.size() < size && in >> each;) list.push_back(each);
-  return !in.fail();
+std::vector<std::uint64_t> parse_list(std::string_view text) {
+  std::vector<std::uint64_t> list;
+  for (FieldReader in(text); in.has_more();) list.push_back(in.number());
+  return list;
 }
 
 /// Whether one rank's errors are due to its device. The entries are sorted by their errors.
@@ -68,8 +64,8 @@ bool confirms_device(const std::vector<Summary::Entry>& entries, const Summary& 
   return is_confirmed;
 }
 
-/// The reason shows the last entry. It changes with each error, which prolongs the extra checks.
-OperatorVerdict verdict_on_errors(const std::vector<Summary::Entry>& entries, bool is_device) {
+/// The reason shows the last entry.
+RankVerdict verdict_on_errors(const std::vector<Summary::Entry>& entries, bool is_device) {
   std::int64_t errors = 0;
   for (const Summary::Entry& entry : entries) errors += entry.errors;
   const Summary::Entry& shown = entries.back();
@@ -80,7 +76,7 @@ OperatorVerdict verdict_on_errors(const std::vector<Summary::Entry>& entries, bo
         ". The cause may be the device or the kernel. If no other verdict follows, use "
         "save_operands, and run `byzccl doctor --operands` on a second device";
   }
-  return {shown.rank, is_device ? "device" : "transient", reason, shown.name};
+  return {{shown.rank, is_device ? "device" : "transient", reason, shown.name}, errors};
 }
 
 }  // namespace
@@ -95,45 +91,41 @@ void Summary::merge(const Summary& other) {
 }
 
 std::string Summary::text() const {
-  std::ostringstream out;
-  out.imbue(std::locale::classic());
-  out << step << ' ' << slowest << ' ' << failed_step << ' ' << spent_percent << ' '
-      << passed.size();
-  for (const auto& [call, checks] : passed) out << ' ' << call << ' ' << checks;
+  FieldWriter out, calls;
+  for (const auto& [call, checks] : passed) calls << static_cast<std::int64_t>(call) << checks;
+  out << step << slowest << failed_step << spent_percent << calls.bytes;
   for (const Entry& each : entries) {
-    out << '\n'
-        << each.rank << ' ' << each.name << ' ' << each.errors << ' ' << std::quoted(each.evidence)
-        << ' ' << each.since << ' ' << each.depends_on_batch;
-    write_list(out, each.checks);
-    write_list(out, each.calls);
+    out << each.rank << each.name << each.errors << each.evidence << each.since
+        << text_of_list(each.checks) << text_of_list(each.calls) << (each.depends_on_batch ? 1 : 0);
   }
-  return out.str();
+  return std::move(out.bytes);
 }
 
-Summary Summary::parse(const std::string& text) {
-  std::istringstream in(text);
-  in.imbue(std::locale::classic());
+Summary Summary::parse(std::string_view text) {
   Summary summary;
-  std::size_t calls = 0;
-  if (!(in >> summary.step >> summary.slowest >> summary.failed_step >> summary.spent_percent >>
-        calls)) {
-    return {};
+  FieldReader in(text);
+  summary.step = in.number();
+  summary.slowest = static_cast<int>(in.count());
+  summary.failed_step = in.number();
+  summary.spent_percent = static_cast<int>(in.count());
+  for (FieldReader calls(in.text()); calls.has_more();) {
+    std::int64_t& checks = summary.passed[calls.number()];
+    checks = calls.count();
   }
-  std::uint64_t call = 0;
-  for (std::int64_t checks = 0; calls > 0 && in >> call >> checks; --calls) {
-    summary.passed[call] = std::clamp<std::int64_t>(checks, 0, kLargestCount);
+  while (in.has_more()) {
+    summary.entries.push_back({.rank = static_cast<int>(in.number()),
+                               .name = std::string(in.text()),
+                               .errors = in.count(),
+                               .evidence = std::string(in.text()),
+                               .since = in.number(),
+                               .checks = parse_list(in.text()),
+                               .calls = parse_list(in.text()),
+                               .depends_on_batch = in.number() != 0});
   }
-  Entry each;
-  while (in >> each.rank >> each.name >> each.errors >> std::quoted(each.evidence) >> each.since >>
-         each.depends_on_batch) {
-    if (!read_list(in, each.checks) || !read_list(in, each.calls)) break;
-    each.errors = std::clamp<std::int64_t>(each.errors, 0, kLargestCount);
-    summary.entries.push_back(each);
-  }
-  return summary;
+  return in.has_overrun() ? Summary() : summary;
 }
 
-std::map<int, OperatorVerdict> verdicts_of(const Summary& summary, int ranks) {
+std::map<int, RankVerdict> verdicts_of(const Summary& summary, int ranks) {
   RanksByOperator failing, varying;
   std::map<int, std::vector<Summary::Entry>> by_rank;
   for (const Summary::Entry& entry : summary.entries) {
@@ -146,7 +138,7 @@ std::map<int, OperatorVerdict> verdicts_of(const Summary& summary, int ranks) {
     return entry.errors > 0 && failing[entry.name] > 1 && are_most(failing[entry.name]);
   };
 
-  std::map<int, OperatorVerdict> verdicts;
+  std::map<int, RankVerdict> verdicts;
   for (auto& [rank, entries] : by_rank) {
     OperatorVerdict verdict;
     std::vector<Summary::Entry> own_errors;
@@ -176,10 +168,11 @@ std::map<int, OperatorVerdict> verdicts_of(const Summary& summary, int ranks) {
       }
     }
     if (!own_errors.empty()) {
-      verdict =
+      verdicts[rank] =
           verdict_on_errors(own_errors, confirms_device(own_errors, summary, failing, ranks > 1));
+    } else if (!verdict.outcome.empty()) {
+      verdicts[rank] = {verdict};
     }
-    if (!verdict.outcome.empty()) verdicts[rank] = verdict;
   }
   return verdicts;
 }

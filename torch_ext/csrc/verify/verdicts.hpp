@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <map>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_verifier.hpp"
@@ -38,11 +39,16 @@ struct Summary {
 
   void merge(const Summary& other);
   std::string text() const;
-  /// Reads text() as far as it is valid.
-  static Summary parse(const std::string& text);
+  /// Reads text(). If fields are missing, the rank has verified nothing.
+  static Summary parse(std::string_view text);
+};
+
+struct RankVerdict {
+  OperatorVerdict verdict;
+  std::int64_t errors = 0;  ///< the wrong results that may be due to the rank's device
 };
 
 /// Returns the verdict on each rank that has one, given the summary of `ranks` ranks.
-std::map<int, OperatorVerdict> verdicts_of(const Summary& summary, int ranks);
+std::map<int, RankVerdict> verdicts_of(const Summary& summary, int ranks);
 
 }  // namespace byzccl::torch::verify

@@ -38,6 +38,8 @@ constexpr std::int64_t kLateSteps = 16;
 /// The steps that are verified after an error, and for a suspect. All ranks verify them: they would
 /// wait for the one anyway, and only their results can show that a kernel is flaky everywhere.
 constexpr std::int64_t kStepsAfterError = 100, kStepsForSuspect = 20;
+/// These follow the first check that is undecided, so that two steps in a row are observed.
+constexpr std::int64_t kStepsToDecide = 4;
 /// Such steps come from a reserve, which grows by one in kRefillEvery steps up to kReserve.
 constexpr std::int64_t kReserve = 200, kRefillEvery = 50;
 /// They also take at most this share of the job's time, beyond VerifierOptions::extra_seconds.
@@ -50,6 +52,7 @@ struct Verifier::State {
   /// What a rank publishes of one check, until all ranks have reported that check.
   struct CheckDetails {
     verify::CollectiveRecords collectives;
+    verify::MessageRecords messages;
     std::string attachment;
   };
 
@@ -67,15 +70,48 @@ struct Verifier::State {
   }
 
   void end_step() {
-    if (observer) checks.back()->collectives.end();
+    if (const auto ended = std::exchange(observed, nullptr)) ended->collectives.end();
+    has_messages |= messages && !messages->is_empty();
     observer.reset();
     if (const auto begin = std::exchange(extra_begin, {})) extra_time += Clock::now() - *begin;
   }
 
-  void observe() {
-    checks.push_back(std::make_shared<verify::StepCheck>(
-        options, *begun, verify::total(operators.failed), resources));
-    observer.emplace(checks.back());
+  bool is_due(std::int64_t step) const { return begins_period(begun, step) || is_followed(step); }
+  bool is_verifying() const { return observed && !observed->only_records_messages; }
+
+  void observe(const std::shared_ptr<verify::StepCheck>& check) {
+    check->messages = messages;
+    observed = check;
+    observer.emplace(check);
+  }
+
+  void begin_check(std::int64_t step) {
+    observe(checks.emplace_back(std::make_shared<verify::StepCheck>(
+        options, step, verify::total(operators.failed), resources)));
+  }
+
+  /// A check needs all messages of the step before it. Jobs without messages pay nothing for that.
+  void record_messages_for_next_step() {
+    if (!begun || !messages || !has_messages || !is_due(*begun + 1)) return messages.reset();
+    const auto check = std::make_shared<verify::StepCheck>(options, *begun, 0,
+                                                           std::make_shared<verify::Resources>());
+    check->only_records_messages = true;
+    observe(check);
+  }
+
+  /// Returns false if a device has not finished.
+  bool take_details(verify::StepCheck& check, bool wait) {
+    CheckDetails& out = details[check.step];
+    if (!check.collectives.report(out.collectives, wait)) return false;
+    if (check.is_rest) return true;
+    const auto& previous = check.previous_messages;
+    out.messages.has_previous = previous != nullptr;
+    if (previous && !previous->report(out.messages.previous, wait)) return false;
+    if (!check.messages->report(out.messages.current, wait)) return false;
+    for (const auto& [name, count] : check.messages->unverified())
+      out.collectives.unverified[name] += count;
+    if (!first_messages) first_messages = out.messages.current;
+    return true;
   }
 
   void take_results(bool wait) {
@@ -83,9 +119,7 @@ struct Verifier::State {
     for (; !checks.empty(); checks.pop_front()) {
       const std::optional<VerifiedOperators> results = checks.front()->results(wait);
       if (!results) return;
-      if (outdated == 0 &&
-          !checks.front()->collectives.report(details[checks.front()->step].collectives, wait))
-        return;
+      if (outdated == 0 && !take_details(*checks.front(), wait)) return;
       for (const auto& [name, evidence] : results->evidence) {
         const bool is_new = results->failed.contains(name) ? !operators.failed.contains(name)
                                                            : !operators.evidence.contains(name);
@@ -127,7 +161,9 @@ struct Verifier::State {
     out << own_summary().text() << last_wrong.first << last_wrong.second;
     std::erase_if(details, [&](const auto& each) { return each.first <= complete; });
     for (const auto& [step, each] : details) {
-      if (step <= own.step) out << step << each.collectives.text() << each.attachment;
+      if (step > own.step) continue;
+      out << step << each.collectives.text()
+          << (first_messages ? each.messages.text(*first_messages) : "") << each.attachment;
     }
     store.publish(std::move(out.bytes));
   }
@@ -137,19 +173,21 @@ struct Verifier::State {
                     const MergeAttachments& merge_attachments) const {
     Summary all;
     all.step = std::numeric_limits<std::int64_t>::max();
-    std::map<std::int64_t, std::map<int, std::string_view>> records;
+    std::map<std::int64_t, std::map<int, std::string_view>> records, links;
     std::map<std::int64_t, std::map<int, std::string>> attached;
     std::pair<std::int64_t, std::string_view> wrong{-1, ""};
     for (std::size_t i = 0; i < present.size(); ++i) {
       FieldReader in(texts[i]);
-      Summary one = Summary::parse(std::string(in.text()));
+      Summary one = Summary::parse(in.text());
       one.slowest = present[i];
       all.merge(one);
       const decltype(wrong) known{in.number(), in.text()};
       if (!known.second.empty()) wrong = std::max(wrong, known);
       while (in.has_more()) {
         const std::int64_t step = in.number();
-        records[step][job_ranks.empty() ? present[i] : job_ranks[present[i]]] = in.text();
+        const int job_rank = job_ranks.empty() ? present[i] : job_ranks[present[i]];
+        records[step][job_rank] = in.text();
+        links[step][job_rank] = in.text();
         if (const auto text = in.text(); !text.empty()) attached[step][present[i]] = text;
       }
     }
@@ -167,7 +205,9 @@ struct Verifier::State {
         all.failed_step = std::max(all.failed_step, step);
         if (options.on_error) options.on_error(error);
       }
-      outcomes << step << verify::judge_collectives(by_rank).text() << attachment.bytes;
+      verify::CollectiveOutcome outcome = verify::judge_collectives(by_rank);
+      verify::judge_messages(links[step], outcome);
+      outcomes << step << outcome.text() << attachment.bytes;
     }
     return (FieldWriter() << all.text()).bytes + outcomes.bytes;
   }
@@ -177,12 +217,18 @@ struct Verifier::State {
     const std::int64_t step = in.number();
     const std::string_view outcome = in.text(), attached = in.text();
     if (step <= complete) return;
-    auto [counts, wrong] = verify::CollectiveOutcome::parse(outcome);
+    auto [counts, wrong, is_undecided] = verify::CollectiveOutcome::parse(outcome);
     if (FieldReader attachment(attached); attachment.has_more()) {
       results.attachments.emplace_back(step, attachment.text());
     }
     for (const auto& [name, count] : counts.verified) collectives.verified[name] += count;
     for (const auto& [name, count] : counts.unverified) collectives.unverified[name] += count;
+    collectives.in_part += counts.in_part;
+    collectives.not_finite += counts.not_finite;
+    if (is_undecided) {
+      results.passed = false;
+      if (!std::exchange(was_undecided, true)) follow(collective_until, kStepsToDecide);
+    }
     if (!wrong) return;
     last_wrong = {step, std::string(outcome)};
     is_published = false;
@@ -205,7 +251,7 @@ struct Verifier::State {
         step, present, [&](const auto& texts) { return merge(present, texts, merge_attachments); });
     if (merged.empty()) throw Error("the rank that merges the results has not answered");
     FieldReader in(merged);
-    Summary all = Summary::parse(std::string(in.text()));
+    Summary all = Summary::parse(in.text());
     std::erase_if(all.entries, [&](auto& each) { return each.rank < 0 || each.rank >= size; });
     history.read(all);
     // Until the others have reported that step, a faulty kernel would look like a faulty device.
@@ -233,15 +279,15 @@ struct Verifier::State {
 
   void judge(const Summary& all, int ranks, VerifierResults& results) {
     bool is_open = false;
-    for (const auto& [other, verdict] : verify::verdicts_of(all, ranks)) {
-      OperatorVerdict& known = verdicts[other];
+    for (const auto& [other, found] : verify::verdicts_of(all, ranks)) {
+      const OperatorVerdict &verdict = found.verdict, &known = verdicts[other].verdict;
       if (known.outcome == "device" && verdict.outcome != "software") continue;
       if (verdict.outcome != known.outcome) results.verdicts.push_back(verdict);
       if (verdict.outcome == "transient") {
         is_open = true;
-        if (verdict.reason != known.reason) follow(error_until, kStepsAfterError);
+        if (found.errors != verdicts[other].errors) follow(error_until, kStepsAfterError);
       }
-      known = verdict;
+      verdicts[other] = found;
     }
     if (!is_open) error_until = -1;
   }
@@ -257,6 +303,10 @@ struct Verifier::State {
   std::deque<std::shared_ptr<verify::StepCheck>> checks;  ///< those whose results have not arrived
   std::size_t outdated = 0;  ///< how many of them began before the last restart
   std::optional<verify::Observer> observer;
+  std::shared_ptr<verify::StepCheck> observed;
+  std::shared_ptr<verify::MessageLog> messages;  ///< of this step, while all of it is observed
+  std::optional<verify::MessagesByEnd> first_messages;
+  bool has_messages = false;
   VerifiedOperators operators;
   Summary own;                                   ///< without the entries, which `operators` holds
   std::map<std::string, std::int64_t> since;     ///< as in Summary::Entry
@@ -275,10 +325,10 @@ struct Verifier::State {
   std::int64_t complete = -1;
   std::int64_t error_until = -1, suspect_until = -1, collective_until = -1, reserve = kReserve;
   VerifiedCollectives collectives;
-  bool had_wrong_collective = false;
+  bool had_wrong_collective = false, was_undecided = false;
   /// The step and the outcome. They are published again, for a rank whose store has failed then.
   std::pair<std::int64_t, std::string> last_wrong{-1, ""};
-  std::map<int, OperatorVerdict> verdicts;
+  std::map<int, verify::RankVerdict> verdicts;
 };
 
 Verifier::Verifier(VerifierOptions options) : state_(std::make_unique<State>()) {
@@ -309,7 +359,8 @@ void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size
   s.is_published = false;
   // The ranks of a new group may have different histories.
   s.spent_percent = 0;
-  s.had_wrong_collective = false;
+  s.had_wrong_collective = s.was_undecided = false;
+  s.first_messages.reset();
   s.last_wrong = {-1, ""};
   s.reserve = kReserve;
   s.complete = s.error_until = s.suspect_until = s.collective_until = -1;
@@ -323,23 +374,29 @@ bool Verifier::begin_step(std::int64_t step) {
   State& s = *state_;
   s.take_results(false);
   s.publish();
+  auto previous = std::exchange(s.messages, std::make_shared<verify::MessageLog>());
   if (!s.begins_period(std::exchange(s.begun, step), step)) {
-    if (!s.is_followed(step)) return false;
+    if (!s.is_followed(step)) {
+      s.record_messages_for_next_step();
+      return false;
+    }
     s.extra_begin = Clock::now();
   }
-  s.observe();
+  s.begin_check(step);
+  s.checks.back()->previous_messages = std::move(previous);
   return true;
 }
 
 bool Verifier::is_due(std::int64_t step) const {
   const std::lock_guard lock(state_->mutex);
-  return state_->begins_period(state_->begun, step) || state_->is_followed(step);
+  return state_->is_due(step);
 }
 
 void Verifier::verify_rest() {
   const std::lock_guard lock(state_->mutex);
-  if (!state_->begun || state_->observer) return;
-  state_->observe();
+  if (!state_->begun || state_->is_verifying()) return;
+  state_->end_step();
+  state_->begin_check(*state_->begun);
   state_->checks.back()->is_rest = true;
 }
 
@@ -352,13 +409,18 @@ void Verifier::attach(std::string text) {
 
 void Verifier::end_step(bool wait) {
   const std::lock_guard lock(state_->mutex);
-  state_->end_step();
-  if (wait) state_->take_results(true);
+  if (wait) {
+    state_->take_results(true);
+    state_->messages.reset();
+  } else if (state_->is_verifying()) {
+    state_->end_step();
+    state_->record_messages_for_next_step();
+  }
 }
 
 void Verifier::pause(bool paused) {
   const std::lock_guard lock(state_->mutex);
-  if (state_->observer) state_->checks.back()->is_paused = paused;
+  if (state_->observed) state_->observed->is_paused = paused;
 }
 
 VerifierResults Verifier::collect(std::int64_t step, const std::vector<int>& lost,
@@ -398,6 +460,7 @@ void Verifier::release(int rank) {
   s.awaited.clear();  // The store may still hold the rank's errors.
   if (rank != s.rank) return;
   s.take_results(true);
+  s.messages.reset();
   s.operators.failed.clear();
   s.operators.unrepeatable.clear();
   s.operators.evidence.clear();
@@ -409,6 +472,7 @@ void Verifier::restart() {
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
   s.end_step();
+  s.messages.reset();
   s.store.restart();
   s.details.clear();
   s.last_wrong = {-1, ""};
