@@ -61,6 +61,7 @@ _DEVICE_ACTIONS = {
     "more ranks",
     "observed": "No later step is clean. The rank stays in the job, and what it saves may be "
     "damaged",
+    "elsewhere": "No later step is clean. The rank's own group decides about its gradient",
 }
 
 _DEVICES = {
@@ -126,6 +127,12 @@ _DEVICES = {
 }
 
 _COLLECTIVES = {
+    "other-group-link": Message(
+        "{who}, with another part of the model, keep getting wrong sums. Evidence: {reason}",
+        "Those sums were discarded, so they have not harmed the model",
+        SELFTEST,
+        repeat=Repeat.ONCE,
+    ),
     "wrong-collective": Message(
         'a collective gave a wrong result (verdict "collective"). Evidence: {reason}',
         "No device is blamed, and no later step is clean",
@@ -176,6 +183,19 @@ _COLLECTIVES = {
 }
 
 _MODEL = {
+    "non-finite-model": Message(
+        "the model is not finite on {who}: there is NaN or infinity in {tensors}",
+        _NOT_CLEAN,
+        "Stop the job, and look for the cause in its data, its learning rate or its precision. "
+        "{restart}",
+        "unsound",
+    ),
+    "other-group-failed": Message(
+        "{who}, with another part of the model, failed the check of {source}",
+        _NOT_CLEAN,
+        "Read the warning that the first of them has logged. {restart}",
+        "unsound",
+    ),
     "replica-mismatch": Message(
         "the replica of {who} differs from most in the values of the parameter {parameter}",
         {"healed": "byzccl will overwrite it with the majority's copy", "kept": _NOT_CLEAN},
@@ -269,6 +289,13 @@ _GRADIENTS = {
         "If it recurs, inspect the rank's data and host",
         "altered",
     ),
+    "non-finite-steps": Message(
+        "the gradient was not finite in the last {count} steps, which a GradScaler's overflows do "
+        "not explain, so the job is not learning",
+        "None, because too many ranks are affected to exclude them",
+        "Stop the job, and look for the cause in its data, its learning rate or its precision",
+        "stalled",
+    ),
     "frequent-outliers": Message(
         "{rule} has altered {altered} of {steps} steps{place}, for outliers of {who}",
         _CONTINUES,
@@ -306,6 +333,29 @@ _GRADIENTS = {
 
 _COVERAGE = {
     "check-summary": Message("{summary}", event="verified", level=INFO, repeat=Repeat.ONCE),
+    "not-covered": Message(
+        "the checks do not cover {what}", event="verified", level=INFO, repeat=Repeat.ONCE
+    ),
+    "ranks-not-covered": Message(
+        "not every rank has stepped an optimizer under verification: no check covers {who}",
+        "The other ranks are checked, and advice on checkpoints lists these as not covered",
+        "If they train, verify them too, with manual_steps=True if they have no optimizer",
+        "verified",
+    ),
+    "replicas-unknown": Message(
+        "{names} began equal on several ranks and diverged at the first change, as experts and "
+        "shards do, but also replicas whose gradients are not reduced",
+        "They are compared only where they stayed equal, and are listed as not covered",
+        "If they should be equal, pass them to must_match= or --must-match",
+        "verified",
+        INFO,
+        Repeat.ONCE,
+    ),
+    "updates-differ": Message(
+        "the ranks took their checksums after different updates, so no replicas are compared",
+        event="verified",
+        level=INFO,
+    ),
     "operators-not-covered": Message(
         "verification covers {share} of {who}: it has not seen {unseen}. Of what it has seen, "
         "{summary}",
@@ -404,8 +454,13 @@ _FILES = {
     ),
     "checkpoint-skipped": Message(
         "the newest checkpoint, {newest}, {status}",
-        "{chosen} is chosen",
+        "{chosen} is chosen{remarks}",
         "Run `byzccl report` on the run log for the reason",
+    ),
+    "checkpoint-chosen": Message("the newest checkpoint, {chosen}, is chosen{remarks}", level=INFO),
+    "log-shared": Message(
+        "another group of ranks writes {shared} for the whole job, so this one writes {own}",
+        level=INFO,
     ),
     "log-empty": Message(
         "no checkpoint is known to be clean, because {path} has no run",

@@ -8,15 +8,18 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Protocol
 
+import torch.distributed as dist
 from typing_extensions import Self
 
 from byzccl import _C
+from byzccl._health.finite_values import FiniteValues
 from byzccl._health.saved import Saved, optional_count
 from byzccl._health.settings import settings_of
 from byzccl._health.verdict import Verdict
 from byzccl._probe.prober import NEEDS, Prober
 from byzccl._training import robust_state
 from byzccl._training.voters import Voters
+from byzccl._verify.other_groups import OtherGroups
 from byzccl._verify.verified import Verified
 from byzccl._verify.watched import WatchedChecks
 from byzccl._watch.job import Job, Reductions
@@ -71,6 +74,7 @@ class Robust(ABC):
         self._job = Job(self, reductions, voters)
         self._watch = Watch(self, reductions, voters, on_exceed="warn")
         self._job.monitor.add(WrongSums())
+        self._job.monitor.add(FiniteValues())
 
     @property
     def rule(self) -> str:
@@ -239,6 +243,9 @@ class Robust(ABC):
             if settings.verify_every:
                 self._verification = WatchedChecks(self._job)
                 self._job.monitor.add(self._verification)
+                for each in self._communicators[:1]:
+                    if each.size < dist.get_world_size():
+                        self._job.monitor.add(OtherGroups(self._job, each.global_ranks))
         elif settings.verify_every or settings.log:
             option = "verify_every" if settings.verify_every else "log"
             raise InvalidArgument(

@@ -370,13 +370,11 @@ def test_repairs_by_check_replicas_are_on_record(rank, tmp_path):
         assert [each.damaged_at for each in view.ranks] == [None, 0, 2]
 
 
-@pytest.mark.parametrize("manual_steps", [False, True])
 @on_ranks(N, limit=150)
-def test_an_observer_calls_no_step_clean_after_damage_to_all_parameters(rank, manual_steps):
+def test_no_manual_step_is_clean_after_damage_to_all_parameters(rank):
     ddp = DistributedDataParallel(mlp())
-    with byzccl.verify(3, manual_steps=manual_steps) as verifier:
-        if manual_steps:
-            ddp.register_forward_pre_hook(lambda *_: verifier.step())
+    with byzccl.verify(3, manual_steps=True) as verifier:
+        ddp.register_forward_pre_hook(lambda *_: verifier.step())
         optimizer = train(ddp, 5)
         dist.monitored_barrier()
         for parameter in ddp.parameters():
@@ -392,7 +390,7 @@ def test_an_observer_tells_damage_at_the_start_from_differences_by_design(rank, 
     ddp, own = DistributedDataParallel(net), nn.Parameter(torch.full((4,), float(rank)))
     optimizer = torch.optim.SGD([*net.parameters(), own])
     net[1].bias.data += is_damaged and rank == 0
-    with byzccl.verify(3, may_differ=net[0]) as verifier:
+    with byzccl.verify(3) as verifier:
         for step in range(8):
             (ddp(torch.tensor([int((rank, step) == (1, 2))])) * own).sum().backward()
             optimizer.step()
@@ -470,7 +468,7 @@ def test_what_one_rank_changes_on_purpose_is_left_alone_beside_damage(rank, chec
 
     said = listen()
     assert values(**{check: 3}) == values()
-    assert str(said).count("It is left alone") == (rank == 0 and way != "unfrozen later")
+    assert str(said).count("It is left alone") == (rank == 0)
 
 
 @on_ranks(5, limit=150)

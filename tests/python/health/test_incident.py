@@ -89,7 +89,7 @@ def test_a_job_names_rank_0_stops_and_recovers_without_it(flags, tmp_path, cli):
     assert recovered < loss_of(run / "checkpoint-10.pt") / 2
     now, before = json.loads(cli("report", run / "run.jsonl", "--json")[1])["answer"]
     assert re.fullmatch(
-        r"All ranks last passed a check at optimizer step 30, .* UTC\.", *now["lines"]
+        r"All ranks last passed a check at optimizer step 30, .* UTC\..*", *now["lines"]
     )
     assert before["lines"][1:] == ["It is no longer in the job.", "The job resumed at step 10."]
 

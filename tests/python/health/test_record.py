@@ -4,6 +4,7 @@
 import gzip
 import json
 import pickle
+import re
 import resource
 import signal
 from functools import partial
@@ -12,6 +13,7 @@ import pytest
 from monitors import Scripted
 
 import byzccl
+from byzccl._health.advice import Moment
 from byzccl._health.findings import Failed, NotCovered, Notice, Passed, WrongCollective
 from byzccl._health.interrupts import is_interrupt
 from byzccl._health.monitor import Source, Step
@@ -99,6 +101,22 @@ def test_a_clean_step_needs_equal_replicas():
     assert health.failed(300, {0: DEVICE})[0].last_clean_step == 100
 
 
+@pytest.mark.parametrize(("period", "reach"), [(1, None), (10, 3600), (100, 0)])
+def test_the_advice_says_how_far_back_a_rare_fault_may_reach(period, reach, tmp_path, caplog, cli):
+    health = record(log=(log := tmp_path / "run.jsonl"), verify_every=100)
+    health.note_moment(Moment(10_000, 1.0, 5000))
+    health.passed(10_000)
+    for k in range(2 * period + 1):
+        health.note_trial(10_100 + k, has_error=k % period == 0)
+        if k % (2 * period) == 0:
+            health.failed(10_100 + k, {2: DEVICE if k else TRANSIENT})
+    health.close()
+    # 0.9^29 < 5 % < 0.9^28, so that is 28 checks of 50 optimizer steps.
+    for said in caplog.messages[-1], str(json.loads(cli("top", log, "--json")[1])["answer"]):
+        found = re.search(r"may reach back to optimizer step (\d+)", said)
+        assert "optimizer step 5000 or earlier" in said and (found and int(found[1])) == reach
+
+
 class Sums(Source):
     """Finds a contained error in step 1, one that stops the job in 2, and a harmful one in 3."""
 
@@ -129,7 +147,7 @@ def test_a_source_warns_stops_the_job_ends_the_clean_steps_and_keeps_its_count(t
     with pytest.raises(byzccl.CollectiveError, match=r"step 2 or earlier.* covered small errors"):
         health.act()
     (warning,) = caplog.records
-    assert warning.code == json.loads(log.read_text().splitlines()[1])["code"] == "wrong-collective"
+    assert warning.code == json.loads(log.read_text().splitlines()[2])["code"] == "wrong-collective"
     assert warning.message.startswith("[wrong-collective] step 1: ") and health.release_collective()
     health.after_step(Step(3))
     health.act()

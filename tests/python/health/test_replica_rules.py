@@ -116,3 +116,41 @@ def test_an_observer_is_silent_about_shards_also_if_the_first_steps_change_nothi
                 optimizer.param_groups[0]["lr"] = rate
                 train(model, 4, lambda _, m=model: m(torch.randn(8, 16)).exp().mean(), optimizer)
         assert clean_and_damaged(verifier) == (6, 0) and said == [], layout
+
+
+@pytest.mark.parametrize(
+    ("mistake", "entry"),
+    [*product(["unfrozen", "seeds"], ["robustify", "verify"]), ("unreduced", "verify")],
+)
+@on_ranks(3, limit=150)
+def test_stated_replicas_that_were_never_equal_after_a_change_are_reported(rank, mistake, entry):
+    net, said = mlp(seed=rank), listen()
+    net[0].requires_grad_(mistake != "unfrozen")
+    if mistake == "seeds":
+        model = fully_shard(net, mesh=init_device_mesh("cpu", (3, 1), mesh_dim_names=("r", "s")))
+    else:
+        model = DistributedDataParallel(net)
+    if entry == "verify":
+        owner = closed = byzccl.verify(3)
+    else:
+        closed = (owner := byzccl.robustify(model, against="faults", verify_every=3)).watch
+    optimizer = torch.optim.SGD(net.parameters(), 0.1)
+    for step in range(12):
+        if step == 4:
+            net.requires_grad_()
+        train(net if mistake == "unreduced" else model, 1, optimizer=optimizer)
+        dist.barrier()
+    closed.close()
+    assert clean_and_damaged(owner) == (3 if mistake == "unfrozen" else -1, 0)
+    assert str(said).count("[replica") == str(said).count("[replicas-split]") == (rank == 0)
+
+
+@on_ranks(N, limit=150)
+def test_a_replica_that_makes_its_rank_a_suspect_is_healed_at_once(rank):
+    ddp = DistributedDataParallel(mlp())
+    robust = byzccl.robustify(ddp, against="faults", verify_every=100)
+    optimizer = train(ddp, 5)
+    if rank == BAD:
+        ddp.module[0].weight.data[0, 0] = torch.nan
+    train(ddp, 4, optimizer=optimizer)
+    assert clean_and_damaged(robust) == (0, 1) and robust.check_replicas(optimizer) == ()

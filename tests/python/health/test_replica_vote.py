@@ -29,7 +29,11 @@ class Job:
         ]
         for record, replicas in zip(self.records, self.replicas, strict=True):
             record.add(replicas)
+            replicas.connect(size)
         self.step = -1
+        assert self.is_clean()
+        for each in (each for values in self.values for each in values):
+            each.data *= 2  # Only what has changed is compared.
 
     def is_clean(self):
         self.step += 1
@@ -73,7 +77,7 @@ def test_a_split_is_said_once_and_ends_the_clean_steps_while_it_lasts(size, capl
         job.negate(0, *range(size // 2))
         job.values[0][1].data.div_(0.9).mul_(0.9)
         assert not job.is_clean() and not job.is_clean()
-        job.values[0][1].data = noise(1)
+        job.values[0][1].data = 2 * noise(1)
         job.negate(0, *range(size // 2))
     (said,) = caplog.messages
     assert "SGD.0.0 (ranks 0" in said and "may_differ" in said and not job.damaged()
@@ -94,6 +98,7 @@ def test_no_rank_is_blamed_if_each_changes_other_parameters():
 
 def test_rounding_is_said_once_and_hides_no_damage(caplog):
     job = Job()
+    assert job.is_clean()
     job.values[0][0].data.div_(0.9).mul_(0.9)
     assert job.is_clean() and job.is_clean()
     assert ["within rounding" in each for each in caplog.messages] == [True]
@@ -115,12 +120,44 @@ def test_a_sketch_tells_rounding_from_damage(dtype):
 
 @pytest.mark.parametrize("size", [2, 6])
 def test_plain_shards_that_begin_equal_are_no_replicas(size, caplog):
-    job = Job(size, lambda rank: [noise(rank % 2), torch.zeros(100), noise(2, 4)])
+    job = Job(size, lambda rank: [noise(rank % 2), torch.zeros(100), noise(2, 4), noise(3)])
+    for rank, (*_, few, decayed) in enumerate(job.values):
+        few.grad, decayed.grad = noise(rank % 2, 4), torch.zeros(100)
     assert job.is_clean()
-    for rank, (_, bias, few) in enumerate(job.values):
-        bias.data += rank % 2
-        few.data += rank % 2
+    for rank, values in enumerate(job.values):
+        for each in values:
+            each.data += rank % 2
     assert job.is_clean() and not caplog.messages
+    assert "at their first change (SGD.0.2, SGD.0.1)" in str(job.records[0].record.not_covered)
+
+
+def test_declared_replicas_are_compared_from_the_start(caplog):
+    job = Job(2, lambda rank: [noise(rank), torch.zeros(100)], must_match=["*.1", "norm"])
+    job.values[0][1].data += 1
+    assert not job.is_clean()
+    assert [each.code for each in caplog.records] == ["unmatched-declaration", "replicas-split"]
+    for wrong in (3, {"tp": "norm"}):
+        with pytest.raises(byzccl.InvalidArgument, match="must_match"):
+            byzccl.verify(must_match=wrong)
+
+
+def test_tables_of_different_sizes_and_numbers_hide_no_replica():
+    job = Job(values=lambda rank: [*(noise(k, 70 + rank) for k in range(rank)), noise(9)])
+    assert job.is_clean()
+    job.negate(-1, 2)
+    assert not job.is_clean() and job.damaged() == 1
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_checksums_of_different_updates_are_neither_compared_nor_remembered(size, caplog):
+    job = Job(size)
+    for ranks in [0], range(1, size):
+        job.negate(0, *ranks)
+        for rank in ranks:
+            job.replicas[rank].note_update(1)
+        assert job.is_clean() == (0 not in ranks) and not caplog.messages
+    job.negate(0, 0)
+    assert not job.is_clean()
 
 
 def test_all_optimizers_that_the_ranks_share_are_compared():
@@ -130,6 +167,8 @@ def test_all_optimizers_that_the_ranks_share_are_compared():
     for values, optimizers in zip(job.values, job.optimizers, strict=True):
         values.append(nn.Parameter(noise(9)))
         optimizers.append(torch.optim.SGD(values[-1:]))
+    assert job.is_clean()
+    job.negate(-1, *range(4))
     assert job.is_clean() and "6 of this rank's 7" in job.replicas[0].summary()
     job.negate(-1, 0)
     assert not job.is_clean()

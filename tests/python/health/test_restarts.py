@@ -131,7 +131,7 @@ def test_the_choice_follows_the_restarts(job, fault, cli):
     assert job.choices() == (20, 25)
     job.run(60, 75, hosts="bcd")  # Only the first run has saved that step.
     job.run(70, 95, hosts="bcd")
-    assert job.choices() == (25, 25)
+    assert job.choices() == (20, 25)  # No later run has seen the values of step 25.
     job.run(25, 36, hosts="bcd")
     assert job.choices() == (30, 35)
     for arguments in [job.folder], [job.log, "--checkpoints", job.folder]:
@@ -142,6 +142,13 @@ def test_the_choice_follows_the_restarts(job, fault, cli):
 def test_a_device_that_fails_at_once_puts_its_last_run_in_doubt(job, hosts, expected):
     job.run(0, 15)
     job.run(15, 21, {15: "device"}, hosts)
+    assert job.choices() == expected
+
+
+@pytest.mark.parametrize(("resumed", "expected"), [(10, (10, 15)), (15, (15, 15))])
+def test_a_later_run_vouches_only_for_a_checkpoint_that_it_has_continued(job, resumed, expected):
+    job.run(0, 15)
+    job.run(resumed, resumed + 2)
     assert job.choices() == expected
 
 

@@ -10,7 +10,7 @@ import time
 import pytest
 import torch
 import torch.distributed as dist
-from probed import mlp, train
+from probed import batch, mlp, train
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
@@ -61,6 +61,25 @@ def test_a_handler_for_faulty_devices_survives_a_wrong_collective(rank, tmp_path
     assert robust.state_dict()["wrong_collective_step"] == 8 and not (tmp_path / "hosts").exists()
     close()
     return raised.value.verdicts
+
+
+@on_ranks(3)
+def test_optimizer_steps_continue_from_a_state_that_has_them():
+    def state_after(state):
+        ddp, robust, _ = started("robustify")
+        robust.load_state_dict(state or robust.state_dict())
+        optimizer = torch.optim.SGD(ddp.parameters())
+        for step in range(8):
+            ddp(batch(step)).square().mean().backward()
+            if step % 2:
+                optimizer.step()
+        return robust.state_dict()
+
+    new = state_after(None)
+    old = {name: value for name, value in new.items() if "optimizer_step" not in name}
+    for state, expected in (new, 6), (old, None):
+        after = state_after(state)
+        assert (after["last_clean_step"], after["last_clean_optimizer_step"]) == (12, expected)
 
 
 @on_ranks(3)

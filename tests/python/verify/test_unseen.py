@@ -35,9 +35,7 @@ def test_no_step_is_clean_while_one_rank_hides_its_passes(tmp_path, cli):
     (warning,), others = run(2, body)
     assert "step 8: verification covers little of rank 1" in warning and others == []
     assert "does not make a step clean" in warning and "verifies_next_step" in warning
-    assert "have not covered the backward pass" in " ".join(
-        cli("top", tmp_path / "log", "--once")[1].split()
-    )
+    assert "; the backward pass" in " ".join(cli("top", tmp_path / "log", "--once")[1].split())
 
 
 def test_an_optimizer_without_operators_fails_no_check_of_an_accumulating_job():
@@ -73,8 +71,8 @@ def test_the_warning_the_summary_and_the_advice_name_transformer_engine(tmp_path
 
     (texts,) = run(1, body, init=False)
     report = " ".join(cli("top", tmp_path / "log", "--once")[1].split()).partition("To do")[2]
-    words = "not (seen|covered) Transformer Engine's modules"
-    assert all(re.search(words, text) for text in (*texts, report[:250]))
+    words = "not (seen |covered .*)Transformer Engine's modules"
+    assert all(re.search(words, text) for text in (*texts, report[:400]))
 
 
 @pytest.mark.parametrize("uses_rule", [False, True])

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Finds out through a store whether all ranks are about to begin the same collective work."""
+"""How checks use a store: to gather texts, and to find out whether all ranks are ready."""
 
 from __future__ import annotations
 
@@ -20,6 +20,22 @@ PATIENCE = 5.0
 def timed(store: Store) -> _C.TimedStore:
     """Returns the store as checks use it: with a timeout, and over torch's own connection."""
     return _C.TimedStore(store, 5000, may_connect=False)
+
+
+def post(store: _C.TimedStore | None, topic: str, rank: int, text: str) -> None:
+    """Returns once gather() would find the text. The next check reports a store that has failed."""
+    if store is not None:
+        with suppress(Error):
+            store.put(key := f"{topic}/{rank}", text)
+            store.has([key])  # A TCPStore does not acknowledge a put.
+
+
+def gather(store: _C.TimedStore | None, topic: str, size: int) -> list[str]:
+    """Returns what each rank has posted, or "". It waits for no rank."""
+    if store is not None:
+        with suppress(Error):
+            return [x or "" for x in store.get_all([f"{topic}/{rank}" for rank in range(size)])]
+    return [""] * size
 
 
 def meet(

@@ -14,7 +14,7 @@ from byzccl._elastic.replica_repair import Repair
 from byzccl._health.checksums import values_of
 from byzccl._health.model import Model
 from byzccl._health.monitor import Monitor
-from byzccl._health.replica_comparison import Held, ReplicaComparison
+from byzccl._health.replica_comparison import Held, ReplicaComparison, renormed_ids
 from byzccl._health.replica_vote import Outcome
 from byzccl._torch.autograd import version_of
 from byzccl._torch.optim import is_zero_redundancy
@@ -33,6 +33,8 @@ class ModelReplicas(ReplicaComparison):
         self._model, self._part = model, part
         # A discriminator is frozen in the pass of its generator, which may be a step's first.
         self._reduced = {name for name, each in model().parameters.items() if each.requires_grad}
+        self._unfrozen: set[str] = set()
+        """DDP does not reduce what was frozen at first, so that is compared but never healed."""
         with without_torch_function():  # A lazy parameter refuses most calls.
             self._agreed_versions = {k: version_of(x) for k, x in model().parameters.items()}
 
@@ -46,20 +48,20 @@ class ModelReplicas(ReplicaComparison):
 
     def _held(self, monitor: Monitor) -> dict[str, Held]:
         root, parameters, ddp = self._model()
-        kinds = torch.nn.Embedding, torch.nn.EmbeddingBag  # max_norm rewrites the rows of a batch.
-        renormed = {path for path, x in root.named_modules() if isinstance(x, kinds) and x.max_norm}
+        exempt = self._declared("may_differ", monitor.settings.may_differ, parameters)
+        exempt |= renormed_ids(root)
+        stepped = {id(each) for _, _, each in monitor.optimizers.parameters()}
         trained, optimizers, held = coverage.trained_ids(), monitor.optimizers.all(), {}
         may_train_copies = ddp is None or trained.isdisjoint(map(id, parameters.values()))
         for name, each in parameters.items():
             # Master weights are plain tensors, and may be made later.
-            is_shared = name in self._reduced or not isinstance(each, torch.nn.Parameter)
-            label = (
-                f"model:{self._part}"
-                if is_shared and name.rpartition(".")[0] not in renormed
-                else ""
-            )
+            is_reduced = name in self._reduced or not isinstance(each, torch.nn.Parameter)
             has_state = any(each in optimizer.state for optimizer in optimizers)
-            is_trained = may_train_copies or has_state or id(each) in trained
+            if id(each) in stepped and (each.requires_grad or has_state):
+                self._unfrozen.add(name)
+            is_compared = (is_reduced or name in self._unfrozen) and id(each) not in exempt
+            label = f"part {self._part}" if is_compared else ""
+            is_trained = is_reduced and (may_train_copies or has_state or id(each) in trained)
             held[name] = Held(name, each, label, is_trained, self._state(name, each, optimizers))
         return held
 
@@ -95,7 +97,7 @@ class ReplicaGuard(ModelReplicas):
         """A rank that has run out of data keeps older values until the end of the Join."""
         return {} if self._has_joined else super()._held(monitor)
 
-    def _progress(self, held: list[Held]) -> tuple[int, int | None]:
+    def _progress(self) -> tuple[int, int | None]:
         return self._skipped, self._agreements if self._has_seen_join else None
 
     @contextmanager
@@ -134,12 +136,12 @@ class ReplicaGuard(ModelReplicas):
             or self._resumptions != monitor.record.resumptions
         ):
             return
-        held, out = self._undeclared(monitor), self._vote.last
+        held, out = self._held(monitor), self._vote.last
         tensors = {
             name: {"": values}
             | {k: x for k, x in each.state.items() if k not in out.own_state.get(name, ())}
             for name, each in held.items()
-            if (values := values_of(each.parameter)) is not None
+            if each.label and (values := values_of(each.parameter)) is not None
         }
         # Until the repair, damage spreads between a parameter and its master weights.
         also = [name for name in tensors if self._has_masters and name not in out.unequal]

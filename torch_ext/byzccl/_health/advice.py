@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from typing import NamedTuple
 
@@ -16,10 +17,46 @@ class Moment(NamedTuple):
     optimizer_step: int | None = None
     """The updates of the model so far; None if they were not counted."""
 
+    def is_after(self, other: Moment) -> bool:
+        """The stages of a pipeline may count different numbers of reductions."""
+        if self.optimizer_step is None or other.optimizer_step is None:
+            return self.step > other.step
+        return self.optimizer_step > other.optimizer_step
+
     def __str__(self) -> str:
         if self.optimizer_step is None:
             return f"step {self.step}"
         return f"optimizer step {self.optimizer_step}"
+
+
+class RareFault(NamedTuple):
+    """A fault that only some checks show, so that it may be older than the last clean step."""
+
+    errors: int
+    checks: int
+    """Those after the first error. That one started them, and would bias the rate."""
+    step: int
+    optimizer_step: int | None
+    """How far back the fault may reach."""
+
+    @classmethod
+    def estimate(cls, errors: int, checks: int, clean: Moment, every: int) -> RareFault:
+        """At the rate `errors / checks`, one fault in 20 passes more checks than this allows."""
+        passed = math.floor(math.log(0.05) / math.log(1 - errors / checks))
+        step = max(0, clean.step - passed * every)
+        updates = clean.optimizer_step and clean.optimizer_step * step // max(1, clean.step)
+        return cls(errors, checks, step, updates)
+
+
+def rarity(fault: RareFault | None) -> str:
+    """Returns a remark to follow advice()."""
+    if fault is None:
+        return ""
+    earliest = Moment(fault.step, None, fault.optimizer_step)
+    return (
+        f". The fault recurred in only {fault.errors} of {fault.checks} checks, so it may have "
+        f"passed earlier ones, and may reach back to {earliest}"
+    )
 
 
 def date(seconds: float) -> str:

@@ -23,6 +23,11 @@ def values_of(tensor: torch.Tensor) -> torch.Tensor | None:
     return data if is_dense and is_plain and data.untyped_storage().nbytes() else None
 
 
+def in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
+    """That order needs no copy of a tensor in channels_last."""
+    return tensor if tensor.is_contiguous() else tensor.permute(tensor.dim_order())
+
+
 def digests(tensors: Sequence[torch.Tensor | None]) -> list[int]:
     """Returns a checksum of the bits of each dense tensor, and 0 for None."""
     # Callers add these up in int64.

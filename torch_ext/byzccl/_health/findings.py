@@ -7,6 +7,8 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
+from byzccl._health.advice import Moment
+
 
 @dataclass(frozen=True)
 class Notice:
@@ -60,6 +62,15 @@ class NotCovered:
     notice: Notice | None = None
     blocks: bool = False
     """Whether no step is clean until the same source has passed again."""
+    key: str = ""
+    """If given, `what` replaces that of the source's earlier finding with this key."""
+
+
+@dataclass(frozen=True)
+class CleanUntil:
+    """The last clean steps of the job's other groups of ranks. No later step is clean."""
+
+    moments: Sequence[Moment | None]
 
 
 @dataclass(frozen=True)
@@ -79,4 +90,4 @@ class WrongCollective:
     """Whether `on_fault="raise"` raises CollectiveError before the next step."""
 
 
-Finding: TypeAlias = Passed | Failed | NotCovered | WrongCollective | Notice | Entry
+Finding: TypeAlias = Passed | Failed | NotCovered | CleanUntil | WrongCollective | Notice | Entry

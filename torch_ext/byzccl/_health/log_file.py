@@ -58,12 +58,17 @@ class LogFile:
         self.path = user_path(path).absolute()
         self._file = self.path.open("ab", buffering=0)
         self._is_regular = self.path.is_file()
-        # The previous job may have ended in the middle of a line.
-        self._unwritten = bytearray(b"" if self._tail(1) in (b"", b"\n") else b"\n")
+        self.move_to(self.path)
         self._newest: dict[tuple[str, object], dict[str, Any]] = {}
         """The last entry of each event and rank, in order. A new file begins with these."""
         self._size, self._looked_at = 0, -math.inf
         self._has_failed = False
+
+    def move_to(self, path: Path) -> None:
+        """Writes another regular file. Call it before the first entry."""
+        self.path = path
+        # The previous job may have ended in the middle of a line.
+        self._unwritten = bytearray(b"" if self._tail(1) in (b"", b"\n") else b"\n")
 
     def _tail(self, size: int) -> bytes:
         if not (self._is_regular and os.access(self.path, os.R_OK)):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The keyword by which a program declares the parameters that may differ between replicas."""
+"""The keywords by which a program declares parameters that may differ, or that must match."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
 import torch
+from torch.distributed import ProcessGroup
 
 from byzccl._inputs.arguments import type_name
 from byzccl.errors import InvalidArgument
@@ -15,9 +16,12 @@ from byzccl.errors import InvalidArgument
 Declaration: TypeAlias = str | torch.Tensor | torch.nn.Module
 """A parameter's name, in which `*` stands for any text, a parameter, or a module."""
 MayDiffer: TypeAlias = Declaration | Sequence[Declaration] | None
+MustMatch: TypeAlias = MayDiffer | Mapping[ProcessGroup, MayDiffer]
+Replicated: TypeAlias = tuple[tuple[ProcessGroup | None, tuple[Declaration, ...]], ...]
+"""The parameters that are equal within each group. None stands for all ranks."""
 
 
-def declarations_of(value: object) -> tuple[Declaration, ...]:
+def declarations_of(value: object, keyword: str = "may_differ") -> tuple[Declaration, ...]:
     """Raises InvalidArgument, also for an iterator, which an adapter may have to read twice."""
     if value is None:
         return ()
@@ -25,10 +29,21 @@ def declarations_of(value: object) -> tuple[Declaration, ...]:
     for each in found:
         if not isinstance(each, Declaration):
             raise InvalidArgument(
-                "may_differ must be a name, a parameter, a module or a list of those, got "
+                f"{keyword} must be a name, a parameter, a module or a list of those, got "
                 + type_name(each)
             )
     return found
+
+
+def replicated_of(value: object) -> Replicated:
+    """Reads `must_match`. Raises InvalidArgument."""
+    by_group = value if isinstance(value, Mapping) else {None: value}
+    for group in by_group:
+        if group is not None and not isinstance(group, ProcessGroup):
+            raise InvalidArgument(
+                f"must_match needs process groups as keys, got {type_name(group)}"
+            )
+    return tuple((group, declarations_of(each, "must_match")) for group, each in by_group.items())
 
 
 def matches(declaration: Declaration, parameters: Mapping[str, torch.Tensor]) -> set[str]:

@@ -19,9 +19,10 @@ from typing import Any, NamedTuple, Protocol
 import torch
 
 from byzccl import _C
-from byzccl._health.advice import Moment, advice, caveat, unit
+from byzccl._health.advice import Moment, advice, caveat, rarity, unit
 from byzccl._health.exclude_file import ExcludeFile
 from byzccl._health.findings import (
+    CleanUntil,
     Entry,
     Failed,
     Finding,
@@ -54,7 +55,7 @@ _CODES = {
     "inconclusive": "inconclusive-check",
     "healthy": "healthy-device",
 }
-_DEVICES = "devices"
+DEVICES = "devices"
 """Verification and probes both give their evidence under this name."""
 
 
@@ -95,6 +96,14 @@ class Source:
     def resume(self, counters: Mapping[str, int]) -> None:
         """Gets the counters() of all sources from a checkpoint, which may lack any of them."""
 
+    def delays_stop(self) -> bool:
+        """Returns whether `on_fault="raise"` must wait for another step."""
+        return False
+
+    def own_log(self, path: Path) -> Path:
+        """Returns another file for the run log, if other ranks write this one."""
+        return path
+
     def log_header(self) -> Mapping[str, Any]:
         """Returns fields for the start entry of the run log."""
         return {}
@@ -114,6 +123,12 @@ class Inspection(Source):
 
     def applies(self, monitor: Monitor) -> bool:
         return True
+
+    def before_update(self, optimizer: torch.optim.Optimizer) -> None:
+        """Runs before each call of an optimizer in a verified step."""
+
+    def restart(self) -> None:
+        """No outcome will follow for the reports so far."""
 
     def report(self, monitor: Monitor, step: int) -> Any:
         """It may wait for the device. If it raises, the check counts as missed."""
@@ -161,7 +176,10 @@ class Monitor:
         self._counts = dict.fromkeys(
             ("checks", "missed_checks", "damaged_replicas", "wrong_collectives", "checks_ended"), 0
         )
+        self._step = 0
+        """The step of the findings that come without one."""
         self._checked: int | None = None
+        self._outcome: type[Passed | Failed | NotCovered] = NotCovered
         self._misses, self._why_missed = 0, ""
         self._excluded: set[int | None] = set()
         """The job ranks whose verdict "device" has excluded their gradient."""
@@ -187,6 +205,9 @@ class Monitor:
     def root(self) -> torch.nn.Module | None:
         return None if self.model is None else self.model.root()
 
+    def modules(self) -> list[torch.nn.Module]:
+        return self.optimizers.modules() if (root := self.root()) is None else [root]
+
     def configure(self, settings: Settings) -> None:
         """Takes other settings, and warns if the exclude file lists a host of this job."""
         self.settings = settings
@@ -206,7 +227,7 @@ class Monitor:
     def after_step(self, step: Step) -> None:
         if self._awaits_log and self.ranks.speaks():
             self._take_over_log(step.number)
-        self._has_steps = True
+        self._has_steps, self._step = True, step.number
         for source in list(self._sources.values()):
             self.take(source.name, source.after_step(self, step))
 
@@ -230,7 +251,7 @@ class Monitor:
 
     def _error(self) -> FaultyDeviceError | None:
         causes = [each for _, each in sorted(self.record.standing.items()) if each.stops]
-        if not causes:
+        if not causes or any(each.delays_stop() for each in self._sources.values()):
             return None
         devices = [each for each in causes if each.verdict.outcome == "device"]
         kind, causes = (FaultyDeviceError, devices) if devices else (CollectiveError, causes)
@@ -256,10 +277,16 @@ class Monitor:
                         self.record.note_error(self.ranks.job_ranks[rank])
                     if notice is not None:
                         self.tell(notice, failed=True)
-                case NotCovered(_, notice):
+                case NotCovered(what, notice):
                     self.record.note(source, finding)
-                    if notice is not None:
-                        self.tell(notice, **self._coverage())
+                    if notice is not None or what:
+                        plain = Notice("not-covered", self._step, {"what": what}, key=what)
+                        self.tell(notice or plain, **self._coverage())
+                case CleanUntil(moments):
+                    before = self.record.clean
+                    self.record.limit(moments)
+                    if self.record.clean != before and self._checked is not None:
+                        self._write_check(self._checked)
                 case WrongCollective():
                     self._take_collective(finding)
 
@@ -287,11 +314,12 @@ class Monitor:
     def _advice(self, has_device: bool = False) -> str:
         clean = self.record.clean
         remarks = unit(clean, self.optimizers.reductions_per_update())
+        remarks += rarity(self.record.rare_fault(self.settings.verify_every))
         remarks += caveat(self._coverage().get("unseen", ""))
         return advice(clean, has_device=has_device) + remarks
 
     def _coverage(self) -> dict[str, str]:
-        return {"unseen": ", ".join(self.record.not_covered)} if self.record.not_covered else {}
+        return {"unseen": "; ".join(self.record.not_covered)} if self.record.not_covered else {}
 
     def _take_collective(self, wrong: WrongCollective) -> None:
         if not wrong.is_contained:
@@ -319,8 +347,18 @@ class Monitor:
 
     # Checks, which verification and probes carry out
 
-    def inspections(self) -> list[Inspection]:
-        return [x for x in self._sources.values() if isinstance(x, Inspection) and x.applies(self)]
+    def inspections(self, all: bool = False) -> list[Inspection]:
+        """With `all`, it includes those that do not apply to the job so far."""
+        found = (each for each in self._sources.values() if isinstance(each, Inspection))
+        return [each for each in found if all or each.applies(self)]
+
+    def checks(self) -> int:
+        return self._counts["checks"]
+
+    def note_trial(self, step: int, has_error: bool) -> None:
+        """Counts a verified step for the rate of a fault, ahead of its findings."""
+        self._step = step
+        self.record.note_trial(has_error)
 
     def moment(self, step: int) -> Moment:
         """Returns the present, for a step that is about to begin."""
@@ -349,9 +387,12 @@ class Monitor:
             whole[rank] = report
         return {x.name: x.merge(self, {k: whole[k][x.name] for k in whole}) for x in inspections}
 
-    def judge(self, step: int, merged: dict[str, Any] | str) -> bool:
-        """Takes the result of merge(). Returns whether all inspections have passed."""
-        inspections, passed = self.inspections(), 0
+    def judge(self, step: int, merged: dict[str, Any] | str, is_extra: bool = False) -> bool:
+        """Takes the result of merge(). Returns whether all inspections have passed.
+
+        An extra check makes no step clean, because the fault that has caused it may be rare.
+        """
+        inspections, passed, self._step = self.inspections(), 0, step
         if isinstance(merged, str):
             for each in inspections:
                 self.record.note(each.name, NotCovered(blocks=True))
@@ -360,7 +401,7 @@ class Monitor:
         for each in inspections:
             findings = list(each.judge(self, step, merged[each.name]))
             passed += Passed(step) in findings
-            self.take(each.name, findings)
+            self.take(each.name, (x for x in findings if not (is_extra and x == Passed(step))))
         return passed == len(inspections)
 
     def repair(self, step: int, has_met: bool = False) -> None:
@@ -369,15 +410,18 @@ class Monitor:
 
     def conclude(self, step: int, devices: Passed | Failed | NotCovered) -> None:
         """Ends a check, given what it has found about the devices."""
-        self.record.note(_DEVICES, devices)
-        outcome = self.record.conclude([_DEVICES, *(each.name for each in self.inspections())])
+        self.record.note(DEVICES, devices)
+        outcome = self.record.conclude([DEVICES, *(each.name for each in self.inspections())])
         if outcome is NotCovered and isinstance(devices, Passed):  # An inspection was missed.
             return
         if self._misses:
             self.tell(Notice("checks-resumed", step))
         self._counts["checks"] += step != self._checked
-        self._checked, self._misses = step, 0
-        saved = self.saved()
+        self._checked, self._outcome, self._misses = step, outcome, 0
+        self._write_check(step)
+
+    def _write_check(self, step: int) -> None:
+        saved, outcome = self.saved(), self._outcome
         self.write(
             "check", step=step, passed=outcome is Passed, inconclusive=outcome is NotCovered,
             **saved._replace(faulty=self._logged_faults | saved.faulty).write(),
@@ -440,13 +484,19 @@ class Monitor:
 
     def _retract(self, step: int, rank: int, among: Ranks) -> None:
         """A kernel with a bug may fail on one rank long before it does on the others."""
-        self.record.withdraw(among.job_ranks[rank])
-        row = self.ranks.row_of(among.job_ranks[rank])
-        if row not in (self.ranks.row_of(x.job_rank) for x in self.record.faulty()):
-            if self._gradients is not None and row is not None:
+        self.withdraw(step, among.job_ranks[rank])
+        self.tell(Notice("device-cleared", step, {"who": among.name([rank])}))
+
+    def withdraw(self, step: int, job_rank: int) -> None:
+        if job_rank not in self.record.standing:
+            return
+        self.record.withdraw(job_rank)
+        if (row := self.ranks.row_of(job_rank)) is None:
+            self.write("withdrawn", step=step, job_rank=job_rank)
+        elif row not in (self.ranks.row_of(each.job_rank) for each in self.record.faulty()):
+            if self._gradients is not None:
                 self._gradients.include(row)
             self.write("released", step=step, rank=row)
-        self.tell(Notice("device-cleared", step, {"who": among.name([rank])}))
 
     def _announce(
         self, step: int, diagnosis: Diagnosis, ranks: Sequence[int], among: Ranks
@@ -476,6 +526,8 @@ class Monitor:
         """Excludes the devices' gradients if it may. Returns the `case` of the message."""
         if not self.settings.enforces or self._gradients is None:
             return "observed"
+        if verdicts[0].job_rank not in self.ranks.job_ranks:
+            return "elsewhere"
         for verdict in verdicts:
             self._excluded.discard(verdict.job_rank)
             row = self.ranks.row_of(verdict.job_rank)
@@ -491,9 +543,9 @@ class Monitor:
             self.flush()
 
     def release(self, rank: int) -> None:
-        # No call can release a rank of another group. The next check restores its verdict.
+        # No call can release a rank of another group. So any release withdraws its verdict.
         for other in self.record.standing.keys() - {NO_RANK, *self.ranks.job_ranks}:
-            self.record.withdraw(other)
+            self.withdraw(self._step, other)
         self.record.release(self.ranks.job_ranks[rank], self.ranks.machines[rank])
         self._logged_faults.pop(self.ranks.machines[rank], None)
 
@@ -608,6 +660,10 @@ class Monitor:
         if self._log is None or self._has_started:
             return
         self._has_started = True
+        for source in self._sources.values():
+            if (own := source.own_log(self._log.path)) != self._log.path:
+                say("log-shared", shared=self._log.path, own=own)
+                self._log.move_to(own)
         header = {k: x for each in self._sources.values() for k, x in each.log_header().items()}
         header = header or {
             "rule": "", "policy": "warn", "kind": "rank",
@@ -644,7 +700,9 @@ class Monitor:
             self.take(source.name, source.repeat_entries(step - 1 if is_shared else 0))
 
     def _fields_of(self, verdict: Verdict) -> dict[str, Any]:
-        return asdict(verdict) | {"reductions": self.optimizers.reductions_per_update()}
+        rare = self.record.rare_fault(self.settings.verify_every)
+        more = {} if rare is None else {"rare_fault": rare._asdict()}
+        return asdict(verdict) | {"reductions": self.optimizers.reductions_per_update()} | more
 
     def _repeat_verdicts(self) -> None:
         for standing in self.record.standing.values():
@@ -655,7 +713,8 @@ class Monitor:
         fields = {"code": code, "said": said} | self._fields_of(verdict)
         if verdict.outcome == "collective":
             self.write(MESSAGES[code].event, **fields, failed=self.record.wrong_since is not None)
-        elif (row := self.ranks.row_of(verdict.job_rank)) is not None:
+        else:
+            row = self.ranks.row_of(verdict.job_rank)
             left_out = verdict.outcome == "device" and verdict.job_rank in self._excluded
             self.write("verdict", **fields, row=row, left_out=left_out, owns_shard=self._has_shards)
 

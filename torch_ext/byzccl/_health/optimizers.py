@@ -5,12 +5,14 @@ from __future__ import annotations
 
 import os
 import weakref
+from collections import Counter
 from collections.abc import Callable
 
 import torch
 from torch.optim import Optimizer
 
 from byzccl._torch.compiler import outside_compiler
+from byzccl._torch.modules import outermost_holders
 from byzccl._torch.optim import StepHooks
 
 
@@ -72,6 +74,8 @@ class Optimizers:
     def __init__(self) -> None:
         self._stepped = weakref.WeakKeyDictionary[Optimizer, bool]()
         """For each, whether it is known to hold parameters of the model."""
+        self._searched: set[int] = set()
+        self._modules: list[weakref.ref[torch.nn.Module]] = []
 
     def note(self, optimizer: Optimizer) -> None:
         self._stepped[optimizer] = True
@@ -79,6 +83,38 @@ class Optimizers:
     def all(self) -> list[Optimizer]:
         """Returns those that have updated the model, in the order of their first steps."""
         return list(self._stepped)
+
+    def parameters(self) -> list[tuple[str, Optimizer, torch.Tensor]]:
+        """Returns those of all() with their names, which are distinct."""
+        found, seen = [], Counter[str]()
+        for optimizer in self.all():
+            seen[kind := type(optimizer).__name__] += 1
+            kind += f"{seen[kind]}" * (seen[kind] > 1)
+            # ZeRO shows the optimizer one group at a time, but the others keep their state.
+            shown = set(map(id, parameters_of(optimizer)))
+            rest = [x for x in optimizer.state if torch.is_tensor(x) and id(x) not in shown]
+            for g, group in enumerate([*optimizer.param_groups, {"params": rest}]):
+                names = dict(enumerate(group.get("param_names", ())))
+                for k, each in enumerate(group["params"]):
+                    seen[name := names.get(k, f"{kind}.{g}.{k}")] += 1
+                    found.append((name + f".{seen[name]}" * (seen[name] > 1), optimizer, each))
+        return found
+
+    def modules(self) -> list[torch.nn.Module]:
+        """Returns the outermost modules with these parameters. Only a change causes a search."""
+        ids = {id(x) for _, _, x in self.parameters() if isinstance(x, torch.nn.Parameter)}
+        known = ids | {id(torch.distributed.group.WORLD)}  # A new group comes with a new DDP.
+        if ids and (not known <= self._searched or any(each() is None for each in self._modules)):
+            self._searched, self._modules = known, [*map(weakref.ref, outermost_holders(ids))]
+        return [module for each in self._modules if (module := each()) is not None]
+
+    def are_frozen(self) -> bool:
+        """Returns whether there are parameters, of which none is trained."""
+        own = [each for optimizer in self.all() for each in parameters_of(optimizer)]
+        return bool(own) and all(
+            isinstance(x, torch.nn.Parameter) and not x.requires_grad and x.grad is None
+            for x in own
+        )
 
     def updates_before(self, step: int) -> int | None:
         """Returns the job's optimizer steps when `step` begins, or None if they are unknown."""

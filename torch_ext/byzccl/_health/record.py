@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
-from byzccl._health.advice import Moment
+from byzccl._health.advice import Moment, RareFault
 from byzccl._health.findings import Failed, NotCovered, Passed
 from byzccl._health.saved import Saved
 from byzccl._health.verdict import NO_RANK, Verdict
@@ -15,6 +15,14 @@ from byzccl.machine import Machine
 
 _KEPT = 128
 """The moments of this many checks are kept."""
+
+
+def listed(ranks: Collection[int]) -> str:
+    """Names ranks of which only the numbers are known."""
+    shown = ", ".join(map(str, sorted(ranks)[:8])) + f" and {len(ranks) - 8} more" * (
+        len(ranks) > 8
+    )
+    return f"rank{'s' * (len(ranks) > 1)} {shown}"
 
 
 class Ranks(NamedTuple):
@@ -61,7 +69,6 @@ class Record:
     def __init__(self) -> None:
         self.standing: dict[int, Standing] = {}
         """By job rank, or NO_RANK for a collective: the last verdict that was not "healthy"."""
-        self.not_covered: tuple[str, ...] = ()
         self.wrong_since: int | None = None
         """The first step with a wrong collective, also before a restart. No later one is clean."""
         self.resumptions = 0
@@ -70,6 +77,15 @@ class Record:
         """How often each job rank was released. A check then forgets its errors."""
         self._evidence: dict[str, Passed | Failed | NotCovered] = {}
         """The last finding of each source."""
+        self._gaps: dict[tuple[str, str], str] = {}
+        """What is not covered, by source and key."""
+        self._limits: Sequence[Moment | None] = ()
+        self._trials = 0, 0
+        """The verified steps with an error, and all of them."""
+        self._trials_before: dict[int, tuple[int, int]] = {}
+        """By job rank, or NO_RANK: those up to its first error."""
+        self._rates: dict[int, tuple[int, int]] = {}
+        """Those between the first error and the confirmation."""
         self._moments: dict[int, Moment] = {}
         self._clean: list[Moment] = []
         self._clean_before: dict[int, Moment | None] = {}
@@ -78,30 +94,62 @@ class Record:
         """The devices that were confirmed before a restart, with the step."""
 
     @property
-    def clean(self) -> Moment | None:
-        """The last clean step."""
+    def own_clean(self) -> Moment | None:
+        """The last clean step, if these ranks were the whole job."""
         return self._clean[-1] if self._clean else None
+
+    @property
+    def clean(self) -> Moment | None:
+        """The job's last clean step."""
+        clean = self.own_clean
+        for limit in self._limits:
+            if clean is None or limit is None:
+                return None
+            if clean.is_after(limit):
+                clean = next((x for x in reversed(self._clean) if not x.is_after(limit)), limit)
+        return clean
+
+    @property
+    def not_covered(self) -> tuple[str, ...]:
+        return self.not_covered_without("")
+
+    def not_covered_without(self, source: str) -> tuple[str, ...]:
+        return tuple({what: 0 for (name, _), what in self._gaps.items() if what and name != source})
+
+    def failing(self) -> list[str]:
+        return [source for source, last in self._evidence.items() if isinstance(last, Failed)]
 
     def conclude(self, required: Collection[str]) -> type[Passed | Failed | NotCovered]:
         """Ends a check. A step is clean if no source fails, and all `required` ones have passed."""
-        has_failure = any(isinstance(each, Failed) for each in self._evidence.values())
         # A faulty device may pass by chance.
-        if has_failure or self.wrong_since is not None or self.faulty():
+        if self.failing() or self.wrong_since is not None or self.faulty():
             return Failed
         steps = [x.step for x in map(self._evidence.get, required) if isinstance(x, Passed)]
         if len(steps) < len(required):
             return NotCovered
-        if not self._clean or self._clean[-1].step < min(steps) or min(steps) in self._moments:
-            self._go_to(self._moment_at(min(steps)))
+        self._go_to(self._moment_at(min(steps)))
         return Passed
 
     def note(self, source: str, finding: Passed | Failed | NotCovered) -> None:
         if isinstance(finding, NotCovered):
-            if finding.what and finding.what not in self.not_covered:
-                self.not_covered += (finding.what,)
+            self._gaps[source, finding.key or finding.what] = finding.what
             if not finding.blocks:
                 return
         self._evidence[source] = finding
+
+    def limit(self, moments: Sequence[Moment | None]) -> None:
+        self._limits = moments
+
+    def note_trial(self, has_error: bool) -> None:
+        self._trials = self._trials[0] + has_error, self._trials[1] + 1
+
+    def rare_fault(self, every: int) -> RareFault | None:
+        """Returns how far back a confirmed fault may reach, if that is before the clean step."""
+        rates = [rate for rate in self._rates.values() if 0 < rate[0] < rate[1]]
+        if not rates or (clean := self.clean) is None:
+            return None
+        fault = RareFault.estimate(*min(rates, key=lambda x: x[0] / x[1]), clean, every)
+        return fault if fault.step < clean.step else None
 
     def note_moment(self, moment: Moment) -> None:
         """Takes the beginning of a checked step, ahead of that check's findings."""
@@ -125,11 +173,19 @@ class Record:
 
     def note_error(self, job_rank: int, is_confirmed: bool = False) -> None:
         """The checks that a confirmed device has passed since its first error prove nothing."""
-        before = self._clean_before.setdefault(job_rank, self._clean[-1] if self._clean else None)
+        before = self._clean_before.setdefault(job_rank, self.own_clean)
+        self._trials_before.setdefault(job_rank, self._trials)
+        if is_confirmed:
+            self._confirm(job_rank)
         if is_confirmed and self._clean and (before is None or before.step < self._clean[-1].step):
             self._go_to(before)
 
+    def _confirm(self, job_rank: int) -> None:
+        errors, checks = self._trials_before.setdefault(job_rank, self._trials)
+        self._rates[job_rank] = self._trials[0] - errors, self._trials[1] - checks
+
     def note_wrong_data(self, step: int) -> None:
+        self._confirm(NO_RANK)
         if self.wrong_since is None:
             self.wrong_since = step
             self.rewind(step)
@@ -152,6 +208,8 @@ class Record:
         self.withdraw(job_rank)
         self.releases[job_rank] += 1
         self._clean_before.pop(job_rank, None)
+        self._trials_before.pop(job_rank, None)
+        self._rates.pop(job_rank, None)
         self._earlier.pop(machine, None)
 
     def verdicts(self) -> tuple[Verdict, ...]:
@@ -169,9 +227,10 @@ class Record:
     def resume(self, saved: Saved, *, has_other_ranks: bool = False) -> None:
         """Continues from a checkpoint. A wrong collective of this run stays."""
         if has_other_ranks:
-            self.standing, self._clean_before = {}, {}
+            self.standing, self._clean_before, self._trials_before, self._rates = {}, {}, {}, {}
         self._clean = [] if saved.clean is None else [saved.clean]
         self._moments, self._evidence = {}, {}
+        self._limits = [saved.clean] * bool(self._limits)
         self._earlier |= saved.faulty
         self.resumptions += 1
         if self.wrong_since is None:

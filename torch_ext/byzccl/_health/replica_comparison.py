@@ -9,20 +9,27 @@ import json
 import os
 import zlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from functools import cache
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 
-from byzccl._health.checksums import digests, values_of
-from byzccl._health.findings import Failed, Finding, Notice, Passed
+from byzccl._health.checksums import digests, in_memory_order, values_of
+from byzccl._health.findings import Failed, Finding, NotCovered, Notice, Passed
 from byzccl._health.may_differ import Declaration, matches
 from byzccl._health.monitor import Inspection, Monitor
 from byzccl._health.replica_vote import Outcome, Report, Row, Vote
 from byzccl._health.rounding import sketches
 from byzccl._torch.autograd import version_of
+from byzccl._torch.modules import saved_tensors
 from byzccl._torch.tensors import without_torch_function
+
+UNCOMPARED = (
+    "damage to stored tensors that are compared with no replica, such as shards and buffers"
+)
+
+Packed: TypeAlias = tuple[str, str]
+"""A hash of a rank's checksums, and its Report."""
 
 _CODES = {"differs": "replica-changed", "tie": "replicas-split", "rounding": "replica-rounding"}
 
@@ -33,21 +40,24 @@ class Held(NamedTuple):
     name: str
     parameter: torch.Tensor
     label: str
-    """It has the form "set:shard", and is equal on replicas. If empty, nothing is compared."""
+    """It is equal on replicas. If empty, nothing is compared."""
     is_trained: bool
     state: Mapping[str, torch.Tensor]
+    gradient: torch.Tensor | None = None
 
 
 def short_hash(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
 
 
-def _in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
-    """That order needs no copy of a tensor in channels_last."""
-    return tensor if tensor.is_contiguous() else tensor.permute(tensor.dim_order())
+def renormed_ids(root: torch.nn.Module) -> set[int]:
+    """Returns the ids of the embeddings in which `max_norm` rewrites the rows of each batch."""
+    kinds = torch.nn.Embedding, torch.nn.EmbeddingBag
+    renormed = (x for x in root.modules() if isinstance(x, kinds) and x.max_norm)
+    return {id(each) for module in renormed for each in module.parameters()}
 
 
-def _unpack(text: str) -> Report:
+def unpack(text: str) -> Report:
     rows, *rest = json.loads(zlib.decompress(base64.b64decode(text)))
     return Report({key: Row(*row) for key, row in rows.items()}, *rest)
 
@@ -60,9 +70,8 @@ class ReplicaComparison(Inspection):
     def __init__(self) -> None:
         self._vote = Vote()
         self._rounded: set[int] = set()
-        self._first: dict[str, int] = {}
-        self._versions: dict[int, dict[str, int]] = {}
-        """For each check whose outcome is due, the parameters' counts of in-place operations."""
+        self._reported: dict[int, dict[str, tuple[str, int]]] = {}
+        """For each check whose outcome is due: the parameters' names and in-place operations."""
         self._agreed_versions: dict[str, int] = {}
         self._compared = self._total = self._damages = 0
         self._unmatched: dict[str, str] = {}
@@ -71,13 +80,18 @@ class ReplicaComparison(Inspection):
         """Returns the parameters, under keys that are the same on their replicas."""
         raise NotImplementedError
 
-    def _progress(self, held: list[Held]) -> tuple[int, int | None]:
+    def _progress(self) -> tuple[int, int | None]:
         """Returns the `position` and the `agreements` of a Report."""
         return 0, None
 
-    def _divide(self, reports: dict[int, Report], out: Outcome) -> list[dict[int, Report]]:
-        """Returns the groups of replicas among the ranks of one label."""
-        return [reports]
+    def _compare(
+        self, entries: Mapping[int, Packed], faulty: Collection[int], out: Outcome
+    ) -> set[tuple[int, ...]]:
+        """Judges the ranks of one label, unless all have the same bits. Returns their groups."""
+        if len(entries) == 1:
+            return set()
+        self._vote.judge({rank: unpack(text) for rank, (_, text) in entries.items()}, faulty, out)
+        return {tuple(entries)}
 
     def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
         """Gets each outcome before it becomes the vote's last one."""
@@ -100,69 +114,67 @@ class ReplicaComparison(Inspection):
                 self._unmatched = {"keyword": keyword, "entry": entry, "example": min(named)}
         return declared
 
-    def _undeclared(self, monitor: Monitor) -> dict[str, Held]:
-        self._unmatched = {}
-        held = self._held(monitor)
-        named = {each.name: each.parameter for each in held.values()}
-        self._total = len(named)
-        declared = self._declared("may_differ", monitor.settings.may_differ, named)
-        return {k: x for k, x in held.items() if x.label and id(x.parameter) not in declared}
-
     def report(self, monitor: Monitor, step: int) -> dict[str, Any]:
         """Has a hash and a Report for each label. Equal hashes spare unpacking the reports."""
-        held = self._undeclared(monitor)
+        self._unmatched = {}
+        every = self._held(monitor)
+        held = {key: each for key, each in every.items() if each.label}
         values = {key: values_of(x.parameter) for key, x in held.items()}
-        dense = {k: _in_memory_order(x) for k, x in values.items() if x is not None and x.numel()}
-        states = [_in_memory_order(x) for key in dense for x in held[key].state.values()]
+        dense = {k: in_memory_order(x) for k, x in values.items() if x is not None and x.numel()}
+        self._total = len({id(each.parameter) for each in every.values()})
+        saved = {id(x) for root in monitor.modules() for _, x in saved_tensors(root)}
+        is_partial = len({id(x.parameter) for x in held.values()}) < max(len(saved), self._total)
+        gradients = (None if (x := held[key].gradient) is None else values_of(x) for key in dense)
+        of_gradient = iter(digests([None if x is None else in_memory_order(x) for x in gradients]))
+        states = [in_memory_order(x) for key in dense for x in held[key].state.values()]
         sums = digests([*dense.values(), *states])
         of_state, tables = iter(sums[len(dense) :]), defaultdict[str, dict[str, Row]](dict)
         with without_torch_function():
-            self._versions[step] = versions = {k: version_of(held[k].parameter) for k in dense}
+            versions = {k: version_of(held[k].parameter) for k in dense}
+        self._reported[step] = {k: (held[k].name, x) for k, x in versions.items()}
         for key, checksum, sketch in zip(dense, sums, sketches([*dense.values()]), strict=False):
-            name, _, label, is_trained, state = held[key]
+            name, _, label, is_trained, state, _ = held[key]
             writes = versions[key] - self._agreed_versions.setdefault(key, versions[key])
             tables[label][key] = Row(
-                name, dense[key].numel(), checksum, self._first.setdefault(key, checksum), sketch,
+                name, dense[key].numel(), checksum, next(of_gradient), sketch,
                 {each: next(of_state) for each in state}, writes if is_trained else None,
             )  # fmt: skip
         packed = {}
         for each, rows in tables.items():
-            text = json.dumps(Report(rows, *self._progress([held[key] for key in rows])))
+            text = json.dumps(Report(rows, *self._progress()))
             bits = short_hash([(key, row.checksum, row.state) for key, row in rows.items()])
             packed[each] = bits, base64.b64encode(zlib.compress(text.encode())).decode()
-        return {"nonce": os.urandom(8).hex(), "labels": packed}
+        return {
+            "nonce": os.urandom(8).hex(),
+            "labels": packed,
+            "partial": bool(every) and is_partial,
+        }
 
     def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> dict[str, Any]:
-        out, labels = Outcome(), defaultdict[str, dict[int, tuple[str, str]]](dict)
+        out, labels = Outcome(), defaultdict[str, dict[int, Packed]](dict)
         for rank, report in reports.items():
             out.nonce = report["nonce"]
+            out.is_partial |= report["partial"]
             for label, entry in report["labels"].items():
                 labels[label][rank] = entry
-        unpack, faulty = cache(_unpack), set(filter(monitor.is_faulty, reports))
-        groups: set[tuple[int, ...]] = set()
-        paired = {label.partition(":")[0] for label, each in labels.items() if len(each) > 1}
-        for label, entries in labels.items():
-            if len(entries) == 1 and label.partition(":")[0] in paired:
-                continue  # A lone rank must not make the others stop comparing these parameters.
-            if len(entries) > 1 and len({bits for bits, _ in entries.values()}) == 1:
-                groups.add(tuple(entries))
-                continue
-            for group in self._divide({k: unpack(text) for k, (_, text) in entries.items()}, out):
-                if len(group) > 1:
-                    groups.add(tuple(group))
-                    self._vote.judge(group, faulty, out)
+        faulty, groups = set(filter(monitor.is_faulty, reports)), set[tuple[int, ...]]()
+        for entries in labels.values():
+            is_equal = len(entries) > 1 and len({bits for bits, _ in entries.values()}) == 1
+            groups |= {tuple(entries)} if is_equal else self._compare(entries, faulty, out)
         if any(out.unequal.values()):  # The warning of rounding says that the step is clean.
             out.findings = [each for each in out.findings if each[0] != "rounding"]
         out.groups, out.ranks = len(groups), len(set().union(*groups))
         return {name: value for name, value in vars(out).items() if value}
 
     def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
-        out, versions = Outcome(**merged), self._versions.get(step, {})
-        self._versions = {k: each for k, each in self._versions.items() if k > step}
+        out, reported = Outcome(**merged), self._reported.get(step, {})
+        self._reported = {k: each for k, each in self._reported.items() if k > step}
         if self._unmatched and self._vote.last.nonce:  # Some optimizer may begin a little later.
             yield Notice("unmatched-declaration", step, self._unmatched)
-        self._compared = sum(out.unshared.get(key, True) for key in versions)
-        self._agreed_versions |= {k: x for k, x in versions.items() if not out.unequal.get(k)}
+        if out.is_partial:
+            yield NotCovered(UNCOMPARED)
+        self._compared = len({name for name, _ in reported.values()})
+        self._agreed_versions |= {k: x for k, (_, x) in reported.items() if not out.unequal.get(k)}
         self._damages += len(
             {groups[0][0] for kind, groups, _ in out.findings if kind == "damaged"}
         )

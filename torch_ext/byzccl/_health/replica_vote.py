@@ -17,8 +17,8 @@ class Row(NamedTuple):
     name: str
     size: int
     checksum: int
-    first: int
-    """The checksum in the first check."""
+    gradient: int
+    """The checksum of its gradient, or 0."""
     sketch: Sequence[float]
     state: Mapping[str, int]
     """The checksums of the tensors that optimizers keep for it."""
@@ -53,8 +53,10 @@ class Outcome:
     """No majority agrees on these."""
     own_state: dict[str, list[str]] = field(default_factory=dict)
     """The state that differs although its parameter is equal."""
-    unshared: dict[str, bool] = field(default_factory=dict)
-    """For each parameter that differed from the start, whether it has replicas on fewer ranks."""
+    alone: list[str] = field(default_factory=list)
+    """The names of the parameters that have changed, and have stayed equal on no two ranks."""
+    is_partial: bool = False
+    """Whether some rank holds tensors that are compared with no replica."""
 
 
 def groups_of(values: Mapping[int, Hashable]) -> list[list[int]]:

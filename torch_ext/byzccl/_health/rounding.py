@@ -38,8 +38,7 @@ def _folded(flat: torch.Tensor) -> torch.Tensor:
 def sketches(tensors: Sequence[torch.Tensor]) -> list[list[float]]:
     """Returns a sketch of each nonempty tensor, which is empty unless the dtype is a usual float.
 
-    It has the range of the values, the limits for rounding in all elements and in a few, and the
-    signed sums of the cells.
+    It has the limits for rounding in all elements and in a few, and the signed sums of the cells.
     """
     found: list[list[float]] = [[] for _ in tensors]
     floats = {k: each for k, each in enumerate(tensors) if each.dtype in _TOLERANCES}
@@ -52,18 +51,14 @@ def sketches(tensors: Sequence[torch.Tensor]) -> list[list[float]]:
         for k, (low, high, norm, *cells) in zip(rows, table.tolist(), strict=True):
             limits = [_TOLERANCES[floats[k].dtype] * x for x in (norm, 2 * max(-low, high))]
             limits[1] += 2**-24 * norm  # The sum of a column has a rounding error of its own.
-            found[k] = [float(f"{x:.2g}") for x in (high - low, *limits)]
+            found[k] = [float(f"{x:.2g}") for x in limits]
             found[k] += (float(f"{x:.9g}") for x in cells)
     return found
-
-
-def is_constant(sketch: Sequence[float]) -> bool:
-    return bool(sketch) and sketch[0] == 0
 
 
 def is_rounding(own: Sequence[float], usual: Sequence[float]) -> bool:
     """A flipped bit vanishes in the norm of a large tensor, but it leaves most cells equal."""
     if not own or not usual or not all(map(math.isfinite, (*own, *usual))):
         return False
-    errors = [a - b for a, b in zip(own[3:], usual[3:], strict=True) if a != b]
-    return math.hypot(*errors) <= usual[1 if 2 * len(errors) > _CELLS else 2]
+    errors = [a - b for a, b in zip(own[2:], usual[2:], strict=True) if a != b]
+    return math.hypot(*errors) <= usual[0 if 2 * len(errors) > _CELLS else 1]

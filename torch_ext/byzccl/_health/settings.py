@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
-from byzccl._health.may_differ import Declaration, declarations_of
+from byzccl._health.may_differ import Declaration, Replicated, declarations_of, replicated_of
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, shortened, type_name
 from byzccl._inputs.user_input import user_path
@@ -31,6 +31,7 @@ class Settings(NamedTuple):
     may_differ: tuple[Declaration, ...] = ()
     log: Path | None = None
     """The run log of robustify."""
+    must_match: Replicated = ()
 
 
 def steps_of(value: object, name: str) -> int:
@@ -62,4 +63,5 @@ def settings_of(arguments: Mapping[str, Any]) -> Settings:
     enforces = enforce and arguments.get("against") == "faults"
     may_differ = declarations_of(arguments.get("may_differ"))
     log = None if log is None else user_path(log).absolute()
-    return Settings(path, on_fault, enforces, every, folder, may_differ, log)
+    must_match = replicated_of(arguments.get("must_match"))
+    return Settings(path, on_fault, enforces, every, folder, may_differ, log, must_match)

@@ -39,6 +39,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--save-operands", type=_path, metavar="FOLDER", help="for `doctor --operands`")
     add("--may-differ", action="append", metavar="PATTERN",
         help="a parameter that may differ between replicas; * matches any text")  # fmt: skip
+    add("--must-match", action="append", metavar="PATTERN",
+        help="a parameter that must be equal on all ranks that have it")  # fmt: skip
     add("-m", "--module", action="store_true", help="the script is the name of a module")
     add("script", nargs=argparse.PARSER, help="a script or a launcher, followed by its arguments")
 
@@ -127,6 +129,7 @@ def _environment_of(args: argparse.Namespace) -> dict[str, str]:
     settings = {
         "verify_every": args.every, "exclude_file": args.exclude_file, "on_fault": args.on_fault,
         "save_operands": args.save_operands, "may_differ": args.may_differ, "log": args.run_log,
+        "must_match": args.must_match,
     }  # fmt: skip
     status = os.path.join(tempfile.gettempdir(), f"byzccl-run-{os.urandom(12).hex()}")
     # sitecustomize reads the first three fields, and should import no module before the script.

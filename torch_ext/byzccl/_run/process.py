@@ -21,7 +21,8 @@ from byzccl import _C
 from byzccl._health.settings import settings_of
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import follow_compilations
-from byzccl._verify.checks import Checks, is_capturing
+from byzccl._torch.tensors import is_capturing
+from byzccl._verify.checks import Checks
 from byzccl._verify.resumption import Resumption
 from byzccl._verify.steps import StepEnd
 from byzccl._verify.verifier import Verifier

@@ -5,7 +5,9 @@ from __future__ import annotations
 
 import gc
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from itertools import chain, compress, starmap
+from typing import Any
 
 import torch
 
@@ -57,15 +59,62 @@ def remove_forward_hooks(module: torch.nn.Module, is_removed: Callable[[object],
         setattr(module, name, OrderedDict(item for item in hooks if not is_removed(item[1])))
 
 
+def saved_tensors(root: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yields the parameters and persistent buffers. Unlike state_dict(), it runs no hook."""
+    for path, module in root.named_modules():
+        for name, tensor in (*module._parameters.items(), *module._buffers.items()):
+            if tensor is not None and name not in module._non_persistent_buffers_set:
+                yield f"{path}.{name}".lstrip("."), tensor
+
+
+def _module_classes() -> list[type[torch.nn.Module]]:
+    kinds = [torch.nn.Module]
+    for kind in kinds:
+        kinds += type.__subclasses__(kind)
+    return kinds
+
+
+def _all_modules() -> list[torch.nn.Module]:
+    """Another thread fails if the list of all objects holds a tuple that it is still building.
+
+    These iterators run no Python, so that list is filled and emptied within one call.
+    """
+    kinds, objects = set(map(id, _module_classes())), list[Any]()
+    fill = map(objects.extend, starmap(gc.get_objects, [()]))
+    modules = compress(objects, map(kinds.__contains__, map(id, map(type, objects))))
+    return list(chain[Any](fill, modules, map(list.clear, [objects])))[1:-1]
+
+
+def outermost_holders(ids: Set[int]) -> list[torch.nn.Module]:
+    """Searches the process for the outermost modules that hold parameters with these ids.
+
+    A parameter does not know its module, and a DDP that the program never calls runs no hook.
+    Objects from before a gc.freeze() are not found.
+    """
+    found, parents = [], dict[int, list[torch.nn.Module]]()
+    for module in _all_modules():
+        tables = vars(module)  # Another thread may still be building it.
+        for child in list(tables.get("_modules", {}).values()):
+            parents.setdefault(id(child), []).append(module)
+        own = *tables.get("_parameters", {}).values(), *tables.get("_module_parameters", ())
+        if not ids.isdisjoint(map(id, own)):
+            found.append(module)
+    seen = set(map(id, found))
+    for module in found:
+        for parent in parents.get(id(module), ()):
+            if id(parent) not in seen:
+                seen.add(id(parent))
+                found.append(parent)
+    return [module for module in found if id(module) not in parents]
+
+
 def count_modules_of(package: str, model: torch.nn.Module | None) -> int:
     """Counts the modules whose class is, or derives from, one of `package`.
 
     Without a model it searches the process, but only if the package is loaded. A hook on the
     modules' calls would make Dynamo compile again. Objects from before a gc.freeze() are not found.
     """
-    kinds = [torch.nn.Module]
-    for kind in kinds:
-        kinds += type.__subclasses__(kind)
+    kinds = _module_classes()
     bases = {kind for kind in kinds if str(kind.__module__).partition(".")[0] == package}
     if not bases:
         return 0

@@ -24,6 +24,11 @@ def local_part(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
+def is_capturing() -> bool:
+    """Returns whether a CUDA graph is capturing the current device's stream."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
+
+
 def is_transformed(tensor: torch.Tensor) -> bool:
     """Returns whether a transform of torch.func, such as vmap, has wrapped the tensor."""
     return torch._C._functorch.is_functorch_wrapped_tensor(tensor)

@@ -10,6 +10,7 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -22,9 +23,11 @@ from byzccl._health.advice import Moment
 from byzccl._health.findings import Failed, Finding, NotCovered, Notice, Passed, WrongCollective
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._health.optimizers import Listener, listen
+from byzccl._health.replica_comparison import UNCOMPARED, ReplicaComparison
 from byzccl._health.verdict import Diagnosis, finding_of
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.custom_operators import observe_flash_attn
+from byzccl._torch.tensors import is_capturing
 from byzccl._verify.collective_coverage import CollectiveCoverage
 from byzccl._verify.launches import check_trust, follow_launches
 from byzccl._verify.unseen import Unseen
@@ -32,10 +35,6 @@ from byzccl._verify.verified import Verified
 
 _FILE_CLOCK_LAG = 0.02
 """Linux takes the times of files from a coarse clock, which is behind by less than this."""
-
-
-def is_capturing() -> bool:
-    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()
 
 
 class Checks(Source):
@@ -51,6 +50,9 @@ class Checks(Source):
         self.core = _C.Verifier(self._every, max_bytes, monitor.settings.save_operands)
         self._period = -1
         """The period in which the model was last inspected."""
+        self._wants_inspection = False
+        self.absent: Sequence[int] = ()
+        """The ranks that take no part in the checks."""
         self._attached: dict[str, Any] = {}
         """What _merge() gets from this rank about the step that has begun last."""
         self._unseen = Unseen()
@@ -70,7 +72,7 @@ class Checks(Source):
         return False
 
     def _lost_ranks(self) -> Sequence[int]:
-        return ()
+        return self.absent
 
     def begin_early(self) -> None:
         """Verifies operators until restart(). Unlike a step, this does not import Dynamo."""
@@ -82,7 +84,9 @@ class Checks(Source):
         self._thread = os.getpid(), threading.get_ident()
         if self._is_check and (check := Verified(**self.core.current())).steps:
             whole, root = _joined(self._passes, check), self._monitor.root()
-            self._attached["unseen"] = self._unseen.describe(whole, root, self._may_idle())
+            is_frozen = not whole.in_backward and self._monitor.optimizers.are_frozen()
+            unseen = self._unseen.describe(whole, root, is_frozen or self._may_idle())
+            self._attached |= {"unseen": unseen, "frozen": is_frozen}
         self._send()
         self._attached, self._passes = {}, None
         self._is_check = self.core.begin_step(step)
@@ -115,11 +119,23 @@ class Checks(Source):
         """Makes the next step due, whose number may be any. Call it on every rank."""
         self.core.restart()
         self._period, self._is_check, self._attached = -1, False, {}
+        for each in self._monitor.inspections(all=True):
+            each.restart()
 
     def before_update(self, optimizer: Optimizer) -> None:
-        if not self._lacks_optimizer or self._thread != (os.getpid(), threading.get_ident()):
+        is_due = self._lacks_optimizer or self.is_checking()
+        if not is_due or self._thread != (os.getpid(), threading.get_ident()):
             return
         if is_in_backward() or is_capturing():  # A callback would end with the pass's node.
+            return
+        self.core.pause(True)
+        try:
+            with suppress(torch.OutOfMemoryError):
+                for each in self._monitor.inspections(all=True):
+                    each.before_update(optimizer)
+        finally:
+            self.core.pause(False)
+        if not self._lacks_optimizer:
             return
         self._lacks_optimizer = False
         # A step that has begun in the optimizer's hook includes the saving of the step before.
@@ -131,12 +147,19 @@ class Checks(Source):
         self.core.verify_rest()
         self._follow_launches()
 
+    def follow_suspect(self) -> None:
+        """Verifies the next steps. The first also inspects the model, which may be the cause."""
+        self.core.follow_suspect()
+        self._wants_inspection = True
+
     def inspect(self, step: int) -> dict[str, Any]:
-        """Returns reports to attach(), once in each period. Call it while nothing is verified."""
-        if step // self._every == self._period:
+        """Returns reports to attach(), if they are due. Call it while nothing is verified."""
+        is_extra = step // self._every == self._period
+        if is_extra and not (self._wants_inspection and self.core.is_due(step)):
             return {}
-        reports, self._period = self._monitor.report(step), step // self._every
-        return {"reports": reports}
+        reports = self._monitor.report(step)
+        self._period, self._wants_inspection = step // self._every, False
+        return {"reports": reports, "extra": is_extra}
 
     def attach(self, reports: dict[str, Any]) -> None:
         self._attached |= reports
@@ -156,9 +179,16 @@ class Checks(Source):
         found = self.core.collect(step.number, self._lost_ranks(), partial(_merge, monitor))
         checked = step.number if found.step is None else found.step
         topics = [(attached, json.loads(text)) for attached, text in found.attachments]
+        if found.step is not None:
+            monitor.note_trial(checked, has_error=not found.passed)
+            if not any(isinstance(each, ReplicaComparison) for each in monitor.inspections()):
+                yield NotCovered(UNCOMPARED)
         for attached, merged in topics:  # The advice of a verdict says what is not covered.
             if "unseen" in merged:
                 yield from self._unseen.judge(attached, merged["unseen"], monitor.ranks)
+            if frozen := merged.get("frozen"):
+                who = monitor.ranks.name(frozen)
+                yield NotCovered(f"any training on {who}, where all is frozen", key="frozen")
         yield from map(self.count, found.collectives)
         diagnoses = {
             rank: Diagnosis(outcome, reason, operator=name)
@@ -170,7 +200,7 @@ class Checks(Source):
             if "moment" in merged:
                 monitor.note_moment(Moment(*merged["moment"]))
             if "reports" in merged:
-                monitor.judge(attached, merged["reports"])
+                monitor.judge(attached, merged["reports"], merged["extra"])
         if found.step is not None:
             yield Notice("check-summary", checked, {"summary": self.summary()})
             yield from self._collectives.after_check(checked, self.verified())
@@ -240,6 +270,8 @@ def _merge(monitor: Monitor, step: int, texts: Mapping[int, str]) -> str:
     merged: dict[str, Any] = {}
     if any("reports" in each for each in topics.values()):
         merged["reports"] = monitor.merge({k: each.get("reports") for k, each in topics.items()})
+        merged["extra"] = any(each.get("extra") for each in topics.values())
+    merged["frozen"] = [rank for rank, each in topics.items() if each.get("frozen")]
     if moments := [each["moment"] for each in topics.values() if "moment" in each]:
         merged["moment"] = moments[0]
     if unseen := {rank: each["unseen"] for rank, each in topics.items() if "unseen" in each}:

@@ -1,106 +1,309 @@
 # SPDX-License-Identifier: MIT
-"""Finds the replicas of a job of which only the optimizers are known."""
+"""Finds the replicas of a job of which only the optimizers are known.
+
+DDP, a DTensor's placements and `must_match` state which ranks hold replicas. Any other parameter is
+keyed by its checksum in the first check after it has changed, so only those ranks share its key on
+which it has changed and stayed equal. docs/internals/replicas.md has the special cases.
+"""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
+from weakref import WeakKeyDictionary
 
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
 
-from byzccl._health.checksums import digests, values_of
+from byzccl._health.checksums import digests, in_memory_order, values_of
+from byzccl._health.findings import Finding, NotCovered, Notice
 from byzccl._health.monitor import Monitor
-from byzccl._health.replica_comparison import Held, ReplicaComparison, short_hash
-from byzccl._health.replica_vote import Outcome, Report, Row, by_parameter, groups_of
-from byzccl._health.rounding import is_constant
+from byzccl._health.optimizers import parameters_of
+from byzccl._health.replica_comparison import (
+    Held,
+    Packed,
+    ReplicaComparison,
+    renormed_ids,
+    short_hash,
+    unpack,
+)
+from byzccl._health.replica_vote import Outcome, Report, by_parameter, groups_of
+from byzccl._torch import ddp as torch_ddp
 from byzccl._torch.tensors import is_dtensor
 
+_LEARNT = "="
+"""The key of a parameter whose replicas nothing states begins with this."""
+_FEW = 64
+"""Fewer elements may change alike by chance: Adam's first step depends only on signs."""
 
-def _may_agree_by_chance(row: Row) -> bool:
-    """Small shards may, because Adam's first step depends only on the signs of the gradient."""
-    return row.size < 64 or is_constant(row.sketch)
+
+@dataclass
+class _History:
+    """What is known of one parameter."""
+
+    parameter: torch.Tensor
+    """It keeps its id from being reused."""
+    origin: int | None = None
+    """The checksum when it was first seen."""
+    key: str = ""
+    """It is empty until the parameter has changed."""
+    is_alone: bool = False
 
 
-def _shard_of(parameter: Any) -> list[int] | None:
-    """Returns which shard of a DTensor this rank holds, or None if it is outside of the mesh."""
+def _checksums(tensors: Sequence[torch.Tensor | None]) -> list[int]:
+    values = (None if each is None else values_of(each) for each in tensors)
+    return digests([None if each is None else in_memory_order(each) for each in values])
+
+
+def _has_zero_gradient(parameter: torch.Tensor) -> bool:
+    """Weight decay alone changes experts alike, as long as they get no tokens."""
+    gradient = None if parameter.grad is None else values_of(parameter.grad)
+    return gradient is not None and not gradient.any()
+
+
+def _shard_of(parameter: Any) -> tuple[int | slice, ...] | None:
+    """Returns the index of a DTensor's replicas in its mesh, or None outside of the mesh."""
     if not is_dtensor(parameter):
-        return []
+        return ()
     if (place := parameter.device_mesh.get_coordinate()) is None:
         return None
-    return [k for k, how in zip(place, parameter.placements, strict=True) if not how.is_replicate()]
+    pairs = zip(place, parameter.placements, strict=True)
+    return tuple(slice(None) if how.is_replicate() else k for k, how in pairs)
+
+
+def _ranks_of(group: dist.ProcessGroup) -> list[int]:
+    with suppress(KeyError, ValueError, RuntimeError):  # The group may have been destroyed.
+        return dist.get_process_group_ranks(group)
+    return []
+
+
+class _Statements:
+    """The keys of the parameters whose replicas are stated, by id."""
+
+    def __init__(self, size: int) -> None:
+        self.keys = defaultdict[int, list[str]](list)
+        self.complete: set[int] = set()
+        """Those for which a statement covers all ranks of the job."""
+        self._size, self._seen = size, Counter[str]()
+
+    def add(self, parameters: Sequence[torch.Tensor], holders: object, covered: int) -> None:
+        """Replicas make the calls with the same `holders` and shapes in the same order."""
+        kind = short_hash([holders, [(each.shape, _shard_of(each)) for each in parameters]])
+        self._seen[kind] += 1
+        for k, each in enumerate(parameters):
+            self.keys[id(each)] += [f"{kind}.{self._seen[kind]}.{k}"] * (holders is not None)
+            if covered == self._size:
+                self.complete.add(id(each))
+
+    def add_ddp(self, modules: Sequence[torch.nn.Module], order: Sequence[torch.Tensor]) -> None:
+        found = (x for root in modules for x in root.modules())
+        ddps = [x for x in found if isinstance(x, DistributedDataParallel)]
+        owners = {
+            id(x): k for k in ddps if _ranks_of(k.process_group) for x in torch_ddp.parameters(k)
+        }
+        for ddp in dict.fromkeys(owners[id(each)] for each in order if id(each) in owners):
+            ranks = _ranks_of(ddp.process_group)
+            self.add(torch_ddp.parameters(ddp), ("DDP", ranks), len(ranks))
+
+    def add_dtensor(self, parameter: Any) -> None:
+        mesh = parameter.device_mesh.mesh
+        ranks = mesh[_shard_of(parameter)].flatten().tolist()
+        self.add([parameter], ranks if len(ranks) > 1 else None, mesh.numel())
 
 
 class ObservedReplicas(ReplicaComparison):
-    """Ranks are replicas of the parameters on which they, or most ranks, agreed at first."""
-
-    def __init__(self, has_peers: bool = True) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self._has_peers = has_peers
-        self._unshared: dict[str, bool] = {}
-        self._skipped = 0
+        self._size, self._update, self._skipped = 1, 0, 0
+        self._histories = WeakKeyDictionary[Optimizer, dict[int, _History]]()
+        self._unconfirmed: dict[int, list[_History]] = {}
+        """For each check whose outcome is due, the parameters that have got their keys in it."""
+        self._parted: list[str] = []
+        self._changed: dict[str, _History] = {}
+        """Those of the last report, by name."""
+
+    def connect(self, size: int) -> None:
+        """Joins a process group, whose ranks may not know the keys of an earlier one."""
+        if self._size > 1:
+            self._histories.clear()
+        self._size = size
 
     def applies(self, monitor: Monitor) -> bool:
-        return self._has_peers
+        return self._size > 1
+
+    def note_update(self, update: int) -> None:
+        """A host that runs ahead of its GPU may end a step one update later than the others."""
+        self._update = update
 
     def note_skipped(self, first: int, end: int) -> None:
         """Records steps that this rank has left out under Join. Its optimizer's state may lag."""
         self._skipped = hash((self._skipped, first, end))
 
+    def before_update(self, optimizer: Optimizer) -> None:
+        if dist.is_initialized() and dist.get_world_size() > 1:
+            histories = (self._history(optimizer, x) for x in parameters_of(optimizer))
+            new = [x for x in histories if x.origin is None and not is_lazy(x.parameter)]
+            for each, checksum in zip(new, _checksums([x.parameter for x in new]), strict=True):
+                each.origin = checksum
+
+    def restart(self) -> None:
+        """Loading a checkpoint is no change that shows replicas."""
+        self._forget_unconfirmed()
+        for history in self._all_histories():
+            history.origin = history.origin if history.key else None
+
+    def _history(self, optimizer: Optimizer, parameter: torch.Tensor) -> _History:
+        histories = self._histories.setdefault(optimizer, {})
+        return histories.setdefault(id(parameter), _History(parameter))
+
+    def _all_histories(self) -> list[_History]:
+        return [each for several in self._histories.values() for each in several.values()]
+
+    def _forget_unconfirmed(self) -> None:
+        while self._unconfirmed:
+            for history in self._unconfirmed.popitem()[1]:
+                history.key = ""
+
+    def _statements(self, monitor: Monitor, named: Mapping[str, torch.Tensor]) -> _Statements:
+        # The oldest come last, because some ranks may not have collected a discarded model yet.
+        stated, parameters = _Statements(self._size), list(named.values())[::-1]
+        parameters = list({id(each): each for each in parameters}.values())
+        stated.add_ddp(monitor.modules(), parameters)
+        for each in filter(is_dtensor, parameters):
+            stated.add_dtensor(each)
+        for group, declarations in monitor.settings.must_match:
+            ids = self._declared("must_match", declarations, named)
+            holders = "declared", None if group is None else _ranks_of(group)
+            for each in (each for each in parameters if id(each) in ids):
+                stated.add([each], holders, self._size)
+        return stated
+
     def _held(self, monitor: Monitor) -> dict[str, Held]:
-        held, seen = {}, Counter[str]()
-        firsts = sorted(each for each in self._first.items() if self._unshared.get(each[0]))
-        for optimizer in monitor.optimizers.all():
-            groups, kind = optimizer.param_groups, type(optimizer).__name__
-            # An optimizer that only some ranks have must not change the keys of the others.
-            shapes = short_hash(
-                [kind, [is_lazy(x) or x.shape for g in groups[:1] for x in g["params"]]]
+        listed = monitor.optimizers.parameters()
+        listed = [x for x in listed if not is_lazy(x[2]) and _shard_of(x[2]) is not None]
+        named = {name: each for name, _, each in listed}
+        stated = self._statements(monitor, named)
+        exempt = self._declared("may_differ", monitor.settings.may_differ, named)
+        exempt.update(*map(renormed_ids, monitor.modules()))
+        has_gradients = {optimizer for _, optimizer, each in listed if each.grad is not None}
+        kept = defaultdict[Optimizer, dict[int, _History]](dict)
+        own: dict[int, tuple[Held, _History]] = {}  # A wrapper replaces its inner optimizer.
+        for name, optimizer, each in listed:
+            kept[optimizer][id(each)] = history = self._history(optimizer, each)
+            has_trained = each.grad is not None or each in optimizer.state
+            is_compared = (each.requires_grad or has_trained) and id(each) not in exempt
+            is_trained = has_trained or optimizer not in has_gradients
+            own[id(each)] = (
+                Held(name, each, "job" * is_compared, is_trained, {}, each.grad),
+                history,
             )
-            seen.update([kind, shapes])
-            prefix, kind = f"{shapes}{seen[shapes]}", kind + f"{seen[kind]}" * (seen[kind] > 1)
-            part = short_hash([x for key, x in firsts if key.startswith(f"{prefix}.")])
-            is_cleared = all(x.grad is None for group in groups for x in group["params"])
-            for g, group in enumerate(groups):
-                names = dict(enumerate(group.get("param_names", ())))
-                for k, each in enumerate(group["params"]):
-                    key, shard = f"{prefix}.{g}.{k}", _shard_of(each)
-                    may_train = each.requires_grad or each.grad is not None or key in self._first
-                    label, is_trained = (
-                        "",
-                        each.grad is not None or each in optimizer.state or is_cleared,
-                    )
-                    if may_train and shard is not None and self._unshared.get(key, True):
-                        label = f"{prefix}{len(shard)}:{part}{shard}"
-                    held[key] = Held(names.get(k, f"{kind}.{g}.{k}"), each, label, is_trained, {})
+        self._histories.update(kept)
+        unstated = (x for k, x in own.items() if x[0].label and k not in stated.complete)
+        self._learn_keys({one.name: history for one, history in unstated if not history.key})
+        held: dict[str, Held] = {}
+        for k, (one, history) in own.items():
+            keys = stated.keys[k] + [history.key] * bool(history.key and not history.is_alone)
+            held |= dict.fromkeys(keys, one) or {one.name: one._replace(label="")}
         return held
 
-    def _progress(self, held: list[Held]) -> tuple[int, int | None]:
-        """Replicas that have just taken the same step have the same gradient."""
-        gradients = [each.parameter.grad for each in held if each.parameter.grad is not None]
-        return self._skipped ^ sum(digests([values_of(each) for each in gradients[-1:]])), None
+    def _learn_keys(self, histories: Mapping[str, _History]) -> None:
+        self._changed, seen = {}, Counter[str]()
+        parameters = [each.parameter for each in histories.values()]
+        gradients = _checksums([x.grad if x.numel() < _FEW else None for x in parameters])
+        rows = zip(histories.items(), _checksums(parameters), gradients, strict=True)
+        for (name, history), checksum, gradient in rows:
+            if history.origin is None:
+                history.origin = checksum
+            elif checksum != history.origin and not _has_zero_gradient(each := history.parameter):
+                seen[key := short_hash([each.shape, _shard_of(each), checksum, gradient])] += 1
+                history.key, self._changed[name] = f"{_LEARNT}{key}.{seen[key]}", history
 
-    def _divide(self, reports: dict[int, Report], out: Outcome) -> list[dict[int, Report]]:
-        table = by_parameter(reports)
+    def _progress(self) -> tuple[int, int | None]:
+        return self._skipped, None
 
-        def equal_at_first(keys: Collection[str]) -> list[list[int]]:
-            rows = {k: [r.rows[key] for key in keys if key in r.rows] for k, r in reports.items()}
-            return groups_of({k: tuple(row.first for row in x) for k, x in rows.items()})
+    def report(self, monitor: Monitor, step: int) -> dict[str, Any]:
+        try:
+            report = super().report(monitor, step)
+        finally:
+            changed, self._changed = self._changed, {}
+            self._unconfirmed[step] = list(changed.values())
+        origins = [
+            (name, short_hash([x.origin, x.parameter.shape, _shard_of(x.parameter)]), x.key)
+            for name, x in changed.items()
+        ]
+        return report | {"update": self._update, "origins": origins}
 
-        sizes = {key: list(map(len, equal_at_first([key]))) for key in table}
-        own = {key for key in table if 2 * sizes[key].count(1) > len(reports)}
-        common = {key for key in table if 2 * sizes[key][0] > len(reports)}
-        if 2 * len(equal_at_first(common)[0]) <= len(reports):  # Each rank updates other ones.
-            own |= {key for key in common if len(sizes[key]) > 1}
-        weak = {key for key, rows in table.items() if any(map(_may_agree_by_chance, rows.values()))}
-        if own - weak or 2 * len(own) >= len(table):
-            own |= weak
-        parts = table.keys() - own - common
-        out.unshared = dict.fromkeys(own, False) | out.unshared | dict.fromkeys(parts, True)
-        shared = {
-            rank: each._replace(rows={k: row for k, row in each.rows.items() if k not in own})
-            for rank, each in reports.items()
-        }
-        return [{k: shared[k] for k in ranks if shared[k].rows} for ranks in equal_at_first(parts)]
+    def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> dict[str, Any]:
+        if len({report["update"] for report in reports.values()}) > 1:
+            return {}
+        keys = defaultdict[tuple[str, str], set[str]](set)
+        for name, origin, key in (x for report in reports.values() for x in report["origins"]):
+            keys[name, origin].add(key)
+        parted = dict.fromkeys(name for (name, _), several in keys.items() if len(several) > 1)
+        return {"outcome": super().merge(monitor, reports), "parted": list(parted)}
 
-    def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
-        self._unshared |= out.unshared
+    def _compare(
+        self, entries: Mapping[int, Packed], faulty: Collection[int], out: Outcome
+    ) -> set[tuple[int, ...]]:
+        """Unless replicas differ, it unpacks only one report of the ranks with the same bits."""
+        alike = {x[0]: x for x in groups_of({k: bits for k, (bits, _) in entries.items()})}
+        reports = {first: unpack(entries[first][1]) for first in alike}
+        table, by_firsts = by_parameter(reports), defaultdict[tuple[int, ...], list[str]](list)
+        for key, rows in table.items():
+            by_firsts[tuple(rows)].append(key)
+        groups, lone, shared = set(), set[tuple[int, str]](), set[tuple[int, str]]()
+        learnt: dict[str, bool] = {}  # By name, whether any rank shares such a key.
+        for firsts, keys in by_firsts.items():
+            ranks = sorted(rank for first in firsts for rank in alike[first])
+            for key, rank in ((key, rank) for key in keys for rank in firsts):
+                (shared if len(ranks) > 1 else lone).add((rank, name := table[key][rank].name))
+                if key.startswith(_LEARNT):
+                    learnt[name] = learnt.get(name, False) or len(ranks) > 1
+            groups |= {tuple(ranks)} if len(ranks) > 1 else set()
+            if any(len({row.checksum for row in table[key].values()}) > 1 for key in keys):
+                reports |= {k: unpack(entries[k][1]) for k in ranks if k not in reports}
+                self._vote.judge(_restricted(reports, ranks, keys), faulty, out)
+        out.alone = [name for name, is_shared in learnt.items() if not is_shared]
+        out.is_partial |= not lone <= shared
+        return groups
+
+    def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
+        if step not in self._unconfirmed:  # Its keys have been forgotten since.
+            yield NotCovered(blocks=True)
+            return
+        if not merged:
+            self._forget_unconfirmed()
+            yield NotCovered(notice=Notice("updates-differ", step), blocks=True)
+            return
+        self._unconfirmed = {k: each for k, each in self._unconfirmed.items() if k > step}
+        if merged["parted"]:
+            self._parted = parted = list(dict.fromkeys(self._parted + merged["parted"]))
+            names = ", ".join(parted[:4]) + f" and {len(parted) - 4} more" * (len(parted) > 4)
+            what = f"parameters that began equal and diverged at their first change ({names})"
+            yield NotCovered(
+                what, Notice("replicas-unknown", step, {"names": names}, key=names), key="parted"
+            )
+        alone, reported = set(merged["outcome"].get("alone", ())), self._reported.get(step, {})
+        for history in self._all_histories():
+            if history.key in reported and reported[history.key][0] in alone:
+                history.is_alone = True
+                del reported[history.key]
+        yield from super().judge(monitor, step, merged["outcome"])
+
+
+def _restricted(
+    reports: Mapping[int, Report], ranks: Sequence[int], keys: Sequence[str]
+) -> dict[int, Report]:
+    """A rank whose gradient differs from most has taken another step, and is not called damaged."""
+    rows = {rank: {key: reports[rank].rows[key] for key in keys} for rank in ranks}
+    last = {
+        k: next((x.gradient for x in reversed(rows[k].values()) if x.gradient), 0) for k in ranks
+    }
+    has_majority = 2 * len(groups_of(last)[0]) > len(ranks)
+    return {k: Report(rows[k], reports[k].position ^ last[k] * has_majority, None) for k in ranks}

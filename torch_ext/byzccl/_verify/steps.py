@@ -7,10 +7,11 @@ all ranks have made an offer, so no rank waits. docs/reference/steps.md describe
 
 from __future__ import annotations
 
+import json
 import weakref
 import zlib
 from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -19,15 +20,15 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from byzccl import _C
+from byzccl._distributed.store_meeting import gather, post
 from byzccl._health.optimizers import parameters_of
 from byzccl._messages import say
 from byzccl._torch.progress import count_communication, count_nodes
 from byzccl.errors import Error
 
 _PATIENCE = 16
-"""Another series is offered after this many updates without one of the series that counts."""
-_LONGEST_START = 128
-"""After this many updates with collectives, a rank counts although others have offered nothing."""
+"""Another series is offered after this many updates without one of the series that counts. At
+the start, the ranks that have offered nothing by then are absent."""
 _MOST_REPEATS = 8
 """This many calls without a forward pass show that the passes are unseen, as in a CUDA graph."""
 _MOST_DESCRIBED = 8
@@ -89,9 +90,10 @@ class _Series:
 class Steps:
     """One rank's count. Use it in the thread that trains."""
 
-    def __init__(self, warn: Callable[[str], None]) -> None:
-        """`warn` gets a cause for which no step ends."""
-        self._warn, self._first_nodes = warn, count_nodes()
+    def __init__(self) -> None:
+        self._first_nodes = count_nodes()
+        self.absent: tuple[int, ...] = ()
+        """The ranks without which the others have begun to count."""
         self._store: _C.TimedStore | None = None
         self._rank, self._size = 0, 1
         self._start, self._patience, self._joins = 0, _PATIENCE, 0
@@ -120,7 +122,7 @@ class Steps:
         if drops:
             self._counting.clear()
         self._store, self._rank, self._size = store if size > 1 else None, rank, size
-        self._posted, self._joins = set(), 0
+        self._posted, self._joins, self.absent = set(), 0, ()
         self._forget_others()
         return drops
 
@@ -134,19 +136,12 @@ class Steps:
     def before_join(self) -> None:
         """Posts this rank's count. Two keys alternate, as others may still read the last one."""
         self._joins += 1
-        if self._store is not None:
-            with suppress(Error):
-                self._store.put(key := f"joined/{self._joins % 2}/{self._rank}", str(self.count()))
-                self._store.has([key])  # A TCPStore does not acknowledge a put.
+        post(self._store, f"joined/{self._joins % 2}", self._rank, str(self.count()))
 
     def after_join(self) -> bool:
         """Takes the count of the rank that had the most data. Returns whether any rank had less."""
-        texts: list[str | None] = []
-        if self._store is not None:
-            keys = [f"joined/{self._joins % 2}/{rank}" for rank in range(self._size)]
-            with suppress(Error):
-                texts = self._store.get_all(keys)
-        counts = {int(text) for text in texts if text is not None and text.isdecimal()}
+        texts = gather(self._store, f"joined/{self._joins % 2}", self._size)
+        counts = {int(text) for text in texts if text.isdecimal()}
         if len(counts) > 1:
             self._counting.clear()  # A rank may have had too few updates to agree on a series.
             self.restart(max(counts))
@@ -189,6 +184,9 @@ class Steps:
         last = self._counting[-1] if self._counting else None
         if last is None:
             return self._begin(series, optimizer)
+        if self.absent and series.is_shared and series.updates == 2 and not self._silent_ranks():
+            self.absent, self._counting = (), []  # The earlier updates were not the job's.
+            return self._adopt(series, self._start, goes_back=True)
         is_gone, is_same = last.optimizer() is None, last.identity == series.identity
         is_alike = series.is_shared or not last.was_shared
         if is_same or last.optimizer() is optimizer:  # One was replaced, and the other has stayed.
@@ -210,16 +208,29 @@ class Steps:
 
     def _begin(self, series: _Series, optimizer: Optimizer) -> StepEnd | None:
         if not self._is_agreed(series, optimizer, self._start, 1):
-            if series.is_shared and series.updates == _PATIENCE:
-                self._warn(
-                    "not every rank has stepped an optimizer under verification. Verify all ranks, "
-                    "with manual_steps=True if some have no optimizer"
-                )
-            if not series.is_shared or series.updates < _LONGEST_START:
+            if not series.is_shared or series.updates < _PATIENCE:
                 return None
+            self.absent = self._agree_on_absent(self._silent_ranks())
+        elif self._store is not None and self._rank in self._agree_on_absent(None):
+            return self._adopt(series, self._start, goes_back=True)  # The others do that too.
         local = f"local/{self._start}"
         goes_back = series.updates == 2 and local in self._posted and self._all_have(local)
         return self._adopt(series, self._start, goes_back or bool(self._counting))
+
+    def _silent_ranks(self) -> list[int]:
+        offers = gather(self._store, f"steps/shared/{self._start}", self._size)
+        return [rank for rank, offer in enumerate(offers) if not offer]
+
+    def _agree_on_absent(self, silent: list[int] | None) -> tuple[int, ...]:
+        """The first rank that proposes a list decides. With None, it only reads the decision."""
+        assert self._store is not None
+        key = f"steps/absent/{self._start}"
+        with suppress(Error):
+            if silent is None:
+                return tuple(json.loads(self._store.get(key) or "[]"))
+            absent = json.loads(self._store.put_first(key, json.dumps(silent)))
+            return () if self._rank in absent else tuple(absent)
+        return ()
 
     def _adopt(self, series: _Series, start: int, goes_back: bool = False) -> StepEnd:
         series.updates += start
@@ -259,12 +270,11 @@ class Steps:
         if self._store is None or key in self._posted:
             return False
         self._posted.add(key)
-        with suppress(Error):  # Unlike put(), this call is acknowledged.
-            self._store.put_first(f"steps/{key}/{self._rank}", "1")
+        post(self._store, f"steps/{key}", self._rank, "1")
         return True
 
     def _all_have(self, key: str) -> bool:
-        keys = [f"steps/{key}/{rank}" for rank in range(self._size)]
+        keys = [f"steps/{key}/{rank}" for rank in range(self._size) if rank not in self.absent]
         try:
             return self._store is None or self._store.has(keys)
         except Error:  # The steps go on, so that the next check reports the failed store.

@@ -19,7 +19,7 @@ from byzccl._torch.progress import (
     has_built_optimizer,
     is_inner_step,
 )
-from byzccl._verify.checks import is_capturing
+from byzccl._torch.tensors import is_capturing
 
 _FEW, _MANY = 16, 1024
 """The passes or calls before a warning. A job that has an optimizer may accumulate many passes."""

@@ -8,7 +8,6 @@ import os
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 import torch
@@ -18,10 +17,12 @@ from typing_extensions import Self
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
-from byzccl._distributed.store_meeting import timed
-from byzccl._health.may_differ import MayDiffer
+from byzccl._distributed.store_meeting import gather, post, timed
+from byzccl._health.findings import NotCovered, Notice
+from byzccl._health.finite_values import FiniteValues
+from byzccl._health.may_differ import MayDiffer, MustMatch
 from byzccl._health.monitor import Monitor, Step
-from byzccl._health.record import Ranks
+from byzccl._health.record import Ranks, listed
 from byzccl._health.settings import OnFault, Settings, settings_of, steps_of
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, type_name
@@ -31,13 +32,14 @@ from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl._torch.compiler import check_callbacks, outside_compiler
 from byzccl._torch.progress import around_join, check_progress
-from byzccl._verify.checks import Checks, is_capturing
+from byzccl._torch.tensors import is_capturing
+from byzccl._verify.checks import Checks
 from byzccl._verify.observed_replicas import ObservedReplicas
 from byzccl._verify.resumption import Resumption
 from byzccl._verify.steps import StepEnd, Steps
 from byzccl._verify.updates import Updates
 from byzccl._verify.verified import Verified
-from byzccl.errors import Error, InvalidArgument
+from byzccl.errors import InvalidArgument
 from byzccl.machine import Machine, this_machine, with_index
 
 _MOST_UNENDED = 1024
@@ -52,6 +54,7 @@ def verify(
     on_fault: OnFault = "warn",
     save_operands: str | os.PathLike[str] | None = None,
     may_differ: MayDiffer = None,
+    must_match: MustMatch = None,
     max_bytes: int = _C.MAX_VERIFIED_BYTES,
     manual_steps: bool = False,
 ) -> Verifier:
@@ -76,6 +79,9 @@ def verify(
         may_differ: the parameters that may differ between replicas, as in byzccl.ddp.robustify.
             Their names are those that the optimizer has, or else like "AdamW.0.3", with the indices
             of the group and of the parameter.
+        must_match: the parameters that are replicas although neither DDP nor a DTensor says so,
+            such as the norms of hand-written tensor parallelism. It takes the forms of
+            `may_differ`, for all ranks that have them, or a dict of those by process group.
         max_bytes: the limit for the tensors that verification allocates at one time, from 4 KiB to
             1 GiB. A larger operator is verified in part.
         manual_steps: whether the program ends each step with Verifier.step(), because it has no
@@ -86,6 +92,7 @@ def verify(
     settings = settings_of({
         "verify_every": steps_of(every, "every"), "exclude_file": exclude_file,
         "on_fault": on_fault, "save_operands": save_operands, "may_differ": may_differ,
+        "must_match": must_match,
     })  # fmt: skip
     return Verifier(settings, log, count_of(max_bytes, "max_bytes"), bool(manual_steps))
 
@@ -98,16 +105,16 @@ class Verifier:
     ) -> None:
         self._monitor = Monitor(_alone(), settings)
         self._source = checks = Checks(self._monitor, max_bytes)
-        self._monitor.add(checks)
+        self._replicas = ObservedReplicas()
+        for source in FiniteValues(), self._replicas, checks:
+            self._monitor.add(source)
         self._core, self._is_manual = checks.core, manual
         self._log = None if log is None else user_path(log).absolute()
         if self._log and _job_rank() == 0:
             self._log.open("a").close()
         self._group: Callable[[], dist.ProcessGroup | None] = lambda: None
-        self._read_ranks: Callable[[], Ranks] | None = _alone
-        """Gives the monitor's new ranks, if they are due."""
+        self._size, self._are_ranks_due = 1, True
         self._store: _C.TimedStore | None = None
-        self._replicas: ObservedReplicas | None = None
         self._resumption: Resumption | None = None
         """It is for a script that cannot call load_state_dict()."""
         self._resumed_at: int | None = None
@@ -126,7 +133,7 @@ class Verifier:
     def _begin(self, checks: Checks) -> None:
         check_progress()
         check_callbacks()
-        self._steps = Steps(partial(self._warn, is_local=True))
+        self._steps = Steps()
         self._updates = Updates(
             self._note, self._after_update, self._warn, follows_passes=not self._is_manual
         )
@@ -211,12 +218,12 @@ class Verifier:
         if self._checks is not None:
             self._checks.restart()
 
-    def _warn(self, cause: str, is_local: bool = False) -> None:
-        """Says once why no step ends. `is_local` if rank 0 may not know it."""
+    def _warn(self, cause: str) -> None:
+        """Says once why no step ends."""
         self._follow_rank()
         if not self._cause:
             self._cause = cause
-            if self._rank == 0 or is_local:
+            if self._rank == 0:
                 say("no-steps", cause=cause)
 
     def _report_end(self, cause: str) -> None:
@@ -253,7 +260,7 @@ class Verifier:
             self._steps.before_join()
             return
         own = self._steps.count()
-        if self._steps.after_join() and self._checks is not None and self._replicas is not None:
+        if self._steps.after_join() and self._checks is not None:
             self._replicas.note_skipped(own, self._steps.count())
             self._restart(self._steps.count())
             self._checks.begin_step(self._step)
@@ -271,6 +278,8 @@ class Verifier:
             return
         ended, self._step, self._has_stepped = self._step, end.steps, True
         checks.end_step()
+        if checks.absent != self._steps.absent:
+            checks.absent, self._are_ranks_due = self._steps.absent, True
         if (resumed := self._resumed_step()) > self._step:
             self._resumed_at = (self._resumed_at or 0) + resumed - self._step
             self._steps.restart(resumed)
@@ -279,6 +288,7 @@ class Verifier:
             self._restart(self._steps.count())
             checks.begin_step(self._step)
             return
+        self._replicas.note_update(self._step)
         checks.attach(checks.inspect(ended))
         checks.begin_step(self._step)
         if is_new_group and dist.get_world_size() > 1:
@@ -293,16 +303,27 @@ class Verifier:
         return self._resumption.after_step(optimizer, self._store)
 
     def _collect(self, step: int) -> None:
-        if self._read_ranks is not None:
-            ranks, self._read_ranks = self._read_ranks(), None
-            self._monitor.regroup(ranks)
-            with suppress(OSError):  # The monitor warns, and tries again.
-                self._monitor.open_log(None if self._rank else self._log)
-            self._monitor.start_log()
+        if self._are_ranks_due:
+            self._regroup(step)
         if self._resumed_at is not None:
             self._monitor.write("resumed", step=self._resumed_at)
             self._resumed_at = None
         self._monitor.after_step(Step(step))
+
+    def _regroup(self, step: int) -> None:
+        monitor, absent, self._are_ranks_due = self._monitor, self._source.absent, False
+        if self._store is None:
+            monitor.regroup(_alone())
+        else:
+            machines = list(map(Machine.parse, gather(self._store, "machine", self._size)))
+            lowest = min(set(range(self._size)).difference(absent))
+            monitor.regroup(Ranks(machines, range(self._size), self._rank, lambda: lowest))
+        with suppress(OSError):  # The monitor warns, and tries again.
+            monitor.open_log(None if self._rank and self._store is None else self._log)
+        monitor.start_log()
+        who = listed(absent) if absent else ""
+        notice = Notice("ranks-not-covered", step, {"who": who}) if absent else None
+        monitor.take(self._source.name, [NotCovered(who, notice, key="ranks")])
 
     def _join(self, checks: Checks, group: dist.ProcessGroup) -> None:
         """Publishes this rank's machine. The others read it after the next step's all-reduce."""
@@ -310,25 +331,15 @@ class Verifier:
         store = _C.next_store(group, store_of(group), "byzccl/verify")
         self._group = weakref.ref(group)
         self._store = shared = timed(store)
-        self._rank = rank
+        self._rank, self._size, self._are_ranks_due = rank, size, True
         if starts_again := self._steps.connect(shared, rank, size):
             self._monitor.rewind(None)
             self._restart(self._steps.count())
         self._core.connect(store, rank, size)
         if starts_again:
             checks.begin_step(self._step)
-        self._replicas = ObservedReplicas(has_peers=size > 1)
-        self._monitor.add(self._replicas)
-        with suppress(Error):  # The next check reports a store that has failed.
-            shared.put(f"machine/{rank}", _own_machine().text)
-
-        def read_ranks() -> Ranks:
-            texts: list[str | None] = [None] * size
-            with suppress(Error):
-                texts = shared.get_all([f"machine/{other}" for other in range(size)])
-            return Ranks([Machine.parse(text or "") for text in texts], range(size), rank)
-
-        self._read_ranks = read_ranks
+        self._replicas.connect(size)
+        post(shared, "machine", rank, _own_machine().text)
 
 
 def _job_rank() -> int:

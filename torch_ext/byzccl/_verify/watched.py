@@ -16,7 +16,8 @@ from byzccl._health.monitor import Monitor, Step
 from byzccl._health.record import Ranks
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import check_callbacks
-from byzccl._verify.checks import Checks, is_capturing
+from byzccl._torch.tensors import is_capturing
+from byzccl._verify.checks import Checks
 from byzccl._watch.job import Job, Suspects
 
 
@@ -91,7 +92,7 @@ class WatchedChecks(Checks):
         before, self._suspects = self._suspects, job.suspects()
         yield from super().after_step(monitor, step)
         if self._suspects - before:
-            self.core.follow_suspect()
+            self.follow_suspect()
 
     def _follow_record(self) -> None:
         record, ranks = self._monitor.record, self._monitor.ranks

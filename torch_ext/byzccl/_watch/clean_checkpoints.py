@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from byzccl._compatibility import WrongType
+from byzccl._health.advice import caveat
 from byzccl._inputs.arguments import text_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._messages import say
@@ -86,10 +87,25 @@ def newest_clean_checkpoint(
         say("log-empty", path=log)
     accepted = ("clean", "unchecked") if allow_unchecked else ("clean",)
     chosen = next((each.path for each in found if each.status in accepted), None)
+    remarks = "" if view is None else _remarks(view)
     if found and chosen != found[0].path:
         why = "is unchecked" if found[0].status == "unchecked" else found[0].status
-        say("checkpoint-skipped", newest=found[0].path, status=why, chosen=chosen or "None")
+        say(
+            "checkpoint-skipped",
+            newest=found[0].path,
+            status=why,
+            chosen=chosen or "None",
+            remarks=remarks,
+        )
+    elif found and remarks:
+        say("checkpoint-chosen", chosen=chosen, remarks=remarks)
     return chosen
+
+
+def _remarks(view: RunView) -> str:
+    incidents = [each.unit for each in view.faults if each.run == view.run]
+    incidents += (each.unit for each in view.collectives if each.run == view.run)
+    return "".join(incidents[:1]) + caveat(view.unseen)
 
 
 def _read(log: Path) -> RunView | None:

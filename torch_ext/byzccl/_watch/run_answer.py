@@ -6,7 +6,7 @@ from __future__ import annotations
 from byzccl._health.advice import Moment, advice, caveat, date
 from byzccl._messages import SELFTEST
 from byzccl._page import Notice
-from byzccl._watch.run_view import Fault, RunView, WrongCollectives
+from byzccl._watch.run_view import ELSEWHERE, Fault, RunView, WrongCollectives
 
 _MAX_NAMED = 4
 _ADVICE = {
@@ -25,6 +25,7 @@ def _of_fault(view: RunView, fault: Fault) -> Notice:
         now = (
             "Its gradient no longer counts." if fault.is_left_out else "Its gradient still counts."
         )
+        now = "It trains another part of the model." if fault.row == ELSEWHERE else now
         now += " It still owns a shard, and can destroy the model." * fault.owns_shard
         now = "The job has stopped." if view.has_stopped else now
         return Notice(f"Faulty device: {who}, since {when}", [evidence, now, action], bad=True)

@@ -116,7 +116,9 @@ class RunChecks:
             return "may be damaged"
         for later in self.runs[len(run.runs) :]:
             if later.clean_step is not None:
-                is_checked = run._has_passed and run._devices <= later._devices
+                # A run that has resumed from an older checkpoint has not seen the newer values.
+                has_continued = later._parent is run and (later.first_step or 0) > run._last_step
+                is_checked = has_continued and run._has_passed and run._devices <= later._devices
                 return "clean" if is_checked else "unchecked"
             if later._failed_since is not None and run._devices & (later._faulty or later._devices):
                 return "may be damaged"

@@ -9,11 +9,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from byzccl._health.advice import Moment, unit
+from byzccl._health.advice import Moment, RareFault, rarity, unit
 from byzccl._health.saved import clean_fields
 from byzccl._watch.run_checks import RunChecks
 from byzccl._watch.run_log import Entry
 from byzccl.machine import Machine
+
+ELSEWHERE = -1
+"""The row of a rank in another group of the job."""
 
 _STATES = {
     "device": "faulty since step {}",
@@ -86,7 +89,7 @@ class Fault:
     is_left_out: bool
     owns_shard: bool
     unit: str
-    """A remark, if the optimizer takes fewer steps than the log counts."""
+    """Remarks on the advice: if it counts reductions, and if the fault is rare."""
     resumed_at: int | None = None
     """The earliest step at which a later run began."""
     last_clean_time: float | None = None
@@ -239,6 +242,9 @@ class RunView:
                 self.has_stopped, said = True, f"the job stops, because {cause}"
             case "continued":
                 self.has_stopped, said = False, "the job continues after a wrong collective"
+            case "withdrawn":
+                gone = self.run, entry["job_rank"]
+                self.faults = [each for each in self.faults if (each.run, each.rank) != gone]
             case "well":
                 self.ranks[entry["rank"]].suspicion = ""
             case "released":
@@ -266,7 +272,7 @@ class RunView:
     def _row(self, verdict: Entry) -> int:
         """Earlier releases logged no row, so the name of a voter tells how many ranks it has."""
         if "row" in verdict:
-            return int(verdict["row"])
+            return ELSEWHERE if verdict["row"] is None else int(verdict["row"])
         name = self.ranks[0].machine.host.partition(" on ")[0] if self.kind != "rank" else ""
         span = re.fullmatch(r"ranks (\d+) to (\d+)", name)
         width = abs(int(span[2]) - int(span[1])) + 1 if span else name.count(",") + 1
@@ -274,7 +280,7 @@ class RunView:
 
     def _add_verdict(self, entry: Entry) -> None:
         row, machine = self._row(entry), _machine(entry)
-        rank = self.ranks[row]
+        rank = RankView(machine) if row == ELSEWHERE else self.ranks[row]
         if rank.verdict != "device":
             rank.verdict, rank.verdict_step = str(entry["outcome"]), entry["step"]
             if rank.verdict in _STATES:
@@ -289,7 +295,8 @@ class RunView:
         self.faults.append(Fault(
             self.run, row, number, machine, entry["step"], float(entry["time"]), entry["reason"],
             is_left_out=bool(facts["left_out"]), owns_shard=bool(facts["owns_shard"]),
-            unit=unit(clean, facts["reductions"]), unseen=self.unseen, **clean_fields(clean),
+            unit=unit(clean, facts["reductions"]) + _rarity(entry), unseen=self.unseen,
+            **clean_fields(clean),
         ))  # fmt: skip
 
     def _add_collective(self, entry: Entry) -> None:
@@ -301,6 +308,8 @@ class RunView:
                 **clean_fields(clean),
             ))  # fmt: skip
         wrong = self.collectives[-1]
+        if entry.get("said") and _rarity(entry):
+            wrong.unit = unit(self._last_clean(entry), entry["reductions"]) + _rarity(entry)
         wrong.checks += entry["step"] != wrong.last_step
         wrong.last_step = entry["step"]
 
@@ -344,6 +353,10 @@ class RunView:
             if self.ranks[k].lost_at is None:
                 self.ranks[k].lost_at = self.step
                 self._note(entry, f"{self.kind} {k} ({self.ranks[k].machine}) is lost")
+
+
+def _rarity(entry: Entry) -> str:
+    return rarity(RareFault(**entry["rare_fault"])) if "rare_fault" in entry else ""
 
 
 def _clean_time(entry: Entry) -> float | None:

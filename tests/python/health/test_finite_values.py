@@ -1,0 +1,69 @@
+# SPDX-License-Identifier: MIT
+"""Which values that are not finite end the clean steps, and which get a warning."""
+
+import pytest
+import torch
+from probed import batch, mlp, train
+from torch import inf, nan, nn
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+from ranks import listen, on_ranks
+
+
+@pytest.mark.parametrize(
+    ("kind", "first", "later", "clean"),
+    [
+        ("buffer", [-inf, 0], [-inf, -inf], 4),
+        ("buffer", [-inf, 0], [nan, 0], 2),
+        ("buffer", [0, 0], [0, inf], 2),
+        ("buffer", [nan, 0], [nan, 0], 4),
+        ("unsaved", [0, 0], [nan, 0], 4),
+        ("running_var", [inf, 1], [inf, 1], None),
+        ("parameter", [-inf, 0], [-inf, 1], 4),
+        ("parameter", [-inf, 0], [-inf, inf], 2),
+        ("parameter", [nan, 0], [0, 0], 4),
+        ("parameter", [nan, 0], [nan, 0], None),
+        ("state", [inf], [inf], 4),
+        ("state", [inf, 0], [inf, 0], None),
+    ],
+    ids=str,
+)
+def test_only_what_may_be_intended_stays_clean(kind, first, later, clean, caplog):
+    net, values = nn.Linear(4, 4), torch.tensor(first, dtype=torch.bfloat16)
+    optimizer = torch.optim.SGD(net.parameters())
+    if kind == "parameter":
+        net.extra = nn.Parameter(values)
+    elif kind == "state":
+        optimizer.state[net.weight]["nested"] = [values]
+    else:
+        net.register_buffer(kind, values, persistent=kind != "unsaved")
+    with byzccl.verify(2) as verifier:
+        for _ in range(2):
+            train(net, 3, lambda _: net(torch.ones(4)).sum(), optimizer)
+            values.copy_(torch.tensor(later))
+    assert verifier.state_dict()["last_clean_step"] == clean
+    has_failed = clean != 4 or later == [0, 0]
+    assert [each.code for each in caplog.records] == ["non-finite-model"] * has_failed
+
+
+@pytest.mark.parametrize("has_scaler", [False, True])
+@on_ranks(3, limit=120)
+def test_a_job_that_has_stopped_learning_is_told_without_a_check(rank, has_scaler):
+    ddp, said = DistributedDataParallel(mlp()), listen()
+    robust, optimizer = byzccl.robustify(ddp, against="faults"), torch.optim.SGD(ddp.parameters())
+    scaler = torch.amp.GradScaler("cpu", 1.0, backoff_factor=0.999, enabled=has_scaler)
+
+    def codes_after(factors):
+        for step, factor in enumerate(factors):
+            optimizer.zero_grad()
+            scaler.scale(ddp(batch(step)).square().mean() * factor).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        robust.metrics()
+        return [line.split()[0] for line in said]
+
+    assert codes_after(([inf] * 32 + [1] * 64 + [inf] * 5) * has_scaler + [1]) == []
+    expected = ["[non-finite-model]"] * (not has_scaler)
+    assert codes_after([nan] * 3) == expected * (rank == 0)
+    assert codes_after([nan] * 50) == [*expected, "[non-finite-steps]"] * (rank == 0)

@@ -1,0 +1,121 @@
+# SPDX-License-Identifier: MIT
+"""A recommended checkpoint equals that of a twin run without the fault.
+
+The exceptions are a fault that byzccl has contained, and one that the advice lists as not covered.
+"""
+
+import json
+import os
+import random
+import time
+from contextlib import nullcontext
+from functools import cache, partial
+from itertools import product
+from typing import NamedTuple
+
+import job_kinds
+import pytest
+import torch
+import torch.distributed as dist
+from job_kinds import RANKS
+
+import byzccl
+from byzccl._inputs.arguments import to_local
+from byzccl.attack import DefectiveCollectives, DefectiveKernels
+from ranks import listen, run
+
+pytestmark = pytest.mark.fresh_ranks  # A fault replaces torch's collectives.
+
+STEPS, EVERY = 20, 4
+JOBS = "Ddp", "Accumulation", "Fsdp", "Hsdp", "Pipeline", "Experts"
+FAULTS = "device", "link", "weight", "NaN loss", "NaN buffer", "infinite state"
+NOT_COVERED = {("Fsdp", "weight"): "compared with no replica"}
+"""Only these may go unnoticed, and the advice must then have these words."""
+SAMPLE = {
+    ("Accumulation", "robustify"): ("device", "NaN loss"),
+    ("Fsdp", "robustify"): ("weight", "infinite state"),
+    ("Pipeline", "robustify"): ("weight",),
+    ("Hsdp", "verify"): ("weight", "NaN buffer"),
+    ("Experts", "verify"): ("weight", "link"),
+}
+
+
+class Outcome(NamedTuple):
+    checkpoints: list
+    """By optimizer step."""
+    metrics: dict
+    warnings: list
+
+
+def strike(job, fault, is_bad, injector):
+    weight = job.net[2].weight
+    if fault in ("device", "link"):
+        injector.rate = float(is_bad)
+    elif fault == "NaN loss":
+        job.scale = torch.nan
+    elif is_bad and fault == "weight":
+        to_local(weight.data)[0, 0] += 0.01
+    elif is_bad and fault == "NaN buffer":
+        job.net.average[0] = torch.nan
+    elif is_bad and fault == "infinite state":
+        to_local(job.optimizer.state[weight]["exp_avg_sq"])[0, 0] = torch.inf
+
+
+def train(kind, entry, rank, fault=None, first=STEPS, bad=None, folder=None):
+    injectors = {"device": partial(DefectiveKernels, kind="scale"), "link": DefectiveCollectives}
+    with injectors.get(fault, nullcontext)(0) as injector:
+        job, said = getattr(job_kinds, kind)(), listen()
+        owner, close = job.monitored(entry, EVERY, log=folder and folder / "run.jsonl")
+        checkpoints = [job.checkpoint()]
+        for step in range(STEPS):
+            if step >= first:
+                strike(job, fault, rank == bad, injector)
+            job.train()
+            checkpoints.append(job.checkpoint())
+            if folder and rank == 0:
+                (path := folder / f"{step + 1}.pt").touch()
+                os.utime(path, (now := time.time(), now))
+        close()
+    dist.barrier()
+    return Outcome(checkpoints, owner.metrics(), said)
+
+
+@cache
+def twin_of(kind, entry):
+    twin = run(RANKS, partial(train, kind, entry), limit=300)
+    for outcome in twin:
+        assert outcome.warnings == []
+        assert outcome.metrics["byzccl/last_clean_optimizer_step"] >= STEPS - EVERY
+    return twin
+
+
+def cases():
+    for kind, fault in product(JOBS, FAULTS):
+        for entry in getattr(job_kinds, kind).entries:
+            draws = random.Random(f"{kind} {entry} {fault}")
+            first, bad = draws.randrange(2, STEPS - 2 * EVERY), draws.randrange(RANKS)
+            marks = () if fault in SAMPLE.get((kind, entry), ()) else pytest.mark.nightly
+            yield pytest.param(kind, entry, fault, first, bad, marks=marks)
+
+
+@pytest.mark.parametrize(("kind", "entry", "fault", "first", "bad"), list(cases()))
+def test_a_recommended_checkpoint_is_the_twins(kind, entry, fault, first, bad, tmp_path, cli):
+    faulty = partial(train, kind, entry, fault=fault, first=first, bad=bad, folder=tmp_path)
+    twin, outcomes, log = (
+        twin_of(kind, entry),
+        run(RANKS, faulty, limit=300),
+        tmp_path / "run.jsonl",
+    )
+
+    def is_sound(step):
+        return [x.checkpoints[step] for x in outcomes] == [x.checkpoints[step] for x in twin]
+
+    (advised,) = {int(each.metrics["byzccl/last_clean_optimizer_step"]) for each in outcomes}
+    chosen = byzccl.newest_clean_checkpoint(tmp_path, log)
+    answer = json.loads(cli("top", log, "--json")[1])["answer"]
+    assert not is_sound(STEPS) and advised >= max(0, first - EVERY)
+    if (kind, fault) in NOT_COVERED:
+        assert NOT_COVERED[kind, fault] in str(answer)
+    else:
+        assert is_sound(advised) and is_sound(int(chosen.stem) if chosen else 0)
+        assert outcomes[0].warnings and answer[0]["bad"]

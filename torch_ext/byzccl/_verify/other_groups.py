@@ -1,0 +1,259 @@
+# SPDX-License-Identifier: MIT
+"""The source that tells a robustified model what the job's other groups of ranks have found.
+
+Each stage of a pipeline checks itself, and its lowest rank posts the result in the job's store.
+That rank also reads the others' posts, and passes them on through its group's store, where all
+ranks take them one step later. So a group acts alike, and no rank waits for another group.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import weakref
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+from torch.optim import Optimizer
+
+from byzccl import _C
+from byzccl._distributed.store_meeting import timed
+from byzccl._health.advice import Moment, rarity
+from byzccl._health.findings import (
+    CleanUntil,
+    Failed,
+    Finding,
+    NotCovered,
+    Notice,
+    Passed,
+    WrongCollective,
+)
+from byzccl._health.monitor import DEVICES, Monitor, Source, Step
+from byzccl._health.optimizers import Listener, listen
+from byzccl._health.record import Ranks, Standing, listed
+from byzccl._health.verdict import NO_RANK, Diagnosis
+from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.c10d import store_of
+from byzccl._watch.job import Job
+from byzccl.errors import Error
+from byzccl.machine import Machine
+
+_PERIOD = 4
+"""The posts are read once in so many steps, and after each check."""
+_SILENT_PERIODS, _LATE_STEPS = 2, 16
+"""A healthy group is no longer awaited after so many of its periods and steps without a check."""
+_KEPT_READINGS = 8
+_LAG = 3
+"""Once a rank has begun so many steps from one on, its monitor has that one, also on a GPU."""
+
+
+class _Post(NamedTuple):
+    run: str
+    ranks: list[int]
+    every: int
+    checks: int
+    clean: Sequence[Any] | None
+    failing: list[str]
+    """The names of the sources whose last finding was a failure."""
+    verdicts: Sequence[Sequence[Any]]
+    """Each has a step, a job rank, a rank, a Machine and a Diagnosis."""
+    collective: Sequence[Any] | None
+    """The `step`, `operator`, `reason`, `is_contained` and `stops` of a WrongCollective."""
+    stops_after: int | None
+    not_covered: Sequence[str]
+
+
+class OtherGroups(Source, Listener):
+    """The k-th such model of a process belongs with the k-th of the others."""
+
+    name = "other groups"
+
+    def __init__(self, job: Job, global_ranks: Sequence[int]) -> None:
+        world = dist.group.WORLD
+        assert world is not None
+        self._job: Job = weakref.proxy(job)
+        self._owner = job.owner
+        self._ranks, self._size = sorted(global_ranks), world.size()
+        self._posts = timed(_C.next_store(world, store_of(world), "byzccl/groups"))
+        self._readings = timed(dist.PrefixStore("groups", job.voters.store))
+        self._run = self._posted = ""
+        self._due: str | None = None
+        """The key of the reading that all ranks take in the next step."""
+        self._written = deque[str]()
+        self._step, self._checks, self._has_checked = 0, 0, False
+        self._progress: dict[int, tuple[int, int]] = {}
+        """By each known group's first rank: its checks, and the step at which they last grew."""
+        self._taken: set[tuple[Any, ...]] = set()
+        self._of_others: Standing | None = None
+        """The verdict "collective", if it has come from another group."""
+        self._stops_after: int | None = None
+        self._is_failing = self._has_claimed = self._sees_updates = self._is_in_update = False
+        self._stale: set[str] = set()
+        """The store may outlive a run, so a post counts only once it has changed."""
+        if job.monitor.settings.on_fault == "raise":
+            listen(self, job.owner())
+        if job.monitor.ranks.speaks():
+            with suppress(Error):
+                self._readings.put("run", os.urandom(8).hex())
+                self._stale = set(self._read(range(self._size)))
+
+    def before_step(self, monitor: Monitor) -> Sequence[Finding]:
+        if not self._has_claimed and self._ranks[0] == 0 and monitor.log_path and monitor.has_log():
+            self.own_log(monitor.log_path)
+        return ()
+
+    def own_log(self, path: Path) -> Path:
+        """Rank 0's group claims a file before its first step, and the others do so after it."""
+        self._has_claimed, first = True, str(self._ranks[0])
+        with suppress(Error, OSError):
+            if self._posts.put_first(f"log/{path.stat().st_ino}/{path}", first) != first:
+                return path.with_suffix(f".rank{first}{path.suffix}") if path.is_file() else path
+        return path
+
+    def delays_stop(self) -> bool:
+        """A group that stopped at once would leave the others waiting for its messages."""
+        job = self._job
+        if not self._progress or job.is_replayed:
+            return False
+        if self._sees_updates and not self._is_in_update and not job.voters.may_join():
+            return True
+        return self._stops_after is None or job.next_step() < self._stops_after + _LAG
+
+    def before_call(self, optimizer: Optimizer) -> None:
+        """Stops the job here, because a stage waits for its input before its forward pass."""
+        if self._owner() is None or is_in_backward() or optimizer not in self._job.optimizers.all():
+            return
+        job, self._sees_updates = self._job, True
+        if self._progress and job.is_watched and not (job.is_replayed or job.voters.may_join()):
+            self._is_in_update = True
+            try:
+                job.monitor.act()
+            finally:
+                self._is_in_update = False
+
+    def resume(self, counters: Mapping[str, int]) -> None:
+        self._due = self._stops_after = None
+
+    def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
+        if self._job.has_ended or self._job.is_replayed or not dist.is_initialized():
+            return
+        self._step, due, self._due = step.number, self._due, None
+        with suppress(Error):  # The group's own checks report a store that has failed.
+            self._run = self._run or (self._readings.get("run") or b"").decode()
+            texts = None if due is None else json.loads(self._readings.put_first(due, "null"))
+            if texts is not None:
+                yield from self._judge(monitor, [_Post(*json.loads(text)) for text in texts])
+        if not any(each.stops for each in monitor.record.standing.values()):
+            self._stops_after = None
+        elif self._stops_after is None:  # By then, the others have taken a reading with this post.
+            self._stops_after = (step.number // _PERIOD + 1) * _PERIOD + 1
+        # A search takes one request for each rank that has posted nothing, so it becomes rare.
+        searches = self._has_checked and self._checks.bit_count() == 1
+        if searches or (self._progress and (self._has_checked or step.number % _PERIOD == 0)):
+            self._due = f"{self._run}/{monitor.record.resumptions}/{step.number}"
+        self._has_checked, self._checks = monitor.checks() != self._checks, monitor.checks()
+        if monitor.ranks.speaks() and self._checks:
+            with suppress(Error):
+                self._post(monitor)
+                if self._due is not None:
+                    self._pass_on(self._due, range(self._size) if searches else [*self._progress])
+
+    def _read(self, ranks: Sequence[int]) -> list[str]:
+        texts, known = [], set(self._ranks)
+        for rank in ranks:
+            text = None if rank in known else self._posts.get(str(rank))
+            if text is not None and text.decode() not in self._stale:
+                texts.append(text.decode())
+                known.update(_Post(*json.loads(text)).ranks)
+        return texts
+
+    def _pass_on(self, key: str, ranks: Sequence[int]) -> None:
+        self._readings.put_first(key, json.dumps(self._read(ranks)))
+        self._written.append(key)
+        if len(self._written) > _KEPT_READINGS:
+            self._readings.remove([self._written.popleft()])
+
+    def _post(self, monitor: Monitor) -> None:
+        record, collective = monitor.record, None
+        remark = rarity(record.rare_fault(monitor.settings.verify_every))
+        verdicts = [
+            (x.step, x.job_rank, x.rank, (x.host, x.gpu),
+             Diagnosis(x.outcome, x.reason + remark, x.parameter, operator=x.operator))
+            for x in record.verdicts()
+            if x.job_rank in monitor.ranks.job_ranks
+        ]  # fmt: skip
+        if (wrong := record.standing.get(NO_RANK)) and wrong is not self._of_others:
+            x, is_contained = wrong.verdict, record.wrong_since is None
+            collective = x.step, x.operator, x.reason + remark, is_contained, wrong.stops
+        text = json.dumps(_Post(
+            self._run, self._ranks, monitor.settings.verify_every, self._checks, record.own_clean,
+            [name for name in record.failing() if name != self.name], verdicts, collective,
+            self._stops_after, record.not_covered_without(self.name),
+        ))  # fmt: skip
+        if text != self._posted:
+            self._posts.put(key := str(self._ranks[0]), text)
+            self._posts.has([key])  # A TCPStore does not acknowledge a put.
+            self._posted = text
+
+    def _is_awaited(self, post: _Post) -> bool:
+        checks, since = self._progress.get(post.ranks[0], (0, 0))
+        since = min(since, self._step) if checks == post.checks else self._step
+        self._progress[post.ranks[0]] = post.checks, since
+        is_silent = self._step - since > _SILENT_PERIODS * post.every + _LATE_STEPS
+        return bool(not is_silent or post.failing or post.verdicts or post.collective)
+
+    def _judge(self, monitor: Monitor, posts: list[_Post]) -> Iterator[Finding]:
+        step, posts = self._step, list(filter(self._is_awaited, posts))
+        absent = set(range(self._size)).difference(self._ranks, *(post.ranks for post in posts))
+        yield NotCovered(listed(absent) if absent else "", key="ranks")
+        if posts:
+            yield NotCovered("messages and replicas between the groups of different models")
+        yield from (NotCovered(what) for post in posts for what in post.not_covered)
+        yield CleanUntil([None if post.clean is None else Moment(*post.clean) for post in posts])
+        for post in posts:
+            self._take_verdicts(monitor, post)
+            if post.collective is not None:
+                yield from self._take_collective(monitor, post.ranks, *post.collective)
+            if post.stops_after is not None and post.stops_after >= step:
+                latest = self._stops_after or step + 2 * _PERIOD
+                self._stops_after = min(post.stops_after, latest)
+        causes = [(post, name) for post in posts for name in post.failing if name != DEVICES]
+        if causes and not self._is_failing:
+            values = {"who": listed(causes[0][0].ranks), "source": causes[0][1]}
+            yield Failed(step, Notice("other-group-failed", step, values))
+        self._is_failing = bool(causes)
+        yield Failed(step) if any(post.failing for post in posts) else Passed(step)
+
+    def _is_new(self, *key: object) -> bool:
+        """A verdict that this group has released must not come back with a late reading."""
+        is_new = key not in self._taken
+        self._taken.add(key)
+        return is_new
+
+    def _take_verdicts(self, monitor: Monitor, post: _Post) -> None:
+        for step, job_rank, rank, machine, diagnosis in post.verdicts:
+            if self._is_new(step, job_rank, diagnosis[0]):
+                own = 0 if monitor.ranks.speaks() else NO_RANK
+                among = Ranks([Machine(*machine)] * (rank + 1), [job_rank] * (rank + 1), own)
+                monitor.publish(step, {rank: Diagnosis(*diagnosis)}, among=among)
+        taken = {key[1] for key in self._taken}.intersection(post.ranks)
+        for job_rank in taken - {job_rank for _, job_rank, *_ in post.verdicts}:
+            monitor.withdraw(self._step, job_rank)
+
+    def _take_collective(
+        self, monitor: Monitor, ranks: list[int], step: int, operator: str, reason: str,
+        is_contained: bool, stops: bool,
+    ) -> Iterator[Finding]:  # fmt: skip
+        if (is_contained and not stops) or not self._is_new(step, NO_RANK, ranks[0], stops):
+            return
+        code = "wrong-collective-again" if stops else "wrong-collective"
+        values = {"reason": reason, "who": listed(ranks)}
+        notice = Notice("other-group-link" if is_contained else code, step, values)
+        before = monitor.record.standing.get(NO_RANK)
+        yield WrongCollective(step, operator, reason, notice, (), is_contained, stops)
+        if (after := monitor.record.standing.get(NO_RANK)) is not before:
+            self._of_others = after
