@@ -187,7 +187,8 @@ def test_parameters_that_deepspeed_does_not_reduce_are_named_once(caplog):
         robustify(engine := engine_of(zero(2), net))
         net.bias.requires_grad_(True)
         train(engine)
-        assert caplog.text.count("no rule guards the gradients of bias. ZeRO") == 1
+        assert caplog.text.count("no rule guards the gradients of bias. ") == 1
+        assert "What to do: ZeRO reduces" in caplog.text
 
     torchrun(body)
 

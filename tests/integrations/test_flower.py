@@ -469,7 +469,7 @@ def test_against_faults_too_few_clients_give_their_mean(caplog, monkeypatch):
     for nodes in ([10, 11], range(10, 22)):
         got, _ = rounds(RobustStrategy(against="faults"), 2, answer, nodes=nodes)
         np.testing.assert_equal(got, wanted)
-    assert caplog.text.count("guards nothing") == 1
+    assert caplog.text.count("[too-few-voters]") == 1
     monkeypatch.setattr(time, "sleep", lambda _: None)
     with pytest.raises(byzccl.InvalidArgument, match="needs 3 clients, but only 2"):
         rounds(RobustStrategy(against="attackers"), nodes=[10, 11])

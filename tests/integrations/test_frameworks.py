@@ -153,7 +153,7 @@ def test_a_single_process_trains_against_faults_with_one_warning(tmp_path, caplo
 
         trainer, _ = example_trainer(tmp_path, 2, against="faults", watch={"log": tmp_path / "log"})
         assert trainer.train().global_step == 2
-        assert caplog.text.count("guards nothing") == 2
+        assert caplog.text.count("[too-few-voters]") == 2
 
         os.environ["WORLD_SIZE"] = "4"  # This job has forgotten to wrap its model.
         with pytest.raises(byzccl.InvalidArgument, match="needs a DistributedDataParallel"):

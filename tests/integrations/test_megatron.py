@@ -297,7 +297,8 @@ def test_parameters_that_megatron_does_not_reduce_are_named_once(caplog):
         for _ in range(2):
             model.finish_grad_sync()
             optimizer.step()
-        assert caplog.text.count("no rule guards the gradients of later. Megatron") == 1
+        assert caplog.text.count("no rule guards the gradients of later. ") == 1
+        assert "What to do: Megatron" in caplog.text
         assert caplog.text.count('param_groups[0]["params"][4] of shape [5]') == 1
 
     on_ranks(body)

@@ -150,7 +150,7 @@ def test_against_faults_follows_the_size_of_the_quorum(caplog):
         assert step(manager, 1) == pytest.approx(1, abs=0.02)
         value = step(manager, 100 if group == BAD else 1 + group / 1000)
         assert robust.unguarded == (len(robust.excluded) == N)
-        return round(value), robust.rule, caplog.text.count("guards nothing")
+        return round(value), robust.rule, caplog.text.count("[too-few-voters]")
 
     assert groups(body, n=2) == [(1, "mean", 1), (1, "mean", 0)]
     assert groups(body) == [(1, "clipped_mean(f=1,centered=1)", 0)] * N

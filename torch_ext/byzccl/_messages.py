@@ -452,6 +452,31 @@ _FILES = {
         "It is loaded, but no step of this run is clean",
         "{restart}",
     ),
+    "state-absent": Message(
+        "{checkpoint} holds no state of byzccl{place}",
+        "Only the rest is loaded, and byzccl counts its steps from 0 again",
+        "Choose this run's checkpoints by their time",
+    ),
+    "state-unusable": Message(
+        "byzccl restarts its state: {reason}",
+        "It counts its steps from 0 again",
+        "Choose this run's checkpoints by their time",
+    ),
+    "state-resized": Message(
+        "byzccl restarts its state, because it was saved by {saved} ranks and not by {size}",
+        "Only the step and the health of the devices are loaded",
+        "Nothing, if you have changed the number of ranks",
+    ),
+    "momentum-absent": Message(
+        "the state holds no momentum of rank {rank}",
+        "That momentum restarts from its next gradient",
+        "To keep it, let every rank save and load its own state_dict()",
+    ),
+    "momentum-of-unknown-rank": Message(
+        "rank {rank} loads momentum from a state of byzccl 0.2.0, which does not record its rank",
+        "It is loaded all the same",
+        'If another rank saved it, delete the entry "momentum" before you load it',
+    ),
     "checkpoint-skipped": Message(
         "the newest checkpoint, {newest}, {status}",
         "{chosen} is chosen{remarks}",
@@ -483,13 +508,126 @@ _FILES = {
     ),
 }
 
+_PROTECTION = {
+    "rule-chosen": Message("{threat} uses {setting}", level=INFO),
+    "too-few-voters": Message(
+        "{threat} uses the plain mean, and cannot identify an outlier",
+        _CONTINUES,
+        "Use at least {least}, which it takes to outvote a bad one",
+    ),
+    "unguarded-parameters": Message(
+        "no rule guards the gradients of {names}",
+        _CONTINUES,
+        "{remedy}. Freeze parameters that you do not train",
+    ),
+    "parameters-outside-model": Message(
+        "{optimizer} also steps parameters outside every robustified model, so no rule guards "
+        "their gradients: {names}",
+        _CONTINUES,
+        "Move them into the model, or call robustify on the part that holds them. If each rank is "
+        "meant to train its own copy, give them a separate optimizer",
+    ),
+    "reduction-bypassed": Message(
+        "{event} although no rule has run since the last step, so nothing protects the model from "
+        "a bad rank",
+        _CONTINUES,
+        "{remedy}",
+    ),
+    "late-backward-pass": Message(
+        "a backward pass under no_sync() has followed the last reduction of a step, so no rule has "
+        "seen its gradients, and the replicas will differ",
+        _CONTINUES,
+        "Run the last backward pass of each step outside no_sync()",
+    ),
+    "unguarded-hook": Message(
+        'an all-reduce hook was set on "{module}" after robustify, and no rule guards what it adds '
+        "to the gradients",
+        _CONTINUES,
+        "To reduce over replicas, give robustify the whole mesh",
+    ),
+    "separate-selections": Message(
+        "HSDP selects separately for the parameter group {group!r} and others like it, not once "
+        "for the whole model, because {reason}",
+        "The rule decides for each such group, as it does under FSDP",
+        "Nothing, unless you need one decision for each step",
+    ),
+    "shards-trusted": Message(
+        'against="attackers" guards only the gradients under FSDP: any rank can rewrite its shard '
+        "of the parameters, which other ranks gather unchecked",
+        _CONTINUES,
+        "If a rank may run altered code, use DDP, which has no such shards",
+    ),
+    "buffers-trusted": Message(
+        'against="attackers" trusts rank 0 with the buffers, because {obstacle}',
+        _CONTINUES,
+        "Build DDP with broadcast_buffers=False, or pass robust_buffers=False to accept that",
+    ),
+    "buffers-unguarded": Message(
+        "robust_buffers does not cover {example} or any other buffer outside of the "
+        "DistributedDataParallel module",
+        "Each rank keeps its own",
+        "If the ranks should share them, move them into that module",
+    ),
+    "uneven-tokens": Message(
+        "{event}", "This is reported once", "Pack the texts into batches of similar length"
+    ),
+    "sum-taken-for-gradient": Message(
+        "byzccl takes a floating-point sum of more than {most} elements for a gradient",
+        "The rule is applied to this one of shape {shape}",
+        "If it holds counts, use an integer dtype. If it is a gradient, ReduceOp.AVG turns this "
+        "warning off",
+    ),
+}
+
+_MEMBERS = {
+    "rejoining": Message(
+        "rejoining at step {at}: {error}",
+        "The remaining processes form a new group",
+        "Restart any process that has ended",
+    ),
+    "step-differs": Message(
+        "process {process} was at step {own}, but most of the job is at step {agreed}",
+        "It continues with the others",
+        "If its step came from a checkpoint, stop the job and give that to all processes",
+    ),
+    "state-missing-after-rejoin": Message(
+        "replicas differ again at step {at}, after a rejoin",
+        "They are healed whenever they differ, which is slow",
+        "{cause}",
+    ),
+    "statistics-not-shared": Message(
+        "each rank keeps running statistics of its own, so a restarted process does not get them "
+        "from the others",
+        _CONTINUES,
+        "Pass robust_buffers=True to share them",
+    ),
+    "client-failed": Message(
+        "round {round}: node {node}: {fault}",
+        "The round goes on without it",
+        "If it recurs, inspect that client",
+    ),
+    "clients-missing": Message(
+        "round {round}: missing clients count against f, so the {count} others are combined by "
+        "{rule}",
+        _CONTINUES,
+        "If it recurs, sample more clients",
+    ),
+    "round-without-result": Message(
+        "round {round} leaves the model unchanged: {reason}",
+        "The next round begins",
+        "If it recurs, inspect the clients",
+    ),
+}
+
 SECTIONS = {
     "Devices": _DEVICES,
     "Collectives": _COLLECTIVES,
     "The model and its replicas": _MODEL,
     "Gradients": _GRADIENTS,
     "What the checks cover": _COVERAGE,
+    "What the rule protects": _PROTECTION,
     "Checkpoints and files": _FILES,
+    "Lost processes and clients": _MEMBERS,
 }
 MESSAGES = {code: message for section in SECTIONS.values() for code, message in section.items()}
 

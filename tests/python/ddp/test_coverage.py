@@ -28,7 +28,7 @@ pytestmark = pytest.mark.fresh_ranks  # Coverage is recorded for the whole proce
 
 
 def unguarded(caplog) -> list[str]:
-    return re.findall(r"no rule guards the gradients of (.*?)\. Call", caplog.text)
+    return re.findall(r"no rule guards the gradients of (.*?)\. Action", caplog.text)
 
 
 @on_ranks(2)
@@ -68,7 +68,7 @@ def test_parameters_that_ddp_does_not_reduce(rank, caplog):
 
 
 def strays(caplog) -> list[str]:
-    return re.findall(r"outside every robustified model.*?: (.*?)\. Move", caplog.text)
+    return re.findall(r"outside every robustified model.*?: (.*?)\. Action", caplog.text)
 
 
 @pytest.mark.parametrize("build", [sharded, lambda: DistributedDataParallel(net())], ids=["f", "d"])

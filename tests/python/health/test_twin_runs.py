@@ -114,8 +114,13 @@ def test_a_recommended_checkpoint_is_the_twins(kind, entry, fault, first, bad, t
     chosen = byzccl.newest_clean_checkpoint(tmp_path, log)
     answer = json.loads(cli("top", log, "--json")[1])["answer"]
     assert not is_sound(STEPS) and advised >= max(0, first - EVERY)
+    wrong, discarded = (
+        outcomes[bad].metrics.get(f"byzccl/{x}_sums") for x in ("wrong", "discarded")
+    )
     if (kind, fault) in NOT_COVERED:
         assert NOT_COVERED[kind, fault] in str(answer)
+    elif wrong and wrong == discarded:
+        assert any("[sum-discarded]" in str(each.warnings) for each in outcomes)
     else:
         assert is_sound(advised) and is_sound(int(chosen.stem) if chosen else 0)
         assert outcomes[0].warnings and answer[0]["bad"]

@@ -82,6 +82,20 @@ def test_optimizer_steps_continue_from_a_state_that_has_them():
         assert (after["last_clean_step"], after["last_clean_optimizer_step"]) == (12, expected)
 
 
+@on_ranks(3, fresh=True, limit=90)
+def test_an_observer_learns_of_a_wrong_sum_that_a_rule_has_kept_between_its_checks(rank):
+    with byzccl.attack.DefectiveCollectives(0, "byzccl") as link:
+        ddp, verifier, close = started("verify")
+        byzccl.robustify(ddp, against="faults", enforce=False)
+        optimizer = torch.optim.SGD(ddp.parameters(), 0)  # The replicas stay equal.
+        for step in range(15):
+            link.rate = float((rank, step) == (1, 6))
+            train(ddp, 1, optimizer=optimizer)
+        close()
+    assert [(x.outcome, x.last_clean_step) for x in verifier.verdicts()] == [("collective", 4)]
+    assert verifier.state_dict()["last_clean_step"] == 4
+
+
 @on_ranks(3)
 def test_a_new_watch_continues_the_log_of_robustify(rank, tmp_path):
     with pytest.raises(byzccl.InvalidArgument, match="log must be a path"):

@@ -158,7 +158,9 @@ def test_against_faults_runs_on_any_number_of_ranks_and_says_what_it_chose(n):
     chosen = 'uses clipped_mean(f=1,centered=1), algorithm="sketched"'
     lines = run(n, body)[0]
     assert len(lines) == 2
-    assert all(line.endswith(chosen) if n == 4 else "guards nothing" in line for line in lines)
+    assert all(
+        line.endswith(f"{chosen}.") if n == 4 else "[too-few-voters]" in line for line in lines
+    )
 
 
 @pytest.mark.quick

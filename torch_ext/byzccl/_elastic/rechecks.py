@@ -3,17 +3,15 @@
 
 from __future__ import annotations
 
-import logging
 import math
 
 import torch
 
 from byzccl._distributed.reduction_sequence import ReductionSequence
 from byzccl._elastic.transfer import Replica
+from byzccl._messages import say
 from byzccl.communicator import Communicator
 from byzccl.errors import DriftError
-
-_logger = logging.getLogger("byzccl")
 
 _CAUSE = (
     "A restarted process probably lacks state that take_step uses, such as a GradScaler or a "
@@ -61,12 +59,7 @@ class Rechecks:
         self._since = step
         if not self._has_warned:
             self._has_warned = True
-            _logger.warning(
-                "replicas differ again at step %d, after a rejoin. %s. Until then they are healed "
-                "whenever they differ, which is slow",
-                step,
-                _CAUSE,
-            )
+            say("state-missing-after-rejoin", at=step, cause=_CAUSE)
 
     def close(self) -> None:
         if self._communicator is not None:

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -24,6 +23,7 @@ from byzccl._elastic.training_loop import Loop, Progress
 from byzccl._elastic.transfer import Replica, State
 from byzccl._inputs.arguments import integer_of, type_name
 from byzccl._inputs.timeouts import in_milliseconds
+from byzccl._messages import say
 from byzccl._torch import c10d
 from byzccl._torch import ddp as torch_ddp
 from byzccl._torch.gloo import disconnect
@@ -33,8 +33,6 @@ from byzccl.ddp import Robust, robustify
 from byzccl.errors import InvalidArgument
 from byzccl.options import DEFAULT_RULE, core_ranks_per_voter
 from byzccl.rule import RuleLike
-
-_logger = logging.getLogger("byzccl")
 
 
 def _keeps_statistics(module: torch.nn.Module) -> bool:
@@ -152,10 +150,7 @@ class Rendezvous:
         defaults = {"init_sync": False, "broadcast_buffers": False}
         is_shared = options.get("robust_buffers") or (ddp_options or {}).get("broadcast_buffers")
         if not is_shared and any(_keeps_statistics(part) for part in module.modules()):
-            _logger.warning(
-                "each rank keeps running statistics of its own, so a restarted process does not "
-                "get them from the others. Pass robust_buffers=True to share them"
-            )
+            say("statistics-not-shared")
 
         def wrap() -> tuple[DistributedDataParallel, Robust]:
             ddp = DistributedDataParallel(module, **(defaults | dict(ddp_options or {})))
@@ -263,13 +258,7 @@ class Rendezvous:
 
         agreed = self._assembly.join(left, expected, step, leave, enter)
         if agreed < step - 1:  # One step is lost whenever only a few ranks have completed it.
-            _logger.warning(
-                "process %d was at step %d, but most of the job is at step %d, where it continues. "
-                "If that step came from a checkpoint, stop the job and give it to all processes",
-                self.rank,
-                step,
-                agreed,
-            )
+            say("step-differs", process=self.rank, own=step, agreed=agreed)
         return agreed
 
     def _returned(self) -> list[int]:

@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import copy
-import logging
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -17,12 +16,11 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from byzccl._health.advice import Moment
 from byzccl._health.saved import Saved
+from byzccl._messages import say
 from byzccl._torch.ddp import remove_autograd_hooks
 from byzccl._torch.gloo import is_connection_error
 from byzccl.ddp import Robust
 from byzccl.errors import InvalidArgument, TransportError
-
-_logger = logging.getLogger("byzccl")
 
 _MAX_FAILURES = 10
 """The limit on consecutive failures without a completed step. A failure that recurs in every group
@@ -160,7 +158,7 @@ class Loop:
                         failed.blame.suspects,
                     ) from None
                 was_blamed = failed.blame is not None
-                _logger.warning("rejoining at step %d: %s", self.progress.step, failed.error)
+                say("rejoining", at=self.progress.step, error=failed.error)
                 lost = {ranks[suspect] for suspect in failed.suspects}
                 expected = [rank for rank in ranks if rank not in lost] if lost else []
             try:

@@ -10,12 +10,12 @@ or a Verifier's state. All other keys stay as strict as the program has asked fo
 from __future__ import annotations
 
 import functools
-import logging
 import sys
 from typing import Any
 
 import torch
 
+from byzccl._messages import say
 from byzccl._torch.requirements import require
 
 _ALWAYS_SAVED = ("version", "rule", "steps", "excluded", "broken")
@@ -88,10 +88,7 @@ def _drop_missing(planner: Any, prefix: str) -> None:
     later = (prefix + name for name in _SAVED_LATER)
     dropped += [key for key in later if key in wanted and key not in saved]
     if not any(key in saved for key in fixed):
-        logging.getLogger("byzccl").warning(
-            'the checkpoint holds no state of byzccl under "%s", so only the rest is loaded',
-            prefix.removesuffix("."),
-        )
+        say("state-absent", checkpoint="the checkpoint", place=f' under "{prefix[:-1]}"')
         dropped += fixed + outputs
     else:
         # What the checkpoint lacks restarts, as it does when a whole state_dict() is loaded.

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -15,11 +14,10 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from byzccl._health.optimizers import Listener, listen
 from byzccl._inputs.arguments import to_local
+from byzccl._messages import say
 from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import trainable_ids
 from byzccl._training import capture
-
-_logger = logging.getLogger("byzccl")
 
 _ADVICE = (
     "Call robustify on every DDP or fully_shard part of the model, after the last fully_shard. DDP "
@@ -170,11 +168,7 @@ class Coverage:
         names = self._unguarded(roots, new.difference(*_guarded_ids())) if new else []
         self._checked = trainable
         if names:
-            _logger.warning(
-                "no rule guards the gradients of %s. %s. Freeze parameters that you do not train",
-                _listed(names),
-                self._advice,
-            )
+            say("unguarded-parameters", names=_listed(names), remedy=self._advice)
 
     def _unguarded(self, roots: list[torch.nn.Module], ids: set[int]) -> list[str]:
         """Returns the names of the unguarded parameters in `ids` that no warning has named."""
@@ -295,20 +289,11 @@ def _has_values(gradients: list[torch.Tensor]) -> bool:
 
 def warn_of_bypass(event: str, advice: str = _BYPASS_ADVICE) -> None:
     """Reports a step without a reduction. `event` says what has happened, as a clause."""
-    _logger.warning(
-        "%s although no rule has run since the last step, so nothing protects the model from a "
-        "bad rank. %s",
-        event,
-        advice,
-    )
+    say("reduction-bypassed", event=event, remedy=advice)
 
 
 def warn_of_late_pass() -> None:
-    _logger.warning(
-        "a backward pass under no_sync() has followed the last reduction of a step, so no rule has "
-        "seen its gradients, and the replicas will differ. Run the last backward pass of each step "
-        "outside no_sync()"
-    )
+    say("late-backward-pass")
 
 
 def warn_of_strays(optimizer: object, groups: Sequence[Sequence[torch.Tensor]]) -> None:
@@ -329,10 +314,4 @@ def warn_of_strays(optimizer: object, groups: Sequence[Sequence[torch.Tensor]]) 
         for k, parameter in enumerate(group)
         if id(parameter) in strays
     ]
-    _logger.warning(
-        "%s also steps parameters outside every robustified model, so no rule guards their "
-        "gradients: %s. Move them into the model, or call robustify on the part that holds them. "
-        "If each rank is meant to train its own copy, give them a separate optimizer",
-        type(optimizer).__name__,
-        _listed(names),
-    )
+    say("parameters-outside-model", optimizer=type(optimizer).__name__, names=_listed(names))

@@ -10,7 +10,6 @@ key.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -19,13 +18,13 @@ import torch
 from byzccl import _C
 from byzccl._health.saved import Saved
 from byzccl._inputs.arguments import count_of, tensor_of, type_name
+from byzccl._messages import say
 from byzccl._torch import dcp_planner
 from byzccl.errors import InvalidArgument
 
 _VERSION = 1
 _BY_RANK = "momentum_by_rank"
 
-_logger = logging.getLogger("byzccl")
 
 Outputs = list[tuple[str, torch.Tensor]]
 
@@ -122,12 +121,7 @@ def resized(state: object, size: int) -> Mapping[str, Any]:
     if len(excluded) == size or len(excluded) != len(broken):
         return entries
     read(entries, len(excluded))
-    _logger.warning(
-        "byzccl restarts its state, except for the step and the health of the devices, because it "
-        "was saved by %d ranks and not by %d",
-        len(excluded),
-        size,
-    )
+    say("state-resized", saved=len(excluded), size=size)
     of_job = ("version", "steps", "passes", "optimizer_steps", *Saved(None, {}).write())
     fresh = {"excluded": [0] * size, "broken": [0] * size, "parameters": {}}
     return {name: entries[name] for name in of_job if name in entries} | fresh
@@ -158,17 +152,9 @@ def momentum_of(rank: int, state: Mapping[str, Any]) -> Outputs:
                 raise InvalidArgument(f"{_BY_RANK} must hold pairs of name and tensor") from error
             return _momentum(by_name)
     elif momentum := _momentum(state.get("momentum", {})):
-        _logger.warning(
-            "rank %d loads momentum from a state of byzccl 0.2.0, which does not record its rank. "
-            'If another rank saved it, delete the entry "momentum" before you load it',
-            rank,
-        )
+        say("momentum-of-unknown-rank", rank=rank)
         return momentum
-    _logger.warning(
-        "the state holds no momentum of rank %d, which therefore restarts from its next gradient. "
-        "To keep it, let every rank save and load its own state_dict()",
-        rank,
-    )
+    say("momentum-absent", rank=rank)
     return []
 
 

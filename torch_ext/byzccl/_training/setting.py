@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -14,6 +13,7 @@ from byzccl import _C
 from byzccl._health.settings import settings_of
 from byzccl._inputs.arguments import text_of
 from byzccl._inputs.votes import number_of
+from byzccl._messages import say
 from byzccl._training.voters import Voters
 from byzccl.options import (
     LEAST_MAJORITY,
@@ -26,8 +26,6 @@ from byzccl.options import (
     is_default,
 )
 from byzccl.rule import RuleLike, core_rule
-
-_logger = logging.getLogger("byzccl")
 
 
 class Setting(NamedTuple):
@@ -109,15 +107,11 @@ def announce(setting: Setting, voters: Voters) -> None:
     n = len(voters.machines)
     said = f'against="{step.against}" with {n} {voters.kind}{"s" * (n > 1)}'
     if n < LEAST_MAJORITY and rule == "mean":
-        _logger.warning(
-            "%s uses the plain mean and guards nothing: it takes %d to outvote a bad one",
-            said,
-            LEAST_MAJORITY,
-        )
+        say("too-few-voters", threat=said, least=LEAST_MAJORITY)
         return
     values = vars(options) | vars(step)
     defaults = vars(CommunicatorOptions("sharded")) | vars(StepOptions())
     shown = ("integrity", "planned", "ranks_per_voter", "history", "momentum", "enforce")
     more = "".join(f", {k}={values[k]!r}" for k in shown if values[k] != defaults[k])
     more = more.replace("'", '"')
-    _logger.info('%s uses %s, algorithm="%s"%s', said, rule, options.algorithm, more)
+    say("rule-chosen", threat=said, setting=f'{rule}, algorithm="{options.algorithm}"{more}')

@@ -20,6 +20,7 @@ from byzccl._compatibility import WrongType
 from byzccl._distributed.store_meeting import gather, post, timed
 from byzccl._health.findings import NotCovered, Notice
 from byzccl._health.finite_values import FiniteValues
+from byzccl._health.kept_sums import KeptSums
 from byzccl._health.may_differ import MayDiffer, MustMatch
 from byzccl._health.monitor import Monitor, Step
 from byzccl._health.record import Ranks, listed
@@ -106,7 +107,7 @@ class Verifier:
         self._monitor = Monitor(_alone(), settings)
         self._source = checks = Checks(self._monitor, max_bytes)
         self._replicas = ObservedReplicas()
-        for source in FiniteValues(), self._replicas, checks:
+        for source in KeptSums(), FiniteValues(), self._replicas, checks:
             self._monitor.add(source)
         self._core, self._is_manual = checks.core, manual
         self._log = None if log is None else user_path(log).absolute()

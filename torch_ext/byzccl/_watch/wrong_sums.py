@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 
 from byzccl import _C
 from byzccl._health.findings import Finding, Notice, WrongCollective
+from byzccl._health.kept_sums import tell_observers
 from byzccl._health.monitor import Monitor, Source, Step
 
 _WINDOW = 20
@@ -34,7 +35,7 @@ class WrongSums(Source):
         self._totals["discarded_sums"] += discarded
         if wrong:  # One that was kept has the gravest consequences.
             worst = min(wrong, key=lambda each: each.check.discarded)
-            yield self._wrong(monitor, step.number, worst)
+            yield tell_observers(self._wrong(monitor, step.number, worst))
         elif discarded:
             fields = {"metrics": monitor.metrics()}
             yield Notice("non-finite-discarded", step.number, self._totals, fields)

@@ -7,7 +7,6 @@ on rank 0 permanently makes the running statistics of every replica NaN.
 
 from __future__ import annotations
 
-import logging
 import warnings
 from collections import defaultdict
 
@@ -16,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
 from byzccl._health.checksums import digests, values_of
+from byzccl._messages import say
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.ddp import named_buffers, register_buffer_hook
 from byzccl._torch.modules import remove_forward_hooks
@@ -297,11 +297,7 @@ def are_robust_by_default(
         return False
     obstacle = _obstacle(model, options)
     if obstacle and model.process_group.rank() == 0:
-        logging.getLogger("byzccl").warning(
-            'against="attackers" trusts rank 0 with the buffers, because %s. Build DDP with '
-            "broadcast_buffers=False, or pass robust_buffers=False to accept that",
-            obstacle,
-        )
+        say("buffers-trusted", obstacle=obstacle)
     return obstacle is None
 
 
@@ -334,11 +330,7 @@ def warn_of_unreached(model: DistributedDataParallel, holders: list[torch.nn.Mod
     inside = {id(buffer) for buffer in model.module.buffers()}
     outside = [name for h in holders for name, b in h.named_buffers() if id(b) not in inside]
     if outside:
-        logging.getLogger("byzccl").warning(
-            "robust_buffers does not cover %s or any other buffer outside of the "
-            "DistributedDataParallel module, so each rank keeps its own",
-            outside[0],
-        )
+        say("buffers-unguarded", example=outside[0])
 
 
 class BroadcastWarning:

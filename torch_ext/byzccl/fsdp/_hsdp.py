@@ -7,7 +7,6 @@ replicas.
 
 from __future__ import annotations
 
-import logging
 from functools import partial
 from typing import Any
 
@@ -15,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
 
+from byzccl._messages import say
 from byzccl._torch.autograd import at_end_of_backward
 from byzccl._torch.fsdp_groups import ParameterGroup
 from byzccl.communicator import Communicator
@@ -23,8 +23,6 @@ from byzccl.fsdp._held_gradient import HeldGradient, why_not_hold
 from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import TensorParallel
 from byzccl.pending import Exchange, Pending
-
-_logger = logging.getLogger("byzccl")
 
 
 class Unreduced(dist.ProcessGroup):
@@ -85,12 +83,7 @@ class Replicas:
         else:
             if reason not in self._reasons:
                 self._reasons.add(reason)
-                _logger.warning(
-                    "HSDP selects separately for the parameter group %r and others like it, not "
-                    "once for the whole model, because %s",
-                    group.name,
-                    reason,
-                )
+                say("separate-selections", group=group.name, reason=reason)
             self._finish()
             sent = buffer if packing is None else packing.pack(buffer)[0]
             wait = self._selections.start(group.name, self._communicator, sent)

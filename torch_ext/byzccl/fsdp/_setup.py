@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -18,6 +17,7 @@ from byzccl._compatibility import WrongType
 from byzccl._elastic.replica_guard import ReplicaGuard
 from byzccl._health.model import WeakModel
 from byzccl._inputs.arguments import type_name
+from byzccl._messages import say
 from byzccl._probe import prober
 from byzccl._probe.survey import Layout
 from byzccl._torch import fsdp
@@ -85,11 +85,7 @@ class _Steps:
             )
         elif self._replicas is None and group.all_reduce_hook is not None and not self._warned:
             self._warned = True
-            logging.getLogger("byzccl").warning(
-                'an all-reduce hook was set on "%s" after robustify, and no rule guards what it '
-                "adds to the gradients. To reduce over replicas, give robustify the whole mesh",
-                group.name,
-            )
+            say("unguarded-hook", module=group.name)
 
     def _before_forward(
         self, module: torch.nn.Module, args: tuple[object, ...], kwargs: dict[str, object]
@@ -271,8 +267,5 @@ def robustify(
     _Steps(model, groups, robust, reduction, split)
     is_first = robust.communicators[0].rank == 0
     if robust.against == "attackers" and max(shards, default=1) > 1 and is_first:
-        logging.getLogger("byzccl").warning(
-            'against="attackers" guards only the gradients under FSDP: any rank can rewrite its '
-            "shard of the parameters, which other ranks gather unchecked. DDP has no such shards"
-        )
+        say("shards-trusted")
     return robust

@@ -9,13 +9,13 @@ Ranks that share a vote, as those of a replica do, all use the sum of their coun
 
 from __future__ import annotations
 
-import logging
 import math
 import statistics
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from byzccl import _C
+from byzccl._messages import say
 from byzccl._robust import Robust
 from byzccl._watch.rule_traits import alters_only_outliers
 from byzccl.errors import InvalidArgument
@@ -97,7 +97,5 @@ class TokenVotes:
 
     def _warn(self, event: str) -> None:
         if not self._has_warned and self._speaks:
-            logging.getLogger("byzccl").warning(
-                "%s. This is reported once. Pack the texts into batches of similar length", event
-            )
+            say("uneven-tokens", event=event)
         self._has_warned = True

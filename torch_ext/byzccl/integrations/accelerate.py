@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import logging
 import pickle
 import weakref
 from collections.abc import Iterator, Mapping
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from byzccl._messages import say
 from byzccl._robust import Robust
 from byzccl._torch.requirements import require
 from byzccl._training import robust_state
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 
 with needs("accelerate"):
     from accelerate import Accelerator, local_sgd
-
-_logger = logging.getLogger("byzccl")
 
 
 def _read(file: Path) -> Any:
@@ -108,7 +106,7 @@ class _Checkpoints:
                 own_part = _read(own) if own.exists() else None
                 robust.load_state_dict(robust_state.with_own_part(state, own_part))
             else:
-                _logger.warning("%s holds no state of byzccl, so only the rest is loaded", folder)
+                say("state-absent", checkpoint=folder, place="")
 
 
 _checkpoints: weakref.WeakKeyDictionary[Accelerator, _Checkpoints] = weakref.WeakKeyDictionary()

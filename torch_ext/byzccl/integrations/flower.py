@@ -15,6 +15,7 @@ import torch
 from byzccl import _C
 from byzccl._inputs import votes
 from byzccl._inputs.user_input import error_line
+from byzccl._messages import say
 from byzccl._torch.requirements import require
 from byzccl.errors import InvalidArgument
 from byzccl.integrations._needs import needs
@@ -29,7 +30,6 @@ with needs("flwr"):
 
     from byzccl.integrations import _flower_arrays as arrays_of
 
-_logger = logging.getLogger("byzccl")
 
 _PATIENCE = 10
 """The seconds that the first round waits for the next node, while too few are connected."""
@@ -173,7 +173,7 @@ class RobustStrategy(FedAvg):
             error = RuntimeError(f"it failed: {reply.error.reason}")
             faults[reply.metadata.src_node_id] = error_line(error)
         for node, fault in sorted(faults.items()):
-            _logger.warning("round %d: node %d: %s", server_round, node, fault)
+            say("client-failed", round=server_round, node=node, fault=fault)
         try:
             arrays, excluded, clipped = self._combine(server_round, self._global, read)
         except arrays_of.NoResult as reason:
@@ -184,7 +184,7 @@ class RobustStrategy(FedAvg):
                     f"round {server_round} has no model, because of {count} of its "
                     f"{len(faults) + len(read.valid)} clients: {fault}"
                 ) from None
-            _logger.warning("round %d leaves the model unchanged: %s", server_round, reason)
+            say("round-without-result", round=server_round, reason=reason)
             arrays, excluded, clipped = None, [], []
         nodes = [reply.metadata.src_node_id for reply in read.valid]
         counted = [reply for k, reply in enumerate(read.valid) if k not in excluded]
@@ -209,23 +209,22 @@ class RobustStrategy(FedAvg):
                 self._weight(reply)
                 valid.append(reply)
             except ValueError as error:
-                _logger.warning(
-                    "round %d: node %d: %s", server_round, reply.metadata.src_node_id, error
+                say(
+                    "client-failed",
+                    round=server_round,
+                    node=reply.metadata.src_node_id,
+                    fault=error,
                 )
         return self._metrics(valid, self.evaluate_metrics_aggr_fn)
 
     def _choose_rule(self, against: str, n: int, is_first: bool) -> None:
         rule = _C.rule_against(against, n if self._lowers_f else max(n, LEAST_MAJORITY))
         if is_first or rule != self._rule:
-            said = f'against="{against}" with {n} sampled client{"s" * (n > 1)} uses'
+            said = f'against="{against}" with {n} sampled client{"s" * (n > 1)}'
             if rule == "mean":
-                _logger.warning(
-                    "%s the plain mean and guards nothing: it takes %d to outvote a bad one",
-                    said,
-                    LEAST_MAJORITY,
-                )
+                say("too-few-voters", threat=said, least=LEAST_MAJORITY)
             else:
-                _logger.info("%s %s", said, rule)
+                say("rule-chosen", threat=said, setting=rule)
         self._rule = rule
 
     def _await_nodes(self, grid: Grid) -> None:
@@ -293,12 +292,7 @@ class RobustStrategy(FedAvg):
             )
         if (missing := _least_clients(rule) - n) > 0:
             rule = _without_missing(rule, n, missing, self._lowers_f)
-            _logger.warning(
-                "round %d: missing clients count against f, so the %d others are combined by %s",
-                server_round,
-                n,
-                rule.text,
-            )
+            say("clients-missing", round=server_round, count=n, rule=rule.text)
         try:
             weights = read.weights if rule.takes_weights(n) else []
         except InvalidArgument as error:

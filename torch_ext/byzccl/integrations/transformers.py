@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from contextlib import nullcontext
 from pathlib import Path
@@ -14,6 +13,7 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
 from byzccl import ddp, fsdp
+from byzccl._messages import say
 from byzccl._torch.autograd import accumulation_hooks
 from byzccl._torch.fsdp_groups import groups_of
 from byzccl._torch.requirements import require
@@ -33,8 +33,6 @@ from byzccl.rule import RuleLike
 
 with needs("transformers"):
     from transformers import Trainer, TrainerCallback
-
-_logger = logging.getLogger("byzccl")
 
 
 class _ReplicatedParameters:
@@ -238,9 +236,9 @@ class RobustCallback(TrainerCallback):
         accelerator = self._trainer.accelerator
         missing = torch.tensor(int(not file.exists()), device=accelerator.device)
         if accelerator.reduce(missing, "sum"):
-            _logger.warning("byzccl restarts its state: %s lacks that of a rank", file.parent)
+            say("state-unusable", reason=f"{file.parent} lacks that of a rank")
             return
         try:
             robust.load_state_dict(torch.load(file, "cpu", weights_only=True))
         except InvalidArgument as error:  # The model may have changed.
-            _logger.warning("byzccl restarts its state: %s", error)
+            say("state-unusable", reason=error)

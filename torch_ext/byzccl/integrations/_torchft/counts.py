@@ -5,12 +5,12 @@ from __future__ import annotations
 
 import functools
 import gc
-import logging
 
 import torch
 
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
+from byzccl._messages import say
 from byzccl._torch.autograd import is_in_backward
 
 _MAX_COUNTS = 64
@@ -38,13 +38,7 @@ class Counts:
             return all(g.is_sparse or g.data_ptr() != tensor.data_ptr() for g in gradients)
         if is_sum and not self._has_warned:
             self._has_warned = True
-            logging.getLogger("byzccl").warning(
-                "byzccl takes a floating-point sum of more than %d elements for a gradient, and "
-                "applies the rule. If this one of shape %s holds counts, use an integer dtype. If "
-                "it is a gradient, ReduceOp.AVG turns this warning off",
-                _MAX_COUNTS,
-                list(tensor.shape),
-            )
+            say("sum-taken-for-gradient", most=_MAX_COUNTS, shape=list(tensor.shape))
         return False
 
     @functools.cached_property

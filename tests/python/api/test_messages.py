@@ -1,0 +1,35 @@
+# SPDX-License-Identifier: MIT
+"""Every log message comes from the table, and each call gives the values that its row needs."""
+
+import ast
+import logging
+from pathlib import Path
+from string import Formatter
+
+import byzccl
+from byzccl._messages import MESSAGES, SECTIONS
+
+NODES = [
+    node
+    for path in Path(byzccl.__file__).parent.rglob("*.py")
+    if path.name != "_messages.py" and "lab" not in path.parts[-3:]
+    for node in ast.walk(ast.parse(path.read_text()))
+]
+
+
+def test_each_code_is_used_and_each_warning_says_what_to_do():
+    assert sum(map(len, SECTIONS.values())) == len(MESSAGES)
+    assert MESSAGES.keys() <= {node.value for node in NODES if isinstance(node, ast.Constant)}
+    warnings = {code: each for code, each in MESSAGES.items() if each.level >= logging.WARNING}
+    assert [code for code, each in warnings.items() if not (each.action and each.advice)] == []
+
+
+def test_no_call_bypasses_the_table_or_lacks_a_value():
+    calls = [(ast.unparse(node.func), node) for node in NODES if isinstance(node, ast.Call)]
+    assert [name for name, _ in calls if name.endswith((".warning", "logger.info"))] == []
+    said = [node for name, node in calls if name == "say"]
+    assert said
+    for call in said:
+        text = "".join(MESSAGES[call.args[0].value][:3])
+        needed = {name for _, name, *_ in Formatter().parse(text) if name}
+        assert needed == {keyword.arg for keyword in call.keywords}, ast.unparse(call)
