@@ -6,6 +6,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import timedelta
 
 from torch.distributed import Store
 
@@ -36,6 +37,16 @@ def gather(store: _C.TimedStore | None, topic: str, size: int) -> list[str]:
         with suppress(Error):
             return [x or "" for x in store.get_all([f"{topic}/{rank}" for rank in range(size)])]
     return [""] * size
+
+
+def exchange(
+    store: Store, topic: str, rank: int, size: int, text: str, timeout: timedelta
+) -> list[str]:
+    """Like post() and gather(), but waits for all ranks. Raises torch's error after `timeout`."""
+    keys = [f"{topic}/{each}" for each in range(size)]
+    store.set(keys[rank], text)
+    store.wait(keys, timeout)
+    return [value.decode() for value in store.multi_get(keys)]
 
 
 def meet(

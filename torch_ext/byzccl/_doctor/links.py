@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import torch.distributed as dist
 
+from byzccl._distributed.store_meeting import exchange
 from byzccl._doctor.finding import Finding
 from byzccl._doctor.known_collectives import BACKENDS, calls, default_group, wrong_elements
 from byzccl._doctor.paths import Ranks
@@ -111,10 +112,8 @@ class _Search:
     def _share(self, text: str) -> list[str]:
         """Returns each rank's text. A rank may first wait for a collective that hangs."""
         self._rounds += 1
-        keys = [f"{self._rounds}/{rank}" for rank in range(self._ranks.size)]
-        self._store.set(keys[self._ranks.rank], text)
-        self._store.wait(keys, 4 * self._ranks.timeout)
-        return [value.decode() for value in self._store.multi_get(keys)]
+        _, rank, size, _, timeout = self._ranks
+        return exchange(self._store, str(self._rounds), rank, size, text, 4 * timeout)
 
     def _test(self, groups: list[Group], sizes: Sequence[int]) -> None:
         """Tests disjoint groups at the same time."""

@@ -21,6 +21,7 @@ import torch
 from torch.distributed import PrefixStore, Store, TCPStore
 
 from byzccl import _C
+from byzccl._distributed.store_meeting import exchange
 from byzccl._doctor import cuda
 from byzccl._doctor.finding import Finding
 from byzccl._doctor.links import examine_links
@@ -212,9 +213,8 @@ def _own_gpu(store: Store, job: Job) -> torch.device | None:
     count = len(cuda.gpus()) if _C.build_info()["nccl"] else 0
     device = torch.device("cuda", job.local_rank % count) if count else None
     mine = str(torch.cuda.get_device_properties(device).uuid) if device else ""
-    store.set(f"gpu/{job.rank}", mine)
-    known = {store.get(f"gpu/{rank}") for rank in range(job.size)}
-    return device if len(known) == job.size and b"" not in known else None
+    known = set(exchange(store, "gpu", job.rank, job.size, mine, TIMEOUT))
+    return device if len(known) == job.size and "" not in known else None
 
 
 def _devices(store: Store, job: Job) -> Iterator[torch.device]:

@@ -6,7 +6,6 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import torch
@@ -14,6 +13,7 @@ import torch
 from byzccl import _C
 from byzccl._health.checksums import in_memory_order, values_of
 from byzccl._health.findings import Failed, Finding, NotCovered, Notice, Passed
+from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Inspection, Monitor, Step
 from byzccl._torch import pytree
 from byzccl._torch.autograd import is_in_backward
@@ -112,7 +112,7 @@ class FiniteValues(Inspection):
 
     def report(self, monitor: Monitor, step: int) -> tuple[str, list[str]]:
         """Returns what is not finite, or "", and what is not covered."""
-        gaps = [] if monitor.modules() else ["buffers, because no module is known"]
+        gaps = [] if monitor.modules() else ["NaN in tensors that no optimizer holds"]
         dense: list[tuple[_Saved, torch.Tensor]] = []
         for saved in _saved_by(monitor):
             if (values := values_of(saved.tensor)) is not None and values.is_complex():
@@ -167,7 +167,7 @@ class FiniteValues(Inspection):
             return
         step, self._look_at, bad = self._look_at, None, ""
         if monitor.ranks.speaks() and not self._has_warned:
-            with suppress(torch.OutOfMemoryError):
+            with tolerating_errors():
                 bad, _ = self.report(monitor, step)
         if bad:
             self._has_warned = True

@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import signal
 import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import pairwise
 
 
@@ -21,3 +23,13 @@ def is_interrupt(error: BaseException) -> bool:
         if frame.f_code in codes or any(value is caller for value in values):
             return True
     return False
+
+
+@contextmanager
+def tolerating_errors() -> Iterator[None]:
+    """For a look at the model that the next check repeats. That check reports a lasting error."""
+    try:
+        yield
+    except Exception as error:
+        if is_interrupt(error):
+            raise

@@ -393,6 +393,8 @@ class Monitor:
         An extra check makes no step clean, because the fault that has caused it may be rare.
         """
         inspections, passed, self._step = self.inspections(), 0, step
+        if isinstance(merged, dict) and any(each.name not in merged for each in inspections):
+            merged = "only some ranks know the model"
         if isinstance(merged, str):
             for each in inspections:
                 self.record.note(each.name, NotCovered(blocks=True))

@@ -10,17 +10,16 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import torch
 from torch.optim import Optimizer
 
 from byzccl import _C
 from byzccl._health.advice import Moment
 from byzccl._health.findings import Failed, Finding, NotCovered, Notice, Passed, WrongCollective
+from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._health.optimizers import Listener, listen
 from byzccl._health.replica_comparison import UNCOMPARED, ReplicaComparison
@@ -130,7 +129,7 @@ class Checks(Source):
             return
         self.core.pause(True)
         try:
-            with suppress(torch.OutOfMemoryError):
+            with tolerating_errors():
                 for each in self._monitor.inspections(all=True):
                     each.before_update(optimizer)
         finally:

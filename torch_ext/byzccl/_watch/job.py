@@ -9,13 +9,13 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from byzccl import _C
+from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.model import WeakModel
 from byzccl._health.monitor import Monitor
 from byzccl._health.optimizers import ModelOptimizers
 from byzccl._training.voters import Voters
 from byzccl._watch.rule_traits import can_ignore, tolerated
 from byzccl._watch.self_report import SelfReport
-from byzccl.errors import Error
 
 Suspects: TypeAlias = set[tuple[int, int | None]]
 """The suspects without the verdict "device", each with the step at which it became one."""
@@ -146,10 +146,9 @@ class Job:
         """Tells the monitor about the model, and begins to count its optimizer's steps."""
 
         def ids() -> set[int]:
-            try:
+            with tolerating_errors():  # The program may have dropped the model or its engine.
                 return set(map(id, model().parameters.values()))
-            except Error:  # The program has kept only its Robust.
-                return set()
+            return set()
 
         self.monitor.describe(model)
         self.optimizers.follow(model.root(), ids)

@@ -268,7 +268,9 @@ class Robust(_robust.Robust):
         self._replicas: GroupReplicas | None = None
         # A group that has recovered from another has not seen that one's optimizer steps.
         self._job.optimizers.resume(None)
-        if model is not None:
+        if model is None:
+            self._job.optimizers.follow(self, set)
+        else:
             self._job.describe(model)
 
         @around(manager, "start_quorum")
