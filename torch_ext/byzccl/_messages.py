@@ -49,19 +49,18 @@ class Message(NamedTuple):
 
 SELFTEST = "Run `byzccl doctor --selftest` on the same hosts, under the same launcher"
 _CONTINUES = "Training continues"
-_NOT_CLEAN = "No step counts as clean while this lasts"
+_NOT_CLEAN = "Checkpoints are marked as possibly damaged while this lasts"
 _RETRIES = "The write is tried again in each step"
 _REPAIR_STORAGE = "Free some space, or correct the path or its permissions"
 _DECLARE = "If the parameter should differ between ranks, pass it to may_differ= or --may-differ"
 _DIFFER = "the replicas differ in the values of the parameter {parameter} (ranks {groups})"
 _DEVICE = '{who} has a faulty device (verdict "device"). Evidence: {reason}'
 _DEVICE_ACTIONS = {
-    "excluded": "Its gradient no longer counts, and no later step is clean",
-    "kept": "No later step is clean. Its gradient still counts, because the rule can exclude no "
-    "more ranks",
-    "observed": "No later step is clean. The rank stays in the job, and what it saves may be "
-    "damaged",
-    "elsewhere": "No later step is clean. The rank's own group decides about its gradient",
+    "excluded": "Its gradient is excluded from now on, but later checkpoints may be damaged",
+    "kept": "None, because the rule can exclude no more ranks. Its gradient is still used",
+    "observed": "None, so the rank stays in the job, and later checkpoints may be damaged",
+    "elsewhere": "Its own group of ranks decides whether to exclude its gradient. Later "
+    "checkpoints may be damaged",
 }
 
 _DEVICES = {
@@ -102,7 +101,7 @@ _DEVICES = {
     ),
     "device-cleared": Message(
         "{who} is not faulty after all, because the same kernel fails on other ranks",
-        "Its gradient counts again",
+        "Its gradient is used again",
         "Remove its host from any exclude file",
     ),
     "unshared-errors": Message(
@@ -114,7 +113,7 @@ _DEVICES = {
     "faulty-device-present": Message(
         "{machine} was confirmed as faulty at step {since}, and is still in this job, running "
         "{who}",
-        "Its gradient counts until the fault is confirmed again",
+        "Its gradient is used until the fault is confirmed again",
         "Remove the host. If it was repaired, call robust.watch.release() or start a new run log",
         repeat=Repeat.ONCE,
     ),
@@ -135,14 +134,14 @@ _COLLECTIVES = {
     ),
     "wrong-collective": Message(
         'a collective gave a wrong result (verdict "collective"). Evidence: {reason}',
-        "No device is blamed, and no later step is clean",
+        "No device is blamed, and later checkpoints are marked as possibly damaged",
         SELFTEST + ". {restart}",
         "collective",
         repeat=Repeat.ONCE,
     ),
     "wrong-collective-again": Message(
         'a collective gave a wrong result again (verdict "collective"). Evidence: {reason}',
-        "No device is blamed, and no later step is clean",
+        "No device is blamed, and later checkpoints are marked as possibly damaged",
         SELFTEST + ". {restart}",
         "collective",
         repeat=Repeat.ONCE,
@@ -158,7 +157,7 @@ _COLLECTIVES = {
         "the reduction of the gradients was wrong: {reason} (wrong sums so far: {wrong_sums})",
         {
             "small": "The optimizer got this result, because the error is smaller than a gradient. "
-            "No later step is clean",
+            "Later checkpoints are marked as possibly damaged",
             "observed": "The optimizer got this result, because enforce is False. No later step is "
             "clean",
         },
@@ -284,7 +283,7 @@ _GRADIENTS = {
         "altered",
     ),
     "non-finite-gradient": Message(
-        "{rule} has left out the gradient of {who}, which is not finite",
+        "{rule} has excluded the gradient of {who}, which is not finite",
         "The step uses the other ranks' gradients",
         "If it recurs, inspect the rank's data and host",
         "altered",
@@ -323,8 +322,8 @@ _GRADIENTS = {
         level=INFO,
     ),
     "filter-inactive": Message(
-        "the history filter has stood aside in {count} of the last {steps} steps{where}: the "
-        "ranks' data differ, or more ranks deviate than it can leave out",
+        "the history filter was inactive in {count} of the last {steps} steps{where}: the "
+        "ranks' data differ, or more ranks deviate than it can exclude",
         "{rule} decides alone in those steps, and misses a bias that hides in the noise",
         "Shuffle the data across the ranks if you can",
         "unfiltered",
@@ -508,6 +507,9 @@ _FILES = {
     ),
 }
 
+_UNPROTECTED = "{where}: this sum may be a gradient, but byzccl does not protect it, because "
+_PLAIN_SUM = "It is computed without the rule"
+
 _PROTECTION = {
     "rule-chosen": Message("{threat} uses {setting}", level=INFO),
     "too-few-voters": Message(
@@ -567,6 +569,36 @@ _PROTECTION = {
         "DistributedDataParallel module",
         "Each rank keeps its own",
         "If the ranks should share them, move them into that module",
+    ),
+    "sum-of-unknown-kind": Message(
+        "{where}: byzccl cannot tell whether this sum is a gradient",
+        "It applies the group's rule, which may exclude ranks or alter their values",
+        "If it is a metric or a sum of partial results, the result can be wrong: use a group from "
+        "dist.new_group(pg_options=byzccl.Options(None)). If it is a gradient, "
+        "byzccl.Options(rule, assume_gradients=True) turns this warning off",
+    ),
+    "partial-sum-unguarded": Message(
+        "{where}: if the parts of this Partial DTensor are the gradients of data-parallel ranks, "
+        "they are not protected",
+        "byzccl adds them exactly, without the group's rule",
+        "For gradients, use byzccl.Options(rule, assume_gradients=True). Otherwise use a group "
+        "with byzccl.Options(None), which does not warn",
+    ),
+    "sum-not-selected": Message(
+        _UNPROTECTED + "the group's option `collectives` does not include this collective",
+        _PLAIN_SUM,
+        "If it is a gradient, add the collective to that option",
+    ),
+    "sum-too-small": Message(
+        _UNPROTECTED + "it has fewer than min_numel elements",
+        _PLAIN_SUM,
+        "Use byzccl.Options(rule, min_numel=1) for gradients, and a group with "
+        "byzccl.Options(None) for losses",
+    ),
+    "sum-is-sparse": Message(
+        _UNPROTECTED + "it is sparse",
+        _PLAIN_SUM,
+        "Use dense gradients, as with nn.Embedding(sparse=False)",
     ),
     "uneven-tokens": Message(
         "{event}", "This is reported once", "Pack the texts into batches of similar length"

@@ -27,7 +27,9 @@ def test_each_code_is_used_and_each_warning_says_what_to_do():
 def test_no_call_bypasses_the_table_or_lacks_a_value():
     calls = [(ast.unparse(node.func), node) for node in NODES if isinstance(node, ast.Call)]
     assert [name for name, _ in calls if name.endswith((".warning", "logger.info"))] == []
-    said = [node for name, node in calls if name == "say"]
+    said = [
+        node for name, node in calls if name == "say" and isinstance(node.args[0], ast.Constant)
+    ]
     assert said
     for call in said:
         text = "".join(MESSAGES[call.args[0].value][:3])

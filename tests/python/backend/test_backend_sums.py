@@ -80,7 +80,7 @@ def test_partial_sums_are_exact_unless_they_are_declared_gradients(rank):
     for _ in range(2):
         site = next_line()
         assert torch.equal(parts.full_tensor(), EXACT.repeat(N))
-    assert len(said) == 1 and said[0].startswith(site) and "not protected" in said[0]
+    assert len(said) == 1 and f"] {site}" in said[0] and "not protected" in said[0]
     assert torch.equal(parts.redistribute(placements=[Shard(0)]).to_local(), EXACT)
 
     said.clear()
@@ -124,7 +124,7 @@ def test_an_unrecognized_sum_gets_the_rule_and_one_warning_for_its_call_site():
             assert torch.equal(mine, ROBUST) and torch.equal(total, ROBUST)
         assert len(said) == 2
         for text, site in zip(said, sites, strict=True):
-            assert text.startswith(site) and "byzccl.Options(None)" in text
+            assert f"] {site}" in text and "byzccl.Options(None)" in text
 
         mine = PARTS[rank].clone()
         dist.all_reduce(mine, group=median_group(assume_gradients=True))

@@ -102,7 +102,7 @@ def test_one_warning_says_that_the_filter_keeps_standing_aside(rank):
     for step in range(65):
         reduce(model, (rows(step, 7) + rows(1000, 7))[3 + rank])
         assert step < 10 or robust.report().filter_stood_aside
-    found = [line for line in lines if "the history filter has stood aside in 50 of" in line]
+    found = [line for line in lines if "the history filter was inactive in 50 of" in line]
     assert len(found) == (rank == 0)
 
 

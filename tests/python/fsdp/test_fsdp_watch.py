@@ -57,7 +57,7 @@ def test_the_bad_one_is_named_once_without_asking(replicated):
         said
     )
     assert re.match(
-        rf"\[outlier-gradient\] step 0: \S+ has left out the gradient of {name}", said[0]
+        rf"\[outlier-gradient\] step 0: \S+ has excluded the gradient of {name}", said[0]
     )
     assert not any(others)
 

@@ -47,6 +47,17 @@ def test_only_what_may_be_intended_stays_clean(kind, first, later, clean, caplog
     assert [each.code for each in caplog.records] == ["non-finite-model"] * has_failed
 
 
+@pytest.mark.parametrize(("count", "clean"), [(3, 4), (500, 2)])
+def test_a_few_values_of_flat_master_weights_may_be_padding(count, clean, caplog):
+    optimizer = torch.optim.Adam([flat := torch.ones(1000, requires_grad=True)])
+    with byzccl.verify(2) as verifier, caplog.at_level("INFO", "byzccl"):
+        for _ in range(2):
+            train(None, 3, lambda _: flat.sin().sum(), optimizer)
+            flat.data[-count:] = nan
+    assert verifier.state_dict()["last_clean_step"] == clean
+    assert ("may be padding" in caplog.text) == (clean == 4)
+
+
 @pytest.mark.parametrize("has_scaler", [False, True])
 @on_ranks(3, limit=120)
 def test_a_job_that_has_stopped_learning_is_told_without_a_check(rank, has_scaler):

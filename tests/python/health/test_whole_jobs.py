@@ -58,7 +58,7 @@ def test_a_handler_for_faulty_devices_survives_a_wrong_collective(rank, tmp_path
     for verdict in raised.value.verdicts:
         robust.watch.release(verdict.rank)
     assert robust.verdicts() == () and robust.metrics()["byzccl/left_out"] == 0
-    assert robust.state_dict()["wrong_collective_step"] == 8 and not (tmp_path / "hosts").exists()
+    assert robust.state_dict()["wrong_collective_step"] == 6 and not (tmp_path / "hosts").exists()
     close()
     return raised.value.verdicts
 

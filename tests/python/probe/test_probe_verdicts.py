@@ -87,12 +87,12 @@ def test_a_confirmed_device_is_logged_ignored_and_excluded(enforce, tmp_path):
         rf"\[faulty-device\] step 3: rank 2 \({socket.gethostname()}\) has a faulty device "
         r'\(verdict "device"\)\. Evidence: its result on the same batch differs from the other '
         r"ranks', first in 2\.(weight|bias) \(by 1e-04\)\. Action taken: "
-        + ("Its gradient no longer counts" if enforce else "No later step is clean")
+        + ("Its gradient is excluded from now on" if enforce else "None, so the rank stays")
         + r".*\. Restart without it, .*: no passed check is on record\.",
         first,
     )
     assert second.startswith("[faulty-device] step 6: rank 1 ")
-    assert ("still counts" in second) == enforce
+    assert ("is still used" in second) == enforce
     assert verdicts == ["", "device", "device", ""]
     assert ignored == [False, False, enforce, False]
     assert hosts.exists() == enforce

@@ -100,7 +100,7 @@ def test_a_device_is_named_and_its_replica_no_longer_counts(kind):
 
     (failed, named), blamed, ignored = on_all(body, RANKS[kind])
     assert "a check of all ranks proves nothing" in failed
-    assert "] step 4: rank 3 " in named and "no longer counts" in named
+    assert "] step 4: rank 3 " in named and "is excluded from now on" in named
     assert blamed in ([(3, "blocks.0.up.weight")], [(3, "blocks.0.up.bias")])
     assert ignored == ([False, False, False, True] if kind == "FSDP2" else [False, True, False])
 

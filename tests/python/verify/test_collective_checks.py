@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """The verifier's check of collectives, over Gloo."""
 
+import logging
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -249,3 +250,18 @@ def test_a_job_whose_collectives_are_never_verified_is_told_once():
 
     (said,), others = run(2, body, limit=LIMIT)
     assert "no collective" in said and "not dense" in said and not others
+
+
+def test_a_kind_of_call_that_is_never_verified_is_listed_beside_verified_ones():
+    def body(rank):
+        said, weight = listen(logging.INFO), nn.Parameter(torch.ones(4))
+        optimizer = torch.optim.SGD([weight])
+        with byzccl.verify(1):
+            for _ in range(6):
+                weight.sin().sum().backward()
+                dist.all_reduce(weight.grad.to_sparse())
+                dist.broadcast(weight.grad, 0)
+                optimizer.step()
+        return [line.partition("cover ")[2] for line in said if "calls of" in line]
+
+    assert run(2, body, limit=LIMIT) == [["some calls of all_reduce."], []]

@@ -67,7 +67,9 @@ def test_a_job_keeps_its_bits_until_a_defect_is_named(form, wrapper, n, tmp_path
     assert (verdict.rank, verdict.outcome, verdict.operator) == (n - 1, "device", "aten::gelu")
     assert "(float32[4, 16, 16]) on cpu differs" in verdict.reason and "error of" in verdict.reason
     assert (tmp_path / "hosts").read_text().split() == [verdict.host]
-    assert any("no longer counts" in line for line in said) == (form == "robustify" and n == 3)
+    assert any("is excluded from now on" in line for line in said) == (
+        form == "robustify" and n == 3
+    )
 
 
 def test_verification_continues_without_rank_0_and_after_a_release():

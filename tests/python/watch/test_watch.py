@@ -54,7 +54,7 @@ def test_a_bad_rank_is_named_once_without_asking():
     assert len({suspect for suspect, _ in results}) == 1
     altered, said = results[0][1]
     assert altered.startswith(
-        f"[outlier-gradient] step 0: {RULE} has left out the gradient of rank 2 ("
+        f"[outlier-gradient] step 0: {RULE} has excluded the gradient of rank 2 ("
     )
     assert re.fullmatch(
         r"\[suspect-rank\] "
@@ -251,7 +251,7 @@ def test_a_rule_that_is_not_enforced_says_what_it_would_have_done(tmp_path):
         return heard
 
     guarded, clipped = run(N, body)[0]
-    assert f"; {RULE} would have left out its gradient, but is not enforced" in guarded
+    assert f"; {RULE} would have excluded its gradient, but is not enforced" in guarded
     assert "(f=1) would have limited its gradient, but is not enforced" in clipped
     entries = [json.loads(line) for line in path.read_text().splitlines()]
     assert [entry["enforced"] for entry in entries if entry["event"] == "start"] == [False] * 2

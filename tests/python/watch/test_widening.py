@@ -217,7 +217,7 @@ def test_the_first_nan_that_makes_no_suspect_is_logged(scale):
 
     (nan, outlier), warnings = run(4, body)[0]
     assert nan.startswith(
-        f"[non-finite-gradient] step 2: {RULE} has left out the gradient of rank 1"
+        f"[non-finite-gradient] step 2: {RULE} has excluded the gradient of rank 1"
     )
     assert outlier.startswith(
         f"[outlier-gradient] step 5: {RULE} has limited the gradient of rank 2"

@@ -83,10 +83,13 @@ def _allowance(saved: _Saved, first: _Counts) -> _Counts:
     """Returns which of the values that a tensor has when it is first seen may be intended."""
     if saved.name.endswith(("running_mean", "running_var")):
         return _Counts()
-    # A framework may leave the padding of its flat master weights uninitialized.
-    is_copy = not isinstance(saved.tensor, torch.nn.Parameter)
-    may_be_padding = is_copy and 100 * first.nan < saved.tensor.numel()
-    return first if may_be_padding or not saved.is_trained else first._replace(nan=0)
+    return first._replace(nan=0) if saved.is_trained else first
+
+
+def _may_be_padding(owner: _Saved, now: _Counts) -> bool:
+    """ZeRO-3 pads gradients with uninitialized memory, which reaches its flat master weights."""
+    is_copy = owner.is_trained and not isinstance(owner.tensor, torch.nn.Parameter)
+    return is_copy and owner.tensor.dim() == 1 and 0 < 100 * sum(now) < owner.tensor.numel()
 
 
 def _exceeds(saved: _Saved, now: _Counts, allowed: _Counts) -> bool:
@@ -129,7 +132,9 @@ class FiniteValues(Inspection):
                 allowed[key] = limit = self._allowed.get(key) or _allowance(saved, now)
                 if min(limit.nan + limit.above, now.nan + now.above):
                     gaps.append("values that were NaN or +inf from the start")
-            if _exceeds(saved, now, allowed.get(key, _Counts())):
+            if _may_be_padding(owner, now):
+                gaps.append("a few non-finite values in master weights, which may be padding")
+            elif _exceeds(saved, now, allowed.get(key, _Counts())):
                 bad.append(saved.name)
         self._allowed = allowed
         more = f" and {len(bad) - 1} more tensors" * (len(bad) > 1)

@@ -202,7 +202,7 @@ class Checks(Source):
                 monitor.judge(attached, merged["reports"], merged["extra"])
         if found.step is not None:
             yield Notice("check-summary", checked, {"summary": self.summary()})
-            yield from self._collectives.after_check(checked, self.verified())
+            yield from self._collectives.after_check(checked, self.core)
         if diagnoses:
             monitor.conclude(checked, finding_of(checked, diagnoses.values()))
         if found.passed and self._unseen.has_seen_passes:
@@ -217,7 +217,10 @@ class Checks(Source):
         """Counts a wrong collective, and returns its finding."""
         self._wrong_collectives += 1
         code = "wrong-collective-again" if wrong.recurs else "wrong-collective"
-        fields = {name: getattr(wrong, name) for name in ("group", "dtype", "elements", "recurs")}
+        fields = {
+            name: getattr(wrong, name)
+            for name in ("group", "dtype", "elements", "recurs", "sender")
+        }
         notice = Notice(code, wrong.step, {"reason": wrong.reason}, fields)
         return WrongCollective(
             wrong.step, wrong.name, wrong.reason, notice, wrong.job_ranks, stops=wrong.recurs

@@ -6,29 +6,34 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from byzccl import _C
 from byzccl._health.findings import NotCovered, Notice
 from byzccl._verify.verified import Verified
 
 _CHECKS = 3
 """So many checks in a row without a verified collective cause the warning."""
-_IN_PART = ("only its results were compared", "may have overflowed")
-"""These end the reasons of calls that were verified in part."""
 
 
 class CollectiveCoverage:
     def __init__(self) -> None:
-        self._verified, self._unverified = 0, Counter[str]()
+        self._totals = Counter[str](), Counter[str](), Counter[str]()
         self._checks = 0
 
-    def after_check(self, step: int, counts: Verified) -> Iterator[NotCovered]:
-        verified, unverified = (
-            sum(counts.collectives.values()),
+    def after_check(self, step: int, core: _C.Verifier) -> Iterator[NotCovered]:
+        counts, before = Verified(**core.operators()), self._totals
+        self._totals = (
+            Counter(counts.collectives),
             Counter(counts.unverified_collectives),
+            Counter(in_part=core.collectives_in_part(), not_finite=core.collectives_not_finite()),
         )
-        new = unverified - self._unverified
-        has_verified = verified > self._verified or any(name.endswith(_IN_PART) for name in new)
-        self._verified, self._unverified = verified, unverified
-        self._checks = self._checks + 1 if new and not has_verified else 0
-        if self._checks == _CHECKS:
-            values = {"checks": _CHECKS, "reason": new.most_common(1)[0][0]}
-            yield NotCovered("collectives", Notice("collectives-not-covered", step, values))
+        verified, unverified, excused = (a - b for a, b in zip(self._totals, before, strict=True))
+        has_gaps = unverified.total() > excused.total()
+        names = {key.partition(":")[0] for key in unverified} - verified.keys()
+        yield from (NotCovered(f"some calls of {name}") for name in sorted(names) if has_gaps)
+        if verified or excused["in_part"] or not unverified:
+            self._checks = 0
+        elif has_gaps:  # A GradScaler's overflows say nothing either way.
+            self._checks += 1
+            if self._checks == _CHECKS:
+                values = {"checks": _CHECKS, "reason": unverified.most_common(1)[0][0]}
+                yield NotCovered(notice=Notice("collectives-not-covered", step, values))

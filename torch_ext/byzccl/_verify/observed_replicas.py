@@ -124,9 +124,12 @@ class ObservedReplicas(ReplicaComparison):
         self._histories = WeakKeyDictionary[Optimizer, dict[int, _History]]()
         self._unconfirmed: dict[int, list[_History]] = {}
         """For each check whose outcome is due, the parameters that have got their keys in it."""
+        self._changed: list[_History] = []
+        """Those of the last report."""
+        self._origins: list[tuple[str, str, str]] = []
+        """For each parameter that had no key before that report: its name, origin and value."""
         self._parted: list[str] = []
-        self._changed: dict[str, _History] = {}
-        """Those of the last report, by name."""
+        """The names of those that had one origin on several ranks, and then different values."""
 
     def connect(self, size: int) -> None:
         """Joins a process group, whose ranks may not know the keys of an earlier one."""
@@ -213,16 +216,20 @@ class ObservedReplicas(ReplicaComparison):
         return held
 
     def _learn_keys(self, histories: Mapping[str, _History]) -> None:
-        self._changed, seen = {}, Counter[str]()
+        self._changed, self._origins, seen = [], [], Counter[str]()
         parameters = [each.parameter for each in histories.values()]
         gradients = _checksums([x.grad if x.numel() < _FEW else None for x in parameters])
         rows = zip(histories.items(), _checksums(parameters), gradients, strict=True)
         for (name, history), checksum, gradient in rows:
+            form = history.parameter.shape, _shard_of(history.parameter)
             if history.origin is None:
                 history.origin = checksum
-            elif checksum != history.origin and not _has_zero_gradient(each := history.parameter):
-                seen[key := short_hash([each.shape, _shard_of(each), checksum, gradient])] += 1
-                history.key, self._changed[name] = f"{_LEARNT}{key}.{seen[key]}", history
+            elif checksum != history.origin and not _has_zero_gradient(history.parameter):
+                seen[key := short_hash([form, checksum, gradient])] += 1
+                history.key = f"{_LEARNT}{key}.{seen[key]}"
+                self._changed.append(history)
+            origin = short_hash([form, history.origin])
+            self._origins.append((name, origin, history.key or str(checksum)))
 
     def _progress(self) -> tuple[int, int | None]:
         return self._skipped, None
@@ -231,13 +238,8 @@ class ObservedReplicas(ReplicaComparison):
         try:
             report = super().report(monitor, step)
         finally:
-            changed, self._changed = self._changed, {}
-            self._unconfirmed[step] = list(changed.values())
-        origins = [
-            (name, short_hash([x.origin, x.parameter.shape, _shard_of(x.parameter)]), x.key)
-            for name, x in changed.items()
-        ]
-        return report | {"update": self._update, "origins": origins}
+            self._unconfirmed[step], self._changed = self._changed, []
+        return report | {"update": self._update, "origins": self._origins}
 
     def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> dict[str, Any]:
         if len({report["update"] for report in reports.values()}) > 1:

@@ -262,7 +262,7 @@ class Outliers(Source):
             return {"case": "weak"}
         if not record.enforced:
             sight = self.suspicion.sight(record.rank)
-            done = "left out" if sight.excluded else "limited" if sight.flagged else "accepted"
+            done = "excluded" if sight.excluded else "limited" if sight.flagged else "accepted"
             return {"case": "unenforced", "done": done}
         if (count := len(self.suspicion.firm_suspects())) > self._tolerated():
             return {"case": "excess", "count": count}

@@ -3,39 +3,24 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from types import FrameType
 from typing import Any
 
 import torch
 
+from byzccl._messages import say
 from byzccl._torch import sum_callers
 from byzccl._training import coverage
 from byzccl._training.zero_padding import clear_padding
 from byzccl.errors import InvalidArgument
 
-_log = logging.getLogger("byzccl")
-
-_UNKNOWN = (
-    "byzccl cannot tell whether this sum is a gradient, and applies the group's rule, which may "
-    "leave ranks out or alter their values. If it is a metric or a sum of partial results, the "
-    "result can be wrong: use a group from dist.new_group(pg_options=byzccl.Options(None)). If it "
-    "is a gradient, byzccl.Options(rule, assume_gradients=True) turns this warning off"
-)
-_PARTIAL_IS_PLAIN = (
-    "byzccl adds the parts of this Partial DTensor exactly, without the group's rule. If they are "
-    "the gradients of data-parallel ranks, they are not protected: use "
-    "byzccl.Options(rule, assume_gradients=True). Otherwise use a group with byzccl.Options(None), "
-    "which does not warn"
-)
-_UNPROTECTED = "this sum may be a gradient, but byzccl does not protect it, because "
 _REASONS = {
-    "collectives": "the group's option `collectives` does not include this collective",
-    "min_numel": "it has fewer than min_numel elements: use byzccl.Options(rule, min_numel=1) for "
-    "gradients, and a group with byzccl.Options(None) for losses",
-    "sparse": "it is sparse: use dense gradients, as with nn.Embedding(sparse=False)",
+    "collectives": "sum-not-selected",
+    "min_numel": "sum-too-small",
+    "sparse": "sum-is-sparse",
 }
+"""The code of the warning for each reason."""
 
 _warned: set[tuple[sum_callers.Site | None, str]] = set()
 
@@ -58,13 +43,13 @@ def review(caller: FrameType | None, reason: str, assume_gradients: bool) -> boo
     is_gradient = stack.zero_3 is not None or sum_callers.is_gradient(caller, stack)
     if reason:
         if is_gradient or reason == "sparse":
-            _warn_once(stack, _UNPROTECTED + _REASONS[reason])
+            _warn_once(stack, _REASONS[reason])
         return False
     if not (is_gradient or assume_gradients):
         if stack.is_partial():
-            _warn_once(stack, _PARTIAL_IS_PLAIN)
+            _warn_once(stack, "partial-sum-unguarded")
             return False
-        _warn_once(stack, _UNKNOWN)
+        _warn_once(stack, "sum-of-unknown-kind")
     if stack.zero_3 is not None:
         _clear_zero_3_padding(stack.zero_3.f_locals)
     coverage.guard_by_backend()
@@ -84,10 +69,10 @@ def _clear_zero_3_padding(variables: Mapping[str, Any]) -> None:
     clear_padding(buffer, counts, n)
 
 
-def _warn_once(stack: sum_callers.Stack, text: str) -> None:
+def _warn_once(stack: sum_callers.Stack, code: str) -> None:
     """Logs, because a warning that is turned into an error would fail a collective on one rank."""
     site = stack.site
-    if (site, text) not in _warned:
-        _warned.add((site, text))
+    if (site, code) not in _warned:
+        _warned.add((site, code))
         where = "a thread without Python code" if site is None else f"{site[0]}:{site[1]}"
-        _log.warning("%s: %s", where, text)
+        say(code, where=where)
