@@ -53,7 +53,7 @@ class Job:
         if step in faults:
             health.take("operators", [self.checks.count(SimpleNamespace(
                 step=step, name="all_reduce", group="ranks 0-2", dtype="float32", elements=8,
-                job_ranks=[1], reason="a sum was wrong", recurs=step > min(faults),
+                job_ranks=[1], reason="a sum was wrong", recurs=step > min(faults), sender=None,
             ))])  # fmt: skip
         health.passed(step)
 

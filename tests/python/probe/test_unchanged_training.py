@@ -142,7 +142,7 @@ def test_probes_keep_the_bits_of_a_model_that_changes_its_own_state(setting):
     warns = pytest.warns(match="DDP broadcasts") if broadcasts else contextlib.nullcontext()
     with logged(logging.INFO) as said, warns:
         assert restless_training(1, *setting) == restless_training(0, *setting)
-    assert {line.partition(": ")[2] for line in said} == {"a probe finds 4 of 4 ranks healthy"}
+    assert {line.partition(": ")[2] for line in said} == {"a probe finds 4 of 4 ranks healthy."}
     assert len(said) >= STEPS
 
 
