@@ -225,7 +225,7 @@ def test_probes_keep_the_buffers_of_a_scripted_module():
 
     with logged(logging.INFO) as said:
         assert training(1) == training(0)
-    assert [line.partition(": ")[2] for line in said] == ["a probe finds 4 of 4 ranks healthy"] * 2
+    assert [line.partition(": ")[2] for line in said] == ["a probe finds 4 of 4 ranks healthy."] * 2
 
 
 @pytest.mark.nightly
