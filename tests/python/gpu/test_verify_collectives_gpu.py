@@ -124,11 +124,13 @@ def test_the_gradients_of_a_job_are_verified(layout, is_robust):
 
         with DefectiveCollectives(0, name.split(".")[0]) as link:
             if is_robust:
-                byzccl.robustify(model, against="faults")
+                robust = byzccl.robustify(model, against="faults")
             for _ in range(3):
                 wrong, verified, unverified = check(step)
                 assert (wrong, verified.get(name), unverified) == (None, 3, {}), unverified
             link.rate = rank == BAD
-            assert check(step)[0].name == name
+            wrong, *_ = check(step)
+            # A robustified model checks its own sums, which the verifier only counts.
+            assert robust.report().check.wrong if is_robust else wrong.name == name
 
     on_gpus(3, body, nccl=True)
