@@ -113,7 +113,8 @@ def test_a_recommended_checkpoint_is_the_twins(kind, entry, fault, first, bad, t
     (advised,) = {int(each.metrics["byzccl/last_clean_optimizer_step"]) for each in outcomes}
     chosen = byzccl.newest_clean_checkpoint(tmp_path, log)
     answer = json.loads(cli("top", log, "--json")[1])["answer"]
-    assert not is_sound(STEPS) and advised >= max(0, first - EVERY)
+    # A wrong sum in the step after a check is known before that check's results.
+    assert not is_sound(STEPS) and advised >= max(0, first - EVERY - (fault == "link"))
     wrong, discarded = (
         outcomes[bad].metrics.get(f"byzccl/{x}_sums") for x in ("wrong", "discarded")
     )
