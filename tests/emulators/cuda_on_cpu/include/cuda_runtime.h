@@ -37,17 +37,17 @@ T __shfl_xor_sync(unsigned mask, T value, int lane_mask,
 }
 
 template <class T>
-T __shfl_sync(unsigned mask, T value, int lane,
+T __shfl_sync(unsigned mask, T value, int lane,  // NOLINT: CUDA's name
               std::source_location here = std::source_location::current()) {
   return __shfl_xor_sync(mask, value, static_cast<int>((threadIdx.x ^ lane) % 32), here);
 }
 
-inline unsigned __ballot_sync(unsigned mask, bool holds,
+inline unsigned __ballot_sync(unsigned mask, bool holds,  // NOLINT: CUDA's name
                               std::source_location here = std::source_location::current()) {
   return __shfl_xor_sync(mask, unsigned{holds} << threadIdx.x % 32, cuda_on_cpu::kAllLanes, here);
 }
 
-inline int __popcll(unsigned long long bits) { return std::popcount(bits); }
+inline int __popcll(unsigned long long bits) { return std::popcount(bits); }  // NOLINT: CUDA's name
 
 /// Orders no memory here. No kernel relies on that, and the emulated CUB has no accesses to order.
 inline void __syncwarp() { __shfl_xor_sync(~0u, 0, 0); }
