@@ -42,9 +42,9 @@ def out(tmp_path_factory: pytest.TempPathFactory) -> Path:
         code = main()
     told = " ".join(stderr.getvalue().split())  # Lines are wrapped.
     assert code == 0, told
-    assert "Accuracy on the test pictures" in told
+    assert "Test accuracy after the last step" in told
     assert f"{len(RULES) * len(ATTACKS)} runs" in told
-    assert "honest replicas parted in" in told
+    assert "honest ranks ended with different models in" in told
     assert json.loads(stdout.getvalue()) == json.loads((folder / "results.json").read_text())
     return folder
 
@@ -107,7 +107,9 @@ def test_the_results_agree_with_themselves(content):
 def test_the_tour_withstands_an_attacker_and_names_the_faulty_device(cli, tmp_path):
     flags = "--workers 3 --steps 24 --data synthetic --model mlp --rules mean attackers"
     code, text, _ = cli("demo", "--tour", *flags.split(), "--attack=nan", "--out", tmp_path)
-    assert code == 0 and "rank 1 has a faulty device" in text
+    assert code == 0 and "rank 1 has a faulty device" in " ".join(text.split())
+    assert re.search(r"plain DDP\W+nan\W+0 %\W+0 %\W+33 %", text)
+    assert re.search(r"attackers\W+nan\W+100 %\W+0 %\W+0 %", text)
     content = json.loads((tmp_path / "results.json").read_text())
     mean, recipe = content["runs"]
     assert recipe["excluded"] == [0, 0, 24] and recipe["accuracy"] > mean["accuracy"] + 0.3
@@ -133,8 +135,10 @@ def test_fewer_attackers_are_reported():
     settings = DemoSettings(workers=8, byzantine=2)
     runs = command.plan_runs(["bulyan", "krum", "krum(f=1)", "mean"], ["nan"], settings, d=10)
     assert [r.byzantine for r in runs] == [[7], [6, 7], [6, 7], [6, 7]]
-    told = command.fewer_attackers(runs, settings)
-    assert told == ["bulyan(f=1): 8 ranks allow no larger f, so it meets 1 Byzantine rank, not 2."]
+    assert command.fewer_attackers(runs, settings) == [
+        "bulyan(f=1) faces only 1 of the 2 attackers, because it cannot tolerate more "
+        "among 8 ranks."
+    ]
 
 
 def test_every_part_of_a_bound_limits_f() -> None:

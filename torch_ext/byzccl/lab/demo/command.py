@@ -85,31 +85,35 @@ def main(args: argparse.Namespace) -> int:
     if args.json:
         print(content)
     for table in tables.both(results):
+        console.print()
         show_table(table, console)
-    for sentence in tables.verdict(results) + (tour.sentences(faults) if faults else []):
+    console.print()
+    for sentence in tables.verdict(results):
         console.print(sentence)
+    for paragraph in tour.paragraphs(faults) if faults else []:
+        console.print(f"\n{paragraph}")
     console.print(
-        f"{len(runs)} runs in {time.perf_counter() - start:.0f} s. "
-        f"Pictures and tables: {printable(str(args.out / 'index.html'))}"
+        f"\nThe {len(runs)} runs took {time.perf_counter() - start:.0f} s. "
+        f"The plots and tables are in {printable(str(args.out / 'index.html'))}"
     )
     expected = [r for r in results if not adversary.on_messages(r.attack)]
     if not all(result.replicas_identical for result in expected):
-        console.print("demo: replicas ended with different bits", style="red")
+        console.print("demo: the ranks ended with different models", style="red")
         return 1
     return 0
 
 
 def describe(settings: DemoSettings, dataset: str) -> str:
-    """The experiment in a sentence or two."""
+    """The experiment in a few sentences."""
     last = "rank is" if settings.byzantine == 1 else f"{settings.byzantine} ranks are"
     return (
-        f"{settings.workers} processes train one {settings.model} on {dataset} with "
-        f"DistributedDataParallel over Gloo: {settings.steps} steps, {settings.batch} pictures a "
-        f"rank and step, SGD with momentum {settings.momentum:g}, learning rate {settings.lr:g} "
-        f"falling linearly, seed {settings.seed}. The last {last} "
-        "Byzantine: attackers see every honest gradient and send what the attack makes of them. "
-        "The plain mean is DDP's own all-reduce; every other rule is byzccl's, "
-        f"algorithm {settings.algorithm} unless a recipe chooses it."
+        f"{settings.workers} ranks train a small {settings.model.upper()} on {dataset} with "
+        f"DistributedDataParallel over Gloo. Each run takes {settings.steps} steps of SGD with "
+        f"{settings.batch} images per rank (momentum {settings.momentum:g}, learning rate "
+        f"{settings.lr:g} with linear decay, seed {settings.seed}). Under an attack, the last "
+        f"{last} Byzantine: an attacker sees the honest gradients and sends a harmful one. "
+        "Plain DDP averages all gradients. byzccl combines them with a robust rule instead, using "
+        f'algorithm="{settings.algorithm}" unless against= chooses another.'
     )
 
 
@@ -140,8 +144,8 @@ def fewer_attackers(runs: list[Run], settings: DemoSettings) -> list[str]:
     """A sentence for each rule that faces fewer Byzantine ranks than were requested."""
     counts = {run.rule: len(run.byzantine) for run in runs}
     return [
-        f"{rule}: {settings.workers} ranks allow no larger f, so it meets {count} Byzantine "
-        f"{'rank' if count == 1 else 'ranks'}, not {settings.byzantine}."
+        f"{rule} faces only {count} of the {settings.byzantine} attackers, because it cannot "
+        f"tolerate more among {settings.workers} ranks."
         for rule, count in counts.items()
         if count < settings.byzantine
     ]
@@ -179,7 +183,7 @@ def write(
     note = "Test accuracy over the training steps, with one panel for each attack."
     sections = [section("accuracy.png", plots.accuracy_curves(results, title), "Accuracy", note)]
     if faults:
-        figure, note = tour.summary(results, faults, title), " ".join(tour.sentences(faults))
+        figure, note = tour.summary(results, faults, title), " ".join(tour.paragraphs(faults))
         sections.insert(0, section("summary.png", figure, "Summary", note))
     attack = next((r.attack for r in results if r.attack != "none" and r.byzantine), None)
     if weighted := [r for r in results if r.attack == attack and r.weights]:

@@ -48,7 +48,7 @@ class Run:
     attack: str
     byzantine: list[int]
     faulty: int | None = None  # the rank whose kernels go wrong after a third of the steps
-    link: int | None = None  # the rank whose link flips bits from then on
+    link: int | None = None  # the rank whose link damages all-reduces from then on
 
     def rule_text(self, workers: int) -> str:
         """The rule, which for a recipe depends on the number of ranks."""

@@ -40,42 +40,45 @@ def accuracy_table(results: list[DemoResult]) -> Table:
         row += [Cell(f"{100 * accuracy:.1f} %", accuracy < floor) for accuracy in accuracies]
         speed = sum(len(r.losses) for r in mine) / max(sum(r.seconds for r in mine), 1e-9)
         rows.append([*row, Cell(f"{speed:.0f}")])
-    head = ["rule", "Byz.", *map(attack_label, attacks), "steps/s"]
-    note = (
-        "Byz.: Byzantine ranks, which is f; a rule whose bound on n does not allow more has fewer."
-    )
+    head = ["rule", "attackers", *map(attack_label, attacks), "steps/s"]
+    note = "A rule combines the ranks' gradients, and f is the number of attackers that it expects."
     if any(on_messages(attack) for attack in attacks):
         note += (
-            " Where ranks lie in messages the mean is byzccl's, and accuracy is that of the models "
-            "of the other ranks."
+            " If an attack alters messages, byzccl computes the mean too, and the accuracy is that "
+            "of the honest ranks."
         )
-    return Table("Accuracy on the test pictures after the last step", head, rows, note)
+    return Table("Test accuracy after the last step", head, rows, note)
 
 
 def exclusion_table(results: list[DemoResult]) -> Table:
     """How often Byzantine and honest ranks had no weight, and the Byzantine ranks' total share."""
     attacked = [r for r in results if r.attack != "none"]
-    attacks = by_attack(attacked)
     rows = [
-        [Cell(rule_label(rule)), *(Cell(exclusion_text(rules[rule])) for rules in attacks.values())]
-        for rule in dict.fromkeys(r.rule for r in attacked)
+        [Cell(text) for text in (rule_label(r.rule), attack_label(r.attack), *exclusions(r))]
+        for r in attacked
     ]
+    head = ["rule", "attack", "attackers excluded", "honest ranks excluded", "attackers' weight"]
     note = (
-        "Byzantine ranks / honest ranks: mean part of the steps in which they had no weight; then "
-        "the share of the update that the Byzantine ranks had together. krum keeps one rank of "
-        "all, so it leaves out most honest ranks as well."
+        "The table shows in what share of the steps a rank's gradient was excluded, and how much "
+        "of the result came from the attackers."
     )
-    return Table("Who was left out", ["rule", *map(attack_label, attacks)], rows, note)
+    if any(r.rule.startswith("krum") for r in attacked):
+        note += " Krum keeps only one gradient, so it excludes most honest ranks too."
+    if any(r.rule != BASELINE and not r.weights for r in attacked):
+        note += " A dash marks a rule that selects single values instead of whole gradients."
+    return Table("Excluded gradients", head, rows, note)
 
 
-def exclusion_text(result: DemoResult) -> str:
+def exclusions(result: DemoResult) -> list[str]:
+    """The three figures in a row of `exclusion_table`."""
     if result.rule == BASELINE:
-        return "nobody"
-    if not result.weights:
-        return "per coordinate"
-    bad = 100 * result.exclusion(result.byzantine)
-    good = 100 * result.exclusion(result.honest())
-    return f"{bad:.0f} % / {good:.0f} %, share {100 * result.byzantine_share():.0f} %"
+        weight = len(result.byzantine) / result.workers
+    elif result.weights:
+        weight = result.byzantine_share()
+    else:
+        return ["-"] * 3
+    shares = result.exclusion(result.byzantine), result.exclusion(result.honest()), weight
+    return [f"{100 * share:.0f} %" for share in shares]
 
 
 def verdict(results: list[DemoResult]) -> list[str]:
@@ -86,12 +89,14 @@ def verdict(results: list[DemoResult]) -> list[str]:
         if mean is None or not robust:
             continue
         best, worst = (pick(robust, key=lambda r: r.accuracy) for pick in (max, min))
+        condition = "Without an attack" if attack == "none" else f"Under the attack {attack}"
+        span = " to ".join(dict.fromkeys(f"{100 * r.accuracy:.1f} %" for r in (worst, best)))
         lines.append(
-            f"{attack_label(attack)}: plain mean {100 * mean.accuracy:.1f} %, robust rules "
-            f"{100 * worst.accuracy:.1f} % ({rule_label(worst.rule)}) to "
-            f"{100 * best.accuracy:.1f} % ({rule_label(best.rule)})"
+            f"{condition}, the accuracy is {100 * mean.accuracy:.1f} % with the plain mean and "
+            f"{span} with byzccl."
         )
-        parted = [r for r in (mean, *robust) if not r.replicas_identical]
-        if parted:
-            lines[-1] += f"; honest replicas parted in {len(parted)} of {len(robust) + 1} runs"
+        if split := sum(not r.replicas_identical for r in rules.values()):
+            lines[-1] += (
+                f" The honest ranks ended with different models in {split} of {len(rules)} runs."
+            )
     return lines

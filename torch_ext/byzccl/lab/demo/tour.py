@@ -25,20 +25,24 @@ class Faults(NamedTuple):
     checked_link: DemoResult
 
 
-def sentences(faults: Faults) -> list[str]:
+def paragraphs(faults: Faults) -> list[str]:
     device, plain, checked = faults
-    fault = (
-        f"A simulated defect on rank {device.faulty} flipped bits in {100 * DEFECT_RATE:g} % of "
-        f"its matrix products after a third of the steps, with verify_every={VERIFY_EVERY}."
+    defect = (
+        "A faulty device: after a third of the steps, a simulated defect began to flip bits in "
+        f"{100 * DEFECT_RATE:g} % of the matrix products of rank {device.faulty}. byzccl "
+        f"recomputed each rank's operators once every {VERIFY_EVERY} steps."
     )
-    named = [f"Step {v.step}: rank {v.rank} has a faulty device: {v.reason}." for v in device.named]
+    found = " ".join(
+        f"In step {v.step}, it found that rank {v.rank} has a faulty device. Evidence: {v.reason}."
+        for v in device.named
+    )
     link = (
-        f"A simulated link of rank {checked.link} flipped bits of the all-reduce in "
-        f"{len(checked.wrong_steps)} steps. Plain DDP ended with an accuracy of "
-        f"{100 * plain.accuracy:.1f} %. byzccl discarded {len(checked.discarded_steps)} sums, and "
-        f"ended with {100 * checked.accuracy:.1f} %."
+        f"A faulty link: a simulated link of rank {checked.link} put NaN into "
+        f"{len(checked.wrong_steps)} all-reduces. Plain DDP ended with an accuracy of "
+        f"{100 * plain.accuracy:.1f} %. byzccl discarded {len(checked.discarded_steps)} wrong "
+        f"results, and ended with {100 * checked.accuracy:.1f} %."
     )
-    return [fault, *(named or ["No device was identified before the run ended."]), link]
+    return [f"{defect} {found or 'It identified no device before the run ended.'}", link]
 
 
 def summary(results: list[DemoResult], faults: Faults, title: str) -> Figure:
@@ -76,7 +80,7 @@ def _link(axes: Axes, plain: DemoResult, checked: DemoResult) -> None:
         steps, accuracies = zip(*result.curve, strict=True)
         axes.plot(steps, [100 * a for a in accuracies], label=rule_label(result.rule), **style)
     damaged = checked.wrong_steps
-    axes.plot(damaged, [3] * len(damaged), "x", color=BYZANTINE, label="damaged all-reduce")
+    axes.plot(damaged, [3] * len(damaged), "x", color=BYZANTINE, label="NaN in the all-reduce")
     title = f"A faulty link: {len(checked.discarded_steps)} sums are discarded"
     axes.set(title=title, xlabel=STEP, ylabel=ACCURACY, ylim=(0, 100))
 

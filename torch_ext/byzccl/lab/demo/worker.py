@@ -55,7 +55,8 @@ class Worker:
 
     def train(self, run: Run, progress: Progress) -> DemoResult:
         """Executes one run. The initial parameters and the batches depend only on the seed."""
-        link = byzccl.attack.DefectiveCollectives(0, ["all_reduce", "byzccl"], kind="bit")
+        # Whether a flipped bit harms the model depends on the element, but NaN always does.
+        link = byzccl.attack.DefectiveCollectives(0, ["all_reduce", "byzccl"], kind="nan")
         with link if self.rank == run.link else nullcontext():
             return self._train(run, progress, link)
 
