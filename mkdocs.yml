@@ -79,11 +79,13 @@ nav:
       - internals/scaling.md
       - resilience.md
   - Reference:
+      - reference/glossary.md
       - reference/options.md
       - reference/training.md
       - reference/messages.md
       - reference/watch.md
       - reference/outliers.md
+      - reference/verification.md
       - reference/probe.md
       - reference/steps.md
       - reference/kernels.md

@@ -21,7 +21,6 @@ import torch.distributed as dist
 import byzccl
 from benchmarks.harness.ranks import on_ranks
 from benchmarks.harness.results import Row
-from byzccl.attack import DefectiveCollectives
 from docs.examples import train_gpt
 
 FAULTY_RANK = 1
@@ -43,7 +42,7 @@ def named(robust: byzccl.ddp.Robust | byzccl.fsdp.Robust | None) -> dict[int, st
     """Returns the evidence against each suspect, each faulty device and the group."""
     if robust is None:
         return {}
-    checks = {"device": "check", "collective": "check (the group)"}
+    checks = {"device": "verification", "collective": "wrong sum"}
     found = {v.rank: checks[v.outcome] for v in robust.verdicts() if v.outcome in checks}
     for record in robust.watch.ranks():
         if record.suspect_since is not None:
@@ -62,18 +61,18 @@ def gpt_faults(rule: str, faults: tuple[str, ...], **options: int) -> Iterator[R
         pass
     halfway = [each.state_dict() for each in (model, optimizer, robust) if each]
     for fault in train_gpt.ALL_FAULTS if faults == ("all",) else faults:
-        args, link = arguments(rule, fault=fault, **options), DefectiveCollectives(rate=0)
+        args, link = arguments(rule, fault=fault, **options), train_gpt.link_of(fault)
         first: dict[int, Row] = {}
-        with link if fault == "link" else nullcontext():
+        with link if fault.endswith("link") else nullcontext():
             parts = model, optimizer, robust = train_gpt.build(args, CPU)
             # The optimizer would otherwise share its tensors with the saved state.
             for part, state in zip(filter(None, parts), copy.deepcopy(halfway), strict=True):
                 part.load_state_dict(state)
             for step, _ in train_gpt.train(args, model, optimizer, rows, range(half, args.steps)):
-                link.rate = dist.get_rank() == FAULTY_RANK
+                link.rate = train_gpt.link_fails(args, step + 1)
                 for rank, evidence in named(robust).items():
                     first.setdefault(rank, {"named_at": step, "named_by": evidence})
-        culprit = GROUP if fault == "link" else FAULTY_RANK
+        culprit = GROUP if fault.endswith("link") else FAULTY_RANK
         row = {
             "variant": fault,
             "label": train_gpt.ALL_FAULTS[fault],
@@ -81,7 +80,13 @@ def gpt_faults(rule: str, faults: tuple[str, ...], **options: int) -> Iterator[R
             "healthy_named": len(first.keys() - {FAULTY_RANK, culprit}),
             **first.get(culprit, {}),
         }
+        if train_gpt.compare_replicas(model) == "different":
+            worst = torch.tensor(row["loss"])
+            dist.all_reduce(worst, dist.ReduceOp.MAX)
+            row["worst_replica_loss"] = round(float(worst), 4)
         if robust:
+            if culprit == GROUP:
+                row["discarded"] = int(robust.metrics()["byzccl/discarded_sums"])
             row["verdict"] = next((v.outcome for v in robust.verdicts() if v.rank == culprit), "")
             robust.watch.close()
             robust.communicator.close()

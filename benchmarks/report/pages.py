@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Puts the summary of a case between the markers that name the case in a page of docs/results."""
+"""Puts the summary of a case between the markers that name it, in the README or docs/results."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from benchmarks.harness.results import ROOT, STORED, read
 from benchmarks.report import summaries
 
-PAGES = sorted((ROOT / "docs" / "results").glob("*.md"))
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "results").glob("*.md"))]
 _MARKED = re.compile(r"(<!-- begin: (\w+) -->).*?(<!-- end: \2 -->)", re.DOTALL)
 _FACTS = {
     "processor": "{}", "num_cpus": "{} cores", "threads": "{} threads", "instructions": "{}",
@@ -19,6 +19,7 @@ _FACTS = {
 }  # fmt: skip
 """How a summary names the facts of the context that its results have."""
 _CASES = {
+    "overview": ("gpt_faults", "gpt_attacks"),
     "recipes": ("hosts", "sites", "one_host"),
     "verification": ("verify_cost", "verify_compiled", "verify_delay"),
     "features": ("integrity", "watch", "node"),
@@ -31,10 +32,11 @@ def _summary(name: str) -> str:
     cases = _CASES.get(name, (name,))
     results = [read(STORED / f"{case}.json") for case in cases]
     facts = dict.fromkeys(
-        text.format(one.context[key])
+        text.format(value)
         for key, text in _FACTS.items()
         for one in results
         if key in one.context and (key != "torch" or "versions" not in one.context)
+        for value in str(one.context[key]).split(" and ")  # A file may have rows of two versions.
     )
     source = f"Measured with `python -m benchmarks {' '.join(cases)}` ({', '.join(facts)})."
     summary = getattr(summaries, name)([row for one in results for row in one.rows])

@@ -87,7 +87,7 @@ def draw_faults(rows: list[Row], path: Path) -> None:
     ):
         lines = [line + offset for line in range(len(faults))]
         losses.scatter(
-            [run["loss"] for run in runs[rule]],
+            [run.get("worst_replica_loss", run["loss"]) for run in runs[rule]],
             lines,
             color=color,
             marker=marker,
@@ -98,10 +98,10 @@ def draw_faults(rows: list[Row], path: Path) -> None:
     losses.set_yticks(range(len(faults)), list(faults.values()))
     losses.set_ylim(len(faults) - 0.5, -0.5)
     losses.set_xlabel("validation loss in nats per byte (lower is better)")
-    losses.legend(loc="lower right")
+    losses.legend(loc="center right")
     for line, run in enumerate(runs[ROBUST]):
         step = run.get("named_at", steps // 2)
-        text = "step {named_at}, {named_by}".format(**run) if "named_at" in run else "not named"
+        text = "step {named_at}, {named_by}".format(**run) if "named_at" in run else "not found"
         if "named_at" in run:
             names.plot([steps // 2, step], [line, line], color="#0072b2", marker="o", markevery=[1])
         color = "black" if "named_at" in run else "#777777"
@@ -109,7 +109,7 @@ def draw_faults(rows: list[Row], path: Path) -> None:
             text, (step, line), (8, 0), textcoords="offset points", va="center", color=color
         )
     names.set_xlim(steps // 2 - 5, steps)
-    names.set_xlabel("the step at which byzccl named the fault")
+    names.set_xlabel("the step at which byzccl identified the fault")
     for axes in (losses, names):
         for line in range(0, len(faults), 2):
             axes.axhspan(line - 0.5, line + 0.5, color="#f2f2f2", zorder=0)

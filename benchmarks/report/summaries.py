@@ -170,16 +170,49 @@ def gpt_attacks(rows: list[Row]) -> str:
     return table(["attack", "mean", "the rule alone", "the recipe", "gradients left out"], lines)
 
 
+def _loss(run: Row) -> str:
+    """Formats the validation loss, which is the worst one if the replicas have diverged."""
+    if "worst_replica_loss" in run:
+        return f"up to {run['worst_replica_loss']:.2f}; replicas differ"
+    return f"{run['loss']:.2f}"
+
+
 def gpt_faults(rows: list[Row]) -> str:
     """Tabulates the validation loss, and when and on what evidence the faulty rank was named."""
     lines = []
     for fault, description in descriptions(rows).items():
         plain, robust = (where(rows, variant=fault, rule=rule)[0] for rule in (PLAIN, ROBUST))
         named = "step {named_at}, {named_by}".format(**robust) if "named_at" in robust else "never"
-        losses = (f"{run['loss']:.2f}" for run in (plain, robust))
+        losses = map(_loss, (plain, robust))
         lines.append([f"`{fault}`", description, *losses, named, robust["verdict"]])
-    head = ["`--fault`", "on one of four ranks", "plain DDP", "byzccl", "named", "verdict"]
+    head = ["`--fault`", "on one of four ranks", "plain DDP", "byzccl", "identified", "verdict"]
     return table(head, lines, left=(0, 1, 4, 5))
+
+
+_KINDS_OF_FAULTS = (
+    ("none", "None", "It computes the same mean."),
+    ("spike", "A rank's gradient has one huge element.",
+     "It clips that gradient, and identifies the rank in step {named_at}."),
+    ("sign-flip", "A rank's gradient has the wrong sign.",
+     "It identifies the rank in step {named_at}, but only warns."),
+    ("kernel", "A device makes small errors in matrix products.",
+     "It identifies the device in step {named_at}, and excludes it."),
+    ("flaky-link", "A link flips bits of every 10th all-reduce.",
+     "It discards {discarded} results, and warns in step {named_at}."),
+)  # fmt: skip
+
+
+def overview(rows: list[Row]) -> str:
+    """The README's table has one fault of each kind from gpt_faults, and one of gpt_attacks."""
+    lines = []
+    for fault, description, action in _KINDS_OF_FAULTS:
+        plain, robust = (where(rows, variant=fault, rule=rule)[0] for rule in (PLAIN, ROBUST))
+        lines.append([description, _loss(plain), _loss(robust), action.format(**robust)])
+    plain, robust = (where(rows, attack="steady", variant=name)[0] for name in ("mean", "recipe"))
+    action = "It excludes {left_out} gradients in {steps} steps.".format(**robust)
+    lines.append(["An attacker hides a bias in its gradient.", _loss(plain), _loss(robust), action])
+    head = ["fault", "loss with plain PyTorch", "loss with byzccl", "what byzccl does"]
+    return table(head, lines, left=(0, 3))
 
 
 def healthy(rows: list[Row]) -> str:

@@ -204,10 +204,36 @@ def selection(cluster: Cluster) -> str:
     )  # fmt: skip
 
 
+def ways_to_select(cluster: Cluster) -> str:
+    """Tabulates one call of Krum on DDP's whole gradient, for docs/guide/byzantine.md."""
+    sizes = [nodes * cluster.gpus for nodes in (1, 2, 8)]
+    ways = (
+        ("sketched", True, "every rank's code", "none"),
+        ("sharded", True, "every rank's code", "1 to 3"),
+        ("sharded", False, "each shard's owner, in part", "1 to 2"),
+        ("ring", True, "every rank's code", "about n"),
+        ("ring", False, "no single rank", "n - 1"),
+    )
+    rows = []
+    for algorithm, planned, trusted, copies in ways:
+        integrity = "checked" if algorithm == "ring" else "audited"
+        options = "`planned=True`" if planned else f'`history=True, integrity="{integrity}"`'
+        times = []
+        for n in sizes:
+            job = Job(n, DDP.exchanged, cluster.gpus, planned=planned)
+            fuses = planned and not job.far and algorithm != "sketched"
+            ratio = seconds(cluster, "fused " * fuses + algorithm, job) / nccl_default(cluster, job)
+            times.append(f"{'' if planned else 'over '}{number(ratio)}x{', fused' * fuses}")
+        rows.append([f"`{algorithm}`", options, trusted, *times, copies])
+    head = ["algorithm", "options", "it trusts", *(f"{n} GPUs" for n in sizes), "extra copies"]
+    return table(head, rows, left=(0, 1, 2))
+
+
 def page_tables(clusters: Sequence[Cluster]) -> list[str]:
     return [whole_steps(clusters[0]), overview(clusters), selection(clusters[0])]
 
 
 def all_tables(clusters: Sequence[Cluster]) -> list[str]:
-    within = [in_a_node(clusters[0])] if clusters[0].gpus > 1 else []
+    first = clusters[0]
+    within = [in_a_node(first), ways_to_select(first)] if first.gpus > 1 else []
     return [*page_tables(clusters), *within, where_it_pays(clusters)]

@@ -130,6 +130,19 @@ class Fault:
         return gradient
 
 
+def link_of(fault: str) -> byzccl.attack.DefectiveCollectives:
+    """Returns a simulated link that works until its `rate` is set."""
+    if fault == "flaky-link":
+        sums = ["byzccl", "all_reduce", "reduce_scatter"]
+        return byzccl.attack.DefectiveCollectives(0, sums, kind="bit_in_result")
+    return byzccl.attack.DefectiveCollectives(0)
+
+
+def link_fails(args: argparse.Namespace, step: int) -> bool:
+    first, period = args.steps // 2 + 1, 10 if args.fault == "flaky-link" else 1
+    return dist.get_rank() == args.faulty_rank and step in range(first, args.steps, period)
+
+
 def read_text(path: Path | None) -> tuple[Tensor, Tensor]:
     """Returns the training set and the validation set as rows of CONTEXT + 1 bytes."""
     files = [path] if path else sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
@@ -279,18 +292,14 @@ def main() -> None:
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
     training_rows, validation_rows = read_text(args.text)
-    link, period = byzccl.attack.DefectiveCollectives(rate=0), 1
-    if args.fault == "flaky-link":
-        sums = ["byzccl", "all_reduce", "reduce_scatter"]
-        link, period = byzccl.attack.DefectiveCollectives(0, sums, kind="bit_in_result"), 10
+    link = link_of(args.fault)
     with link if args.fault.endswith("link") else nullcontext():
         model, optimizer, robust = build(args, device)
         start = time.perf_counter()
         for step, loss in train(args, model, optimizer, training_rows, range(args.steps)):
             if dist.get_rank() == 0:
                 show_progress(step + 1, args.steps, loss)
-            if dist.get_rank() == args.faulty_rank and step >= args.steps // 2:
-                link.rate = (step - args.steps // 2) % period == 0
+            link.rate = link_fails(args, step + 1)
     seconds = time.perf_counter() - start
 
     if robust:

@@ -128,6 +128,11 @@ def test_the_page_has_the_tables() -> None:
         assert table in page, f"print it with python -m benchmarks.scaling:\n{table}"
 
 
+def test_the_guide_has_its_table() -> None:
+    table = tables.ways_to_select(CLUSTERS[0])
+    assert table in (TESTS.parent / "docs/guide/byzantine.md").read_text(encoding="utf-8"), table
+
+
 def test_every_figure_is_in_the_json() -> None:
     figures = tables.figures(CLUSTERS)
     assert {figure["algorithm"] for figure in figures} == set(ALGORITHMS)
