@@ -8,8 +8,8 @@
 #include <byzccl/rules/exact.hpp>
 #include <type_traits>
 
-#include "kernels/combine/column_words.cuh"
 #include "kernels/device/block.cuh"
+#include "kernels/device/column_words.cuh"
 #include "kernels/device/elements.cuh"
 #include "kernels/device/flag.cuh"
 #include "kernels/device/launch_kernel.cuh"

@@ -7,8 +7,8 @@
 #include <byzccl/rules/decision.hpp>
 #include <type_traits>
 
-#include "kernels/combine/column_words.cuh"
 #include "kernels/combine/mixes.cuh"
+#include "kernels/device/column_words.cuh"
 #include "kernels/device/flag.cuh"
 #include "kernels/device/rows.hpp"
 

@@ -2,7 +2,7 @@
 // The packed words in which columns are sorted. Covers every 16-bit element in both halves of a
 // word, and the relative order of all values, including the two zeros.
 
-#include "kernels/combine/column_words.cuh"
+#include "kernels/device/column_words.cuh"
 
 #include <algorithm>
 #include <bit>

@@ -140,9 +140,13 @@ def test_an_error_leaves_backward_and_the_next_step_begins_cleanly(rank):
     assert robust.error is None
 
 
-@pytest.mark.parametrize("finds_unused", [False, True])
-def test_early_buckets_are_copied_and_a_later_failure_is_raised(finds_unused):
-    """With an unused parameter, DDP would wait for the stalled rank before it saw the failure."""
+@pytest.mark.parametrize(("finds_unused", "checks"), [(False, False), (True, False), (False, True)])
+def test_early_buckets_are_copied_and_a_later_failure_is_raised(finds_unused, checks):
+    """With an unused parameter, DDP would wait for the stalled rank before it saw the failure.
+
+    The check of the result may discard all buckets, so it releases none before the last.
+    """
+    options = {"algorithm": "sketched", "timeout": 2} | ({} if checks else {"integrity": "none"})
 
     def body(rank):
         layers = torch.nn.Sequential(*(torch.nn.Linear(4, 4, bias=False) for _ in range(4)))
@@ -151,7 +155,7 @@ def test_early_buckets_are_copied_and_a_later_failure_is_raised(finds_unused):
         ddp = DistributedDataParallel(
             layers, bucket_cap_mb=1e-6, find_unused_parameters=finds_unused
         )
-        robust = byzccl.robustify(ddp, "clipped_mean(f=0)", algorithm="sketched", timeout=2)
+        robust = byzccl.robustify(ddp, "clipped_mean(f=0)", **options)
         x = torch.full((1, 4), 1 + rank / 10)
         for _ in range(2):  # Buckets are rebuilt after the first step.
             ddp.zero_grad()
@@ -166,7 +170,7 @@ def test_early_buckets_are_copied_and_a_later_failure_is_raised(finds_unused):
         assert isinstance(robust.error, byzccl.TransportError)
         return torch.equal(layers[3].weight.grad, mean)
 
-    assert run(3, body, fresh=True)[::2] == [not finds_unused] * 2
+    assert run(3, body, fresh=True)[::2] == [not (finds_unused or checks)] * 2
 
 
 @on_ranks(3)

@@ -159,7 +159,7 @@ class DefectiveCollectives:
     def _add_to(self, wire: _C.Wire, global_ranks: list[int]) -> None:
         if "byzccl" in self._collectives and self._peer in (None, *global_ranks):
             alter = partial(self._alter_message, len(global_ranks))
-            captured = _CAPTURED_BYTES.get(self._kind.removesuffix("_in_result"))
+            captured = _CAPTURED_BYTES.get(self._kind.partition("_")[0])
             wire.set_defect(self._goes_wrong, alter, self._kind not in _INPUT_KINDS, captured)
 
 
