@@ -74,7 +74,8 @@ _DEVICES = {
     ),
     "transient-error": Message(
         '{who} computed a wrong result (verdict "transient"). Evidence: {reason}',
-        "Training continues, and further errors will confirm the device as faulty",
+        "Training continues with this rank's gradient, which may be wrong too. Further errors "
+        "will confirm the device as faulty",
         "Note the host",
         "verdict",
     ),
@@ -148,7 +149,7 @@ _COLLECTIVES = {
     ),
     "sum-discarded": Message(
         "the reduction of the gradients was wrong: {reason} (wrong sums so far: {wrong_sums})",
-        "All ranks replaced this result by zeros, so the model is intact and training continues",
+        "All ranks gave the optimizer zeros instead, so the model is intact and training continues",
         SELFTEST + ", to find the faulty link",
         "discarded",
         repeat=Repeat.TENFOLD,
@@ -156,10 +157,10 @@ _COLLECTIVES = {
     "wrong-sum-kept": Message(
         "the reduction of the gradients was wrong: {reason} (wrong sums so far: {wrong_sums})",
         {
-            "small": "The optimizer got this result, because the error is smaller than a gradient. "
-            "Later checkpoints are marked as possibly damaged",
-            "observed": "The optimizer got this result, because enforce is False. No later step is "
-            "clean",
+            "small": "The optimizer got this result, because byzccl discards only errors that are "
+            "larger than a gradient. Later checkpoints are marked as possibly damaged",
+            "observed": "The optimizer got this result, because enforce is False. Later "
+            "checkpoints are marked as possibly damaged",
         },
         SELFTEST + ". {restart}",
         "collective",
@@ -253,7 +254,8 @@ _GRADIENTS = {
     "suspect-rank": Message(
         "{who} {reason}",
         {
-            "reported": "The rank is now a suspect, and the rule still decides in each step",
+            "reported": "The rank is now a suspect. The rule clips or excludes its gradient only "
+            "in the steps in which it is an outlier",
             "ignored": "Its gradient is ignored until it is released",
             "weak": "None, because either it is faulty, or its data differ",
             "excess": "None; {count} are suspects now, and {rule} tolerates less",
@@ -274,9 +276,10 @@ _GRADIENTS = {
     ),
     "outlier-gradient": Message(
         _OUTLIER,
-        "robust.altered counts such steps from now on",
+        "The outlier was clipped or excluded before it reached the model. Further outliers are "
+        "only counted, in robust.altered",
         {
-            "centered": "Nothing, unless it becomes frequent",
+            "centered": "Nothing. Another warning follows if one rank is often an outlier",
             "uncentered": "If you accumulate gradients without no_sync(), give the rule "
             "centered=1: it otherwise shrinks the earlier passes too",
         },
@@ -324,8 +327,9 @@ _GRADIENTS = {
     "filter-inactive": Message(
         "the history filter was inactive in {count} of the last {steps} steps{where}: the "
         "ranks' data differ, or more ranks deviate than it can exclude",
-        "{rule} decides alone in those steps, and misses a bias that hides in the noise",
-        "Shuffle the data across the ranks if you can",
+        "In those steps, {rule} still stopped large attacks, but it would have missed a small "
+        "bias that hides in the noise",
+        "Shuffle the data across the ranks. If they are shuffled already, inspect the ranks",
         "unfiltered",
     ),
 }
