@@ -18,6 +18,9 @@ from ranks import listen, on_ranks
         ("buffer", [-inf, 0], [nan, 0], 2),
         ("buffer", [0, 0], [0, inf], 2),
         ("buffer", [nan, 0], [nan, 0], 4),
+        ("buffer", [0], [inf], 4),
+        ("buffer", [0], [nan], 2),
+        ("shared state", [0, 0], [nan, 0], 2),
         ("unsaved", [0, 0], [nan, 0], 4),
         ("running_var", [inf, 1], [inf, 1], None),
         ("parameter", [-inf, 0], [-inf, 1], 4),
@@ -36,6 +39,8 @@ def test_only_what_may_be_intended_stays_clean(kind, first, later, clean, caplog
         net.extra = nn.Parameter(values)
     elif kind == "state":
         optimizer.state[net.weight]["nested"] = [values]
+    elif kind == "shared state":
+        optimizer.state["shared"] = values
     else:
         net.register_buffer(kind, values, persistent=kind != "unsaved")
     with byzccl.verify(2) as verifier:
@@ -45,6 +50,17 @@ def test_only_what_may_be_intended_stays_clean(kind, first, later, clean, caplog
     assert verifier.state_dict()["last_clean_step"] == clean
     has_failed = clean != 4 or later == [0, 0]
     assert [each.code for each in caplog.records] == ["non-finite-model"] * has_failed
+
+
+def test_two_models_may_have_different_masks_of_one_name(caplog):
+    nets = nn.Linear(4, 4), nn.Linear(4, 4)
+    for net, values in zip(nets, ((-inf, 0.0), (0.0, -inf)), strict=True):
+        for name, value in zip("ab", values, strict=True):
+            net.register_buffer(name, torch.full((2,), value))
+    optimizer = torch.optim.SGD([each for net in nets for each in net.parameters()])
+    with byzccl.verify(2) as verifier:
+        train(None, 6, lambda _: nets[1](nets[0](torch.ones(4))).sum(), optimizer)
+    assert verifier.state_dict()["last_clean_step"] == 4 and not caplog.records
 
 
 @pytest.mark.parametrize(("count", "clean"), [(3, 4), (500, 2)])

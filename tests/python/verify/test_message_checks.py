@@ -119,11 +119,12 @@ def pipeline(name):
     schedule = kind(stages if len(own) > 1 else stages[0], 4, loss_fn=nn.MSELoss())
     optimizer = torch.optim.AdamW(layers.parameters())
 
-    def step():
+    def step(updates=True):
         optimizer.zero_grad()
         x = torch.randn(32, 16)
         schedule.step(*[x] * stages[0].is_first, target=x if stages[-1].is_last else None)
-        optimizer.step()
+        if updates:
+            optimizer.step()
 
     return step
 
@@ -148,3 +149,14 @@ def test_a_pipeline_is_clean_until_its_link_goes_wrong(rank, name):
         verdict, *_ = verifier.verdicts()
         assert verdict.outcome == "collective" and "from rank 1 to rank 0" in verdict.reason
         assert verifier.metrics()["byzccl/last_clean_step"] == 10
+
+
+@on_ranks(2, limit=LIMIT)
+def test_a_stage_that_alone_skips_updates_gets_no_verdict(rank):
+    with byzccl.verify(10) as verifier:
+        step = pipeline("GPipe")
+        for number in range(18):
+            step(updates=rank == 0 or number not in (5, 6))
+        assert not verifier.verdicts()
+        unverified = verifier.verified().unverified_collectives
+        assert unverified["send: it could not be paired with a call of its peer"] >= 16

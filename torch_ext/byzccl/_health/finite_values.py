@@ -25,6 +25,7 @@ _LONG_RUN, _LONG_START = 25, 100
 _ASSUMED_PASSES = 10
 """The reductions of one update, until an update has shown their number."""
 _FLOATS = torch.float16, torch.bfloat16, torch.float32, torch.float64
+_STATISTICS = "running_mean", "running_var"
 _PIECE = 2**24
 """Counting needs a byte for each of so many elements."""
 
@@ -44,6 +45,8 @@ class _Saved(NamedTuple):
     is_trained: bool
     parameter: _Saved | None = None
     """The one for which an optimizer keeps it."""
+    root: int = 0
+    """The id() of its model, because the tensors of two models may have the same name."""
 
 
 def _saved_by(monitor: Monitor) -> list[_Saved]:
@@ -51,14 +54,22 @@ def _saved_by(monitor: Monitor) -> list[_Saved]:
     found: dict[int, _Saved] = {}
     for root in monitor.modules():
         for name, each in saved_tensors(root):
-            found.setdefault(id(each), _Saved(name, each, each.requires_grad))
+            found.setdefault(id(each), _Saved(name, each, each.requires_grad, root=id(root)))
     for name, optimizer, each in monitor.optimizers.parameters():
         owner = found.setdefault(id(each), _Saved(name, each, True))
-        for path, leaf in pytree.tree_leaves_with_path(optimizer.state.get(each)):
-            if isinstance(leaf, torch.Tensor):
-                where = f"the optimizer's state{pytree.keystr(path)} of {owner.name}"
-                found.setdefault(id(leaf), _Saved(where, leaf, True, owner))
+        for where, leaf in _state_tensors(optimizer.state.get(each)):
+            found.setdefault(id(leaf), _Saved(f"{where} of {owner.name}", leaf, True, owner))
+    for optimizer in monitor.optimizers.all():
+        shared = {key: x for key, x in optimizer.state.items() if not torch.is_tensor(key)}
+        for where, leaf in _state_tensors(shared):
+            found.setdefault(id(leaf), _Saved(where, leaf, False, root=id(optimizer)))
     return list(found.values())
+
+
+def _state_tensors(state: object) -> Iterator[tuple[str, torch.Tensor]]:
+    for key, value in state.items() if isinstance(state, Mapping) else [(0, state)]:
+        for k, leaf in enumerate(filter(torch.is_tensor, pytree.tree_leaves(value))):
+            yield f"the optimizer's state[{key!r}]" + f"[{k}]" * (k > 0), leaf
 
 
 def _counts_of(tensors: Sequence[torch.Tensor]) -> list[_Counts]:
@@ -81,7 +92,7 @@ def _counts_of(tensors: Sequence[torch.Tensor]) -> list[_Counts]:
 
 def _allowance(saved: _Saved, first: _Counts) -> _Counts:
     """Returns which of the values that a tensor has when it is first seen may be intended."""
-    if saved.name.endswith(("running_mean", "running_var")):
+    if saved.name.endswith(_STATISTICS):
         return _Counts()
     return first._replace(nan=0) if saved.is_trained else first
 
@@ -90,6 +101,12 @@ def _may_be_padding(owner: _Saved, now: _Counts) -> bool:
     """ZeRO-3 pads gradients with uninitialized memory, which reaches its flat master weights."""
     is_copy = owner.is_trained and not isinstance(owner.tensor, torch.nn.Parameter)
     return is_copy and owner.tensor.dim() == 1 and 0 < 100 * sum(now) < owner.tensor.numel()
+
+
+def _may_be_bound(saved: _Saved, now: _Counts) -> bool:
+    """A program may reset a number such as its best loss to infinity at any time."""
+    is_number = not saved.is_trained and saved.tensor.numel() == 1
+    return is_number and now.above + now.below > 0 and not saved.name.endswith(_STATISTICS)
 
 
 def _exceeds(saved: _Saved, now: _Counts, allowed: _Counts) -> bool:
@@ -106,7 +123,7 @@ class FiniteValues(Inspection):
     name = "finite values"
 
     def __init__(self) -> None:
-        self._allowed: dict[tuple[str, torch.Size], _Counts] = {}
+        self._allowed: dict[tuple[int, str, torch.Size], _Counts] = {}
         self._has_warned = False
         self._run, self._long_run = 0, 0
         """The steps in a row with a non-finite gradient, and the number that gets a warning."""
@@ -127,13 +144,17 @@ class FiniteValues(Inspection):
         bad, allowed = [], {}
         for (saved, _), now in zip(dense, _counts_of([x for _, x in dense]), strict=True):
             owner = saved.parameter or saved
-            key = owner.name, owner.tensor.shape
+            key = owner.root, owner.name, owner.tensor.shape
             if saved.parameter is None:
                 allowed[key] = limit = self._allowed.get(key) or _allowance(saved, now)
                 if min(limit.nan + limit.above, now.nan + now.above):
                     gaps.append("values that were NaN or +inf from the start")
+                if saved.is_trained and min(limit.below, now.below):
+                    gaps.append("weights that were -inf from the start")
             if _may_be_padding(owner, now):
                 gaps.append("a few non-finite values in master weights, which may be padding")
+            elif _may_be_bound(saved, now):
+                gaps.append("single numbers that are infinite, which may be bounds")
             elif _exceeds(saved, now, allowed.get(key, _Counts())):
                 bad.append(saved.name)
         self._allowed = allowed
@@ -180,6 +201,7 @@ class FiniteValues(Inspection):
 
     def resume(self, counters: Mapping[str, int]) -> None:
         self._has_warned, self._run = False, 0
+        self._allowed = {}  # The checkpoint may bring masks of its own.
 
 
 def _is_unreadable(tensor: torch.Tensor) -> bool:

@@ -28,7 +28,9 @@ class CollectiveCoverage:
         )
         verified, unverified, excused = (a - b for a, b in zip(self._totals, before, strict=True))
         has_gaps = unverified.total() > excused.total()
-        names = {key.partition(":")[0] for key in unverified} - verified.keys()
+        names = {key.partition(":")[0] for key in unverified}
+        if not any(before):  # The first check also sees the calls that set a job up.
+            names -= verified.keys()
         yield from (NotCovered(f"some calls of {name}") for name in sorted(names) if has_gaps)
         if verified or excused["in_part"] or not unverified:
             self._checks = 0

@@ -67,6 +67,8 @@ class WatchedChecks(Checks):
             return
         if not job.is_watched or job.is_replayed or is_capturing():
             self.end_step()
+            if not job.is_watched and not is_capturing():
+                self.core.end_step(True)  # No check follows, so it must not record messages.
             if not job.is_watched and torch.is_grad_enabled():
                 yield Notice("watch-closed", step)
             return

@@ -6,6 +6,7 @@
 #include <cstdlib>
 #include <cstring>
 #include <optional>
+#include <set>
 #include <type_traits>
 #include <utility>
 
@@ -64,7 +65,7 @@ struct EndReport {
 /// The comparison of each send i with the receive i - shift, if either is in the current step.
 struct Pairing {
   std::int64_t calls = 0;  ///< the current sends and receives among the pairs
-  std::int64_t pairs = 0, errors = 0;
+  std::int64_t shift = 0, pairs = 0, errors = 0;
   MessageRecord first_error;
 };
 
@@ -72,6 +73,7 @@ struct Pairing {
 std::optional<Pairing> pair_up(const EndReport& sender, const EndReport& receiver,
                                std::int64_t shift) {
   Pairing pairing;
+  pairing.shift = shift;
   for (std::int64_t i = std::min<std::int64_t>(0, shift); i < std::ssize(sender.current); ++i) {
     const MessageRecord *sent = sender.at(i), *received = receiver.at(i - shift);
     if (sent == nullptr || received == nullptr) continue;
@@ -109,6 +111,42 @@ bool should_agree(const EndReport& sender, const EndReport& receiver) {
   return first && first->pairs > 0 && first->errors == 0;
 }
 
+struct PairedLink {
+  const EndReport *sender, *receiver;
+  Pairing pairing;
+};
+
+/// Whether a message has arrived intact that the program does not send in every step.
+bool proves_same_step(const PairedLink& link) {
+  const EndReport& sender = *link.sender;
+  for (std::int64_t i = -std::ssize(sender.previous); i < std::ssize(sender.current); ++i) {
+    const MessageRecord *sent = sender.at(i), *received = link.receiver->at(i - link.pairing.shift);
+    if (sent == nullptr || received == nullptr || sent->digest != received->digest) continue;
+    const Messages& other_step = i < 0 ? sender.current : sender.previous;
+    if (std::ranges::count(other_step, sent->digest, &MessageRecord::digest) == 0) return true;
+  }
+  return false;
+}
+
+/// Returns the pairs of a sender and a receiver that seem to have recorded different steps, because
+/// nothing new agrees in either direction. A stage falls behind whenever it alone skips an update.
+std::set<std::pair<int, int>> in_different_steps(const std::vector<PairedLink>& links) {
+  std::set<std::pair<int, int>> differing, mutual;
+  for (const auto& [sender, receiver, pairing] : links) {
+    if (pairing.errors > 0) differing.emplace(sender->job_rank, receiver->job_rank);
+  }
+  for (const auto& [from, to] : differing) {
+    if (from != to && differing.contains({to, from})) mutual.emplace(from, to);
+  }
+  for (const PairedLink& link : links) {
+    const int from = link.sender->job_rank, to = link.receiver->job_rank;
+    if (!mutual.contains({from, to}) || !proves_same_step(link)) continue;
+    mutual.erase({from, to});
+    mutual.erase({to, from});
+  }
+  return mutual;
+}
+
 WrongCollective describe_link(int sender, int receiver, const Pairing& pairing) {
   WrongCollective wrong;
   wrong.name = collective_name(Collective::kSend, false);
@@ -125,11 +163,9 @@ WrongCollective describe_link(int sender, int receiver, const Pairing& pairing) 
 }
 
 /// Returns the number of calls that it has verified.
-std::int64_t judge_link(const EndReport& sender, const EndReport& receiver,
+std::int64_t judge_link(const EndReport& sender, const EndReport& receiver, const Pairing& pairing,
                         CollectiveOutcome& outcome) {
-  const std::optional<Pairing> pairing = best_pairing(sender, receiver);
-  if (!pairing) return 0;
-  if (pairing->errors == 0) return pairing->calls;
+  if (pairing.errors == 0) return pairing.calls;
   if (!should_agree(sender, receiver)) return 0;
   if (!sender.has_previous || !receiver.has_previous) {
     outcome.is_undecided = true;
@@ -137,11 +173,11 @@ std::int64_t judge_link(const EndReport& sender, const EndReport& receiver,
   }
   // A link says more about the cause than a group does.
   if (!outcome.wrong || !outcome.wrong->sender) {
-    WrongCollective wrong = describe_link(sender.job_rank, receiver.job_rank, *pairing);
+    WrongCollective wrong = describe_link(sender.job_rank, receiver.job_rank, pairing);
     if (outcome.wrong) wrong.reason += "; " + outcome.wrong->reason;
     outcome.wrong = std::move(wrong);
   }
-  return pairing->calls;
+  return pairing.calls;
 }
 
 }  // namespace
@@ -173,9 +209,18 @@ void judge_messages(const std::map<int, std::string_view>& texts, CollectiveOutc
       read += ends.back().count_read();
     }
   }
+  std::vector<PairedLink> paired;
   for (const auto& [key, link] : links) {
     if (link.senders.size() != 1 || link.receivers.size() != 1) continue;
-    verified += judge_link(link.senders.front(), link.receivers.front(), outcome);
+    const EndReport &sender = link.senders.front(), &receiver = link.receivers.front();
+    if (const auto pairing = best_pairing(sender, receiver)) {
+      paired.push_back({&sender, &receiver, *pairing});
+    }
+  }
+  const auto unaligned = in_different_steps(paired);
+  for (const auto& [sender, receiver, pairing] : paired) {
+    if (unaligned.contains({sender->job_rank, receiver->job_rank})) continue;
+    verified += judge_link(*sender, *receiver, pairing, outcome);
   }
   const std::string name = collective_name(Collective::kSend, false);
   if (verified > 0) outcome.counts.verified[name] += verified;
