@@ -149,7 +149,7 @@ def test_a_bucket_of_the_recipe_launches_what_the_cost_model_assumes():
 
 
 @NEEDS_EMULATOR
-def test_a_group_of_fsdp_takes_nine_kernels_and_only_the_sketch_reads_it():
+def test_a_group_of_fsdp_takes_twelve_kernels_and_none_rewrites_it():
     def body(rank):
         model = sharded()
         robust, step = byzccl.robustify(model, against="faults"), step_of(model)
@@ -161,5 +161,6 @@ def test_a_group_of_fsdp_takes_nine_kernels_and_only_the_sketch_reads_it():
         return {call: count / groups for call, count in calls.items() if call.startswith(launches)}
 
     own = ("sketch", "add_sketches", "measure_summaries", "decide_bucket")
-    wanted = {f"kernel {name}_kernel": 1 for name in (*own, "begin_completion", "end_planned")}
+    check = ("read_results", "collect_evidence", "complete_record", "judge_records")
+    wanted = {f"kernel {name}_kernel": 1 for name in (*own, *check, "end_planned")}
     assert on_gpus(N, body, nccl=True)[0] == wanted | {"ncclAllReduce": 2, "ncclReduceScatter": 1}
