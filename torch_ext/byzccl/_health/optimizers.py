@@ -28,8 +28,22 @@ class Listener:
 
 _listeners: dict[weakref.ref[Listener], int] = {}
 """Each has the id of its process, because a forked child inherits them."""
-_breaking: list[int] = []
-"""The ids of the listeners for which a compiled step() gets graph breaks."""
+
+
+class _GraphBreaks:
+    """Counts the listeners for which a compiled step() gets graph breaks."""
+
+    def __init__(self) -> None:
+        self._listeners = 0
+        self.are_needed = False
+        """Dynamo compiles again when a value that it has read changes, so it reads only this."""
+
+    def add(self, listeners: int) -> None:
+        self._listeners += listeners
+        self.are_needed = self._listeners > 0
+
+
+_breaks = _GraphBreaks()
 
 
 def listen(listener: Listener, owner: object = None, *, breaks_graphs: bool = False) -> None:
@@ -40,8 +54,8 @@ def listen(listener: Listener, owner: object = None, *, breaks_graphs: bool = Fa
     _listeners[weakref.ref(listener, lambda gone: _listeners.pop(gone, None))] = os.getpid()
     _hooks.keep_for(listener if owner is None else owner)
     if breaks_graphs:
-        _breaking.append(id(listener))
-        weakref.finalize(listener, _breaking.remove, id(listener))
+        _breaks.add(1)
+        weakref.finalize(listener, _breaks.add, -1)
 
 
 def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
@@ -56,12 +70,12 @@ def _tell(optimizer: Optimizer, has_ended: bool) -> None:
 
 
 def _before(optimizer: Optimizer, *_: object) -> None:
-    if not torch.compiler.is_compiling() or _breaking:
+    if not torch.compiler.is_compiling() or _breaks.are_needed:
         _tell(optimizer, False)
 
 
 def _after(optimizer: Optimizer, *_: object) -> None:
-    if not torch.compiler.is_compiling() or _breaking:
+    if not torch.compiler.is_compiling() or _breaks.are_needed:
         _tell(optimizer, True)
 
 
