@@ -15,6 +15,7 @@ from torch.distributed import PrefixStore, ProcessGroup, Work
 
 from byzccl import _C
 from byzccl._distributed import launch_order
+from byzccl._distributed.defective_collectives import add_defect
 from byzccl._distributed.lifetime import close_at_exit
 from byzccl._inputs.timeouts import in_milliseconds
 from byzccl._torch.c10d import AllgatherOptions
@@ -228,7 +229,8 @@ class SketchedSums(Sums):
         milliseconds = in_milliseconds(self.options.timeout) // timedelta(milliseconds=1)
         n, machine = len(voters.machines), this_machine(device).text
         met = _C.meet(store, voters.own, n, milliseconds, device, machine=machine)
-        self._communicator = _C.Communicator(met, store, self.options._core(), device=device)
+        add_defect(wire := _C.Wire(), list(range(n)))
+        self._communicator = _C.Communicator(met, store, self.options._core(), wire, device)
         self._budget = _C.StepBudget()
 
     def start(self, tensor: torch.Tensor, factor: int, votes: bool, ignored: Sequence[int]) -> None:
