@@ -248,6 +248,8 @@ Table make_table() {
   add_integer(int64_t{}, "s64");
   add_integer(uint64_t{}, "u64");
   add_conversions<int8_t>(table, "s8");
+  table["mul.hi.s32"] = lanewise<int32_t, int32_t>(
+      [](int32_t a, int32_t b) { return static_cast<int32_t>(int64_t{a} * b >> 32); });
   table["mul.hi.u64"] = lanewise<uint64_t, uint64_t>([](uint64_t a, uint64_t b) {
     __extension__ using Wide = unsigned __int128;
     return static_cast<uint64_t>(Wide{a} * b >> 64);
