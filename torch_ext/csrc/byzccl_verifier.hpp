@@ -66,9 +66,9 @@ struct OperatorVerdict {
 struct VerifiedCollectives {
   VerifiedOperators::Calls verified;    ///< by name, such as "all_reduce"
   VerifiedOperators::Calls unverified;  ///< by name and reason, with a colon between them
-  /// Of the unverified calls: the reductions that are no sums, whose results were compared.
+  /// This counts the unverified reductions other than sums. Only their results were compared.
   std::int64_t in_part = 0;
-  /// Of the unverified calls: the sums with values that are not finite, or may have overflowed.
+  /// This counts the unverified sums whose values are not finite, or may have overflowed.
   std::int64_t not_finite = 0;
 };
 
