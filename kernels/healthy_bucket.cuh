@@ -88,6 +88,7 @@ __device__ inline void charge_healthy(const Plan& plan, const rules::BudgetCall&
     call.record[1 + i] = state.spent[i] = rules::exact_add(state.spent[i], cost);
     call.record[1 + n + i] = shared.norms[i];
     call.record[1 + 2 * n + i] = call.widens && widening < 1 ? 1 : widening;
+    call.record[1 + 3 * n + i] = state.outliers[i].ratio;
   }
   if (threadIdx.x != blockDim.x - 1) return;  // The last warp has no vectors to charge.
   state.typical = rules::exact_add(state.typical, shared.typical_reach);

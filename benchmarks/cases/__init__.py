@@ -31,6 +31,7 @@ _ACCURACIES = {
     "against": "with each setting of against=",
     "rivals": "with the attackers' rule and its rivals",
     "resist": "with Krum, Brute and Bulyan in the ring",
+    "sketched": "with the history filter on sketches, over real ranks",
     "heterogeneity": "on non-IID data",
     "bucketing": "under mimic, beside the bucketing paper's",
     "momentum": "with momentum and nnm",
@@ -171,6 +172,11 @@ CASES = {
          "traits": ("all",)},
         {"ranks": 4, "steps": 4},
     ),
+    "rare_class": Case(
+        "rare_class", "the recall of a very rare class, with the default ceiling and a higher one",
+        {"ranks": 4, "one_in": 2000, "steps": 800, "seed": [0, 1, 2]},
+        {"steps": 5, "seed": 0},
+    ),
     **{
         f"accuracy_{name}": Case(
             "accuracy", f"an image classifier's accuracy {about}", {"short": 0}, {"short": 1}
@@ -225,6 +231,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "faults": {"help": "the faults of docs/examples/train_gpt.py", "type": str},
     "wrapper": {"help": "how the model is distributed", "choices": ["ddp", "fsdp2"]},
     "traits": {"help": "the models of benchmarks/cases/healthy.py", "type": str},
+    "one_in": {"help": "the samples for each one of the rare class"},
     "runs": {"help": "the runs with each fault"},
     "probes": {"help": "the probes of healthy ranks"},
     "sketches": {"help": "the sketches of each size at each step"},

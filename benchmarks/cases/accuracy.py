@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from typing import Any
 
 from benchmarks.harness.results import ROOT, Context, Row
 from byzccl.lab.environment import cores
@@ -19,11 +20,12 @@ _VARIED = ("rule", "momentum", "partition", "attack", "history")
 
 
 def _measure(
-    recipe: str, short: int, shown: Callable[[Experiment], bool] = lambda e: True
+    recipe: str, short: int, shown: Callable[[Experiment], bool] = lambda e: True, **changes: Any
 ) -> Iterator[Row]:
     """Yields the mean over the seeds, in percent. Finished runs of the same code are reused."""
     path, study = ROOT / "build" / "bench" / STORE, RECIPES[recipe]
     experiments = replace(study, runs=list(filter(shown, study.runs))).experiments(bool(short))
+    experiments = [replace(e, **changes) for e in experiments]
     # The page shows no curves, and "auto" would take other data if Fashion-MNIST were missing.
     if not short:
         experiments = [replace(e, data="fashion-mnist", evaluations=1) for e in experiments]
@@ -53,6 +55,12 @@ def accuracy_rivals(short: int) -> Iterator[Row]:
 
 def accuracy_resist(short: int) -> Iterator[Row]:
     return _measure("resist", short)
+
+
+def accuracy_sketched(short: int) -> Iterator[Row]:
+    """Only real ranks make sketches, and Bulyan cannot run on them."""
+    changes = {"system": "sketched", "engine": "processes"}
+    return _measure("resist", short, lambda e: e.history and e.rule != "bulyan", **changes)
 
 
 def accuracy_heterogeneity(short: int) -> Iterator[Row]:

@@ -31,6 +31,7 @@ from benchmarks.harness.training import (
 from benchmarks.harness.turns import compare, growth, take_turns
 
 _BY_NODE = {"ranks_per_voter": "node"}
+_ON_SKETCHES = {"algorithm": "sketched", "history": True}
 UNCHECKED = Variant(against="faults", words="no check of sums", options={"integrity": "none"})
 CLUSTERS = {
     "4x1": [FAULTS, UNCHECKED, ATTACKERS, SKEWED],
@@ -41,6 +42,7 @@ CLUSTERS = {
         Variant(against="faults", words="checked", options={"integrity": "checked"}),
         ATTACKERS,
         Variant(against="attackers", words="one voter per node", options=_BY_NODE),
+        Variant(against="attackers", words="on sketches", options=_ON_SKETCHES),
     ],
     "2x4": [FAULTS, UNCHECKED],
 }

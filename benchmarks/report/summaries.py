@@ -266,6 +266,15 @@ def accuracy_resist(rows: list[Row]) -> str:
     return pivot(defences(rows), "{label}", "`{attack}`", _accuracy)
 
 
+accuracy_sketched = accuracy_resist
+
+
+def rare_class(rows: list[Row]) -> str:
+    return pivot(
+        rows, "{variant}", "seed {seed}", lambda c: "{recall:.2f}; {auc:.2f}".format(**c[0])
+    )
+
+
 def accuracy_heterogeneity(rows: list[Row]) -> str:
     names = {_SKEWED: "skewed", "extreme": "extreme"}
     shown = [row | {"data": names[row["partition"]]} for row in rows]

@@ -41,6 +41,9 @@ struct BucketState {
   /// Sets up a row for `columns` of every vector. The rows of other ranks are in a receive buffer.
   void hold(Range columns, const Subgroup& group, Device& device,
             OwnColumns own_columns = OwnColumns::kStay);
+  /// Like hold(), but `received` is the table of an all-gather, into which the device copies this
+  /// rank's row. Returns the bytes of a row of the table.
+  std::size_t hold_as_table(Range columns, const Subgroup& group, Device& device);
   /// The address at which column `column` of another rank's vector is received.
   std::byte* place(int rank, std::int64_t column) const;
   /// Returns `columns`, a subrange of `held`, of all vectors. The result points into `x`.
@@ -50,6 +53,9 @@ struct BucketState {
     rows.clear();
     received.reset();
   }
+
+ private:
+  void hold_previous();
 };
 
 }  // namespace byzccl::collective

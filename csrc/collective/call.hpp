@@ -8,6 +8,7 @@
 #include <byzccl/rule.hpp>
 #include <byzccl/rules/grid.hpp>
 #include <cstdint>
+#include <optional>
 #include <string>
 
 #include "csrc/path/operation.hpp"
@@ -23,6 +24,8 @@ struct Call {
   bool enforces = true;              ///< as Ballot::enforce
   bool checks_result = false;        ///< whether Ballot::checks_result is set and has an effect
   bool discards_non_finite = false;  ///< as in Ballot
+  bool has_history = false;          ///< whether Ballot::history is set
+  std::optional<double> ceiling = std::nullopt;  ///< as in Ballot
 };
 
 /// Columns [begin, end) of a bucket, or consecutive buckets.

@@ -39,6 +39,7 @@ void merge(const Report& add, Report& all) {
   all.widening = add.widening;
   unite(all.broken, add.broken);
   unite(all.flagged, add.flagged);
+  unite(all.above_ceiling, add.above_ceiling);
   if (add.failed) all.failure = add.failure;
   all.failed = all.failed || add.failed;
   if (all.failed) std::fill(all.weights.begin(), all.weights.end(), 0.0);
@@ -89,7 +90,9 @@ std::vector<int> ranks_outside_majority(const rules::ResultCheck& check) {
 void remove_statistics(Report& report) {
   report.weights = report.scores = report.reach = report.distances = {};
   report.norms = report.step_reach = {};
-  report.broken = report.flagged = report.zeros = report.filtered = {};
+  report.broken = report.flagged = report.zeros = report.filtered = report.above_ceiling = {};
+  report.filter_limit = 0;
+  report.filter_stood_aside = false;
   report.buckets.clear();
   report.typical_reach = report.typical_step_reach = report.widening = report.previous_weight = 0;
   report.nan_columns = 0;

@@ -49,6 +49,12 @@ struct PendingReport {
   std::shared_ptr<ReplayLog> replays = nullptr;  ///< set by log_replays()
   /// If it is set, `selection` covers only the voters that the history filter has kept.
   std::shared_ptr<const Filtered> filtered = nullptr;
+  struct Values {
+    std::shared_ptr<void> memory;  ///< [count] float64 on the device, or null
+    int count;
+  };
+  /// All on which the history filter's decision depends, for the check of the results.
+  Values filter_inputs = {};
   /// Under `sketched`, this rank's rules::Share of each bucket's sum, and of its voter's mean.
   std::vector<std::shared_ptr<void>> shares = {};
   std::shared_ptr<void> share_in_voter = nullptr;

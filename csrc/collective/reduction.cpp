@@ -7,10 +7,10 @@
 
 namespace byzccl::collective {
 
-bool decides_per_bucket(const Plan& plan, Algorithm algorithm, const Path& path) {
-  if (!plan.separable) return false;
-  return algorithm == Algorithm::kSketched ||
-         (algorithm == Algorithm::kSharded && path.sharded_decides_per_bucket);
+bool decides_per_bucket(const Plan& plan, const Call& call, const Path& path) {
+  if (!plan.separable || call.has_history) return false;
+  return call.algorithm == Algorithm::kSketched ||
+         (call.algorithm == Algorithm::kSharded && path.sharded_decides_per_bucket);
 }
 
 Reduction::Reduction(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
@@ -28,7 +28,7 @@ Reduction::Reduction(const Tools& tools, const Call& call, const Plan& plan, Vot
       comparison_(tools.vectors, checks_, sealed_gather_, tools.parts, checks_of_parts_, reader_) {
   if (tools.history != nullptr) {
     const auto ignored = static_cast<int>(ignored_by(tools.headers.front()).size());
-    history_.emplace(*tools.history, call.rule, plan, votes_, ignored);
+    history_.emplace(*tools.history, call.rule, plan, votes_, ignored, call.ceiling);
   }
   if (!keeps_vectors()) decide(nullptr);
   if (!call.enforces) mean_ = decide_mean(votes_, tools.device);
@@ -65,6 +65,7 @@ PendingReport Reduction::pending_report() const {
   PendingReport report{call_.rule,   selection_,           columns_,
                        nan_columns_, comparison_.healed(), of_adds_};
   report.filtered = filtered_;
+  report.filter_inputs = filter_inputs_;
   if (all_distances_) {
     report.selection = of_adds_.front().selection;
     report.selection.distances = all_distances_;
@@ -123,9 +124,8 @@ void Reduction::sum_squares(const BucketState& state, Range columns, Squares squ
                             const rules::Decision& decision, double* sums) {
   std::vector<const void*> x;
   if (squares == Squares::kUnfiltered) {
-    Rows rows = rows_of(history_->votes(), state, columns, x);
-    rows.x = rows.x.first(history_->votes().voters.size());  // without a previous output
-    return tools_.device.pairwise_distances(history_->measuring(), {}, rows, state.grid.tile, sums);
+    return measure_for_history(rows_of(history_->votes(), state, columns, x), state.grid.tile,
+                               sums);
   }
   Rows rows = rows_of(votes_, state, columns, x);
   if (squares == Squares::kNorms) return tools_.device.norms(plan_, rows, state.grid.tile, sums);
@@ -146,6 +146,19 @@ void Reduction::sketch_for_history(const BucketState& state) {
                    state.held.begin);
 }
 
+/// A sketch of one sketch only rotates it and changes signs, so it adds no error.
+void Reduction::sketch_for_history(const Rows& sketches, int index) {
+  if (!history_) return;
+  const Timed timed(tools_.phases.distances, index);
+  history_->sketch(tools_.device, sketches, index, 0);
+}
+
+void Reduction::measure_for_history(Rows rows, std::int64_t tile, double* sums) {
+  if (!history_) return;
+  rows.x = rows.x.first(history_->votes().voters.size());  // without a previous output
+  tools_.device.pairwise_distances(history_->measuring(), {}, rows, tile, sums);
+}
+
 std::vector<double> Reduction::own_record() const {
   const int owners = call_.algorithm == Algorithm::kSharded ? tools_.vectors.size() : 1;
   return history_->record(owners * tools_.parts.size());
@@ -164,6 +177,7 @@ void Reduction::exchange_records() {
 /// The filter decides on the host, because the voters that remain determine the later messages.
 void Reduction::filter_by_history(const SourceOfSums& sums) {
   using enum HistoryStep::Columns;
+  if (!history_) return;
   std::vector<double> pairs =
       read_sums(sums(Squares::kUnfiltered, {}), sums_count(plan_, Squares::kUnfiltered));
   const bool has_owners = call_.algorithm == Algorithm::kSharded;
@@ -177,10 +191,21 @@ void Reduction::filter_by_history(const SourceOfSums& sums) {
     comparison_.run();
   }
   const Timed timed(tools_.phases.select);
-  filtered_ = history_->decide(pairs, narrowest_, std::move(record), tools_.device);
+  filtered_ = history_->decide(pairs, narrowest_, record, tools_.device);
   if (!filtered_) return;
   plan_ = filtered_->plan;
   votes_ = filtered_->votes;
+  if (call_.checks_result) keep_filter_inputs(std::move(record));
+}
+
+/// The device is idle here, so the copy cannot wait for another rank.
+void Reduction::keep_filter_inputs(std::vector<double> record) {
+  const Report& present = filtered_->before;
+  record.insert(record.end(), present.distances.begin(), present.distances.end());
+  record.insert(record.end(), present.norms.begin(), present.norms.end());
+  const std::size_t bytes = record.size() * sizeof(double);
+  filter_inputs_ = {tools_.device.allocate(bytes), static_cast<int>(record.size())};
+  tools_.device.write(filter_inputs_.memory.get(), record.data(), bytes);
 }
 
 /// Extends the distances and the merged record from this rank's part to the whole vectors.
@@ -208,7 +233,7 @@ std::vector<double> Reduction::read_sums(const Sums& sums, std::size_t count) co
 }
 
 void Reduction::decide(const SourceOfSums& sums) {
-  if (history_) filter_by_history(sums);
+  filter_by_history(sums);
   const SourceOfSums over_all_parts = [&](Squares squares, const rules::Decision& decision) {
     return gather_parts(sums(squares, decision), sums_count(plan_, squares));
   };

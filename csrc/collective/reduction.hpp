@@ -51,7 +51,7 @@ struct Tools {
 };
 
 /// Whether each bucket of an exchange has its own decision, so that its result need not wait.
-bool decides_per_bucket(const Plan& plan, Algorithm algorithm, const Path& path);
+bool decides_per_bucket(const Plan& plan, const Call& call, const Path& path);
 
 /// Whether sums of this kind are added over the buckets first and then over the shards, unlike
 /// those of a rule. An owner then sends one set of them, however many buckets there are.
@@ -138,7 +138,7 @@ class Reduction {
   /// Whether norms or distances are needed, so that the vectors are kept until finish().
   bool keeps_vectors() const { return history_ || plan_.needs_norms || plan_.needs_distances; }
   bool decides_per_bucket() const {
-    return collective::decides_per_bucket(plan_, call_.algorithm, tools_.vectors.path());
+    return collective::decides_per_bucket(plan_, call_, tools_.vectors.path());
   }
   /// Adds the latest decision, which was for one bucket of so many columns, to the report.
   void keep_bucket_decision(std::int64_t columns);
@@ -164,6 +164,12 @@ class Reduction {
                    const rules::Decision& decision, double* sums);
   /// Gives the history filter, if there is one, the columns that this rank holds of a bucket.
   void sketch_for_history(const BucketState& state);
+  /// Gives the history filter, if there is one, the voters' sketches of a bucket.
+  void sketch_for_history(const Rows& sketches, int index);
+  /// Computes `sums` of the kind Squares::kUnfiltered, from the rows of all voters.
+  void measure_for_history(Rows rows, std::int64_t tile, double* sums);
+  /// Runs the history filter, if there is one. decide() begins with that.
+  void filter_by_history(const SourceOfSums& sums);
   void forget_sketches() {
     if (history_) history_->forget_sketches();
   }
@@ -220,7 +226,7 @@ class Reduction {
   /// Returns `columns` of the voters' vectors, which this rank holds. The result points into `x`.
   Rows rows_of(const Votes& votes, const BucketState& state, Range columns,
                std::vector<const void*>& x) const;
-  void filter_by_history(const SourceOfSums& sums);
+  void keep_filter_inputs(std::vector<double> record);
   void exchange_records();
   void add_other_parts(std::vector<double>& pairs, std::vector<double>& record);
   std::vector<double> read_sums(const Sums& sums, std::size_t count) const;
@@ -228,6 +234,7 @@ class Reduction {
   std::optional<HistoryStep> history_;
   std::vector<double> records_;  // [ranks] HistoryStep::record(), which may arrive after a failure
   std::shared_ptr<const Filtered> filtered_;
+  PendingReport::Values filter_inputs_ = {};
   Selection selection_;
   std::shared_ptr<void> all_distances_;        // D, summed by keep_bucket_decision()
   Selection mean_;                             // only if the rule is not enforced
@@ -252,6 +259,12 @@ inline std::size_t summary_bytes(DType dtype) {
 /// call.
 inline bool can_send_summary_early(const Bucket& bucket) {
   return bucket.dtype != DType::kFloat64 && bucket.previous == nullptr;
+}
+
+/// The step that enters the seed of a sketch. A history adds up the sketches of many steps, so they
+/// must all have the same seed.
+inline std::int64_t step_of_seed(const Call& call, std::int64_t step) {
+  return call.has_history ? 0 : step;
 }
 
 /// The view that `sketched` summarizes for a rank's bucket. It depends on the headers' nonces.

@@ -142,8 +142,9 @@ void CallAgreement::post_header(const Task& task, const Declaration& mine) {
   if (!sends_summary(task, mine.header)) return across_.post(mine.header);
   Request& request = *task.request;
   const Timed timed(request.phases.distances, static_cast<int>(request.adds));
-  const rules::SketchedView view = collective::sketched_view(
-      task.bucket, static_cast<int>(request.adds), with_nonces_, 0, request.step, nullptr);
+  const rules::SketchedView view =
+      collective::sketched_view(task.bucket, static_cast<int>(request.adds), with_nonces_, 0,
+                                collective::step_of_seed(request.call, request.step), nullptr);
   across_.post(mine.header, &view);
 }
 

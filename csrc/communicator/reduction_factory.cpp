@@ -114,13 +114,13 @@ void ReductionFactory::prepare_budget(const Task& task, const Plan& plan, bool w
   constexpr std::size_t kMaxBudgets = 64;
   Request& request = *task.request;
   if (!request.ballot.budget && !whole &&
-      collective::decides_per_bucket(plan, request.call.algorithm, group_.path)) {
+      collective::decides_per_bucket(plan, request.call, group_.path)) {
     const std::pair key(request.call.rule_text, task.bucket.d);
     const auto found = budgets_.find(key);
     const auto budget = found != budgets_.end() ? found->second : std::make_shared<StepBudget>();
     if (budgets_.size() < kMaxBudgets) budgets_.emplace(key, budget);
     budget->begin_step();
-    request.budget = BudgetUse(budget, request.ballot.widens);
+    request.budget = BudgetUse(budget, request.ballot.widens, request.ballot.ceiling);
   }
   request.budget.use_device(group_.device, task.capture != 0);
   if (task.capture != 0) captured_budgets_.insert(request.budget.budget());

@@ -32,6 +32,8 @@ bool devices_always_vote(const Path& path, const collective::Call& call, const B
 collective::Call complete_call(collective::Call call, const Ballot& ballot, const Path& path) {
   const bool is_sketched = call.algorithm == Algorithm::kSketched;
   call.discards_non_finite = ballot.discards_non_finite;
+  call.has_history = ballot.history != nullptr;
+  call.ceiling = ballot.ceiling;
   call.checks_result =
       ballot.checks_result && !path.is_checked() && path.voters * path.ranks_per_vector() > 1 &&
       (is_sketched || call.operation == Operation::kAllReduce || ballot.discards_non_finite);
@@ -45,8 +47,11 @@ collective::Call complete_call(collective::Call call, const Ballot& ballot, cons
 
 /// Returns Header::layout. A plan needs no header, and a previous output needs one for its digest.
 std::uint64_t hash_of_layout(const Request& request, const Path& path) {
-  if (request.ballot.layout.empty() || request.call.algorithm != Algorithm::kSharded ||
-      path.uses_plans || row_of(request.call.rule.kind).needs_previous) {
+  const Algorithm algorithm = request.call.algorithm;
+  const bool may_use_it = algorithm == Algorithm::kSharded ||
+                          (algorithm == Algorithm::kSketched && request.call.has_history);
+  if (request.ballot.layout.empty() || !may_use_it || path.uses_plans ||
+      row_of(request.call.rule.kind).needs_previous) {
     return 0;
   }
   std::vector<std::int64_t> numbers;
@@ -64,7 +69,7 @@ Request::Request(const Path& path, collective::Call made, Ballot cast)
       call(complete_call(std::move(made), cast, path)),
       ballot(std::move(cast)),
       always_votes(devices_always_vote(path, call, ballot)),
-      budget(ballot.budget, ballot.widens) {}
+      budget(ballot.budget, ballot.widens, ballot.ceiling) {}
 
 std::string Request::context() const {
   return concat("step ", step, ", ", to_text(call.operation, call.root), " ", call.rule_text);

@@ -134,8 +134,6 @@ constexpr Conflict kConflicts[] = {
     {&kSketched, &kAudited,
      "the algorithm sketched cannot be audited, because no rank holds the vectors of others: use "
      "integrity \"checked\", or the algorithm sharded"},
-    {&kHistory, &kSketched,
-     "history needs the algorithm sharded or ring, in which ranks receive each other's vectors"},
     {&kHistory, &kPlanned, "history cannot be combined with planned: the hosts run the filter"},
     {&kAnyPath, &kNeedsOwn, "{} gives every rank another result: it is for aggregate() alone"},
     {&kPlanned, &kIntegrity,

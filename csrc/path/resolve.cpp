@@ -153,7 +153,7 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
   path.announces_results = !platform.on_device && !path.has_voters();
   path.sharded_decides_per_bucket = options.planned;
   path.trusts_relays = options.planned;
-  path.splits_transport = options.planned || is_sketched;
+  path.splits_transport = options.planned || options.algorithm != Algorithm::kSharded;
   path.may_fuse = path.fused != Fused::kNever && why_not_fused(path, {}).empty();
   // The plans of `sketched` do not depend on addresses.
   path.fuses_in_place = !(options.planned && is_sketched);

@@ -20,8 +20,9 @@ class BudgetUse {
  public:
   /// Create it on the caller's thread, because it takes over a preceding StepBudget::begin_step().
   /// @param budget  may be null
-  /// @param widens  as in Ballot
-  explicit BudgetUse(std::shared_ptr<StepBudget> budget = nullptr, bool widens = false);
+  /// @param widens, ceiling  as in Ballot
+  explicit BudgetUse(std::shared_ptr<StepBudget> budget = nullptr, bool widens = false,
+                     std::optional<double> ceiling = std::nullopt);
 
   const std::shared_ptr<StepBudget>& budget() const { return budget_; }
 
@@ -43,6 +44,7 @@ class BudgetUse {
   std::shared_ptr<StepBudget> budget_;
   std::shared_ptr<Device> device_;
   bool widens_;
+  std::optional<double> ceiling_;
   bool begins_step_ = false;
   bool is_captured_ = false;
   int zeros_ = 0;

@@ -9,6 +9,7 @@
 #include <cmath>
 #include <cstddef>
 #include <functional>
+#include <iterator>
 #include <mutex>
 #include <random>
 #include <utility>
@@ -207,15 +208,17 @@ struct HistoryStep::Judgement {
   double limit = 0;  ///< L
   /// [voters] s, the factor that clips a deviation; 0 for an outlier.
   std::vector<double> factors = {};
+  std::vector<int> above_ceiling = {};
 };
 
 HistoryStep::HistoryStep(HistoryFilter& filter, const Rule& rule, const Plan& plan, Votes votes,
-                         int ignored)
+                         int ignored, std::optional<double> ceiling)
     : state_(*filter.state_),
       rule_(rule),
       averages_(is_rule_against_attackers(rule)),
       votes_(std::move(votes)),
       ignored_(ignored),
+      highest_peak_(ceiling ? *ceiling * *ceiling : kHighestPeak),
       plan_(plan),
       measuring_(measuring_plan(plan)),
       size_(votes_.ranks),
@@ -287,6 +290,16 @@ double HistoryStep::typical(std::span<const double> values) const {
   return of_voters[measuring_.f];
 }
 
+/// A raised ceiling declares samples so rare that the model cannot spare the first dozen of them.
+/// Returns the highest peak that f other voters have shown once, or 0 without that declaration. For
+/// one of f attackers, it is at most the peak of an honest voter.
+double HistoryStep::declared_peak(const HistoryRecord& record, int row) const {
+  if (highest_peak_ <= kHighestPeak || measuring_.f == 0) return 0;
+  std::vector<double> highest(record.peaks.front().begin(), record.peaks.front().end());
+  highest[row] = rules::kInfinity;
+  return typical(highest);
+}
+
 /// Updates record.biased, and returns whether the other voters' data look IID.
 bool HistoryStep::mark_biased(HistoryRecord& record) const {
   const std::vector<double> pairs = pairs_for(measuring_, [&](int i, int j) {
@@ -316,22 +329,25 @@ bool HistoryStep::mark_biased(HistoryRecord& record) const {
 
 HistoryStep::Judgement HistoryStep::judge(const Report& present, HistoryRecord& record) const {
   const double scale = std::max(present.typical_reach, record.scale);
-  const double peak = std::max(1.0, typical(record.peaks.back()));
+  const double usual_peak = std::max(1.0, typical(record.peaks.back()));
   // The ranks need some steps to show their tails. This falls from kOutlying to 0 meanwhile.
   const double at_first = kOutlying * (1 - (1 - kSquaredDecay) * record.steps);
-  Judgement judgement{mark_biased(record), std::max(kClipped * peak, at_first)};
-  // The heavier the tails are, the farther honest ranks exceed their own peaks now and then.
-  const double rare_limit = std::max(peak * peak, at_first > kClipped ? kOutlying : 0);
+  Judgement judgement{mark_biased(record), std::max(kClipped * usual_peak, at_first)};
   for (int i = 0; i < measuring_.n; ++i) {
     const int row = rows_[i];
     const double reach = share(i) * present.reach[votes_.voters[i]];
     const double ratio = reach > 0 ? reach / scale : 0;
-    if (record.biased[row] > 0 || ratio > std::min(kOutlying * peak, kHighestPeak)) {
+    const double peak = std::max(usual_peak, declared_peak(record, row));
+    if (ratio > highest_peak_ && std::isfinite(ratio))
+      judgement.above_ceiling.push_back(votes_.voters[i]);
+    if (record.biased[row] > 0 || ratio > std::min(kOutlying * peak, highest_peak_)) {
       judgement.factors.push_back(0);
       continue;
     }
-    const bool is_rare = record.peaks.back()[row] <= judgement.limit;
-    const double limit = std::max(judgement.limit, is_rare ? rare_limit : 0);
+    double limit = std::max(judgement.limit, kClipped * peak);
+    // The heavier the tails are, the farther honest ranks exceed their own peaks now and then.
+    const double rare_limit = std::max(peak * peak, at_first > kClipped ? kOutlying : 0);
+    if (record.peaks.back()[row] <= limit) limit = std::max(limit, rare_limit);
     judgement.factors.push_back(ratio > limit ? std::sqrt(limit / ratio) : 1);
   }
   return judgement;
@@ -343,6 +359,7 @@ Filtered HistoryStep::apply(const Judgement& judgement, Report present) const {
   Report& report = filtered.before;
   report.flagged.clear();
   report.filter_limit = judgement.limit;
+  report.above_ceiling = judgement.above_ceiling;
   report.filter_stood_aside = !judgement.is_iid || outliers > measuring_.f;
   if (report.filter_stood_aside || (outliers == 0 && !averages_)) return filtered;
 
@@ -421,7 +438,7 @@ void HistoryStep::advance_record(const Report& present, HistoryRecord& record) c
     const double reach = share(i) * present.reach[votes_.voters[i]];
     if (reach == 0 || std::isinf(reach)) continue;
     record.noise[row] += std::clamp(reach / M, 1.0, kRecorded) - 1;
-    if (reach / scale <= kHighestPeak) record.add_peak(row, reach / scale);
+    if (reach / scale <= highest_peak_) record.add_peak(row, reach / scale);
   }
 }
 
@@ -502,6 +519,8 @@ std::shared_ptr<const Filtered> HistoryStep::decide(std::span<const double> pair
 void Filtered::describe(Report& report) const {
   report.filter_limit = before.filter_limit;
   report.filter_stood_aside = before.filter_stood_aside;
+  const std::vector<int> of_budget = std::exchange(report.above_ceiling, {});
+  std::ranges::set_union(of_budget, before.above_ceiling, std::back_inserter(report.above_ceiling));
   if (keeps_rule) return;
   report.participating = before.participating;
   report.typical_reach = before.typical_reach;

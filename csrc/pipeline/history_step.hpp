@@ -7,6 +7,7 @@
 #include <byzccl/report.hpp>
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -30,7 +31,7 @@ struct Filtered {
   void describe(Report& report) const;
 };
 
-/// A reduction sketches the columns that this rank holds, measures the voters' exact distances,
+/// A reduction sketches the columns that this rank holds, measures the voters' distances,
 /// merges the ranks' records, and then decides. A record is what one rank knows of earlier steps.
 /// The decision depends only on the distances and the merged record, so all ranks make the same one
 /// even if their filters differ, as they may after a loss.
@@ -38,7 +39,9 @@ class HistoryStep {
  public:
   /// @param plan     that of `rule` for `votes`
   /// @param ignored  as in byzccl::plan()
-  HistoryStep(HistoryFilter& filter, const Rule& rule, const Plan& plan, Votes votes, int ignored);
+  /// @param ceiling  as in Ballot
+  HistoryStep(HistoryFilter& filter, const Rule& rule, const Plan& plan, Votes votes, int ignored,
+              std::optional<double> ceiling = std::nullopt);
 
   const Votes& votes() const { return votes_; }
   /// The plan by which to measure the distances that decide() takes.
@@ -66,6 +69,7 @@ class HistoryStep {
 
   double share(int place) const;
   double typical(std::span<const double> values) const;
+  double declared_peak(const HistoryRecord& record, int row) const;
   bool mark_biased(HistoryRecord& record) const;
   Judgement judge(const Report& present, HistoryRecord& record) const;
   Filtered apply(const Judgement& judgement, Report present) const;
@@ -81,6 +85,7 @@ class HistoryStep {
   const bool averages_;  // On IID data, the plain mean replaces the rule.
   const Votes votes_;
   const int ignored_;
+  const double highest_peak_;
   const Plan plan_;
   const Plan measuring_;
   int size_ = 0;           // the number of histories, including those of absent and lost voters

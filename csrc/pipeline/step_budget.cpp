@@ -142,8 +142,8 @@ rules::BudgetCall list_voters(const Votes& votes) {
   return call;
 }
 
-BudgetUse::BudgetUse(std::shared_ptr<StepBudget> budget, bool widens)
-    : budget_(std::move(budget)), widens_(widens) {
+BudgetUse::BudgetUse(std::shared_ptr<StepBudget> budget, bool widens, std::optional<double> ceiling)
+    : budget_(std::move(budget)), widens_(widens), ceiling_(ceiling) {
   if (!budget_) return;
   const std::lock_guard lock(budget_->state_->mutex);
   begins_step_ = std::exchange(budget_->state_->begins_step, false);
@@ -198,6 +198,7 @@ std::optional<rules::BudgetCall> BudgetUse::next(const Plan& plan, const Votes& 
   call.record = static_cast<double*>(record.get());
   call.zeros = zeros_;
   call.widens = widens_;
+  if (ceiling_) call.ceiling = *ceiling_ * *ceiling_;
   call.begins_step = std::exchange(begins_step_, false);
   return call;
 }

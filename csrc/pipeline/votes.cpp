@@ -110,6 +110,9 @@ bool is_zero(const void* x, std::int64_t d, DType dtype) {
 void check_ballot(const Ballot& ballot, const Rule& rule, int ranks) {
   check_weight(ballot.vote);
   check_cap(ballot.weight_cap);
+  const double ceiling = ballot.ceiling.value_or(kLowestCeiling);
+  BYZCCL_CHECK(ceiling >= kLowestCeiling && ceiling <= kHighestCeiling, "ceiling must be from ",
+               kLowestCeiling, " to ", kHighestCeiling, ", got ", ceiling);
   for (const int rank : ballot.ignored) {
     BYZCCL_CHECK(rank >= 0 && rank < ranks, "ignored ranks must be in [0, ", ranks, "), got ",
                  rank);

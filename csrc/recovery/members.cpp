@@ -76,6 +76,7 @@ Report Members::for_callers(Report report) const {
   rows.spread(report.weights, 0);
   report.zeros = rows.named(std::move(report.zeros));
   report.filtered = rows.named(std::move(report.filtered));
+  report.above_ceiling = rows.named(std::move(report.above_ceiling));
   report.n = rows.size;
   report.participating = rows.named(std::move(report.participating));
   // After `bucketing`, these fields are indexed by bucket and not by voter.

@@ -28,6 +28,7 @@ class HistoryFilter {
   /// @param seed  makes runs repeatable.
   ///
   /// Without it, the filter draws a secret seed, so that no bias can be fitted to its sketches.
+  /// With `Algorithm::kSketched`, CommunicatorOptions::sketch_seed has both of these roles too.
   explicit HistoryFilter(std::optional<std::uint64_t> seed = std::nullopt);
   ~HistoryFilter();
   HistoryFilter(const HistoryFilter&) = delete;

@@ -110,6 +110,9 @@ struct Report {
   /// What Ballot::checks_result has found. If the ranks' decisions differ, the report has no
   /// weights, distances, norms or outliers.
   CheckedResult check;
+
+  /// The finite vectors that have exceeded Ballot::ceiling in this step so far, ascending.
+  std::vector<int> above_ceiling;
 };
 
 }  // namespace byzccl

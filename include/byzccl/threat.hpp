@@ -54,7 +54,7 @@ Rule rule_against(Threat threat, int voters);
 bool is_rule_against_attackers(const Rule& rule);
 
 /// Whether Setting::history still applies after the caller has changed these parts of the setting.
-/// Momentum replaces the filter, and some options exclude it.
+/// Momentum replaces the filter, some options exclude it, and `sketched` has it only on request.
 bool keeps_history(const CommunicatorOptions& options, double momentum);
 
 /// Returns the whole setting against `threat`. The caller may change any part of it.

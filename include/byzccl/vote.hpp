@@ -30,6 +30,10 @@ struct Vote {
 /// participating weights.
 inline constexpr double kWeightCap = 2;
 
+/// The range of Ballot::ceiling.
+inline constexpr double kLowestCeiling = 10;
+inline constexpr double kHighestCeiling = 1e15;
+
 /// The number and type of a bucket's elements.
 struct BucketShape {
   std::int64_t d = 0;
@@ -65,8 +69,8 @@ struct Ballot {
   /// If true, that budget widens for outliers that several ranks show, as they do with rare
   /// samples. It is the same on all ranks.
   bool widens = false;
-  /// The filter in front of the rule, on all ranks or on none. It needs `Algorithm::kSharded` or
-  /// `kRing` without plans, and keeps the reduction from being fused.
+  /// The filter in front of the rule, on all ranks or on none. It excludes plans, and keeps the
+  /// reduction from being fused. With `Algorithm::kSketched` it trusts the ranks' own sketches.
   std::shared_ptr<HistoryFilter> history = nullptr;
   /// The buckets that an Exchange will get, in order, if they are known. Other buckets are then a
   /// usage error. If all ranks announce the same, and `Algorithm::kSharded` decides over all of
@@ -84,6 +88,11 @@ struct Ballot {
   /// If true, a result that is not finite is replaced by zeros, unless `enforce` is false. Leave it
   /// off if a loss scaler needs to see overflows. It is the same on all ranks.
   bool discards_non_finite = false;
+  /// A budget that widens, and a history filter, learn to accept outliers that several ranks show,
+  /// up to this many times the usual distance. Without a value that is 500 for the budget and 1,000
+  /// for the filter. Raise it for very rare samples with a large weight; corrupt batches of that
+  /// size then count too. It is from kLowestCeiling to kHighestCeiling, and the same on all ranks.
+  std::optional<double> ceiling = std::nullopt;
 };
 
 }  // namespace byzccl

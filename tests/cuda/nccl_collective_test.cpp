@@ -7,6 +7,7 @@
 #include <atomic>
 #include <byzccl/byzccl.hpp>
 #include <chrono>
+#include <cstring>
 #include <string>
 #include <thread>
 #include <vector>
@@ -15,6 +16,7 @@
 #include "cuda_on_cpu/runtime.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
+#include "support/scripted_transport.hpp"
 #include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
@@ -92,6 +94,42 @@ TEST_CASE("ranks count as much as their ballots say over NCCL, too") {
       expect(own == want.out, "another result");
     });
   }
+}
+
+TEST_CASE("the ring gathers each segment with NCCL, and repairs one that a link has altered") {
+  constexpr int kRanks = 3;
+  constexpr std::int64_t kColumns = 2103;  // Each shard is a segment, and the last one is padded.
+  const bool is_damaged = GENERATE(false, true);
+  const bool scatters = GENERATE(false, true);
+  const Rule rule = Rule::parse(is_damaged == scatters ? "arc+krum(f=0)" : "median");
+  const std::vector<Bytes> given = test::random_vectors(kRanks, kColumns, DType::kBFloat16);
+  const Bytes want = test::expected_on_device(given, kColumns, DType::kBFloat16, rule).out;
+  std::vector<std::string> warnings(kRanks);
+  run_nccl(kRanks, [&](NcclRank& rank) {
+    const int self = rank.transport->rank();
+    int gathers = 0;
+    const auto damage = [&](void* table, std::size_t) {
+      if (++gathers == 2 && is_damaged && self == 2) rank.device->fill(table, 0x7f, 64);
+    };
+    CommunicatorOptions options{.algorithm = Algorithm::kRing};
+    options.integrity = is_damaged ? Integrity::kChecked : Integrity::kNone;
+    options.chunk_bytes = 2048;
+    options.fused = Fused::kNever;
+    options.warn = [&](const std::string& text) { warnings[self] += text; };
+    Communicator communicator(test::scripted(rank.transport, {.after_all_gather = damage}),
+                              options);
+    Bytes x = given[self];
+    const std::size_t bytes = scatters ? x.size() / kRanks : x.size();
+    const std::size_t first = scatters ? bytes * self : 0;
+    Pending pending =
+        scatters
+            ? communicator.reduce_scatter(x.data(), &x[first], kColumns, DType::kBFloat16, rule)
+            : communicator.all_reduce(x.data(), kColumns, DType::kBFloat16, rule);
+    pending.report();
+    expect(std::memcmp(&x[first], &want[first], bytes) == 0, "another result");
+    expect(gathers == kRanks, concat(gathers, " all-gathers"));
+  });
+  CHECK((warnings[0].find("path from rank 0 to rank 2") != std::string::npos) == is_damaged);
 }
 
 TEST_CASE("wait() returns while the vectors are still to come") {

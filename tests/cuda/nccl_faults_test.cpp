@@ -105,7 +105,7 @@ TEST_CASE("wrong arguments") {
   CHECK_THROWS_AS(nccl_transport(UniqueId{}, 0, 1), NcclError);
 }
 
-/// With four ranks, a ring leaves ranks 0 and 2 unconnected.
+/// A ring makes no point-to-point connections in advance.
 const CommunicatorOptions kRing{.algorithm = Algorithm::kRing};
 
 TEST_CASE("the first message to a silent rank ends at the timeout and names it") {

@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <byzccl/byzccl.hpp>
+#include <cmath>
 #include <memory>
 #include <vector>
 
@@ -15,9 +16,12 @@ namespace byzccl::nccl_history_test {
 TEST_CASE("on a device, the history filter clips a vector and then leaves it out, as on the CPU") {
   constexpr int kRanks = 3;
   constexpr int kWidth = 64;
-  const CommunicatorOptions options{.algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing),
-                                    .integrity = Integrity::kAudited,
-                                    .audit_rate = 1};
+  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing, Algorithm::kSketched);
+  const bool is_sketched = algorithm == Algorithm::kSketched;
+  const CommunicatorOptions options{
+      .algorithm = algorithm,
+      .integrity = is_sketched ? Integrity::kNone : Integrity::kAudited,
+      .audit_rate = 1};
   // After many steps with light tails, the limit is 2, and rank 2 is close to being biased.
   std::vector<double> state(HistoryRecord::count_values(kRanks));
   const HistoryRecord record(state, kRanks);
@@ -44,9 +48,13 @@ TEST_CASE("on a device, the history filter clips a vector and then leaves it out
       Pending pending =
           communicator.all_reduce(x.data(), kWidth, DType::kFloat32, rule, nullptr, ballot);
       const Report report = pending.report();
-      test::expect(
-          x == want && report.flagged == std::vector{2} && std::ssize(report.filtered) == step,
-          concat("step ", step));
+      // NCCL's sum rounds each term, whereas the other algorithms have the local bits.
+      const auto matches = [&](float a, float b) {
+        return std::abs(a - b) <= (is_sketched ? 1e-6F : 0);
+      };
+      test::expect(std::ranges::equal(x, want, matches) && report.flagged == std::vector{2} &&
+                       std::ssize(report.filtered) == step,
+                   concat("step ", step));
     }
   };
   CHECK_NOTHROW(test::run_nccl(kRanks, body));

@@ -86,8 +86,9 @@ void train(const CheckedJob& job, bool alters_results, const std::function<void(
 }  // namespace
 
 TEST_CASE("devices discard a harmful sum, also in a replay, and keep the next one") {
-  const std::string path = GENERATE("sketched", "sketched, planned", "sketched, planned, scatters",
-                                    "sketched, planned, voters", "sketched, planned, parts");
+  const std::string path =
+      GENERATE("sketched", "sketched, planned", "sketched, planned, scatters",
+               "sketched, planned, voters", "sketched, planned, parts", "sketched, history");
   const bool alters_results = GENERATE(false, true);
   CAPTURE(path, alters_results);
   const bool is_flat = CheckedJob(path).ranks == 3;

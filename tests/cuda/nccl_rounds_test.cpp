@@ -24,9 +24,10 @@ struct Cost {
 };
 
 /// @param buckets  0 for a reduce-scatter
-Cost cost_of(int buckets) {
+Cost cost_of(int buckets, bool is_sketched = false) {
   Setting setting = setting_against(Threat::kAttackers, {.ranks = kRanks});
   setting.options.audit_rate = 0;
+  if (is_sketched) setting.options = {.algorithm = Algorithm::kSketched};
   Cost cost;
   const test::Script count{[&](test::Message& m) {
     if (m.from == 0 && m.peer == 1) cost = {cost.rounds + 1, cuda_on_cpu::counts_of_thread()};
@@ -38,6 +39,7 @@ Cost cost_of(int buckets) {
         test::scripted(rank.transport, {.control = test::scripted(control, count)}),
         setting.options);
     Ballot ballot = setting.make_ballot();
+    ballot.history = std::make_shared<HistoryFilter>();
     if (buckets == 0) {
       communicator.reduce_scatter(x[0].data(), x[1].data(), kColumns, kFloat, setting.rule, ballot)
           .report();
@@ -63,6 +65,15 @@ TEST_CASE("Against attackers, the hosts take six rounds and do not wait for each
   CHECK(few.counts.waits <= 14);
   CHECK(group.counts.waits <= 14);
   CHECK(more.counts.kernels + more.counts.copies - few.counts.kernels - few.counts.copies <= 22);
+}
+
+TEST_CASE("On sketches, the history filter takes three rounds, however many buckets there are") {
+  const Cost few = cost_of(2, true);
+  const Cost more = cost_of(3, true);
+  CHECK(few.rounds == 3);
+  CHECK(more.rounds == 3);
+  CHECK(more.counts.waits == few.counts.waits);
+  CHECK(cost_of(0, true).rounds == 2);
 }
 
 }  // namespace byzccl::nccl_rounds_test

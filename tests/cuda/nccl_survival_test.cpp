@@ -82,7 +82,8 @@ TEST_CASE(
   constexpr int kLost = 1;
   const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
   const WorldScope scope;
-  const int stride = test::stride(5);
+  const int batches_per_step = algorithm == Algorithm::kRing ? 1 : 2;  // There may be more.
+  const int stride = algorithm == Algorithm::kRing ? 1 : test::stride(5);
   bool has_failed = true;
   int batch = 0;
   for (; has_failed; batch += stride) {
@@ -108,7 +109,7 @@ TEST_CASE(
     });
     check_results(results, has_failed ? std::set<int>{0, 2, 3} : std::set<int>{0, 1, 2, 3});
   }
-  CHECK(batch > 2 * kSteps);
+  CHECK(batch > batches_per_step * kSteps);
 }
 
 TEST_CASE("ranks that fuse continue without a lost one, and fuse again") {

@@ -132,7 +132,7 @@ TEST_CASE("the transport makes the connections that the algorithm needs, and the
   constexpr int kRanks = 6;
   const auto [options, peers] = GENERATE(table<CommunicatorOptions, int>({
       {CommunicatorOptions{}, 5},
-      {CommunicatorOptions{.algorithm = Algorithm::kRing}, 2},
+      {CommunicatorOptions{.algorithm = Algorithm::kRing}, 0},
       {CommunicatorOptions{.parts = 2}, 2},
       {CommunicatorOptions{.ranks_per_voter = 3}, 1},
   }));

@@ -89,6 +89,7 @@ class Report:
     norms: Final[list[float]]
     zeros: Final[list[int]]
     filtered: Final[list[int]]
+    above_ceiling: Final[list[int]]
     filter_limit: Final[float]
     filter_stood_aside: Final[bool]
     nan_columns: Final[int]
@@ -160,6 +161,9 @@ class Ballot:
     discards_input: bool
     checks_result: bool
     discards_non_finite: bool
+    ceiling: float | None
+
+ceiling_range: Final[tuple[float, float]]
 
 class Wire:
     def __init__(
@@ -439,6 +443,7 @@ class ReducerHook:
         history: HistoryFilter | None = None,
         checks_result: bool = False,
         discards_non_finite: bool = False,
+        ceiling: float | None = None,
     ) -> None: ...
     budget: Final[StepBudget]
     begun: Final[int]

@@ -321,6 +321,7 @@ _GRADIENTS = {
         "the history filter's limit has widened to {factor:.1f} times the usual distance, because "
         "several ranks keep sending outliers. Rare samples need that, but corrupt batches and "
         "attackers of that size now count too",
+        advice="Clip the gradient's norm in your training loop, which limits their harm",
         event="widened",
         level=INFO,
     ),
@@ -329,8 +330,22 @@ _GRADIENTS = {
         "ranks' data differ, or more ranks deviate than it can exclude",
         "In those steps, {rule} still stopped large attacks, but it would have missed a small "
         "bias that hides in the noise",
-        "Shuffle the data across the ranks. If they are shuffled already, inspect the ranks",
+        "Shuffle the data across the ranks. If they are shuffled already, inspect the ranks. If "
+        "they cannot be shuffled and you train with SGD under DDP, try byzccl's momentum=0.9",
         "unfiltered",
+    ),
+    "above-ceiling": Message(
+        "{who} have each sent a gradient so large that it exceeds the ceiling for rare samples. "
+        "That many ranks point to the data, but byzccl cannot tell corrupt batches from very rare "
+        "samples with a large weight in the loss",
+        {
+            "enforced": "Such gradients are always clipped or excluded, so the model does not "
+            "learn from them",
+            "observed": "None, because of enforce=False. They would be clipped or excluded",
+        },
+        "If your data have such rare samples, restart with a higher ceiling, as in "
+        "robustify(..., ceiling=1e6). Otherwise, look for corrupt batches",
+        "altered",
     ),
 }
 

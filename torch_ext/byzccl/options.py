@@ -275,17 +275,26 @@ class StepOptions:
 
     history: bool = cast(bool, _DefaultFalse())
     """Puts a filter in front of the rule that leaves out up to f ranks whose gradients deviate
-    steadily (docs/rules.md, section 11). It needs the algorithm "sharded" or "ring", without
-    `planned`. On a CUDA device each reduction then waits for the device."""
+    steadily (docs/rules.md, section 11). With the algorithm "sketched" it resists poisoned data,
+    but not altered code. It cannot be combined with `planned`, and on a CUDA device each reduction
+    then waits for the device."""
 
     history_seed: int | None = None
     """For `history`: the seed of its sketches, from 0 to 2^63 - 1, which makes a run repeatable.
-    With None each rank draws a secret seed, so that no bias can be fitted to the sketches."""
+    With None each rank draws a secret seed, so that no bias can be fitted to the sketches. With
+    the algorithm "sketched", it is also the default of `sketch_seed`."""
 
     discard_non_finite: bool = False
     """If too many ranks have a gradient that is not finite, the result is NaN, which a GradScaler
     needs to see. With True it is zero instead, so that a job without a scaler loses only that
     batch. The optimizer still applies its momentum and weight decay."""
+
+    ceiling: float | None = None
+    """Both recipes, and `history`, learn to accept outliers that several ranks send, up to this
+    many times the usual distance between gradients. None is 500 against faults, and 1,000 for the
+    history filter. Raise it, to at most 1e15, if your data have very rare samples with a large
+    weight in the loss. The filter then also learns from fewer of them. In return, recurring corrupt
+    batches and attackers of that size count too."""
 
     _checks_result: bool = False
     """robustify sets it unless it is given `integrity`."""
@@ -299,6 +308,13 @@ class StepOptions:
         if self.against is None or not is_default(rule):
             return False
         return bool(_C.setting_against(self.against, LEAST_MAJORITY)["widens"])
+
+    def _check_ceiling(self, rule: object) -> None:
+        if self.ceiling is not None and not self.history and not self._widens(rule):
+            raise InvalidArgument(
+                'ceiling needs the history filter, or against="faults" with its own rule: nothing '
+                "else learns to accept outliers"
+            )
 
     def __post_init__(self) -> None:
         if self.against is not None:
@@ -314,6 +330,11 @@ class StepOptions:
             momentum=number_of(self.momentum, "momentum"),
             history=not is_default(self.history) and flag_of(self.history, "history"),
         )
+        if self.ceiling is not None:
+            vars(self)["ceiling"] = ceiling = number_of(self.ceiling, "ceiling")
+            low, high = _C.ceiling_range
+            if not low <= ceiling <= high:
+                raise InvalidArgument(f"ceiling must be from {low:g} to {high:g}, got {ceiling:g}")
         if self.history_seed is not None:
             vars(self)["history_seed"] = count_of(self.history_seed, "history_seed")
             if not self.history:
@@ -344,6 +365,7 @@ class StepOptions:
         )
         ballot.checks_result = self._checks_result
         ballot.discards_non_finite = self.discard_non_finite
+        ballot.ceiling = self.ceiling
         return ballot
 
 
@@ -402,6 +424,7 @@ class TrainingKeywords(_ProtocolKeywords, VoteKeywords, total=False):
     history: bool
     history_seed: int | None
     discard_non_finite: bool
+    ceiling: float | None
     verify_every: int
     save_operands: str | os.PathLike[str] | None
     may_differ: MayDiffer
@@ -472,6 +495,7 @@ _UNSUPPORTED: dict[type, dict[str, str]] = {
                 "history",
                 "history_seed",
                 "discard_non_finite",
+                "ceiling",
             ),
             "is for robustify: a process group cannot tell gradients from other sums",
         ),

@@ -172,6 +172,8 @@ class Report:
     check: CheckedResult = _NOT_CHECKED
     """Whether the result was right. If the ranks' decisions differ, the report has no weights,
     distances, norms or outliers."""
+    above_ceiling: tuple[int, ...] = ()
+    """The finite rows that have exceeded the option `ceiling` in this step so far, ascending."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(_compatibility.report_fields(state))
@@ -213,6 +215,7 @@ def read(raw: _C.Report) -> Report:
         broken=tuple(raw.broken),
         flagged=tuple(raw.flagged),
         filtered=tuple(raw.filtered),
+        above_ceiling=tuple(raw.above_ceiling),
         filter_limit=raw.filter_limit,
         filter_stood_aside=raw.filter_stood_aside,
         nan_columns=raw.nan_columns,

@@ -56,6 +56,7 @@ struct ReducerHookOptions {
   std::shared_ptr<HistoryFilter> history = nullptr;  ///< as Ballot::history
   bool checks_result = false;                        ///< as Ballot::checks_result
   bool discards_non_finite = false;                  ///< as Ballot::discards_non_finite
+  std::optional<double> ceiling = std::nullopt;      ///< as Ballot::ceiling
 };
 
 /// Statistics over all steps of a hook.

@@ -81,6 +81,10 @@ struct Field {
   }
 };
 
+std::string describe_ceiling(const Header& header) {
+  return header.ceiling == 0 ? "the default" : value_text(std::bit_cast<double>(header.ceiling));
+}
+
 std::string true_or_false(bool value) { return value ? "true" : "false"; }
 std::string with_or_apart(std::uint8_t value) { return value != 0 ? "with it" : "apart"; }
 
@@ -111,6 +115,7 @@ const Field kFields[] = {
     {"weight_cap", [](const Header& h) { return value_text(weight_cap_of(h)); }, Agree::kIfFilled},
     {"lowers_f", [](const Header& h) { return true_or_false(h.lowers_f != 0); }, Agree::kIfFilled},
     {"widens", [](const Header& h) { return true_or_false(h.widens != 0); }, Agree::kIfFilled},
+    {"ceiling", describe_ceiling, Agree::kIfFilled},
     {"the check of results", [](const Header& h) { return true_or_false(h.checks_result != 0); },
      Agree::kIfFilled},
     {"discard_non_finite",

@@ -35,6 +35,7 @@ void write_ballot(const Ballot& ballot, Header& header) {
   header.weighs = ballot.vote.weight ? 1 : 0;
   header.weight = std::bit_cast<std::uint64_t>(ballot.vote.weight.value_or(0));
   header.weight_cap = std::bit_cast<std::uint64_t>(ballot.weight_cap);
+  header.ceiling = std::bit_cast<std::uint64_t>(ballot.ceiling.value_or(0));
   for (const int rank : ballot.ignored) {
     header.ignored[rank / 8] |= static_cast<std::uint8_t>(1 << rank % 8);
   }
@@ -96,7 +97,8 @@ std::string find_fault(const Header& header, int peer) {
   if (header.step < 0 || header.step > kMaxStep || header.index < 0) {
     return "a header with a step or an index out of range";
   }
-  if (!is_weight(header.weight) || !is_weight(header.weight_cap) || !is_weight(header.audit_rate)) {
+  if (!is_weight(header.weight) || !is_weight(header.weight_cap) || !is_weight(header.audit_rate) ||
+      !is_weight(header.ceiling)) {
     return "a header with a weight out of range";
   }
   if (!is_text(header.kind) || !is_text(header.rule) || !is_text(header.reason)) {

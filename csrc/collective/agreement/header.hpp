@@ -56,7 +56,8 @@ struct Header {
   char kind[32] = {};                     ///< Device::kind
   char rule[192] = {};                    ///< canonical text
   std::uint64_t layout = 0;               ///< a hash of Ballot::layout; 0 if there is none
-  char reason[125] = {};                  ///< truncated to fit
+  std::uint64_t ceiling = 0;              ///< Ballot::ceiling, if any, as the bits of a float64
+  char reason[117] = {};                  ///< truncated to fit
   std::uint8_t checks_result = 0;         ///< Ballot::checks_result
   std::uint8_t discards_non_finite = 0;   ///< Ballot::discards_non_finite
   std::uint8_t widens = 0;                ///< Ballot::widens

@@ -16,6 +16,7 @@
 //
 // A separable rule decides per bucket, so 4 and 5 follow 3 immediately. If the rule is not
 // enforced, 5 does. The plain mean needs no summary, unless it is checked.
+// A history filter runs 3 and 4 for itself first, over all buckets, and adds up the same sketches.
 //
 // On the host, the next bucket's summaries are exchanged during this bucket's sum, and the sum's
 // last messages stay in flight while the next one starts. The sum is also checked during the next
@@ -63,6 +64,11 @@ class Sketched final : public Reduction {
 
   bool defers_results() const override { return call_.enforces && Reduction::defers_results(); }
 
+  /// On the host a header costs no round, because the summary travels beside it.
+  bool expect_buckets(std::size_t /*buckets*/) override {
+    return tools_.device.enqueues() && defers_results() && !checks_.on();
+  }
+
   bool takes_summaries(const Bucket& bucket) const override {
     return keeps_vectors() && tools_.parts.size() == 1 && can_send_summary_early(bucket);
   }
@@ -80,7 +86,7 @@ class Sketched final : public Reduction {
     Add& add =
         adds_.emplace_back(Add{index, bucket,
                                sketched_view(bucket, index, tools_.headers, tools_.parts.rank(),
-                                             plan_.step, tools_.device_step)});
+                                             step_of_seed(call_, plan_.step), tools_.device_step)});
     add.summaries = std::exchange(given_, {});
     if (!add.summaries.memory) {
       if (keeps_vectors() || checks_.on()) gather_summaries(add);  // 1. and 2.
@@ -94,9 +100,12 @@ class Sketched final : public Reduction {
       decide_for(add);  // 3. and 4.
     } else if (keeps_vectors()) {
       accumulate(measure(add, first_squares_, {}), first_squares_, total_);  // 3.
+      sketch_for_history({values_from(add, 0), rules::kSketchValues, summary_dtype(bucket.dtype)},
+                         index);
     }
     if (!defers_results()) sum(add);  // 5.
-    if (!plan_.needs_norms && !plan_.needs_previous && !checks_.on()) add.summaries = {};
+    const bool is_measured_again = plan_.needs_norms || plan_.needs_previous || call_.has_history;
+    if (!is_measured_again && !checks_.on()) add.summaries = {};
   }
 
   bool is_final(std::int64_t add) const override {
@@ -120,12 +129,7 @@ class Sketched final : public Reduction {
     if (!of_adds_.empty()) {
       take_decision(with_all_distances(of_adds_.front().selection));
     } else if (keeps_vectors()) {
-      decide_by(narrowest(), [&](Squares squares, const rules::Decision& decision) {  // 4.
-        if (total_ && is_measured(squares)) return total_;
-        std::shared_ptr<void> total = allocate_sums(squares);
-        for (const Add& add : adds_) accumulate(measure(add, squares, decision), squares, total);
-        return total;
-      });
+      decide_for_all();  // 4.
     }
     tools_.echoes.settle();
     if (defers_results()) {
@@ -221,7 +225,10 @@ class Sketched final : public Reduction {
   }
 
   /// The number of sums: those that the rule asks for, then the exact squared norm of each voter.
+  /// The history filter derives inner products from its sums, so it takes the norms of the
+  /// sketches.
   std::size_t count_of(Squares squares) const {
+    if (squares == Squares::kUnfiltered) return sums_count(plan_, squares);
     return sums_count(plan_, squares) + votes_.voters.size();
   }
   std::shared_ptr<void> allocate_sums(Squares squares) {
@@ -242,29 +249,35 @@ class Sketched final : public Reduction {
                              static_cast<double*>(total.get()));
   }
 
+  /// Returns the voters' summaries from value `first` on, and then that of the previous output.
+  std::vector<const void*> values_from(const Add& add, int first) const {
+    std::vector<const void*> x;
+    x.reserve(static_cast<std::size_t>(votes_.ranks) + 1);
+    for (int row = 0; row < votes_.ranks + (has_previous(add) ? 1 : 0); ++row) {
+      x.push_back(add.summaries.row_of(row) + first * size_of(summary_dtype(add.bucket.dtype)));
+    }
+    return votes_.pick(x);
+  }
+
   /// Returns the sums [count_of(squares)] of one bucket.
   std::shared_ptr<void> measure(const Add& add, Squares squares, const rules::Decision& decision) {
     const Timed timed(tools_.phases.distances, add.index);
     Device& device = tools_.device;
     const DType dtype = summary_dtype(add.bucket.dtype);
-    const auto values_from = [&](int first) {
-      std::vector<const void*> x;
-      x.reserve(static_cast<std::size_t>(votes_.ranks) + 1);
-      for (int row = 0; row < votes_.ranks + (has_previous(add) ? 1 : 0); ++row) {
-        x.push_back(add.summaries.row_of(row) + first * size_of(dtype));
-      }
-      return votes_.pick(x);
-    };
     std::shared_ptr<void> memory = device.allocate(count_of(squares) * sizeof(double));
     auto* const sums = static_cast<double*>(memory.get());
-    const std::vector<const void*> sketches = values_from(0);
+    const std::vector<const void*> sketches = values_from(add, 0);
     const Rows rows{sketches, rules::kLostAt + 1, dtype};
+    if (squares == Squares::kUnfiltered) {
+      measure_for_history(rows, kTile, sums);
+      return memory;
+    }
     if (squares == Squares::kNorms) {
       device.norms(plan_, rows, kTile, sums);
     } else {
       device.pairwise_distances(plan_, decision, rows, kTile, sums);
     }
-    const std::vector<const void*> norms = values_from(rules::kNormAt);
+    const std::vector<const void*> norms = values_from(add, rules::kNormAt);
     device.norms(of_voters_, {std::span(norms).first(votes_.voters.size()), 1, dtype}, kTile,
                  sums + sums_count(plan_, squares));
     return memory;
@@ -293,6 +306,24 @@ class Sketched final : public Reduction {
     selection.norms = std::move(norms);
     take_decision(std::move(selection));
     return total;
+  }
+
+  void decide_for_all() {
+    const auto total_of = [&](Squares squares, const rules::Decision& decision) {
+      if (total_ && is_measured(squares)) return total_;
+      std::shared_ptr<void> total = allocate_sums(squares);
+      for (const Add& add : adds_) accumulate(measure(add, squares, decision), squares, total);
+      return total;
+    };
+    if (call_.has_history) {
+      tools_.echoes.settle();
+      sum_.drain();  // Sums that are not enforced share their channel with the filter's records.
+      filter_by_history([&](Squares squares, const rules::Decision& decision) -> Sums {
+        return {total_of(squares, decision)};
+      });
+      of_voters_ = byzccl::plan(Rule(), plan_.ranks);
+    }
+    decide_by(narrowest(), total_of);
   }
 
   /// Decides for a single bucket. In this mode total_ accumulates the sums over all parts, for the
@@ -397,7 +428,7 @@ class Sketched final : public Reduction {
     sum_checks_.add(checked);
   }
 
-  const Plan of_voters_;  // a plan for the original vectors, without the rule's pre-aggregations
+  Plan of_voters_;  // a plan for the original vectors, without the rule's pre-aggregations
   RingSum sum_;
   SumChecks sum_checks_;
   std::deque<Add> adds_;

@@ -283,11 +283,18 @@ void Checks::settle(Delivery& delivery, const std::vector<bool>& arrived,
 }
 
 /// Warns about a corrupted message. In a ring, the faulty link is the one that leads to the first
-/// rank that received corrupted data.
+/// rank that received corrupted data. NCCL does not reveal the order of its rings, so the warning
+/// then names the two ends of the path.
 void Checks::warn(const Delivery& delivery, const std::vector<bool>& arrived) const {
   const auto lost = std::find(arrived.begin(), arrived.end(), false);
   if (lost == arrived.end()) return;
   const int to = delivery.open.out[static_cast<std::size_t>(lost - arrived.begin())].peer;
+  if (delivery.secret && group_.has_sum()) {
+    const int sender = group_.rank_of(group_.rank());
+    return group_.path().warn(concat("[message-resent] a link on NCCL's path from rank ", sender,
+                                     " to rank ", group_.rank_of(to),
+                                     " has altered a message; rank ", sender, " sends it again"));
+  }
   const int from = delivery.secret ? (to + group_.size() - 1) % group_.size() : group_.rank();
   warn_of_link(from, to, group_.rank());
 }

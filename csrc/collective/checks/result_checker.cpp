@@ -64,6 +64,7 @@ void ResultChecker::add_decision(const PendingReport& report) {
   include(selection.distances.get(), selection.plan.lines * selection.plan.n);
   include(selection.norms.get(), selection.plan.ranks);
   include(report.norms_of_ranks.get(), selection.votes.ranks * report.ranks_per_voter);
+  include(report.filter_inputs.memory.get(), report.filter_inputs.count);
   if (report.adds.empty()) include_weights(selection);
   for (const PendingReport::OfAdd& add : report.adds) include_weights(add.selection);
 }

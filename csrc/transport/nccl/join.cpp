@@ -84,14 +84,12 @@ Path path_of(const CommunicatorOptions& options, int ranks) {
 }
 
 /// Whether a communicator on this path sends point-to-point messages between the two ranks. Only
-/// checked messages are sent where NCCL has a collective.
-bool exchanges_payload(int rank, int peer, int size, const Path& path) {
+/// checked messages are sent where NCCL has a collective, and a ring sends only repairs that way.
+bool exchanges_payload(int rank, int peer, const Path& path) {
   const int stride = path.ranks_per_vector();
   if (rank / stride == peer / stride) return path.is_checked();
   if (path.algorithm == Algorithm::kSketched && !path.is_checked()) return false;
-  const int distance = std::abs(rank - peer);
-  if (path.algorithm == Algorithm::kRing) return distance == stride || distance == size - stride;
-  return distance % stride == 0;
+  return path.algorithm != Algorithm::kRing && std::abs(rank - peer) % stride == 0;
 }
 
 bool wants_self_test(const Transport& control, const Path& path) {
@@ -242,7 +240,7 @@ void warm_up(Transport& transport, Link& link, const CommunicatorOptions& option
     std::vector<std::byte> own(static_cast<std::size_t>(size),
                                wants_self_test(control, path) ? kWantsSelfTest : std::byte{});
     for (int peer = 0; peer < size; ++peer) {
-      if (peer != rank && control.reaches(peer) && exchanges_payload(rank, peer, size, path)) {
+      if (peer != rank && control.reaches(peer) && exchanges_payload(rank, peer, path)) {
         own[peer] |= kWantsConnection;
       }
     }

@@ -50,13 +50,14 @@ struct BudgetCall {
   std::uint8_t vector[kMaxVectors] = {};  ///< [voters] each voter's index among all vectors
   double weight[kMaxVectors] = {};        ///< [voters] as Votes::weights, or 1
   bool widens = false;                    ///< Ballot::widens
+  double ceiling = kCeiling;              ///< the square of Ballot::ceiling
 };
 
 /// A record holds the typical reach of the step, then BudgetState::spent of each vector, its
-/// squared norm in the bucket, and the factor on its budget as in Report::widening. A norm that was
-/// not measured is negative.
+/// squared norm in the bucket, the factor on its budget as in Report::widening, and its
+/// StepOutlier::ratio. A norm that was not measured is negative.
 BYZCCL_HD constexpr std::size_t budget_record_size(int vectors) {
-  return 1 + 3 * static_cast<std::size_t>(vectors);
+  return 1 + 4 * static_cast<std::size_t>(vectors);
 }
 
 /// The lower median of the recent steps, or 0.
@@ -151,6 +152,7 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
   double* const spent = call.record + 1;
   double* const norms = spent + call.vectors;
   double* const widening = norms + call.vectors;
+  double* const ratios = widening + call.vectors;
   team.for_each(call.vectors, [&](int i) { norms[i] = -1; });
   if (plan.ranks > 0 && decision.outcome->failure == Failure::kNone) {
     const auto voter_of = [&](int row) { return voter == nullptr ? row : voter[row]; };
@@ -185,7 +187,7 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
           (!state.history.exceeded[i] && state.spent[i] <= budget) ||
           (call.widens && decision.flagged[row] &&
            passes_widened(plan, state.history.outliers, row, vector_of, state.spent[i],
-                          typical_step_reach(state), state.outliers[i]));
+                          typical_step_reach(state), state.outliers[i], call.ceiling));
       if (!passes) return;
       decision.flagged[row] = decision.broken[row] = 0;
       decision.scores[row] = reach;
@@ -197,6 +199,7 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
     spent[i] = state.spent[i];
     const double factor = state.outliers[i].widening;
     widening[i] = call.widens && factor < 1 ? 1 : factor;
+    ratios[i] = state.outliers[i].ratio;
   });
   team.once([&] { call.record[0] = typical_step_reach(state); });
 }

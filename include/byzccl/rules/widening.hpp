@@ -11,7 +11,8 @@ namespace byzccl::rules {
 
 // Like reaches, these three are ratios of squared distances.
 inline constexpr double kPeakFactor = 16;
-/// Corrupt batches also visit all ranks, so no peak excuses 500 times the usual distance.
+/// Corrupt batches also visit all ranks, so by default no peak excuses 500 times the usual
+/// distance.
 inline constexpr double kCeiling = 250000;
 /// The typical reach is no measure while most gradients are zero but for rounding errors.
 inline constexpr double kLastingCeiling = 100;
@@ -58,10 +59,11 @@ BYZCCL_HD int shared_by_peers(const Plan& plan, const std::uint8_t* values, int 
 /// @param vector_of  gives a row's index among all vectors
 template <class VectorOf>
 BYZCCL_HD bool passes_widened(const Plan& plan, const OutlierHistory& history, int row,
-                              VectorOf vector_of, double spent, double typical, StepOutlier& own) {
+                              VectorOf vector_of, double spent, double typical, StepOutlier& own,
+                              double ceiling = kCeiling) {
   if (typical == 0 || typical == kInfinity) return false;
   double ratio = exact_div(spent, typical);
-  if (ratio > kCeiling && spent > exact_mul(kLastingCeiling, history.lasting_reach))
+  if (ratio > ceiling && spent > exact_mul(kLastingCeiling, history.lasting_reach))
     ratio = kInfinity;
   if (ratio > own.ratio) own.ratio = ratio;
   own.is_frequent = history.counts[vector_of(row)] >

@@ -69,7 +69,11 @@ void train(const Rule& rule, const CommunicatorOptions& options, const std::vect
       if (!enforce) aggregate(rows, kWidth, DType::kFloat32, Rule(), out.data(), caller);
       Floats x = own_part(all[voter]);
       report = reduce(communicator, x, rule, ballot);
-      expect(x == own_part(out) && report.filtered == expected.filtered, concat("step ", step));
+      // The sum of `sketched` rounds each term, whereas the other algorithms have the local bits.
+      const float rounding = options.algorithm == Algorithm::kSketched ? 2e-6F : 0;
+      const auto matches = [&](float a, float b) { return std::abs(a - b) <= rounding; };
+      expect(std::ranges::equal(x, own_part(out), matches) && report.filtered == expected.filtered,
+             concat("step ", step));
     }
     expect(report.filtered == Ranks{kBad}, "the bad voter is not left out");
   });
@@ -101,9 +105,51 @@ TEST_CASE("Behind a history filter, collectives give the local result and pass e
                       std::vector<Vote>(7)));
 }
 
+TEST_CASE("Where sketches are exact, the filter under sketched gives the local result") {
+  const std::string rule = GENERATE(as<std::string>{}, kRecipe, "krum(f=1)", "mda(f=1)",
+                                    "clipped_mean(f=1)", "bucketing(s=2)+geometric_median(f=1)");
+  CAPTURE(rule);
+  CHECK_NOTHROW(
+      train(Rule::parse(rule), {.algorithm = Algorithm::kSketched}, std::vector<Vote>(7)));
+}
+
+TEST_CASE("Outliers of all ranks are reported above the ceiling, and accepted below it") {
+  const Threat threat = GENERATE(Threat::kFaults, Threat::kAttackers);
+  const bool is_raised = GENERATE(false, true);
+  CAPTURE(to_text(threat), is_raised);
+  const Setting setting = setting_against(threat, {.ranks = 4});
+  const auto body = [&](Communicator& communicator) {
+    Ballot ballot = setting.make_ballot();
+    ballot.budget = std::make_shared<StepBudget>();
+    if (is_raised) ballot.ceiling = 1e6;
+    Report report;
+    for (int step = 0; step < 12; ++step) {
+      const Ranks rare = step % 6 == 5 ? Ranks{step % 4} : Ranks{};
+      Floats x = gradient_of(10 + communicator.rank(), step);
+      for (float& value : x) value *= rare == Ranks{communicator.rank()} ? 1e4F : 1;
+      ballot.budget->begin_step();
+      report = reduce(communicator, x, setting.rule, ballot);
+      expect(report.above_ceiling == (is_raised ? Ranks{} : rare), concat("step ", step));
+    }
+    expect(report.flagged.empty() == is_raised, "whether the second outlier is altered");
+
+    Floats x(4);
+    const auto error_with = [&](double ceiling) {
+      ballot.ceiling = ceiling;
+      return test::message_of<Error>([&] { reduce(communicator, x, setting.rule, ballot); });
+    };
+    expect(error_with(std::nan("")).starts_with("ceiling must be from 10"), "NaN has passed");
+    expect(error_with(100 + communicator.rank()).find("ceiling: 100") != std::string::npos,
+           "different ceilings have passed");
+  };
+  CHECK_NOTHROW(test::run(4, setting.options, body));
+}
+
 TEST_CASE("The history filter works with parts, voters, weights, absent ranks and no enforcement") {
-  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing);
-  const Integrity integrity = GENERATE(Integrity::kNone, Integrity::kAudited);
+  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing, Algorithm::kSketched);
+  const Integrity strongest =
+      algorithm == Algorithm::kSketched ? Integrity::kChecked : Integrity::kAudited;
+  const Integrity integrity = GENERATE_COPY(Integrity::kNone, strongest);
   CAPTURE(to_text(algorithm), to_text(integrity));
   const CommunicatorOptions options{
       .algorithm = algorithm, .integrity = integrity, .audit_rate = 1};

@@ -126,7 +126,6 @@ TEST_CASE("resolve: each excluded combination has its own reason") {
       refusal({}, kHost, {.rule = &clipping, .declared = {"is_sharded"}}),
       refusal({}, kHost, {.survives = true, .declared = {"checks_ranks_of_voters"}}),
       refusal({}, kHost, {.declared = {"is_tensor_parallel", "has_mesh"}}),
-      refusal(sketched, kHost, {.has_history = true}),
       refusal(planned, kHost, {.has_history = true}),
       why_not_fused(plain, {.has_history = true}),
       why_not_fused(plain, reduce),

@@ -31,6 +31,7 @@ struct CheckedJob {
     has_history = has("history");
     is_sketched = has("sketched");
     rule = is_sketched ? rule_against(Threat::kFaults, voters) : Rule::parse("mda(f=1)");
+    if (is_sketched && has_history) rule = rule_against(Threat::kAttackers, voters);
   }
 
   /// A rank passes the same ballot in all steps.

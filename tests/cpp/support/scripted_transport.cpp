@@ -79,7 +79,9 @@ std::shared_ptr<Collectives> ScriptedTransport::split(int first, int stride, int
 }
 
 void ScriptedTransport::all_gather(void* table, std::size_t row_bytes) {
+  if (script_.before_batch) script_.before_batch();
   inner_->all_gather(table, row_bytes);
+  if (script_.after_all_gather) script_.after_all_gather(table, row_bytes);
 }
 
 Store& ScriptedTransport::store() { return *scripted_store_; }

@@ -59,11 +59,12 @@ struct Script {
   std::function<void(Message& message)> before_send = {};
   std::function<void(int peer, void* data, Channel channel)> before_recv = {};
   std::function<void(const PlainSum& sum)> before_sum = {};
-  std::function<void()> before_batch = {};
+  std::function<void()> before_batch = {};  ///< An all-gather counts as one too.
   std::function<void()> before_store_write = {};
 
   // These run after it.
   std::function<void()> after_batch = {};
+  std::function<void(void* table, std::size_t row_bytes)> after_all_gather = {};
   std::function<void()> after_abort = {};
   std::function<void()> after_stay_for_others = {};
 

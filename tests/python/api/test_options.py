@@ -37,6 +37,7 @@ OF_TRAINING = {
     "history",
     "history_seed",
     "discard_non_finite",
+    "ceiling",
 }
 OF_DDP = {"ranks_per_voter", "survive", "momentum", "compress", "robust_buffers"}
 TAKEN = {

@@ -2,6 +2,7 @@
 """The history filter under robustify."""
 
 import io
+import itertools
 import logging
 
 import pytest
@@ -15,6 +16,7 @@ from ranks import die, listen, on_ranks
 
 BAD = 2
 RULE = "arc+nnm+geometric_median(f=1)"
+SKETCHED = {"algorithm": "sketched", "history": True}
 
 
 class Echo(torch.nn.Module):
@@ -48,7 +50,9 @@ def reduce(model, x):
 
 @pytest.mark.quick
 @pytest.mark.parametrize(
-    ("is_sharded", "options"), [(False, {}), (False, {"algorithm": "ring"}), (True, {})], ids=str
+    ("is_sharded", "options"),
+    [(False, {}), (False, {"algorithm": "ring"}), (True, {}), (False, SKETCHED), (True, SKETCHED)],
+    ids=str,
 )
 @on_ranks(4)
 def test_a_steady_bias_is_left_out_also_after_a_restart(rank, is_sharded, options):
@@ -117,9 +121,60 @@ def test_a_wider_limit_is_logged_once_more_than_f_ranks_repeat_outliers(rank):
         assert sum("limit has widened" in line for line in lines) == expected, lines
 
 
+@pytest.mark.parametrize("rule", [RULE, "krum(f=1)", "mda(f=1)", "clipped_mean(f=1)"])
+@on_ranks(5)
+def test_on_sketches_a_seeded_job_repeats_and_its_sums_are_checked(rank, rule):
+    def train():
+        robust = byzccl.robustify(model := ddp(), rule, history_seed=3, **SKETCHED)
+        for step in range(20):
+            reduce(model, rows(step, 5)[rank])
+            assert robust.report().check.finding == "correct"
+        assert robust.report().filtered == (BAD,)
+        robust.watch.look()
+        return robust.state_dict()["histories"]
+
+    assert train() == train()
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+@pytest.mark.parametrize("against", ["faults", "attackers"])
+@on_ranks(4)
+def test_outliers_of_more_than_f_ranks_get_a_warning_or_a_higher_ceiling(rank, against, is_sharded):
+    lines = listen()
+    for rare, ceiling in itertools.product([{1}, {0, 1}], [None, 1e6]):
+        model = fully_shard(Echo()) if is_sharded else ddp()
+        robust = byzccl.robustify(model, against=against, ceiling=ceiling)
+        lines.clear()
+        for step in range(28):
+            x = rows(step, 7)[3:]
+            x[[each for each in rare if step % 6 == each + 2]] *= 1e4
+            gradient = reduce(model, x[rank])
+        robust.watch.look()
+        assert torch.allclose(gradient, x.mean(0), atol=1e-2) == bool(ceiling and len(rare) > 1)
+        found = [line for line in lines if "[above-ceiling]" in line and "ceiling=" in line]
+        assert len(found) == (not ceiling and len(rare) > 1 and rank == 0), lines
+
+
+@on_ranks(3)
+def test_a_ceiling_that_cannot_apply_is_refused(rank):
+    for ceiling in (0, 9, float("inf"), float("nan"), "high", True):
+        with pytest.raises(byzccl.InvalidArgument, match="ceiling must be"):
+            byzccl.robustify(ddp(), against="faults", ceiling=ceiling)
+    for options in (
+        {},
+        {"against": "faults", "rule": RULE},
+        {"against": "attackers", "momentum": 0.5},
+    ):
+        with pytest.raises(byzccl.InvalidArgument, match="ceiling needs the history filter"):
+            byzccl.robustify(ddp(), ceiling=1e6, **options)
+
+
+@pytest.mark.parametrize("options", [{}, SKETCHED], ids=str)
 @on_ranks(5, lost=[1])
-def test_the_survivors_keep_their_histories(rank):
-    robust = byzccl.robustify(model := ddp(), against="attackers", survive=True, timeout=10)
+def test_the_survivors_keep_their_histories(rank, options):
+    robust = byzccl.robustify(
+        model := ddp(), against="attackers", survive=True, timeout=10, **options
+    )
     for step in range(22):
         if (rank, step) == (1, 18):
             die()
@@ -146,9 +201,9 @@ def test_momentum_replaces_the_filter(rank):
 
 @on_ranks(4)
 def test_options_that_exclude_the_filter_are_refused_only_if_it_was_asked_for(rank):
+    with pytest.raises(byzccl.InvalidArgument, match="history cannot"):
+        byzccl.robustify(ddp(), history=True, planned=True)
     for options in ({"algorithm": "sketched"}, {"planned": True}):
-        with pytest.raises(byzccl.InvalidArgument, match=r"history (needs|cannot)"):
-            byzccl.robustify(ddp(), history=True, **options)
         robust = byzccl.robustify(model := ddp(), against="attackers", integrity="none", **options)
         reduce(model, rows(0)[rank])
         assert robust.state_dict()["histories"] == ()

@@ -294,7 +294,11 @@ def test_a_rank_that_dies_is_reported():
 
 @pytest.mark.parametrize(
     ("algorithm", "integrity", "rule"),
-    [("sharded", "audited", "arc+nnm+geometric_median(f=1)"), ("ring", "none", "mda(f=1)")],
+    [
+        ("sharded", "audited", "arc+nnm+geometric_median(f=1)"),
+        ("ring", "none", "mda(f=1)"),
+        ("sketched", "none", "mda(f=1)"),
+    ],
 )
 def test_the_history_filter_decides_as_on_the_cpu(algorithm, integrity, rule):
     def body(rank):

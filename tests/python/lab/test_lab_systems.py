@@ -476,7 +476,6 @@ def test_a_server_with_the_history_continues_without_crashed_workers():
     ("fields", "message"),
     [
         ({"system": "gossip"}, "got gossip"),
-        ({"system": "sketched"}, "got sketched"),
         ({"system": "sharded"}, "leave out exact"),
         ({"quorum": 5}, "leave out quorum"),
         ({"rule": "mean"}, "a rule with an f"),

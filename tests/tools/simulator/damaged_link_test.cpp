@@ -107,7 +107,8 @@ std::string find_broken_promise(const CheckedJob& job, const Played& played, con
     if (replica == nullptr) replica = &played.ranks[rank][step];
     if (!job.scatters && result != replica->result) return "the replicas differ";
     if (check.finding != first->check.finding) return "the findings differ";
-    if (report.weights != first->weights || report.flagged != first->flagged) {
+    if (report.weights != first->weights || report.flagged != first->flagged ||
+        report.reach != first->reach) {
       return "the reports differ";
     }
     // The nonces of a step's last headers are the seed of the next step's first summary.
@@ -144,7 +145,7 @@ TEST_CASE("no damaged message splits the replicas, harms them or hangs a rank") 
   const auto [path, voters] = GENERATE(
       Case{"sketched", 4}, Case{"sketched", 2}, Case{"sketched, planned", 3},
       Case{"sketched, scatters", 3}, Case{"sketched, voters", 3}, Case{"sketched, parts", 3},
-      Case{"ring", 4}, Case{"ring, history", 3}, Case{"sharded", 3});
+      Case{"sketched, history", 3}, Case{"ring", 4}, Case{"ring, history", 3}, Case{"sharded", 3});
   const CheckedJob job(path, voters);
   const Played healthy = play(job, {});
   int discarded = 0;

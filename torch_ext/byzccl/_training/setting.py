@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import torch
@@ -66,6 +67,9 @@ def choose(
     options, step = collect(CommunicatorOptions, arguments), collect(StepOptions, arguments)
     if step.history:
         _C.check_history(options._core())
+        if options.algorithm == "sketched" and options.sketch_seed is None:
+            options = replace(options, sketch_seed=step.history_seed)
+    step._check_ceiling(arguments["rule"])
     return Setting(arguments["rule"], options, step)
 
 
@@ -86,12 +90,15 @@ def _chosen(
         ranks_per_voter=ranks_per_voter,
     )
     chosen["rule"] = chosen_rule(chosen["rule"])
-    if given.get("sketch_seed") is None and given.get("algorithm", "sketched") == "sketched":
+    has_seed = given.get("sketch_seed") is not None or given.get("history_seed") is not None
+    if not has_seed and given.get("algorithm", "sketched") == "sketched":
         given.pop("sketch_seed", None)  # None is the default, but cannot carry the mark of one.
     else:
         del chosen["sketch_seed"]
-    if given.get("survive") or given.get("integrity", "none") != "none":
-        del chosen["planned"]  # Plans only save time, and work with neither of these.
+    if given.get("survive") or given.get("history") or given.get("integrity", "none") != "none":
+        del chosen["planned"]  # Plans only save time, and work with none of these.
+    if given.get("history") and given.get("algorithm") == "sketched":
+        del chosen["integrity"]  # No rank holds the vectors that an audit needs.
     if chosen["history"]:
         options = collect(CommunicatorOptions, chosen | given)._core()
         momentum = number_of(given.get("momentum", 0), "momentum")
@@ -111,7 +118,7 @@ def announce(setting: Setting, voters: Voters) -> None:
         return
     values = vars(options) | vars(step)
     defaults = vars(CommunicatorOptions("sharded")) | vars(StepOptions())
-    shown = ("integrity", "planned", "ranks_per_voter", "history", "momentum", "enforce")
+    shown = ("integrity", "planned", "ranks_per_voter", "history", "ceiling", "momentum", "enforce")
     more = "".join(f", {k}={values[k]!r}" for k in shown if values[k] != defaults[k])
     more = more.replace("'", '"')
     say("rule-chosen", threat=said, setting=f'{rule}, algorithm="{options.algorithm}"{more}')

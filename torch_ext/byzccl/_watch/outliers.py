@@ -14,6 +14,7 @@ from byzccl._health.findings import Entry, Finding, Notice
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._messages import MESSAGES, line
 from byzccl._watch.alterations import Alterations
+from byzccl._watch.ceiling_notice import CeilingNotice
 from byzccl._watch.equal_gradients import EqualGradients
 from byzccl._watch.filter_notices import FilterNotices
 from byzccl._watch.job import Job, Reduction, Suspects
@@ -126,6 +127,7 @@ class Outliers(Source):
         """Under a recipe, what happens to all ranks is no evidence against one."""
         self._alterations = Alterations(len(voters.machines))
         self._filter_notices = FilterNotices()
+        self._ceiling_notice = CeilingNotice()
         witness = voters.own if voters.member is None else voters.member
         self._self_reports = SelfReports(voters.store, witness)
         self.rule, self._is_enforced = "", True
@@ -206,6 +208,7 @@ class Outliers(Source):
         suspects, names = self.suspicion.suspects(), partial(self._names, monitor)
         yield from self._alterations.observe(number, sights, reports, buckets, suspects, names)
         yield from self._filter_notices.observe(number, reports)
+        yield from self._ceiling_notice.observe(number, reports, names)
         yield from self._changes(monitor, number)
         yield from self.count_lasting(monitor)
         for ranks in self._equal_gradients.observe(reports):

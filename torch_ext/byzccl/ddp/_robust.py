@@ -116,6 +116,7 @@ class Robust(_robust.Robust):
         history: bool = StepOptions.history,
         history_seed: int | None = StepOptions.history_seed,
         discard_non_finite: bool = StepOptions.discard_non_finite,
+        ceiling: float | None = StepOptions.ceiling,
         _checks_result: bool = True,
     ) -> None:
         step = collect(StepOptions, locals() | {"compress": None})  # `compress` is a dtype here
@@ -155,6 +156,7 @@ class Robust(_robust.Robust):
             history=self._history,
             checks_result=step._checks_result,
             discards_non_finite=step.discard_non_finite,
+            ceiling=step.ceiling,
         )
         n = communicator.size // communicator.ranks_per_voter // communicator._options.parts
         super().__init__(self._hook, [communicator], rule, step, n)

@@ -136,6 +136,7 @@ def robustify(
             history=step.history,
             history_seed=step.history_seed,
             discard_non_finite=step.discard_non_finite,
+            ceiling=step.ceiling,
             _checks_result=step._checks_result,
         )
     setting.announce(chosen, robust.watch.voters)

@@ -75,12 +75,13 @@ class RobustProcessGroup(ProcessGroupWrapper):
         algorithm: str | None = None,
         sketch_seed: int | None = None,
         model: torch.nn.Module | None = None,
+        ceiling: float | None = None,
     ) -> None:
         check_manager(manager)
         super().__init__(pg=manager._pg)
         self._manager = manager
         self._model, self._counts = model, Counts(model)
-        self._rules = Rules(rule, against)
+        self._rules = Rules(rule, against, ceiling)
         self._announced = 0
         """The size of the quorum whose setting was logged last."""
         self._quorum: Quorum | None = None
@@ -347,6 +348,7 @@ def robustify(
     sketch_seed: int | None = None,
     model: torch.nn.Module | None = None,
     verify_every: int = 0,
+    ceiling: float | None = None,
     save_operands: str | os.PathLike[str] | None = None,
     log: str | os.PathLike[str] | None = None,
     may_differ: MayDiffer = None,
@@ -407,6 +409,12 @@ def robustify(
     }  # fmt: skip
     settings_of(health)  # It must fail before the manager is changed.
     manager._pg = group = RobustProcessGroup(
-        manager, rule, against=against, algorithm=algorithm, sketch_seed=sketch_seed, model=model
+        manager,
+        rule,
+        against=against,
+        algorithm=algorithm,
+        sketch_seed=sketch_seed,
+        model=model,
+        ceiling=ceiling,
     )
     return Robust(manager, group)._configure(health)

@@ -93,10 +93,8 @@ def _check_rule_of_user(e: Experiment) -> None:
 
 
 def _check_history(e: Experiment) -> None:
-    if e.system in ("gossip", "sketched"):
-        raise ValueError(
-            f"history is for parameter_server, byzsgd, ring and sharded, got {e.system}"
-        )
+    if e.system == "gossip":
+        raise ValueError("history is for parameter_server, byzsgd and the all-reduces, got gossip")
     if e.quorum is not None:
         raise ValueError("history compares all workers in every step: leave out quorum")
     if is_function(e.rule):

@@ -221,7 +221,9 @@ void bind_communicator(py::module_& m) {
            py::arg("history") = py::none())
       .def_readwrite("checks_result", &Ballot::checks_result)
       .def_readwrite("discards_non_finite", &Ballot::discards_non_finite)
+      .def_readwrite("ceiling", &Ballot::ceiling)
       .def_readwrite("discards_input", &Ballot::discards_input);
+  m.attr("ceiling_range") = py::make_tuple(kLowestCeiling, kHighestCeiling);
 
   py::class_<Job>(m, "Job").def_readonly("ranks", &Job::ranks);
   py::class_<JobGroup, std::shared_ptr<JobGroup>>(m, "JobGroup")

@@ -88,7 +88,7 @@ std::shared_ptr<ReducerHook> attach_to(
     NamedTensors parameters, bool buckets_may_be_skipped, py::object tamper,
     std::optional<at::ScalarType> compress, double weight_cap, double momentum, bool enforce,
     bool keeps_launch_order, bool lowers_f, bool widens, std::shared_ptr<HistoryFilter> history,
-    bool checks_result, bool discards_non_finite) {
+    bool checks_result, bool discards_non_finite, std::optional<double> ceiling) {
   ReducerHookOptions options{rule,
                              weight_cap,
                              momentum,
@@ -102,7 +102,8 @@ std::shared_ptr<ReducerHook> attach_to(
                              widens,
                              std::move(history),
                              checks_result,
-                             discards_non_finite};
+                             discards_non_finite,
+                             ceiling};
   const py::gil_scoped_release release;
   std::shared_ptr<ReducerHook> hook(new ReducerHook(reducer, communicator, std::move(options)),
                                     WithoutGil<ReducerHook>());
@@ -151,7 +152,8 @@ void bind_reducer(py::module_& m) {
            py::arg("weight_cap") = kWeightCap, py::arg("momentum") = 0.0, py::arg("enforce") = true,
            py::arg("keeps_launch_order") = false, py::arg("lowers_f") = false,
            py::arg("widens") = false, py::arg("history") = py::none(),
-           py::arg("checks_result") = false, py::arg("discards_non_finite") = false)
+           py::arg("checks_result") = false, py::arg("discards_non_finite") = false,
+           py::arg("ceiling") = py::none())
       .def("use_rule", &ReducerHook::use_rule, py::arg("rule"))
       .def(
           "use_vote",

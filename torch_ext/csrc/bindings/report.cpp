@@ -112,6 +112,7 @@ void bind_report(py::module_& m) {
       .def_readonly("broken", &Report::broken)
       .def_readonly("flagged", &Report::flagged)
       .def_readonly("filtered", &Report::filtered)
+      .def_readonly("above_ceiling", &Report::above_ceiling)
       .def_readonly("filter_limit", &Report::filter_limit)
       .def_readonly("filter_stood_aside", &Report::filter_stood_aside)
       .def_readonly("nan_columns", &Report::nan_columns)

@@ -56,6 +56,7 @@ class StepChoices {
     ballot_.lowers_f = options.lowers_f;
     ballot_.checks_result = options.checks_result;
     ballot_.discards_non_finite = options.discards_non_finite;
+    ballot_.ceiling = options.ceiling;
     ballot_.budget = budget_;
     ballot_.history = options.history;
     if (options.history) check_history(options_);

@@ -28,8 +28,9 @@ _MANY_STEPS = 10
 
 
 class Rules:
-    def __init__(self, rule: RuleLike, against: str | None) -> None:
-        self.step = StepOptions(against=against, _checks_result=True)
+    def __init__(self, rule: RuleLike, against: str | None, ceiling: float | None) -> None:
+        self.step = StepOptions(against=against, ceiling=ceiling, _checks_result=True)
+        self.step._check_ceiling(rule)
         self.given_rule = None if against and is_default(rule) else core_rule(rule).text
         """None if `against` chooses a rule for each quorum."""
         self.widens = self.step._widens(rule)
