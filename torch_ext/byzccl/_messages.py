@@ -536,6 +536,40 @@ _PROTECTION = {
         _CONTINUES,
         "Use at least {least}, which it takes to outvote a bad one",
     ),
+    "guarded-share": Message(
+        "a rule guards {share} of the trainable parameters of this model with experts: {parts}. An "
+        "all-to-all carries a rank's fault into the gradients of its peers",
+        {
+            "enough": "Each expert is reduced among the ranks that hold its replicas",
+            "too few": "Parameters with fewer than three voters get the plain mean, outliers "
+            "included",
+        },
+        {
+            "enough": "Use verify_every, which identifies the faulty device itself",
+            "too few": "Lower the degree of expert parallelism until each expert has three voters, "
+            "or rely on verify_every, which checks every device",
+        },
+    ),
+    "expert-outlier": Message(
+        "{who} sent an outlier as the gradient of the experts in {place} (such steps among their "
+        "replicas so far: {steps})",
+        {
+            "enforced": "The rule limited or excluded it. No rank becomes a suspect for this, "
+            "because the tokens may have come from another",
+            "observed": "None, because enforce is False",
+        },
+        "If this recurs, inspect that rank and those that send tokens to it",
+        repeat=Repeat.TENFOLD,
+    ),
+    "expert-sum": Message(
+        "a reduction failed its check: {reason}",
+        {
+            "discarded": "These ranks gave the optimizer zeros instead",
+            "kept": "The optimizer got this result, so later checkpoints may be damaged",
+        },
+        SELFTEST + ". With verify_every, all ranks get the verdict in the next check",
+        repeat=Repeat.TENFOLD,
+    ),
     "unguarded-parameters": Message(
         "no rule guards the gradients of {names}",
         _CONTINUES,

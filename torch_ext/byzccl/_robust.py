@@ -66,6 +66,8 @@ class Robust(ABC):
         self._watch: Watch | None = None
         self._job: Job
         """It exists if `_watch` does."""
+        self._has_experts = False
+        """Whether only some of the ranks hold some parameters, as under expert parallelism."""
         self._prober: Prober | None = None
         self._verification: WatchedChecks | None = None
 

@@ -49,7 +49,8 @@ from byzccl.options import LEAST_MAJORITY
 
 NEEDS = (
     "needs a model under DDP, or under FSDP2 with all parameters sharded over the same ranks: "
-    "elsewhere, an extra pass would disturb the framework's own reductions"
+    "elsewhere, an extra pass would disturb the framework's own reductions. verify_every and "
+    "byzccl.verify() check the devices without one"
 )
 MAX_BYTES = 256 * MIB
 """The limit for the inputs and buffers that one rank sends."""

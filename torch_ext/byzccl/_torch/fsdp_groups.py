@@ -28,7 +28,8 @@ class ParameterGroup:
     """Parameters that FSDP gathers together and whose gradients it reduces together."""
 
     name: str
-    """The name of the group's module in the model; "" for the root."""
+    """The name of the group's module in the model; "" for the root. If the module has
+    parameters on several meshes, the names of its later groups end in "[1]", "[2]" and so on."""
     module: FSDPModule
     _inner: Any
 
@@ -125,6 +126,14 @@ class ParameterGroup:
         """The hook that set_all_reduce_hook() has set, or None."""
         return self._inner._all_reduce_hook
 
+    def scatter_with(self, reduction: ReduceScatter) -> None:
+        """Like set_custom_reduce_scatter(), which refuses a module with several groups."""
+        self._inner._reduce_scatter_comm = reduction
+
+    def all_reduce_with(self, hook: Callable[[torch.Tensor], None]) -> None:
+        """Like set_all_reduce_hook(), which refuses a module with several groups."""
+        self._inner._all_reduce_hook = hook
+
     @property
     def mesh(self) -> Any:
         """FSDP's mesh info, which holds the process groups."""
@@ -134,6 +143,12 @@ class ParameterGroup:
     def shard_group(self) -> dist.ProcessGroup | None:
         """The ranks that hold one replica; None if each rank holds a whole replica."""
         return None if self.mesh.shard_mesh_dim is None else self.mesh.shard_process_group
+
+    @property
+    def shard_ranks(self) -> list[int]:
+        """The global ranks that hold this rank's replica, in the order of its shards."""
+        shards = self.shard_group
+        return [dist.get_rank()] if shards is None else dist.get_process_group_ranks(shards)
 
     @property
     def replicate_group(self) -> dist.ProcessGroup | None:
@@ -172,13 +187,7 @@ def groups_of(model: object) -> list[ParameterGroup]:
     for name, module in model.named_modules():
         if not isinstance(module, FSDPModule):
             continue
-        found = parameter_groups(module)
-        if len(found) > 1:
-            raise InvalidArgument(
-                f"{name or 'the model'} has parameters on several meshes; torch takes a reduction "
-                "of ours only for modules whose parameters are all on one"
-            )
-        for inner in found:
+        for index, inner in enumerate(parameter_groups(module)):
             require(
                 inner, "_all_reduce_hook _reduce_scatter_comm fsdp_params mesh_info post_backward"
             )
@@ -191,7 +200,8 @@ def groups_of(model: object) -> list[ParameterGroup]:
                 require(
                     parameter, "_module_info offload_to_cpu padded_sharded_param_size sharded_param"
                 )
-            groups.setdefault(id(inner), ParameterGroup(name, module, inner))
+            own = f"{name}[{index}]" if index else name
+            groups.setdefault(id(inner), ParameterGroup(own, module, inner))
     return list(groups.values())
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 import torch.distributed as dist
 
-from byzccl.errors import InvalidArgument
+from byzccl._training.refusals import unsupported
 
 if TYPE_CHECKING:
     from torch.distributed.tensor import Placement
@@ -31,7 +31,7 @@ rounding errors, such as that of the bias of attention keys."""
 def is_copy(placement: Placement, owner: str) -> bool:
     """Returns False for a shard. Raises InvalidArgument if it is neither that nor a copy."""
     if placement.is_partial():
-        raise InvalidArgument(
+        raise unsupported(
             f"a parameter of {owner} is Partial over the tensor-parallel ranks, so their "
             "gradients are neither shards nor copies"
         )
@@ -77,12 +77,12 @@ class Layout:
             table = _gather(table, group)
         ranks, places, checksums = table.cpu().movedim(0, -2).flatten(1, -2).unbind(-1)
         if (places != places[0]).any():
-            raise InvalidArgument(
+            raise unsupported(
                 "with tensor parallelism, DDP must reduce over ranks that hold the same shards: "
                 "give it the data-parallel dimension of the mesh as device_mesh"
             )
         if (checksums != checksums[0, 0]).any():
-            raise InvalidArgument(
+            raise unsupported(
                 "the ranks of a tensor-parallel group must have the same parameters, and those "
                 "that are not sharded DTensors must have the same size, as they count as copies"
             )
@@ -111,7 +111,7 @@ class Layout:
             dist.all_reduce(differ, dist.ReduceOp.MIN, group=ranks)
         if differ.any():
             shape = list(gradients[int(differ.argmax())].shape)
-            raise InvalidArgument(
+            raise unsupported(
                 f"parameters of {owner} that are not DTensors on the tensor-parallel mesh count as "
                 "copies, but their gradients differ between its ranks; the first has shape "
                 f"{shape}. Give them the same values and inputs, or distribute them with "

@@ -7,6 +7,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl._torch import ddp as torch_ddp
+from byzccl._training.refusals import unsupported
 from byzccl.ddp._copies import is_copy, is_robust
 from byzccl.errors import InvalidArgument
 
@@ -25,7 +26,7 @@ def check_alone(model: DistributedDataParallel) -> None:
         return
     name = getattr(hooks[0], "__name__", "an object")
     advice = [text for part, text in _ADVICE.items() if part in name]
-    raise InvalidArgument(
+    raise unsupported(
         f"the model has a communication hook already ({name}), and DDP takes one: "
         + (advice[0] if advice else "rebuild DDP without it")
     )
@@ -38,7 +39,7 @@ def managed_parameters(model: DistributedDataParallel) -> list[torch.Tensor]:
     """
     sparse = torch_ddp.sparse_names(model)
     if sparse:
-        raise InvalidArgument(
+        raise unsupported(
             f"gradients must be dense, got an embedding with sparse=True: {', '.join(sparse)}"
         )
     try:
@@ -68,12 +69,12 @@ def managed_device(model: DistributedDataParallel) -> torch.device:
     managed = managed_parameters(model)
     dtypes = sorted({str(p.dtype) for p in managed if p.dtype not in _DTYPES})
     if dtypes:
-        raise InvalidArgument(
+        raise unsupported(
             f"gradients must be float16, bfloat16, float32 or float64, got {', '.join(dtypes)}"
         )
     devices = sorted({str(p.device) for p in managed})
     if len(devices) != 1 or managed[0].device.type not in ("cpu", "cuda"):
-        raise InvalidArgument(
+        raise unsupported(
             f"gradients must be on the CPU or on one CUDA device, got {', '.join(devices)}"
         )
     device: torch.device = managed[0].device

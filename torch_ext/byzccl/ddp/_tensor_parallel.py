@@ -19,9 +19,9 @@ from byzccl._torch.autograd import at_end_of_backward
 from byzccl._torch.c10d import broadcast_coalesced
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.ddp import sharding_of
+from byzccl._training.refusals import unsupported
 from byzccl._training.tensor_parallel import Layout, Share, is_copy
 from byzccl.ddp._managed import managed_parameters
-from byzccl.errors import InvalidArgument
 
 
 def _spec_of(parameter: torch.Tensor) -> Any:
@@ -50,7 +50,7 @@ class TensorParallel:
         self._parameters = managed_parameters(model)
         meshes = meshes_of(model)
         if meshes[0].ndim != 1 or not all(torch.equal(m.mesh, meshes[0].mesh) for m in meshes):
-            raise InvalidArgument(
+            raise unsupported(
                 "with tensor parallelism, all split parameters must have the same one-dimensional "
                 "mesh. Otherwise the ranks that share a vote differ between parameters"
             )
@@ -63,7 +63,7 @@ class TensorParallel:
         shares = [Share(p.numel(), p.dtype, id(p) in self._copies) for p in self._parameters]
         self.layout = Layout(shares, self._peers, [model.process_group], self._parameters[0].device)
         if (self.layout.sizes != self.layout.sizes[0]).any():
-            raise InvalidArgument(
+            raise unsupported(
                 "the ranks of a tensor-parallel group need equal buckets under DDP, so each "
                 "parameter must have the same size on all of them. Make the split dimensions "
                 f"multiples of {self._peers.size()}, or use fully_shard, which takes uneven shards"

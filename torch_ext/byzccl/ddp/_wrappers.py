@@ -10,6 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from byzccl._torch.ddp import ddp_behind
 from byzccl._torch.modules import COMPILED
+from byzccl._training.refusals import unsupported
 from byzccl.errors import InvalidArgument
 
 # The attributes in which trainers, strategies and engines keep the module that they train.
@@ -71,10 +72,11 @@ def ddp_of(model: object) -> DistributedDataParallel:
         return next(iter(found.values()))
     kind = f"{type(model).__module__}.{type(model).__qualname__}"
     if not found:
-        raise InvalidArgument(
+        raise unsupported(
             f"robustify needs a DistributedDataParallel or what holds one, got a {kind} without: "
             "give it DistributedDataParallel(module), or what a trainer made of the module, once "
-            "it has (of Accelerate what prepare() returned)"
+            "it has (of Accelerate what prepare() returned)",
+            has_backend=True,
         )
     raise InvalidArgument(
         f"robustify takes one DistributedDataParallel at a time, got a {kind} with {len(found)}: "

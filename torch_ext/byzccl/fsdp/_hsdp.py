@@ -123,7 +123,8 @@ class Replicas:
             reduced, self._reduced = self._reduced, []
             copies, self._copies = self._copies, []
         assert exchange is not None
-        if not self._selections.select("", exchange.finish, partial(self._measure, copies)):
+        measure = partial(self._measure, copies)
+        if not self._selections.select(self._selections.name, exchange.finish, measure):
             return
         for each in reduced:
             each.land()
@@ -137,8 +138,7 @@ class Replicas:
 
 def in_shard_order(ranks: torch.Tensor, like: ParameterGroup) -> torch.Tensor:
     """Returns `ranks` [replicas, shards] with each row in the order of the shards of `like`."""
-    shards = like.shard_group
-    own = [dist.get_rank()] if shards is None else dist.get_process_group_ranks(shards)
+    own = like.shard_ranks
     # A rank's shard is its rank in the process group, and torch usually sorts a group's ranks.
     rows = ranks.sort().values if own == sorted(own) else ranks
     if own not in rows.tolist():

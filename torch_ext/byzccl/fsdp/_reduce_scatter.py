@@ -109,7 +109,7 @@ class GroupReduceScatter(RobustReduceScatter):
     def _finish_before_gather(self) -> None:
         """On the CPU, an all-gather blocks this thread too, and would not name a lost rank."""
         if is_in_backward():
-            self._selections.finish_deferred()
+            self._selections.passes.finish_deferred()
 
     def _restore_earlier(self) -> None:
         """An exception in the next group must not lose what earlier passes have accumulated."""
@@ -155,7 +155,7 @@ class GroupReduceScatter(RobustReduceScatter):
             if stream is not None:  # This stream reuses the input, and reads the gradients.
                 torch.cuda.current_stream(shard.device).wait_stream(stream)
 
-        self._selections.defer(finish)
+        self._selections.passes.defer(finish)
 
 
 class SplitReduceScatter(GroupReduceScatter):

@@ -17,8 +17,11 @@ from byzccl._training import robust_state, setting
 from byzccl._training.voters import MeshCommunicator, Voters, ranks
 from byzccl.communicator import Communicator
 from byzccl.errors import Error
+from byzccl.fsdp._expert_checks import ExpertReports
+from byzccl.fsdp._experts import ExpertSelections, check_vote
 from byzccl.fsdp._selections import Selections
 from byzccl.machine import this_machine
+from byzccl.options import StepOptions, is_default
 from byzccl.report import Report
 
 
@@ -29,6 +32,10 @@ class Robust(_robust.Robust):
     gradients of all ranks. Under HSDP it selects once per backward pass, over the gradients of all
     replicas (docs/reference/training.md has exceptions). With `mean` a step equals FSDP's own up to
     rounding.
+
+    Experts on a smaller mesh have selections among their own replicas. Those of this rank's experts
+    appear in reports() and `altered`, which therefore differ between ranks. Everything else refers
+    to the voters of the largest mesh (docs/guide/experts.md).
 
     A failed reduction raises its error from `backward()`, and stores it in `error`. The gradients
     of that step are unspecified, so skip the optimizer's step. The next step begins cleanly, unless
@@ -46,20 +53,53 @@ class Robust(_robust.Robust):
         self.communicators = self._communicators
         """One communicator for each mesh whose ranks share parameters."""
         self._selections = selections
+        self._experts: list[ExpertSelections] = []
         if voters is not None:
             self._begin_job(selections.watched, voters)
+
+    def _add_experts(self, communicator: Communicator, arguments: Mapping[str, Any]) -> Selections:
+        """Returns the selections for the parameters that only the ranks of `communicator` hold."""
+        is_recipe = self.against is not None and is_default(arguments["rule"])
+        experts = ExpertSelections(self._selections, self.communicators[0], communicator, is_recipe)
+        self._experts.append(experts)
+        experts.name = f"experts {len(self._experts)}"
+        self.communicators = self._communicators = (*self.communicators, communicator)
+        self._job.monitor.add(ExpertReports(experts))
+        return experts
+
+    def _use_rule(self, rule: _C.Rule) -> None:
+        super()._use_rule(rule)
+        for experts in self._experts:
+            experts.use_rule(rule)
+
+    def _use_vote(self, step: StepOptions) -> None:
+        if self._has_experts:
+            check_vote(step)
+        super()._use_vote(step)
+
+    @property
+    def altered(self) -> tuple[int, ...]:
+        """For each voter, the selections in which it was an outlier, with this rank's experts."""
+        counts = list(super().altered)
+        for experts in self._experts:
+            for voters, count in zip(experts.dense_voters, experts.counts().altered, strict=True):
+                for voter in voters:
+                    counts[voter] += count
+        return tuple(counts)
 
     @property
     def error(self) -> Exception | None:
         """The exception of the last backward pass; None if it succeeded."""
-        return self._selections.error or self._selections.tally.late_error()
+        return self._selections.passes.error or self._selections.tally.late_error()
 
     def reports(self) -> dict[str, Report]:
         """Returns each parameter group's last report, by the name of its module.
 
-        A selection over the whole model has the name "", like the root module.
+        A selection over the whole model has the name "", like the root module. One over all
+        experts of a mesh has a name such as "experts 1".
         """
-        return self._selections.reports()
+        every = self._selections, *self._experts
+        return {name: report for each in every for name, report in each.reports().items()}
 
     def _wait_for_failure(self) -> Exception | None:
         try:
@@ -70,7 +110,8 @@ class Robust(_robust.Robust):
 
     def _begin_step(self) -> None:
         """Ends the last step, and lets the watch process it. Raises SuspectError."""
-        self._selections.begin_step()
+        for each in (*self._experts, self._selections):
+            each.begin_step()
         if self._watch is not None:
             self._watch.look()
 
@@ -91,6 +132,8 @@ class Robust(_robust.Robust):
             if history := self._selections.history(name):
                 history.load(values)
         self._selections.begin_step()
+        for experts in self._experts:
+            experts.restart()
 
 
 def over_groups(

@@ -12,11 +12,11 @@ import torch
 
 from byzccl import _C
 from byzccl._distributed import injection
-from byzccl._torch.autograd import at_end_of_backward, current_task, is_in_backward
 from byzccl._training import capture
 from byzccl._watch.rank_watch import Watch
 from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument, TransportError
+from byzccl.fsdp._passes import Passes
 from byzccl.fsdp._watch import WatchedSelections
 from byzccl.options import CommunicatorOptions, StepOptions
 from byzccl.pending import Pending
@@ -30,22 +30,20 @@ All ranks must call these functions in the same order, once each.
 """
 
 
-def _nothing() -> None:
-    pass
-
-
 def _refuse_capture() -> None:
     raise capture.refusal("of this framework, only of DDP and FSDP2")
 
 
 class Selections:
-    """The rule, the reports of its selections by name, and the error of the last backward pass."""
+    """The rule among one set of voters, and the reports of its selections by name."""
 
     def __init__(
         self, rule: RuleLike, n: int, voter: int, options: CommunicatorOptions, step: StepOptions
     ) -> None:
         """`voter` is this process's index among the n voters."""
         self.n = n
+        self.name = ""
+        """That of a selection over all parameters of these voters."""
         self._options = options
         self._is_captured = False
         self.step = step
@@ -60,19 +58,15 @@ class Selections:
         self.histories: dict[str, _C.HistoryFilter] = {}
         """The history filter of each selection that has one, by name."""
         self._voter = voter
-        self.error: Exception | None = None
+        self.passes = Passes()
         self._tamper = injection.current().tamper
         self._pending: dict[str, _C.Pending] = {}
-        self.before_step: Callable[[], None] = _nothing
-        """Called before the first reduction of each backward pass."""
+        self.of_step: dict[str, _C.Pending] = {}
+        """The selections since begin_step(), by name."""
         self.before_capture: Callable[[], None] = _refuse_capture
         """Called before each reduction that a CUDA graph captures."""
         self._captured: list[tuple[str, _C.Pending]] = []
         self._device = torch.device("cpu")
-        self._task = -1
-        """The autograd graph task that was seen last."""
-        self._deferred: Callable[[], None] = _nothing
-        self._in_step = False
 
     def use_rule(self, rule: _C.Rule) -> None:
         """Sets the rule for later selections. Raises InvalidArgument if it is unusable here."""
@@ -130,55 +124,23 @@ class Selections:
     def begin_step(self) -> None:
         """Makes the next selection the first of its step. A step that never ends has no limit."""
         self.watched.end_step()
+        self.of_step.clear()
         for budget in self.budgets:
             budget.begin_step()
-
-    def enter(self) -> None:
-        """Called before FSDP reduces a parameter group. Begins a step in a new backward pass."""
-        task = current_task()
-        if task == -1:  # finalize_backward() completes the last pass, and errors are raised at once
-            self.error = None
-        elif task != self._task:
-            self._task = task
-            at_end_of_backward(self._end_step)
-            if not self._in_step:
-                self._in_step, self.error = True, None
-                self._deferred = _nothing  # An exception may have ended the last pass.
-                try:
-                    self.before_step()
-                except Exception as error:
-                    self.fail_later(error)
-
-    def _end_step(self) -> None:
-        # FSDP may reduce more groups in later callbacks of this task.
-        self._task, self._in_step = current_task(), False
-
-    def abandon_step(self) -> None:
-        """Ends the step, even if an exception ended its backward pass. Not for use in a pass."""
-        self._in_step, self._deferred = False, _nothing
 
     @property
     def waits_for_hosts(self) -> bool:
         """Whether the hosts audit or filter each reduction, so that a wait takes many rounds."""
         return self.step.history or self._options.integrity == "audited"
 
-    def defer(self, finish: Callable[[], None]) -> None:
-        """Leaves `finish` to the next finish_deferred(), or to the end of the backward pass."""
-        self._deferred = finish
-        at_end_of_backward(self.finish_deferred)
-
-    def finish_deferred(self) -> None:
-        finish, self._deferred = self._deferred, _nothing
-        finish()
-
     def begin(self, gradient: torch.Tensor) -> None:
         """Called before `gradient` is sent. An injected fault changes it here."""
-        self.enter()
+        self.passes.enter()
         if self._tamper is not None:
             try:
                 self._tamper(gradient)
             except Exception as error:  # the other ranks still wait for this gradient
-                self.fail_later(error)
+                self.passes.fail_later(error)
         self._device = gradient.device
 
     def start(
@@ -266,15 +228,15 @@ class Selections:
                 is_late=self._device.type != "cpu",
             )
         except TransportError as error:
-            self.error = error
+            self.passes.error = error
             raise  # at once: FSDP's next all-gather might wait for a lost rank
         except Error as error:
-            self.fail_later(error)
+            self.passes.fail_later(error)
             return False
         if captures:
             self._captured.append((name, pending._core))
         else:
-            self._pending[name] = pending._core
+            self._pending[name] = self.of_step[name] = pending._core
         return True
 
     def reports(self) -> dict[str, Report]:
@@ -287,20 +249,3 @@ class Selections:
                 if name not in last or replayed.step > last[name].step:
                     last[name] = replayed
         return {name: read(each) for name, each in last.items()}
-
-    def fail_later(self, error: Exception) -> None:
-        """Defers `error` to the end of the backward pass. Only the first error is raised.
-
-        FSDP does not recover from an exception in the middle of a pass: later passes would skip its
-        final callbacks.
-        """
-        if self.error is None:
-            self.error = error
-        if not is_in_backward():
-            raise error
-        at_end_of_backward(self._raise)
-
-    def _raise(self) -> None:
-        self.finish_deferred()  # The error ends the callbacks, and other ranks may not have one.
-        if self.error is not None:
-            raise self.error

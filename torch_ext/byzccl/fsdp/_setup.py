@@ -8,11 +8,9 @@ from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from typing_extensions import Unpack
 
-from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._elastic.replica_guard import ReplicaGuard
 from byzccl._health.model import WeakModel
@@ -22,15 +20,15 @@ from byzccl._probe import prober
 from byzccl._probe.survey import Layout
 from byzccl._torch import fsdp
 from byzccl._torch.autograd import is_in_backward
-from byzccl._torch.fsdp_groups import ParameterGroup, groups_of, outermost, ranks_of
+from byzccl._torch.fsdp_groups import ParameterGroup, groups_of, outermost
 from byzccl._torch.isolation import is_isolated
 from byzccl._training import capture, checkpoints, coverage, setting
-from byzccl.communicator import Communicator
+from byzccl._training.refusals import unsupported
 from byzccl.errors import Error, InvalidArgument
-from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
-from byzccl.fsdp._reduce_scatter import GroupReduceScatter, SplitReduceScatter
-from byzccl.fsdp._robust import Robust, over_groups, over_rows
-from byzccl.fsdp._tensor_parallel import TensorParallel
+from byzccl.fsdp._expert_checks import GroupReplicas
+from byzccl.fsdp._experts import announce, check_vote
+from byzccl.fsdp._meshes import Mesh, meshes_of
+from byzccl.fsdp._robust import Robust
 from byzccl.options import DEFAULT_RULE, FsdpKeywords, shows
 from byzccl.rule import RuleLike
 
@@ -41,21 +39,18 @@ class _Steps:
     The reductions drive it, so it does not depend on which forward method the program calls.
     """
 
-    def __init__(
-        self, model: torch.nn.Module, groups: list[ParameterGroup], robust: Robust,
-        replicas: Replicas | None, split: TensorParallel | None,
-    ) -> None:  # fmt: skip
+    def __init__(self, model: torch.nn.Module, meshes: list[Mesh], robust: Robust) -> None:
         self._robust = robust
-        self._replicas = replicas
-        self._split = split
+        self._replicas = [mesh.replicas for mesh in meshes if mesh.replicas is not None]
         self._selections = robust._selections
+        self._passes = self._selections.passes
         self._coverage = coverage.Coverage([model])
         self._warned = False
-        for group in groups:
-            for module, name in group.places():
-                coverage.guard_by_name(module, name)
-            group.before_reduction(partial(self._before_reduction, group, self._reduction(group)))
-        self._selections.before_step = self._before_step
+        groups = {group: mesh for mesh in meshes for group in mesh.groups}
+        for group, mesh in groups.items():
+            ours = self._reduction(mesh, group)
+            group.before_reduction(partial(self._before_reduction, mesh, group, ours))
+        self._passes.before_step = self._before_step
         self._selections.before_capture = self._before_capture
         if any(group.device.type == "cuda" for group in groups):
             checkpoints.guard(model, robust)
@@ -64,26 +59,26 @@ class _Steps:
             hook: Callable[..., None] = torch.compiler.disable(self._before_forward)
             module.register_forward_pre_hook(hook, prepend=True, with_kwargs=True)
 
-    def _reduction(self, group: ParameterGroup) -> object:
-        return group.reduce_scatter if self._replicas is None else group.all_reduce_hook
+    def _reduction(self, mesh: Mesh, group: ParameterGroup) -> object:
+        return group.reduce_scatter if mesh.replicas is None else group.all_reduce_hook
 
-    def _before_reduction(self, group: ParameterGroup, ours: object) -> None:
-        self._selections.enter()
-        self._selections.finish_deferred()
-        if self._split is not None:
+    def _before_reduction(self, mesh: Mesh, group: ParameterGroup, ours: object) -> None:
+        self._passes.enter()
+        self._passes.finish_deferred()
+        if mesh.split is not None:
             try:
-                self._split.prepare(group)
+                mesh.split.prepare(group)
             except InvalidArgument as error:
-                self._selections.fail_later(error)
-        if self._reduction(group) is not ours:
-            what = "reduce-scatter" if self._replicas is None else "all-reduce hook"
-            self._selections.fail_later(
+                self._passes.fail_later(error)
+        if self._reduction(mesh, group) is not ours:
+            what = "reduce-scatter" if mesh.replicas is None else "all-reduce hook"
+            self._passes.fail_later(
                 Error(
                     f'the {what} of "{group.name}" was replaced after robustify, so no rule '
                     "reduces its gradients: byzccl needs it for itself"
                 )
             )
-        elif self._replicas is None and group.all_reduce_hook is not None and not self._warned:
+        elif mesh.replicas is None and group.all_reduce_hook is not None and not self._warned:
             self._warned = True
             say("unguarded-hook", module=group.name)
 
@@ -93,7 +88,7 @@ class _Steps:
         """Lets the watch raise its error before any work of the step is done."""
         # Activation checkpointing calls forward during backward.
         if not is_in_backward() and not is_isolated():
-            self._selections.abandon_step()
+            self._passes.abandon_step()
             self._robust._begin_step()
             device = self._robust.communicators[0].device
             if torch.is_grad_enabled() and capture.is_capturing(device):
@@ -105,85 +100,47 @@ class _Steps:
         self._selections.follow_replays(self._robust.communicators, self._robust._watch)
 
     def _before_step(self) -> None:
-        if self._replicas is not None:
-            self._replicas.forget()
+        for each in self._replicas:
+            each.forget()
         self._coverage.check()
         if self._robust._prober is not None:
             self._robust._prober.expect_forward()
         self._robust._begin_step()
 
 
-class _ShardCommunicator(Communicator):
-    """FSDP waits for each reduce-scatter, so NCCL needs no memory for overlapping all-reduces."""
-
-    _expects_reduce_scatter = True
-
-
-def _over_shards(groups: list[ParameterGroup], arguments: Mapping[str, Any]) -> Robust:
-    """Sets up FSDP: each rank's gradient is a vote, and each rank gets its shard of the result."""
-    places = [(g.shard_group, g.device) for g in groups if g.shard_group is not None]
-    if len(sizes := {ranks.size() for ranks, _ in places}) != 1:
-        raise InvalidArgument(
-            f"every parameter must be sharded over as many ranks, got {sorted(sizes)}"
-        )
-    distinct = list(dict.fromkeys(places))
-    robust = over_groups(distinct, arguments, _ShardCommunicator)
-    for group, index in zip(groups, map(distinct.index, places), strict=True):
-        communicator = robust.communicators[index]
-        reduction = GroupReduceScatter(group, communicator, robust._selections, index)
-        group.module.set_custom_reduce_scatter(reduction)
-    return robust
+def _join(
+    experts: Sequence[Mesh], dense: Mesh, robust: Robust, arguments: Mapping[str, Any]
+) -> None:
+    """Experts with one voter keep FSDP's own reduction."""
+    robust._has_experts, ranks = True, dense.ranks.numel()
+    parts = [(dense.elements(ranks), len(dense.ranks), robust.rule)]
+    for each in experts:
+        rule = each.join(robust, arguments).rule if len(each.ranks) > 1 else "mean"
+        parts.append((each.elements(ranks), len(each.ranks), rule))
+    if robust.communicators[0].rank == 0:
+        announce(parts)
 
 
-def _over_split_shards(
-    groups: list[ParameterGroup], arguments: Mapping[str, Any], split: TensorParallel
-) -> Robust:
-    """Sets up FSDP with tensor parallelism: each tensor-parallel group's gradient is a vote."""
-    robust = over_rows(split.layout.ranks, groups[0], arguments)
-    for group in groups:
-        reduction = SplitReduceScatter(group, robust.communicators[0], robust._selections, split)
-        group.module.set_custom_reduce_scatter(reduction)
-    return robust
+def _ids_of(mesh: Mesh, model: WeakModel) -> Callable[[], set[int]]:
+    """Finds the parameters by name, because the monitor must not keep the model alive."""
+    ids = {id(parameter) for group in mesh.groups for parameter in group.parameters}
+    names = {name for name, each in model().parameters.items() if id(each) in ids}
+    return lambda: {id(each) for name, each in model().parameters.items() if name in names}
 
 
-def _over_replicas(
-    groups: list[ParameterGroup],
-    arguments: Mapping[str, Any],
-    mesh: DeviceMesh | None,
-    split: TensorParallel | None,
-) -> tuple[Robust, Replicas]:
-    """Sets up HSDP: each replica's gradient is a vote, and each rank gets a shard of the result."""
-    meshes = [ranks_of(group.mesh if mesh is None else mesh) for group in groups]
-    if not all(torch.equal(each, meshes[0]) for each in meshes):
-        raise InvalidArgument("all parameters must have the same mesh of replicas and shards")
-    rows = in_shard_order(meshes[0], groups[0]) if split is None else split.layout.ranks
-    robust = over_rows(rows, groups[0], arguments)
-    reduction = Replicas(robust.communicators[0], robust._selections, split)
-    for group in groups:
-        if group.replicate_group is not None:
-            group.mesh.replicate_process_group = Unreduced(group.replicate_group)
-        group.module.set_all_reduce_hook(partial(reduction.reduce, group))
-    return robust, reduction
-
-
-def _check_probes(groups: Sequence[ParameterGroup]) -> None:
+def _check_probes(groups: Sequence[ParameterGroup], has_experts: bool) -> None:
     """Raises InvalidArgument if the ranks that hold the model differ between parameters."""
-    shards = (group.shard_group for group in groups if group.shard_group is not None)
-    if len({tuple(dist.get_process_group_ranks(group)) for group in shards}) > 1:
+    if has_experts or len({tuple(group.shard_ranks) for group in groups}) > 1:
         raise InvalidArgument(f"probe_every {prober.NEEDS}")
 
 
 def _prober_of(
-    model: WeakModel,
-    robust: Robust,
-    split: TensorParallel | None,
-    has_replicas: bool,
-    settings: prober.Settings,
+    model: WeakModel, robust: Robust, mesh: Mesh, settings: prober.Settings
 ) -> prober.Prober:
     """Describes the ranks of a model under FSDP2 or HSDP to the probe."""
     communicator = robust.communicators[0]
-    computing = 1 if split is None else split.layout.peers.size()
-    holding = communicator._options.parts if has_replicas else communicator.size
+    computing = 1 if mesh.split is None else mesh.split.layout.peers.size()
+    holding = communicator._options.parts if mesh.replicas else communicator.size
     layout, steps = Layout(computing, holding), robust._selections.watched
     return prober.Prober(communicator, layout, model, steps, robust._job, settings)
 
@@ -208,6 +165,10 @@ def robustify(
     one bad rank makes its replica bad. The ranks of a tensor-parallel group share their vote, and
     parameters that are not sharded among them count as copies.
 
+    Parameter groups on a smaller mesh, such as experts, are reduced among the ranks of that mesh,
+    with an f that fits their number. One message gives the share of the parameters that is guarded
+    (docs/guide/experts.md).
+
     byzccl.options describes the keywords, and byzccl.ddp.robustify `verify_every`,
     `save_operands`, `may_differ`, `probe_every`, `log`, `exclude_file` and `on_fault`.
 
@@ -215,14 +176,14 @@ def robustify(
 
     - fully_shard was applied to nothing in the model
     - other code has already changed how its gradients are reduced
-    - its parameters have different meshes (under FSDP: meshes of different sizes)
-    - tensor parallelism is combined with `mesh`, or uses several meshes or dimensions, as expert
-      parallelism does
+    - its meshes differ in size, and the largest does not contain the ranks of the others
+    - tensor parallelism is combined with `mesh`, or uses several meshes or dimensions
     - the rule is unknown, needs more voters, cannot run with the algorithm, or needs its previous
       output (centered_clipping)
     - an option of DDP is given: robust_buffers, compress, survive, momentum or ranks_per_voter
+    - `weights`, `participating` or `probe_every` is given for a model with experts
     - `verify_every`, `probe_every` or `log` is given, and parameters are sharded over different
-      groups
+      groups of the same size
 
     Args:
         mesh: the two-dimensional mesh (replicate, shard), for HSDP in which fully_shard was given
@@ -237,35 +198,37 @@ def robustify(
         raise InvalidArgument("nothing in the model has parameters under fully_shard")
     for group in groups:
         if not group.reduces_by_torch:
-            raise InvalidArgument(
+            raise unsupported(
                 f'the gradients of "{group.name}" are reduced by something else already: a custom '
                 "reduce-scatter or an all-reduce hook"
             )
-    replicated = {group.replicate_group is not None for group in groups}
-    if len(replicated) != 1:
-        raise InvalidArgument("some parameters have replicas and some have none")
+    dense, *experts = meshes_of(groups, mesh)
+    has_experts = len(dense.groups) < len(groups)
     if probes.every:
-        _check_probes(groups)
-    split = None
-    if any(group.is_split_further for group in groups):
-        _C.check_training(is_tensor_parallel=True, has_mesh=mesh is not None)
-        split = TensorParallel(groups)
-    reduction = None
-    if mesh is not None or replicated == {True}:
-        robust, reduction = _over_replicas(groups, arguments, mesh, split)
-    elif split is not None:
-        robust = _over_split_shards(groups, arguments, split)
-    else:
-        robust = _over_shards(groups, arguments)
-    shards = [group.shard_group.size() for group in groups if group.shard_group is not None]
+        _check_probes(groups, has_experts)
+    if has_experts:
+        check_vote(setting.choose(arguments).step)
+    robust = dense.connect(arguments)
+    if has_experts:
+        _join(experts, dense, robust, arguments)
+    for group in (group for each in (dense, *experts) for group in each.groups):
+        for module, name in group.places():
+            coverage.guard_by_name(module, name)
+    reduced = [dense, *(each for each in experts if len(each.ranks) > 1)]
+    has_shards = any(len(group.shard_ranks) > 1 for group in groups)
     if robust._watch is not None:
-        described = WeakModel(model, fsdp.shards, has_shards=max(shards, default=1) > 1)
-        robust._job.describe(described)
-        robust._prober = _prober_of(described, robust, split, reduction is not None, probes)
-        if reduction is not None:
-            robust._job.monitor.add(ReplicaGuard(described, robust.communicators[0]))
-    _Steps(model, groups, robust, reduction, split)
+        weak = WeakModel(model, fsdp.shards, has_shards=has_shards or has_experts)
+        robust._job.describe(weak)
+        if not has_experts:
+            robust._prober = _prober_of(weak, robust, dense, probes)
+            if dense.replicas is not None:
+                robust._job.monitor.add(ReplicaGuard(weak, robust.communicators[0]))
+        for index, each in enumerate(reduced):
+            if has_experts and each.replicas is not None:
+                guard = GroupReplicas(weak, robust.communicators, index, _ids_of(each, weak))
+                robust._job.monitor.add(guard)
+    _Steps(model, reduced, robust)
     is_first = robust.communicators[0].rank == 0
-    if robust.against == "attackers" and max(shards, default=1) > 1 and is_first:
+    if robust.against == "attackers" and has_shards and is_first:
         say("shards-trusted")
     return robust

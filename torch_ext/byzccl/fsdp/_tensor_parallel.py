@@ -18,8 +18,9 @@ from torch.distributed.tensor import DTensor
 
 from byzccl._torch.autograd import accumulation_hooks
 from byzccl._torch.fsdp_groups import ParameterGroup
+from byzccl._training.refusals import unsupported
 from byzccl._training.tensor_parallel import Layout, Share, is_copy
-from byzccl.errors import Error, InvalidArgument
+from byzccl.errors import Error
 from byzccl.fsdp._buffer_layout import BufferLayout
 
 
@@ -94,13 +95,13 @@ def _mesh_of(groups: list[ParameterGroup]) -> DeviceMesh:
     if not all(torch.equal(mesh.mesh, ranks) for mesh in meshes) or not all(
         torch.equal(group.mesh.mesh.mesh, ranks[..., own]) for group in groups
     ):
-        raise InvalidArgument(
-            "with tensor parallelism, all parameters must have the same data-parallel mesh, and "
-            "all split ones the same one-dimensional tensor-parallel mesh. Otherwise, as under "
-            "expert parallelism, the ranks that share a vote differ between parameters"
+        raise unsupported(
+            "with tensor parallelism, dense parameters must have the same data-parallel mesh, and "
+            "all split ones the same one-dimensional tensor-parallel mesh. Otherwise the ranks "
+            "that share a vote differ between parameters"
         )
     if not all((ranks.diff(dim=d) > 0).all() for d in range(ranks.ndim)):
-        raise InvalidArgument(
+        raise unsupported(
             "with tensor parallelism, the ranks must ascend along each dimension of the mesh, "
             f"because process groups may order them differently otherwise; got {ranks.tolist()}"
         )

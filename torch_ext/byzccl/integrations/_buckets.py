@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from byzccl import fsdp
 from byzccl._elastic.replica_guard import ReplicaGuard
 from byzccl._health.model import WeakModel
 from byzccl._torch.autograd import is_in_backward
+from byzccl.fsdp._expert_checks import GroupReplicas
 from byzccl.fsdp._robust import over_groups
 from byzccl.fsdp._selections import Wait
 
@@ -31,10 +33,12 @@ def describe(
     stepped: Callable[[torch.nn.Module], Iterable[torch.Tensor]],
     *,
     has_shards: bool,
+    reduced_by: Callable[[Sequence[int]], set[int]] | None = None,
 ) -> None:
     """Tells the monitor about the model. `has_shards` if each rank updates only a part.
 
     `stepped(module)` gives the tensors that the optimizer updates, which may be master weights.
+    With experts, `reduced_by(ranks)` gives the ids of the tensors whose replicas those ranks hold.
     """
 
     def parameters(root: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -44,9 +48,15 @@ def describe(
 
     if has_shards:
         robust._job.describe(WeakModel(module, has_shards=True))
-    else:
-        robust._job.describe(model := WeakModel(module, parameters))
-        robust._job.monitor.add(ReplicaGuard(model, robust.communicators[0], has_masters=True))
+        return
+    robust._job.describe(model := WeakModel(module, parameters, has_shards=robust._has_experts))
+    monitor, communicators = robust._job.monitor, robust.communicators
+    if reduced_by is None:
+        monitor.add(ReplicaGuard(model, communicators[0], has_masters=True))
+        return
+    for index, each in enumerate(communicators):
+        ids = partial(reduced_by, each.global_ranks)
+        monitor.add(GroupReplicas(model, communicators, index, ids, has_masters=True))
 
 
 def before_each_pass(model: torch.nn.Module, call: Callable[[], None]) -> None:
@@ -71,10 +81,11 @@ def joined(tensors: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
 class BucketReducer:
     """Runs one selection for each bucket, in which each rank of a group is one vote."""
 
-    def __init__(self, robust: fsdp.Robust) -> None:
+    def __init__(self, robust: fsdp.Robust, index: int = 0) -> None:
+        """`index` is that of the communicator among the model's. Experts have the later ones."""
         self.robust = robust
-        self._selections = robust._selections
-        self._communicator = robust.communicators[0]
+        self._selections = (robust._selections, *robust._experts)[index]
+        self._communicator = robust.communicators[index]
         self._reductions = 0
 
     def reductions(self) -> int:

@@ -63,8 +63,10 @@ class TokenVotes:
         """
         robust, weights = self._robust, _weights_of(counts, voters, carries_count)
         rule, participating = robust.rule, robust.participating
-        # Weights that the program has set take precedence.
-        if robust.weights is not None or min(weights) == max(weights) or not self._prepare(weights):
+        # Weights that the program has set take precedence. A scale would reach the experts of other
+        # ranks, where no weight can undo it.
+        is_fixed = robust.weights is not None or robust._has_experts
+        if is_fixed or min(weights) == max(weights) or not self._prepare(weights):
             yield 1
             return
         own = weights[self.voter]

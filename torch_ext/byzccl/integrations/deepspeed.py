@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Robust gradients in a DeepSpeed engine, with ZeRO stages 0 to 3.
+"""Robust gradients in a DeepSpeed engine, with ZeRO stages 0 to 3, experts and pipelines.
 
 DeepSpeed has no communication hook, and it sums gradients and norms over the same process group.
 The adapter therefore wraps the few methods that sum gradients. While one of them runs, a stand-in
@@ -9,7 +9,8 @@ for DeepSpeed's communication backend passes its sums to the rule.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -23,10 +24,13 @@ from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
 from byzccl._torch.requirements import require
 from byzccl._torch.tensors import copy_all
-from byzccl._training import coverage, setting
+from byzccl._training import coverage, refusals, setting
 from byzccl._training.zero_padding import clear_padding
+from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument
+from byzccl.fsdp._experts import announce, check_vote
 from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect, describe
+from byzccl.integrations._deepspeed_pipeline import tie_after_reduction, uses_tied_gradients_early
 from byzccl.integrations._needs import needs
 from byzccl.integrations._wrapping import around
 from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, TrainingKeywords, shows
@@ -35,9 +39,12 @@ from byzccl.rule import RuleLike
 with needs("deepspeed"):
     import deepspeed
     from deepspeed.comm import comm
+    from deepspeed.moe.utils import is_moe_param
     from deepspeed.runtime.base_optimizer import ZeROOptimizer
     from deepspeed.runtime.zero.stage3 import DeepSpeedZeroOptimizer_Stage3
     from deepspeed.runtime.zero.stage_1_and_2 import DeepSpeedZeroOptimizer
+
+_Ranks = tuple[int, ...]
 
 _VERSION = "0.20."
 """The wrapped methods are private, so another version may sum gradients elsewhere."""
@@ -47,16 +54,18 @@ def _unsupported_mode(engine: Any) -> str | None:
     """Returns the engine's feature that the adapter cannot guard, with the reason, or None."""
     split = "the ranks of one replica would select separately"
     bypass = "its gradients would bypass the rule"
+    stages = engine.num_stages if engine.pipeline_parallelism else 1
     found = {
         f"quantized ZeRO++: {bypass}": engine.zero_quantized_gradients(),
         f"ZenFlow: {bypass}": engine.zenflow,
         f"DeepCompile: {bypass}": engine.is_deepcompile_active(),
-        f"pipeline parallelism: {split}": engine.pipeline_parallelism,
-        f"tensor parallelism: {split}": engine.mp_world_size > 1 or engine.autotp_size() > 1,
+        "tied layers under ZeRO with offloading or Muon: the stages' copies could diverge": (
+            uses_tied_gradients_early(engine)
+        ),
+        f"tensor parallelism: {split}": engine.mp_world_size > stages or engine.autotp_size() > 1,
         "sequence parallelism: its ranks hold parts of one gradient, not votes": (
             engine.sequence_parallel_size > 1
         ),
-        "mixtures of experts: experts are reduced over other groups": engine.has_moe_layers,
         "sparse gradients: the rules need dense vectors": any(
             getattr(module, "sparse", False) is True for module in engine.module.modules()
         ),
@@ -64,14 +73,52 @@ def _unsupported_mode(engine: Any) -> str | None:
     return next((mode for mode, is_used in found.items() if is_used), None)
 
 
+def _ranks_of(group: dist.ProcessGroup | None) -> _Ranks:
+    return tuple(dist.get_process_group_ranks(group or dist.group.WORLD))
+
+
+def _group_of(engine: Any, parameter: Any) -> Any:
+    """Returns the process group of the ranks that hold replicas of this parameter."""
+    if engine.has_moe_layers and is_moe_param(parameter):
+        return engine.expert_data_parallel_group[parameter.group_name]
+    return engine.seq_data_parallel_group
+
+
+def _connect(engine: Any, arguments: Mapping[str, Any]) -> dict[_Ranks, BucketReducer]:
+    """Returns a reducer for each set of replicas. The first is the largest that is trained."""
+    n = engine.seq_data_parallel_group.size()
+    groups, elements = dict[_Ranks, dist.ProcessGroup](), Counter[_Ranks]()
+    for parameter in engine.module.parameters():
+        ranks = _ranks_of(group := _group_of(engine, parameter))
+        groups.setdefault(ranks, group)
+        elements[ranks] += parameter.requires_grad * _size(parameter) * n // len(ranks)
+    if all(len(ranks) == n for ranks in groups):
+        group = engine.seq_data_parallel_group
+        return {_ranks_of(group): connect(group, engine.device, arguments)}
+    check_vote(setting.choose(arguments).step)
+    dense = max(groups, key=lambda ranks: (elements[ranks] > 0, len(ranks)))
+    reducers = {dense: connect(groups[dense], engine.device, arguments)}
+    robust = reducers[dense].robust
+    robust._has_experts, parts = True, [(elements[dense], len(dense), robust.rule)]
+    for ranks in (ranks for ranks in groups if set(ranks) < set(dense)):
+        rule, options = "mean", vars(robust.communicators[0]._options)
+        if len(ranks) > 1:
+            communicator = Communicator(groups[ranks], device=engine.device, **options)
+            rule = robust._add_experts(communicator, arguments).rule
+            reducers[ranks] = BucketReducer(robust, len(reducers))
+        parts.append((elements[ranks], len(ranks), rule))
+    if robust.communicators[0].rank == 0:
+        announce(parts)
+    return reducers
+
+
 class _RobustBackend:
     """Replaces DeepSpeed's communication backend while DeepSpeed sums gradients."""
 
-    def __init__(self, group: dist.ProcessGroup, reducer: BucketReducer) -> None:
-        self._ranks = dist.get_process_group_ranks(group)
-        self._reducer = reducer
+    def __init__(self, reducers: Mapping[_Ranks, BucketReducer]) -> None:
+        self._reducers = reducers
         self._plain: Any = None
-        self._factor = 1
+        self._divisor = 1
         self._padded: Sequence[torch.Tensor] = ()
         self.elements = 0
         """The number of elements, without padding, that the rule has seen since this was reset."""
@@ -81,8 +128,8 @@ class _RobustBackend:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._plain, name)
 
-    def intercept(self, owner: object, name: str, factor: int, *, is_padded: bool = False) -> None:
-        """Replaces all sums in a method of `owner` by `factor` times the aggregate.
+    def intercept(self, owner: object, name: str, divisor: int, *, is_padded: bool = False) -> None:
+        """Replaces each sum of n terms in `owner`'s method by n / `divisor` times the aggregate.
 
         With `is_padded`, the method's first argument lists the parameters that it reduce-scatters.
         """
@@ -90,7 +137,7 @@ class _RobustBackend:
         @around(owner, name)
         def robust(method: Any, *arguments: Any, **keywords: Any) -> Any:
             self._padded = arguments[0] if is_padded else ()
-            self._factor = factor
+            self._divisor = divisor
             self._plain, comm.cdb = comm.cdb, self
             try:
                 return method(*arguments, **keywords)
@@ -98,9 +145,7 @@ class _RobustBackend:
                 comm.cdb, self._padded = self._plain, ()
 
     def all_reduce(self, tensor: torch.Tensor, op: Any, group: Any, async_op: bool) -> None:
-        self._check(op, group, async_op)
-        wait = self._reducer.start(self._next_bucket(tensor.numel()), tensor, self._factor)
-        wait()
+        self._reduce(self._checked(op, group, async_op), tensor.numel(), tensor)
 
     def reduce(self, tensor: torch.Tensor, dst: int, op: Any, group: Any, async_op: bool) -> None:
         """Every rank needs the report, and only `dst` reads the tensor afterwards."""
@@ -114,26 +159,32 @@ class _RobustBackend:
         group: Any,
         async_op: bool,
     ) -> None:
-        self._check(op, group, async_op)
+        among = self._checked(op, group, async_op)
         counts = list(map(_size, self._padded)) or [input_tensor.numel()]
-        clear_padding(input_tensor, counts, len(self._ranks))
-        name = self._next_bucket(sum(counts))
-        wait = self._reducer.start(name, input_tensor, self._factor, output_tensor)
-        wait()
+        clear_padding(input_tensor, counts, len(among))
+        self._reduce(among, sum(counts), input_tensor, output_tensor)
 
-    def _check(self, op: Any, group: Any, async_op: bool) -> None:
-        among = dist.get_process_group_ranks(group or dist.group.WORLD)
-        if op != comm.ReduceOp.SUM or async_op or among != self._ranks:
+    def _checked(self, op: Any, group: Any, async_op: bool) -> _Ranks:
+        among = _ranks_of(group)
+        if op != comm.ReduceOp.SUM or async_op or (len(among) > 1 and among not in self._reducers):
+            known = " or ".join(str(list(ranks)) for ranks in self._reducers)
             raise Error(
-                f"byzccl guards blocking sums over the ranks {self._ranks}, but DeepSpeed reduces "
-                f"gradients with {op} and async_op={async_op} over the ranks {among}"
+                f"byzccl guards blocking sums over the ranks {known}, but DeepSpeed reduces "
+                f"gradients with {op} and async_op={async_op} over the ranks {list(among)}"
             )
+        return among
 
-    def _next_bucket(self, elements: int) -> str:
-        """Counts a reduction, and returns the name of its bucket."""
+    def _reduce(
+        self, among: _Ranks, elements: int, bucket: torch.Tensor, shard: torch.Tensor | None = None
+    ) -> None:
+        name, factor = f"bucket {self.buckets}", len(among) / self._divisor
         self.buckets += 1
         self.elements += elements
-        return f"bucket {self.buckets - 1}"
+        if among in self._reducers:
+            wait = self._reducers[among].start(name, bucket, factor, shard)
+            wait()
+        else:  # No other rank has these experts.
+            (bucket if shard is None else shard.copy_(bucket)).mul_(factor)
 
 
 def _after(owner: object, name: str, call: Callable[[], None]) -> None:
@@ -169,6 +220,26 @@ def _stepped(engine: Callable[[], Any], module: torch.nn.Module) -> list[torch.T
     return [parameter for group in groups for parameter in group["params"]]
 
 
+def _original_groups(optimizer: Any) -> list[list[torch.Tensor]]:
+    """Returns the parameters that DeepSpeed has replaced by float32 copies in param_groups."""
+    names = ("bit16_groups", "bf16_groups", "fp16_groups")
+    return next((getattr(optimizer, name) for name in names if hasattr(optimizer, name)), [])
+
+
+def _reduced_by(weak: Callable[[], Any], ranks: Sequence[int]) -> set[int]:
+    """Returns the ids of the parameters and master weights whose replicas are on `ranks`."""
+    engine = weak()
+    groups = {id(each): _group_of(engine, each) for each in engine.module.parameters()}
+    for index, originals in enumerate(_original_groups(engine.optimizer)):
+        masters = engine.optimizer.param_groups[index]["params"]
+        own = [_group_of(engine, each) for each in originals]
+        if len(masters) < len(own):  # One flat tensor has them all.
+            own = [min(own, key=dist.get_world_size)]
+        groups.update(zip(map(id, masters), own, strict=False))
+    wanted = {group for group in set(groups.values()) if _ranks_of(group) == tuple(ranks)}
+    return {key for key, group in groups.items() if group in wanted}
+
+
 class _Steps:
     """Runs the watch between steps, and refuses to apply gradients that no rule has seen.
 
@@ -179,11 +250,7 @@ class _Steps:
     def __init__(self, engine: Any, backend: _RobustBackend, reducer: BucketReducer) -> None:
         self._engine, self._backend, self._robust = engine, backend, reducer.robust
         optimizer = engine.optimizer
-        # DeepSpeed's optimizers replace the entries of param_groups with float32 copies.
-        names = ("bit16_groups", "bf16_groups", "fp16_groups")
-        self._groups: list[list[torch.Tensor]] = next(
-            (getattr(optimizer, name) for name in names if hasattr(optimizer, name)), []
-        )
+        self._groups = _original_groups(optimizer)
         is_zero = isinstance(optimizer, ZeROOptimizer)
         reduced = list(chain(*self._groups) if is_zero else engine.module.parameters())
         coverage.guard(engine, reduced, reducer.reductions)
@@ -200,11 +267,18 @@ class _Steps:
         """The size of each gradient that has changed since the last comparison."""
         self._reduced = self._missed = 0
         around(engine, "_take_model_step")(self._checked_step)
-        _after(engine, "step", self._begin_step)
-        before_each_pass(engine, self._begin_step)
+        if engine.pipeline_parallelism:
+            around(engine, "train_batch")(self._train_batch)
+        else:
+            _after(engine, "step", self._begin_step)
+            before_each_pass(engine, self._begin_step)
         _after(engine, "buffered_allreduce_fallback", self._compare)
         if hasattr(optimizer, "independent_gradient_partition_epilogue"):
             _after(optimizer, "independent_gradient_partition_epilogue", self._compare)
+
+    def _train_batch(self, train: Any, *arguments: Any, **keywords: Any) -> Any:
+        self._begin_step()
+        return train(*arguments, **keywords)
 
     def _begin_step(self) -> None:
         self._backend.buckets = 0
@@ -264,6 +338,9 @@ def robustify(
     the keywords. The result is the same kind of object as under FSDP, with reports that are named
     "bucket 0", "bucket 1" and so on.
 
+    Experts are reduced among the ranks that hold their replicas (docs/guide/experts.md). Each stage
+    of a pipeline selects separately, and the gradients of tied layers are added after that.
+
     DeepSpeed waits for each result. Stages 2 and 3 reduce every micro-batch separately, and stage 3
     divides gradients by n first, so the radius of `clip` is n times larger there.
 
@@ -273,8 +350,9 @@ def robustify(
     Raises InvalidArgument for
 
     - another version of DeepSpeed than 0.20, or an engine that is robust already
-    - quantized ZeRO++, ZenFlow, DeepCompile, mixtures of experts and sparse gradients
-    - tensor, pipeline and sequence parallelism
+    - quantized ZeRO++, ZenFlow, DeepCompile and sparse gradients
+    - tensor and sequence parallelism
+    - tied layers in a pipeline under ZeRO, together with offloading or Muon
     - a rule or an option that byzccl.fsdp.robustify rejects
 
     `engine.step()` raises Error if some gradients of that step have bypassed the rule. It logs a
@@ -285,7 +363,7 @@ def robustify(
     if not isinstance(engine, deepspeed.DeepSpeedEngine):
         raise WrongType(f"engine must be a DeepSpeedEngine, got {type_name(engine)}")
     if not deepspeed.__version__.startswith(_VERSION):
-        raise InvalidArgument(
+        raise refusals.unsupported(
             f"byzccl knows where DeepSpeed {_VERSION}x sums gradients, but this is DeepSpeed "
             f"{deepspeed.__version__}"
         )
@@ -293,28 +371,32 @@ def robustify(
     if "allreduce_bucket" in vars(engine):
         raise InvalidArgument("the gradients of this engine are reduced by a rule already")
     if mode := _unsupported_mode(engine):
-        raise InvalidArgument(f"byzccl does not support DeepSpeed's {mode}")
+        raise refusals.unsupported(f"byzccl does not support DeepSpeed's {mode}")
 
-    group = engine.seq_data_parallel_group
-    reducer = connect(group, engine.device, arguments)
+    reducers = _connect(engine, arguments)
+    reducer = next(iter(reducers.values()))
     is_zero = isinstance(engine.optimizer, ZeROOptimizer)
     stepped = partial(_stepped, weakref.ref(engine))
-    describe(reducer.robust, engine.module, stepped, has_shards=is_zero)
-    backend = _RobustBackend(group, reducer)
-    # The aggregate is a mean already. Without DeepSpeed's division, nothing has to scale it.
-    factor = 1 if engine.gradient_average else group.size()
+    reduced_by = partial(_reduced_by, weakref.ref(engine)) if engine.has_moe_layers else None
+    describe(reducer.robust, engine.module, stepped, has_shards=is_zero, reduced_by=reduced_by)
+    backend = _RobustBackend(reducers)
+    # The aggregate is a mean already. Without DeepSpeed's division, only that of experts is scaled,
+    # whose sum it also divides by the number of all data-parallel ranks.
+    divisor = engine.seq_data_parallel_group.size() if engine.gradient_average else 1
     engine.gradient_average = False
-    backend.intercept(engine, "allreduce_bucket", factor)
+    backend.intercept(engine, "allreduce_bucket", divisor)
     optimizer = engine.optimizer
     if isinstance(optimizer, DeepSpeedZeroOptimizer):
         optimizer.gradient_average = False
-        backend.intercept(optimizer, "allreduce_bucket", factor)
+        backend.intercept(optimizer, "allreduce_bucket", divisor)
         if optimizer.cpu_offload:
             _copy_results_back(optimizer)
-        backend.intercept(optimizer, "gradient_reduction_w_predivide", factor)
+        backend.intercept(optimizer, "gradient_reduction_w_predivide", divisor)
     elif isinstance(optimizer, DeepSpeedZeroOptimizer_Stage3):
         private = "_DeepSpeedZeroOptimizer_Stage3__"
-        backend.intercept(optimizer, private + "avg_scatter_contiguous_grads", group.size())
-        backend.intercept(optimizer, private + "avg_scatter_grads", group.size(), is_padded=True)
+        backend.intercept(optimizer, private + "avg_scatter_contiguous_grads", 1)
+        backend.intercept(optimizer, private + "avg_scatter_grads", 1, is_padded=True)
+    if engine.pipeline_parallelism:
+        tie_after_reduction(engine)
     _Steps(engine, backend, reducer)
     return reducer.robust

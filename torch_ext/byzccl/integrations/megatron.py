@@ -20,7 +20,7 @@ from byzccl._compatibility import WrongType
 from byzccl._distributed import launch_order
 from byzccl._inputs.arguments import type_name
 from byzccl._inputs.timeouts import Timeout
-from byzccl._training import coverage, setting
+from byzccl._training import coverage, refusals, setting
 from byzccl.errors import Error, InvalidArgument
 from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect, describe
 from byzccl.integrations._needs import needs
@@ -233,16 +233,15 @@ def robustify(
     named = {k: v for k, v in dict(locals()).items() if k in TrainingKeywords.__annotations__}
     arguments = setting.arguments_of(rule, TrainingKeywords, named | unsupported, "Megatron-Core")
     if not isinstance(model, DistributedDataParallel):
-        raise WrongType(
-            f"model must be Megatron-Core's DistributedDataParallel, got {type_name(model)}"
-        )
+        said = f"model must be Megatron-Core's DistributedDataParallel, got {type_name(model)}"
+        raise WrongType(str(refusals.unsupported(said)))
     if megatron.core.__version__ != _VERSION:
-        raise InvalidArgument(
+        raise refusals.unsupported(
             f"byzccl knows where Megatron-Core {_VERSION} reduces gradients, but this is "
             f"Megatron-Core {megatron.core.__version__}"
         )
     if mode := _unsupported_mode(model):
-        raise InvalidArgument(f"byzccl does not support Megatron-Core's {mode}")
+        raise refusals.unsupported(f"byzccl does not support Megatron-Core's {mode}")
     if not model.bucket_groups:
         raise InvalidArgument("the model has no trainable parameters")
     if any(map(_is_guarded, model.bucket_groups)):

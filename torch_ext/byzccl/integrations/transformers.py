@@ -18,6 +18,7 @@ from byzccl._torch.autograd import accumulation_hooks
 from byzccl._torch.fsdp_groups import groups_of
 from byzccl._torch.requirements import require
 from byzccl._training import coverage
+from byzccl._training.refusals import unsupported
 from byzccl._training.voters import MeshCommunicator
 from byzccl._watch import watching
 from byzccl.errors import FaultyDeviceError, InvalidArgument
@@ -199,7 +200,7 @@ class RobustCallback(TrainerCallback):
         has_peers = trainer.accelerator.num_processes > 1
         if has_peers and not _is_parallel(trainer):
             if trainer.is_distributed_loading_by_transformers:
-                raise InvalidArgument(
+                raise unsupported(
                     "all ranks compute one gradient together, so a rule has nothing to compare. "
                     "Give DistributedConfig an fsdp_size or a dp_replicate_size of at least 3"
                 )
