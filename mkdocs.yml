@@ -57,6 +57,7 @@ nav:
   - Guides:
       - guide/ddp.md
       - guide/fsdp.md
+      - guide/experts.md
       - guide/backend.md
       - guide/frameworks.md
       - guide/flower.md

@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
 """A model that torchtitan has built and parallelized. Its Trainer itself needs a GPU."""
 
+from dataclasses import replace
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -10,27 +12,39 @@ import torchtitan.distributed.parallel_dims
 from torch.distributed.fsdp import FSDPModule
 from torchtitan.config import JobConfig
 from torchtitan.distributed import ParallelDims
+from torchtitan.models import deepseek_v3
 from torchtitan.models.llama3 import Transformer, TransformerModelArgs, parallelize_llama
+from torchtitan.models.moe import utils as moe_utils
 from torchtitan.train import Trainer
 
 import byzccl
-from ranks import run
+from byzccl.attack import inject
+from ranks import listen, run
 from torchrun import N, load
 
+LLAMA = TransformerModelArgs(dim=32, n_layers=2, n_heads=2, vocab_size=64, max_seq_len=16)
+_DEBUG = deepseek_v3.deepseekv3_args["debugmodel"]
+DEEPSEEK = replace(
+    _DEBUG, vocab_size=64, dim=48, inter_dim=48, moe_inter_dim=24, n_layers=3, n_heads=2,
+    kv_lora_rank=16, qk_nope_head_dim=8, qk_rope_head_dim=8, v_head_dim=8, max_seq_len=16,
+    moe_args=replace(_DEBUG.moe_args, use_grouped_mm=False),
+)  # fmt: skip
+"""The debug model of DeepSeek-V3, with fewer and narrower layers."""
 
-def model_part(replicas: int = N, shards: int = 1, tp: int = 1) -> torch.nn.Module:
+
+def model_part(replicas=N, shards=1, tp=1, ep=1, args=LLAMA, dtype="float32") -> torch.nn.Module:
     """Builds the model as Trainer.__init__ does, but on the CPU."""
     torchtitan.distributed.parallel_dims.device_type = "cpu"
     config = JobConfig()
     config.activation_checkpoint.mode = "none"
     config.parallelism.disable_loss_parallel = True
-    args = TransformerModelArgs(dim=32, n_layers=2, n_heads=2, vocab_size=64, max_seq_len=16)
-    others = {"cp": 1, "pp": 1, "ep": 1, "etp": 1, "world_size": replicas * shards * tp}
-    dims = ParallelDims(dp_replicate=replicas, dp_shard=shards, tp=tp, **others)
-    config.training.mixed_precision_param = "float32"
+    others = {"cp": 1, "pp": 1, "etp": 1, "world_size": replicas * shards * tp}
+    dims = ParallelDims(dp_replicate=replicas, dp_shard=shards, tp=tp, ep=ep, **others)
+    config.training.mixed_precision_param = dtype
     with torch.device("meta"):
-        model = Transformer(args)
-    model = parallelize_llama(model, dims, config)
+        model = (Transformer if args is LLAMA else deepseek_v3.DeepSeekV3Model)(args)
+    parallelize = parallelize_llama if args is LLAMA else deepseek_v3.parallelize_deepseekv3
+    model = parallelize(model, dims, config)
     for module in model.modules():
         if isinstance(module, FSDPModule):
             module.set_force_sum_reduction_for_comms(True)  # Gloo has no PREMUL_SUM
@@ -62,3 +76,50 @@ def test_the_trainer_of_the_example(monkeypatch, tmp_path):
         return trainer.robust[0].rule, trainer.robust[0].report().step
 
     assert run(N, body, limit=120) == [("clipped_mean(f=1,centered=1)", 2)] * N
+
+
+@pytest.fixture
+def experts_on_cpu(monkeypatch):
+    """The router counts with a kernel that only CUDA has, and permutes with one of Triton."""
+    monkeypatch.setattr(torch, "histc", lambda x, bins, **_: x.bincount(minlength=bins))
+    permute = partial(moe_utils.generate_permute_indices, use_cpu=True)
+    monkeypatch.setattr(moe_utils, "generate_permute_indices", permute)
+
+
+def losses_of(model, seed, steps, lr=0.02):
+    """A few tokens make up most of the text, so the routing is uneven."""
+    optimizer, losses = torch.optim.SGD(model.parameters(), lr, foreach=False), []
+    for step in steps:
+        torch.default_generator.manual_seed(100 * step + seed)
+        x = (63 * torch.rand(4, 16) ** 4).long()
+        optimizer.zero_grad()
+        loss = torch.nn.functional.cross_entropy(model(x).flatten(0, 1).float(), x.flatten() + 1)
+        loss.backward()
+        optimizer.step()
+        losses.append(loss.item())
+    return losses
+
+
+@pytest.mark.usefixtures("experts_on_cpu")
+@pytest.mark.parametrize(
+    ("sizes", "dtype"),
+    [((1, 6, 1, 2), "float32"), ((1, 6, 1, 2), "bfloat16"), ((3, 2, 1, 2), "float32")],
+    ids=["FSDP2", "bfloat16", "HSDP"],
+)
+def test_deepseek_learns_as_without_byzccl_and_survives_a_spike(sizes, dtype):
+    def body(rank):
+        plain, model = (model_part(*sizes, DEEPSEEK, dtype) for _ in range(2))
+        expected, said, spike = losses_of(plain, rank, range(12)), listen(), torch.zeros(1)
+        assert expected[-1] < expected[0] / 2
+        with inject(tamper=lambda x: x[:1].add_(spike)):
+            robust = byzccl.robustify(model, against="faults", verify_every=4)
+        close = 1e-4 if dtype == "float32" else 0.02
+        assert losses_of(model, rank, range(8)) == pytest.approx(expected[:8], rel=close)
+        assert robust.metrics()["byzccl/last_clean_step"] == 4
+        assert said == [] and not any(robust.altered)
+        assert robust.reports()["experts 1" if sizes[0] > 1 else "layers.1.moe.experts"].n == 3
+        spike += 1e6 * (rank == 3)
+        assert losses_of(model, rank, range(8, 12)) == pytest.approx(expected[8:], rel=0.1)
+        assert [each.rank for each in robust.suspects()] == [1 if sizes[0] > 1 else 3]
+
+    run(6, body, limit=400)

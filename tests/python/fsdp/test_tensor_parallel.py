@@ -177,6 +177,19 @@ def test_a_mismatch_is_raised_on_all_and_the_next_step_begins_cleanly(rank):
 
 
 @on_ranks(4)
+def test_split_layers_may_have_a_smaller_mesh_than_the_rest(rank):
+    mesh = mesh_of(2, 2)
+    plain, model = split(mesh), split(mesh)
+    for each in (plain, model):
+        for layer in (each[0], each[2]):
+            fully_shard(layer, mesh=mesh["shard"])
+        fully_shard(each)
+    robust = byzccl.robustify(model, "mean")
+    torch.testing.assert_close(train(model, rank // 2, 2), train(plain, rank // 2, 2))
+    assert {name: each.n for name, each in robust.reports().items()} == {"": 4, "0": 2, "2": 2}
+
+
+@on_ranks(4)
 def test_refusals(rank):
     mesh = mesh_of(2, 2)
 
@@ -185,10 +198,6 @@ def test_refusals(rank):
             byzccl.robustify(model, "mean", **options)
 
     refused(model_on(mesh), "mesh cannot be combined with tensor parallelism", mesh=mesh)
-    experts = split(mesh)
-    for layer in (experts[0], experts[2]):
-        fully_shard(layer, mesh=mesh["shard"])
-    refused(fully_shard(experts), "as under expert parallelism")
     by_hand = split(mesh)
     by_hand.own = torch.nn.Parameter(torch.ones(2 + 2 * (rank % 2)))
     refused(sharded(by_hand, mesh=mesh["shard"]), "they count as copies")

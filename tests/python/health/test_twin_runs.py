@@ -27,7 +27,7 @@ from ranks import listen, run
 pytestmark = pytest.mark.fresh_ranks  # A fault replaces torch's collectives.
 
 STEPS, EVERY = 20, 4
-JOBS = "Ddp", "Accumulation", "Fsdp", "Hsdp", "Pipeline", "Experts"
+JOBS = "Ddp", "Accumulation", "Fsdp", "Hsdp", "Pipeline", "Experts", "ShardedExperts"
 FAULTS = "device", "link", "weight", "NaN loss", "NaN buffer", "infinite state"
 NOT_COVERED = {("Fsdp", "weight"): "compared with no replica"}
 """Only these may go unnoticed, and the advice must then have these words."""

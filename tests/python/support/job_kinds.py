@@ -119,3 +119,18 @@ class Experts(Ddp):
         for layer, group in (self.net[0], None), (self.net[2], self.replicas):
             for each in layer.parameters():
                 dist.all_reduce(each.grad, group=group)
+
+
+class ShardedExperts(Experts):
+    """The same experts under HSDP, on a mesh of their own."""
+
+    entries = ("robustify",)
+    passes = Ddp.passes
+
+    def wrap(self):
+        mesh = init_device_mesh("cpu", (3, 1, 2), mesh_dim_names=("r", "s", "e"))
+        self.net[1].register_forward_hook(
+            lambda _, __, x: all_to_all_single_autograd(x, None, None, mesh.get_group("e")).clone()
+        )
+        fully_shard(self.net[2], mesh=mesh["r", "s"])
+        return fully_shard(self.net, mesh=mesh["r", "e"])

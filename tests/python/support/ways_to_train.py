@@ -8,6 +8,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
+from mixtures import Mixture, mesh_with
 from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -58,6 +59,8 @@ class Way:
     """The ranks' data differ, so the recipe against attackers cannot use the plain mean."""
     has_statistics: bool = False
     wrappers: tuple[str, ...] = ("ddp", "fsdp2")
+    ranks: int = 4
+    stages: int = 1
 
     def wrap(self, network, wrapper):
         if wrapper == "ddp":
@@ -136,6 +139,53 @@ class Classes(Way):
     def error(self, model):
         labels = torch.randint(CLASSES, (HELD_OUT,))
         return (model(self.inputs(labels)).argmax(1) != labels).float().mean()
+
+
+class Experts(Classes):
+    """Two experts have three replicas each. One gets a few tokens in a step, or none."""
+
+    def network(self):
+        return Mixture(mesh_with(dp=3, ep=2).get_group("ep"), outputs=CLASSES)
+
+    def wrap(self, network, wrapper):
+        policy = MixedPrecisionPolicy(self.dtype)
+        return network.shard(mesh_with(dp=6), mesh_with(dp=3, ep=2)["dp"], mp_policy=policy)
+
+
+class Pipeline(Classes):
+    """Ranks 0 to 2 have the first stage, and send its output with the labels to ranks 3 to 5."""
+
+    def network(self):
+        whole = super().network()
+        return whole[:3] if dist.get_rank() < 3 else whole[3]
+
+    def wrap(self, network, wrapper):
+        mesh = mesh_with(pp=2, dp=3)["dp"]
+        if wrapper == "ddp":
+            return DistributedDataParallel(network, process_group=mesh.get_group())
+        return fully_shard(network, mesh=mesh)
+
+    def hidden(self, model, count):
+        labels, rank = torch.randint(CLASSES, (count,)), dist.get_rank()
+        x = model(self.inputs(labels)) if rank < 3 else torch.empty(count, 32)
+        for each in x.detach(), labels:
+            dist.send(each, rank + 3) if rank < 3 else dist.recv(each, rank - 3)
+        return x, labels
+
+    def loss(self, model):
+        (x, labels), rank = self.hidden(model, BATCH), dist.get_rank()
+        if rank < 3:
+            dist.recv(gradient := torch.empty_like(x), rank + 3)
+            return (x * gradient).sum()
+        x.requires_grad_().register_hook(lambda gradient: dist.send(gradient, rank - 3))
+        return F.cross_entropy(model(x), labels)
+
+    def error(self, model):
+        (x, labels), error = self.hidden(model, HELD_OUT), torch.zeros(())
+        if dist.get_rank() >= 3:
+            error = (model(x).argmax(1) != labels).float().mean()
+        dist.broadcast(error, 3)
+        return error
 
 
 class GroupByGroup(Classes):
@@ -293,6 +343,9 @@ WAYS = {
     "batch norm": Classes(goal=0.13, steps=50, has_statistics=True),
     "skewed classes": Classes(goal=0.12, is_skewed=True),
     "group by group": GroupByGroup(goal=0.12, optimizer=partial(_with_a_group_each, lr=0.01)),
+    "experts": Experts(goal=0.12, ranks=6, wrappers=("fsdp2",)),
+    "experts, bfloat16": Experts(goal=0.12, ranks=6, wrappers=("fsdp2",), dtype=torch.bfloat16),
+    "pipeline": Pipeline(goal=0.12, ranks=6, stages=2),
     "linear probe": LinearProbe(goal=0.12),
     "sharded momentum": Classes(
         goal=0.12, optimizer=partial(ShardedMomentum, lr=0.05), wrappers=("ddp",)

@@ -81,13 +81,13 @@ def train(name, wrapper, recipe, rank):
 
 @cache
 def outcomes(name, wrapper, recipe=None):
-    return run(RANKS, partial(train, name, wrapper, recipe), limit=300)
+    return run(WAYS[name].ranks, partial(train, name, wrapper, recipe), limit=300)
 
 
 def expected_warnings(way, wrapper, recipe, rank):
     """Returns the patterns of the warnings that must appear once, and of those that may."""
     required, allowed = [], []
-    if (recipe, wrapper, rank) == ("attackers", "fsdp2", 0):
+    if (recipe, wrapper, rank % (way.ranks // way.stages)) == ("attackers", "fsdp2", 0):
         required.append("any rank can rewrite its shard")
     if (recipe, wrapper) == ("faults", "ddp") and way.has_statistics:
         required.append(r"DDP broadcasts rank 0's buffers .*running_mean")
@@ -122,7 +122,7 @@ def test_a_recipe_learns_what_plain_pytorch_learns(name, wrapper, recipe):
     selects = way.is_skewed and recipe == "attackers"
     tolerance = way.tolerance * (2 if selects else 1)
     # Plain FSDP is slower, and learns the same as DDP unless it casts or has buffers to update.
-    baseline = wrapper if way.dtype or way.has_statistics else "ddp"
+    baseline = wrapper if way.dtype or way.has_statistics else way.wrappers[0]
     pairs = zip(outcomes(name, baseline), outcomes(name, wrapper, recipe), strict=True)
     for rank, (plain, guarded) in enumerate(pairs):
         assert plain.error < way.goal < plain.first_error - 10 * tolerance, "the task is unfit"
