@@ -44,12 +44,13 @@ EXTENSION_MAY_INCLUDE = {
     "store": "common",
     "tensor": "common",
     "verify": "common store tensor transport backend",
-    "ddp": "common tensor rendezvous",
+    "replicas": "common tensor verify",
+    "ddp": "common tensor rendezvous replicas",
     "transport": "common store",
     "rendezvous": "common store transport",
     "elastic": "common store tensor rendezvous",
     "backend": "common tensor transport rendezvous",
-    "bindings": "common store tensor transport rendezvous elastic ddp backend verify",
+    "bindings": "common store tensor transport rendezvous elastic ddp backend verify replicas",
 }
 
 # The modules of public headers. All others belong to "base".

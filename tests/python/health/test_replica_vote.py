@@ -9,8 +9,8 @@ from monitors import Scripted
 from torch import nn
 
 import byzccl
+from byzccl._C import is_rounding, sketches
 from byzccl._health.may_differ import matches
-from byzccl._health.rounding import is_rounding, sketches
 from byzccl._verify.observed_replicas import ObservedReplicas
 from byzccl.machine import Machine
 

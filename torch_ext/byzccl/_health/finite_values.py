@@ -3,9 +3,7 @@
 
 from __future__ import annotations
 
-import math
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -26,8 +24,6 @@ _ASSUMED_PASSES = 10
 """The reductions of one update, until an update has shown their number."""
 _FLOATS = torch.float16, torch.bfloat16, torch.float32, torch.float64
 _STATISTICS = "running_mean", "running_var"
-_PIECE = 2**24
-"""Counting needs a byte for each of so many elements."""
 
 
 class _Counts(NamedTuple):
@@ -70,24 +66,6 @@ def _state_tensors(state: object) -> Iterator[tuple[str, torch.Tensor]]:
     for key, value in state.items() if isinstance(state, Mapping) else [(0, state)]:
         for k, leaf in enumerate(filter(torch.is_tensor, pytree.tree_leaves(value))):
             yield f"the optimizer's state[{key!r}]" + f"[{k}]" * (k > 0), leaf
-
-
-def _counts_of(tensors: Sequence[torch.Tensor]) -> list[_Counts]:
-    """It reads a finite tensor once, and waits once for each device and dtype."""
-    counts, kinds = [_Counts()] * len(tensors), defaultdict[Any, list[int]](list)
-    for k, each in enumerate(tensors):
-        kinds[each.device, each.dtype].append(k)
-    for (device, _), places in kinds.items():
-        with torch.autocast(device.type, enabled=False):
-            ends = torch.stack([end for k in places for end in tensors[k].aminmax()])
-        for k, pair in zip(places, ends.view(-1, 2).tolist(), strict=True):
-            if not all(map(math.isfinite, pair)):
-                pieces = tensors[k].reshape(-1).split(_PIECE)
-                tests = torch.isnan, torch.isposinf, torch.isneginf
-                counts[k] = _Counts(
-                    *(sum(int(f(x).count_nonzero()) for x in pieces) for f in tests)
-                )
-    return counts
 
 
 def _allowance(saved: _Saved, first: _Counts) -> _Counts:
@@ -142,7 +120,8 @@ class FiniteValues(Inspection):
             elif _is_unreadable(saved.tensor):
                 gaps.append("NaN in sparse, 8-bit or subclassed tensors")
         bad, allowed = [], {}
-        for (saved, _), now in zip(dense, _counts_of([x for _, x in dense]), strict=True):
+        counts = map(_Counts._make, _C.count_non_finite([x for _, x in dense]))
+        for (saved, _), now in zip(dense, counts, strict=True):
             owner = saved.parameter or saved
             key = owner.root, owner.name, owner.tensor.shape
             if saved.parameter is None:

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple, TypeAlias
 
 import torch
 
+from byzccl._C import sketches
 from byzccl._health.checksums import digests, in_memory_order, values_of
 from byzccl._health.findings import Failed, Finding, NotCovered, Notice, Passed
 from byzccl._health.may_differ import Declaration, matches
 from byzccl._health.monitor import Inspection, Monitor
 from byzccl._health.replica_vote import Outcome, Report, Row, Vote
-from byzccl._health.rounding import sketches
 from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import saved_tensors
 from byzccl._torch.tensors import without_torch_function

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Judges the replicas of the same parameters by their checksums."""
+"""The reports and the outcome of the vote on replicas, which torch_ext/csrc/replicas/ holds."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from byzccl._health.rounding import is_rounding
+from byzccl import _C
 
 
 class Row(NamedTuple):
@@ -80,95 +80,18 @@ class Vote:
 
     def __init__(self) -> None:
         self.last = Outcome()
-        self._split: set[str] = set()
-        self._is_settled = True
-        """Whether all replicas have been equal since a parameter last had no majority."""
+        self._core = _C.ReplicaVote()
 
     def remember(self, outcome: Outcome) -> None:
         self.last = outcome
-        self._split.update(outcome.split)
-        self._is_settled = not outcome.unequal or (self._is_settled and not outcome.split)
+        self._core.remember(outcome.unequal, set(outcome.split))
 
     def judge(self, reports: Mapping[int, Report], faulty: Collection[int], out: Outcome) -> None:
         """Adds the result for one group of replicas to `out`. The `faulty` ranks have no vote."""
-        positions = {rank: each.position for rank, each in reports.items()}
-        voters = groups_of({k: x for k, x in positions.items() if k not in faulty} or positions)[0]
-        table, split = by_parameter(reports), set[str]()
-        odd = defaultdict[int, dict[str, bool]](dict)  # As Outcome.unequal, for each rank.
-        for key, rows in table.items():
-            first, *others = rows.values()
-            if all(row.checksum == first.checksum for row in others):
-                if names := {
-                    k for row in others for k, _ in row.state.items() ^ first.state.items()
-                }:
-                    out.own_state[key] = sorted(names.union(out.own_state.get(key, ())))
-                continue
-            votes = {k: rows[k].checksum for k in [k for k in voters if k in rows] or rows}
-            most = groups_of(votes)[0]
-            usual = rows[most[0]]
-            far = {
-                rank: not is_rounding(row.sketch, usual.sketch)
-                for rank, row in rows.items()
-                if row.checksum != usual.checksum
-            }
-            out.unequal[key] = out.unequal.get(key, False) or any(far.values())
-            # A replica within rounding breaks a tie against one beyond it.
-            if 2 * len(most) + (len({far[k] for k in far.keys() & votes}) > 1) <= len(votes):
-                split.add(key)
-            for rank, is_far in far.items():
-                odd[rank][key] = is_far
-
-        def find(kind: str, groups: list[list[int]], keys: Sequence[str]) -> None:
-            if keys:
-                name, more = next(iter(table[keys[0]].values())).name, len(keys) - 1
-                out.findings.append((kind, groups, name + f" and {more} more" * bool(more)))
-
-        unequal = {key for keys in odd.values() for key in keys}
-        if split or not self._is_settled:
-            split |= unequal & self._split
-        donors = [k for k in voters if split.issuperset(odd.get(k, ()))]
-        close = [
-            k for k in voters if not any(x for y, x in odd.get(k, {}).items() if y not in split)
-        ]
-        if 2 * len(split) > len(table) or 2 * len(close) <= len(voters) or not donors:
-            split = unequal  # Ranks may agree on a part by chance, such as an unused expert.
+        found = self._core.judge(dict(reports), set(faulty), out.unequal)
+        findings, repairs, out.unequal, split, own_state = found
+        out.findings += findings
+        out.repairs += repairs
         out.split = sorted(split.union(out.split))
-        for kind, is_far in ("tie", True), ("rounding", False):
-            if keys := [key for key in table if key in split and out.unequal[key] == is_far]:
-                groups = groups_of({rank: row.checksum for rank, row in table[keys[0]].items()})
-                find(kind, [ranks[:5] for ranks in groups[:5]], keys)
-        repairs = []
-        for rank in sorted(k for k in odd if not split.issuperset(odd[k])):
-            own = {key: is_far for key, is_far in odd[rank].items() if key not in split}
-            taken = self._to_overwrite(reports[rank], reports[donors[0]], own, rank in faulty)
-            groups = [[rank], donors[:5]]
-            find("damaged", groups, [key for key in taken if own[key]])
-            find("differs", groups, [key for key in own if own[key] and key not in taken])
-            find("rounding", groups, [] if any(own.values()) else list(own))
-            if taken := [key for key in taken if own[key] or 2 * len(donors) > len(voters)]:
-                repairs.append((rank, taken))
-        if repairs:
-            out.repairs.append((donors[:3], repairs))
-
-    def _to_overwrite(
-        self, own: Report, usual: Report, unequal: Mapping[str, bool], is_faulty: bool
-    ) -> list[str]:
-        """Leaves out what the program may have caused. That is still a difference."""
-        pairs = {key: (own.rows[key], usual.rows[key]) for key in unequal if key in usual.rows}
-        if own.position != usual.position:
-            return []
-        if is_faulty:
-            return list(pairs)
-        if own.agreements is not None:  # A Join before a restart has left no position.
-            trained = sum(row.writes is not None for row in own.rows.values())
-            has_loaded = own.agreements < 2 and any(a.state != b.state for a, b in pairs.values())
-            if has_loaded or 2 * len(pairs) > trained:
-                return []
-        # A fault adds no operation, but a drill such as `x[0] += 1` adds two.
-        return [
-            key
-            for key, (a, b) in pairs.items()
-            if a.writes is not None and b.writes is not None
-            if a.writes - b.writes <= (2 if unequal[key] else 0)
-            if unequal[key] or key not in self.last.unequal
-        ]
+        for key, names in own_state.items():
+            out.own_state[key] = sorted(names.union(out.own_state.get(key, ())))

@@ -123,8 +123,8 @@ void bind_node(py::module_& m);
 /// Adds ReducerHook, WatchSchedule and StepStatistics. Communicator must already be bound.
 void bind_reducer(py::module_& m);
 
-/// Adds Membership, Newcomers, and the functions of elastic/reduction_sequence.hpp and
-/// elastic/drift.hpp.
+/// Adds Membership, Newcomers, ReplicaVote, and the functions of elastic/reduction_sequence.hpp,
+/// elastic/drift.hpp and replicas/measurements.hpp.
 void bind_replicas(py::module_& m);
 
 /// Adds Report, Explained and explain().

@@ -12,6 +12,7 @@
 #include "torch_ext/csrc/elastic/drift.hpp"
 #include "torch_ext/csrc/elastic/membership.hpp"
 #include "torch_ext/csrc/elastic/newcomers.hpp"
+#include "torch_ext/csrc/replicas/vote.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -118,6 +119,43 @@ void bind_drift(py::module_& m) {
       py::arg("exchanges"), py::arg("step"), py::arg("has_state"), py::arg("match"));
 }
 
+/// Converts a byzccl._health.replica_vote.Report.
+replicas::Replica read_replica(py::handle report) {
+  using Count = std::optional<std::int64_t>;
+  replicas::Replica replica{.position = report.attr("position").cast<std::int64_t>(),
+                            .agreements = report.attr("agreements").cast<Count>()};
+  for (const auto& [key, row] : py::dict(report.attr("rows"))) {
+    replica.rows.push_back({key.cast<std::string>(), row.attr("name").cast<std::string>(),
+                            row.attr("checksum").cast<std::int64_t>(),
+                            row.attr("sketch").cast<replicas::Sketch>(),
+                            row.attr("state").cast<std::map<std::string, std::int64_t>>(),
+                            row.attr("writes").cast<Count>()});
+  }
+  return replica;
+}
+
+void bind_vote(py::module_& m) {
+  using replicas::ReplicaVote;
+  m.def("sketches", &replicas::sketches, py::arg("tensors"), NoGil());
+  m.def("is_rounding", &replicas::is_rounding, py::arg("own"), py::arg("usual"));
+  m.def("count_non_finite", &replicas::count_non_finite, py::arg("tensors"), NoGil());
+  py::class_<ReplicaVote>(m, "ReplicaVote")
+      .def(py::init<>())
+      .def("remember", &ReplicaVote::remember, py::arg("unequal"), py::arg("split"))
+      .def(
+          "judge",
+          [](const ReplicaVote& vote, const py::dict& reports, const std::set<int>& faulty,
+             const replicas::Unequal& unequal) {
+            std::map<int, replicas::Replica> by_rank;
+            for (const auto& [rank, report] : reports)
+              by_rank[rank.cast<int>()] = read_replica(report);
+            replicas::Outcome out{.unequal = unequal};
+            vote.judge(by_rank, faulty, out);
+            return py::make_tuple(out.findings, out.repairs, out.unequal, out.split, out.own_state);
+          },
+          py::arg("reports"), py::arg("faulty"), py::arg("unequal"));
+}
+
 /// A Python error that may mean a lost rank. If the ranks give up, the caller gets the original.
 struct PythonLoss : TransportError {
   PythonLoss(const py::error_already_set& error, std::vector<int> suspects)
@@ -179,6 +217,7 @@ void bind_membership(py::module_& m) {
 
 void bind_replicas(py::module_& m) {
   bind_drift(m);
+  bind_vote(m);
   bind_membership(m);
 }
 

@@ -1,0 +1,198 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/replicas/vote.hpp"
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <cstddef>
+
+namespace byzccl::torch::replicas {
+namespace {
+
+using Values = std::map<int, std::int64_t>;
+using RowsByRank = std::map<int, const Row*>;
+
+/// An outcome lists at most so many, so that it does not grow with the job.
+constexpr std::size_t kListed = 5, kDonors = 3;
+
+template <class T>
+std::vector<T> first_of(std::vector<T> items, std::size_t count) {
+  items.resize(std::min(count, items.size()));
+  return items;
+}
+
+template <class Items, class Predicate>
+Items those_of(Items items, const Predicate& is_kept) {
+  std::erase_if(items, [&](const auto& item) { return !is_kept(item); });
+  return items;
+}
+
+/// Returns the ranks with equal values, the largest group first.
+std::vector<Ranks> groups_of(const Values& values) {
+  std::vector<Ranks> groups;
+  std::map<std::int64_t, std::size_t> places;
+  for (const auto& [rank, value] : values) {
+    const auto [place, is_new] = places.try_emplace(value, groups.size());
+    (is_new ? groups.emplace_back() : groups[place->second]).push_back(rank);
+  }
+  std::ranges::sort(groups, [](const Ranks& a, const Ranks& b) {
+    return a.size() != b.size() ? a.size() > b.size() : a.front() < b.front();
+  });
+  return groups;
+}
+
+Values checksums_of(const RowsByRank& rows) {
+  Values checksums;
+  for (const auto& [rank, row] : rows) checksums[rank] = row->checksum;
+  return checksums;
+}
+
+/// Returns the largest group of ranks that have taken the same steps, in ascending order.
+Ranks voters_of(const std::map<int, Replica>& by_rank, const std::set<int>& faulty) {
+  Values all;
+  for (const auto& [rank, replica] : by_rank) all[rank] = replica.position;
+  const Values healthy = those_of(all, [&](const auto& x) { return !faulty.contains(x.first); });
+  return groups_of(healthy.empty() ? all : healthy).front();
+}
+
+void note_own_state(const Row& one, const Row& other, Outcome& out) {
+  for (const auto& [name, checksum] : one.state) {
+    const auto found = other.state.find(name);
+    if (found == other.state.end() || found->second != checksum)
+      out.own_state[one.key].insert(name);
+  }
+}
+
+/// Adds the ranks that differ from most in one parameter to `odd`. Returns whether there is a
+/// majority.
+bool compare_rows(const RowsByRank& rows, const Ranks& voters, std::map<int, Unequal>& odd,
+                  Outcome& out) {
+  const Values all = checksums_of(rows);
+  if (groups_of(all).size() == 1) {
+    for (const auto& [rank, row] : rows) {
+      note_own_state(*row, *rows.begin()->second, out);
+      note_own_state(*rows.begin()->second, *row, out);
+    }
+    return true;
+  }
+  Values votes =
+      those_of(all, [&](const auto& x) { return std::ranges::binary_search(voters, x.first); });
+  if (votes.empty()) votes = all;
+  const Ranks most = groups_of(votes).front();
+  const Row& usual = *rows.at(most.front());
+  bool has_near = false, has_far = false;
+  for (const auto& [rank, row] : rows) {
+    if (row->checksum == usual.checksum) continue;
+    const bool is_far = !is_rounding(row->sketch, usual.sketch);
+    odd[rank][usual.key] = is_far;
+    out.unequal[usual.key] |= is_far;
+    if (votes.contains(rank)) (is_far ? has_far : has_near) = true;
+  }
+  // A replica within rounding breaks a tie against one beyond it.
+  return 2 * most.size() + (has_near && has_far ? 1 : 0) > votes.size();
+}
+
+bool is_beyond_rounding(const Unequal& unequal) {
+  return std::ranges::any_of(unequal, [](const auto& each) { return each.second; });
+}
+
+}  // namespace
+
+void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<int>& faulty,
+                        Outcome& out) const {
+  if (by_rank.empty()) return;
+  const Ranks voters = voters_of(by_rank, faulty);
+  Keys keys;  // in the order of the model
+  std::map<std::string, RowsByRank> table;
+  for (const auto& [rank, replica] : by_rank) {
+    for (const Row& row : replica.rows) {
+      if (!table.contains(row.key)) keys.push_back(row.key);
+      table[row.key][rank] = &row;
+    }
+  }
+  std::map<int, Unequal> odd;
+  std::set<std::string> split, unequal;
+  for (const auto& [key, rows] : table) {
+    if (!compare_rows(rows, voters, odd, out)) split.insert(key);
+  }
+  for (const auto& [rank, own] : odd) {
+    for (const auto& [key, is_far] : own) unequal.insert(key);
+  }
+  if (!split.empty() || !is_settled_)
+    split.merge(those_of(unequal, [&](const auto& key) { return split_.contains(key); }));
+
+  const auto outvoted = [&](int rank) {
+    return those_of(odd[rank], [&](const auto& each) { return !split.contains(each.first); });
+  };
+  const Ranks donors = those_of(voters, [&](int rank) { return outvoted(rank).empty(); });
+  const Ranks near =
+      those_of(voters, [&](int rank) { return !is_beyond_rounding(outvoted(rank)); });
+  // Ranks may agree on a part by chance, such as an unused expert.
+  if (2 * split.size() > keys.size() || 2 * near.size() <= voters.size() || donors.empty())
+    split = unequal;
+  out.split.insert(split.begin(), split.end());
+
+  const auto find = [&](const char* kind, const std::vector<Ranks>& groups, const Keys& where) {
+    if (where.empty()) return;
+    const std::string more = where.size() > 1 ? concat(" and ", where.size() - 1, " more") : "";
+    out.findings.emplace_back(kind, groups, table.at(where.front()).begin()->second->name + more);
+  };
+  for (const bool is_far : {true, false}) {
+    const Keys tied = those_of(
+        keys, [&](const auto& key) { return split.contains(key) && out.unequal[key] == is_far; });
+    if (tied.empty()) continue;
+    std::vector<Ranks> groups = first_of(groups_of(checksums_of(table.at(tied.front()))), kListed);
+    for (Ranks& group : groups) group = first_of(group, kListed);
+    find(is_far ? "tie" : "rounding", groups, tied);
+  }
+  std::vector<std::pair<int, Keys>> repairs;
+  for (const auto& [rank, replica] : by_rank) {
+    const Unequal own = outvoted(rank);
+    if (own.empty()) continue;
+    const auto is_far = [&](const std::string& key) { return own.contains(key) && own.at(key); };
+    Keys taken = to_overwrite(replica, by_rank.at(donors.front()), own, faulty.contains(rank));
+    const auto is_left = [&](const auto& key) { return std::ranges::count(taken, key) == 0; };
+    const std::vector<Ranks> groups{Ranks{rank}, first_of(donors, kListed)};
+    find("damaged", groups, those_of(taken, is_far));
+    find("differs", groups, those_of(those_of(keys, is_far), is_left));
+    if (!is_beyond_rounding(own))
+      find("rounding", groups, those_of(keys, [&](const auto& key) { return own.contains(key); }));
+    if (2 * donors.size() <= voters.size()) taken = those_of(taken, is_far);
+    if (!taken.empty()) repairs.emplace_back(rank, std::move(taken));
+  }
+  if (!repairs.empty()) out.repairs.emplace_back(first_of(donors, kDonors), std::move(repairs));
+}
+
+/// Leaves out what the program may have caused. That is still a difference.
+Keys ReplicaVote::to_overwrite(const Replica& own, const Replica& usual, const Unequal& unequal,
+                               bool is_faulty) const {
+  if (own.position != usual.position) return {};
+  Keys all, unexplained;
+  std::size_t trained = 0;
+  bool has_other_state = false;
+  for (const Row& row : own.rows) {
+    if (row.writes) ++trained;
+    if (!unequal.contains(row.key)) continue;
+    const auto right = std::ranges::find(usual.rows, row.key, &Row::key);
+    if (right == usual.rows.end()) continue;
+    all.push_back(row.key);
+    has_other_state |= row.state != right->state;
+    const bool is_far = unequal.at(row.key);
+    // A fault adds no operation, but a drill such as `x[0] += 1` adds two.
+    if (!row.writes || !right->writes || *row.writes - *right->writes > (is_far ? 2 : 0)) continue;
+    if (is_far || !last_unequal_.contains(row.key)) unexplained.push_back(row.key);
+  }
+  if (is_faulty) return all;
+  if (own.agreements) {  // A Join before a restart has left no position.
+    const bool has_loaded = *own.agreements < 2 && has_other_state;
+    if (has_loaded || 2 * all.size() > trained) return {};
+  }
+  return unexplained;
+}
+
+void ReplicaVote::remember(Unequal unequal, const std::set<std::string>& split) {
+  split_.insert(split.begin(), split.end());
+  is_settled_ = unequal.empty() || (is_settled_ && split.empty());
+  last_unequal_ = std::move(unequal);
+}
+
+}  // namespace byzccl::torch::replicas

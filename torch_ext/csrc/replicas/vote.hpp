@@ -1,0 +1,73 @@
+// SPDX-License-Identifier: MIT
+// Judges the replicas of the same parameters by their checksums, for Python and for C++ loops.
+// docs/internals/replicas.md gives the reasons for its special cases.
+
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <optional>
+#include <set>
+#include <string>
+#include <tuple>
+#include <utility>
+#include <vector>
+
+#include "torch_ext/csrc/replicas/measurements.hpp"
+
+namespace byzccl::torch::replicas {
+
+using Ranks = std::vector<int>;
+using Keys = std::vector<std::string>;
+/// For each parameter that differs, whether it does so beyond rounding.
+using Unequal = std::map<std::string, bool>;
+
+/// What a rank reports about one parameter.
+struct Row {
+  std::string key;  ///< the same on the parameter's replicas
+  std::string name;
+  std::int64_t checksum = 0;
+  Sketch sketch = {};
+  /// The checksums of the tensors that optimizers keep for it.
+  std::map<std::string, std::int64_t> state = {};
+  /// The in-place operations since the replicas last agreed on it, if it may be overwritten.
+  std::optional<std::int64_t> writes = std::nullopt;
+};
+
+struct Replica {
+  std::vector<Row> rows = {};
+  std::int64_t position = 0;  ///< equal on ranks that have taken the same steps
+  /// Under Join, the checks since the last restart in which this replica equalled most.
+  std::optional<std::int64_t> agreements = std::nullopt;
+};
+
+struct Outcome {
+  /// Each has a kind ("damaged", "differs", "tie" or "rounding"), groups of ranks and a place.
+  std::vector<std::tuple<std::string, std::vector<Ranks>, std::string>> findings = {};
+  /// Each has some ranks with the right values, and the parameters that other ranks get.
+  std::vector<std::pair<Ranks, std::vector<std::pair<int, Keys>>>> repairs = {};
+  Unequal unequal = {};
+  std::set<std::string> split = {};  ///< No majority agrees on these.
+  /// The state that differs although its parameter is equal.
+  std::map<std::string, std::set<std::string>> own_state = {};
+};
+
+/// Finds what differs, and what of that may be overwritten. It is the same on all ranks.
+class ReplicaVote {
+ public:
+  /// Adds the result for one group of replicas to `out`. The `faulty` ranks have no vote.
+  void judge(const std::map<int, Replica>& by_rank, const std::set<int>& faulty,
+             Outcome& out) const;
+  /// Takes these parts of a check's outcome, on every rank.
+  void remember(Unequal unequal, const std::set<std::string>& split);
+
+ private:
+  Keys to_overwrite(const Replica& own, const Replica& usual, const Unequal& unequal,
+                    bool is_faulty) const;
+
+  Unequal last_unequal_;
+  std::set<std::string> split_;
+  bool is_settled_ = true;  // All replicas have been equal since a parameter last had no majority.
+};
+
+}  // namespace byzccl::torch::replicas
