@@ -4,6 +4,9 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -13,7 +16,9 @@ from byzccl import _C
 from byzccl._distributed import jobs
 from byzccl._distributed.reduction_sequence import reduce_without_lost
 from byzccl._inputs.arguments import group_of, is_no_member, warn_of_no_member
+from byzccl._inputs.timeouts import in_seconds
 from byzccl._inputs.votes import flag_of
+from byzccl._torch.compiler import break_graph
 from byzccl.communicator import Communicator
 from byzccl.errors import TransportError
 from byzccl.options import (
@@ -22,16 +27,24 @@ from byzccl.options import (
     StepOptions,
     collect,
     complete,
+    core_ranks_per_voter,
     shows,
 )
 from byzccl.pending import Pending
-from byzccl.rule import RuleLike, core_rule
+from byzccl.rule import RuleLike, core_rule, rule_text
 
 # There is one communicator for each combination of group, options, device and `survive`. A
 # communicator holds no reference to its group, so it is destroyed with the group.
 _Key = tuple[CommunicatorOptions, torch.device, bool]
 _cache: weakref.WeakKeyDictionary[dist.ProcessGroup, dict[_Key, Communicator]] = (
     weakref.WeakKeyDictionary()
+)
+
+_OF_OPERATOR = tuple(name for name in AllReduceKeywords.__annotations__ if name != "enforce")
+_NOT_IN_GRAPH = (
+    "byzccl.all_reduce cannot be part of a graph with async_op, enforce=False, a tensor that "
+    "requires a gradient, or a keyword that is not a constant. Use byzccl.functional.all_reduce, "
+    "or make the call outside of the compiled function."
 )
 
 
@@ -90,6 +103,18 @@ def device_of(tensor: object, group: dist.ProcessGroup) -> torch.device:
     return devices[-1] if devices else torch.device("cpu")
 
 
+def _operator_keywords(keywords: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Converts keywords for torch.ops.byzccl.all_reduce. Returns None if it cannot take them."""
+    given = {name: x for name, x in keywords.items() if not (name == "enforce" and x is True)}
+    for name, value in given.items():
+        is_constant = value is None or isinstance(value, (int, float, str, timedelta))
+        if name not in _OF_OPERATOR or not is_constant:
+            return None
+    given["timeout"] = in_seconds(given.get("timeout"))
+    given["ranks_per_voter"] = core_ranks_per_voter(given.get("ranks_per_voter", 1))
+    return given
+
+
 @shows(AllReduceKeywords)
 def all_reduce(
     tensor: torch.Tensor,
@@ -103,7 +128,8 @@ def all_reduce(
     """Replaces `tensor` by the aggregate of all ranks' tensors, bitwise identical on every rank.
 
     It works like torch.distributed.all_reduce: in place, returning None, or with `async_op` a
-    handle with wait() and is_completed(). A rank outside the group gets a warning and None.
+    handle with wait(), is_completed() and get_future(). A rank outside the group gets a warning and
+    None. Inside torch.compile, a blocking call becomes byzccl.functional.all_reduce and a copy.
 
     byzccl.options describes the keywords. Calls with the same CommunicatorOptions share a
     communicator. The first such call creates it, which is a collective operation. `survive` cannot
@@ -123,6 +149,14 @@ def all_reduce(
         previous: centered_clipping only: the rule's output of the previous step. It must be the
             same on all ranks and must not overlap `tensor`.
     """
+    if torch.compiler.is_dynamo_compiling() and not is_no_member(group):
+        given = _operator_keywords(keywords)
+        is_tracked = tensor.requires_grad and torch.is_grad_enabled()
+        if given is not None and not async_op and not is_tracked:
+            text, name = rule_text(rule), group_of(group).group_name
+            tensor.copy_(torch.ops.byzccl.all_reduce(tensor, text, name, previous, **given))
+            return None
+        break_graph(_NOT_IN_GRAPH)
     arguments = complete("all_reduce", AllReduceKeywords, keywords)
     if is_no_member(group):
         warn_of_no_member("byzccl.all_reduce")

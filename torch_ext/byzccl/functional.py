@@ -121,6 +121,7 @@ def _all_reduce(
     timeout: float | None = None,
     **given: Any,
 ) -> torch.Tensor:
+    """Takes precedence over the C++ kernel, so that forget() and Ctrl-C apply to the operator."""
     result = tensor.clone(memory_format=torch.contiguous_format)
     collectives.all_reduce(
         result, rule, _group_named(group), previous=previous, timeout=timeout, **_keywords(given)

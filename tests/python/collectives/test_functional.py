@@ -149,3 +149,27 @@ def test_compiled_mistake_is_a_value_error(rank):
     )
     with pytest.raises(Exception, match="krum needs f"):
         compiled(vector(rank))
+
+
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(2, limit=120)
+def test_the_call_in_place_compiles(rank: int) -> None:
+    def step(x: torch.Tensor, count: int) -> torch.Tensor:
+        byzccl.all_reduce(x[::2], "mean", weights=count, timeout=20, enforce=True)
+        byzccl.all_reduce(y := x * 2, byzccl.Median(), dist.group.WORLD)
+        return y
+
+    compiled = torch.compile(step, fullgraph=True, backend="aot_eager")
+    for count in (2, 3, 4):
+        x, wanted = vector(rank), vector(rank)
+        assert torch.equal(compiled(x, count + rank), step(wanted, count + rank))
+        assert torch.equal(x, wanted) and not torch.equal(x, vector(rank))
+
+    def overlapped(x: torch.Tensor) -> torch.Tensor:
+        byzccl.all_reduce(x, "mean", async_op=True).wait()
+        return x
+
+    with pytest.raises(RuntimeError, match=r"Use byzccl\.functional\.all_reduce"):
+        torch.compile(overlapped, fullgraph=True, backend="eager")(vector(rank))
+    with_break = torch.compile(overlapped, backend="eager")
+    assert torch.equal(with_break(vector(rank)), expected(2, "mean"))

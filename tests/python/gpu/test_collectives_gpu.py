@@ -142,6 +142,38 @@ def test_the_host_does_not_wait_for_the_device():
     on_gpus(3, body)
 
 
+@pytest.mark.parametrize("planned", [False, True])
+def test_a_future_orders_its_callbacks_and_the_stream_that_waits(planned):
+    def body(rank):
+        group = byzccl.Communicator(device="cuda", timeout=SECONDS, planned=planned)
+        x, side = torch.zeros(200, device="cuda"), torch.cuda.Stream()
+
+        def doubled(part, value):
+            future = group.all_reduce(part.fill_(value * rank), "median").get_future()
+            future = future.then(lambda done: done.value()[0].mul_(2))
+            with torch.cuda.stream(side):
+                return future.wait()
+
+        for part in x[:100], x[::2]:
+            for _ in range(2):  # This connects the ranks and loads the kernels.
+                doubled(part, 1)
+                torch.cuda.synchronize()
+            with held_stream():
+                out = doubled(part, 3)
+                assert not side.query()
+            with torch.cuda.stream(side):
+                assert out.tolist() == [6] * 100
+        if planned:
+            with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
+                out = group.all_reduce(x[:100], "median").get_future().wait()[0] + 1
+            x.fill_(rank)
+            graph.replay()
+            assert out.tolist() == [2] * 100
+            graph.reset()
+
+    on_gpus(3, body)
+
+
 def test_a_graph_is_captured_while_a_reduction_is_under_way():
     """The capture succeeds, and a call that it rejects does not release tensors still in use.
 

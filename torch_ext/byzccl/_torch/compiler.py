@@ -36,6 +36,12 @@ def constant_in_compiler(function: _Function) -> _Function:
     return function
 
 
+def break_graph(reason: str) -> None:
+    """Ends the graph that is being traced. Under `fullgraph=True`, the error shows `reason`."""
+    end: Callable[..., None] = torch._dynamo.graph_break
+    end(msg=reason)
+
+
 def is_in_compiled_call() -> bool:
     """Returns whether torch.compile wraps a caller. Unlike is_compiling(), it needs no tracing."""
     return any(frame.f_code.co_name == _WRAPPER for frame, _ in traceback.walk_stack(None))

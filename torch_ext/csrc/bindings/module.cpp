@@ -152,6 +152,12 @@ void bind_communicator(py::module_& m) {
             records_stream ? pending.wait() : pending.wait_without_recording();
           },
           py::arg("records_stream") = true)
+      .def(
+          "wait_for",
+          [](const Pending& pending, std::int64_t ms) {
+            return pending.wait_for(std::chrono::milliseconds(ms));
+          },
+          py::arg("ms"), NoGil())
       .def("done", &Pending::done, NoGil())
       .def("report", [](Pending& pending) {
         await(pending);
