@@ -11,9 +11,17 @@
 #include <functional>
 #include <memory>
 #include <optional>
+#include <string>
 #include <utility>
+#include <vector>
 
 namespace byzccl::torch {
+
+class BackwardPasses;
+class ModuleReducer;
+namespace replicas {
+class ModelCheck;
+}
 
 /// Describes the ranks of `group`, which train these parameters. The size of a node is torchrun's
 /// LOCAL_WORLD_SIZE, or else 1.
@@ -51,11 +59,15 @@ struct DataParallelOptions {
   std::optional<std::uint64_t> history_seed = std::nullopt;  ///< that filter's seed
   /// With options such as `{.every = 100}`, a Verifier observes the constructing thread. Its steps
   /// end with backward(). Against faults, the gradient of a confirmed device no longer counts.
+  /// Each verified step also compares the replicas and looks for NaN, and waits for the device.
   std::optional<VerifierOptions> verify = std::nullopt;
   /// Whether the result of every step is checked, and a harmful one is replaced by a gradient of
   /// zeros (Ballot::checks_result). hook().counts() has the numbers, and the lowest rank warns.
   bool checks_result = true;
   bool discards_non_finite = false;  ///< as Ballot::discards_non_finite
+  /// The parameters that differ between the ranks by design, as under local SGD: their names, those
+  /// of their modules, or patterns such as "*". They are reduced, but never compared.
+  std::vector<std::string> may_differ = {};
 
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
@@ -91,15 +103,16 @@ struct DataParallelOptions {
 /// The constructor gives every replica the parameters and buffers of rank 0. After that each rank
 /// keeps its own buffers. All ranks of the group must create their replicas and run their steps in
 /// the same order.
+///
+/// Between steps, the module may be loaded or cast, and its parameters frozen or unfrozen.
 class RobustDataParallel {
  public:
-  /// `module` is a torch::nn::Module, whose parameters are on one device.
+  /// `module` is a torch::nn::Module or a torch::jit::Module, whose parameters are on one device.
   /// @throws InvalidArgument, TransportError
   template <class Module>
   RobustDataParallel(const Module& module, const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                      DataParallelOptions options = {})
-      : RobustDataParallel(named_tensors(module.named_parameters()), module.buffers(), group,
-                           std::move(options)) {}
+      : RobustDataParallel(group, tensors_of(module), follow(module), std::move(options)) {}
   /// Uses DataParallelOptions::against(). The threat's type is deduced so that an argument of `{}`
   /// means the default options.
   template <class Module>
@@ -109,11 +122,18 @@ class RobustDataParallel {
   RobustDataParallel(const NamedTensors& parameters, std::vector<at::Tensor> buffers,
                      const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                      DataParallelOptions options = {});
+  ~RobustDataParallel();
+  RobustDataParallel(const RobustDataParallel&) = delete;
+  RobustDataParallel& operator=(const RobustDataParallel&) = delete;
 
   /// Computes the gradients of `loss` and replaces them with the aggregate of all ranks. To
   /// accumulate gradients over several passes, call loss.backward() for all but the last pass.
   /// When a gradient is first altered as an outlier, rank 0 says so through
   /// CommunicatorOptions::warn, or else as a warning of torch.
+  /// @throws InvalidArgument  if a parameter was added, replaced, resized or moved to another
+  ///                          device; if `loss` does not depend on one, without
+  ///                          `find_unused_parameters`; or if an update from unreduced gradients
+  ///                          has made the replicas differ, for which loss.backward() throws too
   /// @throws TransportError   if ranks are lost; with `survive`, only if the others cannot continue
   ///                          with this rank
   /// @throws QuorumLostError  with `survive`, if too few ranks remain
@@ -139,8 +159,48 @@ class RobustDataParallel {
   VerifiedCollectives verified_collectives() const {
     return verifier_ ? verifier_->collectives() : VerifiedCollectives();
   }
+  /// The last verified step in which the replicas were equal and finite and nothing had failed. A
+  /// checkpoint is clean if at most so many calls of this object's backward() preceded it. There is
+  /// none without `verify`, and the result of a check arrives one step later at the earliest.
+  std::optional<std::int64_t> last_clean_step() const;
 
  private:
+  struct Tensors {
+    NamedTensors parameters;
+    NamedTensors buffers;
+  };
+  /// Updates its argument to the module's present tensors, if the module is known to exist.
+  using Refresh = std::function<void(Tensors&)>;
+
+  static NamedTensors numbered(std::vector<at::Tensor> buffers);
+  template <class Module>
+  static Tensors tensors_of(const Module& module) {
+    if constexpr (requires { module.named_buffers(); }) {
+      return {named_tensors(module.named_parameters()), named_tensors(module.named_buffers())};
+    } else {
+      return {named_tensors(module.named_parameters()), numbered(module.buffers())};
+    }
+  }
+  template <class Module>
+  static Refresh follow(const Module& module) {
+    if constexpr (requires { module.weak_from_this().lock()->named_parameters(); }) {
+      return [weak = module.weak_from_this()](Tensors& tensors) {
+        if (const auto alive = weak.lock()) tensors = tensors_of(*alive);
+      };
+    } else if constexpr (requires { module.get_methods(); }) {  // A TorchScript module is a handle.
+      return [module](Tensors& tensors) { tensors = tensors_of(module); };
+    } else {
+      return nullptr;
+    }
+  }
+
+  RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGroup>& group, Tensors tensors,
+                     Refresh refresh, DataParallelOptions options);
+  void attach_hooks();
+  void follow_module();
+  void check_local_update();
+  void reduce(const at::Tensor& loss);
+  void inspect_model();
   void warn_if_altered();
   void report_failed_check();
   bool is_lowest_rank() const;
@@ -151,10 +211,18 @@ class RobustDataParallel {
   const bool find_unused_parameters_;
   bool warns_;  // The first altered gradient has yet to be reported, and this rank does that.
   const std::shared_ptr<Communicator> communicator_;
-  const std::unique_ptr<c10d::Reducer> reducer_;
+  Tensors tensors_;
+  const Refresh refresh_;
+  const std::unique_ptr<ModuleReducer> reducer_;
   const std::shared_ptr<ReducerHook> hook_;
   const at::Device device_;
+  const std::optional<at::ScalarType> compress_;
+  const std::unique_ptr<BackwardPasses> passes_;
+  bool has_checked_local_update_ = false;
+  bool is_captured_ = false;  ///< whether a CUDA graph refers to the Reducer's buckets
   std::unique_ptr<Verifier> verifier_;
+  std::unique_ptr<replicas::ModelCheck> model_check_;
+  bool is_verified_ = false;  ///< whether the current step is
   std::vector<OperatorVerdict> verdicts_;
   std::vector<WrongCollective> wrong_collectives_;
   std::vector<int> left_out_;  ///< the voters with a confirmed device

@@ -27,7 +27,13 @@ using NamedTensors = std::vector<std::pair<std::string, at::Tensor>>;
 template <class Dict>
 NamedTensors named_tensors(const Dict& dict) {
   NamedTensors tensors;
-  for (const auto& item : dict) tensors.emplace_back(item.key(), item.value());
+  for (const auto& item : dict) {
+    if constexpr (requires { item.key(); }) {
+      tensors.emplace_back(item.key(), item.value());
+    } else {  // TorchScript
+      tensors.emplace_back(item.name, item.value);
+    }
+  }
   return tensors;
 }
 
@@ -184,7 +190,7 @@ class ReducerHook {
 };
 
 /// Registers `hook` with the Reducer that was passed to its constructor. Call this before the first
-/// backward pass.
+/// backward pass. Between steps, the hook may move to a new Reducer with the same options.
 void attach(std::shared_ptr<ReducerHook> hook, c10d::Reducer& reducer);
 
 /// Creates the process group of `size` ranks that a Reducer on the CPU needs in addition to the
@@ -216,5 +222,9 @@ std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::P
 /// @throws InvalidArgument if the group has no store
 void survive(const std::shared_ptr<Communicator>& communicator,
              const c10::intrusive_ptr<c10d::ProcessGroup>& group);
+
+/// Closes the communicators that the operator byzccl::all_reduce keeps for `group`. After a
+/// TransportError whose cause is gone, all ranks call it, and the next call connects them again.
+void forget(const c10::intrusive_ptr<c10d::ProcessGroup>& group);
 
 }  // namespace byzccl::torch

@@ -1,17 +1,20 @@
 // SPDX-License-Identifier: MIT
-// A data-parallel training loop in which the last rank sends wrong gradients.
+// A data-parallel training loop in which the last rank sends wrong gradients. It accumulates
+// gradients over two batches. With a checkpoint file, each run continues where the last one ended.
 //
-//     torchrun --nproc-per-node 4 --no-python cpp_loop [faults|attackers] [cpu|cuda]
+//     torchrun --nproc-per-node 4 --no-python cpp_loop [faults|attackers] [cpu|cuda] [checkpoint]
 
 #include <torch/cuda.h>
 #include <torch/nn/modules/linear.h>
 #include <torch/optim/sgd.h>
+#include <torch/serialize.h>
 #include <torch/utils.h>
 
 #include <byzccl_data_parallel.hpp>
 #include <chrono>
 #include <cstdint>
 #include <cstdlib>
+#include <filesystem>
 #include <iostream>
 #include <stdexcept>
 #include <string>
@@ -39,7 +42,36 @@ c10::intrusive_ptr<c10d::ProcessGroup> join_group() {
                                            std::chrono::minutes(5));
 }
 
-void train(byzccl::Threat threat, torch::Device device) {
+/// What a checkpoint holds. It is equal on all ranks, so one saves it and all load it.
+struct State {
+  torch::nn::Module& model;
+  torch::optim::Optimizer& optimizer;
+  std::shared_ptr<byzccl::HistoryFilter> history;  // Only the recipe against attackers has one.
+  std::int64_t step = 0;
+
+  void save(const std::string& file) const {
+    torch::serialize::OutputArchive archive;
+    model.save(archive);
+    optimizer.save(archive);
+    archive.write("step", step);
+    if (history) archive.write("history", history->state());
+    archive.save_to(file + ".new");
+    std::filesystem::rename(file + ".new", file);  // A crash leaves the old checkpoint whole.
+  }
+
+  void load(const std::string& file, torch::Device device) {
+    torch::serialize::InputArchive archive;
+    archive.load_from(file, device);
+    model.load(archive);
+    optimizer.load(archive);
+    c10::IValue value;
+    archive.read("step", value);
+    step = value.toInt();
+    if (history && archive.try_read("history", value)) history->load(value.toDoubleVector());
+  }
+};
+
+void train(byzccl::Threat threat, torch::Device device, const std::string& checkpoint) {
   const auto group = join_group();
   const int rank = group->getRank();
   const bool is_bad = rank >= 2 && rank == group->getSize() - 1;  // It takes two to outvote it.
@@ -49,18 +81,27 @@ void train(byzccl::Threat threat, torch::Device device) {
   model->to(device);
   byzccl::torch::RobustDataParallel replica(*model, group, threat);
   torch::optim::SGD optimizer(model->parameters(), 0.1);
-  for (int step = 0; step <= 20; ++step) {
-    const auto x = torch::randn({64, 16}, device);
-    const auto loss = torch::mse_loss(model(x), x.sum(1, /*keepdim=*/true));
+  State state{*model, optimizer, replica.hook().history()};
+  if (std::filesystem::exists(checkpoint)) state.load(checkpoint, device);
+  torch::manual_seed(state.step * group->getSize() + rank);  // A resumed run gets new batches.
+
+  const auto next_loss = [&] {
+    const auto x = torch::randn({32, 16}, device);
+    return torch::mse_loss(model(x), x.sum(1, /*keepdim=*/true)) * (is_bad ? -10 : 1);
+  };
+  for (const std::int64_t last = state.step + 20; state.step <= last; ++state.step) {
     optimizer.zero_grad();
-    replica.backward(is_bad ? -10 * loss : loss);  // instead of loss.backward()
+    (next_loss() / 2).backward();  // This pass only accumulates.
+    const auto loss = next_loss();
+    replica.backward(loss / 2);  // The last pass reduces the sum of both.
     optimizer.step();
-    if (rank == 0 && step % 5 == 0)
-      std::cout << "step " << step << ": loss " << loss.item() << '\n';
+    if (rank == 0 && state.step % 5 == 0)
+      std::cout << "step " << state.step << ": loss " << loss.item() << '\n';
   }
 
   const auto altered = replica.hook().counts().altered;
   if (rank != 0) return;
+  if (!checkpoint.empty()) state.save(checkpoint);
   std::cout << "on " << device << (replica.communicator().options().planned ? " with plans" : "")
             << ", altered steps by rank: " << c10::IntArrayRef(altered) << '\n';
 }
@@ -73,7 +114,7 @@ int main(int argc, char** argv) try {
   std::string device = has_gpus ? "cuda" : "cpu";
   if (argc > 2) device = argv[2];
   if (device == "cuda") device += ":" + env("LOCAL_RANK");
-  train(byzccl::parse_threat(argc > 1 ? argv[1] : "faults"), device);
+  train(byzccl::parse_threat(argc > 1 ? argv[1] : "faults"), device, argc > 3 ? argv[3] : "");
 } catch (const std::exception& error) {
   std::cerr << error.what() << '\n';
   return EXIT_FAILURE;

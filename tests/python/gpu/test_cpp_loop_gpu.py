@@ -23,10 +23,7 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("arguments", "where"), [([], "cuda:0 with plans"), (["attackers", "cpu"], "cpu")]
-)
-def test_the_loop_learns_beside_a_bad_rank(arguments, where):
+def run_loop(*arguments: str) -> str:
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={N}"]
     command += ["--master-addr=127.0.0.1", f"--master-port={free_port()}", "--no-python"]
     if EMULATED:
@@ -36,6 +33,22 @@ def test_the_loop_learns_beside_a_bad_rank(arguments, where):
         [*command, LOOP, *arguments], capture_output=True, text=True, timeout=2 * LIMIT, check=False
     )
     assert done.returncode == 0, done.stderr
-    first, *_, last = map(float, re.findall(r"loss (\S+)", done.stdout))
-    assert last < first / 10, done.stdout
-    assert f"on {where}, altered steps by rank: [0, 0, 21]" in done.stdout
+    return done.stdout
+
+
+def check_learning(output: str, where: str) -> float:
+    """Returns the first loss."""
+    first, *_, last = map(float, re.findall(r"loss (\S+)", output))
+    assert last < first / 10, output
+    assert f"on {where}, altered steps by rank: [0, 0, 21]" in output
+    return first
+
+
+def test_the_loop_learns_beside_a_bad_rank() -> None:
+    check_learning(run_loop(), "cuda:0 with plans")
+
+
+def test_the_loop_resumes_from_its_checkpoint(tmp_path: Path) -> None:
+    first, second = (run_loop("attackers", "cpu", str(tmp_path / "loop.pt")) for _ in range(2))
+    assert second.startswith("step 25:")
+    assert check_learning(second, "cpu") < check_learning(first, "cpu") / 100

@@ -1,4 +1,6 @@
 // SPDX-License-Identifier: MIT
+#include <ATen/ATen.h>
+
 #include <algorithm>
 #include <bit>
 #include <byzccl/error.hpp>
@@ -8,60 +10,41 @@
 #include <cstring>
 #include <optional>
 #include <string>
-#include <unordered_map>
 #include <utility>
 
 #include "torch_ext/csrc/byzccl_data_parallel.hpp"
-#include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
+#include "torch_ext/csrc/ddp/backward_passes.hpp"
+#include "torch_ext/csrc/ddp/module_reducer.hpp"
 #include "torch_ext/csrc/rendezvous/job_group.hpp"
+#include "torch_ext/csrc/replicas/model_check.hpp"
+#include "torch_ext/csrc/tensor/blocking_reduction.hpp"
+#include "torch_ext/csrc/tensor/digests.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 
 namespace byzccl::torch {
 namespace {
 
-/// The first bucket is small, so that its exchange starts early.
-constexpr std::int64_t kFirstBucketBytes = c10d::kDefaultFirstBucketBytes;
-/// The size up to which the initial broadcast coalesces tensors.
-constexpr std::size_t kBroadcastBytes = std::size_t{250} << 20;
+constexpr const char* kBypassed =
+    "the parameters were updated after a loss.backward() whose gradients were never reduced. Call "
+    "replica.backward(loss) for the last pass before each optimizer.step(), or set may_differ if "
+    "the replicas differ by design";
+
+const char* code_of(const CheckedResult& check) {
+  if (!check.discarded) return "[wrong-sum-kept] ";
+  return check.is_wrong() ? "[sum-discarded] " : "[non-finite-discarded] ";
+}
+
+const char* code_of(const OperatorVerdict& verdict) {
+  if (verdict.outcome == "device") return "[faulty-device] ";
+  if (verdict.outcome == "transient") return "[transient-error] ";
+  return verdict.outcome == "software" ? "[software-error] " : "[inconclusive-check] ";
+}
 
 /// A program that replaces the rule of against() gets that rule as it is defined.
 bool widens(const DataParallelOptions& options, const Communicator& communicator) {
   const int voters = communicator.size() / communicator.options().ranks_per_voter;
   return options.widens && options.rule == rule_against(Threat::kFaults, voters);
-}
-
-NamedTensors trained(const NamedTensors& parameters) {
-  NamedTensors those;
-  for (const auto& parameter : parameters) {
-    if (parameter.second.requires_grad()) those.push_back(parameter);
-  }
-  BYZCCL_CHECK(!those.empty(), "the module has no parameter that requires a gradient");
-  return those;
-}
-
-std::vector<at::Tensor> tensors_of(const NamedTensors& named) {
-  std::vector<at::Tensor> tensors;
-  for (const auto& [name, tensor] : named) tensors.push_back(tensor);
-  return tensors;
-}
-
-/// Runs collectives of the process group. Their errors come from torch and blame no rank.
-template <class Collectives>
-void over_the_group(const Collectives& collectives) {
-  try {
-    collectives();
-  } catch (const std::exception& error) {
-    throw TransportError(concat("the replicas could not begin alike: ", message_of(error)));
-  }
-}
-
-void take_over_rank_0(const NamedTensors& parameters, std::vector<at::Tensor> buffers,
-                      const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
-  c10d::verify_params_across_processes(group, tensors_of(parameters), std::nullopt);
-  std::vector<at::Tensor> all = std::move(buffers);
-  for (const auto& [name, parameter] : parameters) all.push_back(parameter.detach());
-  over_the_group([&] { c10d::broadcast_coalesced(group, all, kBroadcastBytes); });
 }
 
 std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
@@ -76,45 +59,30 @@ std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::Pr
   return communicator;
 }
 
-std::unique_ptr<c10d::Reducer> make_reducer(const std::vector<at::Tensor>& parameters,
-                                            const c10::intrusive_ptr<c10d::ProcessGroup>& group,
-                                            const DataParallelOptions& options) {
-  const std::vector<bool> sparse(parameters.size(), false);
-  const std::int64_t first = std::min(kFirstBucketBytes, options.bucket_bytes);
-  auto [buckets, limits] = c10d::compute_bucket_assignment_by_size(
-      parameters, {static_cast<std::size_t>(first), static_cast<std::size_t>(options.bucket_bytes)},
-      sparse);
-  // Gradients become ready from the last layer to the first.
-  std::reverse(buckets.begin(), buckets.end());
-  return std::make_unique<c10d::Reducer>(parameters, std::move(buckets), group, sparse,
-                                         options.bucket_bytes, options.find_unused_parameters,
-                                         /*gradient_as_bucket_view=*/false,
-                                         std::unordered_map<std::size_t, std::string>{}, first,
-                                         /*skip_all_reduce_unused_params=*/false,
-                                         /*use_python_reducer=*/false, std::vector<std::int64_t>{});
+/// Whether all ranks make this call now, with the same values. All get the same answer.
+bool are_equal_on_all_ranks(const NamedTensors& parameters, Communicator& communicator) {
+  std::vector<at::Tensor> tensors;
+  tensors.reserve(parameters.size());
+  for (const auto& [name, parameter] : parameters) tensors.push_back(parameter.detach());
+  const at::Tensor checksum = digests({digests(tensors)});
+  const at::Tensor bits = checksum.bitwise_right_shift(at::arange(64, at::kLong)).bitwise_and(1);
+  const at::Tensor mean = bits.to(communicator.device(), at::kDouble);
+  try {
+    reduce_whole(communicator, Rule::parse("mean"), {mean}, {.exact = true});
+  } catch (const MismatchError&) {  // The others are reducing their gradients.
+    return false;
+  }
+  return (mean.cpu() - bits).abs().max().item<double>() < 0.5 / communicator.size();
 }
 
-/// A Reducer normally agrees on its bucket order with all ranks after the first step, where it
-/// would wait for lost ranks. This one agrees immediately, assuming that gradients become ready
-/// from the last layer to the first.
-std::unique_ptr<c10d::Reducer> make_surviving_reducer(
-    std::vector<at::Tensor> parameters, const c10::intrusive_ptr<c10d::ProcessGroup>& group,
-    const DataParallelOptions& options) {
-  std::reverse(parameters.begin(), parameters.end());
-  auto reducer = make_reducer(parameters, group, options);
-  reducer->push_rebuilt_params_for_all_indices();
-  over_the_group([&] { reducer->rebuild_buckets(); });
-  return reducer;
-}
-
-std::unique_ptr<c10d::Reducer> begin_replica(const NamedTensors& parameters,
-                                             std::vector<at::Tensor> buffers,
-                                             const c10::intrusive_ptr<c10d::ProcessGroup>& group,
-                                             const DataParallelOptions& options) {
-  if (options.init_sync) take_over_rank_0(parameters, std::move(buffers), group);
-  const std::vector<at::Tensor> tensors = tensors_of(trained(parameters));
-  return options.survive ? make_surviving_reducer(tensors, group, options)
-                         : make_reducer(tensors, group, options);
+/// Whether the Reducer has written the results of all buckets that it has begun.
+bool is_finalized(c10d::Reducer& reducer) {
+  try {
+    reducer.check_finalized();
+    return true;
+  } catch (const c10::Error&) {
+    return false;
+  }
 }
 
 std::shared_ptr<HistoryFilter> history_for(const DataParallelOptions& options) {
@@ -139,17 +107,27 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
                                        std::vector<at::Tensor> buffers,
                                        const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                        DataParallelOptions options)
+    : RobustDataParallel(group, Tensors{parameters, numbered(std::move(buffers))}, nullptr,
+                         std::move(options)) {}
+
+RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+                                       Tensors tensors, Refresh refresh,
+                                       DataParallelOptions options)
     : find_unused_parameters_(options.find_unused_parameters),
       warns_(options.enforce && group->getRank() == 0),
       // The communicator is created first, because it identifies a rank that does not arrive.
-      communicator_(communicator_for(group, options, trained(parameters).front().second.device())),
-      reducer_(begin_replica(parameters, std::move(buffers), group, options)),
+      communicator_(
+          communicator_for(group, options, trained(tensors.parameters).front().second.device())),
+      tensors_(std::move(tensors)),
+      refresh_(std::move(refresh)),
+      reducer_(
+          std::make_unique<ModuleReducer>(tensors_.parameters, tensors_.buffers, group, options)),
       hook_(std::make_shared<ReducerHook>(
-          *reducer_, communicator_,
+          reducer_->get(), communicator_,
           ReducerHookOptions{.rule = options.rule,
                              .weight_cap = options.weight_cap,
                              .momentum = options.momentum,
-                             .parameters = trained(parameters),
+                             .parameters = tensors_.parameters,
                              .tamper = std::move(options.tamper),
                              .compress = options.compress,
                              .enforce = options.enforce,
@@ -158,35 +136,121 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
                              .history = history_for(options),
                              .checks_result = options.checks_result,
                              .discards_non_finite = options.discards_non_finite})),
-      device_(trained(parameters).front().second.device()) {
-  attach(hook_, *reducer_);
-  const std::vector<at::Tensor> tensors = tensors_of(trained(parameters));
-  for (const at::Tensor& tensor : tensors) elements_ += tensor.numel();
-  dtype_ = c10::getDtypeNames(options.compress.value_or(tensors.front().scalar_type())).first;
+      device_(communicator_->device()),
+      compress_(options.compress),
+      passes_(std::make_unique<BackwardPasses>([this] { check_local_update(); })) {
+  attach_hooks();
   if (!options.verify) return;
   if (options.enforce && widens(options, *communicator_))
     most_left_out_ = options.rule.f.value_or(0);
   verifier_ = std::make_unique<Verifier>(*options.verify);
   verifier_->connect(next_store(group, group->getStore(), "byzccl/verify"), group->getRank(),
                      group->getSize());
-  verifier_->begin_step(0);
+  model_check_ = std::make_unique<replicas::ModelCheck>(options.communicator.parts);
+  is_verified_ = verifier_->begin_step(0);
+}
+
+/// No later pass can report a local update in the last step.
+RobustDataParallel::~RobustDataParallel() {
+  try {
+    if (has_checked_local_update_ || communicator_->size() == 1) return;
+    if (!reducer_->replicated().empty() && passes_->has_changed())
+      warn(concat("[reduction-bypassed] ", kBypassed));
+  } catch (...) {  // The device may have failed, and `warn` may throw.
+  }
+}
+
+NamedTensors RobustDataParallel::numbered(std::vector<at::Tensor> buffers) {
+  NamedTensors named;
+  named.reserve(buffers.size());
+  for (at::Tensor& each : buffers)
+    named.emplace_back(concat("buffer ", named.size()), std::move(each));
+  return named;
+}
+
+void RobustDataParallel::attach_hooks() {
+  attach(hook_, reducer_->get());
+  const NamedTensors managed = reducer_->managed();
+  passes_->observe(managed);
+  elements_ = 0;
+  for (const auto& [name, tensor] : managed) elements_ += tensor.numel();
+  dtype_ = c10::getDtypeNames(compress_.value_or(managed.front().second.scalar_type())).first;
 }
 
 void RobustDataParallel::backward(const at::Tensor& loss) {
-  reducer_->rebuild_buckets();  // happens once, in the gradient order of the first backward pass
-  reducer_->prepare_for_backward(find_unused_parameters_ ? std::vector<at::Tensor>{loss}
-                                                         : std::vector<at::Tensor>{});
-  const std::int64_t before = hook_->begun();
+  passes_->check();
+  reducer_->get().rebuild_buckets();  // happens once, in the gradient order of the first pass
+  follow_module();
+  const bool captures = is_capturing(device_);
+  if (is_verified_ && !captures) inspect_model();
+  reduce(loss);
+  is_captured_ |= captures;
+  if (warns_) warn_if_altered();
+  report_failed_check();
+  if (verifier_ && !captures) next_verified_step();
+}
+
+void RobustDataParallel::follow_module() {
+  if (refresh_) refresh_(tensors_);
   try {
-    loss.backward();
+    if (!reducer_->is_outdated(tensors_.parameters)) return;
+    BYZCCL_CHECK(!is_captured_,
+                 "the module was loaded, cast, frozen or unfrozen after a CUDA graph had captured "
+                 "a step: make a new RobustDataParallel on all ranks, and capture again");
+  } catch (const InvalidArgument& error) {
+    communicator_->refuse(error.what());
+    throw;
+  }
+  reducer_->renew();
+  attach_hooks();
+}
+
+/// A local update is harmless if all ranks make the same one, for example from a penalty on the
+/// weights.
+void RobustDataParallel::check_local_update() {
+  has_checked_local_update_ = true;
+  const NamedTensors replicated = reducer_->replicated();
+  if (replicated.empty()) return;
+  reducer_->get().rebuild_buckets();  // Ranks without such an update may be waiting there.
+  BYZCCL_CHECK(are_equal_on_all_ranks(replicated, *communicator_), kBypassed);
+}
+
+void RobustDataParallel::reduce(const at::Tensor& loss) {
+  reducer_->get().prepare_for_backward(find_unused_parameters_ ? std::vector<at::Tensor>{loss}
+                                                               : std::vector<at::Tensor>{});
+  const std::int64_t before = hook_->begun();
+  std::vector<std::string> missed;
+  try {
+    missed = passes_->run(loss);
   } catch (const std::exception&) {  // torch keeps the error's message, but not its type
     const std::exception_ptr error = hook_->error();
     if (error && hook_->begun() > before) std::rethrow_exception(error);
     throw;
   }
-  if (warns_) warn_if_altered();
-  report_failed_check();
-  if (verifier_ && !is_capturing(device_)) next_verified_step();
+  if (hook_->begun() > before && is_finalized(reducer_->get())) return;
+  std::string mistake = "the gradients were not reduced, because ";
+  if (missed.empty()) {
+    mistake += "the module was loaded or cast between the forward and the backward pass";
+  } else if (missed.size() == trained(reducer_->managed()).size()) {
+    mistake += "the loss depends on no parameter of the module that RobustDataParallel was given";
+  } else {
+    mistake += concat("the loss does not depend on ", missed.front(),
+                      ": freeze it, or set find_unused_parameters");
+  }
+  communicator_->abort(mistake);  // The exchange may be open, and the other ranks wait for it.
+  throw InvalidArgument(mistake);
+}
+
+void RobustDataParallel::inspect_model() {
+  NamedTensors saved = tensors_.parameters;
+  saved.insert(saved.end(), tensors_.buffers.begin(), tensors_.buffers.end());
+  verifier_->pause(true);
+  verifier_->attach(model_check_->report(reducer_->replicated(), saved));
+  verifier_->pause(false);
+}
+
+std::optional<std::int64_t> RobustDataParallel::last_clean_step() const {
+  return model_check_ ? model_check_->last_clean_step() : std::nullopt;
 }
 
 bool RobustDataParallel::is_lowest_rank() const {
@@ -204,6 +268,9 @@ void RobustDataParallel::report_failed_check() {
   const bool is_new = std::exchange(last_failed_step_, step) != step && step >= 0;
   recently_discarded_ = recently_discarded_ << 1 | (is_new && check.discarded ? 1 : 0);
   if (!is_new) return;
+  // The counts also show a kept sum among several replays of a CUDA graph.
+  if (model_check_ && (!check.discarded || counts.wrong_sums > counts.discarded_sums))
+    model_check_->note_wrong_data(step);
   const std::string reason =
       "the all-reduce of the gradients has failed its check: " + check.reason();
   if (check.is_wrong()) {
@@ -217,7 +284,7 @@ void RobustDataParallel::report_failed_check() {
   const bool is_due = std::has_single_bit(failed) || (is_stuck && failed % kWindow == 0);
   if (!(is_due || is_first_kept) || !is_lowest_rank()) return;
   warn(concat(
-      "step ", step, ": ", reason,
+      code_of(check), "step ", step, ": ", reason,
       check.discarded ? ". All ranks use a gradient of zeros in this step"
                       : ". The optimizer gets this gradient, so do not trust later checkpoints",
       is_stuck ? ". Most steps are discarded, so the job is not learning" : "", ". So far, ",
@@ -229,23 +296,30 @@ void RobustDataParallel::next_verified_step() {
   const std::vector<int> gone = lost();
   const bool speaks = is_lowest_rank();
   const std::int64_t step = hook_->begun() - 1;
-  const VerifierResults results = verifier_->collect(step, gone);
-  if (speaks && !results.problem.empty()) warn("a check was missed, because " + results.problem);
+  const VerifierResults results = verifier_->collect(
+      step, gone,
+      [this](std::int64_t, const auto& by_rank) { return model_check_->merge(by_rank); });
+  for (const std::string& text : model_check_->judge(results)) {
+    if (speaks) warn(text);
+  }
+  if (speaks && !results.problem.empty())
+    warn("[check-missed] a check was missed, because " + results.problem);
   for (const OperatorVerdict& verdict : results.verdicts) {
     verdicts_.push_back(verdict);
     const bool is_left_out = verdict.outcome == "device" && leave_out(verdict.rank);
     if (!speaks) continue;
-    warn(concat("step ", step, ": the verdict on rank ", verdict.rank, " is \"", verdict.outcome,
-                "\": ", verdict.reason, is_left_out ? "; its gradient no longer counts" : ""));
+    warn(concat(code_of(verdict), "step ", step, ": the verdict on rank ", verdict.rank, " is \"",
+                verdict.outcome, "\": ", verdict.reason,
+                is_left_out ? "; its gradient no longer counts" : ""));
   }
   for (const WrongCollective& wrong : results.collectives) {
     wrong_collectives_.push_back(wrong);
     if (!speaks || ++verifier_findings_ > 2) continue;
-    warn(concat("step ", wrong.step, ": ", wrong.reason,
+    warn(concat("[wrong-collective] step ", wrong.step, ": ", wrong.reason,
                 ". Run `byzccl doctor --selftest` on these hosts, and restart from a checkpoint "
                 "that is older than the last check without an error"));
   }
-  verifier_->begin_step(step + 1);
+  is_verified_ = verifier_->begin_step(step + 1);
 }
 
 bool RobustDataParallel::leave_out(int rank) {
@@ -263,8 +337,8 @@ void RobustDataParallel::warn_if_altered() {
   if (first == altered.end()) return;
   warns_ = false;
   const CommunicatorOptions& options = communicator_->options();
-  warn(concat("the gradient of ", options.ranks_per_voter > 1 ? "voter " : "rank ",
-              first - altered.begin(),
+  warn(concat("[outlier-gradient] the gradient of ",
+              options.ranks_per_voter > 1 ? "voter " : "rank ", first - altered.begin(),
               " was altered as an outlier; hook().counts() has further cases"));
 }
 

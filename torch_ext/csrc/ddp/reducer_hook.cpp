@@ -253,7 +253,7 @@ namespace {
 /// Counts the parameters whose gradients the Reducer passes to the hook.
 std::int64_t count_managed(const c10d::Reducer& reducer) {
   std::int64_t count = 0;
-  for (const c10d::GradBucket& bucket : reducer.get_grad_buckets()) {
+  for (const c10d::GradBucket& bucket : reducer.get_grad_buckets(/*return_zero_tensors=*/false)) {
     count += static_cast<std::int64_t>(bucket.getParameters().size());
   }
   return count;
@@ -282,7 +282,6 @@ class ReducerHook::Impl {
   Impl(const c10d::Reducer& reducer, std::weak_ptr<Communicator> communicator,
        ReducerHookOptions options)
       : maker_(getpid()),
-        managed_(count_managed(reducer)),
         tracks_unused_(reducer.get_local_used_map_on_device().defined()),
         communicator_(std::move(communicator)),
         may_skip_(options.buckets_may_be_skipped),
@@ -507,7 +506,7 @@ class ReducerHook::Impl {
   }
 
   const pid_t maker_;
-  const std::int64_t managed_;
+  std::int64_t managed_ = 0;  // attach() sets it.
   const bool tracks_unused_;  // The Reducer finds unused parameters, or has a static graph.
   const std::weak_ptr<Communicator> communicator_;
   const bool may_skip_;
@@ -611,6 +610,7 @@ void attach(std::shared_ptr<ReducerHook> hook, c10d::Reducer& reducer) {
     }
   };
   Impl* const impl = hook->impl_.get();
+  impl->managed_ = count_managed(reducer);
   reducer.register_comm_hook(
       std::make_unique<Attached>(std::shared_ptr<Impl>(std::move(hook), impl)));
 }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // torch.ops.byzccl: functional operators with Meta kernels; aggregate also has a CUDA kernel. They
-// are not differentiable, so backward raises. The Python package registers all_reduce's kernel.
+// are not differentiable, so backward raises. The kernel of all_reduce is in backend/.
 
 #include <ATen/ops/empty.h>
 #include <torch/csrc/autograd/autograd_not_implemented_fallback.h>
@@ -145,7 +145,7 @@ at::Tensor pre_aggregate_meta(const at::Tensor& stack, std::string_view text, st
   });
 }
 
-/// Checks nothing about the group, which only the kernel in the Python package can resolve.
+/// Checks nothing about the group, which need not exist while a graph is traced.
 at::Tensor all_reduce_meta(
     const at::Tensor& tensor, std::string_view rule_text, std::string_view /*group*/,
     const std::optional<at::Tensor>& /*previous*/, std::optional<double> /*timeout*/,

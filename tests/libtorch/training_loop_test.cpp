@@ -1,0 +1,381 @@
+// SPDX-License-Identifier: MIT
+// RobustDataParallel and the operator in programs without Python. The ranks are threads.
+
+#include <torch/csrc/autograd/autograd.h>
+#include <torch/nn/modules/container/sequential.h>
+#include <torch/nn/modules/linear.h>
+#include <torch/optim/sgd.h>
+#include <torch/serialize.h>
+
+#include <algorithm>
+#include <atomic>
+#include <byzccl/attack_transport.hpp>
+#include <byzccl/local_transport.hpp>
+#include <byzccl_data_parallel.hpp>
+#include <cmath>
+#include <future>
+#include <sstream>
+#include <string>
+#include <torch/csrc/distributed/c10d/GroupRegistry.hpp>
+#include <torch/csrc/distributed/c10d/HashStore.hpp>
+#include <vector>
+
+#include "csrc/recovery/members.hpp"
+
+#undef CHECK  // c10 has one too.
+#include "support/catch.hpp"
+
+namespace byzccl::torch::loop_test {
+namespace {
+
+namespace nn = ::torch::nn;
+using Group = c10::intrusive_ptr<c10d::ProcessGroup>;
+constexpr int kRanks = 3;
+
+DataParallelOptions recipe(Threat threat = Threat::kFaults) {
+  return DataParallelOptions::against(threat, {.ranks = kRanks});
+}
+
+/// Threads share torch's generator, so the data are computed.
+at::Tensor wave(at::IntArrayRef shape, int seed) {
+  const at::Tensor index = at::arange(c10::multiply_integers(shape), at::kDouble) + 997 * seed;
+  return index.square().sin().view(shape).to(at::kFloat);
+}
+
+/// One rank's training loop. Its first bias begins frozen.
+struct Loop {
+  Loop() {
+    for (const at::Tensor& each : model->parameters())
+      each.detach().copy_(wave(each.sizes(), 1) / 4);
+    parameter("0.bias").requires_grad_(false);
+  }
+
+  at::Tensor parameter(const std::string& name) const { return model->named_parameters()[name]; }
+  at::Tensor weights() const {
+    std::vector<at::Tensor> all = model->parameters();
+    for (at::Tensor& each : all) each = each.detach().flatten();
+    return at::cat(all);
+  }
+  at::Tensor loss_of(int whose) {
+    const at::Tensor x = wave({64, 8}, kRanks * step + whose).to(parameter("0.bias").dtype());
+    return at::mse_loss(model->forward(x), x.slice(1, 0, 4));
+  }
+  at::Tensor loss() { return loss_of(rank); }
+
+  void start(DataParallelOptions options) {
+    options.bucket_bytes = 128;
+    options.communicator.warn = [this](const std::string& text) {
+      if (text.find(" late (") == std::string::npos) warnings.push_back(text);
+    };
+    replica.emplace(*model, group, std::move(options));
+  }
+  /// Without a replica, this is plain torch on the data of all ranks.
+  void train(int steps) {
+    for (const int end = step + steps; step < end; ++step) {
+      optimizer.zero_grad();
+      if (replica) {
+        (loss() / 2).backward();
+        replica->backward(loss() / 2);
+      } else {
+        ((loss_of(0) + loss_of(1) + loss_of(2)) / kRanks).backward();
+      }
+      optimizer.step();
+    }
+  }
+  void reload() {
+    std::stringstream checkpoint;
+    ::torch::save(model, checkpoint);
+    ::torch::load(model, checkpoint);
+  }
+  void bypass() {
+    optimizer.zero_grad();
+    loss().backward();
+    optimizer.step();
+  }
+
+  int rank = 0, step = 0;
+  Group group;
+  nn::Sequential model{nn::Linear(8, 8), nn::Linear(8, 4)};
+  ::torch::optim::SGD optimizer{model->parameters(), 0.1};
+  std::vector<std::string> warnings;
+  std::string error;
+  std::optional<RobustDataParallel> replica;
+};
+
+using Loops = std::vector<Loop>;
+using Action = std::function<void(Loop&)>;
+
+Loops on_ranks(const Action& body) {
+  const auto store = c10::make_intrusive<c10d::HashStore>();
+  Loops loops(kRanks);
+  std::array<std::future<void>, kRanks> threads;
+  for (int rank = 0; rank < kRanks; ++rank) {
+    threads[rank] = std::async(std::launch::async, [&, rank] {
+      Loop& loop = loops[rank];
+      loop.rank = rank;
+      loop.group = make_process_group(store, rank, kRanks, std::chrono::minutes(5));
+      try {
+        body(loop);
+      } catch (const Error& error) {
+        loop.error = error.what();
+      }
+    });
+  }
+  for (auto& thread : threads) thread.get();
+  return loops;
+}
+
+void check_contains(const std::string& text, const std::string& part) {
+  CAPTURE(text, part);
+  CHECK(text.find(part) != std::string::npos);
+}
+
+void check_equal(const Loops& loops) {
+  for (const Loop& loop : loops) {
+    CAPTURE(loop.error);
+    CHECK(loop.error.empty());
+    CHECK(loop.weights().equal(loops[0].weights()));
+  }
+}
+
+TEST_CASE("a module that is loaded, cast, frozen and unfrozen trains as under plain torch") {
+  const at::ScalarType type = GENERATE(at::kDouble, at::kBFloat16);
+  const int variant = GENERATE(0, 1, 2, 3);
+  CAPTURE(variant, c10::toString(type));
+  const auto program = [&](Loop& loop) {
+    for (int turn = 0; turn < 3; ++turn) {  // The Reducer orders its buckets after the first step.
+      if (loop.rank == turn) loop.reload();
+      loop.train(1);
+    }
+    loop.parameter("0.bias").requires_grad_(true);
+    loop.train(2);
+    loop.model->to(type);
+    loop.train(2);
+    loop.parameter("1.weight").requires_grad_(false);
+    loop.train(3);
+  };
+  Loops loops = on_ranks([&](Loop& loop) {
+    DataParallelOptions options = recipe(variant == 1 ? Threat::kAttackers : Threat::kFaults);
+    options.survive = variant == 2;
+    options.find_unused_parameters = variant == 3;
+    options.verify = {.every = 4};
+    loop.start(options);
+    program(loop);
+  });
+  check_equal(loops);
+  Loop plain;
+  program(plain);
+  CHECK(loops[0].weights().allclose(plain.weights(), 0, type == at::kDouble ? 1e-6 : 0x1p-8));
+  CHECK(loops[0].replica->hook().counts().steps == 10);
+  CHECK(loops[0].replica->last_clean_step() == 8);
+  loops[0].replica.reset();
+  CAPTURE(loops[0].warnings);
+  CHECK(loops[0].warnings.empty());
+}
+
+TEST_CASE("gradients that would stay unreduced cause an error that names the cause") {
+  const std::vector<std::pair<const char*, Action>> mistakes{
+      {"never reduced",
+       [](Loop& loop) {
+         loop.reload();
+         loop.bypass();
+         loop.bypass();
+       }},
+      {"never reduced",
+       [](Loop& loop) {
+         if (loop.rank == 0) loop.bypass();
+         loop.train(1);
+       }},
+      {"2.weight was added",
+       [](Loop& loop) {
+         if (loop.rank == 0) loop.model->push_back(nn::Linear(4, 4));
+         loop.train(1);
+       }},
+      {"1.bias got the shape [1]",
+       [](Loop& loop) {
+         loop.parameter("1.bias").set_data(at::ones({1}));
+         loop.replica->backward(loop.parameter("0.weight").sum());
+       }},
+      {"does not depend on 0.weight",
+       [](Loop& loop) {
+         loop.replica->backward(loop.rank == 0 ? loop.parameter("1.bias").sum() : loop.loss());
+       }},
+      {"depends on no parameter", [](Loop& loop) { loop.replica->backward(Loop().loss()); }},
+      {"between the forward and the backward pass",
+       [](Loop& loop) {
+         at::Tensor loss = at::zeros({});
+         for (const at::Tensor& each : loop.model->parameters()) loss = loss + each.sum();
+         loop.reload();
+         loop.replica->backward(loss);
+       }},
+      {"matches no parameter", [](Loop& loop) { loop.start({.may_differ = {"experts"}}); }}};
+  for (const auto& mistake : mistakes) {
+    const Loops loops = on_ranks([&](Loop& loop) {
+      loop.start(recipe());
+      loop.train(1);
+      loop.group->barrier()->wait();
+      mistake.second(loop);
+    });
+    check_contains(loops[0].error, mistake.first);
+    for (const Loop& loop : loops) CHECK(!loop.error.empty());
+  }
+}
+
+TEST_CASE("a bypass in the last step causes a warning") {
+  const Loops loops = on_ranks([](Loop& loop) {
+    loop.start(recipe());
+    loop.bypass();
+    loop.replica.reset();
+    loop.bypass();  // The hooks are gone.
+  });
+  REQUIRE(loops[0].warnings.size() == 1);
+  check_contains(loops[0].warnings.front(), "[reduction-bypassed]");
+}
+
+TEST_CASE("local passes that leave the replicas equal are no mistake") {
+  const Threat threat = GENERATE(Threat::kFaults, Threat::kAttackers);
+  check_equal(on_ranks([&](Loop& loop) {
+    loop.start(recipe(threat));
+    if (loop.rank == 0) loop.loss().backward();
+    loop.parameter("0.weight").detach().mul_(0.5);  // The checkpoint has other values.
+    loop.reload();
+    for (int step = 0; step < 4; ++step) {
+      if (loop.rank == 1) loop.loss().backward();  // as for the discriminator of a GAN
+      loop.optimizer.zero_grad(/*set_to_none=*/step < 2);
+      loop.replica->backward(loop.loss());
+      if (loop.rank == 2) ::torch::autograd::grad({loop.loss()}, {loop.parameter("1.bias")});
+      if (step == 2) loop.parameter("1.bias").square().sum().backward();
+      loop.optimizer.step();
+    }
+  }));
+}
+
+TEST_CASE("parameters that may differ are not compared") {
+  const Loops loops = on_ranks([](Loop& loop) {
+    loop.start({.verify = VerifierOptions{.every = 2}, .may_differ = {"0", "1.*"}});
+    loop.bypass();
+    loop.train(4);
+  });
+  CHECK(!loops[0].weights().equal(loops[1].weights()));
+  CHECK(loops[0].replica->last_clean_step() == 2);
+}
+
+TEST_CASE("damaged replicas and values that are not finite end the clean steps") {
+  const std::vector<std::pair<const char*, Action>> faults{
+      {"the replica of rank 1 differs from the others in 1.bias",
+       [](Loop& loop) {
+         *loop.parameter("1.bias").data_ptr<float>() += loop.rank == 1 ? 0.01f : 0;
+       }},
+      {"no majority", [](Loop& loop) { loop.parameter("1.bias").detach().add_(0.01 * loop.rank); }},
+      {"NaN or infinity in 0.weight",
+       [](Loop& loop) { loop.parameter("0.weight").detach().fill_(NAN); }},
+      {"rank 2 has NaN or infinity in scale",
+       [](Loop& loop) { loop.model->named_buffers()["scale"].div_(2 - loop.rank); }}};
+  for (const auto& fault : faults) {
+    const Loops loops = on_ranks([&](Loop& loop) {
+      loop.model->register_buffer("mask", at::full({2}, -INFINITY));
+      loop.model->register_buffer("scale", at::ones({2}));
+      loop.start({.rule = Rule::parse("mean"), .verify = VerifierOptions{.every = 2}});
+      loop.train(3);
+      fault.second(loop);
+      loop.train(5);
+    });
+    for (const Loop& loop : loops) CHECK(loop.replica->last_clean_step() == 2);
+    CAPTURE(loops[0].warnings);
+    REQUIRE(loops[0].warnings.size() == 1);
+    check_contains(loops[0].warnings.front(), fault.first);
+    check_contains(loops[0].warnings.front(), "a checkpoint of step 2 or earlier");
+  }
+}
+
+TEST_CASE("the recipe against faults discards a sum that a link has damaged") {
+  const bool alters_results = GENERATE(false, true);
+  std::atomic<bool> strikes = false;
+  auto transports = local_transports(kRanks);
+  transports[1] = defective_transport(
+      transports[1],
+      {[&](std::int64_t) { return strikes.load(); },
+       [](std::span<std::byte> bytes, DType) { bytes[3] ^= std::byte{0x40}; }, alters_results});
+  Loops loops = on_ranks([&](Loop& loop) {
+    DataParallelOptions options = recipe();
+    options.verify = {.every = 4};
+    loop.start(options);
+    Communicator& communicator = loop.replica->communicator();
+    communicator.go_on(*communicator.members(), transports[loop.rank], 0);
+    for (int step = 0; step < 6; ++step) {
+      if (loop.rank == 1) strikes = step == 2;
+      loop.train(1);
+    }
+  });
+  check_equal(loops);
+  Loop plain;
+  plain.train(2);
+  ++plain.step;
+  plain.train(3);
+  CHECK(loops[0].weights().allclose(plain.weights(), 0, 1e-6));
+  for (Loop& loop : loops) {
+    CHECK(loop.replica->hook().counts().discarded_sums == 1);
+    CHECK(loop.replica->wrong_collectives().size() == 1);
+    CHECK(loop.replica->last_clean_step() == 4);
+  }
+  REQUIRE(loops[0].warnings.size() == 1);
+  check_contains(loops[0].warnings.front(), "[sum-discarded] step 2");
+}
+
+TEST_CASE("a TorchScript module with tied parameters is reduced") {
+  std::vector<::torch::jit::Module> modules;
+  for (int rank = 0; rank < kRanks; ++rank) {
+    auto& module = modules.emplace_back("Scaled");
+    const at::Tensor weight = at::ones({4}).requires_grad_();
+    module.register_parameter("weight", weight, /*is_buffer=*/false);
+    module.register_parameter("tied", weight, /*is_buffer=*/false);
+    module.register_buffer("scale", at::full({4}, 1.0 + rank));
+    module.define("def forward(self, x):\n  return (self.weight + self.tied) * self.scale * x\n");
+  }
+  on_ranks([&](Loop& loop) {
+    auto& module = modules[loop.rank];
+    loop.replica.emplace(module, loop.group, Threat::kFaults);
+    module.to(at::kDouble);
+    for (int step = 0; step < 3; ++step)
+      loop.replica->backward(module({at::full({4}, 4.0 + loop.rank)}).toTensor().sum());
+  });
+  for (const auto& module : modules)
+    CHECK(module.attr("weight").toTensor().grad().allclose(at::full({4}, 30, at::kDouble)));
+}
+
+TEST_CASE("the operator all_reduce runs without Python") {
+  const auto op = c10::Dispatcher::singleton().findSchemaOrThrow("byzccl::all_reduce", "");
+  const auto reduce = [&](c10::Stack stack, const ::torch::jit::Kwargs& keywords = {}) {
+    op.schema().checkAndNormalizeInputs(stack, keywords);
+    op.callBoxed(stack);
+    return stack.front().toTensor();
+  };
+  const at::Tensor inputs = wave({kRanks, 4, 5}, 0).transpose(1, 2), before = inputs.clone();
+  std::array<at::Tensor, kRanks> medians, means;
+  const Loops loops = on_ranks([&](Loop& loop) {
+    const std::string name = concat("group of ", loop.rank);
+    const at::Tensor own = inputs[loop.rank];
+    c10d::register_process_group(name, loop.group);
+    try {
+      reduce({own, loop.rank == 0 ? "kurm(f=0)" : "median", name});
+    } catch (const Error& error) {
+      loop.error = error.what();
+    }
+    medians[loop.rank] = reduce({own, "median", name});
+    means[loop.rank] =
+        reduce({own, "mean", name},
+               {{"algorithm", "ring"}, {"timeout", 200.0}, {"participating", loop.rank > 0}});
+    forget(loop.group);
+    c10d::unregister_process_group(name);
+  });
+  for (const Loop& loop : loops) {
+    check_contains(loop.error, "kurm");
+    CHECK(medians[loop.rank].equal(std::get<0>(before.median(0))));
+    CHECK(means[loop.rank].allclose(before.slice(0, 1).mean(0)));
+  }
+  CHECK(inputs.equal(before));
+  CHECK_THROWS_AS(reduce({inputs, "mean", "no such group"}), InvalidArgument);
+}
+
+}  // namespace
+}  // namespace byzccl::torch::loop_test

@@ -1,0 +1,119 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/ddp/backward_passes.hpp"
+
+#include <ATen/ATen.h>
+#include <c10/util/ScopeExit.h>
+#include <torch/csrc/autograd/engine.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "torch_ext/csrc/common/backward_errors.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+
+namespace byzccl::torch {
+
+BackwardPasses::BackwardPasses(std::function<void()> on_local_update)
+    : on_local_update_(std::move(on_local_update)) {}
+
+BackwardPasses::~BackwardPasses() {
+  for (std::size_t i = 0; i < hooks_.size(); ++i) {
+    try {
+      parameters_[i].second.remove_hook(hooks_[i]);
+    } catch (const std::exception&) {  // torch has already dropped the tensor's hooks.
+    }
+  }
+}
+
+/// Unlike the Reducer's hooks, those of a tensor outlast torch::load and casts.
+void BackwardPasses::observe(const NamedTensors& parameters) {
+  for (const auto& each : parameters) {
+    const auto is_same = [&](const auto& known) { return known.second.is_same(each.second); };
+    if (std::ranges::any_of(parameters_, is_same)) continue;
+    const std::size_t index = parameters_.size();
+    hooks_.push_back(each.second.register_hook([this, index](const at::Tensor&) { reach(index); }));
+    parameters_.push_back(each);
+  }
+}
+
+void BackwardPasses::check() {
+  if (!sample_.defined() || is_capturing(sample_.device()) || stamps() == stamps_) return;
+  const bool was_updated = has_changed();
+  sample_.reset();
+  if (was_updated) on_local_update_();
+}
+
+std::vector<std::string> BackwardPasses::run(const at::Tensor& loss) {
+  sample_.reset();
+  is_reached_.assign(parameters_.size(), false);
+  is_local_ = false;
+  const auto at_end = c10::make_scope_exit([this] { is_local_ = true; });
+  loss.backward();
+  std::vector<std::string> missed;
+  for (std::size_t i = 0; i < parameters_.size(); ++i) {
+    const auto& [name, parameter] = parameters_[i];
+    if (!is_reached_[i] && parameter.requires_grad()) missed.push_back(name);
+  }
+  return missed;
+}
+
+bool BackwardPasses::has_changed() const {
+  if (!sample_.defined()) return false;
+  // torch::load changes both of these, and an optimizer at most one.
+  const at::Tensor& first = parameters_.front().second;
+  if (first.const_data_ptr() != sampled_data_ && first._version() != sampled_version_) return false;
+  const at::Tensor now = sample();
+  // A cast or a move is no update. Bytes are compared, because NaN differs from itself.
+  return now.dtype() == sample_.dtype() && now.device() == sample_.device() &&
+         !now.view(at::kByte).equal(sample_.view(at::kByte));
+}
+
+void BackwardPasses::reach(std::size_t index) {
+  const std::lock_guard lock(mutex_);
+  if (!is_local_) {
+    is_reached_[index] = true;
+    return;
+  }
+  const int pass = ::torch::autograd::get_current_graph_task_id();
+  if (std::exchange(last_pass_, pass) == pass) return;
+  if (is_capturing(parameters_[index].second.device())) return;
+  check();
+  at_end_of_backward([this, before = stamps()] {
+    const std::lock_guard at_end(mutex_);
+    stamps_ = stamps();
+    // torch::autograd::grad() calls the hooks too, but accumulates nothing.
+    if (stamps_ == before || sample_.defined()) return;
+    sample_ = sample();
+    const at::Tensor& first = parameters_.front().second;
+    sampled_data_ = first.const_data_ptr();
+    sampled_version_ = first._version();
+  });
+}
+
+std::vector<BackwardPasses::Stamp> BackwardPasses::stamps() const {
+  std::vector<Stamp> all;
+  all.reserve(parameters_.size());
+  for (const auto& [name, parameter] : parameters_) {
+    const at::Tensor& gradient = parameter.grad();
+    all.push_back({decltype(Stamp::tensor)(gradient.getIntrusivePtr()),
+                   gradient.defined() ? gradient._version() : 0});
+  }
+  return all;
+}
+
+at::Tensor BackwardPasses::sample() const {
+  constexpr std::int64_t kSampled = 1024;
+  const c10::impl::ExcludeDispatchKeyGuard no_autocast(c10::autocast_dispatch_keyset);
+  std::vector<at::Tensor> pieces;
+  pieces.reserve(parameters_.size());
+  for (const auto& [name, parameter] : parameters_) {
+    at::Tensor values = parameter.detach();
+    if (!values.is_non_overlapping_and_dense()) values = values.contiguous();
+    // An odd stride does not stay in one column of a usual layer.
+    const std::int64_t stride = (values.numel() / kSampled) | 1;
+    pieces.push_back(values.as_strided({values.numel() / stride}, {stride}));
+  }
+  return at::cat(pieces);
+}
+
+}  // namespace byzccl::torch

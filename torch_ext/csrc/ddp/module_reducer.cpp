@@ -1,0 +1,205 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/ddp/module_reducer.hpp"
+
+#include <fnmatch.h>
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <unordered_map>
+#include <unordered_set>
+#include <utility>
+
+#include "torch_ext/csrc/common/message_of.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+/// The size up to which the initial broadcast coalesces tensors.
+constexpr std::size_t kBroadcastBytes = std::size_t{250} << 20;
+
+/// A Reducer normally agrees on its bucket order with all ranks after its first step.
+struct ReducerWithOrder : c10d::Reducer {
+  using Reducer::Reducer;
+  void keep_order() { has_rebuilt_bucket_ = true; }
+};
+
+/// Runs collectives of the process group. Their errors come from torch and blame no rank.
+template <class Collectives>
+void over_the_group(const Collectives& collectives) {
+  try {
+    collectives();
+  } catch (const std::exception& error) {
+    throw TransportError(concat("the replicas could not begin alike: ", message_of(error)));
+  }
+}
+
+void take_over_rank_0(const NamedTensors& parameters, const NamedTensors& buffers,
+                      const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+  std::vector<at::Tensor> all;
+  all.reserve(parameters.size() + buffers.size());
+  for (const auto& [name, parameter] : parameters) all.push_back(parameter.detach());
+  c10d::verify_params_across_processes(group, all, std::nullopt);
+  for (const auto& [name, buffer] : buffers) all.push_back(buffer);
+  over_the_group([&] { c10d::broadcast_coalesced(group, all, kBroadcastBytes); });
+}
+
+const void* accumulator_of(const at::Tensor& parameter) {
+  if (!parameter.requires_grad()) return nullptr;
+  return ::torch::autograd::impl::try_get_grad_accumulator(parameter).get();
+}
+
+/// Returns the tensors of the parameters that match a pattern, or whose module does.
+std::unordered_set<const void*> matching(const std::vector<std::string>& patterns,
+                                         const NamedTensors& parameters) {
+  std::unordered_set<const void*> found;
+  for (const std::string& pattern : patterns) {
+    bool is_used = false;
+    for (const auto& [name, tensor] : parameters) {
+      for (const std::string& form : {pattern, pattern + ".*"}) {
+        if (fnmatch(form.c_str(), name.c_str(), 0) != 0) continue;
+        found.insert(tensor.unsafeGetTensorImpl());
+        is_used = true;
+      }
+    }
+    BYZCCL_CHECK(is_used, "may_differ has \"", pattern, "\", which matches no parameter; they ",
+                 "have names such as \"", parameters.front().first, "\"");
+  }
+  return found;
+}
+
+}  // namespace
+
+NamedTensors trained(const NamedTensors& parameters) {
+  NamedTensors those;
+  for (const auto& parameter : parameters) {
+    if (parameter.second.requires_grad()) those.push_back(parameter);
+  }
+  BYZCCL_CHECK(!those.empty(), "the module has no parameter that requires a gradient");
+  return those;
+}
+
+ModuleReducer::ModuleReducer(const NamedTensors& parameters, const NamedTensors& buffers,
+                             c10::intrusive_ptr<c10d::ProcessGroup> group,
+                             const DataParallelOptions& options)
+    : group_(std::move(group)),
+      device_(trained(parameters).front().second.device()),
+      bucket_bytes_(options.bucket_bytes),
+      first_bucket_bytes_(std::min<std::int64_t>(c10d::kDefaultFirstBucketBytes, bucket_bytes_)),
+      finds_unused_(options.find_unused_parameters) {
+  const std::unordered_set<const void*> exempt = matching(options.may_differ, parameters);
+  std::unordered_set<const void*> seen;
+  for (const auto& [name, tensor] : parameters) {
+    if (!tensor.defined() || !seen.insert(tensor.unsafeGetTensorImpl()).second) continue;
+    parameters_.push_back({name, tensor, tensor.sizes().vec(), tensor.scalar_type(),
+                           exempt.contains(tensor.unsafeGetTensorImpl())});
+  }
+  if (options.init_sync) take_over_rank_0(parameters, buffers, group_);
+  std::vector<at::Tensor> tensors = to_manage();
+  if (options.survive) std::ranges::reverse(tensors);
+  make(tensors, buckets_by_size(tensors), /*is_final=*/false);
+  if (!options.survive) return;
+  // After the first step, it would wait for lost ranks. So it agrees on the reverse order now.
+  reducer_->push_rebuilt_params_for_all_indices();
+  over_the_group([&] { reducer_->rebuild_buckets(); });
+}
+
+NamedTensors ModuleReducer::managed() const {
+  NamedTensors those;
+  for (const Parameter& each : parameters_) {
+    if (each.accumulator != nullptr) those.emplace_back(each.name, each.tensor);
+  }
+  return those;
+}
+
+NamedTensors ModuleReducer::replicated() const {
+  NamedTensors those;
+  for (const Parameter& each : parameters_) {
+    if (each.was_managed && !each.may_differ) those.emplace_back(each.name, each.tensor);
+  }
+  return those;
+}
+
+bool ModuleReducer::is_outdated(const NamedTensors& current) const {
+  constexpr const char* kRemedy = " after RobustDataParallel was made: make a new one on all ranks";
+  std::unordered_set<const void*> known;
+  bool has_changed = false;
+  for (const Parameter& each : parameters_) {
+    const at::Tensor& tensor = each.tensor;
+    known.insert(tensor.unsafeGetTensorImpl());
+    if (!tensor.requires_grad()) {
+      // A Reducer that finds unused parameters lets each rank freeze other ones.
+      has_changed |= each.accumulator != nullptr && !finds_unused_;
+      continue;
+    }
+    BYZCCL_CHECK(tensor.device() == device_, "the parameter ", each.name, " has moved from ",
+                 device_, " to ", tensor.device(), kRemedy);
+    BYZCCL_CHECK(tensor.sizes() == each.shape, "the parameter ", each.name, " got the shape ",
+                 tensor.sizes(), kRemedy);
+    has_changed |= each.accumulator == nullptr || each.accumulator != accumulator_of(tensor) ||
+                   each.type != tensor.scalar_type();
+  }
+  for (const auto& [name, tensor] : trained(current)) {
+    BYZCCL_CHECK(known.contains(tensor.unsafeGetTensorImpl()), "the parameter ", name,
+                 " was added or replaced", kRemedy);
+  }
+  return has_changed;
+}
+
+void ModuleReducer::renew() {
+  const bool has_same_layout = std::ranges::all_of(parameters_, [](const Parameter& each) {
+    if (each.accumulator == nullptr) return !each.tensor.requires_grad();
+    return each.tensor.requires_grad() && each.type == each.tensor.scalar_type();
+  });
+  const std::vector<at::Tensor> tensors = to_manage();
+  make(tensors, has_same_layout ? present_buckets(tensors) : buckets_by_size(tensors),
+       /*is_final=*/!reducer_->should_rebuild_buckets());
+}
+
+std::vector<at::Tensor> ModuleReducer::to_manage() const {
+  std::vector<at::Tensor> tensors;
+  for (const Parameter& each : parameters_) {
+    if (each.tensor.requires_grad()) tensors.push_back(each.tensor);
+  }
+  return tensors;
+}
+
+ModuleReducer::Buckets ModuleReducer::buckets_by_size(
+    const std::vector<at::Tensor>& tensors) const {
+  Buckets buckets = std::get<0>(c10d::compute_bucket_assignment_by_size(
+      tensors,
+      {static_cast<std::size_t>(first_bucket_bytes_), static_cast<std::size_t>(bucket_bytes_)},
+      std::vector<bool>(tensors.size(), false)));
+  std::ranges::reverse(buckets);  // Gradients become ready from the last layer to the first.
+  return buckets;
+}
+
+ModuleReducer::Buckets ModuleReducer::present_buckets(
+    const std::vector<at::Tensor>& tensors) const {
+  std::unordered_map<const void*, std::size_t> places;
+  for (std::size_t i = 0; i < tensors.size(); ++i) places[tensors[i].unsafeGetTensorImpl()] = i;
+  Buckets buckets;
+  for (const c10d::GradBucket& bucket : reducer_->get_grad_buckets(/*return_zero_tensors=*/false)) {
+    buckets.emplace_back();
+    for (const at::Tensor& tensor : bucket.getParameters())
+      buckets.back().push_back(places.at(tensor.unsafeGetTensorImpl()));
+  }
+  return buckets;
+}
+
+void ModuleReducer::make(const std::vector<at::Tensor>& tensors, Buckets buckets, bool is_final) {
+  const auto made = std::make_shared<ReducerWithOrder>(
+      tensors, std::move(buckets), group_, std::vector<bool>(tensors.size(), false), bucket_bytes_,
+      finds_unused_, /*gradient_as_bucket_view=*/false,
+      std::unordered_map<std::size_t, std::string>{}, first_bucket_bytes_,
+      /*skip_all_reduce_unused_params=*/false, /*use_python_reducer=*/false,
+      std::vector<std::int64_t>{});
+  if (is_final) made->keep_order();
+  reducer_ = made;
+  for (Parameter& each : parameters_) {
+    each.accumulator = accumulator_of(each.tensor);
+    each.type = each.tensor.scalar_type();
+    each.was_managed |= each.accumulator != nullptr;
+  }
+}
+
+}  // namespace byzccl::torch
