@@ -322,6 +322,23 @@ TEST_CASE("the recipe against faults discards a sum that a link has damaged") {
   check_contains(loops[0].warnings.front(), "[sum-discarded] step 2");
 }
 
+TEST_CASE("gradients above the ceiling on more than f ranks cause one warning") {
+  const Threat threat = GENERATE(Threat::kFaults, Threat::kAttackers);
+  const bool is_raised = GENERATE(false, true);
+  const Loops loops = on_ranks([&](Loop& loop) {
+    DataParallelOptions options = recipe(threat);
+    if (is_raised) options.ceiling = 1e9;
+    loop.start(options);
+    for (; loop.step < 16; ++loop.step) {
+      loop.optimizer.zero_grad();
+      loop.replica->backward(loop.loss() * (loop.step == 10 + 2 * loop.rank ? 1e5 : 1));
+    }
+  });
+  check_equal(loops);
+  const auto is_of_ceiling = [](const auto& text) { return text.starts_with("[above-ceiling]"); };
+  CHECK(std::ranges::count_if(loops[0].warnings, is_of_ceiling) == (is_raised ? 0 : 1));
+}
+
 TEST_CASE("a TorchScript module with tied parameters is reduced") {
   std::vector<::torch::jit::Module> modules;
   for (int rank = 0; rank < kRanks; ++rank) {

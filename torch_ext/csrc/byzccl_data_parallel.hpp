@@ -68,6 +68,8 @@ struct DataParallelOptions {
   /// The parameters that differ between the ranks by design, as under local SGD: their names, those
   /// of their modules, or patterns such as "*". They are reduced, but never compared.
   std::vector<std::string> may_differ = {};
+  /// As Ballot::ceiling. It needs `history`, or `widens` with the rule against faults.
+  std::optional<double> ceiling = std::nullopt;
 
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
@@ -202,6 +204,7 @@ class RobustDataParallel {
   void reduce(const at::Tensor& loss);
   void inspect_model();
   void warn_if_altered();
+  void warn_if_above_ceiling();
   void report_failed_check();
   bool is_lowest_rank() const;
   void next_verified_step();
@@ -227,6 +230,7 @@ class RobustDataParallel {
   std::vector<WrongCollective> wrong_collectives_;
   std::vector<int> left_out_;  ///< the voters with a confirmed device
   std::int64_t most_left_out_ = 0;
+  std::optional<int> most_above_ceiling_;  ///< More voters cause a warning, which resets it.
   bool has_kept_wrong_sum_ = false;
   std::int64_t elements_ = 0;  ///< the size of the gradient
   std::string dtype_;          ///< that of the first parameter's gradient, as it is sent

@@ -11,6 +11,7 @@
 #include <functional>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string>
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
 #include <torch/csrc/distributed/c10d/Store.hpp>
@@ -81,6 +82,7 @@ struct StepCounts {
   std::int64_t discarded_sums = 0;  ///< steps whose result was replaced by zeros, for any reason
   CheckedResult last_failed_check = {};  ///< that of the latest step that one of these two counts
   std::int64_t last_failed_step = -1;
+  std::set<int> above_ceiling = {};  ///< the voters that have ever exceeded Ballot::ceiling
 };
 
 /// Where this rank's gradient contained NaN or Inf.

@@ -135,10 +135,15 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
                              .widens = widens(options, *communicator_),
                              .history = history_for(options),
                              .checks_result = options.checks_result,
-                             .discards_non_finite = options.discards_non_finite})),
+                             .discards_non_finite = options.discards_non_finite,
+                             .ceiling = options.ceiling})),
       device_(communicator_->device()),
       compress_(options.compress),
       passes_(std::make_unique<BackwardPasses>([this] { check_local_update(); })) {
+  BYZCCL_CHECK(!options.ceiling || hook_->history() || widens(options, *communicator_),
+               "ceiling needs the history filter, or the recipe against faults with its own rule");
+  const int voters = communicator_->size() / communicator_->options().ranks_per_voter;
+  most_above_ceiling_ = std::max(1, static_cast<int>(options.rule.f.value_or((voters - 1) / 2)));
   attach_hooks();
   if (!options.verify) return;
   if (options.enforce && widens(options, *communicator_))
@@ -186,6 +191,7 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
   reduce(loss);
   is_captured_ |= captures;
   if (warns_) warn_if_altered();
+  if (most_above_ceiling_) warn_if_above_ceiling();
   report_failed_check();
   if (verifier_ && !captures) next_verified_step();
 }
@@ -340,6 +346,18 @@ void RobustDataParallel::warn_if_altered() {
   warn(concat("[outlier-gradient] the gradient of ",
               options.ranks_per_voter > 1 ? "voter " : "rank ", first - altered.begin(),
               " was altered as an outlier; hook().counts() has further cases"));
+}
+
+void RobustDataParallel::warn_if_above_ceiling() {
+  const auto count = std::ssize(hook_->counts_so_far().above_ceiling);
+  if (count <= *most_above_ceiling_) return;
+  most_above_ceiling_.reset();
+  if (!is_lowest_rank()) return;
+  warn(concat("[above-ceiling] ", count,
+              communicator_->options().ranks_per_voter > 1 ? " voters" : " ranks",
+              " have each sent a gradient above the ceiling for rare samples, which the rule does "
+              "not accept. If your data have very rare samples with a large weight, restart with a "
+              "higher one, as in options.ceiling = 1e6. Otherwise, look for corrupt batches"));
 }
 
 void RobustDataParallel::warn(const std::string& text) const {

@@ -55,6 +55,7 @@ void StepStatistics::keep(StepReport step) {
   }
   counts_.unguarded += !report.failed && report.n >= kLeastMajority &&
                        std::ssize(report.participating) < kLeastMajority;
+  counts_.above_ceiling.insert(report.above_ceiling.begin(), report.above_ceiling.end());
   counts_.wrong_sums += report.check.is_wrong();
   counts_.discarded_sums += report.check.discarded;
   if (report.check.is_wrong() || report.check.discarded) {
