@@ -89,6 +89,7 @@ class ReplicaComparison(Inspection):
     ) -> set[tuple[int, ...]]:
         """Judges the ranks of one label, unless all have the same bits. Returns their groups."""
         if len(entries) == 1:
+            out.is_partial = True
             return set()
         self._vote.judge({rank: unpack(text) for rank, (_, text) in entries.items()}, faulty, out)
         return {tuple(entries)}
@@ -123,7 +124,10 @@ class ReplicaComparison(Inspection):
         dense = {k: in_memory_order(x) for k, x in values.items() if x is not None and x.numel()}
         self._total = len({id(each.parameter) for each in every.values()})
         saved = {id(x) for root in monitor.modules() for _, x in saved_tensors(root)}
-        is_partial = len({id(x.parameter) for x in held.values()}) < max(len(saved), self._total)
+        read = {id(x.parameter): x.parameter for k, x in held.items() if values[k] is not None}
+        # Master weights are plain tensors, and must not count in place of a module's buffers.
+        of_modules = sum(isinstance(each, torch.nn.Parameter) for each in read.values())
+        is_partial = len(read) < self._total or of_modules < len(saved)
         gradients = (None if (x := held[key].gradient) is None else values_of(x) for key in dense)
         of_gradient = iter(digests([None if x is None else in_memory_order(x) for x in gradients]))
         states = [in_memory_order(x) for key in dense for x in held[key].state.values()]
