@@ -294,7 +294,7 @@ _GRADIENTS = {
     "non-finite-steps": Message(
         "the gradient was not finite in the last {count} steps, which a GradScaler's overflows do "
         "not explain, so the job is not learning",
-        "None, because too many ranks are affected to exclude them",
+        "None, because byzccl cannot exclude the cause",
         "Stop the job, and look for the cause in its data, its learning rate or its precision",
         "stalled",
     ),

@@ -247,7 +247,9 @@ class Robust(ABC):
                 self._job.monitor.add(self._verification)
                 for each in self._communicators[:1]:
                     if each.size < dist.get_world_size():
-                        self._job.monitor.add(OtherGroups(self._job, each.global_ranks))
+                        self._job.monitor.add(
+                            OtherGroups(self._job, each.global_ranks, self._verification)
+                        )
         elif settings.verify_every or settings.log:
             option = "verify_every" if settings.verify_every else "log"
             raise InvalidArgument(

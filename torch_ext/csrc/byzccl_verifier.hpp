@@ -90,6 +90,10 @@ struct WrongCollective {
 using MergeAttachments =
     std::function<std::string(std::int64_t step, const std::map<int, std::string>& by_rank)>;
 
+/// Gets a step's records of the sends and receives whose peers this verifier does not observe. The
+/// Python package compares those of several verifiers. Their format is private.
+using ShareMessages = std::function<void(std::int64_t step, const std::string& records)>;
+
 /// What Verifier::collect() has learnt.
 struct VerifierResults {
   std::vector<OperatorVerdict> verdicts;  ///< those that have changed
@@ -147,8 +151,9 @@ class Verifier {
   /// after all have begun that step, and all get the same answer. The first rank to call it merges
   /// the results, and the others wait only for that. It calls `merge` for each step with
   /// attachments. That function must not use the verifier, and the check fails if it throws.
+  /// The same holds for `share`, which it calls first.
   VerifierResults collect(std::int64_t step, const std::vector<int>& lost = {},
-                          const MergeAttachments& merge = {});
+                          const MergeAttachments& merge = {}, const ShareMessages& share = {});
   /// Verifies the next steps too, because a rank is a suspect. Call it on every rank.
   void follow_suspect();
   /// Forgets the errors of `rank`. Call it on every rank.

@@ -3,6 +3,7 @@
 
 import pytest
 import torch
+import torch.distributed as dist
 from probed import batch, mlp, train
 from torch import inf, nan, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -52,6 +53,16 @@ def test_only_what_may_be_intended_stays_clean(kind, first, later, clean, caplog
     assert [each.code for each in caplog.records] == ["non-finite-model"] * has_failed
 
 
+def test_a_buffer_that_becomes_nan_before_the_second_check_is_no_mask():
+    (net := nn.Linear(4, 4)).register_buffer("average", torch.zeros(2))
+    optimizer = torch.optim.SGD(net.parameters())
+    with byzccl.verify(4) as verifier:
+        for _ in range(2):
+            train(net, 3, lambda _: net(torch.ones(4)).sum(), optimizer)
+            net.average[0] = nan
+    assert verifier.state_dict()["last_clean_step"] == 0
+
+
 def test_two_models_may_have_different_masks_of_one_name(caplog):
     nets = nn.Linear(4, 4), nn.Linear(4, 4)
     for net, values in zip(nets, ((-inf, 0.0), (0.0, -inf)), strict=True):
@@ -94,3 +105,30 @@ def test_a_job_that_has_stopped_learning_is_told_without_a_check(rank, has_scale
     expected = ["[non-finite-model]"] * (not has_scaler)
     assert codes_after([nan] * 3) == expected * (rank == 0)
     assert codes_after([nan] * 50) == [*expected, "[non-finite-steps]"] * (rank == 0)
+
+
+@pytest.mark.parametrize(
+    ("fused", "is_late", "stalled"),
+    [(False, True, (0, 1)), (True, True, (0, 1)), (False, False, (0, 1)), (False, True, (1,))],
+    ids=["plain", "fused", "from the start", "second stage"],
+)
+@on_ranks(2, limit=120)
+def test_an_observer_warns_once_if_a_scaler_skips_every_update(rank, fused, is_late, stalled):
+    net, said, plain = nn.Linear(4, 4), listen(), torch.amp.GradScaler.step
+    optimizer = torch.optim.Adam(net.parameters(), fused=fused)
+    scaler = torch.amp.GradScaler("cpu", 1.0, backoff_factor=0.999)
+
+    def warnings_after(factors):
+        for factor in factors:
+            optimizer.zero_grad()
+            scaler.scale(net(torch.ones(4)).sum() * factor).backward()
+            dist.all_reduce(torch.ones(1))
+            scaler.step(optimizer)
+            scaler.update()
+        return str(said).count("[non-finite-steps]")
+
+    with byzccl.verify(10):
+        warnings_after([inf] * 70 + ([1] * 4 + [inf] * 20 + [1]) * is_late)
+        assert said == []
+        assert warnings_after([nan if rank in stalled else 1] * 40) == (rank == stalled[0])
+    assert torch.amp.GradScaler.step is plain

@@ -3,6 +3,7 @@
 
 import json
 import logging
+import re
 
 import pytest
 import torch
@@ -13,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl._watch.run_view import follow
-from byzccl.attack import DefectiveKernels
+from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from ranks import listen, on_ranks
 
 
@@ -42,6 +43,26 @@ def test_all_stages_stop_before_the_same_step_and_go_on_after_a_release(rank, tm
     assert faults_in("run.jsonl") == []
     close()
     return stopped_at, verdict.job_rank
+
+
+@pytest.mark.parametrize(("entry", "sender"), [("robustify", 1), ("robustify", 4), ("verify", 1)])
+@on_ranks(RANKS, fresh=True, limit=240)
+def test_a_wrong_send_between_stages_stops_all_with_one_advice(rank, entry, sender):
+    job, said = Pipeline(), listen()
+    owner, close = job.monitored(entry, 4, on_fault="raise")
+    job.train(10)
+    assert said == [] and owner.verified().collectives["send"] > 0
+    words = f"from rank {sender} to rank {(sender + 3) % RANKS} .* optimizer step 8 or earlier"
+    with (
+        DefectiveCollectives(rank == sender, "send", kind="tail"),
+        pytest.raises(byzccl.CollectiveError, match=words) as raised,
+    ):
+        job.train(20)
+    assert not re.search("not covered.*(send|messages)", str(raised.value))
+    assert owner.metrics()["byzccl/last_clean_optimizer_step"] == 8
+    dist.barrier()
+    close()
+    return int(job.optimizer.state[job.net[0].bias]["step"])
 
 
 @pytest.mark.parametrize("steps", [0, 3], ids=["never", "briefly"])

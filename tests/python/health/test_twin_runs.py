@@ -49,7 +49,7 @@ class Outcome(NamedTuple):
 
 def strike(job, fault, is_bad, injector):
     weight = job.net[2].weight
-    if fault in ("device", "link"):
+    if fault in ("device", "link", "send"):
         injector.rate = float(is_bad)
     elif fault == "NaN loss":
         job.scale = torch.nan
@@ -63,6 +63,7 @@ def strike(job, fault, is_bad, injector):
 
 def train(kind, entry, rank, fault=None, first=STEPS, bad=None, folder=None):
     injectors = {"device": partial(DefectiveKernels, kind="scale"), "link": DefectiveCollectives}
+    injectors["send"] = partial(DefectiveCollectives, collectives="send", kind="tail")
     with injectors.get(fault, nullcontext)(0) as injector:
         job, said = getattr(job_kinds, kind)(), listen()
         owner, close = job.monitored(entry, EVERY, log=folder and folder / "run.jsonl")
@@ -90,7 +91,7 @@ def twin_of(kind, entry):
 
 
 def cases():
-    for kind, fault in product(JOBS, FAULTS):
+    for kind, fault in *product(JOBS, FAULTS), ("Pipeline", "send"):
         for entry in getattr(job_kinds, kind).entries:
             draws = random.Random(f"{kind} {entry} {fault}")
             first, bad = draws.randrange(2, STEPS - 2 * EVERY), draws.randrange(RANKS)

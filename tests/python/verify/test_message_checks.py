@@ -1,6 +1,9 @@
 # SPDX-License-Identifier: MIT
 """The verifier's check of sends and receives, over Gloo."""
 
+from functools import partial
+from itertools import product
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -22,8 +25,11 @@ def test_every_form_is_verified_and_a_wrong_one_identifies_its_link(rank):
     check_forms("cpu")
 
 
-def stream(count=1, lag=0, first_fault=None, steps=10, is_primed=True):
-    """Rank 0 sends `count` messages in each step, and is `lag` messages ahead of rank 1."""
+def stream(count=1, lag=0, first_fault=None, steps=10, gained_at=None):
+    """Rank 0 sends `count` messages in each step, and is `lag` messages ahead of rank 1.
+
+    It gains that lead in the step `gained_at`, or else before the verifier exists.
+    """
     pending = []
 
     def send(number):
@@ -37,9 +43,9 @@ def stream(count=1, lag=0, first_fault=None, steps=10, is_primed=True):
         if dist.get_rank() == 1:
             return receive(count)
         with DefectiveCollectives(first_fault is not None and step >= first_fault, "send"):
-            return send(count + lag * (step == 0 and not is_primed))
+            return send(count + lag * (step == gained_at))
 
-    send(lag * (dist.get_rank() == 0 and is_primed))
+    send(lag * (dist.get_rank() == 0 and gained_at is None))
     found = check_steps(work, steps)
     receive(lag * dist.get_rank())
     for each in pending:
@@ -54,15 +60,43 @@ def test_messages_that_cross_the_end_of_a_step_are_paired(rank):
         assert not wrong and {4, 8} <= set(passed) and verified["send"] > 0, (count, lag)
         wrong, passed, *_ = stream(count, lag, first_fault=7)
         assert wrong[0].step == 8 and 8 not in passed, (count, lag)
-    wrong, *_ = stream(3, 3, first_fault=7, is_primed=False)  # One rank's first check is longer.
+    wrong, *_ = stream(3, 3, first_fault=7, gained_at=0)  # One rank's first check is longer.
     assert wrong[0].step == 8
 
 
 @on_ranks(2, limit=LIMIT)
 def test_a_sender_that_is_several_steps_ahead_is_only_counted(rank):
-    wrong, passed, _, unverified = stream(lag=3, is_primed=False)
-    assert not wrong and passed == [0, 4, 8]
-    assert ["paired" in reason for reason in unverified] == [True]
+    for lag, gained_at in product((2, 3, 50), (None, 0, 2, 5)):
+        wrong, passed, _, unverified = stream(lag=lag, gained_at=gained_at)
+        assert not wrong and passed == [0, 4, 8], (lag, gained_at)
+        assert ["paired" in reason for reason in unverified] == [True]
+
+
+@on_ranks(2, limit=LIMIT)
+def test_a_link_that_is_always_wrong_in_both_directions_is_reported(rank):
+    buffer = torch.empty(64, dtype=torch.bfloat16)
+
+    def exchange():
+        sending = dist.isend(torch.randn_like(buffer), 1 - rank)
+        dist.recv(buffer, 1 - rank)
+        sending.wait()
+
+    def work(first, step):
+        with DefectiveCollectives(step >= first, "send"):
+            exchange()
+        if step == 1:
+            with torch.inference_mode():  # An evaluation must not upset the numbers.
+                exchange()
+
+    for first, clean in (0, []), (6, [0, 4]):
+        wrong, passed, *_ = check_steps(partial(work, first), 10)
+        assert wrong[0].name == "send" and passed == clean
+
+
+@on_ranks(2, limit=LIMIT)
+def test_ends_that_have_counted_differently_are_paired_by_content(rank):
+    dist.recv(torch.empty(9)) if rank else dist.send(torch.randn(9), 1)
+    assert stream(3) == ([], [0, 4, 8], {"send": 18}, {})
 
 
 @on_ranks(2, limit=LIMIT)

@@ -74,6 +74,13 @@ class CleanUntil:
 
 
 @dataclass(frozen=True)
+class Revoked:
+    """The check of this step has not passed after all, so an earlier one is the last clean step."""
+
+    step: int
+
+
+@dataclass(frozen=True)
 class WrongCollective:
     """A failure that gives the verdict "collective"."""
 
@@ -90,4 +97,6 @@ class WrongCollective:
     """Whether `on_fault="raise"` raises CollectiveError before the next step."""
 
 
-Finding: TypeAlias = Passed | Failed | NotCovered | CleanUntil | WrongCollective | Notice | Entry
+Finding: TypeAlias = (
+    Passed | Failed | NotCovered | CleanUntil | Revoked | WrongCollective | Notice | Entry
+)

@@ -18,7 +18,7 @@ from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.modules import saved_tensors
 from byzccl._torch.tensors import is_capturing, local_part
 
-_LONG_RUN, _LONG_START = 25, 100
+LONG_RUN, LONG_START = 25, 100
 """A GradScaler skips fewer updates in a row: after its first success, and before it."""
 _ASSUMED_PASSES = 10
 """The reductions of one update, until an update has shown their number."""
@@ -158,7 +158,7 @@ class FiniteValues(Inspection):
             return
         if not self._run:
             passes = monitor.optimizers.reductions_per_update() or _ASSUMED_PASSES
-            self._long_run = passes * (_LONG_RUN if self._had_finite_step else _LONG_START)
+            self._long_run = passes * (LONG_RUN if self._had_finite_step else LONG_START)
         self._run += 1
         if self._run > 1 and self._run.bit_count() == 1:
             self._look_at = step.number
@@ -180,6 +180,8 @@ class FiniteValues(Inspection):
 
     def resume(self, counters: Mapping[str, int]) -> None:
         self._has_warned, self._run = False, 0
+
+    def after_load(self) -> None:
         self._allowed = {}  # The checkpoint may bring masks of its own.
 
 

@@ -29,6 +29,7 @@ from byzccl._health.findings import (
     NotCovered,
     Notice,
     Passed,
+    Revoked,
     WrongCollective,
 )
 from byzccl._health.interrupts import is_interrupt
@@ -129,6 +130,9 @@ class Inspection(Source):
 
     def restart(self) -> None:
         """No outcome will follow for the reports so far."""
+
+    def after_load(self) -> None:
+        """The model may have got other values, from a checkpoint or from another rank."""
 
     def report(self, monitor: Monitor, step: int) -> Any:
         """It may wait for the device. If it raises, the check counts as missed."""
@@ -282,13 +286,19 @@ class Monitor:
                     if notice is not None or what:
                         plain = Notice("not-covered", self._step, {"what": what}, key=what)
                         self.tell(notice or plain, **self._coverage())
-                case CleanUntil(moments):
-                    before = self.record.clean
-                    self.record.limit(moments)
-                    if self.record.clean != before and self._checked is not None:
-                        self._write_check(self._checked)
+                case CleanUntil() | Revoked():
+                    self._correct_clean(finding)
                 case WrongCollective():
                     self._take_collective(finding)
+
+    def _correct_clean(self, finding: CleanUntil | Revoked) -> None:
+        before = self.record.clean
+        if isinstance(finding, Revoked):
+            self.record.revoke(finding.step)
+        else:
+            self.record.limit(finding.moments)
+        if self.record.clean != before and self._checked is not None:
+            self._write_check(self._checked)
 
     def tell(self, notice: Notice, **more: Any) -> bool:
         """Logs a message and writes its entry, with `more` fields. Returns whether it was due."""
@@ -608,9 +618,15 @@ class Monitor:
     def resume(self, saved: Saved, *, has_other_ranks: bool = False) -> None:
         self.record.resume(saved, has_other_ranks=has_other_ranks)
         self._checked = None
+        if not has_other_ranks:
+            self.note_load()
         for source in self._sources.values():
             source.resume(dict(saved.counters))
         self._warn_of_present(saved.faulty)
+
+    def note_load(self) -> None:
+        for each in self.inspections(all=True):
+            each.after_load()
 
     def rejoin(self, saved: Saved | None) -> None:
         """Begins in a group of which only some ranks may have loaded a state. None is step 0."""

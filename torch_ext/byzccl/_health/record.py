@@ -171,6 +171,9 @@ class Record:
         if step is None or (self._clean and self._clean[-1].step > step):
             self._go_to(None if step is None else self._moment_at(step))
 
+    def revoke(self, step: int) -> None:
+        self._clean = [each for each in self._clean if each.step < step]
+
     def note_error(self, job_rank: int, is_confirmed: bool = False) -> None:
         """The checks that a confirmed device has passed since its first error prove nothing."""
         before = self._clean_before.setdefault(job_rank, self.own_clean)

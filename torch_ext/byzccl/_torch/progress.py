@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.amp.grad_scaler import GradScaler
 from torch.distributed.algorithms.join import Join
 from torch.optim import Optimizer
 
@@ -25,6 +26,7 @@ def check_progress() -> None:
         torch,
         """autograd._get_sequence_nr autograd._engine_run_backward optim.Optimizer.profile_hook_step
         distributed.ProcessGroup._get_sequence_number_for_group
+        amp.GradScaler._found_inf_per_device
         torch._dynamo.eval_frame:skip_code""",
     )
 
@@ -107,6 +109,35 @@ def around_join(call: Callable[[bool], None]) -> Callable[[], None]:
         return result
 
     return _install(Join, "__exit__", leave, calls)
+
+
+def around_scaled_step(call: Callable[[GradScaler, object, bool], None]) -> Callable[[], None]:
+    """Calls `call(scaler, optimizer, has_ended)` before and after an enabled GradScaler's step().
+
+    Returns the function that ends this. A skipped update runs no hook of torch.
+    """
+    from torch._dynamo.eval_frame import skip_code
+
+    inner, calls = GradScaler.step, [call]
+
+    @functools.wraps(inner)
+    def step(self: GradScaler, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        if not self.is_enabled():
+            return inner(self, optimizer, *args, **kwargs)
+        for each in calls:
+            each(self, optimizer, False)
+        result = inner(self, optimizer, *args, **kwargs)
+        for each in calls:
+            each(self, optimizer, True)
+        return result
+
+    skip_code(step.__code__)
+    return _install(GradScaler, "step", step, calls)
+
+
+def has_overflowed(scaler: GradScaler, optimizer: Optimizer) -> bool:
+    """Call it between the scaler's step() and update(). It waits for the device."""
+    return any(each.item() for each in scaler._found_inf_per_device(optimizer).values())
 
 
 def _install(owner: object, name: str, wrapper: object, calls: list[Any]) -> Callable[[], None]:

@@ -11,7 +11,6 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
@@ -29,6 +28,7 @@ from byzccl._torch.custom_operators import observe_flash_attn
 from byzccl._torch.tensors import is_capturing
 from byzccl._verify.collective_coverage import CollectiveCoverage
 from byzccl._verify.launches import check_trust, follow_launches
+from byzccl._verify.shared_messages import SharedMessages, wrong_collective
 from byzccl._verify.unseen import Unseen
 from byzccl._verify.verified import Verified
 
@@ -52,6 +52,8 @@ class Checks(Source):
         self._wants_inspection = False
         self.absent: Sequence[int] = ()
         """The ranks that take no part in the checks."""
+        self.messages: SharedMessages | None = None
+        """It takes the messages to and from ranks outside of the monitor's."""
         self._attached: dict[str, Any] = {}
         """What _merge() gets from this rank about the step that has begun last."""
         self._unseen = Unseen()
@@ -164,7 +166,9 @@ class Checks(Source):
         self._attached |= reports
 
     def verified(self) -> Verified:
-        return self._unseen.added_to(Verified(**self.core.operators()))
+        own = self._unseen.added_to(Verified(**self.core.operators()))
+        shared = Counter(send=self.messages.verified if self.messages else 0)
+        return replace(own, collectives=dict(Counter(own.collectives) + shared))
 
     def summary(self) -> str:
         clauses = (each.summary() for each in self._monitor.inspections())
@@ -173,9 +177,22 @@ class Checks(Source):
     def metrics(self) -> dict[str, float]:
         return {"wrong_collectives": self._wrong_collectives}
 
+    def _collect(self, monitor: Monitor, step: int) -> _C.VerifierResults:
+        messages, lone_ends = self.messages, dict[int, bytes]()
+
+        def merge(checked: int, texts: Mapping[int, str]) -> str:
+            merged = _merge(monitor, texts)
+            is_periodic = "reports" in merged and not merged["extra"]  # All groups have those.
+            if messages is not None and is_periodic and checked in lone_ends:
+                merged["messages"] = messages.share(checked, lone_ends[checked])
+            return json.dumps(merged)
+
+        share = None if messages is None else lone_ends.__setitem__
+        return self.core.collect(step, self._lost_ranks(), merge, share)
+
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
         """Takes in the results of all ranks."""
-        found = self.core.collect(step.number, self._lost_ranks(), partial(_merge, monitor))
+        found = self._collect(monitor, step.number)
         checked = step.number if found.step is None else found.step
         topics = [(attached, json.loads(text)) for attached, text in found.attachments]
         if found.step is not None:
@@ -196,6 +213,8 @@ class Checks(Source):
         if diagnoses:
             monitor.publish(checked, diagnoses)
         for attached, merged in topics:
+            if "messages" in merged and self.messages is not None:
+                self.messages.shared.append((attached, merged["messages"]))
             if "moment" in merged:
                 monitor.note_moment(Moment(*merged["moment"]))
             if "reports" in merged:
@@ -216,15 +235,7 @@ class Checks(Source):
     def count(self, wrong: _C.WrongCollective) -> WrongCollective:
         """Counts a wrong collective, and returns its finding."""
         self._wrong_collectives += 1
-        code = "wrong-collective-again" if wrong.recurs else "wrong-collective"
-        fields = {
-            name: getattr(wrong, name)
-            for name in ("group", "dtype", "elements", "recurs", "sender")
-        }
-        notice = Notice(code, wrong.step, {"reason": wrong.reason}, fields)
-        return WrongCollective(
-            wrong.step, wrong.name, wrong.reason, notice, wrong.job_ranks, stops=wrong.recurs
-        )
+        return wrong_collective(wrong)
 
     def finish(self, monitor: Monitor) -> None:
         """Waits for the last results, which the other ranks may no longer be there to read."""
@@ -266,7 +277,7 @@ def _joined(first: Verified | None, rest: Verified) -> Verified:
     return replace(rest, **sums, skip_reason=rest.skip_reason or first.skip_reason)
 
 
-def _merge(monitor: Monitor, step: int, texts: Mapping[int, str]) -> str:
+def _merge(monitor: Monitor, texts: Mapping[int, str]) -> dict[str, Any]:
     """Runs on one rank, and returns what all learn about each topic."""
     topics = {rank: json.loads(text or "{}") for rank, text in sorted(texts.items())}
     merged: dict[str, Any] = {}
@@ -278,4 +289,4 @@ def _merge(monitor: Monitor, step: int, texts: Mapping[int, str]) -> str:
         merged["moment"] = moments[0]
     if unseen := {rank: each["unseen"] for rank, each in topics.items() if "unseen" in each}:
         merged["unseen"] = Unseen.merge(unseen)
-    return json.dumps(merged)
+    return merged

@@ -38,6 +38,8 @@ from byzccl._health.record import Ranks, Standing, listed
 from byzccl._health.verdict import NO_RANK, Diagnosis
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
+from byzccl._verify.checks import Checks
+from byzccl._verify.shared_messages import Shared, SharedMessages
 from byzccl._watch.job import Job
 from byzccl.errors import Error
 from byzccl.machine import Machine
@@ -65,6 +67,15 @@ class _Post(NamedTuple):
     """The `step`, `operator`, `reason`, `is_contained` and `stops` of a WrongCollective."""
     stops_after: int | None
     not_covered: Sequence[str]
+    messages: Shared
+
+
+class _Reading(NamedTuple):
+    posts: Sequence[Sequence[Any]]
+    messages: Sequence[Sequence[Any]]
+    """The result of SharedMessages.compare()."""
+    clean: Sequence[Any] | None
+    """This group's last clean step at that time. Later messages have not been compared."""
 
 
 class OtherGroups(Source, Listener):
@@ -72,7 +83,7 @@ class OtherGroups(Source, Listener):
 
     name = "other groups"
 
-    def __init__(self, job: Job, global_ranks: Sequence[int]) -> None:
+    def __init__(self, job: Job, global_ranks: Sequence[int], checks: Checks) -> None:
         world = dist.group.WORLD
         assert world is not None
         self._job: Job = weakref.proxy(job)
@@ -80,6 +91,8 @@ class OtherGroups(Source, Listener):
         self._ranks, self._size = sorted(global_ranks), world.size()
         self._posts = timed(_C.next_store(world, store_of(world), "byzccl/groups"))
         self._readings = timed(dist.PrefixStore("groups", job.voters.store))
+        every = job.monitor.settings.verify_every
+        self._messages = checks.messages = SharedMessages(self._posts, self._ranks[0], every)
         self._run = self._posted = ""
         self._due: str | None = None
         """The key of the reading that all ranks take in the next step."""
@@ -137,6 +150,10 @@ class OtherGroups(Source, Listener):
 
     def resume(self, counters: Mapping[str, int]) -> None:
         self._due = self._stops_after = None
+        self._messages.restart()
+
+    def metrics(self) -> dict[str, float]:
+        return {"wrong_collectives": len(self._messages.wrong_steps)}
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
         if self._job.has_ended or self._job.is_replayed or not dist.is_initialized():
@@ -144,9 +161,9 @@ class OtherGroups(Source, Listener):
         self._step, due, self._due = step.number, self._due, None
         with suppress(Error):  # The group's own checks report a store that has failed.
             self._run = self._run or (self._readings.get("run") or b"").decode()
-            texts = None if due is None else json.loads(self._readings.put_first(due, "null"))
-            if texts is not None:
-                yield from self._judge(monitor, [_Post(*json.loads(text)) for text in texts])
+            reading = None if due is None else json.loads(self._readings.put_first(due, "null"))
+            if reading is not None:
+                yield from self._judge(monitor, _Reading(*reading))
         if not any(each.stops for each in monitor.record.standing.values()):
             self._stops_after = None
         elif self._stops_after is None:  # By then, the others have taken a reading with this post.
@@ -172,7 +189,10 @@ class OtherGroups(Source, Listener):
         return texts
 
     def _pass_on(self, key: str, ranks: Sequence[int]) -> None:
-        self._readings.put_first(key, json.dumps(self._read(ranks)))
+        posts = [_Post(*json.loads(text)) for text in self._read(ranks)]
+        compared = self._messages.compare([post.messages for post in posts])
+        reading = _Reading(posts, compared, self._job.monitor.record.own_clean)
+        self._readings.put_first(key, json.dumps(reading))
         self._written.append(key)
         if len(self._written) > _KEPT_READINGS:
             self._readings.remove([self._written.popleft()])
@@ -192,7 +212,7 @@ class OtherGroups(Source, Listener):
         text = json.dumps(_Post(
             self._run, self._ranks, monitor.settings.verify_every, self._checks, record.own_clean,
             [name for name in record.failing() if name != self.name], verdicts, collective,
-            self._stops_after, record.not_covered_without(self.name),
+            self._stops_after, record.not_covered_without(self.name), list(self._messages.shared),
         ))  # fmt: skip
         if text != self._posted:
             self._posts.put(key := str(self._ranks[0]), text)
@@ -206,14 +226,17 @@ class OtherGroups(Source, Listener):
         is_silent = self._step - since > _SILENT_PERIODS * post.every + _LATE_STEPS
         return bool(not is_silent or post.failing or post.verdicts or post.collective)
 
-    def _judge(self, monitor: Monitor, posts: list[_Post]) -> Iterator[Finding]:
-        step, posts = self._step, list(filter(self._is_awaited, posts))
+    def _judge(self, monitor: Monitor, reading: _Reading) -> Iterator[Finding]:
+        step, posts = self._step, list(filter(self._is_awaited, map(_Post._make, reading.posts)))
         absent = set(range(self._size)).difference(self._ranks, *(post.ranks for post in posts))
         yield NotCovered(listed(absent) if absent else "", key="ranks")
         if posts:
-            yield NotCovered("messages and replicas between the groups of different models")
+            yield NotCovered("replicas between the groups of different models")
         yield from (NotCovered(what) for post in posts for what in post.not_covered)
-        yield CleanUntil([None if post.clean is None else Moment(*post.clean) for post in posts])
+        yield from self._messages.judge(monitor, reading.messages)
+        limits = [post.clean for post in posts]
+        limits += [reading.clean] * bool(posts and self._messages.shared)
+        yield CleanUntil([None if each is None else Moment(*each) for each in limits])
         for post in posts:
             self._take_verdicts(monitor, post)
             if post.collective is not None:

@@ -37,10 +37,11 @@ from byzccl._torch.tensors import is_capturing
 from byzccl._verify.checks import Checks
 from byzccl._verify.observed_replicas import ObservedReplicas
 from byzccl._verify.resumption import Resumption
+from byzccl._verify.skipped_updates import SkippedUpdates
 from byzccl._verify.steps import StepEnd, Steps
 from byzccl._verify.updates import Updates
 from byzccl._verify.verified import Verified
-from byzccl.errors import InvalidArgument
+from byzccl.errors import Error, InvalidArgument
 from byzccl.machine import Machine, this_machine, with_index
 
 _MOST_UNENDED = 1024
@@ -128,6 +129,7 @@ class Verifier:
         """It is None after close()."""
         self._updates: Updates | None = None
         self._ignore_joins: Callable[[], None] = lambda: None
+        self._ignore_skips: Callable[[], None] = lambda: None
         self._begin(checks)
         atexit.register(self.close)
 
@@ -140,6 +142,7 @@ class Verifier:
         )
         if not self._is_manual:
             self._ignore_joins = around_join(self._around_join)
+        self._ignore_skips = SkippedUpdates(checks.is_checking, self._warn_of_skips).close
         checks.begin_step(0)
 
     @outside_compiler
@@ -198,6 +201,7 @@ class Verifier:
         if updates is not None:
             updates.close()
         self._ignore_joins()
+        self._ignore_skips()
         self._follow_rank()
         checks.end_step(wait=not is_capturing())
         if self.verified().failed and len(self._monitor.ranks.machines) == 1 and not self._store:
@@ -226,6 +230,19 @@ class Verifier:
             self._cause = cause
             if self._rank == 0:
                 say("no-steps", cause=cause)
+
+    def _warn_of_skips(self, count: int, is_second_turn: bool) -> None:
+        """Rank 0 has the first turn. One other rank warns if it has not, as for a later stage."""
+        self._follow_rank()
+        if is_second_turn == (self._rank == 0):
+            return
+        first = "0"
+        if self._store is not None:
+            with suppress(Error):
+                first = self._store.put_first(f"skipped/{count}", str(self._rank))
+        if self._rank in (0, int(first)):
+            notice = Notice("non-finite-steps", self._step, {"count": count}, is_local=True)
+            self._monitor.tell(notice)
 
     def _report_end(self, cause: str) -> None:
         if cause:
@@ -284,6 +301,7 @@ class Verifier:
         if (resumed := self._resumed_step()) > self._step:
             self._resumed_at = (self._resumed_at or 0) + resumed - self._step
             self._steps.restart(resumed)
+            self._monitor.note_load()
         if resumed > self._step or end.goes_back:
             self._monitor.rewind(self._step - 1 if resumed <= self._step else None)
             self._restart(self._steps.count())

@@ -165,3 +165,4 @@ class Job:
         """Continues among other processes."""
         self.voters = voters
         self.monitor.regroup(voters.ranks())
+        self.monitor.note_load()

@@ -3,6 +3,7 @@
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 #include "torch_ext/csrc/byzccl_verifier.hpp"
+#include "torch_ext/csrc/verify/message_records.hpp"
 #include "torch_ext/csrc/verify/observer.hpp"
 #include "torch_ext/csrc/verify/operators.hpp"
 
@@ -33,15 +34,27 @@ void forward_interrupt(const std::exception& error) {
 }
 
 VerifierResults collect_results(Verifier& verifier, std::int64_t step, const std::vector<int>& lost,
-                                const py::object& merge) {
+                                const py::object& merge, const py::object& share) {
   const MergeAttachments with_gil = [&](std::int64_t checked, const auto& by_rank) {
     const py::gil_scoped_acquire gil;
     py::dict texts;
     for (const auto& [rank, text] : by_rank) texts[py::int_(rank)] = decoded(text);
     return py::cast<std::string>(merge(checked, texts));
   };
+  const ShareMessages share_with_gil = [&](std::int64_t checked, const std::string& records) {
+    const py::gil_scoped_acquire gil;
+    share(checked, py::bytes(records));
+  };
   const py::gil_scoped_release release;
-  return verifier.collect(step, lost, merge.is_none() ? nullptr : with_gil);
+  return verifier.collect(step, lost, merge.is_none() ? nullptr : with_gil,
+                          share.is_none() ? nullptr : share_with_gil);
+}
+
+py::tuple judged_messages(const std::string& records) {
+  verify::CollectiveOutcome outcome;
+  const bool covers_all_links = verify::judge_shared_messages(records, outcome);
+  return py::make_tuple(verify::total(outcome.counts.verified), covers_all_links,
+                        outcome.is_undecided, outcome.wrong);
 }
 
 /// Another thread may hold the verifier's lock while it needs the GIL.
@@ -139,7 +152,7 @@ void bind_verifier(py::module_& m) {
       .def("end_step", &Verifier::end_step, py::arg("wait"), NoGil())
       .def("pause", &Verifier::pause, py::arg("paused"), NoGil())
       .def("collect", &collect_results, py::arg("step"), py::arg("lost"),
-           py::arg("merge") = py::none())
+           py::arg("merge") = py::none(), py::arg("share") = py::none())
       .def("follow_suspect", &Verifier::follow_suspect, NoGil())
       .def("release", &Verifier::release, py::arg("rank"), NoGil())
       .def("restart", &Verifier::restart, NoGil())
@@ -161,6 +174,7 @@ void bind_verifier(py::module_& m) {
          const std::vector<std::string>& arguments) { declare_pure(name, {results, arguments}); },
       py::arg("name"), py::arg("results") = std::vector<std::size_t>(),
       py::arg("arguments") = std::vector<std::string>());
+  m.def("judge_shared_messages", &judged_messages, py::arg("records"));
   m.def("is_observed", &verify::is_observed);
   m.def("note_unseen", &verify::note_unseen, py::arg("kind"));
 }

@@ -92,7 +92,7 @@ LinkEnd C10dCall::link_end(std::uint64_t group_key, bool has_tags) const {
           sends()};
 }
 
-Transfer C10dCall::message() const {
+Transfer C10dCall::message(std::int64_t number) const {
   const Tensors tensors = tensors_in(call_.operands.front());
   BYZCCL_CHECK(tensors.size() == 1, kUnknownForm);
   const at::Tensor& x = tensors.front();
@@ -101,6 +101,8 @@ Transfer C10dCall::message() const {
   Transfer transfer{
       {.elements = x.numel(), .collective = Collective::kSend, .dtype = x.scalar_type()}};
   (sends() ? transfer.inputs : transfer.results).push_back(transfer.operand(x, 0));
+  // The ends may count differently, so the number must not become the operand's seed.
+  transfer.record.call = static_cast<std::uint64_t>(number);
   return transfer;
 }
 

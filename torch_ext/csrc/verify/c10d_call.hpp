@@ -31,7 +31,7 @@ class C10dCall {
   /// @throws InvalidArgument for a receive from any rank
   LinkEnd link_end(std::uint64_t group_key, bool has_tags) const;
   /// Like transfers(), for a send or a receive.
-  Transfer message() const;
+  Transfer message(std::int64_t number) const;
   bool is_async() const;
   bool only_copies() const { return collective_ && !reduces(*collective_); }
   /// Whether a reduce-scatter has a tensor for each rank.

@@ -14,6 +14,7 @@
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/transport/gloo_backend.hpp"
 #include "torch_ext/csrc/verify/c10d_call.hpp"
+#include "torch_ext/csrc/verify/message_numbers.hpp"
 
 namespace byzccl::torch::verify {
 namespace {
@@ -179,7 +180,7 @@ std::vector<Transfer> transfers_of(const C10dCall& call, const Carrier& carrier,
                                    at::Device device) {
   if (call.is_message()) {
     BYZCCL_CHECK(carrier.is_nccl() || device.is_cpu(), "its backend does not support its device");
-    return {call.message()};
+    return {call.message(number_of_message(call, device))};
   }
   if (carrier.is_nccl() && !carrier.is_nccl2()) check_launches_at_once();
   BYZCCL_CHECK(!carrier.is_nccl() || !call.has_lists_by_rank(),

@@ -52,7 +52,7 @@ struct CollectiveRecord {
   /// Like `kind`, but of the size's power of two, and of whether a backward pass has made the call.
   /// A step has few categories even if its sizes vary, so the caps leave room for each.
   std::uint64_t category = 0;
-  std::uint64_t call = 0;  ///< a hash of the call's number in its group
+  std::uint64_t call = 0;  ///< a hash of the call's number in its group, or a message's number
   std::int64_t elements = 0;
   std::int32_t rank = 0, size = 1;  ///< in the group
   std::uint32_t decision = 0;       ///< a digest of the weights that byzccl's rule has chosen

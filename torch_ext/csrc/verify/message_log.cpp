@@ -10,7 +10,8 @@ MessageRecord as_message(const CollectiveRecord& record, bool sends, bool is_rea
   std::uint64_t digest = 0;
   for (const std::uint32_t cell : sends ? record.sent : record.received)
     digest = hash_of(digest, cell);
-  return {record.elements, static_cast<std::uint32_t>(digest), record.dtype,
+  return {record.elements, static_cast<std::int64_t>(record.call),
+          static_cast<std::uint32_t>(digest), record.dtype,
           is_read_at_use ? MessageRecord::kReadAtUse : MessageRecord::kRead};
 }
 
@@ -24,7 +25,6 @@ bool MessageLog::add(const LinkEnd& end, const std::shared_ptr<CollectiveCheck>&
     ends_[end].checks.push_back(check);
     return true;
   }
-  if (ends_.contains(end)) ends_[end].is_capped = true;
   ++counts_.unverified[collective_name(Collective::kSend, false) + ": " + kNotInSample];
   return false;
 }
@@ -43,7 +43,6 @@ bool MessageLog::report(MessagesByEnd& out, bool wait) {
                                  ? MessageRecord()
                                  : as_message(counts_.records.front(), key.sends, is_read_at_use));
     }
-    end.reported.back().precedes_cap = end.is_capped ? 1 : 0;
     out[key] = end.reported;
   }
   return true;

@@ -32,7 +32,6 @@ class MessageLog {
   struct End {
     std::vector<std::shared_ptr<CollectiveCheck>> checks;
     Messages reported;
-    bool is_capped = false;
   };
 
   std::mutex mutex_;

@@ -3,10 +3,8 @@
 
 #include <algorithm>
 #include <byzccl/error.hpp>
-#include <cstdlib>
 #include <cstring>
 #include <optional>
-#include <set>
 #include <type_traits>
 #include <utility>
 
@@ -17,11 +15,13 @@ namespace {
 
 static_assert(std::has_unique_object_representations_v<MessageRecord>);
 
+std::string_view bytes_of_messages(const Messages& messages) {
+  return {reinterpret_cast<const char*>(messages.data()), messages.size() * sizeof(MessageRecord)};
+}
+
 std::string_view bytes_at(const MessagesByEnd& all, const LinkEnd& end) {
   const auto found = all.find(end);
-  if (found == all.end()) return {};
-  return {reinterpret_cast<const char*>(found->second.data()),
-          found->second.size() * sizeof(MessageRecord)};
+  return found == all.end() ? std::string_view() : bytes_of_messages(found->second);
 }
 
 Messages parse_messages(std::string_view bytes) {
@@ -53,98 +53,84 @@ struct EndReport {
            std::ranges::count(current, MessageRecord::kUnread, &MessageRecord::state);
   }
 
-  /// Whether healthy messages could differ under every pairing.
-  bool is_inexact() const {
-    const auto is_so = [](const MessageRecord& each) {
-      return each.state == MessageRecord::kReadAtUse || each.precedes_cap != 0;
-    };
+  bool has_read_at_use() const {
+    const auto is_so = [](const auto& each) { return each.state == MessageRecord::kReadAtUse; };
     return std::ranges::any_of(previous, is_so) || std::ranges::any_of(current, is_so);
+  }
+
+  /// Returns the positions by number, or none if a number repeats.
+  std::map<std::int64_t, std::int64_t> numbered() const {
+    std::map<std::int64_t, std::int64_t> positions;
+    for (std::int64_t i = -std::ssize(previous); i < std::ssize(current); ++i) {
+      const MessageRecord* const message = at(i);
+      if (message == nullptr || message->number == kNoNumber) continue;
+      if (!positions.emplace(message->number, i).second) return {};
+    }
+    return positions;
+  }
+
+  /// Returns MessageRecords::text() of this end alone.
+  std::string text(std::int64_t link, bool sends) const {
+    FieldWriter out;
+    out << (has_previous ? 1 : 0) << link << (sends ? 1 : 0);
+    out << (sends || has_read_at_use() ? bytes_of_messages(first) : std::string_view());
+    out << bytes_of_messages(previous) << bytes_of_messages(current);
+    return std::move(out.bytes);
   }
 };
 
-/// The comparison of each send i with the receive i - shift, if either is in the current step.
+/// The comparison of some sends with the receives that may belong to them.
 struct Pairing {
   std::int64_t calls = 0;  ///< the current sends and receives among the pairs
-  std::int64_t shift = 0, pairs = 0, errors = 0;
+  std::int64_t pairs = 0, errors = 0;
+  bool fits = true;  ///< whether all sizes and dtypes agree
   MessageRecord first_error;
+
+  /// Compares send i with receive k, if either is in the current step.
+  void add(const EndReport& sender, std::int64_t i, const EndReport& receiver, std::int64_t k) {
+    const MessageRecord *sent = sender.at(i), *received = receiver.at(k);
+    if (sent == nullptr || received == nullptr || (i < 0 && k < 0)) return;
+    fits &= sent->elements == received->elements && sent->dtype == received->dtype;
+    ++pairs;
+    calls += i >= 0 && k >= 0 ? 2 : 1;
+    if (sent->digest != received->digest && ++errors == 1) first_error = *sent;
+  }
+
+  bool has_difference() const { return !fits || errors > 0; }
+  bool agrees() const { return pairs > 0 && !has_difference(); }
 };
 
-/// Returns nullopt if sizes or dtypes rule out this shift.
-std::optional<Pairing> pair_up(const EndReport& sender, const EndReport& receiver,
-                               std::int64_t shift) {
+Pairing pair_by_number(const EndReport& sender, const EndReport& receiver) {
   Pairing pairing;
-  pairing.shift = shift;
-  for (std::int64_t i = std::min<std::int64_t>(0, shift); i < std::ssize(sender.current); ++i) {
-    const MessageRecord *sent = sender.at(i), *received = receiver.at(i - shift);
-    if (sent == nullptr || received == nullptr) continue;
-    if (sent->elements != received->elements || sent->dtype != received->dtype) return std::nullopt;
-    ++pairing.pairs;
-    pairing.calls += i >= 0 && i >= shift ? 2 : 1;
-    if (sent->digest != received->digest && ++pairing.errors == 1) pairing.first_error = *sent;
+  const auto receives = receiver.numbered();
+  for (const auto& [number, i] : sender.numbered()) {
+    if (receives.contains(number)) pairing.add(sender, i, receiver, receives.at(number));
   }
   return pairing;
 }
 
-/// The steps of two ranks may begin at different messages, so each shift up to a step is tried.
-std::optional<Pairing> best_pairing(const EndReport& sender, const EndReport& receiver) {
+/// The numbers of two ends differ if one has not counted some calls, such as receives from any
+/// rank. So this looks for a shift of up to one step under which the messages do not differ.
+std::optional<Pairing> pair_by_content(const EndReport& sender, const EndReport& receiver) {
   const std::int64_t least = -std::ssize(sender.previous), most = std::ssize(receiver.previous);
-  std::optional<Pairing> best;
   for (std::int64_t distance = 0; distance <= std::max(-least, most); ++distance) {
     for (const std::int64_t shift : {distance, -distance}) {
       if (shift < least || shift > most) continue;
-      const std::optional<Pairing> pairing = pair_up(sender, receiver, shift);
-      if (pairing && (!best || pairing->errors < best->errors)) best = pairing;
-      if (best && best->errors == 0) return best;
+      Pairing pairing;
+      for (std::int64_t i = least; i < std::ssize(sender.current); ++i) {
+        pairing.add(sender, i, receiver, i - shift);
+      }
+      if (!pairing.has_difference()) return pairing;
     }
   }
-  return best;
+  return std::nullopt;
 }
 
 /// Whether the program gives no other reason than a fault for messages that differ.
 bool should_agree(const EndReport& sender, const EndReport& receiver) {
-  const std::int64_t count = std::ssize(sender.current);
-  const std::int64_t lead = std::abs(std::ssize(sender.first) - std::ssize(receiver.first));
-  if (count != std::ssize(receiver.current) || lead > count) return false;
-  if (sender.first.empty() != receiver.first.empty()) return false;  // That lead may have grown.
-  if (!sender.is_inexact() && !receiver.is_inexact()) return true;
-  const auto first = pair_up({.current = sender.first}, {.current = receiver.first}, 0);
-  return first && first->pairs > 0 && first->errors == 0;
-}
-
-struct PairedLink {
-  const EndReport *sender, *receiver;
-  Pairing pairing;
-};
-
-/// Whether a message has arrived intact that the program does not send in every step.
-bool proves_same_step(const PairedLink& link) {
-  const EndReport& sender = *link.sender;
-  for (std::int64_t i = -std::ssize(sender.previous); i < std::ssize(sender.current); ++i) {
-    const MessageRecord *sent = sender.at(i), *received = link.receiver->at(i - link.pairing.shift);
-    if (sent == nullptr || received == nullptr || sent->digest != received->digest) continue;
-    const Messages& other_step = i < 0 ? sender.current : sender.previous;
-    if (std::ranges::count(other_step, sent->digest, &MessageRecord::digest) == 0) return true;
-  }
-  return false;
-}
-
-/// Returns the pairs of a sender and a receiver that seem to have recorded different steps, because
-/// nothing new agrees in either direction. A stage falls behind whenever it alone skips an update.
-std::set<std::pair<int, int>> in_different_steps(const std::vector<PairedLink>& links) {
-  std::set<std::pair<int, int>> differing, mutual;
-  for (const auto& [sender, receiver, pairing] : links) {
-    if (pairing.errors > 0) differing.emplace(sender->job_rank, receiver->job_rank);
-  }
-  for (const auto& [from, to] : differing) {
-    if (from != to && differing.contains({to, from})) mutual.emplace(from, to);
-  }
-  for (const PairedLink& link : links) {
-    const int from = link.sender->job_rank, to = link.receiver->job_rank;
-    if (!mutual.contains({from, to}) || !proves_same_step(link)) continue;
-    mutual.erase({from, to});
-    mutual.erase({to, from});
-  }
-  return mutual;
+  if (sender.current.size() != receiver.current.size()) return false;
+  return !receiver.has_read_at_use() ||
+         pair_by_number({.current = sender.first}, {.current = receiver.first}).agrees();
 }
 
 WrongCollective describe_link(int sender, int receiver, const Pairing& pairing) {
@@ -163,10 +149,12 @@ WrongCollective describe_link(int sender, int receiver, const Pairing& pairing) 
 }
 
 /// Returns the number of calls that it has verified.
-std::int64_t judge_link(const EndReport& sender, const EndReport& receiver, const Pairing& pairing,
+std::int64_t judge_link(const EndReport& sender, const EndReport& receiver,
                         CollectiveOutcome& outcome) {
-  if (pairing.errors == 0) return pairing.calls;
-  if (!should_agree(sender, receiver)) return 0;
+  const Pairing pairing = pair_by_number(sender, receiver);
+  if (pairing.agrees()) return pairing.calls;
+  if (const auto shifted = pair_by_content(sender, receiver)) return shifted->calls;
+  if (!pairing.fits || pairing.errors == 0 || !should_agree(sender, receiver)) return 0;
   if (!sender.has_previous || !receiver.has_previous) {
     outcome.is_undecided = true;
     return 0;
@@ -192,7 +180,8 @@ std::string MessageRecords::text(const MessagesByEnd& first) const {
   return std::move(out.bytes);
 }
 
-void judge_messages(const std::map<int, std::string_view>& texts, CollectiveOutcome& outcome) {
+bool judge_messages(const std::multimap<int, std::string_view>& texts, CollectiveOutcome& outcome,
+                    std::string* lone_ends) {
   struct Link {
     std::vector<EndReport> senders, receivers;
   };
@@ -209,18 +198,19 @@ void judge_messages(const std::map<int, std::string_view>& texts, CollectiveOutc
       read += ends.back().count_read();
     }
   }
-  std::vector<PairedLink> paired;
+  bool covers_all_links = true;
   for (const auto& [key, link] : links) {
-    if (link.senders.size() != 1 || link.receivers.size() != 1) continue;
-    const EndReport &sender = link.senders.front(), &receiver = link.receivers.front();
-    if (const auto pairing = best_pairing(sender, receiver)) {
-      paired.push_back({&sender, &receiver, *pairing});
+    std::int64_t calls = 0;
+    if (link.senders.size() == 1 && link.receivers.size() == 1) {
+      calls = judge_link(link.senders.front(), link.receivers.front(), outcome);
+    } else if (lone_ends != nullptr && link.senders.size() + link.receivers.size() == 1) {
+      const bool sends = link.receivers.empty();
+      const EndReport& end = (sends ? link.senders : link.receivers).front();
+      *lone_ends += (FieldWriter() << end.job_rank << end.text(key, sends)).bytes;
+      read -= end.count_read();
     }
-  }
-  const auto unaligned = in_different_steps(paired);
-  for (const auto& [sender, receiver, pairing] : paired) {
-    if (unaligned.contains({sender->job_rank, receiver->job_rank})) continue;
-    verified += judge_link(*sender, *receiver, pairing, outcome);
+    verified += calls;
+    covers_all_links &= calls > 0;
   }
   const std::string name = collective_name(Collective::kSend, false);
   if (verified > 0) outcome.counts.verified[name] += verified;
@@ -228,6 +218,16 @@ void judge_messages(const std::map<int, std::string_view>& texts, CollectiveOutc
     outcome.counts.unverified[name + ": it could not be paired with a call of its peer"] +=
         read - verified;
   }
+  return covers_all_links;
+}
+
+bool judge_shared_messages(std::string_view lone_ends, CollectiveOutcome& outcome) {
+  std::multimap<int, std::string_view> texts;
+  for (FieldReader in(lone_ends); in.has_more();) {
+    const auto job_rank = static_cast<int>(in.count());
+    texts.emplace(job_rank, in.text());
+  }
+  return judge_messages(texts, outcome);
 }
 
 }  // namespace byzccl::torch::verify

@@ -22,6 +22,8 @@ struct LinkEnd {
   auto operator<=>(const LinkEnd&) const = default;
 };
 
+inline constexpr std::int64_t kNoNumber = -1;
+
 /// One send or receive. It is sent as it lies in memory, so it has no padding.
 struct MessageRecord {
   enum State : std::uint8_t {
@@ -31,10 +33,11 @@ struct MessageRecord {
   };
 
   std::int64_t elements = 0;
+  std::int64_t number = kNoNumber;  ///< as in message_numbers.hpp
   std::uint32_t digest = 0;
   c10::ScalarType dtype = c10::kByte;
   State state = kUnread;
-  std::uint16_t precedes_cap = 0;  ///< 1 if the step's later messages on this link are missing
+  std::uint16_t unused = 0;
 };
 
 using Messages = std::vector<MessageRecord>;
@@ -50,8 +53,13 @@ struct MessageRecords {
   std::string text(const MessagesByEnd& first) const;
 };
 
-/// Adds the messages of all ranks to `outcome`.
-/// @param texts  MessageRecords::text() by job rank
-void judge_messages(const std::map<int, std::string_view>& texts, CollectiveOutcome& outcome);
+/// Adds the messages of all ranks to `outcome`. Returns whether each link had verified ones.
+/// @param texts      MessageRecords::text() by job rank
+/// @param lone_ends  If it is given, it gets the links with only one end, which are not counted.
+bool judge_messages(const std::multimap<int, std::string_view>& texts, CollectiveOutcome& outcome,
+                    std::string* lone_ends = nullptr);
+
+/// The same for the concatenated `lone_ends` of several groups of ranks.
+bool judge_shared_messages(std::string_view lone_ends, CollectiveOutcome& outcome);
 
 }  // namespace byzccl::torch::verify

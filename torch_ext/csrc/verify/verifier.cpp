@@ -170,10 +170,11 @@ struct Verifier::State {
 
   /// Returns the merged Summary, followed by the outcome of each check that is now complete.
   std::string merge(const std::vector<int>& present, const std::vector<std::string>& texts,
-                    const MergeAttachments& merge_attachments) const {
+                    const MergeAttachments& merge_attachments, const ShareMessages& share) const {
     Summary all;
     all.step = std::numeric_limits<std::int64_t>::max();
-    std::map<std::int64_t, std::map<int, std::string_view>> records, links;
+    std::map<std::int64_t, std::map<int, std::string_view>> records;
+    std::map<std::int64_t, std::multimap<int, std::string_view>> links;
     std::map<std::int64_t, std::map<int, std::string>> attached;
     std::pair<std::int64_t, std::string_view> wrong{-1, ""};
     for (std::size_t i = 0; i < present.size(); ++i) {
@@ -187,7 +188,7 @@ struct Verifier::State {
         const std::int64_t step = in.number();
         const int job_rank = job_ranks.empty() ? present[i] : job_ranks[present[i]];
         records[step][job_rank] = in.text();
-        links[step][job_rank] = in.text();
+        links[step].emplace(job_rank, in.text());
         if (const auto text = in.text(); !text.empty()) attached[step][present[i]] = text;
       }
     }
@@ -195,8 +196,12 @@ struct Verifier::State {
     if (wrong.first >= 0) outcomes << wrong.first << wrong.second << "";
     for (const auto& [step, by_rank] : records) {
       if (step <= std::max(complete, wrong.first) || step > all.step) continue;
+      verify::CollectiveOutcome outcome = verify::judge_collectives(by_rank);
+      std::string lone_ends;
+      verify::judge_messages(links[step], outcome, share ? &lone_ends : nullptr);
       FieldWriter attachment;
       try {
+        if (!lone_ends.empty()) share(step, lone_ends);
         if (merge_attachments && attached.contains(step)) {
           for (const int other : present) attached[step].try_emplace(other);
           attachment << merge_attachments(step, attached[step]);
@@ -205,8 +210,6 @@ struct Verifier::State {
         all.failed_step = std::max(all.failed_step, step);
         if (options.on_error) options.on_error(error);
       }
-      verify::CollectiveOutcome outcome = verify::judge_collectives(by_rank);
-      verify::judge_messages(links[step], outcome);
       outcomes << step << outcome.text() << attachment.bytes;
     }
     return (FieldWriter() << all.text()).bytes + outcomes.bytes;
@@ -241,14 +244,15 @@ struct Verifier::State {
   }
 
   VerifierResults exchange(std::int64_t step, const std::vector<int>& lost,
-                           const MergeAttachments& merge_attachments) {
+                           const MergeAttachments& merge_attachments, const ShareMessages& share) {
     std::vector<int> present;
     for (int other = 0; other < size; ++other) {
       if (std::ranges::count(lost, other) == 0) present.push_back(other);
     }
     publish();
-    const std::string merged = store.merged(
-        step, present, [&](const auto& texts) { return merge(present, texts, merge_attachments); });
+    const std::string merged = store.merged(step, present, [&](const auto& texts) {
+      return merge(present, texts, merge_attachments, share);
+    });
     if (merged.empty()) throw Error("the rank that merges the results has not answered");
     FieldReader in(merged);
     Summary all = Summary::parse(in.text());
@@ -424,7 +428,7 @@ void Verifier::pause(bool paused) {
 }
 
 VerifierResults Verifier::collect(std::int64_t step, const std::vector<int>& lost,
-                                  const MergeAttachments& merge) {
+                                  const MergeAttachments& merge, const ShareMessages& share) {
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
   // Without other ranks, the results can be read as soon as they have arrived.
@@ -435,7 +439,7 @@ VerifierResults Verifier::collect(std::int64_t step, const std::vector<int>& los
   if (!is_periodic && s.is_followed(step)) --s.reserve;
   if (!is_due) return {};
   try {
-    return s.exchange(step, lost, merge);
+    return s.exchange(step, lost, merge, share);
   } catch (const std::exception& error) {
     std::erase_if(s.awaited, [&](std::int64_t each) { return each <= step - kStoreAttempts; });
     VerifierResults results;
