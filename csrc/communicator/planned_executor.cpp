@@ -230,7 +230,7 @@ class PlannedExecutor final : public Executor {
     try {
       poll();
     } catch (const std::exception& error) {
-      path().warn(concat("all further results are NaN: ", error.what()));
+      path().warn(concat("[planned-call-failed] all further results are NaN: ", error.what()));
     }
   }
 

@@ -105,7 +105,7 @@ Votes ReductionFactory::count_declared_votes(const std::vector<int>& ignored) {
 void ReductionFactory::warn_of_weights(const std::string& text) {
   constexpr std::size_t kMaxWarnings = 16;
   if (warnings_of_weights_.size() < kMaxWarnings && warnings_of_weights_.insert(text).second) {
-    group_.path.warn(text);
+    group_.path.warn("[mixed-weights] " + text);
   }
 }
 
@@ -153,7 +153,8 @@ void ReductionFactory::warn_if_unprotected(const collective::Call& call, const P
   const bool is_mean = call.rule.kind == Rule().kind;
   if (call.rule.f || is_mean || plan.f > 0 || std::exchange(has_warned_, true)) return;
   if (group_.messenger.rank() != 0) return;
-  group_.path.warn(concat(call.rule_text, " tolerates no bad rank here: with ranks_per_voter = ",
+  group_.path.warn(concat("[no-tolerance] ", call.rule_text,
+                          " tolerates no bad rank here: with ranks_per_voter = ",
                           group_.path.ranks_per_voter, " it has only ", plan.ranks, " voters"));
 }
 

@@ -128,9 +128,10 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
   // A rank of another voter may itself be waiting for one that this rank does not talk to.
   const int size = path_.ranks_per_voter;
   const bool of_other_voter = size > 1 && state.peer / size != transport_.rank() / size;
-  path_.warn(concat("rank ", state.peer, of_other_voter ? " or another rank of its voter" : "",
-                    " is ", in_words(late), " late (", state.call, "); rank ", transport_.rank(),
-                    " gives it ", in_words(path_.timeout)));
+  path_.warn(concat("[late-rank] rank ", state.peer,
+                    of_other_voter ? " or another rank of its voter" : "", " is ", in_words(late),
+                    " late (", state.call, "); rank ", transport_.rank(), " gives it ",
+                    in_words(path_.timeout)));
 }
 
 void FailureWatch::respond(const Waits::State& state, Deadline now) {

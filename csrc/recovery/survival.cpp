@@ -141,7 +141,7 @@ void Survival::settle(const Rule& rule, int begun,
   const Members left = members_of(this->left());
   if (left.ranks.size() == before || !rule.f || std::ssize(left.voters().lost()) <= *rule.f) return;
   // The verdict does not show whether the lost ranks crashed or were malicious.
-  path_.warn(concat(are_lost(left.lost()), ", more than ", to_text(rule),
+  path_.warn(concat("[too-many-lost] ", are_lost(left.lost()), ", more than ", to_text(rule),
                     " tolerates at a time. If they lied, ",
                     "what they sent before may have got through: go back to a checkpoint"));
 }
@@ -249,7 +249,7 @@ void Survival::keep_result() {
 void Survival::warn_of_loss(const std::vector<int>& left, bool result_stands,
                             const TransportError& loss) const {
   const std::vector<int> gone = members_of(left).lost();
-  path_.warn(concat(are_lost(gone), ": ", list_ranks(left), " go on without ",
+  path_.warn(concat("[ranks-lost] ", are_lost(gone), ": ", list_ranks(left), " go on without ",
                     gone.size() == 1 ? "it" : "them", result_stands ? "" : ", and repeat this step",
                     " (", loss.what(), ")"));
 }

@@ -217,7 +217,7 @@ TEST_CASE("kernels run only on request unless every pair of devices has NVLink")
   const Devices devices(3);
   cuda_on_cpu::machine().nvlink_island = island;
   CHECK(warnings_of({.planned = planned}, false) ==
-        std::vector{"using NCCL messages instead of the fused kernels: " + pair});
+        std::vector{"[not-fused] using NCCL messages instead of the fused kernels: " + pair});
   CHECK(warnings_of({.fused = Fused::kRequire, .planned = planned}, true).empty());
 }
 
@@ -226,8 +226,9 @@ TEST_CASE("kernels run only on request if NVML is missing") {
   const cuda::Nvml emulated = std::exchange(cuda::nvml(), {});
   const std::shared_ptr<void> restore(nullptr, [&](void*) { cuda::nvml() = emulated; });
   CHECK(warnings_of({}, false) ==
-        std::vector<std::string>{"using NCCL messages instead of the fused kernels: rank 0: NVLink "
-                                 "cannot be detected without libnvidia-ml.so.1"});
+        std::vector<std::string>{
+            "[not-fused] using NCCL messages instead of the fused kernels: rank 0: NVLink "
+            "cannot be detected without libnvidia-ml.so.1"});
   CHECK(warnings_of({.fused = Fused::kRequire}, true).empty());
 }
 

@@ -158,7 +158,7 @@ TEST_CASE("rank 0 warns that NCCL_COMM_BLOCKING=1 disables timeouts") {
   const test::Variable variable("NCCL_COMM_BLOCKING", value.c_str());
   std::atomic<int> warnings{0};
   const auto warn = [&](const std::string& text) {
-    warnings += text.starts_with("NCCL_COMM_BLOCKING");
+    warnings += text.starts_with("[blocking-nccl] NCCL_COMM_BLOCKING");
   };
   run_nccl(2, [](NcclRank&) {}, Way::kControl, std::chrono::seconds(60), {.warn = warn});
   CHECK(warnings == (value == "1" ? 1 : 0));

@@ -182,7 +182,7 @@ void miss_replay(const std::string& path, const test::Signal& is_waiting) {
   options.timeout = kShortTimeout;
   std::atomic<int> warnings = 0;
   options.warn = [&](const std::string& text) {
-    warnings += text.starts_with("rank 1 is") ? 1 : 0;
+    warnings += text.starts_with("[late-rank] rank 1 is") ? 1 : 0;
   };
   std::latch failed(2);
   run_group(options, [&](const Rank& rank) {
@@ -363,7 +363,7 @@ TEST_CASE("a sum that stalls between two buckets ends in a timeout") {
     while (count == 10 && holds_sums) std::this_thread::sleep_for(milliseconds(2));
   };
   options.warn = [&](const std::string& text) {
-    if (text.starts_with("all further results are NaN")) holds_sums = false;
+    if (text.starts_with("[planned-call-failed] all further results are NaN")) holds_sums = false;
   };
   std::barrier warmed_up(3, [&]() noexcept { holds_sums = true; });
   run_ranks(options, [&](const Rank& rank) {

@@ -704,6 +704,77 @@ _MEMBERS = {
     ),
 }
 
+_TEST_LINKS = "If it recurs, test the links with `byzccl doctor --selftest`"
+
+_LIBRARY = {
+    "late-rank": Message(
+        "a rank has kept another waiting for a large part of the timeout",
+        "The call goes on waiting",
+        "If it recurs, inspect that rank's data loader and host",
+    ),
+    "message-resent": Message(
+        "a link has altered a message", "The damaged copy is not used", _TEST_LINKS
+    ),
+    "result-resent": Message(
+        "a part of the result was not the same on all ranks", "That part is repaired", _TEST_LINKS
+    ),
+    "check-damaged": Message(
+        "a link has altered the check of a result", "The intact checks decide", _TEST_LINKS
+    ),
+    "replicas-healed": Message(
+        "check_replicas() has found replicas that differ",
+        "They were overwritten with the majority's copy",
+        "Discard the checkpoints that those ranks have saved since the last check",
+    ),
+    "ranks-lost": Message("ranks are lost under survive=True", _CONTINUES, "Inspect their hosts"),
+    "too-many-lost": Message(
+        "more ranks are lost than the rule tolerates",
+        _CONTINUES,
+        "Resume from a checkpoint, unless you know that they have only crashed",
+    ),
+    "meeting-repeated": Message(
+        "a process was lost while the job formed a new group",
+        "The others try again",
+        "Restart any process that has ended",
+    ),
+    "planned-call-failed": Message(
+        "a planned call has failed on the device",
+        "Later calls and replays give NaN",
+        "Remove the cause, and resume from a checkpoint",
+    ),
+    "group-ended": Message(
+        "a process group has ended before all its ranks had met for a robust sum",
+        "That sum fails",
+        "Let all ranks wait for their sums before they destroy the group",
+    ),
+    "mixed-weights": Message(
+        "only some ranks have given a weight",
+        "The majority decides whether weights are used",
+        "Give a weight on all ranks or on none",
+    ),
+    "no-tolerance": Message(
+        "there are too few voters to outvote a bad one",
+        "The rule runs all the same",
+        "Lower ranks_per_voter, or use more ranks",
+    ),
+    "not-fused": Message(
+        "the fused kernels cannot be used on these devices",
+        "The reduction runs over NCCL, which may be slower",
+        "Remove the cause if you need their speed",
+    ),
+    "blocking-nccl": Message(
+        "NCCL_COMM_BLOCKING=1 keeps the timeout from applying to NCCL's calls",
+        _CONTINUES,
+        "Start the job without that variable",
+    ),
+    "timeout-kept": Message(
+        "the timeout has changed after the first planned sum",
+        "Robust sums ignore the new one",
+        "Set the timeout before the first sum",
+    ),
+}
+"""The C++ library says in its own words what it has seen, with the details."""
+
 SECTIONS = {
     "Devices": _DEVICES,
     "Collectives": _COLLECTIVES,
@@ -713,6 +784,7 @@ SECTIONS = {
     "What the rule protects": _PROTECTION,
     "Checkpoints and files": _FILES,
     "Lost processes and clients": _MEMBERS,
+    "Communication": _LIBRARY,
 }
 MESSAGES = {code: message for section in SECTIONS.values() for code, message in section.items()}
 
@@ -730,3 +802,11 @@ def emit(code: str, step: int | None, text: str, level: int) -> None:
 def say(code: str, step: int | None = None, /, **values: object) -> None:
     """Logs a message on this rank. A source of the monitor yields a Notice instead."""
     emit(code, step, MESSAGES[code].text(values), MESSAGES[code].level)
+
+
+def relay(warning: str) -> None:
+    """Logs a warning of the C++ library, which begins with its code in brackets."""
+    code, _, seen = warning.removeprefix("[").partition("] ")
+    if code in _LIBRARY:
+        seen = _LIBRARY[code]._replace(seen="{seen}").text({"seen": seen})
+    emit(code, None, seen, WARNING)

@@ -300,8 +300,9 @@ void Checks::warn(const Delivery& delivery, const std::vector<bool>& arrived) co
 }
 
 void Checks::warn_of_link(int from, int to, int sender) const {
-  group_.path().warn(concat(describe_link(from, to), " has altered a message; rank ",
-                            group_.rank_of(sender), " sends it again"));
+  group_.path().warn(concat("[message-resent] ", describe_link(from, to),
+                            " has altered a message; rank ", group_.rank_of(sender),
+                            " sends it again"));
 }
 
 std::string Checks::describe_link(int from, int to) const {

@@ -307,7 +307,7 @@ void Comparison::note(int owner, int rank) {
 }
 
 void Comparison::warn(int owner, int from) const {
-  group_.path().warn(concat(describe(owner), " was not the same on rank ",
+  group_.path().warn(concat("[result-resent] ", describe(owner), " was not the same on rank ",
                             group_.rank_of(group_.rank()), " as on others; rank ",
                             group_.rank_of(from), " sends it again"));
 }

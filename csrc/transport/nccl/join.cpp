@@ -221,8 +221,8 @@ void warn_if_blocking(const Path& path) {
   const char* const blocking = std::getenv("NCCL_COMM_BLOCKING");
   if (blocking == nullptr || std::string_view(blocking) != "1") return;
   path.warn(
-      "NCCL_COMM_BLOCKING=1 makes NCCL's calls block, so byzccl's timeout does not apply to "
-      "them, and a lost rank can hang the others: unset it");
+      "[blocking-nccl] NCCL_COMM_BLOCKING=1 makes NCCL's calls block, so byzccl's timeout does "
+      "not apply to them, and a lost rank can hang the others: unset it");
 }
 
 /// Runs the self-test of the fused kernels if the options of all ranks allow fusing, and connects

@@ -168,9 +168,8 @@ TEST_CASE("one warning says that too few voters leave a rule without protection"
   reduce_together(x, kFloat, Rule::parse("median"), {.warn = warn, .ranks_per_voter = 2});
   reduce_together(x, kFloat, Rule::parse("mean"), {.warn = warn, .ranks_per_voter = 3});
   reduce_together(x, kFloat, Rule::parse("median"), {.warn = warn, .ranks_per_voter = 3});
-  CHECK(warnings ==
-        std::vector<std::string>{
-            "median tolerates no bad rank here: with ranks_per_voter = 3 it has only 2 voters"});
+  CHECK(warnings == std::vector<std::string>{"[no-tolerance] median tolerates no bad rank here: "
+                                             "with ranks_per_voter = 3 it has only 2 voters"});
 }
 
 TEST_CASE("ignored ranks are voters, and the previous output is cut into parts") {

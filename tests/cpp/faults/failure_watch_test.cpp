@@ -48,8 +48,9 @@ TEST_CASE("each rank is warned once of a straggler, and all continue with the sa
     const auto& words = told[static_cast<std::size_t>(rank)];
     CAPTURE(rank, words);
     CHECK(x[static_cast<std::size_t>(rank)] == x[0]);
-    const std::string late = concat("rank ", kLate, " is 1 s late (step 1, all_reduce mean); rank ",
-                                    rank, " gives it 10 s");
+    const std::string late =
+        concat("[late-rank] rank ", kLate, " is 1 s late (step 1, all_reduce mean); rank ", rank,
+               " gives it 10 s");
     CHECK(words == (rank == kLate ? Words{} : Words{late}));
   }
 }

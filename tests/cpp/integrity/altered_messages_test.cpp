@@ -54,9 +54,11 @@ TEST_CASE("a message that is altered on its way comes again") {
     if (outcome.warnings.empty()) continue;  // there was no such message
     ++healed;
     for (const std::string& text : outcome.warnings) {
-      const bool result = text.starts_with("shard 1, which rank 1 combines, was not the same on ");
+      const bool result =
+          text.starts_with("[result-resent] shard 1, which rank 1 combines, was not the same on ");
       CHECK((result ||
-             text.starts_with("the link from rank 1 to rank 2 has altered a message; rank ")));
+             text.starts_with(
+                 "[message-resent] the link from rank 1 to rank 2 has altered a message; rank ")));
     }
   }
   CHECK(healed >= 10);

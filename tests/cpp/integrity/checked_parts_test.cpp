@@ -47,7 +47,7 @@ TEST_CASE("among ranks with parts a message that is altered on its way comes aga
                        algorithm, rule);
       check_results(outcome, rule, kParts);
       const std::string link =
-          concat("the link from rank 4 to rank ", to, " has altered a message");
+          concat("[message-resent] the link from rank 4 to rank ", to, " has altered a message");
       const bool told = std::any_of(outcome.warnings.begin(), outcome.warnings.end(),
                                     [&](const auto& text) { return text.starts_with(link); });
       // The ranks of one vector exchange their sums in a single message.

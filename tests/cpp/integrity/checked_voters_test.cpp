@@ -130,8 +130,8 @@ TEST_CASE("checked voters: each corrupted message inside a voter is sent again")
     if (sent <= altered) break;
     check_results(outcome, "mda(f=1)", algorithm, buckets);
     CHECK(outcome.warnings ==
-          std::set<std::string>{
-              "the link from rank 4 to rank 5 has altered a message; rank 4 sends it again"});
+          std::set<std::string>{"[message-resent] the link from rank 4 to rank 5 has altered a "
+                                "message; rank 4 sends it again"});
   }
   // A bucket has two partial sums and a result. The others are the distances, the norm, and with
   // several buckets the flag for repairs.
@@ -158,9 +158,8 @@ TEST_CASE("checked voters: a corrupted slice is sent again after the next header
   };
   const Outcome outcome = reduce({.before_send = link}, "mda(f=1)", options, 2);
   check_results(outcome, "mda(f=1)", Algorithm::kSharded, 2);
-  CHECK(outcome.warnings ==
-        std::set<std::string>{
-            "the link from rank 4 to rank 7 has altered a message; rank 4 sends it again"});
+  CHECK(outcome.warnings == std::set<std::string>{"[message-resent] the link from rank 4 to rank 7 "
+                                                  "has altered a message; rank 4 sends it again"});
 }
 
 TEST_CASE("checked voters: a repaired part reaches all ranks of its voter") {

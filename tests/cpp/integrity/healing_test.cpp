@@ -81,9 +81,9 @@ TEST_CASE("a rank that got another shard than most gets the right one") {
   CAPTURE(rule, times);
   const Outcome outcome = reduce_over(lying_owner(1, times), Algorithm::kSharded, rule);
   check_healed(outcome, rule, {{kLiar, {0}}});
-  CHECK(outcome.warnings.contains(
-      "shard 2, which rank 2 combines, was not the same on rank 0 as on others; rank 2 sends it "
-      "again"));
+  CHECK(
+      outcome.warnings.contains("[result-resent] shard 2, which rank 2 combines, was not the same "
+                                "on rank 0 as on others; rank 2 sends it again"));
   const std::string other = "on others; rank 1 sends it again";
   bool asked_another = false;
   for (const std::string& text : outcome.warnings) asked_another |= text.ends_with(other);

@@ -91,9 +91,8 @@ TEST_CASE("a relay that knows two vectors with the same digest cannot pass one f
     CAPTURE(fate.message);
     CHECK(fate.x == right);
   }
-  CHECK(outcome.warnings ==
-        std::set<std::string>{
-            "the link from rank 1 to rank 2 has altered a message; rank 0 sends it again"});
+  CHECK(outcome.warnings == std::set<std::string>{"[message-resent] the link from rank 1 to rank 2 "
+                                                  "has altered a message; rank 0 sends it again"});
 }
 
 TEST_CASE("a relay that waits hears no seed before it has passed everything on") {

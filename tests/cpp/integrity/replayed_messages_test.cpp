@@ -93,9 +93,8 @@ TEST_CASE("a message that comes in place of a later one comes again as it should
   // separate call adds a commitment, the table of result checksums, and a receipt.
   const Replay replay{{0, in_one_step ? 2 : 3}, {0, in_one_step ? 2 : 4}};
   CHECK(reduce_twice(in_one_step, replay, warnings) == right);
-  CHECK(warnings == std::vector<std::string>{
-                        "the link from rank 0 to rank 1 has altered a message; rank 0 sends it "
-                        "again"});
+  CHECK(warnings == std::vector<std::string>{"[message-resent] the link from rank 0 to rank 1 has "
+                                             "altered a message; rank 0 sends it again"});
 }
 
 }  // namespace byzccl::replayed_messages_test

@@ -101,9 +101,8 @@ TEST_CASE("sum checks: a corrupted summary is sent again") {
     return m.channel == Channel::kDigests && m.size() > kShort;
   }));
   check_results(outcome);
-  CHECK(outcome.warnings ==
-        std::set<std::string>{
-            "the link from rank 2 to rank 3 has altered a message; rank 2 sends it again"});
+  CHECK(outcome.warnings == std::set<std::string>{"[message-resent] the link from rank 2 to rank 3 "
+                                                  "has altered a message; rank 2 sends it again"});
   CHECK(!outcome.has_compared);
 }
 
@@ -117,7 +116,7 @@ TEST_CASE("sum checks: a rank that gets a corrupted row relies on the others") {
   CHECK(outcome.announced[0].size() == kBuckets - 1);
   CHECK(std::ssize(outcome.announced[kBad + 1]) == bucket);
   CHECK(outcome.warnings ==
-        std::set<std::string>{"a link to rank 3 has altered the check of a sum, "
+        std::set<std::string>{"[check-damaged] a link to rank 3 has altered the check of a sum, "
                               "which other ranks have verified"});
   CHECK(!outcome.has_compared);
 }

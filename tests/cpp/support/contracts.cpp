@@ -356,7 +356,7 @@ void check_missing_rank(const Testbed& testbed, CommunicatorOptions path,
   std::atomic<int> warnings = 0;
   path.timeout = timeout;
   path.warn = [&](const std::string& text) {
-    warnings += text.starts_with(concat("rank ", culprit, " is")) ? 1 : 0;
+    warnings += text.starts_with(concat("[late-rank] rank ", culprit, " is")) ? 1 : 0;
   };
   std::mutex mutex;
   Condition changed;

@@ -3,6 +3,7 @@
 
 import ast
 import logging
+import re
 from pathlib import Path
 from string import Formatter
 
@@ -15,11 +16,22 @@ NODES = [
     if path.name != "_messages.py" and "lab" not in path.parts[-3:]
     for node in ast.walk(ast.parse(path.read_text()))
 ]
+CPP = "".join(
+    path.read_text()
+    for folder in ("csrc", "torch_ext/csrc")
+    for path in (Path(__file__).parents[3] / folder).rglob("*.cpp")
+)
+CPP_CODES = set(re.findall(r'"\[([a-z]+-[a-z-]+)\] ', CPP))
+
+
+def test_each_warning_of_the_library_has_a_code_of_the_table():
+    assert set(SECTIONS["Communication"]) <= CPP_CODES <= set(MESSAGES)
+    assert re.findall(r'\.warn\((?!text\)|\s*(?:concat\(\s*)?"\[).*', CPP) == []
 
 
 def test_each_code_is_used_and_each_warning_says_what_to_do():
     assert sum(map(len, SECTIONS.values())) == len(MESSAGES)
-    assert MESSAGES.keys() <= {node.value for node in NODES if isinstance(node, ast.Constant)}
+    assert MESSAGES.keys() - CPP_CODES <= {x.value for x in NODES if isinstance(x, ast.Constant)}
     warnings = {code: each for code, each in MESSAGES.items() if each.level >= logging.WARNING}
     assert [code for code, each in warnings.items() if not (each.action and each.advice)] == []
 

@@ -96,8 +96,11 @@ def test_a_rank_that_is_late_is_warned_of_once(rank, caplog):
         assert caplog.messages == []
     else:
         assert caplog.messages == [
-            f"rank 1 is 1 s late (step 1, all_reduce median); rank {rank} gives it 8 s"
+            f"[late-rank] rank 1 is 1 s late (step 1, all_reduce median); rank {rank} gives it "
+            "8 s. Action taken: The call goes on waiting. What to do: If it recurs, inspect that "
+            "rank's data loader and host."
         ]
+        assert caplog.records[0].code == "late-rank"
         assert caplog.records[0].levelno == logging.WARNING
     assert communicator.all_reduce(torch.ones(3), "mean").report().step == 2
 

@@ -56,8 +56,14 @@ def test_against_attackers_most_ranks_decide_whether_there_are_weights(rank, alg
 
     unweighted, weighted = trained([None] * 4)[0], trained([9, 14, 12, 12])[0]
     assert unweighted != weighted
-    assert trained([None, 8, None, None]) == (unweighted, ["rank 1 gave a weight"] * (rank == 0))
-    assert trained([9, 14, None, 12]) == (weighted, ["rank 2 gave no weight"] * (rank == 0))
+    assert trained([None, 8, None, None]) == (
+        unweighted,
+        ["[mixed-weights] rank 1 gave a weight"] * (rank == 0),
+    )
+    assert trained([9, 14, None, 12]) == (
+        weighted,
+        ["[mixed-weights] rank 2 gave no weight"] * (rank == 0),
+    )
     with pytest.raises(RuntimeError, match="ranks 0, 3 gave a weight, unlike the others: either"):
         trained([9, None, None, 12])
 
@@ -74,7 +80,7 @@ def test_one_rank_of_a_shared_vote_cannot_fail_a_checked_reduction_by_its_weight
 
     assert mean([None, None, None, None, None, 50]) == pytest.approx(1)
     if rank == (0 if shared == "parts" else 4):
-        assert [line.split(",")[0] for line in lines] == ["rank 5 gave a weight"]
+        assert [line.split(",")[0] for line in lines] == ["[mixed-weights] rank 5 gave a weight"]
     last = 4 if shared == "parts" else 2  # It is the other part's weight, or the lower median.
     assert mean([2, 2, 3, 3, None, 4]) == pytest.approx((3 + 2 * last) / (5 + last))
 

@@ -57,8 +57,8 @@ def test_what_drifted_is_named_and_healed_bit_for_bit(rank, caplog):
     assert bits(model, optimizer) == right
     assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
     assert type(optimizer.param_groups[0]["foreach"]) is type(None)
-    assert caplog.messages == [
-        "replicas differed, and now have what most ranks hold: "
+    assert [each.partition(". Action")[0] for each in caplog.messages] == [
+        "[replicas-healed] replicas differed, and now have what most ranks hold: "
         "rank 1 in 1.num_batches_tracked; rank 3 in 2.bias and 3 more"
     ]
     assert byzccl.check_replicas(model, optimizer) == ()

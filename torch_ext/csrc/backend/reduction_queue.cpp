@@ -230,8 +230,9 @@ Communicator& ReductionQueue::communicator(std::chrono::milliseconds timeout) {
   if (communicator_ && timeout == options_.timeout) return *communicator_;
   if (uses_plans_) {  // The other ranks and CUDA graphs rely on its plans.
     if (options_.warn && !std::exchange(has_warned_, true)) {
-      options_.warn(concat("with planned=True, robust sums keep the timeout of the first one, ",
-                           options_.timeout.count(), " ms"));
+      options_.warn(concat(
+          "[timeout-kept] with planned=True, robust sums keep the timeout of the first one, ",
+          options_.timeout.count(), " ms"));
     }
     return *communicator_;
   }
@@ -243,7 +244,8 @@ Communicator& ReductionQueue::communicator(std::chrono::milliseconds timeout) {
   } catch (const IsOver&) {
     const Error error("the process group ended before all its ranks had met for a robust sum");
     failure_ = std::make_exception_ptr(error);
-    if (options_.warn) options_.warn(error.what());  // nobody may be left to wait for the sum
+    // Nobody may be left to wait for the sum.
+    if (options_.warn) options_.warn(concat("[group-ended] ", error.what()));
   } catch (const std::exception&) {
     failure_ = std::current_exception();
   }

@@ -69,7 +69,7 @@ void see_signals() {
 void log_warning(const std::string& text) {
   if (Py_IsInitialized() == 0) return;
   const py::gil_scoped_acquire acquire;
-  py::module_::import("logging").attr("getLogger")("byzccl").attr("warning")("%s", decoded(text));
+  py::module_::import("byzccl._messages").attr("relay")(decoded(text));
 }
 
 }  // namespace byzccl::torch

@@ -174,7 +174,7 @@ void confirm_healed(ReductionSequence& exchanges, const ReplicaParts& parts,
                      "values travel through");
   }
   if (const auto& warn = communicator.options().warn) {
-    warn("replicas differed, and now have what most ranks hold: " +
+    warn("[replicas-healed] replicas differed, and now have what most ranks hold: " +
          said_of(found.drifts, "; ", drift_text));
   }
 }

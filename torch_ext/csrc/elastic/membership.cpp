@@ -144,7 +144,8 @@ std::int64_t Membership::join(const std::vector<int>& left, const std::vector<in
       const bool is_blamed = std::ranges::count(loss.suspects(), place) > 0;
       if (losses == size_ || (is_blamed && was_blamed)) throw;
       was_blamed = is_blamed;
-      if (process.warn) process.warn(concat("the ranks of the job meet again: ", loss.what()));
+      if (process.warn)
+        process.warn(concat("[meeting-repeated] the ranks of the job meet again: ", loss.what()));
       wanted.insert(all.begin(), all.end());
     }
   }
