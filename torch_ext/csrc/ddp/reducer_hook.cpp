@@ -344,6 +344,7 @@ class ReducerHook::Impl {
 
  private:
   friend class ReducerHook;
+  friend void attach(std::shared_ptr<ReducerHook> hook, c10d::Reducer& reducer);
 
   std::shared_ptr<Communicator> open() const {
     auto communicator = communicator_.lock();

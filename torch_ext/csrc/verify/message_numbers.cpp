@@ -57,13 +57,6 @@ void count_message(const c10::OperatorHandle& op, c10::DispatchKeySet keys, c10:
 
 }  // namespace
 
-// Torch has no kernels of its own under this key, which ordinary calls pass through.
-TORCH_LIBRARY_IMPL(c10d, ADInplaceOrView, library) {
-  for (const char* name : {"send", "recv_"}) {
-    library.impl(name, ::torch::CppFunction::makeFromBoxedFunction<&count_message>());
-  }
-}
-
 std::int64_t number_of_message(const C10dCall& call, at::Device device) {
   if (c10::impl::tls_is_dispatch_key_excluded(c10::DispatchKey::ADInplaceOrView)) return kNoNumber;
   const auto end = counted_end(call, device);
@@ -73,3 +66,11 @@ std::int64_t number_of_message(const C10dCall& call, at::Device device) {
 }
 
 }  // namespace byzccl::torch::verify
+
+// Torch has no kernels of its own under this key, which ordinary calls pass through.
+TORCH_LIBRARY_IMPL(c10d, ADInplaceOrView, library) {
+  for (const char* name : {"send", "recv_"}) {
+    library.impl(
+        name, ::torch::CppFunction::makeFromBoxedFunction<&byzccl::torch::verify::count_message>());
+  }
+}
