@@ -158,8 +158,10 @@ void weigh_vector(const Vectors& vectors, const rules::Decision& decision, void*
 /// Applies `window` to each sorted column, writes out [first_column, first_column + y.columns), and
 /// adds to outcome->nan_columns.
 ///
-/// @param mixes  the rows of W, from which form_rows() has filled y. If null, the rows are the
-///               vectors, only `columns` is read from y, and the outcome's decision is not read
+/// @param mixes  the rows of W, from which form_rows() has filled y. If each is absent or a copy of
+/// a
+///               vector, y.data may be null. If `mixes` is null, the rows are the vectors, y.data
+///               must be null, and the outcome's decision is not read
 void combine_columns(const Vectors& vectors, std::int64_t first_column, const Window& window,
                      const void* mixes, const Formed& y, rules::Outcome* outcome, void* out,
                      cudaStream_t stream);

@@ -47,6 +47,7 @@ struct Strided {
   W* first;
   int stride;
   __device__ W& operator[](int i) const { return first[i * stride]; }
+  __device__ Strided from(int i) const { return {&(*this)[i], stride}; }
 };
 
 /// One column of an array of words, in registers or Strided.

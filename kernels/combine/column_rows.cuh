@@ -27,7 +27,12 @@ struct ColumnJob {
   bool is_aligned = false;  ///< the rows are the vectors, aligned for one load per thread and row
 };
 
-/// The location of each row, if the rows are defined by a weight matrix.
+/// The most blocks of a kernel that has a weight matrix. Each block loads it, which costs as much
+/// as hundreds of columns.
+inline constexpr std::int64_t kMaxMixingBlocks = 1024;
+
+/// The location of each row, if the rows are defined by a weight matrix. The first row is repeated
+/// for the unused inputs of a network.
 struct RowsFound {
   const void* row[kMaxVectors];         ///< null: absent
   std::uint8_t is_formed[kMaxVectors];  ///< the row is of the compute type
@@ -42,6 +47,8 @@ struct ColumnRows {
   using Found = RowsFound;
   static constexpr int kWords = V;
   static constexpr int kColumns = V * W::kColumns;  ///< per thread
+  /// Whether a row may have a wider type than T. Two-column words are never used for formed rows.
+  static constexpr bool kMayBeWider = W::kColumns == 1 && !std::is_same_v<T, C>;
 
   /// If the vectors are the rows and there are fewer than N, the table is padded with a repeated
   /// row.
@@ -55,9 +62,9 @@ struct ColumnRows {
     if (threadIdx.x == 0) found.odd = 0;
     __syncthreads();
     const bool first_is_formed = !job.mixes[0].copies;
-    for (int i = static_cast<int>(threadIdx.x); i < job.window.rows;
+    for (int i = static_cast<int>(threadIdx.x); i < (N > 0 ? N : job.window.rows);
          i += static_cast<int>(blockDim.x)) {
-      const Mix& mix = job.mixes[i];
+      const Mix& mix = job.mixes[i < job.window.rows ? i : 0];
       const bool formed = !mix.copies;
       const void* x =
           formed ? static_cast<const void*>(static_cast<const C*>(job.formed) + i * job.stride)
@@ -85,13 +92,11 @@ struct ColumnRows {
       const std::int64_t first = job.first_column + column;
       if (job.is_aligned) return load_together<T, true>(vector, first, words);
       if (job.mixes == nullptr) return load_together<T, false>(vector, first, words);
-      if constexpr (W::kColumns == 1) {  // two-column words are used only without a matrix
-        const auto row = [&](int i) { return found.row[i < job.window.rows ? i : 0]; };
-        if (found.odd == 0 && (std::is_same_v<T, C> || found.is_formed[0])) {
-          return load_together<C, true>(row, column, words);
-        }
-        if (found.odd == 0) return load_together<T, true>(row, column, words);
+      const auto row = [&](int i) { return found.row[i]; };
+      if constexpr (kMayBeWider) {
+        if (found.odd == 0 && found.is_formed[0]) return load_together<C, true>(row, column, words);
       }
+      if (found.odd == 0) return load_together<T, true>(row, column, words);
     }
 #pragma unroll
     for (int v = 0; v < V; ++v) {
@@ -108,17 +113,17 @@ struct ColumnRows {
   /// Loads one word of row i, of any kind. Columns from `count` on are zero.
   __device__ W word(int i, std::int64_t column, std::int64_t count) const {
     W words[1] = {W::infinity()};
-    if (job.mixes == nullptr) {
-      const T* const x = static_cast<const T*>(vectors.x[i]) + job.first_column;
-      make_words(kernels::load<T, W::kColumns>(x + column, count), words);
-    } else if constexpr (W::kColumns == 1) {
-      if (found.row[i] == nullptr) return words[0];
-      if (found.is_formed[i]) {
-        make_words(kernels::load<C, 1>(static_cast<const C*>(found.row[i]) + column, count), words);
-      } else {
-        make_words(kernels::load<T, 1>(static_cast<const T*>(found.row[i]) + column, count), words);
+    const void* const x = job.mixes != nullptr
+                              ? found.row[i]
+                              : static_cast<const T*>(vectors.x[i]) + job.first_column;
+    if (x == nullptr) return words[0];
+    if constexpr (kMayBeWider) {
+      if (job.mixes != nullptr && found.is_formed[i]) {
+        make_words(kernels::load<C, 1>(static_cast<const C*>(x) + column, count), words);
+        return words[0];
       }
     }
+    make_words(kernels::load<T, W::kColumns>(static_cast<const T*>(x) + column, count), words);
     return words[0];
   }
 

@@ -24,8 +24,10 @@ void launch_kernel(const Vectors& vectors, ColumnJob job, T* out, cudaStream_t s
     }
   }
   const int width = Block::width(job.window.rows);
+  const bool copies_rows = job.mixes != nullptr && job.formed == nullptr;
   launch("combine_columns", combine_columns_kernel<T, W, N, use>,
-         {.blocks = std::min((job.columns + width - 1) / width, kMaxBlocks),
+         {.blocks = std::min((job.columns + width - 1) / width,
+                             copies_rows ? kMaxMixingBlocks : kMaxBlocks),
           .threads = Block::kThreads,
           .shared = sizeof(ColumnShared<W, N>)},
          stream, table, job, out);
@@ -50,12 +52,12 @@ void launch_smallest(const Vectors& vectors, const ColumnJob& job, T* out, cudaS
   launch_network<W, N>(vectors, job, out, stream);
 }
 
-/// Handles up to 64 rows. With a weight matrix it uses wide words, because formed rows are in the
-/// compute type and only the device knows which rows are formed.
+/// Handles up to 64 rows. If rows may be formed, it uses wide words, because those rows are in the
+/// compute type and only the device knows which they are.
 template <class T>
 void launch_sorted(const Vectors& vectors, const ColumnJob& job, T* out, cudaStream_t stream) {
   if constexpr (sizeof(T) == 2) {
-    if (job.mixes == nullptr) {
+    if (job.formed == nullptr) {
       return launch_smallest<PairWord<T>, 4, 8, 16, 24, 32, 48, 64>(vectors, job, out, stream);
     }
   }

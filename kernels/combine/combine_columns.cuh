@@ -97,6 +97,67 @@ __device__ C mean_in_registers(const rules::Places& places, const W (&sorted)[N]
   return sum / static_cast<C>(places.count);
 }
 
+template <class C>
+__device__ bool is_farther(C low, C high, C median) {
+  return rules::lower_end_leaves(low, high, median, rules::tie_room<C>(WindowKind::kNearestMedian));
+}
+
+/// Like rules::window_mean() for kNearestMedian, which is the window of bulyan and meamed. Dropping
+/// the farther end again and again drops value i exactly if it is farther than value i + keep, also
+/// after rounding, so a bisection finds the first value that stays.
+template <class W, class C>
+__device__ void means_near_median(const Window& window, const Strided<W>& sorted,
+                                  C (&value)[W::kColumns]) {
+  C centre[W::kColumns];
+  Strided<W> kept[W::kColumns];
+#pragma unroll
+  for (int c = 0; c < W::kColumns; ++c) {
+    centre[c] =
+        rules::window_mean(Window{WindowKind::kMedian, window.rows}, SortedColumn{sorted, c});
+    kept[c] = sorted;
+    value[c] = -C(0);
+  }
+#pragma unroll 1
+  for (int choices = rules::dropped(window) + 1; choices > 1; choices -= choices / 2) {
+#pragma unroll
+    for (int c = 0; c < W::kColumns; ++c) {
+      const Strided<W> later = kept[c].from(choices / 2);
+      if (is_farther(later[-1][c], later[window.keep - 1][c], centre[c])) kept[c] = later;
+    }
+  }
+  for (int i = 0; i < window.keep; ++i) {
+#pragma unroll
+    for (int c = 0; c < W::kColumns; ++c) value[c] += kept[c][i][c];
+  }
+#pragma unroll
+  for (C& sum : value) sum /= static_cast<C>(window.keep);
+}
+
+/// The window of bulyan(f=1) among the eight GPUs of a node. With so few rows, its loops would take
+/// more instructions than the sort.
+inline constexpr int kNodeRows = 6;
+inline constexpr int kNodeKeep = 4;
+
+/// Sorts the first kNodeRows words, and acts as means_near_median() on them, in registers.
+template <int N, class W, class C>
+__device__ void means_of_node(const W (&words)[N], C (&value)[W::kColumns]) {
+  W sorted[kNodeRows];
+#pragma unroll
+  for (int i = 0; i < kNodeRows; ++i) sorted[i] = words[i];
+  sort_registers(sorted, std::make_index_sequence<rules::kNetwork<kNodeRows>.size()>());
+#pragma unroll
+  for (int c = 0; c < W::kColumns; ++c) {
+    const SortedColumn x{sorted, c};
+    const C centre = rules::window_mean(Window{WindowKind::kMedian, kNodeRows}, x);
+    value[c] = rules::mean_of({0, kNodeKeep}, x);
+#pragma unroll
+    for (int i = 0; i < kNodeRows - kNodeKeep; ++i) {
+      const C later = rules::mean_of({i + 1, kNodeKeep}, x);
+      if (is_farther(x[i], x[i + kNodeKeep], centre)) value[c] = later;
+    }
+  }
+}
+
 /// Evaluates the window for each column of a sorted array of words.
 template <ColumnUse use, int N, class W, class C>
 __device__ void values_of(const Window& window, const W (&sorted)[N], W* shared,
@@ -119,6 +180,7 @@ __device__ void values_of(const Window& window, const W (&sorted)[N], W* shared,
     const Strided<W> words{shared, ColumnBlock<W, N>::kThreads};
 #pragma unroll
     for (int i = 0; i < N; ++i) words[i] = sorted[i];
+    if (window.kind == WindowKind::kNearestMedian) return means_near_median(window, words, value);
 #pragma unroll
     for (int c = 0; c < W::kColumns; ++c) {
       value[c] = rules::window_mean(window, SortedColumn{words, c});
@@ -137,6 +199,14 @@ __device__ unsigned combine(const Rows& x, std::int64_t column, std::int64_t cou
     W words[V][N];
     x.load(column, count, shared, ColumnBlock<W, N>::kThreads, words);
     nan = replace_bad(window, words);
+    if constexpr (N == 8 && use == ColumnUse::kWindow) {
+      if (window.kind == WindowKind::kNearestMedian && window.rows == kNodeRows &&
+          window.keep == kNodeKeep) {
+#pragma unroll
+        for (int v = 0; v < V; ++v) means_of_node(words[v], value[v]);
+        return nan;
+      }
+    }
     fill_up(window.rows, use == ColumnUse::kMiddle ? (N - window.rows) / 2 : 0, words);
 #pragma unroll
     for (int v = 0; v < V; ++v) {

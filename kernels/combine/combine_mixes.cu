@@ -11,9 +11,6 @@
 namespace byzccl::kernels {
 namespace {
 
-/// The grid is limited because each block loads W once, which costs as much as hundreds of columns.
-constexpr std::int64_t kMaxMixingBlocks = 1024;
-
 template <class T, int N>
 using MixingBlock = ColumnBlock<WideWord<Compute<T>>, N>;
 

@@ -71,9 +71,12 @@ struct PairInCell {
 /// The pair of a lane's k-th sum. If k is past the last pair within a group, `first` is `group`.
 BYZCCL_HD inline PairInCell pair_in_cell(const Cell& cell, int group, int k) {
   if (!cell.is_triangle()) return {k / kOctet, k % kOctet};
+  if (k >= rules::pair_count(group)) return {group, group};
   int first = 0;
-  while (first < group && k >= group - 1 - first) k -= group - 1 - first++;
-  return {first, first + 1 + k};
+  for (int half = group / 2; half > 0; half /= 2) {  // `group` is a power of two.
+    if (rules::pair_index(first + half, first + half + 1, group) <= k) first += half;
+  }
+  return {first, first + 1 + k - rules::pair_index(first, first + 1, group)};
 }
 
 template <class T>
@@ -116,10 +119,10 @@ __global__ void __launch_bounds__(kTiledThreads)
       const T* const first = stages.elements(stage, cell.first) + lane;
       const T* const second = stages.elements(stage, cell.second) + lane;
       if (cell.is_triangle()) {
-#pragma unroll
+#pragma unroll 2
         for (int turn = 0; turn < S::kTurns; ++turn) add_triangle(first + turn * kWarp, sums);
       } else {
-#pragma unroll
+#pragma unroll 2
         for (int turn = 0; turn < S::kTurns; ++turn) {
           add_rectangle(first + turn * kWarp, second + turn * kWarp, sums);
         }
@@ -137,8 +140,8 @@ __global__ void __launch_bounds__(kTiledThreads)
     const double sum = static_cast<double>(sum_over_warp<kWarp / 2>(part));
     if (cell.first < 0) continue;
     const int k = group * kWarp + lane;
-    const PairInCell pair = pair_in_cell(cell, cells.group, k);
-    if (pair.first >= cells.group) continue;
+    const PairInCell pair = pair_in_cell(cell, kGroup<C>, k);
+    if (pair.first >= kGroup<C>) continue;
     const int i = cells.row(chunk, cell.first) + pair.first;
     const int j = cells.row(chunk, cell.second) + pair.second;
     if (j < cells.n) out[rules::pair_index(i, j, cells.n)] = sum;

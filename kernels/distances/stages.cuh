@@ -19,7 +19,7 @@ struct Stages {
   using C = Compute<T>;
   static constexpr int kCount = 3;
   static constexpr int kRows = 4 * kGroup<C>;
-  static constexpr int kTurns = sizeof(C) == 8 ? 1 : 2;  ///< columns per lane
+  static constexpr int kTurns = 8 / static_cast<int>(sizeof(T));  ///< columns per lane
   static constexpr int kColumns = kTurns * kWarp;
   using Wide = Pack<T, kWidest<T>>;
   static_assert(sizeof(Wide) == 16);
@@ -33,11 +33,14 @@ struct Stages {
   }
 };
 
-/// Copies the rows of a chunk into the stages. A thread copies the same pack of every `step`-th
-/// row.
+/// Copies the rows of a chunk into the stages. kRowThreads threads share every `step`-th row,
+/// because finding a row takes more instructions than copying a pack.
 template <class T>
 struct StageFiller {
   using S = Stages<T>;
+  static constexpr int kRowThreads = 8;  ///< Together they copy one cache line at a time.
+  static_assert(kWarp % kRowThreads == 0 && S::kWides % kRowThreads == 0);
+
   const RowTable<kMaxRows>& rows;
   const Cells& cells;
   const Chunk& chunk;
@@ -45,9 +48,9 @@ struct StageFiller {
   int count;     ///< rows of the chunk, excluding a null row
   std::int64_t strip_begin;
   int width;  ///< columns of the strip
-  int place = static_cast<int>(threadIdx.x) % S::kWides;
-  int first = static_cast<int>(threadIdx.x) / S::kWides;
-  int step = static_cast<int>(blockDim.x) / S::kWides;
+  int place = static_cast<int>(threadIdx.x) % kRowThreads;
+  int first = static_cast<int>(threadIdx.x) / kRowThreads;
+  int step = static_cast<int>(blockDim.x) / kRowThreads;
 
   __device__ const T* row(int staged) const {
     return static_cast<const T*>(rows.x[cells.row(chunk, staged)]) + strip_begin +
@@ -59,15 +62,23 @@ struct StageFiller {
   /// after __pipeline_wait_prior() and a block barrier.
   __device__ void fill(S& stages, int stage, int begin) const {
     if (aligned && begin + S::kColumns <= width) {
-#pragma unroll 4
+#pragma unroll 1
       for (int staged = first; staged < count; staged += step) {
-        __pipeline_memcpy_async(&stages.x[stage][staged][place], row(staged) + begin,
-                                sizeof(typename S::Wide));
+        const T* const x = row(staged) + begin;
+#pragma unroll
+        for (int k = 0; k < S::kWides; k += kRowThreads) {
+          __pipeline_memcpy_async(&stages.x[stage][staged][place] + k, x + k * kWidest<T>,
+                                  sizeof(typename S::Wide));
+        }
       }
     } else if (begin < width) {
       for (int staged = first; staged < count; staged += step) {
-        stages.x[stage][staged][place] =
-            load<T, kWidest<T>>(row(staged) + begin, width - begin - place * kWidest<T>);
+#pragma unroll 1
+        for (int k = 0; k < S::kWides; k += kRowThreads) {
+          const int column = begin + k * kWidest<T>;
+          stages.x[stage][staged][place + k] =
+              load<T, kWidest<T>>(row(staged) + column, width - column - place * kWidest<T>);
+        }
       }
     }
     __pipeline_commit();
@@ -75,11 +86,8 @@ struct StageFiller {
 
   /// Zeroes a null row in every stage, as it represents the zero vector.
   __device__ void clear_null_row(S& stages) const {
-    for (int staged = first; staged < cells.rows(chunk); staged += step) {
-      for (int stage = 0; stage < S::kCount && staged >= count; ++stage) {
-        stages.x[stage][staged][place] = {};
-      }
-    }
+    if (count == cells.rows(chunk) || threadIdx.x >= S::kWides) return;
+    for (auto& stage : stages.x) stage[count][threadIdx.x] = {};
   }
 };
 

@@ -207,6 +207,8 @@ TEST_CASE("columns have the CPU's bits for every n") {
       for (const DType dtype : test::kEveryDType) compare("meamed(f=1)", n, d, dtype, true);
     }
   }
+  // It has the window of bulyan(f=1) for 8 vectors, but also gets values that are not finite.
+  for (const DType dtype : test::kEveryDType) compare("meamed(f=2)", 6, 2055, dtype, true);
   for (const int n : {96, 129, 256}) {
     for (const DType dtype : test::kEveryDType) {
       compare("meamed(f=20)", n, 37, dtype, true);
@@ -232,6 +234,18 @@ TEST_CASE("columns of rows that are formed have the CPU's bits for every n") {
         compare("clip(tau=1)+" + (rule + f), n, 67, dtype, true);
       }
       if (n >= 7) compare("multi_bulyan(f=1)", n, 261, dtype, false);
+    }
+  }
+}
+
+TEST_CASE("the vectors that bulyan selects have the CPU's columns for every size of the network") {
+  for (const int n : {3, 8, 10, 16, 27, 40, 64, 80, 90}) {
+    const std::string rule = "bulyan(f=" + std::to_string(std::min((n - 3) / 4, 8)) + ")";
+    for (const DType dtype : test::kEveryDType) {
+      if (test::kSampled && n > 16 && dtype != DType::kBFloat16) continue;
+      compare(rule, n, n <= 16 ? 1030 : 131, dtype, false);
+      compare(rule, n, 67, dtype, false, 1);
+      compare(rule, n, 3, dtype, true);
     }
   }
 }

@@ -289,6 +289,10 @@ class CudaDevice final : public Device {
       kernels::weighted_sum(x, mixes.get(), decision.outcome, out, stream_);
       return;
     }
+    if (plan.kind == RuleKind::kBulyan && !plan.has_pre_aggregations()) {  // Its rows are vectors.
+      return kernels::combine_columns(x, 0, plan.window, mixes.get(), {nullptr, 0, rows.columns},
+                                      decision.outcome, out, stream_);
+    }
     if (std::max<std::size_t>(x.x.size(), plan.rows) <= kernels::kMaxMixed) {
       kernels::combine_mixes(x, plan.window, mixes.get(), decision.outcome, out, stream_);
       return;
