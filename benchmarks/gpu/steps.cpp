@@ -11,17 +11,21 @@
 #include <cmath>
 #include <cstddef>
 #include <memory>
+#include <numeric>
 #include <span>
 #include <vector>
 
+#include "benchmarks/common/values.hpp"
 #include "benchmarks/gpu/device.hpp"
 #include "benchmarks/gpu/loops.hpp"
 #include "csrc/device/cuda/cuda_device.hpp"
 #include "csrc/device/cuda/owners.hpp"
 #include "csrc/device/device.hpp"
+#include "kernels/decide_bucket.hpp"
 #include "kernels/fused/launch_fused.hpp"
 #include "kernels/integrity/launch_integrity.hpp"
 #include "kernels/launch.hpp"
+#include "kernels/result_check.hpp"
 #include "tests/cuda/support/rank_streams.hpp"
 
 namespace byzccl::bench {
@@ -38,6 +42,16 @@ std::vector<T> download(const void* from, std::size_t count, cudaStream_t stream
               "cudaMemcpyAsync");
   cuda::synchronize(stream);
   return host;
+}
+
+template <class T>
+Memory upload(const std::vector<T>& host, cudaStream_t stream) {
+  const std::size_t bytes = host.size() * sizeof(T);
+  Memory memory = cuda::allocate(bytes, stream);
+  cuda::check(cudaMemcpyAsync(memory.get(), host.data(), bytes, cudaMemcpyHostToDevice, stream),
+              "cudaMemcpyAsync");
+  cuda::synchronize(stream);
+  return memory;
 }
 
 std::size_t row_bytes(const Shape& shape) { return (shape.vector_bytes() + 255) / 256 * 256; }
@@ -169,6 +183,74 @@ class Measuring {
     });
   }
 
+  /// Measures the columns of the vectors that a rule has selected.
+  void selected_columns() {
+    const Plan plan = case_.plan();
+    const Rows rows{x_, case_.d, case_.dtype};
+    const Selection selection(plan, rows, stream_);
+    selection.select();
+    const auto device = cuda::make_device(stream_);
+    measure({columns_need(case_, plan.rows, plan.rows)},
+            [&] { device->combine(plan, selection.decision(), rows, out_); });
+  }
+
+  /// Measures the pass that multiplies one vector by its weight, before NCCL's sum.
+  void weight_pass() {
+    const Memory memory = upload(std::vector{rules::Share{{.rows = 1}, {0.125, 1}}}, stream_);
+    auto* const share = static_cast<rules::Share*>(memory.get());
+    const rules::Decision decision{&share->outcome, share->weights};
+    const kernels::Vectors vector{x_.first(1), case_.d, case_.dtype};
+    measure({memory_need(case_, 2)},
+            [&] { kernels::weigh_vector(vector, decision, out_, stream_); });
+  }
+
+  /// These two measure the parts of the check of a result, which is one vector.
+  void result_digest() { read_result({x_.front(), case_.vector_bytes()}, 0); }
+  void result_sketch() {
+    read_result(
+        {.piece = {x_.front(), case_.d, case_.dtype, 1}, .shape = {case_.d, case_.dtype, n_}}, 1);
+  }
+
+  /// Measures the projection of one vector, which the integrity checks compare.
+  void projection() {
+    const rules::ProjectedView vector[] = {{x_.front(), case_.d, 1}};
+    const Memory sums = cuda::allocate(2 * sizeof(double), stream_);
+    const Memory scratch = cuda::allocate(kernels::projection_scratch_bytes(vector), stream_);
+    measure({memory_need(case_, 1)}, [&] {
+      kernels::projections(vector, case_.dtype, doubles(sums), scratch.get(), stream_);
+    });
+  }
+
+  /// Measures the decision for a healthy bucket amid a step, which has no floor. It runs once after
+  /// each flush of the cache, because other kernels run between the buckets of a job too.
+  void decide_bucket() {
+    std::vector<double> measures(rules::measure_count(n_));
+    for (std::size_t k = 0; k < measures.size(); ++k) {
+      measures[k] = 100 + static_cast<double>(nearly_normal(static_cast<std::uint32_t>(k)));
+    }
+    std::vector<Memory> memory{upload(measures, stream_)};
+    const auto allocate = [&](std::size_t bytes) {
+      return memory.emplace_back(zeros(bytes, stream_)).get();
+    };
+    const Plan plan = case_.plan();
+    const rules::BucketDecision job{
+        .plan = plan,
+        .dtype = case_.dtype,
+        .measures = doubles(memory.front()),
+        .decision = rules::decision_at(plan, allocate(rules::decision_bytes(plan))),
+        .totals = static_cast<double*>(allocate(sizeof(double) * (n_ + 1) * n_)),
+        .own = 0,
+        .share = static_cast<rules::Share*>(allocate(sizeof(rules::Share)))};
+    rules::BudgetCall call{
+        .state = static_cast<rules::BudgetState*>(allocate(sizeof(rules::BudgetState))),
+        .record = static_cast<double*>(allocate(sizeof(double) * rules::budget_record_size(n_))),
+        .vectors = n_};
+    std::iota(call.vector, call.vector + n_, std::uint8_t{0});
+    std::fill_n(call.weight, n_, 1.0);
+    void* const scratch = allocate(kernels::bucket_scratch_bytes(plan));
+    time([&] { kernels::decide_bucket(job, call, scratch, stream_); });
+  }
+
   /// Measures the checksums of one message per vector.
   void digests() {
     const auto bytes = static_cast<std::int64_t>(case_.vector_bytes());
@@ -268,6 +350,21 @@ class Measuring {
   }
 
  private:
+  /// @param sums  1 if the block has evidence, and else 0
+  void read_result(const rules::CheckedBlock& block, int sums) {
+    rules::ResultCheck check{.results = 1, .sums = sums};
+    const Memory record = zeros(sizeof(double) * check.record_values(), stream_);
+    check.records = doubles(record);
+    const Memory digest = cuda::allocate(sizeof(std::uint64_t), stream_);
+    const std::span blocks(&block, 1);
+    const Memory scratch =
+        cuda::allocate(kernels::read_results_scratch_bytes(blocks, sums), stream_);
+    measure({memory_need(case_, 1)}, [&] {
+      kernels::read_results(check, blocks, static_cast<std::uint64_t*>(digest.get()), scratch.get(),
+                            stream_);
+    });
+  }
+
   Memory allocate_sums(int shards) const {
     return cuda::allocate(sizeof(double) * pairs_ * shards, stream_);
   }
@@ -314,6 +411,8 @@ class Measuring {
 };
 
 bool has_selection(const Plan& plan) { return plan.rows > 0; }
+bool is_bulyan(const Plan& plan) { return plan.kind == RuleKind::kBulyan; }
+bool is_clipped_mean(const Plan& plan) { return plan.kind == RuleKind::kClippedMean; }
 
 }  // namespace
 
@@ -334,8 +433,16 @@ void add_steps(const Shape& shape, DeviceSetup& setup) {
   for (const std::string& rule : rule_texts(shape, is_coordinate_wise)) {
     add("columns", &Measuring::columns, rule);
   }
-  if (is_float32) add("digests", &Measuring::digests);  // Checksums do not depend on the dtype.
+  if (shape.n > 2) {
+    add("columns", &Measuring::selected_columns, rule_texts(shape, is_bulyan).front());
+    add("decide_bucket", &Measuring::decide_bucket, rule_texts(shape, is_clipped_mean).front());
+  }
+  add("digests", &Measuring::digests);
   add("sketch", &Measuring::sketch);
+  add("weight_pass", &Measuring::weight_pass);
+  add("result_digest", &Measuring::result_digest);
+  add("result_sketch", &Measuring::result_sketch);
+  add("projection", &Measuring::projection);
   for (const std::string rule : {"median", "krum(f=0)", "nnm+trimmed_mean(f=1)"}) {
     if (shape.n == 1 || (shape.n == 2 && rule != "median")) continue;
     if (!kernels::fuses(plan(Rule::parse(rule), shape.n), shape.dtype)) continue;

@@ -3,7 +3,6 @@
 
 #include <algorithm>
 #include <cstdlib>
-#include <numeric>
 
 namespace ptx_on_cpu {
 namespace {
@@ -30,9 +29,11 @@ class RunningGrid::Block {
     if (steps == 0 && !ended()) pass_barrier();
   }
 
-  std::uint64_t count() const {
-    return std::accumulate(warps_.begin(), warps_.end(), std::uint64_t{0},
-                           [](std::uint64_t sum, const Warp& warp) { return sum + warp.count(); });
+  void add_to(Counts& counts) const {
+    for (const Warp& warp : warps_) {
+      counts.all += warp.count();
+      counts.busiest_warp = std::max(counts.busiest_warp, warp.count());
+    }
   }
 
   bool ended() const {
@@ -77,7 +78,7 @@ bool RunningGrid::take_turn() {
     if (random_() % 4 > 0) block.run(static_cast<int>(1 + random_() % kSlice));
   }
   running_.remove_if([&](const Block& block) {
-    if (block.ended()) count_ += block.count();
+    if (block.ended()) block.add_to(counts_);
     return block.ended();
   });
   return next_ == launch_.blocks && running_.empty();

@@ -14,6 +14,12 @@ namespace ptx_on_cpu {
 /// The seed of all random choices: the environment variable PTX_SEED, or 1.
 unsigned seed();
 
+/// Numbers of instructions, as counted by Warp::count().
+struct Counts {
+  std::uint64_t all = 0;
+  std::uint64_t busiest_warp = 0;
+};
+
 /// A grid that has started. Other grids may run between its turns, so grids can wait for each
 /// other.
 class RunningGrid {
@@ -26,8 +32,8 @@ class RunningGrid {
   /// Runs a random subset of the blocks for a random time. Returns whether all blocks have ended.
   /// @throws Fault
   bool take_turn();
-  /// The number of instructions that the finished blocks ran, as counted by Warp::count().
-  std::uint64_t count() const { return count_; }
+  /// The instructions of the finished blocks.
+  Counts counts() const { return counts_; }
 
  private:
   class Block;
@@ -38,7 +44,7 @@ class RunningGrid {
   std::minstd_rand random_{seed()};
   std::list<Block> running_;
   unsigned next_ = 0;  // the next block to start
-  std::uint64_t count_ = 0;
+  Counts counts_;
 };
 
 }  // namespace ptx_on_cpu

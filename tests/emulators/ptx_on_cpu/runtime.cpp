@@ -21,12 +21,14 @@ namespace {
 
 using namespace ptx_on_cpu;
 
-/// If PTX_COUNTS is set, it names a file that gets one line per launch: the number of warp
-/// instructions, and the kernel.
+/// If PTX_COUNTS is set, it names a file that gets one line per launch: the instructions of all
+/// warps, those of the busiest warp, and the kernel.
 void write_count(const Launch& launch, const RunningGrid& grid) {
   const char* const file = std::getenv("PTX_COUNTS");
   if (file == nullptr) return;
-  std::ofstream(file, std::ios::app) << grid.count() << ' ' << launch.kernel.name << '\n';
+  const Counts counts = grid.counts();
+  std::ofstream(file, std::ios::app)
+      << counts.all << ' ' << counts.busiest_warp << ' ' << launch.kernel.name << '\n';
 }
 
 Stream& stream_of(cudaStream_t stream) {
