@@ -7,7 +7,10 @@ import os
 
 import pytest
 import torch
+import torch.nn.functional as F
 from compiled import JOBS, Job, Net, job, launches, plain
+from torch import nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.attention.flex_attention import flex_attention
 from torch.nn.parallel import DistributedDataParallel
 
@@ -45,6 +48,37 @@ class Graphed:
             self.optimizer.step()
             torch.cuda.synchronize()
         return state_of(self.model)
+
+
+class Block(nn.Module):
+    """A transformer block with both kinds of norm."""
+
+    def __init__(self, width):
+        super().__init__()
+        self.qkv = nn.Sequential(nn.RMSNorm(width), nn.Linear(width, 3 * width))
+        self.out = nn.Linear(width, width)
+        self.mlp = nn.Sequential(
+            nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width)
+        )
+
+    def forward(self, x):
+        q, k, v = self.qkv(x).unflatten(-1, (3, 8, -1)).permute(2, 0, 3, 1, 4).unbind()
+        with sdpa_kernel(SDPBackend.MATH):  # The fused backward passes do not repeat their bits.
+            y = F.scaled_dot_product_attention(q, k, v, is_causal=True)
+        x = x + self.out(y.transpose(1, 2).flatten(2))
+        return x + self.mlp(x)
+
+
+def full_size_job(mode=None):
+    """From 5 Mi elements on, Inductor may give the backward kernel of a norm a workspace."""
+    shape = (48, 128, 1024)
+
+    def loss(call):
+        return call(torch.randn(shape, device="cuda", requires_grad=True)).square().mean()
+
+    torch.manual_seed(0)
+    model = torch.compile(Block(shape[-1]).cuda(), mode=mode)
+    return Job(model, autocast=torch.cuda.is_bf16_supported(False), compiles="nothing", loss=loss)
 
 
 def test_replays_are_reported_and_eager_steps_between_them_are_verified():
@@ -122,7 +156,7 @@ def test_a_failed_launch_names_a_gpu_only_on_request(trust, outcome):
 
 
 @NEEDS_TRITON
-@pytest.mark.parametrize("name", [*JOBS, "flex-attention"])
+@pytest.mark.parametrize("name", [*JOBS, "flex-attention", "full-size"])
 def test_a_healthy_compiled_model_keeps_its_bits_and_causes_no_alarm(name):
     def flex(m, x):
         q = m.a(x).view(1, 1, -1, 16)
@@ -130,10 +164,27 @@ def test_a_healthy_compiled_model_keeps_its_bits_and_causes_no_alarm(name):
 
     def body(_):
         torch._inductor.config.compile_threads = 1
-        compiled = job(name, "cuda") if name in JOBS else Job(Net(flex).cuda())
+        others = {"flex-attention": lambda: Job(Net(flex).cuda()), "full-size": full_size_job}
+        compiled = job(name, "cuda") if name in JOBS else others[name]()
         compiled.autocast &= torch.cuda.is_bf16_supported(False)
         found = compiled.check_healthy(steps=20)
         verified, unknown = len(launches(found.verified)), sorted(launches(found.unknown))
         print(f"launches, {name}: {verified} kernels are verified; unverified: {unknown}")
+        assert name != "full-size" or not any("norm" in kernel for kernel in unknown)
+
+    run(1, body, init=False, limit=600)
+
+
+@NEEDS_TRITON
+def test_reduce_overhead_keeps_its_bits_and_its_replays_are_reported():
+    def body(_):
+        torch._inductor.config.compile_threads = 1
+        compiled = full_size_job("reduce-overhead")
+        with byzccl.verify(1) as verifier:  # It sees the warm-up in the graphs' memory pool too.
+            first = compiled.train(10)
+        assert compiled.train(10) == first
+        found = verifier.verified()
+        assert (found.evidence, outcomes(verifier)) == ({}, {}), found
+        assert "CUDA graph replays in the backward pass" in found.unseen, found
 
     run(1, body, init=False, limit=600)

@@ -13,15 +13,42 @@ import collective_calls as calls
 import message_calls
 from byzccl.attack import DefectiveCollectives
 from collective_calls import check
-from gpu import EMULATED, NEEDS_NCCL, held_stream, on_gpus
+from gpu import EMULATED, NEEDS_NCCL, held_stream, on_gpus, sized
 from verified import BAD
 
 pytestmark = NEEDS_NCCL
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float16])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
 def test_every_form_of_a_healthy_collective_is_verified(dtype):
     on_gpus(3, lambda _: calls.check_healthy_forms("cuda", dtype), nccl=True)
+
+
+@pytest.mark.parametrize("has_one_sign", [False, True])
+def test_large_bfloat16_sums_of_all_gpus_are_verified(has_one_sign):
+    """NCCL may let the switches add these (NVLS). Terms of one sign give the largest errors."""
+    n = max(3, torch.cuda.device_count())
+
+    def body(rank):
+        torch.manual_seed(rank)
+        x = torch.randn(sized(32 << 20, 2048) // n * n).to("cuda", torch.bfloat16)  # 64 MiB
+        x = x.abs() if has_one_sign else x
+
+        def work():
+            shard = x.new_empty(len(x) // n)
+            for op in dist.ReduceOp.SUM, dist.ReduceOp.AVG:
+                dist.all_reduce(x.clone(), op)
+                dist.reduce_scatter_tensor(shard, x, op)
+            dist.all_gather_into_tensor(torch.empty_like(x), shard)
+
+        wrong, verified, unverified = check(work)
+        assert wrong is None and not unverified, (wrong and wrong.reason, unverified)
+        assert verified == {"all_reduce": 2 * n, "reduce_scatter": 2 * n, "all_gather": n}
+        with DefectiveCollectives(rank == BAD, "all_reduce", kind="scale"):
+            wrong, *_ = check(lambda: dist.all_reduce(x))
+        assert (wrong.name, wrong.job_ranks) == ("all_reduce", [BAD])
+
+    on_gpus(n, body, nccl=True)
 
 
 def test_every_kind_of_fault_is_found():

@@ -31,7 +31,7 @@ _NOT_TRITON = re.compile(
     r"(?m)^\w+ = (async_compile\.(?!triton\(|\w*multi_kernel\()|CppWrapperCodeCache\.)"
 )
 _TRITON_VARIES = re.compile(
-    r"atomic|lookback|grid_barrier|^ws_ptr|^scatter$"  # The order or the workspace varies.
+    r"atomic|lookback|grid_barrier|^scatter$"  # The order varies.
     r"|pointer_type|inline_asm|volatile|shmem|symm_mem"  # It may reach beyond its arguments.
     r"|^globaltimer$|^smid$"
 )
@@ -138,8 +138,22 @@ def _called_names(function: ast.FunctionDef) -> set[str]:
 
 
 def _repeats(functions: _Functions) -> bool:
-    names = {_name(node) for function in functions.values() for node in ast.walk(function)}
-    return not any(map(_TRITON_VARIES.search, names)) and not _may_collide(functions)
+    nodes = [node for function in functions.values() for node in ast.walk(function)]
+    varies = any(map(_TRITON_VARIES.search, set(map(_name, nodes))))
+    return not (varies or _may_read_workspace(nodes) or _may_collide(functions))
+
+
+def _may_read_workspace(nodes: list[ast.AST]) -> bool:
+    """Blocks communicate through a workspace, or keep descriptors with addresses in it.
+
+    One that is only stored to is an ordinary output, such as the partial sums of a norm's gradient.
+    """
+    uses = {node for node in nodes if _name(node).startswith("ws_ptr")}
+    for node in nodes:
+        match node:
+            case ast.Call(called, [address, *_]) if _name(called) == "store":
+                uses -= set(ast.walk(address))
+    return bool(uses)
 
 
 def _may_collide(functions: _Functions) -> bool:
