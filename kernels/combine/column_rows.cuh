@@ -31,8 +31,7 @@ struct ColumnJob {
 /// as hundreds of columns.
 inline constexpr std::int64_t kMaxMixingBlocks = 1024;
 
-/// The location of each row, if the rows are defined by a weight matrix. The first row is repeated
-/// for the unused inputs of a network.
+/// The location of each row, if the rows are defined by a weight matrix.
 struct RowsFound {
   const void* row[kMaxVectors];         ///< null: absent
   std::uint8_t is_formed[kMaxVectors];  ///< the row is of the compute type
@@ -62,9 +61,9 @@ struct ColumnRows {
     if (threadIdx.x == 0) found.odd = 0;
     __syncthreads();
     const bool first_is_formed = !job.mixes[0].copies;
-    for (int i = static_cast<int>(threadIdx.x); i < (N > 0 ? N : job.window.rows);
+    for (int i = static_cast<int>(threadIdx.x); i < job.window.rows;
          i += static_cast<int>(blockDim.x)) {
-      const Mix& mix = job.mixes[i < job.window.rows ? i : 0];
+      const Mix& mix = job.mixes[i];
       const bool formed = !mix.copies;
       const void* x =
           formed ? static_cast<const void*>(static_cast<const C*>(job.formed) + i * job.stride)
@@ -92,7 +91,7 @@ struct ColumnRows {
       const std::int64_t first = job.first_column + column;
       if (job.is_aligned) return load_together<T, true>(vector, first, words);
       if (job.mixes == nullptr) return load_together<T, false>(vector, first, words);
-      const auto row = [&](int i) { return found.row[i]; };
+      const auto row = [&](int i) { return found.row[i < job.window.rows ? i : 0]; };
       if constexpr (kMayBeWider) {
         if (found.odd == 0 && found.is_formed[0]) return load_together<C, true>(row, column, words);
       }

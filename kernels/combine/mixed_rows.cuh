@@ -47,7 +47,6 @@ struct MixedRows {
       if (i < job.window.rows) list(i);
     }
     __syncthreads();
-    if (i >= job.window.rows && i < N) found.rows.row[i] = found.rows.row[0];
     if (i == 0) {
       found.are_copies = true;
       found.finishes = false;
