@@ -22,8 +22,7 @@
 
 #include "csrc/recovery/members.hpp"
 
-#undef CHECK  // c10 has one too.
-#include "support/catch.hpp"
+#include "catch_beside_torch.hpp"
 
 namespace byzccl::torch::loop_test {
 namespace {

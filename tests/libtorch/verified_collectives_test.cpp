@@ -19,8 +19,7 @@
 
 #include "torch_ext/csrc/verify/observer.hpp"
 
-#undef CHECK  // c10 has one too.
-#include "support/catch.hpp"
+#include "catch_beside_torch.hpp"
 
 namespace byzccl::torch::verify {
 namespace {
