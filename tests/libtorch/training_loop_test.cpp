@@ -293,7 +293,7 @@ TEST_CASE("the recipe against faults discards a sum that a link has damaged") {
   auto transports = local_transports(kRanks);
   transports[1] = defective_transport(
       transports[1],
-      {[&](std::int64_t) { return strikes.load(); },
+      {[&](std::int64_t elements) { return strikes && elements > 0; },
        [](std::span<std::byte> bytes, DType) { bytes[3] ^= std::byte{0x40}; }, alters_results});
   Loops loops = on_ranks([&](Loop& loop) {
     DataParallelOptions options = recipe();
