@@ -249,6 +249,8 @@ def test_tensors_that_are_dropped_under_way():
             torch.full((d,), float(turn), device="cuda")  # This would reuse freed memory.
             pending.wait()
             assert torch.equal(x, wanted)
+        # A rank that ended with a reduction under way would abort those of the slower ranks.
+        group.all_reduce(source, "mean").report()
 
     on_gpus(3, body)
 
