@@ -3,7 +3,6 @@
 
 import json
 import logging
-import re
 
 import pytest
 import torch
@@ -52,13 +51,14 @@ def test_a_wrong_send_between_stages_stops_all_with_one_advice(rank, entry, send
     owner, close = job.monitored(entry, 4, on_fault="raise")
     job.train(10)
     assert said == [] and owner.verified().collectives["send"] > 0
+    assert "send" not in str(owner.verified().unverified_collectives)
     words = f"from rank {sender} to rank {(sender + 3) % RANKS} .* optimizer step 8 or earlier"
     with (
         DefectiveCollectives(rank == sender, "send", kind="tail"),
         pytest.raises(byzccl.CollectiveError, match=words) as raised,
     ):
         job.train(20)
-    assert not re.search("not covered.*(send|messages)", str(raised.value))
+    assert "some messages" not in str(raised.value)
     assert owner.metrics()["byzccl/last_clean_optimizer_step"] == 8
     dist.barrier()
     close()

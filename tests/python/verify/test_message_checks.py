@@ -94,9 +94,16 @@ def test_a_link_that_is_always_wrong_in_both_directions_is_reported(rank):
 
 
 @on_ranks(2, limit=LIMIT)
-def test_ends_that_have_counted_differently_are_paired_by_content(rank):
+def test_only_a_verifier_counts_messages_and_earlier_ones_do_no_harm(rank):
+    def is_counting():
+        return torch._C._dispatch_has_kernel_for_dispatch_key("c10d::send", "ADInplaceOrView")
+
     dist.recv(torch.empty(9)) if rank else dist.send(torch.randn(9), 1)
+    assert not is_counting()
     assert stream(3) == ([], [0, 4, 8], {"send": 18}, {})
+    seen = []
+    check_steps(lambda _: seen.append(is_counting()), steps=1)
+    assert seen == [True] and not is_counting()
 
 
 @on_ranks(2, limit=LIMIT)

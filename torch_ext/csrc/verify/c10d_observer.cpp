@@ -71,6 +71,10 @@ class Carrier {
   std::uint64_t number() const {
     return is_nccl_ ? backend_->getSequenceNumberForGroup() : *next_gloo_tag(*backend_);
   }
+  /// Gloo's sequence numbers count all calls, and its tags only the collectives.
+  std::int64_t gloo_messages() const {
+    return static_cast<std::int64_t>(backend_->getSequenceNumberForGroup() - number());
+  }
   bool has_got_call() const { return number() != first_number_; }
 
  private:
@@ -163,6 +167,9 @@ void read_in_wait(const Check& check, c10d::Work& work) {
 /// It never waits, because the peer may send only after this rank has gone on.
 void follow_message(const Check& check, const C10dCall& call, const Carrier& carrier,
                     const c10::intrusive_ptr<c10d::Work>& work) {
+  if (batch_number >= 0 && !carrier.is_nccl2()) {
+    note_backend_count(call, check->device(), batch_number);
+  }
   const bool is_gloo = !carrier.is_nccl() && work && work->retrieveOpType() == c10d::OpType::RECV;
   if (call.sends() || (is_gloo && work->isCompleted())) {
     check->read_results();
@@ -180,6 +187,7 @@ std::vector<Transfer> transfers_of(const C10dCall& call, const Carrier& carrier,
                                    at::Device device) {
   if (call.is_message()) {
     BYZCCL_CHECK(carrier.is_nccl() || device.is_cpu(), "its backend does not support its device");
+    if (!carrier.is_nccl()) note_backend_count(call, device, carrier.gloo_messages());
     return {call.message(number_of_message(call, device))};
   }
   if (carrier.is_nccl() && !carrier.is_nccl2()) check_launches_at_once();
@@ -195,13 +203,13 @@ LinkEnd link_end_of(const C10dCall& call, at::Device device) {
                        /*has_tags=*/device.is_cpu());
 }
 
-void add_to_steps(const Check& check, const std::optional<LinkEnd>& end,
+void add_to_steps(const Check& check, const std::optional<LinkEnd>& end, bool is_from_start,
                   const std::vector<Transfer>& transfers, const Steps& steps) {
   bool is_wanted = false;
   for (const auto& step : steps) {
     if (end || step->only_records_messages) {
       step->collectives.follow(check);
-      is_wanted |= end && step->messages && step->messages->add(*end, check);
+      is_wanted |= end && step->messages && step->messages->add(*end, check, is_from_start);
     } else {
       step->collectives.add(check,
                             transfers.empty() ? CollectiveRecord() : transfers.front().record);
@@ -233,7 +241,7 @@ AfterFunction begin_collective(Call operands, const Steps& steps) {
     check->skip(reason_of(error));
   }
   for (const auto& step : steps) step->collectives.note_operands(check, tensors);
-  add_to_steps(check, end, transfers, steps);
+  add_to_steps(check, end, end && is_counted_from_start(call, device), transfers, steps);
   for (Transfer& transfer : transfers) check->add(std::move(transfer), steps.front()->pinned);
   batch_number = -1;
   is_in_collective = true;

@@ -17,11 +17,13 @@ MessageRecord as_message(const CollectiveRecord& record, bool sends, bool is_rea
 
 }  // namespace
 
-bool MessageLog::add(const LinkEnd& end, const std::shared_ptr<CollectiveCheck>& check) {
+bool MessageLog::add(const LinkEnd& end, const std::shared_ptr<CollectiveCheck>& check,
+                     bool is_from_start) {
   const std::lock_guard lock(mutex_);
   ++calls_;
   if (kept_ < kMostMessages && ends_[end].checks.size() < kMostOnLink) {
     ++kept_;
+    ends_[end].is_from_start = is_from_start;
     ends_[end].checks.push_back(check);
     return true;
   }
@@ -43,6 +45,7 @@ bool MessageLog::report(MessagesByEnd& out, bool wait) {
                                  ? MessageRecord()
                                  : as_message(counts_.records.front(), key.sends, is_read_at_use));
     }
+    for (MessageRecord& each : end.reported) each.is_from_start = end.is_from_start ? 1 : 0;
     out[key] = end.reported;
   }
   return true;

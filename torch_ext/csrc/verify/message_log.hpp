@@ -19,7 +19,7 @@ namespace byzccl::torch::verify {
 class MessageLog {
  public:
   /// A call that cannot be verified must be added too. Returns false if it is beyond the cap.
-  bool add(const LinkEnd& end, const std::shared_ptr<CollectiveCheck>& check);
+  bool add(const LinkEnd& end, const std::shared_ptr<CollectiveCheck>& check, bool is_from_start);
   bool is_empty() const { return calls_ == 0; }
   /// Whether the step has had so many messages that it may never end.
   bool is_overlong() const;
@@ -32,6 +32,7 @@ class MessageLog {
   struct End {
     std::vector<std::shared_ptr<CollectiveCheck>> checks;
     Messages reported;
+    bool is_from_start = false;
   };
 
   std::mutex mutex_;

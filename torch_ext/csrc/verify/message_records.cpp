@@ -13,6 +13,9 @@
 namespace byzccl::torch::verify {
 namespace {
 
+/// Messages with fewer elements may be equal by chance.
+constexpr std::int64_t kLeastDistinctive = 16;
+
 static_assert(std::has_unique_object_representations_v<MessageRecord>);
 
 std::string_view bytes_of_messages(const Messages& messages) {
@@ -69,12 +72,31 @@ struct EndReport {
     return positions;
   }
 
+  bool is_from_start() const { return !current.empty() && current.front().is_from_start != 0; }
+
+  EndReport first_check() const {
+    EndReport report{.current = first};
+    std::erase_if(report.current, [](const auto& each) { return each.is_of_first_check == 0; });
+    return report;
+  }
+
+  /// Returns the numbers of those first messages that their digests identify.
+  std::map<std::uint32_t, std::int64_t> distinctive() const {
+    std::map<std::uint32_t, std::int64_t> numbers;
+    for (const MessageRecord& each : first) {
+      if (each.elements < kLeastDistinctive) continue;
+      std::int64_t& number = numbers.emplace(each.digest, each.number).first->second;
+      if (number != each.number) number = kNoNumber;
+    }
+    std::erase_if(numbers, [](const auto& each) { return each.second < 0; });
+    return numbers;
+  }
+
   /// Returns MessageRecords::text() of this end alone.
   std::string text(std::int64_t link, bool sends) const {
     FieldWriter out;
     out << (has_previous ? 1 : 0) << link << (sends ? 1 : 0);
-    out << (sends || has_read_at_use() ? bytes_of_messages(first) : std::string_view());
-    out << bytes_of_messages(previous) << bytes_of_messages(current);
+    out << bytes_of_messages(first) << bytes_of_messages(previous) << bytes_of_messages(current);
     return std::move(out.bytes);
   }
 };
@@ -100,11 +122,25 @@ struct Pairing {
   bool agrees() const { return pairs > 0 && !has_difference(); }
 };
 
-Pairing pair_by_number(const EndReport& sender, const EndReport& receiver) {
+/// Returns a receive's number less that of its send, if that is known. It is not 0 if messages were
+/// in flight when the counting began.
+std::optional<std::int64_t> offset_of_numbers(const EndReport& sender, const EndReport& receiver) {
+  std::map<std::int64_t, int> votes;
+  const auto receives = receiver.distinctive();
+  for (const auto& [digest, number] : sender.distinctive()) {
+    if (receives.contains(digest)) ++votes[receives.at(digest) - number];
+  }
+  if (votes.empty() && sender.is_from_start() && receiver.is_from_start()) return 0;
+  if (votes.empty()) return std::nullopt;
+  return std::ranges::max_element(votes, {}, [](const auto& each) { return each.second; })->first;
+}
+
+Pairing pair_by_number(const EndReport& sender, const EndReport& receiver, std::int64_t offset) {
   Pairing pairing;
   const auto receives = receiver.numbered();
   for (const auto& [number, i] : sender.numbered()) {
-    if (receives.contains(number)) pairing.add(sender, i, receiver, receives.at(number));
+    const auto found = receives.find(number + offset);
+    if (found != receives.end()) pairing.add(sender, i, receiver, found->second);
   }
   return pairing;
 }
@@ -127,10 +163,10 @@ std::optional<Pairing> pair_by_content(const EndReport& sender, const EndReport&
 }
 
 /// Whether the program gives no other reason than a fault for messages that differ.
-bool should_agree(const EndReport& sender, const EndReport& receiver) {
+bool should_agree(const EndReport& sender, const EndReport& receiver, std::int64_t offset) {
   if (sender.current.size() != receiver.current.size()) return false;
   return !receiver.has_read_at_use() ||
-         pair_by_number({.current = sender.first}, {.current = receiver.first}).agrees();
+         pair_by_number(sender.first_check(), receiver.first_check(), offset).agrees();
 }
 
 WrongCollective describe_link(int sender, int receiver, const Pairing& pairing) {
@@ -151,10 +187,12 @@ WrongCollective describe_link(int sender, int receiver, const Pairing& pairing) 
 /// Returns the number of calls that it has verified.
 std::int64_t judge_link(const EndReport& sender, const EndReport& receiver,
                         CollectiveOutcome& outcome) {
-  const Pairing pairing = pair_by_number(sender, receiver);
+  const std::optional<std::int64_t> offset = offset_of_numbers(sender, receiver);
+  const Pairing pairing = pair_by_number(sender, receiver, offset.value_or(0));
   if (pairing.agrees()) return pairing.calls;
   if (const auto shifted = pair_by_content(sender, receiver)) return shifted->calls;
-  if (!pairing.fits || pairing.errors == 0 || !should_agree(sender, receiver)) return 0;
+  if (!offset || !pairing.fits || pairing.errors == 0) return 0;
+  if (!should_agree(sender, receiver, *offset)) return 0;
   if (!sender.has_previous || !receiver.has_previous) {
     outcome.is_undecided = true;
     return 0;
@@ -178,6 +216,18 @@ std::string MessageRecords::text(const MessagesByEnd& first) const {
     out << bytes_at(first, end) << bytes_at(previous, end) << bytes_at(current, end);
   }
   return std::move(out.bytes);
+}
+
+void FirstMessages::add(const MessageRecords& check) {
+  if (checks == 2) return;
+  ++checks;
+  for (const MessagesByEnd* const step : {&check.previous, &check.current}) {
+    for (const auto& [end, messages] : *step) {
+      for (const MessageRecord& each : messages) {
+        by_end[end].emplace_back(each).is_of_first_check = checks == 1 ? 1 : 0;
+      }
+    }
+  }
 }
 
 bool judge_messages(const std::multimap<int, std::string_view>& texts, CollectiveOutcome& outcome,

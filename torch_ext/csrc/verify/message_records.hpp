@@ -37,7 +37,8 @@ struct MessageRecord {
   std::uint32_t digest = 0;
   c10::ScalarType dtype = c10::kByte;
   State state = kUnread;
-  std::uint16_t unused = 0;
+  std::uint8_t is_from_start = 0;  ///< 1 if no message of its group has preceded the counting
+  std::uint8_t is_of_first_check = 0;
 };
 
 using Messages = std::vector<MessageRecord>;
@@ -49,8 +50,16 @@ struct MessageRecords {
   MessagesByEnd previous;     ///< of the step before
   bool has_previous = false;  ///< whether all of that step was observed
 
-  /// @param first  the messages of this rank's first check
+  /// @param first  as in FirstMessages
   std::string text(const MessagesByEnd& first) const;
+};
+
+/// The messages of a rank's first two checks. They show how the numbers of a link's ends relate.
+struct FirstMessages {
+  MessagesByEnd by_end;
+  int checks = 0;
+
+  void add(const MessageRecords& check);
 };
 
 /// Adds the messages of all ranks to `outcome`. Returns whether each link had verified ones.

@@ -19,6 +19,7 @@
 #include "torch_ext/csrc/verify/call_history.hpp"
 #include "torch_ext/csrc/verify/collective_records.hpp"
 #include "torch_ext/csrc/verify/fields.hpp"
+#include "torch_ext/csrc/verify/message_numbers.hpp"
 #include "torch_ext/csrc/verify/observer.hpp"
 #include "torch_ext/csrc/verify/summary_store.hpp"
 #include "torch_ext/csrc/verify/verdicts.hpp"
@@ -110,7 +111,7 @@ struct Verifier::State {
     if (!check.messages->report(out.messages.current, wait)) return false;
     for (const auto& [name, count] : check.messages->unverified())
       out.collectives.unverified[name] += count;
-    if (!first_messages) first_messages = out.messages.current;
+    first_messages.add(out.messages);
     return true;
   }
 
@@ -162,8 +163,8 @@ struct Verifier::State {
     std::erase_if(details, [&](const auto& each) { return each.first <= complete; });
     for (const auto& [step, each] : details) {
       if (step > own.step) continue;
-      out << step << each.collectives.text()
-          << (first_messages ? each.messages.text(*first_messages) : "") << each.attachment;
+      out << step << each.collectives.text() << each.messages.text(first_messages.by_end)
+          << each.attachment;
     }
     store.publish(std::move(out.bytes));
   }
@@ -309,7 +310,8 @@ struct Verifier::State {
   std::optional<verify::Observer> observer;
   std::shared_ptr<verify::StepCheck> observed;
   std::shared_ptr<verify::MessageLog> messages;  ///< of this step, while all of it is observed
-  std::optional<verify::MessagesByEnd> first_messages;
+  verify::FirstMessages first_messages;
+  verify::MessageCounter counter;
   bool has_messages = false;
   VerifiedOperators operators;
   Summary own;                                   ///< without the entries, which `operators` holds
@@ -364,7 +366,7 @@ void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size
   // The ranks of a new group may have different histories.
   s.spent_percent = 0;
   s.had_wrong_collective = s.was_undecided = false;
-  s.first_messages.reset();
+  s.first_messages = {};
   s.last_wrong = {-1, ""};
   s.reserve = kReserve;
   s.complete = s.error_until = s.suspect_until = s.collective_until = -1;
