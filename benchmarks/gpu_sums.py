@@ -47,7 +47,8 @@ def measure(wrapper: str, sizes: list[int]) -> list[tuple[str, CheckedResult]]:
                 model(x).backward()
                 found.append((f"{kibibytes:6} KiB of {dtype}, {data}", robust.report().check))
             dist.barrier()
-            robust.communicators[0].close()
+            for communicator in [robust.communicator] if wrapper == "DDP" else robust.communicators:
+                communicator.close()
     return found
 
 
