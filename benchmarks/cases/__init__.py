@@ -6,6 +6,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from benchmarks.scaling.kernels import KERNELS
+
 
 @dataclass(frozen=True)
 class Case:
@@ -40,7 +42,7 @@ _SHOWN_KERNELS = (  # In a filter, "n:256" would add that size to every step.
     "^(distances|weighted_sum|columns)/.*/d:10000000/|^aggregate/krum/float32/n:16/d:10000000/"
     "|^select/([^s]|s[^m]).*:(8|64|128|256)/d"
 )
-_KERNEL_STEPS = ["sketch", "distances", "fused", "fused_ring"]
+_KERNEL_STEPS = [*KERNELS, "fused", "fused_ring"]
 _STEP_RULES = ("mda(f=1)", "median")
 
 CASES = {
@@ -147,8 +149,8 @@ CASES = {
     "systems": Case("systems", "the bytes and message rounds of each system of the lab"),
     "instructions": Case(
         "instructions", "the instructions of CUDA kernels, counted without a GPU",
-        {"step": _KERNEL_STEPS, "vectors": [4, 8, 16], "dtype": ["float32", "bfloat16"]},
-        {"vectors": 4, "dtype": "float32"},
+        {"step": list(KERNELS), "vectors": (4, 8, 16, 32, 64), "dtype": ("float32", "bfloat16")},
+        {"vectors": (4,), "dtype": ("float32",)},
     ),
     "gpt_faults": Case(
         "gpt_faults", "a small GPT's loss under each fault, with and without byzccl",

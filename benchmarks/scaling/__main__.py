@@ -16,7 +16,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.scaling import tables
-from benchmarks.scaling.seconds import CLUSTERS, DEVICES, GB, US, Cluster
+from benchmarks.scaling.kernels import DEVICES
+from benchmarks.scaling.seconds import CLUSTERS, GB, US, Cluster
 
 
 def main() -> None:
@@ -40,7 +41,7 @@ def main() -> None:
     if options.message is not None:
         clusters = tuple(replace(one, message=options.message * US) for one in clusters)
     clusters = tuple(
-        replace(one, planned=not options.unplanned, memory=DEVICES[options.device])
+        replace(one, planned=not options.unplanned, device=DEVICES[options.device])
         for one in clusters
     )
     if options.picture:

@@ -12,6 +12,7 @@ import math
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from benchmarks.scaling.kernels import DEVICES, Device, byzantine, selecting, streaming
 from benchmarks.scaling.traffic import (
     ALGORITHMS,
     BY_NODE,
@@ -27,8 +28,6 @@ from benchmarks.scaling.traffic import (
 
 US = 1e-6
 GB = 1e9
-DEVICES = {"H100": 3.0e12, "H200": 4.3e12}
-"""The bytes per second of each device's memory."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +40,14 @@ class Cluster:
     card: float  # bytes per second of one NIC, in each direction
     message: float = 0.06e-3  # CPU seconds for a small message between hosts
     planned: bool = True
-    memory: float = DEVICES["H100"]
+    device: Device = DEVICES["H100"]
+
+    def kernel(self, step: str, job: Job, vectors: int = 1) -> float:
+        """The seconds of a kernel on so many vectors of the job's size."""
+        return streaming(self.device, step, vectors, job.bytes, job.dtype)
+
+    def copying(self, size: float) -> float:
+        return 2 * size / self.device.memory
 
     def job(self, n: int, d: float, *, ends: bool = True) -> Job:
         return Job(n, ELEMENT * d, self.gpus, planned=self.planned, ends=ends)
@@ -101,8 +107,6 @@ EVENT = 1 * US  # the host's time to record an event, or to make a stream wait f
 WAIT = 20 * US  # what the host loses when it waits for the device
 # The fused ring measures the last chunks of its blocks, so many bytes, after its links fall idle.
 LAST_CHUNKS, LAST_DISTANCES = 4 << 20, 30 * US
-# One block selects, in about 40 steps that each wait for the L2 cache and in passes over D.
-SELECTION, ENTRY = 12 * US, 1.3e-3 * US
 
 COUNTED = Path(__file__).parents[2] / "tests" / "counted_launches.json"
 LAUNCHES = {row["path"]: row for row in json.loads(COUNTED.read_text())}
@@ -117,22 +121,19 @@ LAUNCHES["fused sharded, in place"] = LAUNCHES["fused sharded"] | {
 # The plan check of `sketched` has kSmallSumCtas of the 16 channels that NCCL uses between nodes.
 CHECK_CHANNELS = 8 / 16
 RESULT_KERNELS = 3  # kernels/result_check.cu adds so many to a completion check.
+SHARD_KERNELS = 2  # A ring measures each shard with so many.
 HEAD_PARTS = 8  # kHeadParts in csrc/collective/algorithms/ring_sum.cpp
-
-OPERATIONS = 33.5e12  # a device's float32 operations per second
 
 
 def through_card(cluster: Cluster, hop: Hop) -> float:
     """Returns the bytes that the busiest NIC of a node sends.
 
-    Ranks share their node's NICs. A ring leaves the node through one NIC, and NCCL runs one ring
-    per NIC.
+    Ranks share their node's NICs. NCCL runs one ring per NIC.
     """
     if not hop.far:
         return 0
     senders = cluster.gpus if hop.to in ("all", "neighbour on the rail") else 1
-    cards = 1 if hop.to == "neighbour" else cluster.cards
-    return hop.far * hop.bytes * senders / cards
+    return hop.far * hop.bytes * senders / cluster.cards
 
 
 def moving(cluster: Cluster, hop: Hop, peers: float = NCCL_PEERS) -> float:
@@ -177,23 +178,46 @@ def over_nccl(cluster: Cluster, job: Job, hop: Hop) -> Duration:
     """Models a hop that the host launches. The host posts messages while others are in flight."""
     if hop.what in ("headers", "echoes"):
         return Duration(latency=ROUND + hop.messages * cluster.message)
-    transfers = hop.near + hop.far
-    if not transfers:
+    if not hop.messages:
         return Duration()
     way = FAR if hop.far else NEAR
     wire = moving(cluster, hop)
     if job.planned:  # host_seconds() has the host's work.
         return Duration(wire, hop.groups * (START + way))
-    if hop.to != "all":  # Each message has its own NCCL group.
-        return Duration(wire, START + transfers * way + max(0, hop.messages * GROUP - wire))
     return Duration(wire, GROUP + START + way + max(0, hop.messages * POST - wire))
 
 
-def computing(cluster: Cluster, job: Job, vectors: float) -> tuple[float, float]:
-    """Returns the seconds for distances and for combining, if a rank holds `vectors` bytes."""
-    read = vectors / cluster.memory
-    pairs = (job.n - 1) * vectors / ELEMENT / OPERATIONS if job.distances else 0
-    return (max(read, pairs) if job.distances else 0), read
+def measuring(cluster: Cluster, job: Job) -> float:
+    """The seconds for the distances between all n vectors. A shard takes an n-th of them."""
+    return cluster.kernel("distances", job, job.n) if job.distances else 0
+
+
+def combining(cluster: Cluster, job: Job) -> float:
+    """The same for the result, which needs only the selected vectors."""
+    if job.rule == "krum":
+        return cluster.copying(job.bytes)
+    if job.rule in ("median", "bulyan"):
+        return cluster.kernel(f"columns/{job.rule}", job, job.n)
+    return cluster.kernel("weighted_sum", job, job.n - byzantine(job.n) * (job.rule == "mda"))
+
+
+def deciding(algorithm: str, job: Job) -> float:
+    """clipped_mean decides for each bucket, and the other rules once in an exchange."""
+    if job.rule == "clipped_mean":
+        kernel = "decide_bucket" if algorithm.startswith("sketched") else "select"
+        return selecting(f"{kernel}/{job.rule}", job.n)
+    return selecting(f"select/{job.rule}", job.n) if job.distances and job.ends else 0
+
+
+def sketching(cluster: Cluster, job: Job) -> float:
+    """The seconds for a rank's own sketch, and for the distances between all sketches."""
+    sketches = replace(job, bytes=SUMMARY, dtype="float32")
+    return cluster.kernel("sketch", job) + measuring(cluster, sketches)
+
+
+def weighing_in_node(cluster: Cluster, job: Job) -> float:
+    """The rank reads its vector for the norm, and weights it for the node's mean."""
+    return job.bytes / cluster.device.memory + cluster.kernel("weight_pass", job)
 
 
 def split_collective(cluster: Cluster, job: Job, hop: Hop) -> Duration:
@@ -210,15 +234,17 @@ def weighted_nccl_sum(cluster: Cluster, job: Job) -> Duration:
     """NCCL's own sum, after one read and one write of the vector for this rank's weight.
 
     A long vector is summed in two calls, and its tail is weighted while its head is summed. A
-    reduce-scatter applies the weight itself.
+    reduce-scatter applies the weight itself, if the rule decides for each bucket.
     """
     is_long = job.bytes >= HEAD_PARTS * CHUNK and not job.scatters
     head = job.bytes / HEAD_PARTS if is_long else job.bytes
     parts = [head, job.bytes - head] if is_long else [head]
     sums = [nccl_default(cluster, replace(job, bytes=part)) for part in parts]
     latency = len(parts) * nccl_default(cluster, replace(job, bytes=0))
-    weigh = 2 * head / cluster.memory + max(0, 2 * (job.bytes - head) / cluster.memory - sums[0])
-    if job.scatters:
+    weigh = cluster.kernel("weight_pass", job)
+    if is_long:
+        weigh = max(weigh / HEAD_PARTS, weigh - sums[0])
+    if job.scatters and job.rule == "clipped_mean":
         weigh = 0
     return Duration(sum(sums) - latency, latency + (0 if job.planned else GROUP), weigh)
 
@@ -230,11 +256,15 @@ def nccl_collective(cluster: Cluster, job: Job, hop: Hop) -> Duration:
         table = job.n * hop.bytes / (CHECK_CHANNELS if hop.bytes > SUMMARY else 1)
         return Duration(latency=nccl_default(cluster, replace(job, bytes=table, scatters=False)))
     latency = nccl_ring(cluster, replace(job, bytes=0), passes=1)
+    if hop.what == "vectors":  # A ring first copies its own row into the table of all rows.
+        wire = nccl_ring(cluster, replace(job, bytes=job.n * hop.bytes), passes=1) - latency
+        latency = hop.segments * latency + (0 if job.planned else GROUP)
+        return Duration(hop.segments * wire, latency, cluster.copying(job.bytes))
     # The result of the all-gather is copied once, to remove its padding.
     pieces = max(1, math.ceil(job.bytes / MOST_GATHERED))
     wire = nccl_ring(cluster, replace(job, bytes=job.bytes / pieces), passes=1) - latency
     copies = job.n * GAP if pieces > 1 else 0  # A piece has a copy for each shard.
-    return Duration(pieces * wire, pieces * (latency + copies), 2 * job.bytes / cluster.memory)
+    return Duration(pieces * wire, pieces * (latency + copies), cluster.copying(job.bytes))
 
 
 def checks_result(algorithm: str, job: Job) -> bool:
@@ -246,10 +276,20 @@ def reading_result(cluster: Cluster, algorithm: str, job: Job) -> float:
 
     A rank that is part of a voter also sketches its own vector.
     """
-    reads = float(not job.scatters)
+    took = 0 if job.scatters else cluster.kernel("result_digest", job)
     if algorithm.startswith("sketched"):
-        reads += 1 / job.n + (algorithm.endswith(BY_NODE) and job.near > 0)
-    return reads * job.bytes / cluster.memory
+        took += cluster.kernel("result_sketch", job) / job.n
+        took += cluster.kernel("sketch", job) * (algorithm.endswith(BY_NODE) and job.near > 0)
+    return took
+
+
+def measuring_after_ring(cluster: Cluster, job: Job) -> float:
+    """A segment is measured beside the next all-gather, unless it is an exchange's last."""
+    (hop,) = (hop for hop in ALGORITHMS["ring"](job) if hop.what == "vectors")
+    gathers = nccl_collective(cluster, job, hop)
+    measure = measuring(cluster, job) + job.distances * job.n * SHARD_KERNELS * GAP
+    hidden = min(measure, gathers.bytes + gathers.latency)
+    return measure - hidden * (1 - job.ends / hop.segments)
 
 
 def counted(algorithm: str, job: Job, *kinds: str) -> int:
@@ -297,8 +337,7 @@ def overlapped(cluster: Cluster, job: Job, alone: Duration) -> Duration:
     on_links = 2 * moving(
         cluster, *nccl_ring_sum(replace(job, bytes=job.n * (SUMMARY + CACHE_LINE)))
     )
-    measure, _ = computing(cluster, job, job.n * SUMMARY)
-    summing = own + Duration(on_links, GAP, job.bytes / cluster.memory + measure)
+    summing = own + Duration(on_links, GAP, sketching(cluster, job))
     return summing + Duration(latency=max(0, preparation - summing.total), computing=checking)
 
 
@@ -333,28 +372,23 @@ def device_duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
         else:
             moved += over_nccl(cluster, job, hop)
     by_node = algorithm.endswith(BY_NODE) and job.near > 0
-    if by_node:  # The rank reads its vector for the norm, and weights it for the node's mean.
-        moved += Duration(computing=3 * job.bytes / cluster.memory)
+    if by_node:
+        moved += Duration(computing=weighing_in_node(cluster, job))
         job = job.of_rail()
-    if job.distances:
-        moved += Duration(latency=SELECTION, computing=job.n**2 * ENTRY)
+    moved += Duration(latency=deciding(algorithm, job))
+    measure, combine = measuring(cluster, job), combining(cluster, job)
     if algorithm.startswith("sketched"):
-        weigh = 2 * job.bytes / cluster.memory if by_node else 0
-        measure, _ = computing(cluster, job, job.n * SUMMARY)
-        sketch = job.bytes / cluster.memory
-        return moved + Duration(computing=sketch + measure + weigh)
-    whole = algorithm in ("ring", "fused ring")  # A rank holds all columns, not a shard.
-    measure, combine = computing(cluster, job, job.bytes * (job.n if whole else 1))
-    # The time for which the distance computation overlaps with communication.
-    beside = moved.bytes if fused else moved.total if whole else 0
-    if fused and not whole:
-        combine = 0  # Each column is sent as soon as it is computed.
-    if fused and whole and job.distances:
-        combine += LAST_DISTANCES * min(1, job.bytes / LAST_CHUNKS)
-    # The vector is copied to peer-accessible memory and back. Each copy reads and writes it.
-    copied = job.bytes + job.bytes / (job.n if job.scatters else 1)
-    copies = 2 * copied / cluster.memory if algorithm == "fused sharded" else 0
-    return moved + Duration(computing=max(0, measure - beside) + combine + copies)
+        added = sketching(cluster, job) + by_node * cluster.kernel("weight_pass", job)
+    elif algorithm == "ring":
+        added = measuring_after_ring(cluster, job) + combine / job.result_parts
+    elif algorithm == "fused ring":
+        last = job.distances * LAST_DISTANCES * min(1, job.bytes / LAST_CHUNKS)
+        added = max(0, measure - moved.bytes) + last + combine
+    else:  # A fused kernel computes while the columns arrive and leave.
+        added = max(0, (measure + combine) / job.n - fused * moved.bytes)
+    if algorithm == "fused sharded":  # The vector is copied to peer-accessible memory and back.
+        added += cluster.copying(job.bytes + job.bytes / job.result_parts)
+    return moved + Duration(computing=added)
 
 
 def seconds(cluster: Cluster, algorithm: str, job: Job) -> float:

@@ -13,18 +13,24 @@ from benchmarks.scaling.seconds import (
     GROUP,
     KERNEL,
     LAUNCH,
+    RESULT_KERNELS,
     ROUND,
-    SELECTION,
     WAIT,
     Cluster,
-    computing,
+    combining,
+    deciding,
     device_duration,
+    measuring,
     nccl_default,
     over_nccl,
+    reading_result,
     seconds,
+    sketching,
     split_collective,
+    weighing_in_node,
+    weighted_nccl_sum,
 )
-from benchmarks.scaling.traffic import FLOAT64, SUMMARY, Hop, Job, shards
+from benchmarks.scaling.traffic import FLOAT64, SUMMARY, Hop, Job, shards, summaries
 
 MIB = 2**20
 SMALL_BLOCKS = 2 * MIB  # kSlabBytes in csrc/device/cuda/scratch_cache.cpp
@@ -46,9 +52,15 @@ LAUNCHES = {"none": 16, "audited": 22}  # kernels and copies for each bucket
 AUDIT_ROUNDS = 11
 # By node, so many more rounds run across the nodes, and inside each.
 NODE_ROUNDS = {"none": (0, 4), "audited": (9, 13)}
-# The device reads what the rank holds so often, beside the pass for the distances. An audited
-# all-reduce also projects the vector, and hashes the result.
-PASSES = {"none": 2, "audited": 5}
+# These kernels read as much as a rank's vector, beside those for the distances and the result. An
+# audited all-reduce also projects the vector, and hashes the result.
+PASSES = {"none": ("sketch",), "audited": ("sketch", "digests", "digests", "projection")}
+RESULT_PASSES = ("projection", "digests")
+
+# The history filter on sketches takes a round for the first header and one for the records, and DDP
+# one for its last header. The host waits for the sums, and for two reads and a write.
+SKETCHED_ROUNDS, SKETCHED_WAITS = 2, 4
+SKETCHED_LAUNCHES = 14  # for each bucket, with the rule's own distances
 
 
 @dataclass(frozen=True)
@@ -59,9 +71,17 @@ class Step:
     buckets: int
     bytes: float  # Each bucket has this size.
     scatters: bool
+    dtype: str = "float32"
 
     def job(self, cluster: Cluster, n: int) -> Job:
-        return Job(n, self.bytes, cluster.gpus, planned=cluster.planned, scatters=self.scatters)
+        return Job(
+            n,
+            self.bytes,
+            cluster.gpus,
+            planned=cluster.planned,
+            scatters=self.scatters,
+            dtype=self.dtype,
+        )
 
     @property
     def exchanges(self) -> int:
@@ -114,13 +134,13 @@ def round_among(cluster: Cluster, ranks: int) -> float:
 def inside_node(cluster: Cluster, job: Job, integrity: str) -> float:
     """The seconds in which a node averages one bucket, and spreads its result."""
     part = job.of_rail().bytes
-    passes = 3 * job.bytes / cluster.memory  # for the norm and the weight
+    passes = weighing_in_node(cluster, job)
     if integrity == "none":
         half = split_collective(cluster, job, Hop("sum", job.near, 0, part, passes=1))
         return passes + 2 * half.total
     # Each step of the ring has a checksum and a receipt, and both ends read what they exchange.
     ring_step = over_nccl(cluster, job, Hop("sum", 1, 0, part)).total
-    ring_step += 2 * (WAIT + round_among(cluster, 2) + part / cluster.memory)
+    ring_step += 2 * (WAIT + round_among(cluster, 2) + cluster.kernel("digests", job.of_rail()))
     results = over_nccl(cluster, job, Hop("results", job.near, 0, part)).total
     return passes + job.near * ring_step + results
 
@@ -156,10 +176,11 @@ def against_attackers(
     once += sum(groups * sending(hop, hop.bytes * step.buckets / groups) for hop in results)
 
     there = sending(vectors, vectors.bytes)
-    measure, read = computing(cluster, voters, voters.bytes)
-    passes = PASSES[integrity] + 2 * (is_audited and not step.scatters)
-    each = there + measure + passes * read + LAUNCHES[integrity] * LAUNCH
-    audit = there + measure + read + 2 * (WAIT + round_among(cluster, 2))
+    reduce = (measuring(cluster, voters) + combining(cluster, voters)) / voters.n
+    passes = PASSES[integrity] + RESULT_PASSES * (is_audited and not step.scatters)
+    each = there + reduce + LAUNCHES[integrity] * LAUNCH
+    each += sum(cluster.kernel(name, voters) for name in passes)
+    audit = there + reduce + 2 * (WAIT + round_among(cluster, 2))
     each += is_audited * AUDIT_RATE * audit
     if by_node:
         across, inside = NODE_ROUNDS[integrity]
@@ -171,24 +192,31 @@ def against_attackers(
     return Cost(step.exchanges * once + step.buckets * each, held)
 
 
-def fused(cluster: Cluster, n: int, step: Step, *, algorithm: str, rule: str) -> Cost | None:
-    """The rule decides once for each exchange, with f = 1."""
-    job = step.job(cluster, n)
-    if job.far or n < (7 if rule == "bulyan" else 5):
+def history_on_sketches(cluster: Cluster, n: int, step: Step) -> Cost:
+    """The hosts filter and Krum decides after the last bucket, and the sums begin only then."""
+    job = replace(step.job(cluster, n), planned=False, rule="krum")
+    once = (SKETCHED_ROUNDS + (step.exchanges < step.buckets)) * round_among(cluster, n)
+    once += SKETCHED_WAITS * WAIT + n * (SUMMARY + record_bytes(n)) / HOST_RATE
+    once += deciding("sketched", job) + RESULT_KERNELS * LAUNCH
+    once += GROUP + nccl_default(cluster, replace(job, bytes=0, scatters=False))
+    each = sketching(cluster, job) + split_collective(cluster, job, summaries(job)).total
+    each += weighted_nccl_sum(cluster, job).total + reading_result(cluster, "sketched", job)
+    each += SKETCHED_LAUNCHES * LAUNCH
+    kept = step.buckets // step.exchanges * (n + 1) * SUMMARY
+    memory = SMALL_BLOCKS + SKETCHES + RESULT_PARTS + kept
+    return Cost(step.exchanges * once + step.buckets * each, memory)
+
+
+def with_plans(cluster: Cluster, n: int, step: Step, *, algorithm: str, rule: str) -> Cost | None:
+    """The rule decides once for each exchange."""
+    job, is_fused = replace(step.job(cluster, n), rule=rule), algorithm.startswith("fused")
+    if (is_fused and job.far) or n < (7 if rule == "bulyan" else 5):
         return None
-    is_ring = algorithm == "fused ring"
-
-    def time(bucket: Job) -> float:
-        took = seconds(cluster, algorithm, bucket)
-        if is_ring:  # That time has a read of all vectors, but only the selected ones are read.
-            took -= (2 if rule == "bulyan" else n - 1) * job.bytes / cluster.memory
-        return took if bucket.ends else took - SELECTION
-
-    total = step.total(job, time)
-    if rule == "bulyan":  # It runs Krum for each of n - 2 vectors, in a kernel of its own.
-        total += step.exchanges * ((n - 3) * SELECTION + GAP + KERNEL)
-    memory = n * step.exchanged if is_ring else step.exchanged + 2 * step.bytes
-    return Cost(total, CONTROL + memory)
+    total = step.total(job, partial(seconds, cluster, algorithm))
+    if is_fused and rule == "bulyan":  # It selects in a kernel of its own.
+        total += step.exchanges * (GAP + KERNEL)
+    memory = n * step.exchanged if algorithm.endswith("ring") else step.exchanged + 2 * step.bytes
+    return Cost(total, is_fused * CONTROL + memory)
 
 
 SETTINGS: dict[str, Callable[[Cluster, int, Step], Cost | None]] = {
@@ -199,10 +227,11 @@ SETTINGS: dict[str, Callable[[Cluster, int, Step], Cost | None]] = {
     'the same, by node, `integrity="none"`': partial(
         against_attackers, by_node=True, integrity="none"
     ),
+    "Krum, sketched, `history=True`": history_on_sketches,
     **{
-        f"{rule.title()}, {algorithm}": partial(fused, algorithm=algorithm, rule=rule)
-        for algorithm in ("fused sharded", "fused ring")
-        for rule in ("krum", "bulyan")
+        f"{name}, {algorithm}": partial(with_plans, algorithm=algorithm, rule=rule)
+        for algorithm in ("fused sharded", "fused ring", "ring")
+        for name, rule in {"Krum": "krum", "Brute": "mda", "Bulyan": "bulyan"}.items()
     },
 }
 """Each returns None where the setting is not available."""

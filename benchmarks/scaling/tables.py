@@ -11,6 +11,7 @@ from typing import Any
 
 from benchmarks.harness.results import STORED, read
 from benchmarks.harness.tables import table
+from benchmarks.scaling import kernels
 from benchmarks.scaling.seconds import (
     Cluster,
     device_duration,
@@ -20,7 +21,7 @@ from benchmarks.scaling.seconds import (
     seconds,
     through_card,
 )
-from benchmarks.scaling.steps import DDP, FSDP2, SETTINGS, of_nccl
+from benchmarks.scaling.steps import DDP, FSDP2, SETTINGS, history_on_sketches, of_nccl
 from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, ELEMENT, Job
 
 MOST_VECTORS, MOST_FUSED = 256, 16
@@ -82,7 +83,7 @@ def figures(clusters: Iterable[Cluster]) -> list[dict[str, Any]]:
 
 
 def whole_steps(cluster: Cluster) -> str:
-    """Tabulates a step's time as a multiple of NCCL's, and its largest extra memory."""
+    """Tabulates a step's time in each dtype as a multiple of NCCL's, and its extra memory."""
     sizes = (max(3, cluster.gpus), 8 * cluster.gpus)
     head, baseline = ["modelled step"], ["NCCL"]
     rows = {name: [name] for name in SETTINGS}
@@ -90,13 +91,35 @@ def whole_steps(cluster: Cluster) -> str:
         head += [*(f"{step.name}, {n} GPUs" for n in sizes), "extra memory"]
         baseline += [*(f"{number(1e3 * of_nccl(cluster, n, step))} ms" for n in sizes), "-"]
         for name, setting in SETTINGS.items():
-            costs = {n: one for n in sizes if (one := setting(cluster, n, step))}
-            rows[name] += [
-                number(costs[n].seconds / of_nccl(cluster, n, step)) if n in costs else "-"
-                for n in sizes
-            ]
-            rows[name].append(size(max(one.memory for one in costs.values())) if costs else "-")
+            typed = [replace(step, dtype=dtype) for dtype in kernels.ELEMENTS]
+            costs = {
+                n: [one for each in typed if (one := setting(cluster, n, each))] for n in sizes
+            }
+            for n in sizes:
+                ratios = (number(one.seconds / of_nccl(cluster, n, step)) for one in costs[n])
+                rows[name].append(" / ".join(ratios) or "-")
+            memory = [one.memory for n in sizes for one in costs[n]]
+            rows[name].append(size(max(memory)) if memory else "-")
     return table(head, [baseline, *rows.values()])
+
+
+def kernel_times(cluster: Cluster) -> str:
+    """Tabulates microseconds for a bucket's bytes. Those that instructions limit are bold."""
+    sizes = (1, 8, 16, 32, 64)
+
+    def time(step: str, n: int, dtype: str) -> str:
+        moving, issuing = kernels.bounds(cluster.device, step, n, DDP.bytes / n, dtype)
+        return f"**{number(1e6 * issuing)}**" if issuing > moving else number(1e6 * moving)
+
+    def cell(step: str, n: int) -> str:
+        if (n == 1) != (step in kernels.OF_ONE_VECTOR):
+            return "-"
+        if step in kernels.SELECTORS:
+            return f"**{number(1e6 * kernels.selecting(step, n))}**"
+        return " / ".join(time(step, n, dtype) for dtype in kernels.ELEMENTS)
+
+    rows = [[f"`{step}`", *(cell(step, n) for n in sizes)] for step in kernels.KERNELS]
+    return table(["modelled kernel, µs", *(f"n = {n}" for n in sizes)], rows)
 
 
 def in_a_node(cluster: Cluster) -> str:
@@ -209,28 +232,36 @@ def ways_to_select(cluster: Cluster) -> str:
     sizes = [nodes * cluster.gpus for nodes in (1, 2, 8)]
     ways = (
         ("sketched", True, "every rank's code", "none"),
+        ("sketched", False, "every rank's code", "none"),
         ("sharded", True, "every rank's code", "1 to 3"),
         ("sharded", False, "each shard's owner, in part", "1 to 2"),
-        ("ring", True, "every rank's code", "about n"),
-        ("ring", False, "no single rank", "n - 1"),
+        ("ring", True, "every rank's code", "n"),
+        ("ring", False, "no single rank", "n"),
     )
+    checks = {"sketched": "", "sharded": ', integrity="audited"', "ring": ', integrity="checked"'}
+    call = replace(DDP, buckets=1, bytes=DDP.exchanged)
+
+    def cell(algorithm: str, planned: bool, n: int) -> str:
+        job = Job(n, call.bytes, cluster.gpus, "krum", planned)
+        plain = nccl_default(cluster, job)
+        if algorithm == "sketched" and not planned:
+            return f"{number(history_on_sketches(cluster, n, call).seconds / plain)}x"
+        fuses = planned and not job.far and algorithm != "sketched"
+        ratio = seconds(cluster, "fused " * fuses + algorithm, job) / plain
+        return f"{'' if planned else 'over '}{number(ratio)}x{', fused' * fuses}"
+
     rows = []
     for algorithm, planned, trusted, copies in ways:
-        integrity = "checked" if algorithm == "ring" else "audited"
-        options = "`planned=True`" if planned else f'`history=True, integrity="{integrity}"`'
-        times = []
-        for n in sizes:
-            job = Job(n, DDP.exchanged, cluster.gpus, planned=planned)
-            fuses = planned and not job.far and algorithm != "sketched"
-            ratio = seconds(cluster, "fused " * fuses + algorithm, job) / nccl_default(cluster, job)
-            times.append(f"{'' if planned else 'over '}{number(ratio)}x{', fused' * fuses}")
+        options = "`planned=True`" if planned else f"`history=True{checks[algorithm]}`"
+        times = (cell(algorithm, planned, n) for n in sizes)
         rows.append([f"`{algorithm}`", options, trusted, *times, copies])
     head = ["algorithm", "options", "it trusts", *(f"{n} GPUs" for n in sizes), "extra copies"]
     return table(head, rows, left=(0, 1, 2))
 
 
 def page_tables(clusters: Sequence[Cluster]) -> list[str]:
-    return [whole_steps(clusters[0]), overview(clusters), selection(clusters[0])]
+    first = clusters[0]
+    return [whole_steps(first), overview(clusters), kernel_times(first), selection(first)]
 
 
 def all_tables(clusters: Sequence[Cluster]) -> list[str]:

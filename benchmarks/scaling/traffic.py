@@ -37,10 +37,21 @@ class Job:
     n: int
     bytes: float  # the size of a vector
     gpus: int  # ranks per node
-    distances: bool = True  # whether the rule is distance-based rather than coordinate-wise
+    rule: str = "clipped_mean"  # or krum, mda, bulyan or median
     planned: bool = True  # whether it is a repeated call with the option `planned`
     ends: bool = True  # whether it is a whole call, rather than a bucket amid a step
     scatters: bool = False  # whether it is a reduce-scatter whose input may be overwritten
+    dtype: str = "float32"
+
+    @property
+    def distances(self) -> bool:
+        """Whether the rule is distance-based rather than coordinate-wise."""
+        return self.rule != "median"
+
+    @property
+    def result_parts(self) -> int:
+        """A rank gets one of so many parts of the result."""
+        return self.n if self.scatters else 1
 
     @property
     def nodes(self) -> int:
@@ -75,6 +86,7 @@ class Hop:
     bytes: float  # the size of one transfer, which is split into messages of at most CHUNK bytes
     to: Literal["all", "neighbour", "neighbour on the rail", "neighbour, by NCCL"] = "all"
     passes: int = 0  # If it is not 0, GPUs use a collective of NCCL, which passes so often around.
+    segments: int = 1  # Each has a collective of its own.
 
     @property
     def messages(self) -> int:
@@ -85,7 +97,7 @@ class Hop:
         """The NCCL groups that the host launches, unless a fused kernel moves the bytes."""
         if self.what in ("headers", "echoes") or not self.messages:
             return 0
-        return 1 if self.passes or self.to in ("all", "neighbour, by NCCL") else self.messages
+        return self.segments
 
     @property
     def total(self) -> float:
@@ -132,13 +144,14 @@ def sharded(job: Job) -> list[Hop]:
 
 
 def ring(job: Job) -> list[Hop]:
+    """On GPUs, each segment is an all-gather of NCCL. Its messages are given as those of a ring."""
     together = min(job.n, math.ceil(CHUNK / max(1, job.bytes / job.n)))  # shards per segment
     segments = math.ceil(job.n / together)
     transfers = around(job, (job.n - 1) * segments)
     return [
         *check_plans(job),
         *agree(job),
-        Hop("vectors", *transfers, job.bytes / segments, "neighbour"),
+        Hop("vectors", *transfers, job.bytes / segments, "neighbour, by NCCL", segments=segments),
         *agree(job),
     ]
 

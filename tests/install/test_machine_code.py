@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The speed of some kernels depends on the order of instructions, which the compiler chooses."""
+"""The speed of some kernels depends on instructions and their order, which the compiler chooses."""
 
 import os
 import re
@@ -8,6 +8,8 @@ import sysconfig
 
 import pytest
 
+from benchmarks.cases import instructions as counting
+from benchmarks.scaling.kernels import KERNELS, counted
 from installed import BUILD, has_cuda, run
 
 # Not every toolkit has the disassembler, but torch's Triton brings one.
@@ -33,6 +35,15 @@ def test_the_ring_has_16_loads_in_flight_and_one_fence_for_a_chunk(kernel):
     letters = {"L": "LDG.E.128", "S": "STG.E.128", "F": "MEMBAR", "B": "BAR.SYNC"}
     code = instructions(f"fused/{kernel}", f"{kernel}If", **letters)
     assert re.search("BL{16}S{32}[LS]*BBFB", code), code
+
+
+@pytest.mark.skipif(not any(counting.INTERPRETER.glob("libcudart*")), reason="needs ptx_on_cpu")
+@pytest.mark.parametrize("step", KERNELS)
+def test_the_cost_model_has_the_instructions_of_these_kernels(step):
+    (row,) = counting.instructions(step, [8], ["bfloat16"])
+    field, wanted = ("per_column", {"dtype": "bfloat16"}) if "dtype" in row else ("all_warps", {})
+    stored = counted(step, row["vectors"], field, **wanted)
+    assert row[field] == pytest.approx(stored, rel=0.1), "run python -m benchmarks instructions"
 
 
 def test_the_sketch_loads_the_16_sums_of_a_row_before_it_stores_any():

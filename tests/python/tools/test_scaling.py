@@ -15,10 +15,11 @@ import pytest
 import torch
 
 import byzccl
-from benchmarks.scaling import steps, tables, traffic
+from benchmarks import gpu_model
+from benchmarks.scaling import kernels, steps, tables, traffic
+from benchmarks.scaling.kernels import DEVICES, Device
 from benchmarks.scaling.seconds import (
     CLUSTERS,
-    DEVICES,
     counted,
     duration,
     nccl_default,
@@ -37,7 +38,7 @@ def test_a_rank_sends_what_was_counted(row: dict, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(traffic, "CHUNK", 4 << 20)  # The counts use the chunk size for CPU tensors.
     n = row["n"]
     gpus = row.get("ranks_per_voter", n)
-    job = Job(n, 4 * row["d"], gpus, distances=row["rule"] != "median", planned=False)
+    job = Job(n, 4 * row["d"], gpus, row["rule"].partition("(")[0], planned=False)
     hops = ALGORITHMS[row["algorithm"] + BY_NODE * (gpus < n)](job)
     assert sum(hop.messages for hop in hops) == row["messages"]
     assert sum(hop.total for hop in hops) == row["bytes"]
@@ -96,11 +97,39 @@ def test_a_reduce_scatter_sends_each_foreign_shard_once(algorithm: str) -> None:
     assert sum(hop.total for hop in hops) == pytest.approx(7e9, rel=1e-4)
 
 
-@pytest.mark.parametrize("memory", DEVICES.values())
-def test_a_long_group_of_fsdp_costs_a_read_of_its_input_and_of_its_shard(memory: float) -> None:
-    cluster, step = replace(CLUSTERS[0], memory=memory), replace(steps.FSDP2, bytes=1e12)
+@pytest.mark.parametrize("device", DEVICES.values())
+def test_a_long_group_of_fsdp_costs_a_read_of_its_input_and_of_its_shard(device: Device) -> None:
+    cluster, step = replace(CLUSTERS[0], device=device), replace(steps.FSDP2, bytes=1e12)
     more = steps.against_faults(cluster, 8, step).seconds - steps.of_nccl(cluster, 8, step)
-    assert more == pytest.approx(step.buckets * step.bytes * (1 + 1 / 8) / memory, rel=1e-3)
+    assert more == pytest.approx(step.buckets * step.bytes * (1 + 1 / 8) / device.memory, rel=1e-3)
+
+
+@pytest.mark.parametrize("n", [48, 64, 256])
+def test_a_kernel_takes_the_longer_of_its_bytes_and_its_instructions(n: int) -> None:
+    device = DEVICES["H100"]
+    assert kernels.streaming(device, "distances", 8, 1e9, "float32") == 8e9 / device.memory
+    for dtype, element in kernels.ELEMENTS.items():
+        arithmetic = n * (n - 1) * 1e9 / element / device.instructions  # two for each pair
+        assert 1 < kernels.streaming(device, "distances", n, 1e9, dtype) / arithmetic < 2
+
+
+def test_sizes_that_were_not_counted_lie_between_and_beyond_the_others() -> None:
+    times = [kernels.selecting("select/bulyan", n) for n in (3, 4, 8, 12, 16, 64, 100)]
+    assert times == sorted(set(times))
+
+
+def test_a_ring_uses_all_cards_of_a_node() -> None:
+    cluster = CLUSTERS[0]
+    job = cluster.job(16, 10**9)
+    plain = through_card(cluster, *traffic.nccl_ring_sum(job))
+    assert tables.cost(cluster, "ring", job)["bytes_of_card"] == pytest.approx(plain * job.n / 2)
+
+
+def test_a_measured_kernel_is_compared_at_the_rates_of_its_own_device() -> None:
+    row = {"name": "weight_pass/bfloat16/n:1/d:3000000/manual_time", "real_time": 60}
+    assert gpu_model.compared(row, Device(3e11))[3:] == ["60.0", "40.0", "1.50", "4.00"]
+    row |= {"error_occurred": True, "error_message": "no kernel image"}
+    assert "error: no kernel image" in gpu_model.compared(row, Device(3e11))
 
 
 def test_the_hosts_of_ddp_send_no_more_for_more_buckets_against_attackers(monkeypatch) -> None:
