@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
 """Frameworks are imported once, here, before any test forks its ranks."""
 
+import contextlib
+import os
 import sys
 from pathlib import Path
 
@@ -10,3 +12,5 @@ sys.path.insert(0, str(ROOT / "torch_ext"))
 import torch  # noqa: E402
 
 torch.set_num_threads(1)  # the parent's threads would be missing in its forks
+with contextlib.suppress(OSError):  # tests/python/conftest.py says why
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))

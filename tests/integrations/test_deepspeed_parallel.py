@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """DeepSpeed's experts and pipelines, whose ranks hold different parameters."""
 
-from functools import partial
+from functools import cache, partial
 
 import pytest
 import torch
@@ -24,8 +24,9 @@ class Mixture(nn.Module):
     def __init__(self, peers):
         super().__init__()
         self.first = nn.Linear(WIDTH, WIDTH)
+        expert = nn.Sequential(nn.Linear(WIDTH, 64), nn.Tanh(), nn.Linear(64, WIDTH))
         self.moe = deepspeed.moe.layer.MoE(
-            WIDTH, nn.Linear(WIDTH, WIDTH), 4, peers, drop_tokens=False, use_rts=False
+            WIDTH, expert, 4, peers, drop_tokens=False, use_rts=False
         )
 
     def forward(self, x):
@@ -71,7 +72,14 @@ def on_all(tensor):
 
 
 def launch(body, n=N):
-    torchrun(lambda rank: deepspeed.init_distributed("gloo") or body(rank), n=n, limit=400)
+    def started(rank):
+        deepspeed.init_distributed("gloo")
+        # Each pipeline would add many groups, whose threads keep polling.
+        group_of = cache(deepspeed.comm.new_group)
+        deepspeed.comm.new_group = lambda ranks: group_of(tuple(ranks))
+        body(rank)
+
+    torchrun(started, n=n, limit=400)
 
 
 def check_healthy(make, config, expected=()):
@@ -85,7 +93,7 @@ def check_healthy(make, config, expected=()):
         assert torch.equal(train(make(config)), plain)
     for each in robust, verifier:
         assert each.metrics()["byzccl/last_clean_step"] >= EVERY and not each.verdicts(), config
-    assert [line for line in said if not any(code in line for code in expected)] == [], config
+    assert all(any(code in line for code in expected) for line in said), f"{said} with {config}"
     return plain
 
 

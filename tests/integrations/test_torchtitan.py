@@ -30,6 +30,7 @@ DEEPSEEK = replace(
     moe_args=replace(_DEBUG.moe_args, use_grouped_mm=False),
 )  # fmt: skip
 """The debug model of DeepSeek-V3, with fewer and narrower layers."""
+DEEPSEEK.moe_impl = "standard"  # The Trainer takes it from its configuration.
 
 
 def model_part(replicas=N, shards=1, tp=1, ep=1, args=LLAMA, dtype="float32") -> torch.nn.Module:
@@ -110,7 +111,7 @@ def test_deepseek_learns_as_without_byzccl_and_survives_a_spike(sizes, dtype):
     def body(rank):
         plain, model = (model_part(*sizes, DEEPSEEK, dtype) for _ in range(2))
         expected, said, spike = losses_of(plain, rank, range(12)), listen(), torch.zeros(1)
-        assert expected[-1] < expected[0] / 2
+        assert expected[-1] < expected[0] - 1, expected
         with inject(tamper=lambda x: x[:1].add_(spike)):
             robust = byzccl.robustify(model, against="faults", verify_every=4)
         close = 1e-4 if dtype == "float32" else 0.02

@@ -166,8 +166,8 @@ def test_all_ranks_have_the_same_state_and_resume_from_it(tmp_path):
     resumed = byzccl.robustify(other := mixture(), against="faults")
     other.load_state_dict(model.state_dict())
     dcp.load({"byzccl": resumed}, checkpoint_id=tmp_path)
-    assert torch.equal(train(other, range(3, 6)), train(model, range(3, 6)))
     assert resumed.state_dict() == robust.state_dict()
+    assert torch.equal(train(other, range(3, 6)), train(model, range(3, 6)))
     return robust.state_dict()
 
 

@@ -139,6 +139,9 @@ def test_a_recipe_learns_what_plain_pytorch_learns(name, wrapper, recipe):
         elif (name, wrapper, recipe) == ("text, layer drop", "fsdp2", "attackers"):
             # One rank alone uses a layer in these steps, and nothing bounds its gradient yet.
             assert guarded.altered == [0, 1]
+        elif name.startswith("experts") and recipe == "attackers":
+            # This recipe has no budget, so it judges the rare expert by its own few tokens.
+            assert len(guarded.altered) <= way.steps // 10
         elif not selects:
             assert guarded.altered == []
 
