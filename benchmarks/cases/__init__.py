@@ -33,7 +33,7 @@ _ACCURACIES = {
     "against": "with each setting of against=",
     "rivals": "with the attackers' rule and its rivals",
     "resist": "with Krum, Brute and Bulyan in the ring",
-    "sketched": "with the history filter on sketches, over real ranks",
+    "sketched": "with the history filter on sketches",
     "heterogeneity": "on non-IID data",
     "bucketing": "under mimic, beside the bucketing paper's",
     "momentum": "with momentum and nnm",

@@ -6,8 +6,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
+import torch
+
+from benchmarks.cases.sketch_size import sketch
 from benchmarks.harness.results import ROOT, Context, Row
+from byzccl.history import HistoryFilter
 from byzccl.lab.environment import cores
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes import against, bucketing
@@ -15,8 +20,11 @@ from byzccl.lab.recipes.catalog import RECIPES
 from byzccl.lab.results import Result, grouped, mean_of
 from byzccl.lab.store import STORE, Store
 from byzccl.lab.sweep import sweep
+from byzccl.lab.systems import aggregator
+from byzccl.rule import RuleLike
 
 _VARIED = ("rule", "momentum", "partition", "attack", "history")
+_SKETCH_VALUES = 2048
 
 
 def _measure(
@@ -57,10 +65,28 @@ def accuracy_resist(short: int) -> Iterator[Row]:
     return _measure("resist", short)
 
 
+class _FilterOnSketches(HistoryFilter):
+    """Decides on count sketches with one seed, and applies the weights to the whole vectors."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self._seed = seed
+
+    def aggregate(self, vectors: torch.Tensor, rule: RuleLike, step: int = 0) -> torch.Tensor:
+        with torch.random.fork_rng(devices=()):
+            torch.default_generator.manual_seed(self._seed)
+            super().aggregate(sketch(vectors, _SKETCH_VALUES), rule, step)
+        assert self.report is not None
+        weights = self.report.weights.to(vectors.dtype)
+        return weights[weights != 0] @ vectors[weights != 0]
+
+
 def accuracy_sketched(short: int) -> Iterator[Row]:
-    """Only real ranks make sketches, and Bulyan cannot run on them."""
-    changes = {"system": "sketched", "engine": "processes"}
-    return _measure("resist", short, lambda e: e.history and e.rule != "bulyan", **changes)
+    """The lab's simulated engine makes no sketches by itself, and Bulyan cannot run on them."""
+    with patch.object(aggregator, "HistoryFilter", _FilterOnSketches):  # The runs are forked.
+        yield from _measure(
+            "resist", short, lambda e: e.history and e.rule != "bulyan", system="sketched"
+        )
 
 
 def accuracy_heterogeneity(short: int) -> Iterator[Row]:

@@ -120,7 +120,6 @@ def around_scaled_step(call: Callable[[GradScaler, object, bool], None]) -> Call
 
     inner, calls = GradScaler.step, [call]
 
-    @functools.wraps(inner)
     def step(self: GradScaler, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
         if not self.is_enabled():
             return inner(self, optimizer, *args, **kwargs)
@@ -132,7 +131,7 @@ def around_scaled_step(call: Callable[[GradScaler, object, bool], None]) -> Call
         return result
 
     skip_code(step.__code__)
-    return _install(GradScaler, "step", step, calls)
+    return _install(GradScaler, "step", functools.wraps(inner)(step), calls)
 
 
 def has_overflowed(scaler: GradScaler, optimizer: Optimizer) -> bool:
