@@ -159,8 +159,7 @@ void weigh_vector(const Vectors& vectors, const rules::Decision& decision, void*
 /// adds to outcome->nan_columns.
 ///
 /// @param mixes  the rows of W, from which form_rows() has filled y. If each is absent or a copy of
-/// a
-///               vector, y.data may be null. If `mixes` is null, the rows are the vectors, y.data
+///               a vector, y.data may be null. If `mixes` is null, the rows are the vectors, y.data
 ///               must be null, and the outcome's decision is not read
 void combine_columns(const Vectors& vectors, std::int64_t first_column, const Window& window,
                      const void* mixes, const Formed& y, rules::Outcome* outcome, void* out,
