@@ -113,10 +113,21 @@ std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& acc
     }
     if (!worst || fault->suspects.size() < worst->suspects.size()) worst = std::move(fault);
   }
+  if (worst && device_.enqueues()) await_other_auditors(*worst);
   // The owner cannot confirm a fault of its own. A rank that did confirm one skips this gather and
   // fails, so its diagnosis prevails.
   if (worst && !worst->confirmed) gather(kNobody);
   return worst;
+}
+
+/// A rank that fails ends its peers' waits for their devices, so that they could not confirm the
+/// fault any more. A single accuser would then be blamed too.
+void Audits::await_other_auditors(const Fault& fault) {
+  try {
+    gather(kNobody);
+  } catch (const PeerError&) {  // A rank that has passed this barrier may have failed already.
+    if (!fault.confirmed) throw;
+  }
 }
 
 /// Returns, for each audit of this exchange, the owner that each rank audits. A doubt must not

@@ -80,6 +80,7 @@ class Audits {
   /// Converts a subgroup rank to its rank in the communicator, for error messages.
   int number(int rank) const { return group_.rank_of(rank); }
   std::optional<Fault> judge(const Ranks& owners, const Ranks& accused);
+  void await_other_auditors(const Fault& fault);
   std::vector<Ranks> draw_audits();
   void audit_and_judge(const Ranks& owners, const std::vector<Digest>* shown = nullptr);
   std::vector<double> weights() const;
