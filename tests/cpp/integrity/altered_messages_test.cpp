@@ -22,14 +22,14 @@ using namespace test::checked;
 /// Messages from rank 1 to rank 2, in order.
 using Messages = std::map<std::pair<Channel, Content>, std::deque<Bytes>>;
 
-/// Rank 1 sends rank 2 the messages in `earlier` instead of its own, as long as any are left. Its
-/// own messages are recorded in `meant`.
+/// Rank 1 sends rank 2 the messages in `earlier` instead of its own, as long as their sizes fit.
+/// Its own messages are recorded in `meant`.
 Scripts repeating(Messages& earlier, Messages& meant) {
   const auto repeat = [&](Message& m) {
     if (m.peer != 2) return;
     meant[{m.channel, m.tag.content}].push_back(m.alter());
     std::deque<Bytes>& next = earlier[{m.channel, m.tag.content}];
-    if (next.empty()) return;
+    if (next.empty() || next.front().size() != m.size()) return;
     m.altered = std::move(next.front());
     next.pop_front();
   };
@@ -56,9 +56,7 @@ TEST_CASE("a message that is altered on its way comes again") {
     for (const std::string& text : outcome.warnings) {
       const bool result =
           text.starts_with("[result-resent] shard 1, which rank 1 combines, was not the same on ");
-      CHECK((result ||
-             text.starts_with(
-                 "[message-resent] the link from rank 1 to rank 2 has altered a message; rank ")));
+      CHECK((result || warns_of_link(outcome, text, 1, 2)));
     }
   }
   CHECK(healed >= 10);

@@ -25,20 +25,26 @@ using test::Message;
 using test::Script;
 using namespace test::checked;
 
-/// In a ring, sends rank 3 the checksum of a different vector, and that vector when asked to
-/// resend.
+/// In a ring, sends rank 3 the checksum of a different first segment, and that segment when asked
+/// to resend.
 Script two_faced() {
-  return {.before_send = [nonce = std::uint64_t{0}, has_lied = false](Message& m) mutable {
+  return {.before_send = [nonce = std::uint64_t{0}, has_lied = false,
+                          segment = Bytes()](Message& m) mutable {
     if (m.channel == Channel::kHeaders) nonce = test::nonce_of(m.source.data());
+    if (m.holds(Content::kOwn) && m.goes_to_next_rank() && !has_lied) {
+      segment.insert(segment.end(), m.source.begin(), m.source.end());
+    }
     if (m.peer != 3) return;
     // Rank 3 is not a neighbour, so this rank's vector goes there directly only when it is resent.
     if (m.holds(Content::kOwn) && !std::exchange(has_lied, true)) m.flip(2);
     if (m.channel != Channel::kDigests || m.size() != sizeof(collective::SeededDigest)) return;
     auto told = m.read<collective::SeededDigest>();
-    Bytes x = vector_of(m.from);
-    x[2] ^= std::byte{1};
+    const integrity::Digester digest(told.seed);
     const std::uint64_t number = nonce + static_cast<std::uint64_t>(m.from);
-    told.digest = integrity::Digester(told.seed)(number, x.data(), x.size());
+    if (told.digest != digest(number, segment.data(), segment.size())) return;
+    Bytes other = segment;
+    other[2] ^= std::byte{1};
+    told.digest = digest(number, other.data(), other.size());
     m.write(told);
   }};
 }

@@ -46,10 +46,9 @@ TEST_CASE("among ranks with parts a message that is altered on its way comes aga
           reduce_parts(over_link(4, to, Channel::kPayload, [=](int m) { return m == altered; }),
                        algorithm, rule);
       check_results(outcome, rule, kParts);
-      const std::string link =
-          concat("[message-resent] the link from rank 4 to rank ", to, " has altered a message");
-      const bool told = std::any_of(outcome.warnings.begin(), outcome.warnings.end(),
-                                    [&](const auto& text) { return text.starts_with(link); });
+      const bool told =
+          std::any_of(outcome.warnings.begin(), outcome.warnings.end(),
+                      [&](const auto& text) { return warns_of_link(outcome, text, 4, to); });
       // The ranks of one vector exchange their sums in a single message.
       CHECK((told || altered > 0));
       CHECK((to == 7 || told == (altered == 0)));

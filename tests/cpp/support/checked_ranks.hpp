@@ -83,6 +83,15 @@ inline void check_results(const Outcome& outcome, const std::string& rule, int p
   }
 }
 
+/// Whether `warning` reports an altered message on this link. A ring on devices can only name the
+/// rank to which the link leads, because NCCL does not reveal its order.
+inline bool warns_of_link(const Outcome& outcome, const std::string& warning, int from, int to) {
+  const std::string end = concat(" to rank ", to, " has altered a message; rank ");
+  if (warning.starts_with(concat("[message-resent] the link from rank ", from, end))) return true;
+  return outcome.is_on_device && warning.starts_with("[message-resent] a link on NCCL's path ") &&
+         warning.find(end) != std::string::npos;
+}
+
 /// Checks that every rank has failed, blames `suspects`, and has a message that begins with `says`.
 inline void check_failure(const Outcome& outcome, const std::vector<int>& suspects,
                           const std::string& says = "") {

@@ -15,6 +15,8 @@
 namespace byzccl::test::checked {
 namespace {
 
+constexpr std::chrono::seconds kTimeout{60};
+
 /// The system's scheduler with seeded random draws, so that the seed decides who audits whom.
 class SeededDraws final : public Scheduler {
  public:
@@ -44,6 +46,66 @@ class SeededDraws final : public Scheduler {
   std::atomic<std::uint64_t> drawn_{0};
 };
 
+/// Runs the all-gathers of the ranks first, first + stride, ... as a ring of sends, as NCCL does
+/// internally. A script can then alter the messages of a link.
+class RingOfSends final : public Collectives {
+ public:
+  RingOfSends(Transport& transport, Transport& hosts, int first, int stride, int size)
+      : transport_(transport), hosts_(hosts), first_(first), stride_(stride), size_(size) {}
+
+  void all_gather(void* table, std::size_t row_bytes) override {
+    const auto row = [&](int offset) {
+      return static_cast<std::byte*>(table) + index(offset) * row_bytes;
+    };
+    await_all();
+    for (int round = 1; round < size_; ++round) {
+      const ContentTag tag{round == 1 ? Content::kOwn : Content::kRelayed};
+      transport_.start_batch();
+      const auto in = transport_.recv(peer(-1), row(-round), row_bytes);
+      const auto out = transport_.send_tagged(peer(1), row(1 - round), row_bytes, tag);
+      transport_.end_batch();
+      in->wait(Clock::now() + kTimeout);
+      out->wait(Clock::now() + kTimeout);
+    }
+  }
+
+ private:
+  /// A script waits for the device without a timeout, so no rank may be missing.
+  void await_all() {
+    for (int offset = 1; offset < size_; ++offset) {
+      std::byte token{};
+      hosts_.send(peer(offset), &token, 1)->wait(Clock::now() + kTimeout);
+      hosts_.recv(peer(-offset), &token, 1)->wait(Clock::now() + kTimeout);
+    }
+  }
+  int index(int offset) const {
+    return ((transport_.rank() - first_) / stride_ + size_ + offset) % size_;
+  }
+  int peer(int offset) const { return first_ + index(offset) * stride_; }
+
+  Transport& transport_;
+  Transport& hosts_;  // No script sees its messages.
+  const int first_;
+  const int stride_;
+  const int size_;
+};
+
+class WithScriptedAllGather final : public ScriptedTransport {
+ public:
+  WithScriptedAllGather(const std::shared_ptr<Transport>& inner, Script script)
+      : ScriptedTransport(inner, std::move(script)), hosts_(inner->control()) {}
+
+  void all_gather(void* table, std::size_t row_bytes) override {
+    RingOfSends(*this, hosts_, 0, 1, size()).all_gather(table, row_bytes);
+  }
+  std::shared_ptr<Collectives> split(int first, int stride, int size) override {
+    return std::make_shared<RingOfSends>(*this, hosts_, first, stride, size);
+  }
+
+ private:
+  Transport& hosts_;
+};
+
 /// Lets one script see a rank's messages between devices and those between hosts.
 std::shared_ptr<Transport> scripted_on_device(const NcclRank& rank, Script given) {
   const auto script = std::make_shared<const Script>(std::move(given));
@@ -62,10 +124,11 @@ std::shared_ptr<Transport> scripted_on_device(const NcclRank& rank, Script given
     message.altered.reset();
   };
   const std::shared_ptr<Transport> control(rank.transport, &rank.transport->control());
-  return scripted(rank.transport,
-                  {.before_send = send_later,
-                   .before_recv = recv,
-                   .control = scripted(control, {.before_send = send, .before_recv = recv})});
+  return std::make_shared<WithScriptedAllGather>(
+      rank.transport,
+      Script{.before_send = send_later,
+             .before_recv = recv,
+             .control = scripted(control, {.before_send = send, .before_recv = recv})});
 }
 
 }  // namespace
@@ -77,7 +140,7 @@ Outcome reduce_over(const Scripts& scripts, Algorithm algorithm, const std::stri
     const int number = rank.transport->rank();
     const SeededDraws draws(seed, number);
     const auto over = [&](Bytes& x) { return scripted_on_device(rank, scripts(number, x)); };
-    call.reduce(number, over, std::chrono::seconds(60));
+    call.reduce(number, over, kTimeout);
   });
   Outcome outcome = std::move(call).outcome();
   outcome.is_on_device = true;
