@@ -293,6 +293,10 @@ void Reduction::gather_nan_columns(const std::function<bool(int rank)>& combines
   nan_columns_ = allocate_zeros(tools_.device, n * kBytes);
   std::int64_t* const counts = static_cast<std::int64_t*>(nan_columns_.get());
   tools_.device.copy(counts + rank, &selection_.decision().outcome->nan_columns, kBytes);
+  // NCCL has not connected the pairs of a ring's ranks.
+  if (call_.algorithm == Algorithm::kRing && group.has_sum() && !checks_.on()) {
+    return gather(group, checks_, {.content = Content::kCount}, counts, kBytes);
+  }
   Transfers transfers;
   for (const auto [to, from] : group.peers()) {
     if (combines(from)) transfers.receive(from, counts + from, kBytes);

@@ -127,7 +127,8 @@ TEST_CASE("the ring gathers each segment with NCCL, and repairs one that a link 
             : communicator.all_reduce(x.data(), kColumns, DType::kBFloat16, rule);
     pending.report();
     expect(std::memcmp(&x[first], &want[first], bytes) == 0, "another result");
-    expect(gathers == kRanks, concat(gathers, " all-gathers"));
+    const int of_nan_counts = scatters && !is_damaged ? 1 : 0;
+    expect(gathers == kRanks + of_nan_counts, concat(gathers, " all-gathers"));
   });
   CHECK((warnings[0].find("path from rank 0 to rank 2") != std::string::npos) == is_damaged);
 }
