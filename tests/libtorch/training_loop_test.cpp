@@ -179,6 +179,7 @@ TEST_CASE("gradients that would stay unreduced cause an error that names the cau
          loop.reload();
          loop.bypass();
          loop.bypass();
+         loop.train(2);
        }},
       {"never reduced",
        [](Loop& loop) {
@@ -229,6 +230,49 @@ TEST_CASE("a bypass in the last step causes a warning") {
   });
   REQUIRE(loops[0].warnings.size() == 1);
   check_contains(loops[0].warnings.front(), "[reduction-bypassed]");
+}
+
+TEST_CASE("a loop with local updates goes on with one warning if the replicas are equal again") {
+  const bool is_on_all_ranks = GENERATE(true, false);
+  const Loops loops = on_ranks([&](Loop& loop) {
+    loop.start(recipe());
+    loop.train(2);
+    for (int step = 0; step < 4 && (is_on_all_ranks || loop.rank == 0); ++step) loop.bypass();
+    for (const at::Tensor& each : loop.model->parameters()) {
+      std::vector<at::Tensor> values{each.detach()};
+      loop.group->broadcast(values, {.rootRank = 1})->wait();
+    }
+    loop.train(2);
+  });
+  for (const Loop& loop : loops) {
+    CHECK(loop.error.empty());
+    CHECK(loop.weights().equal(loops[0].weights()));
+  }
+  REQUIRE(loops[0].warnings.size() == 1);
+  check_contains(loops[0].warnings.front(), "[reduction-bypassed]");
+}
+
+TEST_CASE("a loop may undo its local updates after the reduction") {
+  const Loops loops = on_ranks([](Loop& loop) {
+    loop.start(recipe());
+    const at::Tensor weight = loop.parameter("0.weight");
+    for (int step = 0; step < 3; ++step) {
+      const at::Tensor saved = weight.detach().clone();
+      loop.optimizer.zero_grad();
+      loop.loss().backward();
+      weight.detach().add_(weight.grad(), 0.05);
+      loop.optimizer.zero_grad();
+      loop.replica->backward(loop.loss());
+      weight.detach().copy_(saved);
+      loop.optimizer.step();
+    }
+    loop.train(2);
+  });
+  for (const Loop& loop : loops) {
+    CHECK(loop.error.empty());
+    CHECK(loop.warnings.size() == 1);
+    CHECK(loop.weights().equal(loops[0].weights()));
+  }
 }
 
 TEST_CASE("local passes that leave the replicas equal are no mistake") {

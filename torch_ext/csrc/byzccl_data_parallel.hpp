@@ -135,7 +135,7 @@ class RobustDataParallel {
   /// @throws InvalidArgument  if a parameter was added, replaced, resized or moved to another
   ///                          device; if `loss` does not depend on one, without
   ///                          `find_unused_parameters`; or if an update from unreduced gradients
-  ///                          has made the replicas differ, for which loss.backward() throws too
+  ///                          has left the replicas different in an earlier step
   /// @throws TransportError   if ranks are lost; with `survive`, only if the others cannot continue
   ///                          with this rank
   /// @throws QuorumLostError  with `survive`, if too few ranks remain
@@ -201,6 +201,7 @@ class RobustDataParallel {
   void attach_hooks();
   void follow_module();
   void check_local_update();
+  void warn_of_bypass();
   void reduce(const at::Tensor& loss);
   void inspect_model();
   void warn_if_altered();
@@ -221,7 +222,9 @@ class RobustDataParallel {
   const at::Device device_;
   const std::optional<at::ScalarType> compress_;
   const std::unique_ptr<BackwardPasses> passes_;
-  bool has_checked_local_update_ = false;
+  bool has_local_update_ = false;  // before the last call of backward()
+  bool replicas_differ_ = false;   // after local updates
+  bool has_warned_of_bypass_ = false;
   bool is_captured_ = false;  ///< whether a CUDA graph refers to the Reducer's buckets
   std::unique_ptr<Verifier> verifier_;
   std::unique_ptr<replicas::ModelCheck> model_check_;

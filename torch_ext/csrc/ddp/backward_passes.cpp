@@ -13,8 +13,8 @@
 
 namespace byzccl::torch {
 
-BackwardPasses::BackwardPasses(std::function<void()> on_local_update)
-    : on_local_update_(std::move(on_local_update)) {}
+BackwardPasses::BackwardPasses(std::function<void()> on_repeated_update)
+    : on_repeated_update_(std::move(on_repeated_update)) {}
 
 BackwardPasses::~BackwardPasses() {
   for (std::size_t i = 0; i < hooks_.size(); ++i) {
@@ -36,15 +36,22 @@ void BackwardPasses::observe(const NamedTensors& parameters) {
   }
 }
 
-void BackwardPasses::check() {
-  if (!sample_.defined() || is_capturing(sample_.device()) || stamps() == stamps_) return;
-  const bool was_updated = has_changed();
-  sample_.reset();
-  if (was_updated) on_local_update_();
+bool BackwardPasses::has_local_update() {
+  if (is_capturing(parameters_.front().second.device())) return false;
+  look_for_update();
+  return has_changed(before_updates_);
+}
+
+void BackwardPasses::look_for_update() {
+  if (!at_local_pass_.values.defined() || stamps() == stamps_) return;
+  Sample before = std::exchange(at_local_pass_, {});
+  if (!has_changed(before)) return;
+  if (before_updates_.values.defined()) return on_repeated_update_();
+  before_updates_ = std::move(before);
 }
 
 std::vector<std::string> BackwardPasses::run(const at::Tensor& loss) {
-  sample_.reset();
+  at_local_pass_ = before_updates_ = {};
   is_reached_.assign(parameters_.size(), false);
   is_local_ = false;
   const auto at_end = c10::make_scope_exit([this] { is_local_ = true; });
@@ -57,15 +64,15 @@ std::vector<std::string> BackwardPasses::run(const at::Tensor& loss) {
   return missed;
 }
 
-bool BackwardPasses::has_changed() const {
-  if (!sample_.defined()) return false;
+bool BackwardPasses::has_changed(const Sample& since) const {
+  if (!since.values.defined()) return false;
+  const Sample now = sample();
   // torch::load changes both of these, and an optimizer at most one.
-  const at::Tensor& first = parameters_.front().second;
-  if (first.const_data_ptr() != sampled_data_ && first._version() != sampled_version_) return false;
-  const at::Tensor now = sample();
+  if (now.data != since.data && now.version != since.version) return false;
   // A cast or a move is no update. Bytes are compared, because NaN differs from itself.
-  return now.dtype() == sample_.dtype() && now.device() == sample_.device() &&
-         !now.view(at::kByte).equal(sample_.view(at::kByte));
+  return now.values.dtype() == since.values.dtype() &&
+         now.values.device() == since.values.device() &&
+         !now.values.view(at::kByte).equal(since.values.view(at::kByte));
 }
 
 void BackwardPasses::reach(std::size_t index) {
@@ -77,16 +84,12 @@ void BackwardPasses::reach(std::size_t index) {
   const int pass = ::torch::autograd::get_current_graph_task_id();
   if (std::exchange(last_pass_, pass) == pass) return;
   if (is_capturing(parameters_[index].second.device())) return;
-  check();
+  look_for_update();
   at_end_of_backward([this, before = stamps()] {
     const std::lock_guard at_end(mutex_);
     stamps_ = stamps();
     // torch::autograd::grad() calls the hooks too, but accumulates nothing.
-    if (stamps_ == before || sample_.defined()) return;
-    sample_ = sample();
-    const at::Tensor& first = parameters_.front().second;
-    sampled_data_ = first.const_data_ptr();
-    sampled_version_ = first._version();
+    if (stamps_ != before && !at_local_pass_.values.defined()) at_local_pass_ = sample();
   });
 }
 
@@ -101,7 +104,7 @@ std::vector<BackwardPasses::Stamp> BackwardPasses::stamps() const {
   return all;
 }
 
-at::Tensor BackwardPasses::sample() const {
+BackwardPasses::Sample BackwardPasses::sample() const {
   constexpr std::int64_t kSampled = 1024;
   const c10::impl::ExcludeDispatchKeyGuard no_autocast(c10::autocast_dispatch_keyset);
   std::vector<at::Tensor> pieces;
@@ -113,7 +116,8 @@ at::Tensor BackwardPasses::sample() const {
     const std::int64_t stride = (values.numel() / kSampled) | 1;
     pieces.push_back(values.as_strided({values.numel() / stride}, {stride}));
   }
-  return at::cat(pieces);
+  const at::Tensor& first = parameters_.front().second;
+  return {at::cat(pieces), first.const_data_ptr(), first._version()};
 }
 
 }  // namespace byzccl::torch

@@ -23,22 +23,27 @@ namespace byzccl::torch {
 /// only if the gradients of a local pass were cleared or changed before their reduction.
 class BackwardPasses {
  public:
-  /// @param on_local_update  runs at the start of the next pass, which fails if it throws
-  explicit BackwardPasses(std::function<void()> on_local_update);
+  /// @param on_repeated_update  runs if a local update follows another without a reduction between
+  explicit BackwardPasses(std::function<void()> on_repeated_update);
   ~BackwardPasses();
   BackwardPasses(const BackwardPasses&) = delete;
   BackwardPasses& operator=(const BackwardPasses&) = delete;
 
   /// Adds those of the parameters that are new. All must require a gradient.
   void observe(const NamedTensors& parameters);
-  /// Calls `on_local_update` if there was one.
-  void check();
+  /// Whether there was a local update since the last reduction, which has not been undone.
+  bool has_local_update();
   /// Runs a pass that is not local. Returns the trainable parameters that it has not reached.
   std::vector<std::string> run(const at::Tensor& loss);
   /// Whether the parameters have changed since a local pass that no reduction has followed.
-  bool has_changed() const;
+  bool has_changed() const { return has_changed(at_local_pass_) || has_changed(before_updates_); }
 
  private:
+  struct Sample {
+    at::Tensor values;
+    const void* data = nullptr;  // These two describe the first parameter.
+    std::int64_t version = 0;
+  };
   /// Identifies the contents of a gradient without keeping its memory.
   struct Stamp {
     c10::weak_intrusive_ptr<c10::TensorImpl, c10::UndefinedTensorImpl> tensor;
@@ -48,20 +53,21 @@ class BackwardPasses {
   };
 
   void reach(std::size_t index);
+  void look_for_update();
   std::vector<Stamp> stamps() const;
-  at::Tensor sample() const;
+  Sample sample() const;
+  bool has_changed(const Sample& since) const;
 
   NamedTensors parameters_;
-  const std::function<void()> on_local_update_;
+  const std::function<void()> on_repeated_update_;
   std::vector<unsigned> hooks_;
   std::mutex mutex_;  // Several threads may run local passes at once.
   bool is_local_ = true;
   std::vector<bool> is_reached_;
   int last_pass_ = -1;
   std::vector<Stamp> stamps_;  // These are from the end of the last local pass.
-  at::Tensor sample_;          // It is defined while the gradients of local passes are unreduced.
-  const void* sampled_data_ = nullptr;  // These two describe the first parameter at that time.
-  std::int64_t sampled_version_ = 0;
+  Sample at_local_pass_;       // It has values while the gradients of local passes are unreduced.
+  Sample before_updates_;      // It has values from the first local update to the next reduction.
 };
 
 }  // namespace byzccl::torch

@@ -54,12 +54,18 @@ std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::Pr
     check_surviving_call(options.rule);
     if (options.find_unused_parameters) check({}, {.survives = true, .declared = {"finds_unused"}});
   }
-  const std::shared_ptr communicator = make_communicator(group, options.communicator, device);
+  CommunicatorOptions seeded = options.communicator;
+  if (options.history.value_or(false) && seeded.algorithm == Algorithm::kSketched &&
+      !seeded.sketch_seed) {
+    seeded.sketch_seed = options.history_seed;
+  }
+  const std::shared_ptr communicator = make_communicator(group, seeded, device);
   if (options.survive) survive(communicator, group);
   return communicator;
 }
 
-/// Whether all ranks make this call now, with the same values. All get the same answer.
+/// All ranks get the same answer.
+/// @throws InvalidArgument if the other ranks do not make this call now
 bool are_equal_on_all_ranks(const NamedTensors& parameters, Communicator& communicator) {
   std::vector<at::Tensor> tensors;
   tensors.reserve(parameters.size());
@@ -70,7 +76,7 @@ bool are_equal_on_all_ranks(const NamedTensors& parameters, Communicator& commun
   try {
     reduce_whole(communicator, Rule::parse("mean"), {mean}, {.exact = true});
   } catch (const MismatchError&) {  // The others are reducing their gradients.
-    return false;
+    throw InvalidArgument(kBypassed);
   }
   return (mean.cpu() - bits).abs().max().item<double>() < 0.5 / communicator.size();
 }
@@ -139,7 +145,7 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
                              .ceiling = options.ceiling})),
       device_(communicator_->device()),
       compress_(options.compress),
-      passes_(std::make_unique<BackwardPasses>([this] { check_local_update(); })) {
+      passes_(std::make_unique<BackwardPasses>([this] { warn_of_bypass(); })) {
   BYZCCL_CHECK(!options.ceiling || hook_->history() || widens(options, *communicator_),
                "ceiling needs the history filter, or the recipe against faults with its own rule");
   const int voters = communicator_->size() / communicator_->options().ranks_per_voter;
@@ -155,12 +161,11 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
   is_verified_ = verifier_->begin_step(0);
 }
 
-/// No later pass can report a local update in the last step.
+/// No later pass can report a local update in the last step. If the step before had one too, that
+/// has been judged.
 RobustDataParallel::~RobustDataParallel() {
   try {
-    if (has_checked_local_update_ || communicator_->size() == 1) return;
-    if (!reducer_->replicated().empty() && passes_->has_changed())
-      warn(concat("[reduction-bypassed] ", kBypassed));
+    if (!has_local_update_ && passes_->has_changed()) warn_of_bypass();
   } catch (...) {  // The device may have failed, and `warn` may throw.
   }
 }
@@ -183,8 +188,8 @@ void RobustDataParallel::attach_hooks() {
 }
 
 void RobustDataParallel::backward(const at::Tensor& loss) {
-  passes_->check();
   reducer_->get().rebuild_buckets();  // happens once, in the gradient order of the first pass
+  check_local_update();
   follow_module();
   const bool captures = is_capturing(device_);
   if (is_verified_ && !captures) inspect_model();
@@ -212,13 +217,23 @@ void RobustDataParallel::follow_module() {
 }
 
 /// A local update is harmless if all ranks make the same one, for example from a penalty on the
-/// weights.
+/// weights. The loop may also undo it after this pass, as sharpness-aware minimization does. So
+/// only a difference that lasts into a step without a local update is an error.
 void RobustDataParallel::check_local_update() {
-  has_checked_local_update_ = true;
+  has_local_update_ = passes_->has_local_update();
+  if (has_local_update_ == replicas_differ_) return;  // A comparison would show nothing new.
   const NamedTensors replicated = reducer_->replicated();
-  if (replicated.empty()) return;
-  reducer_->get().rebuild_buckets();  // Ranks without such an update may be waiting there.
-  BYZCCL_CHECK(are_equal_on_all_ranks(replicated, *communicator_), kBypassed);
+  replicas_differ_ = !replicated.empty() && !are_equal_on_all_ranks(replicated, *communicator_);
+  if (!replicas_differ_) return;
+  BYZCCL_CHECK(has_local_update_, kBypassed);
+  warn_of_bypass();
+}
+
+/// A local pass must neither throw nor wait for other ranks, because they may have finished
+/// training, or may average their replicas later.
+void RobustDataParallel::warn_of_bypass() {
+  if (communicator_->size() == 1 || reducer_->replicated().empty()) return;
+  if (!std::exchange(has_warned_of_bypass_, true)) warn(concat("[reduction-bypassed] ", kBypassed));
 }
 
 void RobustDataParallel::reduce(const at::Tensor& loss) {
