@@ -19,7 +19,7 @@ from typing_extensions import Unpack
 from byzccl import _C
 from byzccl._distributed import injection, jobs, launch_order
 from byzccl._distributed.defective_collectives import add_defect
-from byzccl._distributed.future_queue import FutureQueue
+from byzccl._distributed.future_thread import FutureThread
 from byzccl._distributed.lifetime import Closable, check_process, close_at_exit
 from byzccl._inputs.arguments import (
     contiguous,
@@ -147,7 +147,7 @@ class Communicator:
         self._dependents: weakref.WeakSet[Closable] = weakref.WeakSet()
         """close() also closes these."""
         self._meetings = 0
-        self._futures = FutureQueue()
+        self._futures = FutureThread()
         close_at_exit(self)
 
     def _connect_again(self, what: str) -> _C.Connections:
@@ -339,6 +339,7 @@ class Communicator:
     def _given(self) -> Iterator[None]:
         """Wraps argument checks, and reports an InvalidArgument from them to the other ranks."""
         core = self._open()
+        self._futures.join()
         try:
             yield
         except InvalidArgument as error:

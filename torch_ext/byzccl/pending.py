@@ -12,7 +12,7 @@ from typing import Protocol
 import torch
 
 from byzccl import _C, report
-from byzccl._distributed.future_queue import FutureQueue
+from byzccl._distributed.future_thread import FutureThread
 from byzccl._distributed.lifetime import check_process
 from byzccl._inputs.arguments import optional_tensor_of, tensor_of
 from byzccl.errors import Error, InvalidArgument, TransportError
@@ -21,7 +21,7 @@ from byzccl.errors import Error, InvalidArgument, TransportError
 class _Owner(Protocol):
     """The Communicator that has started a reduction."""
 
-    _futures: FutureQueue
+    _futures: FutureThread
 
     def _fail(self, error: TransportError) -> None: ...
 
@@ -90,7 +90,8 @@ class Pending:
         As with torch's NCCL backend, a CUDA future completes once the work is enqueued. Its wait()
         orders the current stream after the result, and its callbacks run on streams that are
         ordered so too. The call waits for other ranks only in such a callback, and for a CUDA
-        tensor that is not contiguous.
+        tensor that is not contiguous. The communicator's next reduction or future waits until this
+        one and its callbacks have completed, so a callback may start another reduction.
 
         If the reduction fails, the future raises a RuntimeError with the error's type and message.
         The handle's wait() raises the error itself.

@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
 """The futures of asynchronous reductions, and a DDP hook that returns them."""
 
+import time
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -39,6 +41,28 @@ def test_a_future_does_not_block_and_has_the_result(rank: int) -> None:
     for size in (1, 2):
         exchange.add(torch.full((size,), float(rank * size)))
     assert [each.tolist() for each in exchange.finish().get_future().wait()] == [[1], [2, 2]]
+
+
+@on_ranks(3)
+def test_callbacks_keep_the_order_of_reductions_and_may_wait_for_other_futures(rank: int) -> None:
+    communicator = byzccl.Communicator()
+
+    def start(value):
+        return communicator.all_reduce(torch.full((4,), float(value)), "median")
+
+    def chained(value):
+        work = start(value)
+        if rank > 0:
+            work.wait()  # The callback then runs in this thread.
+        return work.get_future().then(lambda _: start(10 * value).get_future().wait()[0])
+
+    time.sleep(0.2 * (rank > 0))
+    futures = [chained(value) for value in (1, 2, 3)]
+    assert [each.wait()[0].item() for each in futures] == [10, 20, 30]
+
+    time.sleep(0.2 * (rank > 0))
+    first, second = (work.get_future() for work in [start(6), start(2)])
+    assert first.then(lambda done: done.value()[0] / second.wait()[0]).wait().tolist() == [3] * 4
 
 
 @on_ranks(2)
