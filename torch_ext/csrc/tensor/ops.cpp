@@ -221,7 +221,8 @@ TORCH_LIBRARY(byzccl, m) {
       "int? sketch_seed=None, int? ranks_per_voter=None, float? weights=None, "
       "bool? participating=None, float? weight_cap=None, bool? survive=None, bool? planned=None) "
       "-> Tensor",
-      {at::Tag::pt2_compliant_tag});
+      // A CUDA graph can capture only planned calls, so Inductor must keep it out of its graphs.
+      {at::Tag::pt2_compliant_tag, at::Tag::cudagraph_unsafe});
   m.def("pre_aggregate(Tensor stack, str steps, int step=0) -> Tensor",
         {at::Tag::pt2_compliant_tag});
   m.def(
