@@ -113,6 +113,16 @@ def test_a_link_that_is_wrong_from_the_start_passes_no_check(rank):
 
 
 @on_ranks(2, limit=LIMIT)
+def test_an_equal_earlier_message_does_not_verify_a_wrong_one(rank):
+    def work(step):
+        with DefectiveCollectives(step == 8, "send"):
+            dist.recv(torch.empty(64), 0) if rank else dist.send(torch.arange(1.0, 65), 1)
+
+    *_, verified, unverified = check_steps(work, 10)
+    assert verified == {"send": 4} and ["paired" in reason for reason in unverified] == [True]
+
+
+@on_ranks(2, limit=LIMIT)
 def test_a_link_with_more_messages_than_the_cap_is_still_verified(rank):
     (wrong,), passed, verified, unverified = stream(260, first_fault=4, steps=6)
     assert (wrong.step, passed, verified) == (4, [0], {"send": 4 * 256})

@@ -107,6 +107,7 @@ struct Pairing {
   std::int64_t pairs = 0, errors = 0;
   bool fits = true;  ///< whether all sizes and dtypes agree
   MessageRecord first_error;
+  std::map<std::int64_t, bool> is_intact;  ///< by the index of the receive
 
   /// Compares send i with receive k, if either is in the current step.
   void add(const EndReport& sender, std::int64_t i, const EndReport& receiver, std::int64_t k) {
@@ -114,12 +115,19 @@ struct Pairing {
     if (sent == nullptr || received == nullptr || (i < 0 && k < 0)) return;
     fits &= sent->elements == received->elements && sent->dtype == received->dtype;
     ++pairs;
+    is_intact[k] = sent->digest == received->digest;
     calls += i >= 0 && k >= 0 ? 2 : 1;
     if (sent->digest != received->digest && ++errors == 1) first_error = *sent;
   }
 
   bool has_difference() const { return !fits || errors > 0; }
   bool agrees() const { return pairs > 0 && !has_difference(); }
+  /// Whether this has compared some receive that `other` has found wrong, if there is one.
+  bool explains(const Pairing& other) const {
+    return other.errors == 0 || std::ranges::any_of(other.is_intact, [&](const auto& each) {
+             return !each.second && is_intact.contains(each.first);
+           });
+  }
 };
 
 /// Returns a receive's number less that of its send, if that is known. It is not 0 if messages were
@@ -190,7 +198,10 @@ std::int64_t judge_link(const EndReport& sender, const EndReport& receiver,
   const std::optional<std::int64_t> offset = offset_of_numbers(sender, receiver);
   const Pairing pairing = pair_by_number(sender, receiver, offset.value_or(0));
   if (pairing.agrees()) return pairing.calls;
-  if (const auto shifted = pair_by_content(sender, receiver)) return shifted->calls;
+  if (const auto shifted = pair_by_content(sender, receiver)) {
+    // If a link repeats its messages, a shift may merely leave out the wrong ones.
+    return !offset || shifted->explains(pairing) ? shifted->calls : 0;
+  }
   if (!offset || !pairing.fits || pairing.errors == 0) return 0;
   if (!should_agree(sender, receiver, *offset)) return 0;
   if (!sender.has_previous || !receiver.has_previous) {
