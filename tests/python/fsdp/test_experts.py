@@ -115,6 +115,21 @@ def test_a_spike_in_an_expert_is_limited_even_if_no_other_replica_has_tokens(ran
 
 
 @on_ranks(N, limit=120)
+def test_with_a_ceiling_experts_accept_outliers_that_several_replicas_have_had(rank):
+    for ceiling, altered in (None, 6), (1e6, 1):
+        spikes, said, model = [], listen(), mixture(rare=0.5)
+        with inject(tamper=lambda x, due=spikes: due and x[:1].fill_(due.pop())):
+            robust = byzccl.robustify(model, against="faults", ceiling=ceiling)
+        torch.manual_seed(rank)
+        for step in range(14):
+            spikes += [1e3] * (step >= 2 and step % N == rank and rank % 2 == 0)
+            model.zero_grad()
+            (model(torch.randn(32, WIDTH)) - 1).square().mean().backward()
+        assert sum(robust.altered) == altered * (rank % 2 == 0)
+        assert rank > 0 or "ceiling" in with_code("expert-outlier", said)[0]
+
+
+@on_ranks(N, limit=120)
 def test_an_expert_is_healed_from_its_own_replicas(rank):
     robust = byzccl.robustify(model := mixture(2, True, 0.5), against="faults", verify_every=3)
     train(model, range(2))

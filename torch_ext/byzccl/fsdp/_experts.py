@@ -117,8 +117,8 @@ class ExpertSelections(Selections):
         """Call it before that of `dense`."""
         if self._dense.of_step:
             self._unread.append(([*self._dense.of_step.values()][-1], [*self.of_step.values()]))
-        # The reports of the newest step would make the host wait for a GPU.
-        if len(self._unread) > (self.communicator.device.type != "cpu"):
+        # The reports of the newest step make the host wait for a GPU, which only a ceiling needs.
+        if len(self._unread) > (self.communicator.device.type != "cpu" and not self.step.ceiling):
             with suppress(Error):  # The tally raises it.
                 self._follow(*self._unread.popleft())
         super().begin_step()
@@ -133,10 +133,14 @@ class ExpertSelections(Selections):
         self._reaches.append(reach if isfinite(reach) else 0)
         decay = 0.5 ** (1 / (_HALF_LIFE_PER_VOTER * self._dense.n))
         self._widening = max(1, decay * self._widening, last.widening)
-        self._allow(self._widening * (last.typical_step_reach + median_low(self._reaches)))
+        reach = self._widening * (last.typical_step_reach + median_low(self._reaches))
+        # A ceiling declares rare samples, which may be large in an expert alone.
+        self._allow(reach, keeps_outliers=self.step.ceiling is not None)
 
-    def _allow(self, reach: float) -> None:
-        self.budgets[0].load([reach] if isfinite(reach) and reach > 0 else [], (), 0.0)
+    def _allow(self, reach: float, keeps_outliers: bool = False) -> None:
+        budget = self.budgets[0]
+        outliers = budget.history()[3:] if keeps_outliers else ((), (), 0, 0.0)
+        budget.load([reach] if isfinite(reach) and reach > 0 else [], (), 0.0, *outliers)
 
     def restart(self) -> None:
         """Follows the state that `dense` has just loaded. Experts have none in a checkpoint."""
