@@ -258,7 +258,7 @@ _GRADIENTS = {
             "in the steps in which it is an outlier",
             "ignored": "Its gradient is ignored until it is released",
             "weak": "None, because either it is faulty, or its data differ",
-            "excess": "None; {count} are suspects now, and {rule} tolerates less",
+            "excess": "None; {count} are suspects now, which is more than {rule} tolerates",
             "unenforced": "None; {rule} would have {done} its gradient, but is not enforced",
         },
         "Unless a check finds its device faulty, inspect its data",
@@ -336,8 +336,8 @@ _GRADIENTS = {
     ),
     "above-ceiling": Message(
         "{who} have each sent a gradient so large that it exceeds the ceiling for rare samples. "
-        "That many ranks point to the data, but byzccl cannot tell corrupt batches from very rare "
-        "samples with a large weight in the loss",
+        "With so many ranks, the data are the likely cause, but byzccl cannot tell corrupt batches "
+        "from very rare samples with a large weight in the loss",
         {
             "enforced": "Such gradients are always clipped or excluded, so the model does not "
             "learn from them",
@@ -537,8 +537,8 @@ _PROTECTION = {
         "Use at least {least}, which it takes to outvote a bad one",
     ),
     "guarded-share": Message(
-        "a rule guards {share} of the trainable parameters of this model with experts: {parts}. An "
-        "all-to-all carries a rank's fault into the gradients of its peers",
+        "a rule guards {share} of the trainable parameters of this model with experts: {parts}. If "
+        "a rank becomes faulty, an all-to-all carries its errors into the gradients of its peers",
         {
             "enough": "Each expert is reduced among the ranks that hold its replicas",
             "too few": "Parameters with fewer than three voters get the plain mean, outliers "
@@ -558,16 +558,17 @@ _PROTECTION = {
             "because the tokens may have come from another",
             "observed": "None, because enforce is False",
         },
-        "If this recurs, inspect that rank and those that send tokens to it",
+        "If this recurs, inspect that rank and those that send tokens to it. If it comes from many "
+        "ranks, and your data have rare samples with a large weight, restart with ceiling=1e6",
         repeat=Repeat.TENFOLD,
     ),
     "expert-sum": Message(
-        "a reduction failed its check: {reason}",
+        "a reduction of experts' gradients failed its check: {reason}",
         {
             "discarded": "These ranks gave the optimizer zeros instead",
             "kept": "The optimizer got this result, so later checkpoints may be damaged",
         },
-        SELFTEST + ". With verify_every, all ranks get the verdict in the next check",
+        SELFTEST + ". With verify_every, the next verified step says which checkpoint to trust",
         repeat=Repeat.TENFOLD,
     ),
     "unguarded-parameters": Message(
