@@ -91,7 +91,12 @@ def _chosen(
     )
     chosen["rule"] = chosen_rule(chosen["rule"])
     has_seed = given.get("sketch_seed") is not None or given.get("history_seed") is not None
-    if not has_seed and given.get("algorithm", "sketched") == "sketched":
+    # A history uses one sketch in all steps, so a bias could be fitted to the recipe's known seed.
+    if (
+        not has_seed
+        and not given.get("history")
+        and given.get("algorithm", "sketched") == "sketched"
+    ):
         given.pop("sketch_seed", None)  # None is the default, but cannot carry the mark of one.
     else:
         del chosen["sketch_seed"]
