@@ -260,7 +260,8 @@ class EvaluatedAverage(Classes):
         optimizer.step()
         if (step, dist.get_rank()) == (7, 0):
             for y, state in optimizer.state.items():
-                y.lerp_(state["iterate"], 1 - 1 / optimizer.BETA)
+                # With the formula of step(), its next call could round the difference away.
+                y.sub_(state["iterate"], alpha=1 - optimizer.BETA).div_(optimizer.BETA)
                 y.lerp_(state["iterate"], 1 - optimizer.BETA)
 
 
