@@ -245,7 +245,7 @@ def ways_to_select(cluster: Cluster) -> str:
         job = Job(n, call.bytes, cluster.gpus, "krum", planned)
         plain = nccl_default(cluster, job)
         if algorithm == "sketched" and not planned:
-            return f"{number(history_on_sketches(cluster, n, call).seconds / plain)}x"
+            return f"over {number(history_on_sketches(cluster, n, call).seconds / plain)}x"
         fuses = planned and not job.far and algorithm != "sketched"
         ratio = seconds(cluster, "fused " * fuses + algorithm, job) / plain
         return f"{'' if planned else 'over '}{number(ratio)}x{', fused' * fuses}"
