@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
 
@@ -18,7 +18,7 @@ from byzccl._distributed.reduction_sequence import reduce_without_lost
 from byzccl._inputs.arguments import group_of, is_no_member, warn_of_no_member
 from byzccl._inputs.timeouts import in_seconds
 from byzccl._inputs.votes import flag_of
-from byzccl._torch.compiler import break_graph
+from byzccl._torch.compiler import break_graph, outside_compiler
 from byzccl.communicator import Communicator
 from byzccl.errors import TransportError
 from byzccl.options import (
@@ -157,6 +157,9 @@ def all_reduce(
             tensor.copy_(torch.ops.byzccl.all_reduce(tensor, text, name, previous, **given))
             return None
         break_graph(_NOT_IN_GRAPH)
+        return _uncompiled(
+            tensor, rule, group=group, async_op=async_op, previous=previous, **keywords
+        )
     arguments = complete("all_reduce", AllReduceKeywords, keywords)
     if is_no_member(group):
         warn_of_no_member("byzccl.all_reduce")
@@ -182,3 +185,7 @@ def all_reduce(
         return pending
     pending.wait()
     return None
+
+
+_uncompiled: Callable[..., Pending | None] = outside_compiler(all_reduce)
+"""After a graph break, the compiler would go on to trace the call, and fail on the group."""

@@ -213,6 +213,7 @@ def test_a_compiled_model_is_probed_without_recompiling(rank, outer):
 
 
 @pytest.mark.nightly
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no torch.jit.script")
 @on_ranks(N, limit=150)
 def test_probes_keep_the_buffers_of_a_scripted_module():
     def training(every):
@@ -310,7 +311,9 @@ def test_probing_stops_with_one_warning_if_it_cannot_leave_the_training_unchange
         return warnings
 
     changes, trains, communicates, counts = on_all(body)
-    assert changes.startswith("no more probes run, because the forward pass changes 0.bias")
+    assert changes.startswith(
+        "[probes-ended] step 1: no more probes run, because the forward pass changes 0.bias"
+    )
     assert "calls backward()" in trains
     assert "ranks that robustify does not cover" in communicates
     assert "state outside of the model's modules" in counts
