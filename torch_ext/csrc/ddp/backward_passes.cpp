@@ -37,7 +37,6 @@ void BackwardPasses::observe(const NamedTensors& parameters) {
 }
 
 bool BackwardPasses::has_local_update() {
-  if (is_capturing(parameters_.front().second.device())) return false;
   look_for_update();
   return has_changed(before_updates_);
 }

@@ -220,6 +220,7 @@ void RobustDataParallel::follow_module() {
 /// weights. The loop may also undo it after this pass, as sharpness-aware minimization does. So
 /// only a difference that lasts into a step without a local update is an error.
 void RobustDataParallel::check_local_update() {
+  if (is_capturing(device_)) return;  // The host cannot read the parameters then.
   has_local_update_ = passes_->has_local_update();
   if (has_local_update_ == replicas_differ_) return;  // A comparison would show nothing new.
   const NamedTensors replicated = reducer_->replicated();
