@@ -40,8 +40,8 @@ def main() -> None:
     dist.all_reduce(loss, dist.ReduceOp.AVG)  # a single number: the plain average
     if rank == 0:
         print(f"loss {loss:.4f}")
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main()
+    dist.destroy_process_group()  # Gloo can deadlock if a DDP model outlives this call.

@@ -36,8 +36,8 @@ def main() -> None:
     if rank == 0:
         print(f"loss {loss:.4f}")
         print(f"steps in which each rank was left out: {robust.excluded}")
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main()
+    dist.destroy_process_group()  # Gloo can deadlock if a DDP model outlives this call.

@@ -41,8 +41,8 @@ def main() -> None:
     for record in robust.watch.ranks():
         if rank == 0 and record.verdict:
             print(f"{record}: {record.verdict}, suspect: {record.suspect_since is not None}")
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main()
+    dist.destroy_process_group()  # Gloo can deadlock if a DDP model outlives this call.

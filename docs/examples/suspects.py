@@ -37,8 +37,8 @@ def main() -> None:
     if rank == 0:
         for suspect in robust.suspects():
             print(f"{suspect} since step {suspect.suspect_since}, ignored: {suspect.ignored}")
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main()
+    dist.destroy_process_group()  # Gloo can deadlock if a DDP model outlives this call.

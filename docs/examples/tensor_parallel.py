@@ -40,8 +40,8 @@ def main() -> None:
     if rank == 0:
         print(f"loss {loss.item():.4f}")
         print(f"altered steps of each replica: {robust.altered}")
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main()
+    dist.destroy_process_group()  # Gloo can deadlock if a DDP model outlives this call.

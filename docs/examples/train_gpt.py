@@ -321,8 +321,8 @@ def main() -> None:
                     print(f"{name.replace('_', ' ')}: {robust.metrics()[f'byzccl/{name}']:.0f}")
             print("altered steps of each rank:", *robust.altered)
     dist.barrier()
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main()
+    dist.destroy_process_group()  # Gloo can deadlock if a DDP model outlives this call.

@@ -67,7 +67,8 @@ def load_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> N
                 own[key] = distribute_tensor(own[key], parameter.device_mesh, parameter.placements)
 
 
-def main() -> None:
+def main() -> int:
+    """Returns the exit code."""
     args = parse()
     device = torch.device("cpu" if args.cpu else f"cuda:{os.environ['LOCAL_RANK']}")
     if not args.cpu:
@@ -123,10 +124,11 @@ def main() -> None:
 
     robust.watch.close()  # On a GPU, this reads the reports of the last steps.
     dist.barrier()
-    dist.destroy_process_group()
-    if exit_code:
-        sys.exit(exit_code)
+    return exit_code
 
 
 if __name__ == "__main__":
-    main()
+    status = main()
+    dist.destroy_process_group()  # Gloo can deadlock if a DDP model outlives this call.
+    if status:
+        sys.exit(status)

@@ -39,8 +39,8 @@ def main() -> None:
     if rank == 0:
         print(f"healed ranks: {sorted({drift.rank for drift in drifts})}")
         print(f"accuracy {is_right.float().mean():.2f}")
-    dist.destroy_process_group()
 
 
 if __name__ == "__main__":
     main()
+    dist.destroy_process_group()  # Gloo can deadlock if a DDP model outlives this call.

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Runs the Python programs in docs/examples with the environment that torchrun sets."""
 
+import gc
 import io
 import json
 import os
@@ -10,13 +11,22 @@ import socket
 import sys
 from contextlib import redirect_stdout
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
 
 import ranks
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "docs" / "examples"
 RANKS = 5
+
+
+def destroy_after_the_model(destroy=dist.destroy_process_group):
+    """The other order deadlocks only now and then, so the order itself is checked."""
+    assert DistributedDataParallel not in map(type, gc.get_objects()), "a model outlives its group"
+    destroy()
 
 
 def output_of(name: str, *arguments: str, n: int = RANKS) -> str:
@@ -28,7 +38,8 @@ def output_of(name: str, *arguments: str, n: int = RANKS) -> str:
             RANK=str(rank), WORLD_SIZE=str(n), MASTER_ADDR="127.0.0.1", MASTER_PORT=port
         )
         sys.argv = [name, *arguments]
-        with redirect_stdout(io.StringIO()) as said:
+        in_order = patch.object(dist, "destroy_process_group", destroy_after_the_model)
+        with redirect_stdout(io.StringIO()) as said, in_order:
             runpy.run_path(str(EXAMPLES / name), run_name="__main__")
         return said.getvalue()
 

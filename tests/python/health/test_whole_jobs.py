@@ -109,6 +109,10 @@ def test_a_new_watch_continues_the_log_of_robustify(rank, tmp_path):
     assert start["k"] == 2 and [each["event"] for each in entries].count("step") == 2
 
 
+KEPT_GROUPS = []
+"""Gloo can deadlock if a DDP model has the last reference to a destroyed group."""
+
+
 @each_form
 @on_ranks(3, fresh=True, init=False, limit=120)
 def test_a_job_ends_quietly_in_any_order(rank, form, tmp_path):
@@ -117,6 +121,7 @@ def test_a_job_ends_quietly_in_any_order(rank, form, tmp_path):
         zip(itertools.cycle((5, 6)), itertools.permutations("dmc"))
     ):
         dist.init_process_group("gloo", f"file://{tmp_path}/{job}", rank=rank, world_size=3)
+        KEPT_GROUPS.append(dist.group.WORLD)
         ddp, owner, close = started(form)
         train(ddp, steps)
         dist.barrier()
@@ -128,6 +133,7 @@ def test_a_job_ends_quietly_in_any_order(rank, form, tmp_path):
 
 def test_a_rank_that_outlives_the_store_ends_quietly(capfd):
     def body(rank):
+        KEPT_GROUPS.append(dist.group.WORLD)
         ddp, robust, close = started("robustify")
         train(ddp, 6)  # The results of step 4 are due.
         dist.broadcast(server := torch.tensor(os.getpid()), 0)

@@ -103,14 +103,17 @@ def train(rank, store):
             model(x).square().mean().backward()
         optimizer.step()
     dist.barrier()
+
+def main(rank, store):
+    train(rank, store)
     dist.destroy_process_group()
 
 if "RANK" in os.environ:
-    train(int(os.environ["RANK"]), "env://")
+    main(int(os.environ["RANK"]), "env://")
 elif __name__ == "__main__":
     torch.optim.SGD([torch.ones(1) + 1])
     store = f"file://{os.getcwd()}/store"
-    torch.multiprocessing.start_processes(train, (store,), 2, start_method=sys.argv[1])
+    torch.multiprocessing.start_processes(main, (store,), 2, start_method=sys.argv[1])
 """
 RUN = "-m byzccl run --run-log run.jsonl --every 5 --on-fault raise code/train.py"
 
