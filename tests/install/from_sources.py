@@ -7,6 +7,7 @@ Each test compiles everything, and pip downloads its build tools. So only `make 
 from pathlib import Path
 
 from installed import (
+    BUILD_LIMIT,
     ROOT,
     build_sdist,
     cached,
@@ -26,7 +27,7 @@ def check_install(folder: Path, *what: str | Path) -> None:
         "TMPDIR": str(folder),
         "CCACHE_BASEDIR": str(folder),
     }
-    run(*command, cwd=folder, PYTHONPATH="", **reuse)
+    run(*command, cwd=folder, limit=BUILD_LIMIT, PYTHONPATH="", **reuse)
     check_installation(python)
 
 

@@ -12,13 +12,19 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build"
+BUILD_LIMIT = 3600
+"""The seconds for a command that may have to compile the whole package."""
 
 
-def run(*command: str | Path, cwd: Path | None = None, **environment: str) -> str:
-    """Returns a command's output, or fails with it. The environment's `bin` is first on PATH."""
+def run(*command: str | Path, cwd: Path | None = None, limit: int = 600, **environment: str) -> str:
+    """Returns a command's output, or fails with it. The environment's `bin` is first on PATH.
+
+    After `limit` seconds the command gets SIGTERM, on which torchrun also ends its ranks.
+    """
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    timeout = ["timeout", "--foreground", "--verbose", "--kill-after=60", limit]
     done = subprocess.run(
-        [str(word) for word in command],
+        [str(word) for word in (*timeout, *command)],
         cwd=cwd,
         env={**os.environ, "PATH": path, **environment},
         stdout=subprocess.PIPE,

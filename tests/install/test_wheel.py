@@ -13,6 +13,7 @@ import torch
 
 from installed import (
     BUILD,
+    BUILD_LIMIT,
     ROOT,
     cached,
     check_installation,
@@ -52,9 +53,9 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.copytree(BUILD, build, symlinks=True, ignore=shutil.ignore_patterns("tests", "examples"))
     (build / "CMakeCache.txt").unlink()
     command = [sys.executable, "-m", "pip", "wheel", "--no-build-isolation", "--no-deps"]
-    arguments = pip_settings(build.name)
+    arguments = [*pip_settings(build.name), "-w", folder, "."]
     try:
-        run(*command, *arguments, "-w", folder, ".", cwd=ROOT, CXX=cached("CMAKE_CXX_COMPILER"))
+        run(*command, *arguments, cwd=ROOT, limit=BUILD_LIMIT, CXX=cached("CMAKE_CXX_COMPILER"))
     finally:
         shutil.rmtree(build)
     [plain] = folder.glob("*.whl")
