@@ -53,6 +53,11 @@ _NOT_CLEAN = "Checkpoints are marked as possibly damaged while this lasts"
 _RETRIES = "The write is tried again in each step"
 _REPAIR_STORAGE = "Free some space, or correct the path or its permissions"
 _DECLARE = "If the parameter should differ between ranks, pass it to may_differ= or --may-differ"
+_FREEZE = "Freeze parameters that you do not train"
+MISSING_STATE = (
+    "A restarted process probably lacks state that take_step uses, such as a GradScaler or a "
+    "second optimizer. Pass it to train() as `state`"
+)
 _DIFFER = "the replicas differ in the values of the parameter {parameter} (ranks {groups})"
 _DEVICE = '{who} has a faulty device (verdict "device"). Evidence: {reason}'
 _DEVICE_ACTIONS = {
@@ -574,7 +579,15 @@ _PROTECTION = {
     "unguarded-parameters": Message(
         "no rule guards the gradients of {names}",
         _CONTINUES,
-        "{remedy}. Freeze parameters that you do not train",
+        {
+            "torch": "Call robustify on every DDP or fully_shard part of the model, after the last "
+            "fully_shard. DDP reduces only the parameters that were trainable when it was built. "
+            + _FREEZE,
+            "deepspeed": "ZeRO reduces only those that its optimizer trained from the start. "
+            + _FREEZE,
+            "megatron": "Megatron reduces only those that were trainable when its DDP was built. "
+            + _FREEZE,
+        },
     ),
     "parameters-outside-model": Message(
         "{optimizer} also steps parameters outside every robustified model, so no rule guards "
@@ -584,10 +597,19 @@ _PROTECTION = {
         "meant to train its own copy, give them a separate optimizer",
     ),
     "reduction-bypassed": Message(
-        "{event} although no rule has run since the last step, so nothing protects the model from "
-        "a bad rank",
-        _CONTINUES,
-        "{remedy}",
+        "{optimizer} has updated the model although no rule has run since the last step. These "
+        "gradients did not pass through byzccl's all-reduce, so nothing protects the model from a "
+        "bad rank",
+        "None. The update stays, and the replicas now differ unless other code averages them",
+        {
+            "torch": "Call the wrapped model and not its `module`, use backward() and not "
+            "autograd.grad(), and run the last backward pass of each step outside no_sync(). If "
+            "the ranks average their parameters instead, use "
+            "byzccl.integrations.local_sgd.RobustModelAverager, or RobustLocalSGD of "
+            "byzccl.integrations.accelerate",
+            "torchft": "With torchft, call the wrapped model and not its `module`, or average the "
+            "gradients with manager.allreduce()",
+        },
     ),
     "late-backward-pass": Message(
         "a backward pass under no_sync() has followed the last reduction of a step, so no rule has "
@@ -655,7 +677,13 @@ _PROTECTION = {
         "Use dense gradients, as with nn.Embedding(sparse=False)",
     ),
     "uneven-tokens": Message(
-        "{event}", "This is reported once", "Pack the texts into batches of similar length"
+        "only {voters} of {size} ranks have tokens in a step, which is too few for {rule}",
+        {
+            "zeros": "The other ranks vote with gradients of zeros, and may outvote them. This is "
+            "reported once",
+            "replaced": "That step uses {replacement}. This is reported once",
+        },
+        "Pack the texts into batches of similar length",
     ),
     "sum-taken-for-gradient": Message(
         "byzccl takes a floating-point sum of more than {most} elements for a gradient",
@@ -679,7 +707,7 @@ _MEMBERS = {
     "state-missing-after-rejoin": Message(
         "replicas differ again at step {at}, after a rejoin",
         "They are healed whenever they differ, which is slow",
-        "{cause}",
+        MISSING_STATE,
     ),
     "statistics-not-shared": Message(
         "each rank keeps running statistics of its own, so a restarted process does not get them "

@@ -44,6 +44,14 @@ def test_no_call_bypasses_the_table_or_lacks_a_value():
     ]
     assert said
     for call in said:
-        text = "".join(MESSAGES[call.args[0].value][:3])
-        needed = {name for _, name, *_ in Formatter().parse(text) if name}
-        assert needed == {keyword.arg for keyword in call.keywords}, ast.unparse(call)
+        given = {keyword.arg: keyword.value for keyword in call.keywords}
+        parts, texts, needed = MESSAGES[call.args[0].value][:3], [], set()
+        for part in parts:
+            if isinstance(part, str):
+                texts.append(part)
+                continue
+            needed.add("case")
+            case = given.get("case")
+            texts += [part[case.value]] if isinstance(case, ast.Constant) else part.values()
+        needed |= {name for _, name, *_ in Formatter().parse("".join(texts)) if name}
+        assert needed == given.keys(), ast.unparse(call)

@@ -9,14 +9,9 @@ import torch
 
 from byzccl._distributed.reduction_sequence import ReductionSequence
 from byzccl._elastic.transfer import Replica
-from byzccl._messages import say
+from byzccl._messages import MISSING_STATE, say
 from byzccl.communicator import Communicator
 from byzccl.errors import DriftError
-
-_CAUSE = (
-    "A restarted process probably lacks state that take_step uses, such as a GradScaler or a "
-    "second optimizer. Pass it to train() as `state`"
-)
 
 
 class Rechecks:
@@ -55,11 +50,11 @@ class Rechecks:
             if not self._replica.heal(ReductionSequence(self._communicator)):
                 return
         except DriftError as error:
-            raise DriftError(f"{error}. {_CAUSE}", error.drifts, error.camps) from None
+            raise DriftError(f"{error}. {MISSING_STATE}", error.drifts, error.camps) from None
         self._since = step
         if not self._has_warned:
             self._has_warned = True
-            say("state-missing-after-rejoin", at=step, cause=_CAUSE)
+            say("state-missing-after-rejoin", at=step)
 
     def close(self) -> None:
         if self._communicator is not None:

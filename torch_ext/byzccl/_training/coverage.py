@@ -19,17 +19,6 @@ from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import trainable_ids
 from byzccl._training import capture
 
-_ADVICE = (
-    "Call robustify on every DDP or fully_shard part of the model, after the last fully_shard. DDP "
-    "reduces only the parameters that were trainable when it was built"
-)
-
-_BYPASS_ADVICE = (
-    "Call the wrapped model and not its `module`, use backward() and not autograd.grad(), and run "
-    "the last backward pass of each step outside no_sync(). If the ranks average their parameters "
-    "instead, use byzccl.integrations.local_sgd.RobustModelAverager, or RobustLocalSGD of "
-    "byzccl.integrations.accelerate"
-)
 _STEPPED_VERSION = "_byzccl_stepped_version"
 """The attribute of a gradient that holds its version counter after the last optimizer step."""
 
@@ -149,8 +138,9 @@ def guard_by_backend() -> None:
 class Coverage:
     """Logs one warning for the unguarded parameters of some modules, and another if more appear."""
 
-    def __init__(self, roots: Iterable[torch.nn.Module], advice: str = _ADVICE) -> None:
-        self._advice = advice
+    def __init__(self, roots: Iterable[torch.nn.Module], framework: str = "torch") -> None:
+        """`framework` selects the advice of the message "unguarded-parameters"."""
+        self._framework = framework
         self._roots = [weakref.ref(root) for root in roots]
         self._checked: set[int] = set()
         self._named: set[tuple[int, str]] = set()
@@ -168,7 +158,7 @@ class Coverage:
         names = self._unguarded(roots, new.difference(*_guarded_ids())) if new else []
         self._checked = trainable
         if names:
-            say("unguarded-parameters", names=_listed(names), remedy=self._advice)
+            say("unguarded-parameters", names=_listed(names), case=self._framework)
 
     def _unguarded(self, roots: list[torch.nn.Module], ids: set[int]) -> list[str]:
         """Returns the names of the unguarded parameters in `ids` that no warning has named."""
@@ -262,7 +252,7 @@ def _check_idle(
     ]
     if new and _has_peers() and _has_values(new):
         idle.has_warned = True
-        warn_of_bypass(f"{type(optimizer).__name__} has applied gradients")
+        say("reduction-bypassed", optimizer=type(optimizer).__name__, case="torch")
 
 
 def _check_late(parameters: list[torch.Tensor], guarded: _Guarded) -> None:
@@ -285,11 +275,6 @@ def _has_values(gradients: list[torch.Tensor]) -> bool:
         return False
     local = map(to_local, gradients)
     return bool(torch.nn.utils.get_total_norm([g for g in local if not g.is_sparse], 1) != 0)
-
-
-def warn_of_bypass(event: str, advice: str = _BYPASS_ADVICE) -> None:
-    """Reports a step without a reduction. `event` says what has happened, as a clause."""
-    say("reduction-bypassed", event=event, remedy=advice)
 
 
 def warn_of_late_pass() -> None:

@@ -89,15 +89,16 @@ class TokenVotes:
         try:
             core_rule(robust.rule).plan(voters)
         except InvalidArgument:
-            few = f"only {voters} of {len(weights)} ranks have tokens in a step"
+            rule = robust.rule
             if robust.against == "attackers":  # A plain mean would give an attacker the step.
-                self._warn(f"{few}, so the others vote with zeros, and may outvote them")
+                self._warn("zeros", voters, len(weights), rule)
                 return False
-            rule, robust.rule = robust.rule, _C.rule_against("faults", voters)
-            self._warn(f"{few}, too few for {rule}, so that step uses {robust.rule}")
+            robust.rule = _C.rule_against("faults", voters)
+            self._warn("replaced", voters, len(weights), rule)
         return True
 
-    def _warn(self, event: str) -> None:
+    def _warn(self, case: str, voters: int, size: int, rule: object) -> None:
         if not self._has_warned and self._speaks:
-            say("uneven-tokens", event=event)
+            used = self._robust.rule
+            say("uneven-tokens", case=case, voters=voters, size=size, rule=rule, replacement=used)
         self._has_warned = True

@@ -254,9 +254,7 @@ class _Steps:
         is_zero = isinstance(optimizer, ZeROOptimizer)
         reduced = list(chain(*self._groups) if is_zero else engine.module.parameters())
         coverage.guard(engine, reduced, reducer.reductions)
-        self._coverage = coverage.Coverage(
-            [engine.module], "ZeRO reduces only those that its optimizer trained from the start"
-        )
+        self._coverage = coverage.Coverage([engine.module], "deepspeed")
         sizes: dict[int, int] = {}  # The hooks must not keep the engine alive.
         for parameter in (p for p in reduced if p.requires_grad):
             hook = parameter.register_post_accumulate_grad_hook(

@@ -135,9 +135,7 @@ def _master_weights(module: torch.nn.Module) -> list[torch.Tensor]:
 def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> None:
     """Runs the watch before each step, and refuses to finish gradients that no rule has seen."""
     coverage.guard(model, model.params_with_grad)
-    covered = coverage.Coverage(
-        [model.module], "Megatron reduces only those that were trainable when its DDP was built"
-    )
+    covered = coverage.Coverage([model.module], "megatron")
 
     @functools.cache
     def guard_master_weights() -> None:

@@ -21,7 +21,8 @@ from byzccl import _C, _robust
 from byzccl._health.may_differ import MayDiffer
 from byzccl._health.model import WeakModel
 from byzccl._health.settings import OnFault, settings_of
-from byzccl._training import coverage, setting
+from byzccl._messages import say
+from byzccl._training import setting
 from byzccl._training.voters import Voters
 from byzccl._watch.job import Selected
 from byzccl._watch.rule_traits import measures_ranks
@@ -309,11 +310,7 @@ class Robust(_robust.Robust):
         self._is_first_commit = False
         if self._group._idle_steps > _IDLE_STEPS and not self._has_warned:
             self._has_warned = True
-            coverage.warn_of_bypass(
-                "torchft commits steps",
-                "Call the wrapped model and not its `module`, or average the gradients with "
-                "manager.allreduce()",
-            )
+            say("reduction-bypassed", optimizer="an optimizer of torchft", case="torchft")
 
     def _check_measuring(self) -> None:
         voters = self.watch.voters
