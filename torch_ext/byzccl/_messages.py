@@ -56,7 +56,7 @@ _DECLARE = "If the parameter should differ between ranks, pass it to may_differ=
 _FREEZE = "Freeze parameters that you do not train"
 MISSING_STATE = (
     "A restarted process probably lacks state that take_step uses, such as a GradScaler or a "
-    "second optimizer. Pass it to train() as `state`"
+    "second optimizer. Pass it to Rendezvous.train() as `state`"
 )
 _DIFFER = "the replicas differ in the values of the parameter {parameter} (ranks {groups})"
 _DEVICE = '{who} has a faulty device (verdict "device"). Evidence: {reason}'
@@ -578,15 +578,15 @@ _PROTECTION = {
     ),
     "unguarded-parameters": Message(
         "no rule guards the gradients of {names}",
-        _CONTINUES,
+        "None. Unless other code reduces these gradients, training them makes the replicas differ",
         {
             "torch": "Call robustify on every DDP or fully_shard part of the model, after the last "
-            "fully_shard. DDP reduces only the parameters that were trainable when it was built. "
-            + _FREEZE,
-            "deepspeed": "ZeRO reduces only those that its optimizer trained from the start. "
-            + _FREEZE,
-            "megatron": "Megatron reduces only those that were trainable when its DDP was built. "
-            + _FREEZE,
+            "fully_shard. DDP reduces only the parameters that were trainable when it was built, "
+            f"so unfreeze them before that. {_FREEZE}",
+            "deepspeed": "DeepSpeed reduces only the parameters that its optimizer trained from "
+            f"the start, so unfreeze and add them before deepspeed.initialize(). {_FREEZE}",
+            "megatron": "Megatron reduces only the parameters that were trainable when its DDP was "
+            f"built, so unfreeze them before that. {_FREEZE}",
         },
     ),
     "parameters-outside-model": Message(
@@ -597,10 +597,11 @@ _PROTECTION = {
         "meant to train its own copy, give them a separate optimizer",
     ),
     "reduction-bypassed": Message(
-        "{optimizer} has updated the model although no rule has run since the last step. These "
-        "gradients did not pass through byzccl's all-reduce, so nothing protects the model from a "
-        "bad rank",
-        "None. The update stays, and the replicas now differ unless other code averages them",
+        "{optimizer} has updated the model although no rule has run since the previous step. "
+        "These gradients did not pass through byzccl's all-reduce, so nothing protects the model "
+        "from a bad rank",
+        "None. The update stays. Unless other code averages the gradients or the parameters, the "
+        "replicas now differ, and only earlier checkpoints are sound",
         {
             "torch": "Call the wrapped model and not its `module`, use backward() and not "
             "autograd.grad(), and run the last backward pass of each step outside no_sync(). If "
@@ -679,9 +680,9 @@ _PROTECTION = {
     "uneven-tokens": Message(
         "only {voters} of {size} ranks have tokens in a step, which is too few for {rule}",
         {
-            "zeros": "The other ranks vote with gradients of zeros, and may outvote them. This is "
-            "reported once",
-            "replaced": "That step uses {replacement}. This is reported once",
+            "zeros": "The ranks without tokens contribute zeros, which may shrink the update to "
+            "zero. Later cases are not reported",
+            "replaced": "That step uses {replacement}. Later cases are not reported",
         },
         "Pack the texts into batches of similar length",
     ),
