@@ -21,7 +21,8 @@ set(slow_under_tsan attack_transport_test beside_capture_test c_api_test collect
   planned_test)
 
 # TSan runs the tests with threads. Here the emulator starts them, for the lanes of kernels.
-set(threads_within fused_all_reduce_test fused_mixes_test pairwise_kernels_test)
+set(threads_within fused_all_reduce_test fused_mixes_test pairwise_kernels_test
+  result_check_kernels_test)
 # Five only include a header of threaded code, and the ranks of two are processes.
 set(without_threads centered_clipping_test mda_test projector_test threat_test votes_test
   fused_processes_test peer_memory_test)

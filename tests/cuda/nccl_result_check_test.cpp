@@ -13,6 +13,7 @@
 #include "benchmarks/gpu/graph.hpp"
 #include "support/catch.hpp"
 #include "support/checked_steps.hpp"
+#include "support/sanitizers.hpp"
 #include "support/scripted_transport.hpp"
 #include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
@@ -68,6 +69,7 @@ class DamagedSummaries final : public test::ScriptedTransport {
 
 void train(const CheckedJob& job, bool alters_results, const std::function<void(Trainer&)>& body) {
   const test::Devices devices(job.ranks);
+  const test::FewLanes lanes;
   const auto on_rank = [&](test::NcclRank& rank) {
     std::atomic<int> countdown = -1;
     const LinkDefect defect{
@@ -89,7 +91,7 @@ TEST_CASE("devices discard a harmful sum, also in a replay, and keep the next on
   const std::string path =
       GENERATE("sketched", "sketched, planned", "sketched, planned, scatters",
                "sketched, planned, voters", "sketched, planned, parts", "sketched, history");
-  const bool alters_results = GENERATE(false, true);
+  const bool alters_results = test::kTsan || GENERATE(false, true);
   CAPTURE(path, alters_results);
   const bool is_flat = CheckedJob(path).ranks == 3;
   const CheckedJob job(path, is_flat ? 3 : 2);
@@ -118,6 +120,7 @@ TEST_CASE("devices discard a harmful sum, also in a replay, and keep the next on
 TEST_CASE("a summary that all devices get damaged costs one step, and blames no rank") {
   const CheckedJob job("sketched, planned", GENERATE(2, 3));
   const test::Devices devices(job.ranks);
+  const test::FewLanes lanes;
   const auto on_rank = [&](test::NcclRank& rank) {
     const auto link = std::make_shared<DamagedSummaries>(rank);
     const cuda::Stream stream;

@@ -14,6 +14,7 @@
 #include <thread>
 
 #include "csrc/scheduler/scheduler.hpp"
+#include "support/sanitizers.hpp"
 #include "support/stack.hpp"
 
 namespace byzccl::test {
@@ -56,7 +57,7 @@ bool same_bits(const std::vector<double>& a, const std::vector<double>& b) {
 }  // namespace
 
 void run(int n, const std::function<void(int)>& fn, std::chrono::seconds limit) {
-  const Watchdog watchdog(limit);
+  const Watchdog watchdog(kTsan ? 4 * limit : limit);  // ctest's timeout has the same factor.
   std::mutex mutex;
   std::exception_ptr first;
   std::vector<Thread> threads;

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "csrc/device/cuda/stream_pair.hpp"
+#include "cuda_on_cpu/device.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 
 namespace byzccl::test {
@@ -25,6 +26,24 @@ class Devices {
   ~Devices() { cuda_on_cpu::machine() = {}; }
   Devices(const Devices&) = delete;
   Devices& operator=(const Devices&) = delete;
+};
+
+/// Under TSan, runs one block at a time on fibers until the end of a test. Each synchronization
+/// costs TSan time for every lane that exists. It still finds races between streams and hosts, but
+/// none within a kernel, which the kernel's own test must cover.
+class FewLanes {
+ public:
+  FewLanes() {
+    if (!cuda_on_cpu::kThreadSanitizer) return;
+    cuda_on_cpu::device().os_threads = false;
+    cuda_on_cpu::device().resident = 1;
+  }
+  ~FewLanes() { cuda_on_cpu::device() = before_; }
+  FewLanes(const FewLanes&) = delete;
+  FewLanes& operator=(const FewLanes&) = delete;
+
+ private:
+  const cuda_on_cpu::Device before_ = cuda_on_cpu::device();
 };
 
 /// Sets an environment variable until the end of a test.
