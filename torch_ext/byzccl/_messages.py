@@ -624,6 +624,12 @@ _PROTECTION = {
         _CONTINUES,
         "To reduce over replicas, give robustify the whole mesh",
     ),
+    "unguarded-all-reduce": Message(
+        'the custom all-reduce of "{module}" did not use the process group that FSDP passed to it. '
+        "If it averages the gradients in another way, the rule cannot exclude a bad one",
+        _CONTINUES,
+        "Remove the call of set_custom_all_reduce(), because byzccl reduces over the replicas",
+    ),
     "separate-selections": Message(
         "HSDP selects separately for the parameter group {group!r} and others like it, not once "
         "for the whole model, because {reason}",

@@ -366,6 +366,24 @@ def test_an_all_reduce_hook_behind_the_rule(rank, caplog):
     assert caplog.text.count('an all-reduce hook was set on "2" after robustify') == 1
 
 
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="older FSDP has no custom all-reduce")
+@pytest.mark.parametrize("has_own_group", [False, True])
+@on_ranks(3)
+def test_a_custom_all_reduce_ahead_of_the_rule(rank, caplog, has_own_group):
+    def all_reduce(tensor, group, op):
+        dist.all_reduce(tensor, op, dist.group.WORLD if has_own_group else group)
+
+    model = sharded(mesh=init_device_mesh("cpu", (3, 1), mesh_dim_names=("r", "s")))
+    model[2].set_custom_all_reduce(all_reduce)
+    byzccl.robustify(model, "median")
+    model[2].register_full_backward_pre_hook(lambda _, x: (x[0] * (1e9 if rank == 1 else 1),))
+    for step in range(2):
+        once(model, rank, step)
+    assert (model[2].weight.grad.to_local().norm() > 1e3) == has_own_group
+    warned_of = re.findall(r'\[unguarded-all-reduce\].*?"(.*?)"', caplog.text)
+    assert warned_of == (["2"] if has_own_group else [])
+
+
 @on_ranks(1)
 def test_a_private_name_that_torch_lacks_is_an_error():
     for name in (

@@ -30,11 +30,13 @@ class Unreduced(dist.ProcessGroup):
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         super().__init__(group.rank(), group.size())  # type: ignore[call-arg]
+        self.was_called = False
 
     def allreduce(  # type: ignore[override]
         self, tensors: list[torch.Tensor], options: Any = None
     ) -> None:
         """Sends nothing. For SUM it scales the tensors as if all replicas' gradients were equal."""
+        self.was_called = True
         if options.reduceOp == ReduceOp.SUM:
             for tensor in tensors:
                 tensor.mul_(self.size())
@@ -63,12 +65,14 @@ class Replicas:
         """Copies of the sent gradients, in steps in which the watch measures distances."""
         self._reasons: set[str] = set()
         """These reasons for selecting by parameter group have been logged."""
+        self._has_warned_of_bypass = False
 
     def reduce(self, group: ParameterGroup, buffer: torch.Tensor) -> None:
         """Queues the gradient for the selection at the end of the backward pass.
 
         If the gradient is needed earlier, the rule selects for it separately, right here.
         """
+        self._warn_if_bypassed(group)
         if buffer.is_cuda:
             # Up to torch 2.14 FSDP may free the buffer while this stream still reads it, and the
             # next reduction would overwrite it.
@@ -89,6 +93,15 @@ class Replicas:
             wait = self._selections.start(group.name, self._communicator, sent)
             if wait() and packing is not None:
                 packing.unpack(sent, buffer)
+
+    def _warn_if_bypassed(self, group: ParameterGroup) -> None:
+        """A custom all-reduce that ignores FSDP's process group leaves the rule only its mean."""
+        if not isinstance(unreduced := group.replicate_group, Unreduced):
+            return
+        was_called, unreduced.was_called = unreduced.was_called, False
+        if not was_called and not self._has_warned_of_bypass:
+            self._has_warned_of_bypass = True
+            say("unguarded-all-reduce", module=group.name)
 
     def _send(self) -> None:
         """Adds the most recently reduced gradient to the exchange, which starts to send it."""
