@@ -49,7 +49,7 @@ class Message(NamedTuple):
 
 SELFTEST = "Run `byzccl doctor --selftest` on the same hosts, under the same launcher"
 _CONTINUES = "Training continues"
-_NOT_CLEAN = "Checkpoints are marked as possibly damaged while this lasts"
+_NOT_CLEAN = "byzccl recommends no checkpoint that is saved while this lasts"
 _RETRIES = "The write is tried again in each step"
 _REPAIR_STORAGE = "Free some space, or correct the path or its permissions"
 _DECLARE = "If the parameter should differ between ranks, pass it to may_differ= or --may-differ"
@@ -81,7 +81,7 @@ _DEVICES = {
         '{who} computed a wrong result (verdict "transient"). Evidence: {reason}',
         "Training continues with this rank's gradient, which may be wrong too. Further errors "
         "will confirm the device as faulty",
-        "Note the host",
+        "Note the host, and keep your older checkpoints, which you will need if that happens",
         "verdict",
     ),
     "software-error": Message(
@@ -140,14 +140,14 @@ _COLLECTIVES = {
     ),
     "wrong-collective": Message(
         'a collective gave a wrong result (verdict "collective"). Evidence: {reason}',
-        "No device is blamed, and later checkpoints are marked as possibly damaged",
+        "No device is blamed, and later checkpoints may be damaged",
         SELFTEST + ". {restart}",
         "collective",
         repeat=Repeat.ONCE,
     ),
     "wrong-collective-again": Message(
         'a collective gave a wrong result again (verdict "collective"). Evidence: {reason}',
-        "No device is blamed, and later checkpoints are marked as possibly damaged",
+        "No device is blamed, and later checkpoints may be damaged",
         SELFTEST + ". {restart}",
         "collective",
         repeat=Repeat.ONCE,
@@ -163,9 +163,9 @@ _COLLECTIVES = {
         "the reduction of the gradients was wrong: {reason} (wrong sums so far: {wrong_sums})",
         {
             "small": "The optimizer got this result, because byzccl discards only errors that are "
-            "larger than a gradient. Later checkpoints are marked as possibly damaged",
+            "larger than the norm of the terms. Later checkpoints may be damaged",
             "observed": "The optimizer got this result, because enforce is False. Later "
-            "checkpoints are marked as possibly damaged",
+            "checkpoints may be damaged",
         },
         SELFTEST + ". {restart}",
         "collective",
@@ -203,10 +203,13 @@ _MODEL = {
     ),
     "replica-mismatch": Message(
         "the replica of {who} differs from most in the values of the parameter {parameter}",
-        {"healed": "byzccl will overwrite it with the majority's copy", "kept": _NOT_CLEAN},
         {
-            "healed": "Discard the checkpoints that this rank has saved since the last check. "
-            + _DECLARE,
+            "healed": "byzccl will overwrite it with the majority's copy, and training continues",
+            "kept": _NOT_CLEAN,
+        },
+        {
+            "healed": "Discard the checkpoints that this rank has saved since the last check that "
+            "passed. " + _DECLARE,
             "kept": _DECLARE + ". Otherwise repair it with byzccl.check_replicas(), or stop the "
             "job. {restart}",
         },
@@ -259,8 +262,8 @@ _GRADIENTS = {
     "suspect-rank": Message(
         "{who} {reason}",
         {
-            "reported": "The rank is now a suspect. The rule clips or excludes its gradient only "
-            "in the steps in which it is an outlier",
+            "reported": "Training continues, and the rank is now a suspect. The rule clips or "
+            "excludes its gradient in each step in which it is an outlier",
             "ignored": "Its gradient is ignored until it is released",
             "weak": "None, because either it is faulty, or its data differ",
             "excess": "None; {count} are suspects now, which is more than {rule} tolerates",
@@ -398,8 +401,8 @@ _COVERAGE = {
     ),
     "check-missed": Message(
         "{checks} missed, because {reason}",
-        "Later ones are still tried",
-        "If it recurs, look for a slow rank or store",
+        "Training continues unchanged. byzccl recommends no newer checkpoint until a check passes",
+        "If it recurs, look for a straggler or an overloaded rendezvous store",
         "missed",
     ),
     "checks-resumed": Message("the devices are checked again", level=INFO),
@@ -539,7 +542,7 @@ _PROTECTION = {
     "too-few-voters": Message(
         "{threat} uses the plain mean, and cannot identify an outlier",
         _CONTINUES,
-        "Use at least {least}, which it takes to outvote a bad one",
+        "To exclude outliers, use at least {least}, so that a majority can outvote a bad one",
     ),
     "guarded-share": Message(
         "a rule guards {share} of the trainable parameters of this model with experts: {parts}. If "
@@ -755,12 +758,15 @@ _LIBRARY = {
         "a part of the result was not the same on all ranks", "That part is repaired", _TEST_LINKS
     ),
     "check-damaged": Message(
-        "a link has altered the check of a result", "The intact checks decide", _TEST_LINKS
+        "a link has altered the check of a result",
+        "The ranks check each all-reduce with redundant messages, and have used the intact ones. "
+        "This damage does not affect the model",
+        _TEST_LINKS,
     ),
     "replicas-healed": Message(
         "check_replicas() has found replicas that differ",
         "They were overwritten with the majority's copy",
-        "Discard the checkpoints that those ranks have saved since the last check",
+        "Discard the checkpoints that those ranks have saved since the last check that passed",
     ),
     "ranks-lost": Message("ranks are lost under survive=True", _CONTINUES, "Inspect their hosts"),
     "too-many-lost": Message(

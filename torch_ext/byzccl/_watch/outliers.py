@@ -56,7 +56,7 @@ def reason(record: RankRecord, m: int) -> str:
     else:
         said = "sent a gradient that is not finite"
         if not record.bad_parameter:
-            said += " or cannot be squared"
+            said += " or whose norm overflows"
             if record.deviating_parameter:
                 said += f" in {record.deviating_parameter}"
         else:
