@@ -188,7 +188,7 @@ def test_parameters_that_deepspeed_does_not_reduce_are_named_once(caplog):
         net.bias.requires_grad_(True)
         train(engine)
         assert caplog.text.count("no rule guards the gradients of bias. ") == 1
-        assert "What to do: ZeRO reduces" in caplog.text
+        assert "What to do: DeepSpeed reduces only the parameters" in caplog.text
 
     torchrun(body)
 
