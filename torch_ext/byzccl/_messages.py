@@ -49,7 +49,7 @@ class Message(NamedTuple):
 
 SELFTEST = "Run `byzccl doctor --selftest` on the same hosts, under the same launcher"
 _CONTINUES = "Training continues"
-_NOT_CLEAN = "byzccl recommends no checkpoint that is saved while this lasts"
+_NOT_CLEAN = "byzccl will not recommend the checkpoints that are saved while this lasts"
 _RETRIES = "The write is tried again in each step"
 _REPAIR_STORAGE = "Free some space, or correct the path or its permissions"
 _DECLARE = "If the parameter should differ between ranks, pass it to may_differ= or --may-differ"
@@ -226,8 +226,8 @@ _MODEL = {
     "replicas-split": Message(
         _DIFFER,
         f"No majority agrees, so nothing is overwritten. {_NOT_CLEAN}",
-        _DECLARE + ". Otherwise make sure that the ranks start from the same values, reduce its "
-        "gradient and have the same settings. {restart}",
+        _DECLARE + ". Otherwise make sure that the ranks start from the same values, all-reduce "
+        "its gradient and have the same settings. {restart}",
         "tie",
         repeat=Repeat.ONCE,
     ),
