@@ -99,12 +99,15 @@ std::vector<LatenessDispute> lateness_disputes_in(const Statements& words) {
 }
 
 bool may_be_decided(const std::vector<int>& suspects, const Statements& words) {
-  const std::vector<LatenessDispute> disputes = lateness_disputes_in(words);
-  return std::any_of(disputes.begin(), disputes.end(),
-                     [&](const LatenessDispute& one) { return one.suspects() == suspects; }) &&
-         std::any_of(words.present.begin(), words.present.end(), [&](const auto& entry) {
-           return entry.second == Presence::kWaits && !words.awaited.contains(entry.first);
-         });
+  return std::ranges::any_of(lateness_disputes_in(words), [&](const LatenessDispute& dispute) {
+    const FaultReport& accusation = words.fault_reports.at(dispute.by);
+    const auto may_confirm = [&](const auto& entry) {
+      const auto& [rank, presence] = entry;
+      return presence == Presence::kWaits &&
+             (!words.awaited.contains(rank) || calls_late(accusation, rank));
+    };
+    return dispute.suspects() == suspects && std::ranges::any_of(words.present, may_confirm);
+  });
 }
 
 std::string explain(const LatenessDispute& dispute, const Statements& words,

@@ -44,7 +44,9 @@ struct LatenessDispute {
 std::vector<LatenessDispute> lateness_disputes_in(const Statements& words);
 
 /// Whether `suspects` are the two sides of a dispute that a third rank may still decide. A waiting
-/// rank reports which peer it waits for after half of the timeout.
+/// rank reports which peer it waits for after half of the timeout. That answer is not final if the
+/// accuser misses this rank too: NCCL completes the messages of a batch together, so the answer
+/// names an arbitrary peer of the batch, and only the rank's fault report lists them all.
 bool may_be_decided(const std::vector<int>& suspects, const Statements& words);
 
 /// Describes the claims of both sides.

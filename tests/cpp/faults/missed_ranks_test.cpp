@@ -31,6 +31,20 @@ TEST_CASE("a rank that answers is late if two say so, and is named with one that
   CHECK(suspects_of({of_two, {{1, Presence::kHere}}}, 2) == Ranks{1});  // no other rank can confirm
 }
 
+TEST_CASE("a dispute stays open until a rank that waits in the same batch has reported") {
+  Statements words{{{1, {Kind::kTimedOut, {0}, "", true}}}, {}};
+  words.fault_reports[1].has_waited = true;
+  words.add(0, {Presence::kHere});
+  words.add(2, {Presence::kWaits, 1});
+  CHECK_FALSE(may_be_decided({0, 1}, words));
+  words.fault_reports[1].peers = {0, 2};
+  REQUIRE(suspects_of(words, 3) == Ranks{0, 1});
+  CHECK(may_be_decided({0, 1}, words));
+  words.present.erase(2);
+  words.fault_reports[2] = {Kind::kTimedOut, {0, 1}, "", true};
+  CHECK(suspects_of(words, 3) == Ranks{0});
+}
+
 TEST_CASE("a rank that admits being behind is named alone, whichever way it says so") {
   const FaultReport on_all{.kind = Kind::kTimedOut, .peers = {}, .everybody = true};
   const FaultReport accusation = GENERATE(false, true) ? on_all : FaultReport{Kind::kTimedOut, {1}};
