@@ -40,6 +40,9 @@ class Message(NamedTuple):
     """The `event` of its entry in the run log; empty if it has none."""
     level: int = WARNING
     repeat: Repeat = Repeat.ALWAYS
+    alarm: str = ""
+    """The title under which `top` and `report` show it. It is empty unless the model, the hardware
+    or the protection needs an operator's attention, so a healthy job has no alarm."""
 
     def text(self, values: Mapping[str, Any]) -> str:
         parts = {"": self.seen, "Action taken: ": self.action, "What to do: ": self.advice}
@@ -69,13 +72,16 @@ _DEVICE_ACTIONS = {
 }
 
 _DEVICES = {
-    "faulty-device": Message(_DEVICE, _DEVICE_ACTIONS, "Remove its host. {restart}", "verdict"),
+    "faulty-device": Message(
+        _DEVICE, _DEVICE_ACTIONS, "Remove its host. {restart}", "verdict", alarm="Faulty device"
+    ),
     "faulty-shard-owner": Message(
         _DEVICE,
         _DEVICE_ACTIONS,
         "Stop the job now, because the device still owns a shard of the parameters and can destroy "
         "the model. Remove its host. {restart}",
         "verdict",
+        alarm="Faulty device",
     ),
     "transient-error": Message(
         '{who} computed a wrong result (verdict "transient"). Evidence: {reason}',
@@ -83,12 +89,14 @@ _DEVICES = {
         "will confirm the device as faulty",
         "Note the host, and keep your older checkpoints, which you will need if that happens",
         "verdict",
+        alarm="Wrong result",
     ),
     "software-error": Message(
         'results on {who} differ because of software (verdict "software"). Evidence: {reason}',
         "No device is blamed",
         "Correct the kernel, the code or the setting that the evidence identifies",
         "verdict",
+        alarm="Software differs",
     ),
     "unusual-data": Message(
         '{who} has unusual gradients but a sound device (verdict "data"). Evidence: {reason}',
@@ -115,6 +123,7 @@ _DEVICES = {
         "None, because the ranks have not compared enough checks to confirm a fault",
         "Note the host, and run the job's next checks with save_operands",
         repeat=Repeat.ONCE,
+        alarm="Wrong result",
     ),
     "faulty-device-present": Message(
         "{machine} was confirmed as faulty at step {since}, and is still in this job, running "
@@ -122,11 +131,13 @@ _DEVICES = {
         "Its gradient is used until the fault is confirmed again",
         "Remove the host. If it was repaired, call robust.watch.release() or start a new run log",
         repeat=Repeat.ONCE,
+        alarm="Faulty host in the job",
     ),
     "excluded-host-present": Message(
         "{hosts} is still in this job, although {path} lists it as faulty",
         _CONTINUES,
         "Remove the host from the job or, if it was repaired, from the file",
+        alarm="Faulty host in the job",
     ),
     "probe-summary": Message("a probe finds {healthy} of {count} ranks healthy", level=INFO),
 }
@@ -137,6 +148,7 @@ _COLLECTIVES = {
         "Those sums were discarded, so they have not harmed the model",
         SELFTEST,
         repeat=Repeat.ONCE,
+        alarm="Wrong sums",
     ),
     "wrong-collective": Message(
         'a collective gave a wrong result (verdict "collective"). Evidence: {reason}',
@@ -144,6 +156,7 @@ _COLLECTIVES = {
         SELFTEST + ". {restart}",
         "collective",
         repeat=Repeat.ONCE,
+        alarm="Wrong collective",
     ),
     "wrong-collective-again": Message(
         'a collective gave a wrong result again (verdict "collective"). Evidence: {reason}',
@@ -151,6 +164,7 @@ _COLLECTIVES = {
         SELFTEST + ". {restart}",
         "collective",
         repeat=Repeat.ONCE,
+        alarm="Wrong collective",
     ),
     "sum-discarded": Message(
         "the reduction of the gradients was wrong: {reason} (wrong sums so far: {wrong_sums})",
@@ -158,6 +172,7 @@ _COLLECTIVES = {
         SELFTEST + ", to find the faulty link",
         "discarded",
         repeat=Repeat.TENFOLD,
+        alarm="Discarded sums",
     ),
     "wrong-sum-kept": Message(
         "the reduction of the gradients was wrong: {reason} (wrong sums so far: {wrong_sums})",
@@ -170,6 +185,7 @@ _COLLECTIVES = {
         SELFTEST + ". {restart}",
         "collective",
         repeat=Repeat.TENFOLD,
+        alarm="Wrong collective",
     ),
     "non-finite-discarded": Message(
         "too many ranks had a gradient that is not finite (discarded sums so far: "
@@ -178,12 +194,14 @@ _COLLECTIVES = {
         "If this recurs, check the data and the learning rate",
         "discarded",
         repeat=Repeat.TENFOLD,
+        alarm="Discarded sums",
     ),
     "not-learning": Message(
         "the job is not learning: {discarded} of the last {steps} steps had a discarded gradient",
         "Training continues, but the optimizer applies only its momentum and weight decay there",
         "Stop the job, and correct the cause that the earlier warnings give",
         "not_learning",
+        alarm="The job is not learning",
     ),
 }
 
@@ -194,12 +212,14 @@ _MODEL = {
         "Stop the job, and look for the cause in its data, its learning rate or its precision. "
         "{restart}",
         "unsound",
+        alarm="The model is not finite",
     ),
     "other-group-failed": Message(
         "{who}, with another part of the model, failed the check of {source}",
         _NOT_CLEAN,
         "Read the warning that the first of them has logged. {restart}",
         "unsound",
+        alarm="A check has failed",
     ),
     "replica-mismatch": Message(
         "the replica of {who} differs from most in the values of the parameter {parameter}",
@@ -214,6 +234,7 @@ _MODEL = {
             "job. {restart}",
         },
         "damaged",
+        alarm="Damaged replica",
     ),
     "replica-changed": Message(
         _DIFFER,
@@ -222,6 +243,7 @@ _MODEL = {
         _DECLARE + ". Otherwise correct the program. {restart}",
         "differs",
         repeat=Repeat.ONCE,
+        alarm="The replicas differ",
     ),
     "replicas-split": Message(
         _DIFFER,
@@ -230,6 +252,7 @@ _MODEL = {
         "its gradient and have the same settings. {restart}",
         "tie",
         repeat=Repeat.ONCE,
+        alarm="The replicas differ",
     ),
     "replica-rounding": Message(
         _DIFFER + ". The difference is within rounding",
@@ -239,12 +262,16 @@ _MODEL = {
         repeat=Repeat.ONCE,
     ),
     "replica-repaired": Message(
-        "check_replicas() has healed {place} on {who}", event="damaged", level=INFO
+        "check_replicas() has healed {place} on {who}",
+        event="damaged",
+        level=INFO,
+        alarm="Damaged replica",
     ),
     "repair-failed": Message(
         "this rank's replica stays damaged until the next check: {error}",
         "That check will try the repair again",
         "Discard the checkpoints that this rank saves until then",
+        alarm="Damaged replica",
     ),
     "unmatched-declaration": Message(
         "{keyword} has {entry}, which matches none of this rank's parameters, such as {example}",
@@ -271,6 +298,7 @@ _GRADIENTS = {
         },
         "Unless a check finds its device faulty, inspect its data",
         "suspect",
+        alarm="Suspect",
     ),
     "too-many-suspects": Message(
         _EXCESS,
@@ -281,6 +309,7 @@ _GRADIENTS = {
             "to byzccl.watch(robust, ...) on every rank",
         },
         "exceeded",
+        alarm="Too many suspects",
     ),
     "outlier-gradient": Message(
         _OUTLIER,
@@ -305,6 +334,7 @@ _GRADIENTS = {
         "None, because byzccl cannot exclude the cause",
         "Stop the job, and look for the cause in its data, its learning rate or its precision",
         "stalled",
+        alarm="The job is not learning",
     ),
     "frequent-outliers": Message(
         "{rule} has altered {altered} of {steps} steps{place}, for outliers of {who}",
@@ -404,12 +434,14 @@ _COVERAGE = {
         "Training continues unchanged. byzccl recommends no newer checkpoint until a check passes",
         "If it recurs, look for a straggler or an overloaded rendezvous store",
         "missed",
+        alarm="Checks are missing",
     ),
     "checks-resumed": Message("the devices are checked again", level=INFO),
     "no-steps": Message(
         "verification completes no check, because {cause}",
         "Training continues, and no step is clean",
         "See docs/reference/steps.md for how steps are counted",
+        alarm="Checks are missing",
     ),
     "further-optimizer": Message("the updates of a further {optimizer} {effect}", level=INFO),
     "watch-closed": Message(
@@ -418,6 +450,7 @@ _COVERAGE = {
         "Keep the watch open, or open another with byzccl.watch()",
         "ended",
         repeat=Repeat.ONCE,
+        alarm="Checks are missing",
     ),
     "graph-not-verified": Message(
         "no more steps are verified, because a CUDA graph replays them",
@@ -426,6 +459,7 @@ _COVERAGE = {
         "its verifies_next_step is true",
         "ended",
         repeat=Repeat.ONCE,
+        alarm="Checks are missing",
     ),
     "probes-unscheduled": Message(
         "probe_every has no effect from now on, because {reason}",
@@ -433,6 +467,7 @@ _COVERAGE = {
         "Call robust.probe(loss, batch) on all ranks between two steps instead",
         "ended",
         repeat=Repeat.ONCE,
+        alarm="Checks are missing",
     ),
     "probes-ended": Message(
         "no more probes run, because {reason}",
@@ -440,6 +475,7 @@ _COVERAGE = {
         "Remove that cause, or use verify_every",
         "ended",
         repeat=Repeat.ONCE,
+        alarm="Checks are missing",
     ),
     "probes-need-replicas": Message(
         "probe_every has no effect with fewer than three replicas",
@@ -451,12 +487,14 @@ _COVERAGE = {
         "The watch goes on with the next steps",
         "Report the traceback as a bug",
         level=ERROR,
+        alarm="Error in the watch",
     ),
     "callback-error": Message(
         "on_suspect has raised, which cannot stop the replays of a graph",
         _CONTINUES,
         "Let the function set a flag that your loop reads",
         level=ERROR,
+        alarm="Error in the watch",
     ),
 }
 
@@ -471,12 +509,14 @@ _FILES = {
         "confirmed as faulty",
         "It is loaded all the same",
         "{restart}",
+        alarm="The loaded checkpoint may be damaged",
     ),
     "loading-after-wrong-collective": Message(
         "this checkpoint may be damaged, because it was saved after a collective was wrong at step "
         "{since}",
         "It is loaded, but no step of this run is clean",
         "{restart}",
+        alarm="The loaded checkpoint may be damaged",
     ),
     "state-absent": Message(
         "{checkpoint} holds no state of byzccl{place}",
@@ -520,7 +560,10 @@ _FILES = {
     ),
     "log-not-written": Message("{path} cannot be written: {error}", _RETRIES, _REPAIR_STORAGE),
     "host-not-listed": Message(
-        "{hosts} could not be added to {path}: {error}", _RETRIES, _REPAIR_STORAGE
+        "{hosts} could not be added to {path}: {error}",
+        _RETRIES,
+        _REPAIR_STORAGE,
+        alarm="The exclude file lacks a faulty host",
     ),
     "exclude-file-unusable": Message(
         "the exclude file {path} cannot be {problem}",
@@ -578,6 +621,7 @@ _PROTECTION = {
         },
         SELFTEST + ". With verify_every, the next verified step says which checkpoint to trust",
         repeat=Repeat.TENFOLD,
+        alarm="Wrong sums",
     ),
     "unguarded-parameters": Message(
         "no rule guards the gradients of {names}",
@@ -591,6 +635,7 @@ _PROTECTION = {
             "megatron": "Megatron reduces only the parameters that were trainable when its DDP was "
             f"built, so unfreeze them before that. {_FREEZE}",
         },
+        alarm="Gradients bypass the rule",
     ),
     "parameters-outside-model": Message(
         "{optimizer} also steps parameters outside every robustified model, so no rule guards "
@@ -614,12 +659,14 @@ _PROTECTION = {
             "torchft": "With torchft, call the wrapped model and not its `module`, or average the "
             "gradients with manager.allreduce()",
         },
+        alarm="Gradients bypass the rule",
     ),
     "late-backward-pass": Message(
         "a backward pass under no_sync() has followed the last reduction of a step, so no rule has "
         "seen its gradients, and the replicas will differ",
         _CONTINUES,
         "Run the last backward pass of each step outside no_sync()",
+        alarm="Gradients bypass the rule",
     ),
     "unguarded-hook": Message(
         'an all-reduce hook was set on "{module}" after robustify, and no rule guards what it adds '
@@ -718,6 +765,7 @@ _MEMBERS = {
         "replicas differ again at step {at}, after a rejoin",
         "They are healed whenever they differ, which is slow",
         MISSING_STATE,
+        alarm="The replicas differ",
     ),
     "statistics-not-shared": Message(
         "each rank keeps running statistics of its own, so a restarted process does not get them "
@@ -752,27 +800,38 @@ _LIBRARY = {
         "If it recurs, inspect that rank's data loader and host",
     ),
     "message-resent": Message(
-        "a link has altered a message", "The damaged copy is not used", _TEST_LINKS
+        "a link has altered a message",
+        "The damaged copy is not used",
+        _TEST_LINKS,
+        alarm="Altered messages",
     ),
     "result-resent": Message(
-        "a part of the result was not the same on all ranks", "That part is repaired", _TEST_LINKS
+        "a part of the result was not the same on all ranks",
+        "That part is repaired",
+        _TEST_LINKS,
+        alarm="Altered messages",
     ),
     "check-damaged": Message(
         "a link has altered the check of a result",
         "The ranks check each all-reduce with redundant messages, and have used the intact ones. "
         "This damage does not affect the model",
         _TEST_LINKS,
+        alarm="Altered messages",
     ),
     "replicas-healed": Message(
         "check_replicas() has found replicas that differ",
         "They were overwritten with the majority's copy",
         "Discard the checkpoints that those ranks have saved since the last check that passed",
+        alarm="Damaged replica",
     ),
-    "ranks-lost": Message("ranks are lost under survive=True", _CONTINUES, "Inspect their hosts"),
+    "ranks-lost": Message(
+        "ranks are lost under survive=True", _CONTINUES, "Inspect their hosts", alarm="Lost ranks"
+    ),
     "too-many-lost": Message(
         "more ranks are lost than the rule tolerates",
         _CONTINUES,
         "Resume from a checkpoint, unless you know that they have only crashed",
+        alarm="Lost ranks",
     ),
     "meeting-repeated": Message(
         "a process was lost while the job formed a new group",
@@ -783,6 +842,7 @@ _LIBRARY = {
         "a planned call has failed on the device",
         "Later calls and replays give NaN",
         "Remove the cause, and resume from a checkpoint",
+        alarm="A reduction has failed",
     ),
     "group-ended": Message(
         "a process group has ended before all its ranks had met for a robust sum",
