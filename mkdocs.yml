@@ -47,60 +47,46 @@ validation:
 
 nav:
   - Home: index.md
-  - Get started:
-      - guide/byzantine.md
+  - Guide:
       - guide/install.md
       - guide/concepts.md
-      - status.md
-      - guide/choosing.md
-      - guide/rollout.md
-  - Guides:
-      - guide/ddp.md
-      - guide/fsdp.md
-      - guide/experts.md
-      - guide/backend.md
+      - guide/all_reduce.md
+      - guide/training.md
       - guide/frameworks.md
-      - guide/flower.md
-      - guide/cuda.md
-      - guide/clusters.md
-      - guide/wrong_sums.md
-      - guide/verify.md
-      - guide/outliers.md
-      - guide/recovering.md
-      - guide/integrity.md
-      - guide/drift.md
-      - guide/python.md
+      - guide/gpus.md
       - guide/cpp.md
-      - guide/c_api.md
-      - guide/lab.md
-      - guide/troubleshooting.md
+      - guide/bad_gradients.md
+      - guide/bad_devices.md
+      - guide/bad_links.md
+      - guide/operations.md
+      - status.md
+      - Appendices:
+          - guide/backend.md
+          - guide/flower.md
+          - guide/lab.md
   - Results:
       - results/performance.md
       - results/accuracy.md
       - internals/scaling.md
-      - resilience.md
   - Reference:
       - reference/glossary.md
       - reference/options.md
-      - reference/training.md
       - reference/messages.md
-      - reference/watch.md
-      - reference/outliers.md
-      - reference/verification.md
-      - reference/probe.md
-      - reference/steps.md
-      - reference/kernels.md
-      - reference/node.md
-      - reference/recovery.md
-      - reference/gpu.md
-      - reference/rules.md
-      - rules.md
-      - internals/threat_model.md
       - reference/errors.md
       - reference/command_line.md
       - reference/python_api.md
       - reference/cpp_api.md
+      - reference/training.md
+      - reference/gpu.md
+      - reference/outliers.md
+      - reference/verification.md
+      - reference/probe.md
+      - reference/operations.md
+      - reference/rules.md
+      - rules.md
+      - internals/threat_model.md
       - reference/attacks.md
+      - reference/node.md
       - reference/systems.md
   - Internals:
       - internals/architecture.md

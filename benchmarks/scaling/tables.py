@@ -228,7 +228,7 @@ def selection(cluster: Cluster) -> str:
 
 
 def ways_to_select(cluster: Cluster) -> str:
-    """Tabulates one call of Krum on DDP's whole gradient, for docs/guide/byzantine.md."""
+    """Tabulates one call of Krum on DDP's whole gradient, for docs/guide/all_reduce.md."""
     sizes = [nodes * cluster.gpus for nodes in (1, 2, 8)]
     ways = (
         ("sketched", True, "every rank's code", "none"),

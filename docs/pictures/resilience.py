@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: MIT
 """Measures every rule under every adversary: draws docs/images/resilience.svg, and writes the
-table of docs/resilience.md.
+table of docs/reference/rules.md.
 
     python docs/pictures/resilience.py
 """
@@ -23,7 +23,7 @@ SIZES = ((4, 1), (8, 3), (64, 8))
 def main() -> None:
     picture.draw(matrix.cells(matrix.rules(), [PICTURED]), DOCS / "images" / "resilience.svg")
     cells = matrix.cells(matrix.rules(), SIZES)
-    page = DOCS / "resilience.md"
+    page = DOCS / "reference" / "rules.md"
     begin, end = "<!-- begin: sizes -->", "<!-- end: sizes -->"
     _, _, rows = markdown_table(asdict(tables.by_size(cells))).partition(
         "\n\n"

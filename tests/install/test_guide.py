@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Runs the commands of docs/guide/byzantine.md that need the whole build."""
+"""Runs the commands of docs/guide/all_reduce.md that need the whole build."""
 
 import re
 import shlex
@@ -14,6 +14,6 @@ from installed import ROOT, run
     [("gpu_bench_on_cpu", "aggregate/krum/float32/n:7"), ("all_reduce_perf_on_cpu", "bulyan(f=1)")],
 )
 def test_the_benchmarks_run_on_the_emulator(program, expected):
-    guide = (ROOT / "docs" / "guide" / "byzantine.md").read_text()
+    guide = (ROOT / "docs" / "guide" / "all_reduce.md").read_text()
     [command] = re.findall(rf"^build/benchmarks/{program} .*", guide, re.MULTILINE)
     assert expected in run(*shlex.split(command), cwd=ROOT)

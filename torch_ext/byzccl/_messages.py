@@ -440,7 +440,7 @@ _COVERAGE = {
     "no-steps": Message(
         "verification completes no check, because {cause}",
         "Training continues, and no step is clean",
-        "See docs/reference/steps.md for how steps are counted",
+        "See docs/reference/verification.md for how steps are counted",
         alarm="Checks are missing",
     ),
     "further-optimizer": Message("the updates of a further {optimizer} {effect}", level=INFO),

@@ -239,10 +239,10 @@ def aggregate(
             false weight gains little. With None, mean gives the weighted mean of FedAvg.
         rescale: for entries on different scales, such as BatchNorm's statistics and the weights.
             With True, each group of entries gets an equal share of the distances, so that a client
-            cannot hide in one behind the spread of another (docs/guide/python.md). That takes one
-            more pass, copies the rescaled entries, waits for a CUDA device and cannot be compiled.
-            With False or None the entries stay as they are. None warns if their scales differ,
-            which on the CPU takes a pass over at most nine vectors.
+            cannot hide in one behind the spread of another (docs/guide/all_reduce.md). That takes
+            one more pass, copies the rescaled entries, waits for a CUDA device and cannot be
+            compiled. With False or None the entries stay as they are. None warns if their scales
+            differ, which on the CPU takes a pass over at most nine vectors.
     """
     vectors, index, counted, present, _ = _call(stack, own, weights, participating, weight_cap)
     text, number, floats = rule_text(rule), integer_of(step, "step"), vectors.floats(present)

@@ -129,8 +129,8 @@ class CommunicatorOptions:
     integrity: str = _DefaultText("none")
     """"checked" detects messages that are altered in transit, and ranks that send different results
     to different ranks. "audited" also detects, eventually, a rank that sends the same wrong result
-    to all (docs/guide/integrity.md). If robustify is not given this option, it checks the result of
-    every reduction and discards a harmful one (docs/guide/wrong_sums.md); an explicit "none" turns
+    to all (docs/guide/bad_links.md). If robustify is not given this option, it checks the result of
+    every reduction and discards a harmful one (docs/guide/bad_links.md); an explicit "none" turns
     that off. The results of healthy ranks do not depend on this option."""
 
     audit_rate: float | None = None
@@ -168,7 +168,7 @@ class CommunicatorOptions:
     """If True, the hosts agree on each distinct call only once. On GPUs a repeated call is then
     launched like one of NCCL, without a message between the hosts. In return, the communicator ends
     if ranks differ in such a call, and `participating=False` needs `weights` or against="faults"
-    (docs/guide/cuda.md). On the CPU this option does not make calls any faster. With "sharded",
+    (docs/guide/gpus.md). On the CPU this option does not make calls any faster. With "sharded",
     guarded_mean and clipped_mean decide for each bucket, as `Report.buckets` shows. It cannot be
     combined with `integrity` or `survive`."""
 
@@ -248,13 +248,13 @@ class StepOptions:
 
     survive: bool = False
     """If ranks are lost, the others reconnect and repeat the reduction from the same vectors, and
-    run all later reductions without them (docs/guide/recovering.md). The rule must have an f. On a
+    run all later reductions without them (docs/guide/operations.md). The rule must have an f. On a
     CUDA device each reduction then waits for the device."""
 
     momentum: float = _DefaultNumber(0)
     """Under DDP, each rank sends `m = momentum * m + (1 - momentum) * gradient` instead of its
     gradient, so that honest ranks are closer to each other. It comes on top of the optimizer's
-    momentum, so turn that off (docs/guide/ddp.md). Against attackers it replaces `history`."""
+    momentum, so turn that off (docs/guide/training.md). Against attackers it replaces `history`."""
 
     compress: str | None = None
     """Under DDP, "bf16" or "fp16": wider gradients are sent and compared in that dtype, as under
@@ -264,13 +264,14 @@ class StepOptions:
     robust_buffers: bool = cast(bool, _DefaultFalse())
     """Under DDP, the model's buffers, such as BatchNorm's running statistics, become the
     coordinate-wise median of all ranks' whenever DDP would broadcast those of rank 0
-    (docs/guide/ddp.md). It is the default against attackers, if DDP broadcasts buffers. Without it,
-    a UserWarning says so once a floating-point buffer that DDP broadcasts has changed."""
+    (docs/guide/training.md). It is the default against attackers, if DDP broadcasts buffers.
+    Without it, a UserWarning says so once a floating-point buffer that DDP broadcasts has
+    changed."""
 
     against: str | None = None
     """The threat, for which robustify chooses the rule and every keyword that is not given:
     "faults" for broken hardware, bugs and bad data, or "attackers" for ranks that may run altered
-    code (docs/guide/choosing.md). Against faults, a step with too few participants for the rule
+    code (docs/guide/concepts.md). Against faults, a step with too few participants for the rule
     lowers its f, down to their plain mean."""
 
     history: bool = cast(bool, _DefaultFalse())

@@ -55,7 +55,7 @@ class CheckedResult(NamedTuple):
 
     finding: str = "not_checked"
     """The most severe finding of all buckets: "not_checked", "correct", "identical", "not_finite",
-    "wrong", "harmful", "results_differ" or "decisions_differ" (docs/guide/wrong_sums.md)."""
+    "wrong", "harmful", "results_differ" or "decisions_differ" (docs/guide/bad_links.md)."""
     wrong: bool = False
     """Whether the finding is one of the last four."""
     discarded: bool = False

@@ -137,7 +137,7 @@ def test_the_summary_of_the_rules_has_their_bounds():
 
 
 def test_the_guide_has_the_schemas_of_the_operators():
-    [shown] = blocks((ROOT / "docs" / "guide" / "byzantine.md").read_text(), "text")
+    [shown] = blocks((ROOT / "docs" / "guide" / "all_reduce.md").read_text(), "text")
     for schema in shown.split("\n\n"):
         operator = getattr(torch.ops.byzccl, schema.partition("(")[0])
         assert str(operator.default._schema) == "byzccl::" + " ".join(schema.split())

@@ -28,12 +28,16 @@ def test_links_resolve(page):
         assert not anchor or anchor in anchors(found), target
 
 
-def test_comments_name_pages_that_exist():
-    for folder in FOLDERS:
-        text = sources(folder)
-        for page in set(re.findall(r"\bdocs/[\w/]+\.md\b", text)):
-            assert (ROOT / page).is_file(), (folder, page)
-        assert not re.search(r"//.*\bRULES\b", text), f"{folder}: say docs/rules.md"
+def test_messages_docstrings_and_comments_name_pages_that_exist() -> None:
+    texts = {folder: sources(folder) for folder in FOLDERS}
+    for name in ("CHANGELOG.md", "Makefile", "benchmarks/gpu_suite", "docs/reference/messages.md"):
+        texts[name] = (ROOT / name).read_text()
+    for place, text in texts.items():
+        joined = re.sub(r'"\n *f?"', "", text)  # A message may continue in the next literal.
+        for page, anchor in set(re.findall(r"\b(docs/[\w/]+\.md)\b(?:#([\w-]+))?", joined)):
+            assert (ROOT / page).is_file(), (place, page)
+            assert not anchor or anchor in anchors(ROOT / page), (place, page, anchor)
+        assert not re.search(r"//.*\bRULES\b", text), f"{place}: say docs/rules.md"
 
 
 def test_comments_name_files_that_exist():
@@ -73,14 +77,21 @@ def test_the_reference_links_every_installed_header():
 
 
 def test_the_guide_for_operators_quotes_messages_that_exist() -> None:
-    tables = (ROOT / "docs/guide/rollout.md").read_text().partition("## Messages")[2]
+    guide = (ROOT / "docs/guide/operations.md").read_text()
+    tables = guide.partition("## After a fault")[2].partition("\n#")[0]
     tables += (ROOT / "docs/reference/messages.md").read_text()
     quoted = spans("\n".join(re.findall(r"^\| (.*?) \|", tables, re.MULTILINE)))
     code = re.sub(r'"\n *f?"', "", sources("torch_ext", "csrc"))
     assert len(quoted) > 8 and [text for text in quoted if text not in code] == []
 
 
-def test_the_index_links_every_page():
-    docs = ROOT / "docs"
-    linked = set(re.findall(r"\]\((\S+?\.md)", (docs / "index.md").read_text()))
-    assert {str(page.relative_to(docs)) for page in docs.rglob("*.md")} - linked == {"index.md"}
+def test_the_index_or_the_architecture_links_every_page() -> None:
+    docs = (ROOT / "docs").resolve()
+
+    def linked_from(page: Path) -> set[Path]:
+        targets = re.findall(r"\]\((\S+?\.md)", page.read_text())
+        return {(page.parent / target).resolve() for target in targets}
+
+    internals = linked_from(docs / "internals/architecture.md") & set(docs.glob("internals/*"))
+    linked = linked_from(docs / "index.md") | internals
+    assert set(docs.rglob("*.md")) - linked == {docs / "index.md"}

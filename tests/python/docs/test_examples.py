@@ -55,7 +55,7 @@ def test_all_reduce():
 
 @pytest.mark.quick
 def test_ring_prints_what_its_guide_shows():
-    guide = (EXAMPLES.parent / "guide" / "byzantine.md").read_text()
+    guide = (EXAMPLES.parent / "guide" / "all_reduce.md").read_text()
     assert output_of("ring.py", n=7) == re.search(r"\$ .*ring\.py\n([^`]+)", guide)[1]
 
 
@@ -92,7 +92,7 @@ def test_tensor_parallel():
 
 
 def test_train_gpu_reports_then_enforces_then_resumes_without_a_rank(tmp_path):
-    """These are the stages of docs/guide/rollout.md, on the CPU."""
+    """These are the stages of docs/guide/operations.md, on the CPU."""
     losses = []
     for n, steps, flags in [(4, 4, ["--report-only"]), (4, 8, []), (3, 12, [])]:
         arguments = "--cpu", f"--out={tmp_path}", f"--steps={steps}", *flags

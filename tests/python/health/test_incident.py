@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A whole incident, with the script and the commands of docs/guide/rollout.md."""
+"""A whole incident, with the script and the commands of docs/guide/operations.md."""
 
 import json
 import os
@@ -57,7 +57,8 @@ def submit(folder, nodes, flags):
 
 
 def arguments_of_sbatch(folder):
-    (lines,) = re.findall(r"^bad=.*\nsbatch .*", (ROOT / "docs/guide/rollout.md").read_text(), re.M)
+    guide = (ROOT / "docs/guide/operations.md").read_text()
+    (lines,) = re.findall(r"^bad=.*\nsbatch .*", guide, re.M)
     command = ["bash", "-euo", "pipefail", "-c", f'sbatch() {{ echo "$@"; }}\n{lines}']
     return subprocess.check_output(command, cwd=folder, text=True).split()
 

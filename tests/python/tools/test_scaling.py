@@ -159,7 +159,7 @@ def test_the_page_has_the_tables() -> None:
 
 def test_the_guide_has_its_table() -> None:
     table = tables.ways_to_select(CLUSTERS[0])
-    assert table in (TESTS.parent / "docs/guide/byzantine.md").read_text(encoding="utf-8"), table
+    assert table in (TESTS.parent / "docs/guide/all_reduce.md").read_text(encoding="utf-8"), table
 
 
 def test_every_figure_is_in_the_json() -> None:

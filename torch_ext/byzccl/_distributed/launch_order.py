@@ -15,7 +15,7 @@ The second makes NCCL order its communicators by the time of their launches."""
 
 REMEDY = (
     "robustify keeps the order by itself; elsewhere, wait() for each byzccl call before the next "
-    "collective of another NCCL group (docs/guide/cuda.md), or unset it"
+    "collective of another NCCL group (docs/guide/gpus.md#launch-order), or unset it"
 )
 
 

@@ -41,7 +41,7 @@ WRONG_BITS = "the result differs from that of the message path"
 """This text marks a wrong result of the fused kernels. Other reasons for a fallback pass."""
 REMEDY = (
     "run it again, also without this rank's machine: what is wrong each time is its GPU, memory or "
-    "network (docs/guide/troubleshooting.md)"
+    "network (docs/guide/bad_links.md#self-test)"
 )
 UNTESTED_GPUS = Finding(
     "machine",

@@ -38,8 +38,8 @@ def check_replicas(
 
     The check covers the module's parameters and buffers, and the tensors and numbers in the state
     and the parameter groups of `optimizer`, such as the learning rate. The ranks compare one
-    checksum over all of them, and one per tensor if those differ. docs/guide/drift.md says what
-    that can miss, and what a malicious rank can do.
+    checksum over all of them, and one per tensor if those differ. docs/guide/bad_devices.md says
+    what that can miss, and what a malicious rank can do.
 
     Returns the replicas that differed from the majority; they now hold the majority's values.
     Buffers on which no majority agrees are left unchanged, because each rank may have its own

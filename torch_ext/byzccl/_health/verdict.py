@@ -40,7 +40,7 @@ class Verdict:
     """The operator or collective whose result was wrong, if verification has found the error."""
     last_clean_step: int | None = None
     """The last step at which every rank passed a check, before the first error of any faulty
-    device; None if there is none. docs/guide/rollout.md says what that proves."""
+    device; None if there is none. docs/guide/operations.md says what that proves."""
     last_clean_time: float | None = None
     """A Unix time before that step's update, to compare with a checkpoint's; None if unknown."""
     differing_ranks: tuple[int, ...] = ()

@@ -2,7 +2,7 @@
 """Counts a job's steps from the updates of its optimizers, so that all ranks get the same number.
 
 One series of updates counts the steps. A rank offers a series through the store, and counts it once
-all ranks have made an offer, so no rank waits. docs/reference/steps.md describes the outcome.
+all ranks have made an offer, so no rank waits. docs/reference/verification.md has the outcome.
 """
 
 from __future__ import annotations

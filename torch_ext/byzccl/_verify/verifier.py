@@ -65,8 +65,8 @@ def verify(
     It only observes: the training keeps its bits and its all-reduce. Call it on every rank, in the
     thread that trains, before or after init_process_group(). It works without a process group too.
     A step is one update of the model by its torch.optim.Optimizer, however many calls that takes
-    (docs/reference/steps.md). Rank 0 logs the verdicts to the logger "byzccl".
-    docs/guide/verify.md has the method and its limits.
+    (docs/reference/verification.md). Rank 0 logs the verdicts to the logger "byzccl".
+    docs/guide/bad_devices.md has the method and its limits.
 
     Raises InvalidArgument for invalid types and values, and OSError if `log` cannot be written.
 
@@ -173,7 +173,7 @@ class Verifier:
         return self._source.verified()
 
     def metrics(self) -> dict[str, float]:
-        """Returns finite numbers for a dashboard; docs/reference/watch.md lists them."""
+        """Returns finite numbers for a dashboard; docs/reference/operations.md lists them."""
         return self._monitor.metrics()
 
     def state_dict(self) -> dict[str, Any]:

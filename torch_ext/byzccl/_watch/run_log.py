@@ -23,8 +23,8 @@ _BEFORE_ENTRY = re.compile(rb'(?=\{\s*"event"\s*:)')
 _PADDING = "\ufeff \t\r\n[,]"
 
 Entry = dict[str, Any]
-"""One line of the log. `event` is its type, as docs/reference/watch.md lists them. `time` is Unix
-time in seconds. NaN and infinity, which JSON lacks, are written as null."""
+"""One line of the log. `event` is its type, as docs/reference/operations.md lists them. `time` is
+Unix time in seconds. NaN and infinity, which JSON lacks, are written as null."""
 
 
 def start_fields(

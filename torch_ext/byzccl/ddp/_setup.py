@@ -71,11 +71,11 @@ def robustify(
 
     Args:
         verify_every: verifies the operators of the first step, of one in this many, and of some
-            steps after an error or a new suspect (docs/guide/verify.md); 0 for never. With
+            steps after an error or a new suspect (docs/guide/bad_devices.md); 0 for never. With
             `against="faults"`, up to f confirmed devices no longer count.
         save_operands: a folder in which a rank saves the operands of its first three failed
             operators, for `byzccl doctor --operands`. They contain weights and training data.
-        may_differ: what checks neither compare nor heal (docs/guide/drift.md): a parameter, a
+        may_differ: what checks neither compare nor heal (docs/guide/bad_devices.md): a parameter, a
             module, the name of either, or a list of those. In a name, `*` stands for any text.
         probe_every: tests all devices with a probe once in this many steps, and whenever a rank
             becomes a suspect (docs/reference/probe.md); 0 for never. With `against="faults"`, up to

@@ -35,7 +35,7 @@ class Robust(_robust.Robust):
 
     Experts on a smaller mesh have selections among their own replicas. Those of this rank's experts
     appear in reports() and `altered`, which therefore differ between ranks. Everything else refers
-    to the voters of the largest mesh (docs/guide/experts.md).
+    to the voters of the largest mesh (docs/guide/training.md).
 
     A failed reduction raises its error from `backward()`, and stores it in `error`. The gradients
     of that step are unspecified, so skip the optimizer's step. The next step begins cleanly, unless

@@ -167,7 +167,7 @@ def robustify(
 
     Parameter groups on a smaller mesh, such as experts, are reduced among the ranks of that mesh,
     with an f that fits their number. One message gives the share of the parameters that is guarded
-    (docs/guide/experts.md).
+    (docs/guide/training.md).
 
     byzccl.options describes the keywords, and byzccl.ddp.robustify `verify_every`,
     `save_operands`, `may_differ`, `probe_every`, `log`, `exclude_file` and `on_fault`.

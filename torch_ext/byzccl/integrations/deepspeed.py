@@ -336,8 +336,8 @@ def robustify(
     the keywords. The result is the same kind of object as under FSDP, with reports that are named
     "bucket 0", "bucket 1" and so on.
 
-    Experts are reduced among the ranks that hold their replicas (docs/guide/experts.md). Each stage
-    of a pipeline selects separately, and the gradients of tied layers are added after that.
+    Experts are reduced among the ranks that hold their replicas (docs/guide/training.md). Each
+    stage of a pipeline selects separately, and the gradients of tied layers are added after that.
 
     DeepSpeed waits for each result. Stages 2 and 3 reduce every micro-batch separately, and stage 3
     divides gradients by n first, so the radius of `clip` is n times larger there.

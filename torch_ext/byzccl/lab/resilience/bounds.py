@@ -2,7 +2,7 @@
 """Upper bounds on how far f Byzantine vectors can move each rule from the honest mean.
 
 All distances are in spreads: the root mean square distance of the honest vectors from their mean.
-docs/resilience.md has the proofs.
+docs/reference/rules.md has the proofs.
 """
 
 from __future__ import annotations
