@@ -167,7 +167,7 @@ def gpt_attacks(rows: list[Row]) -> str:
     for recipe in where(rows, variant="recipe"):
         losses = (f"{row['loss']:.2f}" for row in where(rows, attack=recipe["attack"]))
         lines.append([f"`{recipe['attack']}`", *losses, str(recipe["left_out"])])
-    return table(["attack", "mean", "the rule alone", "the recipe", "gradients left out"], lines)
+    return table(["attack", "mean", "the rule alone", "the recipe", "gradients excluded"], lines)
 
 
 def _loss(run: Row) -> str:
