@@ -65,6 +65,8 @@ struct Path {
   /// Whether `sharded` may use the transport's all-gather, in which other ranks relay the result
   /// and could alter it.
   bool trusts_relays = false;
+  /// The same, but only in an exchange whose buckets the ranks have agreed on at once.
+  bool relays_agreed_buckets = false;
   /// Whether the ranks that hold the same part get their own collectives from the transport.
   bool splits_transport = false;
   /// Whether calls are fused where the devices allow it. Only Ballot::exact can fuse others.

@@ -97,6 +97,8 @@ class Survival {
   const int job_size_;
   const Path path_;
   Tolerance tolerance_;
+  int reconnections_ = 0;             ///< after failures in which no rank was lost
+  std::int64_t reconnected_at_ = -1;  ///< the first step after the latest of them
   std::atomic<std::int64_t> settled_ = 0;
   std::atomic<std::int64_t> calls_settled_ = 0;  ///< Survivors::calls() that need no repeat
   std::atomic<bool> has_ended_ = false;

@@ -31,7 +31,7 @@ inline constexpr std::chrono::milliseconds kNcclTimeout{300'000};
 /// The call also loads all kernels, connects the ranks, and runs the self-test of the fused
 /// kernels. Pass the `options` of the Communicator that will use the transport, so that connections
 /// and a self-test that it does not need are left out. What other options need happens on first
-/// use, but planned buckets of `Algorithm::kSketched` overlap only if `options` announce them.
+/// use, but with the number of channels that `options` have chosen.
 /// @throws TransportError, NcclError, CudaError; `control` is then aborted
 std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control,
                                           std::chrono::milliseconds timeout = kNcclTimeout,

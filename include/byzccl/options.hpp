@@ -125,6 +125,11 @@ struct CommunicatorOptions {
   /// A hint that the large calls will be reduce_scatter(), as under FSDP. nccl_transport() then
   /// saves the device memory that only all-reduces need. All calls work either way.
   bool expects_reduce_scatter = false;
+  /// Limits the channels of the NCCL communicators that nccl_transport() creates, from 1 to 64.
+  /// Fewer channels take less device memory, and may be slower (docs/reference/gpu.md). With 0, the
+  /// environment variable BYZCCL_MAX_CHANNELS or else the algorithm chooses. If the ranks differ,
+  /// the lowest limit applies.
+  int max_channels = 0;
 };
 
 }  // namespace byzccl

@@ -370,6 +370,7 @@ class CommunicatorOptions:
     ) -> None: ...
     planned: Final[bool]
     expects_reduce_scatter: bool
+    max_channels: int
 
 class Communicator:
     def __init__(

@@ -323,6 +323,7 @@ void bind_module(py::module_& m) {
            py::arg("ranks_per_voter"), py::arg("chunk_bytes"), py::arg("fused"), py::arg("parts"),
            py::arg("planned"))
       .def_readwrite("expects_reduce_scatter", &CommunicatorOptions::expects_reduce_scatter)
+      .def_readwrite("max_channels", &CommunicatorOptions::max_channels)
       .def_readonly("planned", &CommunicatorOptions::planned);
   m.attr("ranks_of_node") = kRanksOfNode;
   m.attr("most_vectors") = kMaxVectors;
