@@ -8,10 +8,17 @@ it stays whole among the output of many ranks.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+import re
+import threading
+import weakref
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from enum import Enum
 from logging import ERROR, INFO, WARNING
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
+
+from byzccl.errors import DriftError, FaultyDeviceError, TransportError
 
 
 class Repeat(Enum):
@@ -37,7 +44,7 @@ class Message(NamedTuple):
     action: str | Mapping[str, str] = ""
     advice: str | Mapping[str, str] = ""
     event: str = ""
-    """The `event` of its entry in the run log; empty if it has none."""
+    """The `event` of its entry in the run log. Without one, a warning has the event "warning"."""
     level: int = WARNING
     repeat: Repeat = Repeat.ALWAYS
     alarm: str = ""
@@ -550,7 +557,7 @@ _FILES = {
     ),
     "checkpoint-chosen": Message("the newest checkpoint, {chosen}, is chosen{remarks}", level=INFO),
     "log-shared": Message(
-        "another group of ranks writes {shared} for the whole job, so this one writes {own}",
+        "another model or group of ranks writes {shared}, so this one writes {own}",
         level=INFO,
     ),
     "log-empty": Message(
@@ -751,6 +758,13 @@ _PROTECTION = {
 }
 
 _MEMBERS = {
+    "step-failed": Message(
+        "{error}",
+        "The exception was raised in the program",
+        "Inspect the hosts and the output of the ranks that it names, and restart the job if it "
+        "has ended",
+        alarm="A step has failed",
+    ),
     "rejoining": Message(
         "rejoining at step {at}: {error}",
         "The remaining processes form a new group",
@@ -901,14 +915,90 @@ def emit(code: str, step: int | None, text: str, level: int) -> None:
     logger.log(level, "%s", said, extra={"code": code}, exc_info=level >= ERROR or None)
 
 
-def say(code: str, step: int | None = None, /, **values: object) -> None:
-    """Logs a message on this rank. A source of the monitor yields a Notice instead."""
-    emit(code, step, MESSAGES[code].text(values), MESSAGES[code].level)
+class Logged(NamedTuple):
+    """A warning or an error that other ranks may not have seen."""
+
+    code: str
+    step: int | None
+    said: str
+    seen: str
+    job_ranks: Sequence[int] = ()
+    """The ranks that it is about."""
 
 
-def relay(warning: str) -> None:
-    """Logs a warning of the C++ library, which begins with its code in brackets."""
+class Recorder(Protocol):
+    def record_warning(self, warning: Logged) -> None:
+        """Any thread may call it."""
+
+
+recorders: weakref.WeakValueDictionary[int, Recorder] = weakref.WeakValueDictionary()
+"""The open monitors of this process, by their id()."""
+unrecorded: deque[Logged] = deque(maxlen=16)
+"""The next monitor takes these warnings, which were logged while its job was set up."""
+_muted: set[int] = set()
+
+
+def _record(warning: Logged) -> None:
+    found = [each for weak in recorders.valuerefs() if (each := weak()) is not None]
+    for recorder in found:
+        recorder.record_warning(warning)
+    if not found and not MESSAGES[warning.code].alarm:  # An alarm belongs to an earlier job.
+        unrecorded.append(warning)
+
+
+def say(code: str, step: int | None = None, level: int = 0, /, **values: object) -> None:
+    """Logs a message on this rank, and gives a warning to the monitors, for their run logs.
+
+    A source of the monitor yields a Notice instead.
+    """
+    message = MESSAGES[code]
+    emit(code, step, said := message.text(values), level := level or message.level)
+    if level >= WARNING:
+        _record(Logged(code, step, said, message.seen.format_map(values)))
+
+
+def relay(warning: str, job_ranks: Sequence[int] = ()) -> None:
+    """Like say(), for a warning of the C++ library, which begins with its code in brackets.
+
+    It numbers the ranks within its communicator, whose `job_ranks` may be unknown.
+    """
+    if threading.get_ident() in _muted:
+        return
     code, _, seen = warning.removeprefix("[").partition("] ")
-    if code in _LIBRARY:
-        seen = _LIBRARY[code]._replace(seen="{seen}").text({"seen": seen})
-    emit(code, None, seen, WARNING)
+    said = _LIBRARY[code]._replace(seen="{seen}").text({"seen": seen}) if code in _LIBRARY else seen
+    emit(code, None, said, WARNING)
+    if code in MESSAGES:
+        # The ranks that are at fault come first, and those that wait or repair come later.
+        cause = next((x for x in re.split("[:;] ", seen) if re.search(r"ranks? \d", x)), "")
+        named = re.findall(r"\d+", " ".join(re.findall(r"ranks? \d+(?:(?:,| and) \d+)*", cause)))
+        _record(Logged(code, None, said, seen, _in_job(list(map(int, named)), job_ranks)))
+
+
+@contextmanager
+def library_muted() -> Iterator[None]:
+    """Drops the warnings and failures that the C++ library gives in this thread."""
+    _muted.add(thread := threading.get_ident())
+    try:
+        yield
+    finally:
+        _muted.discard(thread)
+
+
+def _in_job(ranks: Sequence[int], job_ranks: Sequence[int]) -> list[int]:
+    return [job_ranks[rank] for rank in sorted(set(ranks)) if 0 <= rank < len(job_ranks)]
+
+
+def failure(error: BaseException, job_ranks: Sequence[int] = ()) -> Logged:
+    """Describes an exception. `job_ranks` are those of the communicator that has raised it."""
+    ranks: Sequence[int] = error.suspects if isinstance(error, TransportError) else ()
+    if isinstance(error, DriftError):
+        ranks = [each.rank for each in error.drifts]
+    seen = " ".join(f"{type(error).__name__}: {error}".split()).rstrip(".:")
+    said = MESSAGES["step-failed"].text({"error": seen})
+    return Logged("step-failed", None, said, seen, _in_job(ranks, job_ranks))
+
+
+def record_failure(error: BaseException, job_ranks: Sequence[int] = ()) -> None:
+    """Gives the monitors an exception that is about to reach the program."""
+    if threading.get_ident() not in _muted and not isinstance(error, FaultyDeviceError):
+        _record(failure(error, job_ranks))

@@ -241,7 +241,7 @@ class Robust(ABC):
         settings = settings_of(arguments)
         if self._watch is not None:
             self._job.monitor.configure(settings)
-            self._job.monitor.open_log(settings.log)
+            self._job.monitor.open_log(self._job.monitor.settings.log)
             if settings.verify_every:
                 self._verification = WatchedChecks(self._job)
                 self._job.monitor.add(self._verification)

@@ -31,6 +31,7 @@ from byzccl._inputs.arguments import (
     words_of,
 )
 from byzccl._inputs.timeouts import Timeout, resolve
+from byzccl._messages import record_failure
 from byzccl._torch.c10d import store_host_of, store_of
 from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.history import HistoryFilter
@@ -119,6 +120,7 @@ class Communicator:
         of_group = dist.get_process_group_ranks(group)
         self.global_ranks = [of_group[member] for member in members]
         """The global rank of each rank of the communicator."""
+        self._job_ranks = jobs.ranks_in_job(self.global_ranks)
         self.algorithm = options.algorithm
         self.ranks_per_voter = met[3]
         """How many consecutive ranks vote as one. For "node" this is the detected number."""
@@ -334,6 +336,7 @@ class Communicator:
     def _fail(self, error: TransportError) -> None:
         """Stores a copy without the traceback, which would keep the caller's locals alive."""
         self.failure = TransportError(str(error), error.suspects, error.contested)
+        record_failure(error, self._job_ranks)
 
     @contextlib.contextmanager
     def _given(self) -> Iterator[None]:

@@ -22,36 +22,16 @@ import torch.distributed as dist
 from byzccl import _C
 from byzccl._health.may_differ import MayDiffer
 from byzccl._health.settings import OnFault
+from byzccl._inputs import defaults
 from byzccl._inputs.arguments import count_of, integer_of, shortened, text_of
 from byzccl._inputs.timeouts import Timeout, in_milliseconds, resolve
 from byzccl._inputs.votes import WEIGHT_CAP, flag_of, number_of
 from byzccl.errors import InvalidArgument
 
-
-class _Default:
-    """Marks a default, which BYZCCL_ALGORITHM or `against` overrides, unlike an equal argument."""
-
-
-class _DefaultText(_Default, str):
-    pass
-
-
-class _DefaultCount(_Default, int):
-    pass
-
-
-class _DefaultNumber(_Default, float):
-    pass
-
-
-class _DefaultFalse(_Default, int):  # Python does not allow a subclass of bool.
-    def __repr__(self) -> str:
-        return "False"
-
-
-def is_default(value: object) -> bool:
-    """Returns whether an argument that `against` can choose was left out."""
-    return isinstance(value, _Default)
+# Pickled options refer to these names.
+_DefaultText, _DefaultCount = defaults.DefaultText, defaults.DefaultCount
+_DefaultNumber, _DefaultFalse = defaults.DefaultNumber, defaults.DefaultFalse
+is_default = defaults.is_default
 
 
 def chosen_rule(text: str) -> str:
@@ -453,13 +433,13 @@ class DdpKeywords(FsdpKeywords, total=False):
 _DEFAULTS: dict[str, Any] = {
     field.name: field.default for field in (*fields(CommunicatorOptions), *fields(StepOptions))
 } | {
-    "verify_every": 0,
+    "verify_every": defaults.NEVER,
     "save_operands": None,
     "may_differ": None,
     "probe_every": 0,
     "log": None,
     "exclude_file": None,
-    "on_fault": "warn",
+    "on_fault": defaults.WARN,
     "mesh": None,
 }
 

@@ -19,6 +19,7 @@ from byzccl._elastic import drift
 from byzccl._elastic.replica_parts import Part, parts_of
 from byzccl._inputs.arguments import count_of, group_of, is_no_member, type_name, warn_of_no_member
 from byzccl._inputs.timeouts import Timeout
+from byzccl._messages import record_failure
 from byzccl._torch import ddp as torch_ddp
 from byzccl.collectives import communicator_of
 from byzccl.communicator import Communicator
@@ -103,7 +104,11 @@ def _check(
     with exchanges.communicator._given():
         parts = [Part(name, parameter.detach()) for name, parameter in split.items()]
         parts += parts_of(module, optimizer, {*ignored, *split})
-    return drift.check(exchanges, parts, heal)
+    try:
+        return drift.check(exchanges, parts, heal)
+    except Error as error:
+        record_failure(error, exchanges.communicator._job_ranks)
+        raise
 
 
 class _InACopy:

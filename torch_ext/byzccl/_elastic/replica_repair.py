@@ -8,8 +8,6 @@ affect the communicator of the gradients.
 from __future__ import annotations
 
 import json
-import logging
-import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext, suppress
@@ -21,13 +19,11 @@ from byzccl._distributed.reduction_sequence import ReductionSequence
 from byzccl._distributed.store_meeting import meet, timed
 from byzccl._elastic import drift
 from byzccl._elastic.replica_parts import Part
-from byzccl._messages import say
+from byzccl._messages import library_muted, say
 from byzccl._training.voters import MeshCommunicator
 from byzccl.communicator import Communicator
 from byzccl.errors import DriftError, Error, MismatchError
 from byzccl.options import CommunicatorOptions
-
-_logger = logging.getLogger("byzccl")
 
 Tensors = Mapping[str, Mapping[str, torch.Tensor]]
 """For each parameter, its values under "", and its state."""
@@ -85,7 +81,7 @@ class Repair:
             time.sleep(0.05)
 
     def _run(self, team: list[int], own: Tensors | None, also: Sequence[str]) -> None:
-        job, thread = self._job, threading.get_ident()
+        job = self._job
         ranks = torch.tensor([[job.global_ranks[rank]] for rank in team], device="cpu")
         options = CommunicatorOptions(timeout=job._options.timeout)
         with ExitStack() as stack:
@@ -95,8 +91,7 @@ class Repair:
             if own is None or behind.any():
                 raise Error("a rank has run out of data")
             # check_replicas() would warn again of each tensor, and number the ranks differently.
-            _logger.addFilter(is_of_others := lambda record: record.thread != thread)
-            stack.callback(_logger.removeFilter, is_of_others)
+            stack.enter_context(library_muted())
             names = sorted(set(also).union(*self._wanted.values()))
             listed = json.dumps([(name, key) for name in names for key in own.get(name, ())])
             taken = {*self._wanted[job.rank], *also} if job.rank in self._wanted else ()

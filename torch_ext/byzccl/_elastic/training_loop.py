@@ -6,6 +6,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -20,7 +21,7 @@ from byzccl._messages import say
 from byzccl._torch.ddp import remove_autograd_hooks
 from byzccl._torch.gloo import is_connection_error
 from byzccl.ddp import Robust
-from byzccl.errors import InvalidArgument, TransportError
+from byzccl.errors import Error, InvalidArgument, TransportError
 
 _MAX_FAILURES = 10
 """The limit on consecutive failures without a completed step. A failure that recurs in every group
@@ -195,6 +196,8 @@ class Loop:
             blame = _blame_in(robust)
             if robust is not None:
                 robust.communicator.abort("it has left the group after a failure")
+                with suppress(Error):  # Its run must end before the next group begins one.
+                    robust.watch.close()
             # The suspects of another TransportError may be ranks of another group.
             named = (
                 cause.suspects if isinstance(cause, TransportError) and cause is not error else ()

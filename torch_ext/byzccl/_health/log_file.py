@@ -8,6 +8,7 @@ import json
 import math
 import os
 import re
+import threading
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -57,10 +58,13 @@ class LogFile:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = user_path(path).absolute()
         self._file = self.path.open("ab", buffering=0)
+        self.lock = threading.RLock()
+        """Other threads write warnings."""
+        self.written_at = time.monotonic()
         self._is_regular = self.path.is_file()
         self.move_to(self.path)
         self._newest: dict[tuple[str, object], dict[str, Any]] = {}
-        """The last entry of each event and rank, in order. A new file begins with these."""
+        """The last entry of each event and rank or code, in order. A new file begins with these."""
         self._size, self._looked_at = 0, -math.inf
         self._has_failed = False
 
@@ -92,18 +96,23 @@ class LogFile:
         if self._file.closed:  # A callback may close the watch.
             return
         entry = {"event": event, "time": round(time.time(), 3), **content}
-        if len(self._unwritten) < _MAX_UNWRITTEN * (1 if event in ("step", "check") else 2):
-            self._unwritten += _line(entry)
-        self.flush(may_be_late=event == "step")
-        if event != "step":
-            self._newest.pop(key := (event, content.get("rank")), None)
-            self._newest[key] = entry
+        with self.lock:
+            self.written_at = time.monotonic()
+            if len(self._unwritten) < _MAX_UNWRITTEN * (1 if event in ("step", "check") else 2):
+                self._unwritten += _line(entry)
+            self.flush(may_be_late=event == "step")
+            if event != "step":
+                key = event, content["code"] if event == "warning" else content.get("rank")
+                self._newest.pop(key, None)
+                self._newest[key] = entry
 
     def flush(self, may_be_late: bool = False) -> None:
         """Writes what is left. With `may_be_late`, it may go to a file that was just rotated."""
-        if not self._unwritten or self._file.closed:
+        if not self._unwritten:
             return
-        with self._tolerating():
+        with self.lock, self._tolerating():
+            if self._file.closed:
+                return
             is_recent = may_be_late and time.monotonic() < self._looked_at + _ROTATION_PAUSE
             if self._is_regular and not is_recent:
                 self._reopen()
@@ -131,11 +140,11 @@ class LogFile:
         except OSError as error:
             if is_interrupt(error):
                 raise
-            if not self._has_failed:
+            had_failed, self._has_failed = self._has_failed, True  # The warning is an entry too.
+            if not had_failed:
                 say("log-not-written", path=self.path, error=error)
-            self._has_failed = True
 
     def close(self) -> None:
         self.flush()
-        with self._tolerating():
+        with self.lock, self._tolerating():
             self._file.close()

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import torch
+from torch.distributed import Store
 
 from byzccl import _C
 from byzccl._health.advice import Moment, advice, caveat, rarity, unit
@@ -34,6 +35,7 @@ from byzccl._health.findings import (
 )
 from byzccl._health.interrupts import is_interrupt
 from byzccl._health.log_file import LogFile
+from byzccl._health.mailbox import Mailbox
 from byzccl._health.model import WeakModel
 from byzccl._health.optimizers import Optimizers
 from byzccl._health.record import Ranks, Record, Standing
@@ -41,8 +43,19 @@ from byzccl._health.save_warning import before_save
 from byzccl._health.saved import Saved, clean_fields
 from byzccl._health.settings import Settings
 from byzccl._health.verdict import NO_RANK, Diagnosis, Verdict
+from byzccl._health.warning_entries import WarningEntries
 from byzccl._inputs.user_input import error_line, user_path
-from byzccl._messages import MESSAGES, Repeat, emit, line, say
+from byzccl._messages import (
+    MESSAGES,
+    Logged,
+    Repeat,
+    emit,
+    failure,
+    line,
+    recorders,
+    say,
+    unrecorded,
+)
 from byzccl._torch.dcp_planner import allow_missing_state
 from byzccl._torch.optim import has_shards, is_zero_redundancy
 from byzccl.errors import CollectiveError, FaultyDeviceError, InvalidArgument
@@ -56,6 +69,10 @@ _CODES = {
     "inconclusive": "inconclusive-check",
     "healthy": "healthy-device",
 }
+_HEARTBEAT = 60.0
+"""A step writes an entry if the log has had none for so many seconds."""
+_LAG = 2
+"""At most so many steps have ended that the monitor has not got yet."""
 DEVICES = "devices"
 """Verification and probes both give their evidence under this name."""
 
@@ -195,7 +212,13 @@ class Monitor:
         self._logged_faults: dict[Machine, int] = {}
         """Those of the log's earlier runs. Only its writer knows them, so checkpoints lack them."""
         self._log: LogFile | None = None
+        self._warnings, self._process = WarningEntries(), os.getpid()
+        self._failed_at: int | None = None
+        """The last step before an exception."""
         self.open_log(None)
+        self.settings = self._with_own_log(settings)
+        while unrecorded:
+            self._keep(unrecorded.popleft())
 
     # Setting up
 
@@ -214,13 +237,33 @@ class Monitor:
 
     def configure(self, settings: Settings) -> None:
         """Takes other settings, and warns if the exclude file lists a host of this job."""
-        self.settings = settings
+        self.settings = self._with_own_log(settings)
         if (path := settings.exclude_file) is None or not self.ranks.speaks():
             return
         if is_unknown_node():
             say("node-name-unknown", path=path)
         if hosts := ExcludeFile(path).hosts().intersection(x.host for x in self.ranks.machines):
-            say("excluded-host-present", hosts=", ".join(sorted(hosts)), path=path)
+            values = {"hosts": ", ".join(sorted(hosts)), "path": path}
+            self.tell(Notice("excluded-host-present", None, values))
+
+    def _with_own_log(self, settings: Settings) -> Settings:
+        """Two models of one process must not mix their steps in the environment's log."""
+        if (shared := settings.log) is None or not settings.is_log_preset:
+            return settings
+        others = [x for x in recorders.values() if isinstance(x, Monitor) and x is not self]
+        taken = {x.settings.log for x in others if x._process == self._process}
+        own, number = shared, 1
+        while own in taken:
+            own = shared.with_suffix(f".model{(number := number + 1)}{shared.suffix}")
+        if own != shared and self.ranks.speaks():
+            say("log-shared", shared=shared, own=own)
+        return settings._replace(log=own)
+
+    def connect(self, store: Store, reads: bool = False) -> None:
+        """Lets the ranks forward their warnings. `reads` if this one is about to open the log."""
+        self._warnings.mailbox = Mailbox(store)
+        if reads:
+            self._warnings.mailbox.open()
 
     # The steps
 
@@ -234,6 +277,9 @@ class Monitor:
         self._has_steps, self._step = True, step.number
         for source in list(self._sources.values()):
             self.take(source.name, source.after_step(self, step))
+        self._pass_on_warnings()
+        if self._log is not None and time.monotonic() > self._log.written_at + _HEARTBEAT:
+            self.write("alive", step=step.number)
 
     def act(self) -> None:
         """Applies `on_fault`. Call it on all ranks before each step. Raises FaultyDeviceError.
@@ -307,16 +353,48 @@ class Monitor:
         is_due = message.repeat.is_due(self._occurrences[code, notice.key])
         said = self._text(notice) if is_due else ""
         level = message.level if notice.level is None else notice.level
+        seen = message.seen.format_map(notice.values) if is_due else ""
+        self._warnings.note(code)
         if is_due and level and (notice.is_local or self.ranks.speaks()):
             emit(code, notice.step, said, level)
+            if level >= logging.WARNING and not (message.event and self.ranks.speaks()):
+                self._keep(Logged(code, notice.step, said, seen))
+                if self._has_steps or notice.is_local:
+                    self._pass_on_warnings()
         if message.event == "ended":
             self._counts["checks_ended"] = 1
             more["metrics"] = self.metrics()
         if message.event and (is_due or notice.fields):
-            seen = message.seen.format_map(notice.values) if is_due else ""
             fields = {"step": notice.step, "code": code, "said": said, "seen": seen}
             self.write(message.event, **{**fields, **more, **notice.fields})
         return is_due
+
+    def record_warning(self, warning: Logged) -> None:
+        """Takes what this rank has logged or raised outside of the sources, from any thread."""
+        if os.getpid() != self._process:
+            return
+        self._keep(warning)
+        if warning.code == "step-failed":
+            self._failed_at, blamed = self._step, set(warning.job_ranks)
+            left = range(self.ranks.lowest(), len(self.ranks.job_ranks))
+            first = next((k for k in left if self.ranks.job_ranks[k] not in blamed), None)
+            if self._awaits_log and first == self.ranks.own:  # The log's writer may have died.
+                self._take_over_log(self._step + 1)
+        # Until the first step, byzccl.watch() may still replace the log or its start entry.
+        if self._has_steps or MESSAGES[warning.code].alarm:
+            self._pass_on_warnings()
+
+    def _keep(self, warning: Logged) -> None:
+        if warning.step is None and self._has_steps:
+            warning = warning._replace(step=self._step + 1)
+        self._warnings.add(warning, self.ranks.job_ranks[self.ranks.own])
+
+    def _pass_on_warnings(self, is_urgent: bool = False) -> None:
+        if (log := self._log) is not None:
+            self.start_log()
+            self._warnings.write(log, is_urgent)
+        elif self.ranks.own:  # Some programs give the path only to rank 0.
+            self._warnings.forward(only_alarms=self.log_path is None)
 
     def _text(self, notice: Notice) -> str:
         return MESSAGES[notice.code].text({"restart": self._advice(), **notice.values})
@@ -524,6 +602,7 @@ class Monitor:
             if among.own in ranks or self._has_shards:
                 before_save(self.root(), optimizers, self._warn_of_save)
         said = MESSAGES[code].text(values)
+        self._warnings.note(code)
         for rank, verdict in zip(ranks, verdicts, strict=True):
             standing = Standing(verdict, code, said, stops=is_device)
             if self.record.uphold(among.job_ranks[rank], standing) and is_device:
@@ -578,6 +657,7 @@ class Monitor:
             "transient_devices": outcomes["transient"],
             "last_clean_step": step,
             "last_clean_optimizer_step": -1 if updates is None else updates,
+            "alarms": len(self._warnings.alarms),
             **self._counts,
         }
         for source in self._sources.values():
@@ -663,8 +743,11 @@ class Monitor:
         self._awaits_log = path is not None
         """Whether this rank opens the file once all lower ranks are lost."""
         self._has_started = self._has_steps = self._has_failed_to_open = False
+        recorders[id(self)], self._failed_at = self, None
         if self.log_path is not None and self.ranks.speaks():
             self._log, self._awaits_log = LogFile(self.log_path), False
+            if self._warnings.mailbox is not None:
+                self._warnings.mailbox.open()
             if not self._counts["checks"]:  # A clean checkpoint predates the log's faulty devices.
                 with suppress(InvalidArgument):
                     self._logged_faults = Saved.read(self._log.last("check")).faulty
@@ -675,20 +758,26 @@ class Monitor:
 
     def start_log(self) -> None:
         """Writes the start entry, which otherwise waits for the first other one."""
-        if self._log is None or self._has_started:
-            return
-        self._has_started = True
+        if (log := self._log) is not None:
+            with log.lock:
+                if not self._has_started:
+                    self._has_started = True
+                    self._write_start(log)
+
+    def _write_start(self, log: LogFile) -> None:
         for source in self._sources.values():
-            if (own := source.own_log(self._log.path)) != self._log.path:
-                say("log-shared", shared=self._log.path, own=own)
-                self._log.move_to(own)
+            if (own := source.own_log(log.path)) != log.path:
+                say("log-shared", shared=log.path, own=own)
+                log.move_to(own)
         header = {k: x for each in self._sources.values() for k, x in each.log_header().items()}
         header = header or {
             "rule": "", "policy": "warn", "kind": "rank",
             "ranks": [machine._asdict() for machine in self.ranks.machines],
             "verify_every": self.settings.verify_every,
         }  # fmt: skip
-        self._log.write("start", **header)
+        if (job_ranks := list(self.ranks.job_ranks)) != list(range(len(job_ranks))):
+            header["job_ranks"] = job_ranks
+        log.write("start", **header, writes_end=True)
         self._repeat_verdicts()
 
     def write(self, event: str, **content: Any) -> None:
@@ -744,9 +833,20 @@ class Monitor:
         if self._log is not None:
             self._log.flush()
 
-    def close(self) -> None:
-        """Ends the run in the log. open_log() may begin another."""
+    def close(self, error: BaseException | None = None) -> None:
+        """Ends the run, because of `error` if there is one. open_log() may begin another."""
+        has_failed = self._failed_at is not None and 0 <= self._step - self._failed_at <= _LAG
+        if error is not None and not has_failed and not isinstance(error, FaultyDeviceError):
+            self.record_warning(failure(error))
         self.flush()
+        if self._has_started and self.ranks.job_ranks[self.ranks.own] == 0:
+            self._pass_on_warnings(is_urgent=True)  # For other ranks, the store may have gone.
+        self._warnings.end_run()
+        recorders.pop(id(self), None)
         if self._log is not None:
+            if self._has_started:
+                has_failed = has_failed or self._has_stopped or error is not None
+                outcome = "failed" if has_failed else "finished"
+                self.write("end", outcome=outcome, metrics=self.metrics())
             self._log.close()
         self._log, self._awaits_log = None, False

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeAlias
 from byzccl._health.may_differ import Declaration, Replicated, declarations_of, replicated_of
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, shortened, type_name
+from byzccl._inputs.defaults import ON_FAULT, from_environment
 from byzccl._inputs.user_input import user_path
 from byzccl.errors import InvalidArgument
 
@@ -30,8 +31,9 @@ class Settings(NamedTuple):
     """An absolute folder, or empty."""
     may_differ: tuple[Declaration, ...] = ()
     log: Path | None = None
-    """The run log of robustify."""
     must_match: Replicated = ()
+    is_log_preset: bool = False
+    """Whether `log` comes from the environment, which gives it to every model."""
 
 
 def steps_of(value: object, name: str) -> int:
@@ -44,8 +46,13 @@ def steps_of(value: object, name: str) -> int:
 def settings_of(arguments: Mapping[str, Any]) -> Settings:
     """Reads the keywords of Settings, `enforce` and `against`, each of which may be missing.
 
-    Raises InvalidArgument.
+    The environment gives those that were left out. Raises InvalidArgument.
     """
+    try:
+        preset = from_environment(arguments)
+    except ValueError as error:
+        raise InvalidArgument(str(error)) from None
+    arguments = {**arguments, **preset}
     file, on_fault = arguments.get("exclude_file"), arguments.get("on_fault", "warn")
     folder, log = arguments.get("save_operands"), arguments.get("log")
     for name, value in ("exclude_file", file), ("save_operands", folder), ("log", log):
@@ -54,7 +61,7 @@ def settings_of(arguments: Mapping[str, Any]) -> Settings:
     every = steps_of(arguments.get("verify_every", 0), "verify_every")
     if folder is not None and not every:
         raise InvalidArgument("save_operands needs verify_every")
-    if not (on_fault in ("warn", "raise") if isinstance(on_fault, str) else callable(on_fault)):
+    if not (on_fault in ON_FAULT if isinstance(on_fault, str) else callable(on_fault)):
         got = shortened(repr(on_fault))
         raise InvalidArgument(f'on_fault must be "warn", "raise" or a function, got {got}')
     enforce = bool(arguments.get("enforce", True))
@@ -64,4 +71,6 @@ def settings_of(arguments: Mapping[str, Any]) -> Settings:
     may_differ = declarations_of(arguments.get("may_differ"))
     log = None if log is None else user_path(log).absolute()
     must_match = replicated_of(arguments.get("must_match"))
-    return Settings(path, on_fault, enforces, every, folder, may_differ, log, must_match)
+    return Settings(
+        path, on_fault, enforces, every, folder, may_differ, log, must_match, "log" in preset
+    )

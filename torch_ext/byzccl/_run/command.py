@@ -20,6 +20,7 @@ from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
 
+from byzccl._inputs.defaults import EVERY, ON_FAULT, WARN, from_environment
 from byzccl._inputs.parser import Parser
 from byzccl._inputs.user_input import error_line, user_path
 
@@ -30,11 +31,11 @@ _LOCAL_RANK = re.compile(r"--local[-_]rank=\d+")
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--every", type=int, default=100, metavar="STEPS", help="default: %(default)s")
+    add("--every", type=int, default=EVERY, metavar="STEPS", help="default: %(default)s")
     # With older Pythons, torchrun takes --log for an ambiguous abbreviation of its own flags.
     add("--run-log", "--log", type=_path, metavar="FILE", help="for `top` and `report`")
     add("--exclude-file", type=_path, metavar="FILE", help="gets the host of a faulty device")
-    add("--on-fault", choices=("warn", "raise"), default="warn",
+    add("--on-fault", choices=ON_FAULT, default=WARN,
         help="raise ends the job with the exit code 86")  # fmt: skip
     add("--save-operands", type=_path, metavar="FOLDER", help="for `doctor --operands`")
     add("--may-differ", action="append", metavar="PATTERN",
@@ -124,16 +125,19 @@ def _environment_of(args: argparse.Namespace) -> dict[str, str]:
     """Checks the options now, because a script may take long to reach its optimizer."""
     if not 0 < args.every < 2**63:
         raise ValueError(f"every must be positive and below 2^63, got {args.every}")
-    if args.run_log and os.environ.get("RANK", "0") == "0":
-        Path(args.run_log).open("a").close()
     settings = {
         "verify_every": args.every, "exclude_file": args.exclude_file, "on_fault": args.on_fault,
         "save_operands": args.save_operands, "may_differ": args.may_differ, "log": args.run_log,
         "must_match": args.must_match,
     }  # fmt: skip
+    settings |= from_environment(settings)
+    if settings["log"]:
+        settings["log"] = _path(settings["log"])
+        if os.environ.get("RANK", "0") == "0":
+            Path(settings["log"]).open("a").close()
     status = os.path.join(tempfile.gettempdir(), f"byzccl-run-{os.urandom(12).hex()}")
     # sitecustomize reads the first three fields, and should import no module before the script.
-    job = f"{os.getpid()}\t{status}\t{args.on_fault}\t{json.dumps(settings)}"
+    job = f"{os.getpid()}\t{status}\t{settings['on_fault']}\t{json.dumps(settings)}"
     environment = {
         name: value
         for name, value in os.environ.items()

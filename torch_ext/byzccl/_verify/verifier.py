@@ -23,10 +23,12 @@ from byzccl._health.finite_values import FiniteValues
 from byzccl._health.kept_sums import KeptSums
 from byzccl._health.may_differ import MayDiffer, MustMatch
 from byzccl._health.monitor import Monitor, Step
+from byzccl._health.process_end import at_end_of_child, ending_error
 from byzccl._health.record import Ranks, listed
 from byzccl._health.settings import OnFault, Settings, settings_of, steps_of
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, type_name
+from byzccl._inputs.defaults import EVERY, WARN
 from byzccl._inputs.user_input import user_path
 from byzccl._messages import say
 from byzccl._torch.autograd import is_in_backward
@@ -49,11 +51,11 @@ _MOST_UNENDED = 1024
 
 
 def verify(
-    every: int = 100,
+    every: int = EVERY,
     *,
     log: str | os.PathLike[str] | None = None,
     exclude_file: str | os.PathLike[str] | None = None,
-    on_fault: OnFault = "warn",
+    on_fault: OnFault = WARN,
     save_operands: str | os.PathLike[str] | None = None,
     may_differ: MayDiffer = None,
     must_match: MustMatch = None,
@@ -91,12 +93,13 @@ def verify(
     """
     if log is not None and not isinstance(log, (str, os.PathLike)):
         raise WrongType(f"log must be a path or None, got {type_name(log)}")
+    steps_of(every, "every")
     settings = settings_of({
-        "verify_every": steps_of(every, "every"), "exclude_file": exclude_file,
+        "verify_every": every, "log": log, "exclude_file": exclude_file,
         "on_fault": on_fault, "save_operands": save_operands, "may_differ": may_differ,
         "must_match": must_match,
     })  # fmt: skip
-    return Verifier(settings, log, count_of(max_bytes, "max_bytes"), bool(manual_steps))
+    return Verifier(settings, settings.log, count_of(max_bytes, "max_bytes"), bool(manual_steps))
 
 
 class Verifier:
@@ -105,13 +108,14 @@ class Verifier:
     def __init__(
         self, settings: Settings, log: str | os.PathLike[str] | None, max_bytes: int, manual: bool
     ) -> None:
-        self._monitor = Monitor(_alone(), settings)
+        path = None if log is None else user_path(log).absolute()
+        self._monitor = Monitor(_alone(), settings._replace(log=path))
         self._source = checks = Checks(self._monitor, max_bytes)
         self._replicas = ObservedReplicas()
         for source in KeptSums(), FiniteValues(), self._replicas, checks:
             self._monitor.add(source)
         self._core, self._is_manual = checks.core, manual
-        self._log = None if log is None else user_path(log).absolute()
+        self._log = self._monitor.settings.log
         if self._log and _job_rank() == 0:
             self._log.open("a").close()
         self._group: Callable[[], dist.ProcessGroup | None] = lambda: None
@@ -132,6 +136,8 @@ class Verifier:
         self._ignore_skips: Callable[[], None] = lambda: None
         self._begin(checks)
         atexit.register(self.close)
+        if self._log is not None:
+            at_end_of_child(self.close)
 
     def _begin(self, checks: Checks) -> None:
         check_progress()
@@ -209,8 +215,8 @@ class Verifier:
         checks.finish(self._monitor)
         if self._resumption is not None and self._rank == 0:  # The store may have gone with rank 0.
             self._resumption.end(self._store)
-        self._monitor.close()
         self._report_end("" if self._is_manual or updates is None else updates.cause())
+        self._monitor.close(ending_error())
 
     def __enter__(self) -> Self:
         return self
@@ -229,6 +235,7 @@ class Verifier:
         if not self._cause:
             self._cause = cause
             if self._rank == 0:
+                self._open_log_early()
                 say("no-steps", cause=cause)
 
     def _warn_of_skips(self, count: int, is_second_turn: bool) -> None:
@@ -242,7 +249,14 @@ class Verifier:
                 first = self._store.put_first(f"skipped/{count}", str(self._rank))
         if self._rank in (0, int(first)):
             notice = Notice("non-finite-steps", self._step, {"count": count}, is_local=True)
+            self._open_log_early()
             self._monitor.tell(notice)
+
+    def _open_log_early(self) -> None:
+        """The run otherwise begins when the ranks know each other, which takes two steps."""
+        if self._rank == 0 and not self._monitor.has_log():
+            with suppress(OSError):
+                self._monitor.open_log(self._log)
 
     def _report_end(self, cause: str) -> None:
         if cause:
@@ -358,6 +372,7 @@ class Verifier:
         if starts_again:
             checks.begin_step(self._step)
         self._replicas.connect(size)
+        self._monitor.connect(store, reads=rank == 0 and self._log is not None)
         post(shared, "machine", rank, _own_machine().text)
 
 

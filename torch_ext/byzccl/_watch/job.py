@@ -13,6 +13,7 @@ from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.model import WeakModel
 from byzccl._health.monitor import Monitor
 from byzccl._health.optimizers import ModelOptimizers
+from byzccl._messages import failure
 from byzccl._training.voters import Voters
 from byzccl._watch.rule_traits import can_ignore, tolerated
 from byzccl._watch.self_report import SelfReport
@@ -124,6 +125,10 @@ class Job:
         self.monitor = Monitor(
             voters.ranks(), optimizers=self.optimizers, gradients=self.exclusions
         )
+        self.monitor.connect(voters.store)
+        self.read_error: Callable[[], BaseException | None] = lambda: None
+        """Returns the last step's exception, for a reducer that raises it without running Python."""
+        self._failed_at: int | None = None
         self.first = 0
         """The job's number of the step that the reducer numbers 0."""
         self.suspects: Callable[[], Suspects] = set
@@ -137,6 +142,13 @@ class Job:
     def is_replayed(self) -> bool:
         """Whether a CUDA graph has captured a step. Its replays are not counted here."""
         return self.exclusions.are_fixed
+
+    def last_error(self) -> BaseException | None:
+        """Returns read_error(), and tells the monitor about a new one."""
+        if (error := self.read_error()) is not None and self._failed_at != self._reductions.begun:
+            self._failed_at = self._reductions.begun
+            self.monitor.record_warning(failure(error, self.monitor.ranks.job_ranks))
+        return error
 
     def note_capture(self) -> None:
         self.exclusions.are_fixed = True
@@ -165,4 +177,5 @@ class Job:
         """Continues among other processes."""
         self.voters = voters
         self.monitor.regroup(voters.ranks())
+        self.monitor.connect(voters.store)
         self.monitor.note_load()

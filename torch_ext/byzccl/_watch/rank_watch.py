@@ -18,8 +18,9 @@ import torch
 
 from byzccl import _C
 from byzccl._health.monitor import Step
+from byzccl._health.process_end import at_end_of_child, ending_error
 from byzccl._health.verdict import NO_RANK
-from byzccl._messages import say
+from byzccl._messages import failure, say
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
 from byzccl._training import capture
@@ -32,7 +33,7 @@ from byzccl._watch.suspicion import (
     RankRecord,
     Suspicion,
 )
-from byzccl.errors import InvalidArgument
+from byzccl.errors import InvalidArgument, SuspectError
 
 _REPLAY_PAUSE = 0.005
 """The seconds between two looks at the replays of a CUDA graph."""
@@ -72,6 +73,7 @@ class Watch:
         self._is_in_callback = False
         self._maker = os.getpid()
         self._end = weakref.finalize(owner, self._close_at_end)
+        at_end_of_child(self._close_in_child)
         source.watch(True)
 
     @property
@@ -141,7 +143,11 @@ class Watch:
         is_training = torch.is_grad_enabled() or is_in_backward()  # One rank may evaluate alone.
         if is_training and not self.voters.may_join():
             self._monitor.act()
-        self._outliers.act(self._monitor)
+        try:
+            self._outliers.act(self._monitor)
+        except SuspectError as error:
+            self._monitor.record_warning(failure(error))
+            raise
 
     def _look_in_join(self, has_joined: bool) -> None:
         """Runs before each reduction under Join, also on the ranks that have run out of data.
@@ -198,18 +204,27 @@ class Watch:
 
         Ignored ranks stay ignored until they are released.
         """
+        self._close(ending_error())
+
+    def _close(self, error: BaseException | None) -> None:
         if self._closed or os.getpid() != self._maker:
             return
+        self._job.last_error()
         with self._lock:
             self._take_in(all=True)
             self._closed, self._job.is_watched = True, False
         self._end.detach()
         self.source.watch(False)
-        self._monitor.close()
+        self._monitor.close(error)
 
     def _close_at_end(self) -> None:
         self._job.has_ended = True
-        self.close()
+        self._close(ending_error(is_collected=True))
+
+    def _close_in_child(self) -> None:
+        if self._monitor.log_path is not None:
+            self._job.has_ended = True
+            self.close()
 
     def _follow_replays(self) -> None:
         """Starts a thread that processes the steps, because a CUDA graph's replays call no look().

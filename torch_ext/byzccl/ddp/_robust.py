@@ -172,6 +172,7 @@ class Robust(_robust.Robust):
         may_join = partial(_may_join, self._replicas.model)
         voters = ranks(communicator)._replace(momentum=step.momentum, may_join=may_join)
         self._begin_job(self._hook, voters)
+        self._job.read_error = self._hook.error
         self._describe(model, [], prober.Settings())
         coverage.guard(model.reducer, managed, self._reductions)
         connect(model, self._before_forward)
@@ -192,7 +193,7 @@ class Robust(_robust.Robust):
 
         An assigned value lasts until the next step begins, and hides no error after a capture.
         """
-        error = self._hook.error()
+        error = self._job.last_error()
         if isinstance(error, TransportError) and not isinstance(error, QuorumLostError):
             self.communicator.failure = error
         if error is not None and self._job.is_replayed:  # Replays do not advance `begun`.
@@ -282,7 +283,7 @@ class Robust(_robust.Robust):
             self._coverage.check()
             is_reduced = model.require_backward_grad_sync
             coverage.before_pass(model.reducer, model.module, is_reduced=is_reduced)
-        error = self._hook.error()
+        error = self._job.last_error()
         if error is not None and not self._job.is_replayed:  # That step has got no number.
             with suppress(Error):  # The next reduction raises it.
                 self._job.align(self._hook.counts().passes)

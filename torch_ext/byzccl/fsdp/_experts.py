@@ -16,7 +16,7 @@ from math import isfinite
 from statistics import median_low
 
 from byzccl import _C
-from byzccl._messages import MESSAGES, emit
+from byzccl._messages import say
 from byzccl._training import capture
 from byzccl._watch.rule_traits import protects, tolerated
 from byzccl.communicator import Communicator
@@ -64,7 +64,7 @@ def announce(parts: Sequence[tuple[int, int, str]]) -> None:
         "case": "too few" if has_too_few else "enough",
     }
     code = "guarded-share"
-    emit(code, None, MESSAGES[code].text(values), logging.WARNING if has_too_few else logging.INFO)
+    say(code, None, logging.WARNING if has_too_few else logging.INFO, **values)
 
 
 class ExpertSelections(Selections):

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from byzccl._messages import record_failure
 from byzccl._torch.autograd import at_end_of_backward, current_task, is_in_backward
 
 
@@ -66,6 +67,7 @@ class Passes:
         """
         if self.error is None:
             self.error = error
+            record_failure(error)
         if not is_in_backward():
             raise error
         at_end_of_backward(self._raise)

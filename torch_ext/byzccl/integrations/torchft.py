@@ -21,6 +21,7 @@ from byzccl import _C, _robust
 from byzccl._health.may_differ import MayDiffer
 from byzccl._health.model import WeakModel
 from byzccl._health.settings import OnFault, settings_of
+from byzccl._inputs.defaults import NEVER, WARN
 from byzccl._messages import say
 from byzccl._training import setting
 from byzccl._training.voters import Voters
@@ -344,13 +345,13 @@ def robustify(
     algorithm: str | None = None,
     sketch_seed: int | None = None,
     model: torch.nn.Module | None = None,
-    verify_every: int = 0,
+    verify_every: int = NEVER,
     ceiling: float | None = None,
     save_operands: str | os.PathLike[str] | None = None,
     log: str | os.PathLike[str] | None = None,
     may_differ: MayDiffer = None,
     exclude_file: str | os.PathLike[str] | None = None,
-    on_fault: OnFault = "warn",
+    on_fault: OnFault = WARN,
 ) -> Robust:
     """Makes `manager` reduce gradients with `rule`. Call it before the manager's first step.
 
