@@ -77,6 +77,7 @@ def reused_ranks(pool, request):
         ranks.pool = pool
     yield
     ranks.pool = None
+    ranks.forget_warnings()
 
 
 @pytest.fixture

@@ -9,12 +9,19 @@ import os
 import shutil
 import sys
 import textwrap
+from contextlib import suppress
 from typing import Any, NoReturn
 
-from byzccl import catalog
+from byzccl import _C, catalog
 from byzccl._inputs.parser import Parser
 from byzccl._inputs.user_input import error_line, user_path
 from byzccl._run import command as run_command
+
+_DESCRIPTION = (
+    "byzccl is the gradient all-reduce that survives bad ranks. It protects distributed PyTorch "
+    "training from outliers and attackers, and identifies the devices and links that silently "
+    "corrupt data. Begin with `run`, which verifies an unchanged script, or with `demo`."
+)
 
 
 def _signature(name: str, parameters: tuple[catalog.ParameterInfo, ...]) -> str:
@@ -64,7 +71,8 @@ def list_rules(width: int) -> int:
 
 
 def main(prog: str = "python -m byzccl") -> int:
-    parser = Parser(prog=prog, description="byzccl's command line")
+    parser = Parser(prog=prog, description=_DESCRIPTION)
+    parser.add_argument("--version", action="version", version=f"byzccl {_C.version}")
     commands = parser.add_subparsers(dest="command", required=True)
     demo = commands.add_parser(
         "demo",
@@ -135,6 +143,20 @@ def main(prog: str = "python -m byzccl") -> int:
     return run_demo(args)
 
 
+def _address(text: str) -> tuple[str, int]:
+    host, _, port = text.rpartition(":")
+    if not (port.isdecimal() and int(port) < 2**16):
+        raise argparse.ArgumentTypeError(f"expected PORT or HOST:PORT, got {text!r}")
+    return host.strip("[]") or "127.0.0.1", int(port)
+
+
+def _seconds(text: str) -> float:
+    with suppress(ValueError):
+        if float(text) > 0:
+            return float(text)
+    raise argparse.ArgumentTypeError(f"expected a positive number of seconds, got {text!r}")
+
+
 def add_log_commands(commands: Any) -> None:
     """Adds the commands that read a run log."""
     top = commands.add_parser("top", help="show live which ranks of a run are bad or late")
@@ -142,6 +164,22 @@ def add_log_commands(commands: Any) -> None:
     for command in (top, report):
         command.add_argument("log", type=user_path, help="the file given as log= or --run-log")
         command.add_argument("--json", action="store_true", help="print JSON and nothing else")
+        command.add_argument(
+            "--silent-after",
+            type=_seconds,
+            metavar="SECONDS",
+            help="a job without an entry for so long has gone silent; default: 600, or twice its "
+            "longest pause",
+        )
+    top.add_argument(
+        "--serve",
+        type=_address,
+        metavar="[HOST:]PORT",
+        help="serve the metrics to Prometheus instead; the default host is 127.0.0.1",
+    )
+    report.add_argument(
+        "--fail-on-alarm", action="store_true", help="exit with 1 if the summary has an alarm"
+    )
     top.add_argument("--once", action="store_true", help="print it once, and end")
     report.add_argument(
         "--out", type=user_path, metavar="PAGE", help="default: beside the log, as .html"
@@ -157,13 +195,27 @@ def add_log_commands(commands: Any) -> None:
 
 def show_log(args: argparse.Namespace) -> int:
     try:
+        if args.command == "top" and args.serve is not None:
+            if args.once or args.json:
+                raise ValueError("--serve cannot be combined with --once or --json")
+            from byzccl._watch.run_metrics import serve
+
+            return serve(args.log, args.serve, args.silent_after)
         if args.command == "top":
             from byzccl._watch.run_top import show
 
-            return show(args.log, args.once, args.json)
+            return show(args.log, args.once, args.json, args.silent_after)
         from byzccl._watch.run_page import report
 
-        return report(args.log, args.out, args.json, args.checkpoints, args.pattern)
+        return report(
+            args.log,
+            args.out,
+            args.json,
+            args.checkpoints,
+            args.pattern,
+            args.silent_after,
+            args.fail_on_alarm,
+        )
     except ModuleNotFoundError as error:
         return missing(args.command, error)
     except (ValueError, OSError) as error:

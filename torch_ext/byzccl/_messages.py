@@ -577,6 +577,11 @@ _FILES = {
         _CONTINUES,
         "Correct the path or its permissions",
     ),
+    "host-list-invalid": Message(
+        "the exclude file {path} has the entry {entry}, which is no valid list of hosts",
+        "The entry is ignored",
+        "Write it as Slurm does, such as `node-[1-3,7]`",
+    ),
     "node-name-unknown": Message(
         "{path} would get the names of pods, which no scheduler can exclude",
         _CONTINUES,

@@ -120,6 +120,13 @@ def listen(level: int = logging.WARNING) -> list[str]:
     return lines
 
 
+def forget_warnings() -> None:
+    """Keeps the warnings of one test out of the run logs of the others."""
+    if messages := sys.modules.get("byzccl._messages"):
+        messages.recorders.clear()
+        messages.unrecorded.clear()
+
+
 def _run_body(
     rank: int, n: int, body: Callable[[int], Any], where: str | None, lost: Collection[int]
 ) -> Any:
@@ -293,6 +300,7 @@ class Pool:
                 del attempt
                 _forget_meshes()
                 gc.collect()
+                forget_warnings()
                 _logger.handlers.clear()  # This undoes listen().
                 _logger.setLevel(logging.NOTSET)
                 if _process_state() != state:

@@ -335,5 +335,6 @@ def test_the_log_goes_on_when_rank_0_is_lost(shared, tmp_path):
     before = [0, 1, 2, 3] if shared else []
     # Step 4 may not have been logged.
     assert [step for step in steps if step != 4] == [*before, 5, 6, 7]
-    others = [(entry["event"], entry.get("rank")) for entry in logged if entry["event"] != "step"]
-    assert others == [("start", None), *[("altered", None)] * shared, ("suspect", 3)]
+    assert "ranks-lost" in [entry.get("code") for entry in logged]
+    others = [(x["event"], x.get("rank")) for x in logged if x["event"] not in ("step", "warning")]
+    assert others == [("start", None), *[("altered", None)] * shared, ("suspect", 3), ("end", None)]

@@ -181,7 +181,8 @@ def test_the_log_has_the_evidence_once_and_a_release_lets_training_go_on(tmp_pat
     (entry,) = [entry for entry in entries if entry["event"] == "exceeded"]
     assert (entry["step"], entry["ranks"], len(entry["evidence"])) == (19, [1, 3], 2)
     assert all(why in str(raised.value) for why in entry["evidence"])
-    assert str(raised.value) == f"[too-many-suspects] {follow(entries).exceeded}"
+    alarm = follow(entries).alarms["too-many-suspects", None]
+    assert str(raised.value) == f"[too-many-suspects] step {alarm.step}: {alarm.said}"
 
 
 @pytest.mark.parametrize("way", ["close", "begin_anew"])

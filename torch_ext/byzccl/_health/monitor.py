@@ -61,7 +61,7 @@ from byzccl._torch.optim import has_shards, is_zero_redundancy
 from byzccl.errors import CollectiveError, FaultyDeviceError, InvalidArgument
 from byzccl.machine import Machine, is_unknown_node
 
-_CODES = {
+VERDICT_CODES = {
     "device": "faulty-device",
     "transient": "transient-error",
     "software": "software-error",
@@ -592,7 +592,7 @@ class Monitor:
         self, step: int, diagnosis: Diagnosis, ranks: Sequence[int], among: Ranks
     ) -> list[Verdict]:
         verdicts = [self.verdict_of(step, rank, diagnosis, among) for rank in ranks]
-        code, is_device = _CODES[diagnosis.outcome], diagnosis.outcome == "device"
+        code, is_device = VERDICT_CODES[diagnosis.outcome], diagnosis.outcome == "device"
         values = {"who": among.name(ranks), "reason": diagnosis.reason}
         if is_device:
             optimizers = self.optimizers.all()
@@ -837,7 +837,8 @@ class Monitor:
         """Ends the run, because of `error` if there is one. open_log() may begin another."""
         has_failed = self._failed_at is not None and 0 <= self._step - self._failed_at <= _LAG
         if error is not None and not has_failed and not isinstance(error, FaultyDeviceError):
-            self.record_warning(failure(error))
+            self._keep(failure(error))
+            self._pass_on_warnings()
         self.flush()
         if self._has_started and self.ranks.job_ranks[self.ranks.own] == 0:
             self._pass_on_warnings(is_urgent=True)  # For other ranks, the store may have gone.
@@ -847,6 +848,6 @@ class Monitor:
             if self._has_started:
                 has_failed = has_failed or self._has_stopped or error is not None
                 outcome = "failed" if has_failed else "finished"
-                self.write("end", outcome=outcome, metrics=self.metrics())
+                self.write("end", outcome=outcome)
             self._log.close()
         self._log, self._awaits_log = None, False

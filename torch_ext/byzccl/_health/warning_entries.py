@@ -49,6 +49,8 @@ class WarningEntries:
         self._waiting: deque[dict[str, Any]] = deque(maxlen=256)
         self._counts: dict[Hashable, tuple[int, float]] = {}
         """How often each kind has occurred, and when it last got an entry."""
+        self._written: dict[Hashable, tuple[int, float]] = {}
+        """The same for the entries that this rank has written itself."""
         self._read_at = -math.inf
 
     def note(self, code: str) -> None:
@@ -60,7 +62,7 @@ class WarningEntries:
         self.note(warning.code)
         fields, now = _fields(*warning, job_rank), time.monotonic()
         if len(self._counts) >= _MOST_KINDS:
-            self._counts.clear()
+            self._counts, self._written = {}, {}
         count, written = self._counts.get(kind := _kind(fields), (0, now))
         if is_due := Repeat.TENFOLD.is_due(count + 1) or now > written + _REPEAT_PAUSE:
             self._waiting.append(fields | {"count": count + 1})
@@ -70,7 +72,8 @@ class WarningEntries:
         """Writes this rank's warnings, and once in a while looks for those of the others."""
         with log.lock:
             while self._waiting:
-                log.write("warning", **self._waiting.popleft())
+                log.write("warning", **(fields := self._waiting.popleft()))
+                self._written[_kind(fields)] = fields["count"], time.monotonic()
         now = time.monotonic()
         if self.mailbox is not None and (is_urgent or now > self._read_at + _READ_PAUSE):
             self._read_at = now
@@ -94,11 +97,11 @@ class WarningEntries:
             fields = _fields(*(({"step": None} | got)[name] for name in names))
             count = int(got["count"])
             self.note(fields["code"])
-            own, written = self._counts.get(_kind(fields), (0, -math.inf))
+            own, written = self._written.get(_kind(fields), (0, -math.inf))
             if count > own or time.monotonic() > written + _REPEAT_PAUSE:
                 log.write("warning", **fields, count=count)
 
     def end_run(self) -> None:
-        self._counts.clear()
+        self._counts, self._written = {}, {}
         if self.mailbox is not None:
             self.mailbox.wait()

@@ -127,7 +127,7 @@ class Job:
         )
         self.monitor.connect(voters.store)
         self.read_error: Callable[[], BaseException | None] = lambda: None
-        """Returns the last step's exception, for a reducer that raises it without running Python."""
+        """Returns the last step's exception, if the reducer raises it outside of Python."""
         self._failed_at: int | None = None
         self.first = 0
         """The job's number of the step that the reducer numbers 0."""

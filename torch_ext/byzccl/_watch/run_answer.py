@@ -3,9 +3,12 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 from byzccl._health.advice import Moment, advice, caveat, date
 from byzccl._messages import SELFTEST
 from byzccl._page import Notice
+from byzccl._watch.run_alarms import Alarm
 from byzccl._watch.run_view import ELSEWHERE, Fault, RunView, WrongCollectives
 
 _MAX_NAMED = 4
@@ -82,6 +85,34 @@ def _of_checks(view: RunView) -> str:
     return f"All ranks last passed a check at {_clean(view)}{caveat(view.unseen)}."
 
 
+def _name(view: RunView, job_rank: int) -> str:
+    place = view.places.get(job_rank)
+    return f"rank {job_rank}" + ("" if place is None else f" ({view.devices[place]})")
+
+
+def _of_alarm(view: RunView, alarm: Alarm) -> Notice:
+    count = "" if alarm.count == 1 else f"at least {alarm.count:,} times, first "
+    by = "" if alarm.reported_by is None else f"by {_name(view, alarm.reported_by)} "
+    when = ("" if alarm.step is None else f"step {alarm.step}, ") + date(alarm.time)
+    lines = [f"[{alarm.code}] {alarm.said}", f"It was reported {count}{by}at {when}."]
+    names = [_name(view, rank) for rank in alarm.job_ranks[:_MAX_NAMED]]
+    rest = len(alarm.job_ranks) - len(names)
+    who = f": {', '.join(names)}" * bool(names) + f" and {rest} more" * bool(rest)
+    return Notice(alarm.title + who, lines, bad=True)
+
+
+def state_of(view: RunView) -> str:
+    """Returns a sentence that says whether the job is alive."""
+    age, last = timedelta(seconds=int(min(view.life.age(), 1e10))), date(view.life.last_time)
+    return {
+        "running": f"The job is running; its last entry is {age} old.",
+        "finished": f"The job finished at {last}.",
+        "failed": f"The job failed at {last}.",
+        "silent": f"The job has written nothing for {age}, since {last}.",
+        "unknown": f"The last entry is from {last}, and this log does not say how a job ends.",
+    }[view.life.state()]
+
+
 def answer(view: RunView) -> list[Notice]:
     """Returns a few notices, the most urgent first."""
     notices = [_of_fault(view, fault) for fault in reversed(view.faults)]
@@ -96,21 +127,23 @@ def answer(view: RunView) -> list[Notice]:
             lines.append(f"To do: {_ADVICE.get(rank.verdict, 'Check its host and its data.')}")
             title = f"{str(view.kind).capitalize()} {k} ({rank.machine}): {rank.state}"
             notices.append(Notice(title, lines, bad=True))
-    if view.failed_at is not None and not any(notice.bad for notice in notices):
-        title = f"The newest check, at step {view.failed_at}, has not passed"
-        notices.append(Notice(title, [view.failure or _of_checks(view)], bad=True))
-    if view.discarded:
-        title = f"Discarded sums: {view.metrics.get('byzccl/discarded_sums', 1):,.0f}"
-        lines = [view.discarded, view.not_learning, "The job has stopped." * view.has_stopped]
-        notices.append(Notice(title, [*filter(None, lines), _of_checks(view)], bad=True))
-    if not any(notice.bad for notice in notices):
-        title = "No faulty device and no suspect" + " in the newest run" * (view.run > 1)
-        notices.insert(0, Notice(title, [_of_checks(view)]))
     notices.sort(key=lambda notice: not notice.bad)
     if rest := notices[_MAX_NAMED:]:
         notices[_MAX_NAMED:] = [Notice(f"{len(rest)} more findings are below", [], rest[0].bad)]
-    if gaps := [line for line in (view.ended, view.missed) if line]:
-        notices.append(Notice("Checks are missing", gaps, bad=True))
-    if view.exceeded:
-        notices.append(Notice("Too many suspects", [view.exceeded], bad=True))
-    return notices
+    notices += [_of_alarm(view, alarm) for alarm in view.other_alarms()]
+    if view.failed_at is not None and not any(notice.bad for notice in notices):
+        title = f"The newest check, at step {view.failed_at}, has not passed"
+        notices.append(Notice(title, [_of_checks(view)], bad=True))
+    if (state := view.life.state()) == "silent":
+        cause = "It hangs, was killed, or cannot write its log. To do: Ask the scheduler about it."
+        lines = [state_of(view), cause, _of_checks(view)]
+        notices.append(Notice("The job has gone silent", lines, bad=True))
+    elif state == "failed" and not (view.has_stopped and any(notice.bad for notice in notices)):
+        notices.append(Notice("The job has failed", [_of_checks(view)], bad=True))
+    if not any(notice.bad for notice in notices):
+        title = "No faulty device and no suspect" + " in the newest run" * (view.run > 1)
+        notices.insert(0, Notice(title, [_of_checks(view)]))
+    run, earlier = view.earlier_alarms
+    if earlier:
+        notices.append(Notice(f"Alarms in run {run}", [f"[{x.code}] {x.said}" for x in earlier]))
+    return sorted(notices, key=lambda notice: not notice.bad)

@@ -29,7 +29,10 @@ class RunChecks:
         """The last clean step among this run's own checks."""
         self.clean_time = -math.inf
         self.clean_optimizer_step: int | None = None
-        self._devices, self._faulty = set(devices), set[Machine]()
+        self._devices: set[Machine] = set(devices)
+        self._faulty = set[Machine]()
+        if earlier and earlier[-1]._devices == self._devices:  # This saves memory in a large job.
+            self._devices = earlier[-1]._devices
         self._unlogged = int(start.get("verify_every", 0)) + _UNLOGGED_STEPS
         self._last_step = 0
         self._parent: RunChecks | None = None
@@ -51,7 +54,7 @@ class RunChecks:
             self._begin(step)
         self._last_step = max(self._last_step, step)
         match entry["event"]:
-            case "step":
+            case "step" | "bare step":
                 self._recent.append((step + 1, float(entry["time"])))
             case "check":
                 self._add_check(step, entry)

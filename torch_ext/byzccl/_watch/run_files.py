@@ -11,14 +11,16 @@ from pathlib import Path
 from byzccl._health.log_file import rotated_parts
 from byzccl._inputs.user_input import open_lines
 from byzccl._watch.run_log import Damage, Entry, entries
+from byzccl._watch.run_view import RunView, follow
 
 
 class RunFiles(ExitStack):
     """A context whose methods raise OSError and ValueError."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, silent_after: float | None = None) -> None:
         super().__init__()
-        self._path = path
+        self._path, self._silent_after = path, silent_after
+        self._view: RunView | None = None
         self.damage = Damage()
         """Lines are counted from the start of the oldest part."""
         self._older = rotated_parts(path)
@@ -28,8 +30,17 @@ class RunFiles(ExitStack):
         self._status = os.stat(self._path)
         self.file = self.enter_context(open_lines(self._path))
 
+    def view(self) -> RunView | None:
+        """Returns the view of all entries so far, or None if no run has started."""
+        view = self._view = follow(self.entries(), self._view)
+        if view is not None:
+            view.life.silent_after = self._silent_after
+        elif self.file.seekable() and self.file.tell() > 0:
+            raise ValueError(f"{self._path} is no run log, which has one JSON object in each line")
+        return view
+
     def entries(self) -> Iterator[Entry]:
-        """Yields the entries that no earlier call has yielded."""
+        """Yields the entries that no earlier call has yielded, as run_log.entries() does."""
         while self._older:
             with open_lines(self._older.pop(0)) as file:
                 yield from entries(file, self.damage)

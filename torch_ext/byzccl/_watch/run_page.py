@@ -7,18 +7,18 @@ import json
 import math
 from dataclasses import asdict
 from pathlib import Path
-from typing import NamedTuple
 
 import matplotlib
 import numpy as np
 from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
+from numpy.typing import NDArray
 
 from byzccl._health.advice import date
 from byzccl._inputs.user_input import printable
 from byzccl._page import Cell, Notice, Picture, Section, Table, html, literal, picture
 from byzccl._watch.clean_checkpoints import Checkpoint, checkpoints_in
-from byzccl._watch.run_answer import answer
+from byzccl._watch.run_answer import answer, state_of
 from byzccl._watch.run_files import RunFiles
 from byzccl._watch.run_log import Entry
 from byzccl._watch.run_view import RunView, far, follow
@@ -33,28 +33,33 @@ EVENTS = 500
 """The history shows this many of the newest events."""
 
 
-class Run(NamedTuple):
-    view: RunView
-    steps: list[int]
-    rows: list[list[float]]
-    """The distances() of each step."""
+class Run:
+    """Keeps each rank's largest `times_farther` in each column of the heat map."""
+
+    def __init__(self, view: RunView, first: int) -> None:
+        self.view, self.first, self.last = view, first, first
+        self._worst = np.full((COLUMNS, len(view.ranks)), np.nan, np.float32)
+        self._steps, self._width = 0, 1
+
+    def add(self, entry: Entry) -> None:
+        if self._steps == COLUMNS * self._width:
+            self._worst[: COLUMNS // 2] = np.fmax(self._worst[::2], self._worst[1::2])
+            self._worst[COLUMNS // 2 :] = np.nan
+            self._width *= 2
+        column = self._worst[self._steps // self._width]
+        np.fmax(column, np.array(entry["times_farther"], np.float32), out=column)
+        for rank in entry["not_finite"]:
+            column[rank] = math.inf
+        self._steps, self.last = self._steps + 1, entry["step"]
+
+    def columns(self) -> NDArray[np.float32]:
+        """Returns [columns, ranks]: infinity for a non-finite gradient, and NaN if unmeasured."""
+        return self._worst[: math.ceil(self._steps / self._width)]
 
 
-def distances(entry: Entry) -> list[float]:
-    """Returns each rank's `times_farther` in a step: infinite if not finite, NaN if unmeasured."""
-    return [
-        math.inf if rank in entry["not_finite"] else math.nan if times is None else float(times)
-        for rank, times in enumerate(entry["times_farther"])
-    ]
-
-
-def heat_map(view: RunView, steps: list[int], rows: list[list[float]]) -> Picture:
+def heat_map(run: Run) -> Picture:
     """Draws ranks against steps. A column that covers several steps shows their worst value."""
-    columns = min(len(steps), COLUMNS)
-    worst = np.array([
-        np.fmax.reduce(rows[len(rows) * k // columns : len(rows) * (k + 1) // columns])
-        for k in range(columns)
-    ])  # fmt: skip
+    view, steps, worst = run.view, (run.first, run.last), run.columns()
     shown = dict(view.worst_first()[:ROWS])
     n = len(shown)
     worst = worst[:, list(shown)].clip(1, 2 * FARTHEST)  # matplotlib would mask 0 and infinity.
@@ -88,7 +93,7 @@ def rank_table(view: RunView) -> Table:
     rows = [
         [
             Cell(str(k)), Cell(rank.machine.host), Cell(rank.machine.gpu or "-"),
-            Cell(rank.state or "well", bad=bool(rank.state)), Cell(far(rank.farthest)),
+            Cell(rank.mark or "well", bad=bool(rank.mark)), Cell(far(rank.farthest)),
             Cell(str(rank.not_finite)), Cell(f"{100 * rank.excluded / steps:.1f}"),
             Cell(f"{100 * rank.flagged / steps:.1f}"), Cell(f"{1e3 * rank.waited / steps:.1f}"),
         ]
@@ -112,13 +117,15 @@ def history_table(view: RunView) -> Table:
         [
             Cell(date(each.time)),
             Cell(str(each.run)),
-            Cell(str(each.step)),
+            Cell(str(each.step), bad=each.is_alarm),
             Cell(each.said, is_prose=True),
         ]
         for each in view.history[-EVENTS:]
     ]
     title = "Events" if len(rows) == len(view.history) else f"The last {EVENTS} events"
-    return Table(f"{title} of all runs", ["time", "run", "step", "event"], rows)
+    return Table(
+        f"{title} of all runs", ["time", "run", "step", "event"], rows, "A red step marks an alarm."
+    )
 
 
 def checkpoint_table(found: list[Checkpoint]) -> Table:
@@ -160,11 +167,12 @@ def read(files: RunFiles) -> tuple[RunView | None, list[Run]]:
     def keep(view: RunView, entry: Entry) -> None:
         if not runs or runs[-1].view is not view:
             faulty = {fault.run for fault in view.faults if fault.run != view.run}
-            runs[:] = [*[run for run in runs if run.view.run in faulty][-1:], Run(view, [], [])]
-        runs[-1].steps.append(entry["step"])
-        runs[-1].rows.append(distances(entry))
+            kept = [run for run in runs if run.view.run in faulty][-1:]
+            runs[:] = [*kept, Run(view, entry["step"])]
+        runs[-1].add(entry)
 
-    return follow(files.entries(), on_step=keep), runs
+    with np.errstate(over="ignore"):  # A value beyond float32 is drawn like infinity.
+        return follow(files.entries(), on_step=keep), runs
 
 
 def report(
@@ -173,6 +181,8 @@ def report(
     as_json: bool,
     folder: Path | None = None,
     pattern: str | None = None,
+    silent_after: float | None = None,
+    fails_on_alarm: bool = False,
 ) -> int:
     """Writes the page of the log and of the checkpoints in `folder`, and prints a summary.
 
@@ -190,9 +200,12 @@ def report(
         (view, runs), damage = read(files), files.damage
     if view is None:
         raise ValueError(f"{log} has no step of a run: a log has one JSON object in each line")
-    if view.first_step is None and not view.faults:
+    view.life.silent_after = silent_after
+    notices = answer(view)
+    has_alarm = any(notice.bad for notice in notices)
+    if view.first_step is None and not (view.faults or has_alarm):
         raise ValueError(f"the newest run in {log} has no step yet")
-    measured = [run for run in runs if not np.isnan(run.rows).all()]
+    measured = [run for run in runs if not np.isnan(run.columns()).all()]
     found = [] if folder is None else checkpoints_in(folder, pattern, view)
     clean = next((each for each in found if each.status == "clean"), None)
     chosen = [] if folder is None else [checkpoint_notice(folder, found, clean)]
@@ -200,14 +213,14 @@ def report(
         Section("Checkpoints", [checkpoint_table(found)] if found else []),
         Section("History", [history_table(view)] if view.history else []),
         Section(
-            "Heat map", [heat_map(*run) for run in measured],
+            "Heat map", [heat_map(run) for run in measured],
             f"Black: {FARTHEST} times or more, or not finite. Blue: confirmed as faulty. "
             "White: not measured.",
         ),
         Section("Ranks", [rank_table(view)]),
     ]  # fmt: skip
     span = "no step yet" if view.first_step is None else f"steps {view.first_step} to {view.step}"
-    sentences = [f"Run {view.run}: {view.title}, {span}."]
+    sentences = [f"Run {view.run}: {view.title}, {span}.", state_of(view)]
     if view.steps:
         count = len(view.suspected)
         sentences.append(f"Ranks that became suspects: {count}. The policy was {view.policy}.")
@@ -219,19 +232,23 @@ def report(
         sentences.append("The result was the plain mean. This page says what the rule would do.")
     if view.steps and not any(run.view is view for run in measured):
         sentences.append(f"{view.rule} measured no distances between ranks: no outlier is named.")
-    notices = answer(view) + chosen
+    shown = [notice for notice in notices if notice.bad] or notices[:1]
+    notices += chosen
+    status = int(fails_on_alarm and has_alarm)
     text = html(f"byzccl: {log.name}", sentences, sections, notices)
     out.write_text(text, encoding="utf-8", errors="backslashreplace")
     if as_json:
         content = {"page": str(out), "steps": view.steps, "suspects": view.said}
+        content |= view.life.content()
         if folder is not None:
             content["newest_clean_checkpoint"] = None if clean is None else str(clean.path)
             content["checkpoints"] = [each._asdict() | {"path": str(each.path)} for each in found]
         print(json.dumps({**content, **damage.content(), "answer": list(map(asdict, notices))}))
-        return 0
-    for notice in notices[0], *chosen:
+        return status
+    for notice in *shown, *chosen:
         print(*map(printable, (notice.title, *notice.lines)), sep="\n  ")
+    print(state_of(view))
     print(f"{view.steps} steps: {out}" if view.steps else f"{span}: {out}")
     if damage.count:
         print(damage.sentence())
-    return 0
+    return status

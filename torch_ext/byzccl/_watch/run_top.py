@@ -15,10 +15,10 @@ from rich.table import Table
 from rich.text import Text
 
 from byzccl._inputs.user_input import printable
-from byzccl._watch.run_answer import answer
+from byzccl._watch.run_answer import answer, state_of
 from byzccl._watch.run_files import RunFiles
 from byzccl._watch.run_log import Damage
-from byzccl._watch.run_view import RunView, far, follow
+from byzccl._watch.run_view import RunView, far
 
 REFRESH = 0.5
 """The refresh interval in seconds."""
@@ -44,8 +44,8 @@ def table(view: RunView) -> Table:
             f"{100 * rank.excluded / view.steps:.0f} %", f"{100 * rank.flagged / view.steps:.0f} %",
             f"{1e3 * rank.waited / view.steps:.1f}",
         ] if view.steps else []  # fmt: skip
-        style = "bold red" if rank.state else None
-        shown.add_row(str(k), plain(str(rank.machine)), plain(rank.state), *numbers, style=style)
+        style = "bold red" if rank.mark else None
+        shown.add_row(str(k), plain(str(rank.machine)), plain(rank.mark), *numbers, style=style)
     return shown
 
 
@@ -59,8 +59,8 @@ def screen(view: RunView | None, path: Path, damage: Damage) -> Group:
         lines += [plain(f"  {line}") for line in notice.lines]
     if damage.count:
         lines.append(plain(damage.sentence(), style="yellow"))
-    pace = f", {view.pace:.1f} steps/s" if view.steps else ""
-    head = plain(f"{view.title}, step {view.step}{pace}", style="bold")
+    pace = f", {view.pace:.1f} steps/s" if view.steps and view.life.state() == "running" else ""
+    head = plain(f"{view.title}, step {view.step}{pace}. {state_of(view)}", style="bold")
     events = [
         plain(f"run {each.run}, " * (each.run != view.run) + f"step {each.step}: {each.said}")
         for each in view.history[-LINES:]
@@ -82,15 +82,14 @@ def content(view: RunView) -> dict[str, Any]:
         "metrics": view.metrics, "last_clean_time": view.last_clean_time,
         "collectives": list(map(asdict, view.collectives)),
         "last_clean_optimizer_step": view.last_clean_optimizer_step,
+        "alarms": list(map(asdict, view.alarms.values())), **view.life.content(),
     }  # fmt: skip
 
 
-def show(path: Path, once: bool, as_json: bool) -> int:
+def show(path: Path, once: bool, as_json: bool, silent_after: float | None = None) -> int:
     """Shows the log live until interrupted; only once with `once`, `as_json` or no terminal."""
-    with RunFiles(path) as files:
-        view, damage = follow(files.entries()), files.damage
-        if view is None and files.file.seekable() and files.file.tell() > 0:
-            raise ValueError(f"{path} is no run log, which has one JSON object in each line")
+    with RunFiles(path, silent_after) as files:
+        view, damage = files.view(), files.damage
         if as_json:
             print(json.dumps(content(view) | damage.content() if view else None))
             return 0
@@ -102,5 +101,5 @@ def show(path: Path, once: bool, as_json: bool) -> int:
         with Live(first, console=console, auto_refresh=False, screen=True) as live:
             while True:
                 time.sleep(REFRESH)
-                view = follow(files.entries(), view)
+                view = files.view()
                 live.update(screen(view, path, damage), refresh=True)

@@ -11,12 +11,19 @@ from typing import NamedTuple
 
 from byzccl._health.advice import Moment, RareFault, rarity, unit
 from byzccl._health.saved import clean_fields
+from byzccl._messages import MESSAGES
+from byzccl._watch.run_alarms import Alarm, Alarms, Liveness
 from byzccl._watch.run_checks import RunChecks
 from byzccl._watch.run_log import Entry
 from byzccl.machine import Machine
 
 ELSEWHERE = -1
 """The row of a rank in another group of the job."""
+
+_MOST_EVENTS = 10_000
+"""At least so many of the newest events are kept."""
+_BATCH = 16_384
+"""The values of steps are added up in batches of this size, which is faster than one by one."""
 
 _STATES = {
     "device": "faulty since step {}",
@@ -59,6 +66,8 @@ class RankView:
     """Whether its gradient is left out, because its device is faulty."""
     lost_at: int | None = None
     damaged_at: int | None = None
+    named_in: str = ""
+    """The code of an alarm that names it, perhaps as only one end of a link."""
 
     @property
     def state(self) -> str:
@@ -69,9 +78,15 @@ class RankView:
         lost = "" if self.lost_at is None else f"lost at step {self.lost_at}"
         return judged if self.verdict == "device" else lost or self.suspicion or judged
 
+    @property
+    def mark(self) -> str:
+        """What a table shows as its state."""
+        return self.state or (self.named_in and f"see {self.named_in}")
+
     def badness(self) -> tuple[int, ...]:
         marks = self.verdict == "device", self.verdict == "transient", bool(self.state)
-        return *marks, self.not_finite, self.flagged, int(min(self.farthest, 1e18) / 3)
+        distance = int(min(self.farthest, 1e18) / 3)
+        return *marks, bool(self.named_in), self.not_finite, self.flagged, distance
 
 
 @dataclass
@@ -120,6 +135,7 @@ class Event(NamedTuple):
     time: float
     step: int
     said: str
+    is_alarm: bool = False
 
 
 @dataclass
@@ -135,8 +151,6 @@ class RunView:
     """The newest step."""
     said: list[str] = field(default_factory=list)
     """A line for each time that a rank became a suspect, and for each verdict."""
-    exceeded: str = ""
-    """The evidence, if there were more suspects than the rule tolerates."""
     times: deque[float] = field(default_factory=lambda: deque(maxlen=50))
     """The timestamps of the newest steps."""
     kind: str = "rank"
@@ -156,14 +170,16 @@ class RunView:
     checks: RunChecks = field(default_factory=lambda: RunChecks({}, (), []))
     failed_at: int | None = None
     """The step of the newest check, if that has failed."""
-    failure: str = ""
-    """The last warning that has ended the clean steps."""
-    discarded: str = ""
-    """The last warning about a discarded result."""
-    not_learning: str = ""
-    ended: str = ""
-    missed: str = ""
-    """Why the newest check did not run."""
+    alarms: Alarms = field(default_factory=Alarms)
+    earlier_alarms: tuple[int, list[Alarm]] = field(default_factory=lambda: (0, []))
+    """The last earlier run that had other_alarms(), and those."""
+    life: Liveness = field(default_factory=Liveness)
+    places: dict[int, int] = field(default_factory=dict)
+    """The index in `devices` of each job rank."""
+    not_finite: list[int] = field(default_factory=list)
+    """The rows whose gradient was not finite in the newest step."""
+    _left_out: set[int] = field(default_factory=set)
+    _batch: list[Entry] = field(default_factory=list)
     unseen: str = ""
     """What some checks have not seen."""
     has_stopped: bool = False
@@ -191,34 +207,66 @@ class RunView:
         span = self.times[-1] - self.times[0] if self.times else 0.0
         return (len(self.times) - 1) / span if span > 0 else 0.0
 
+    def other_alarms(self) -> list[Alarm]:
+        """Returns those that `faults`, `collectives` and the states of `ranks` do not describe."""
+        faulty = {each.rank for each in self.faults if each.run == self.run}
+
+        def is_described(alarm: Alarm) -> bool:
+            if alarm.row is None:
+                return alarm.event == "collective"
+            if alarm.row == ELSEWHERE:
+                return faulty.issuperset(alarm.job_ranks)
+            return bool(self.ranks[alarm.row].state)
+
+        return [each for each in self.alarms.values() if not is_described(each)]
+
     def add(self, entry: Entry) -> None:
-        if "step" not in entry and entry["event"] != "step":
-            return
+        self.life.add(entry)
+        if "metrics" in entry:
+            self.metrics = dict(entry["metrics"])
+        match entry["event"]:
+            case "step" | "bare step":
+                self._add_step(entry)
+            case "alive":
+                self.step = int(entry["step"])
+            # The step of a warning may predate a checkpoint, and must not count as a run's first.
+            case event if event == "warning" or entry.get("step") is None:
+                self._add_warning(entry)
+            case _:
+                self._add_finding(entry)
+
+    def _add_warning(self, entry: Entry) -> None:
+        self.alarms.add(entry, None)
+        if entry.get("said"):
+            self._note(entry, str(entry["said"]))
+        for rank in entry.get("job_ranks", ()) if _is_alarm(entry) else ():
+            if rank in self.places:
+                row = self.places[rank] * len(self.ranks) // len(self.devices)
+                self.ranks[row].named_in = entry["code"]
+
+    def _add_finding(self, entry: Entry) -> None:
         step, said = int(entry["step"]), str(entry.get("said", ""))
-        line = f"step {step}: {said}"
-        self.metrics = entry.get("metrics", self.metrics)
+        line, row = f"step {step}: {said}", None
         self.unseen = str(entry.get("unseen", self.unseen))
         if self.first_step is None:
             self._begin(entry)
         self.checks.add(entry)
         seen = str(entry.get("seen", said))
-        if entry.get("failed", entry["event"] in ("tie", "differs")):
-            self.failed_at, self.failure = step, line if said else self.failure
+        if entry.get("failed"):
+            self.failed_at = step
         match entry["event"]:
-            case "step":
-                self._add_step(entry)
             case "check":
-                self.last_clean_step, self.missed = entry["last_clean_step"], ""
+                self.alarms.take_back(None, "missed")
+                self.last_clean_step = entry["last_clean_step"]
                 self.last_clean_time = _clean_time(entry)
                 self.last_clean_optimizer_step = entry.get("last_clean_optimizer_step")
                 self.wrong_collective_step = entry.get("wrong_collective_step")
                 self.failed_at = None if entry.get("passed", True) else step
-                self.failure = "" if self.failed_at is None else self.failure
             case "collective":
                 self._add_collective(entry)
                 self.said += [line] * bool(said)
             case "suspect":
-                rank = self.ranks[entry["rank"]]
+                rank = self.ranks[row := entry["rank"]]
                 state = "ignored" if self.policy == "ignore" else "suspect"
                 rank.suspicion, rank.evidence = f"{state} since step {step}", seen
                 self.suspected.add(entry["rank"])
@@ -226,44 +274,48 @@ class RunView:
             case "verdict" if entry["outcome"] == "healthy":
                 return
             case "verdict":
-                self._add_verdict(entry)
+                self._add_verdict(entry, row := self._row(entry))
                 self.said.append(line)
             case "damaged":
-                rank = self.ranks[entry["rank"]]
+                rank = self.ranks[row := entry["rank"]]
                 rank.damaged_at, rank.evidence = step, rank.evidence or seen
             case "discarded" if said:
-                self.discarded = line
                 self.said.append(line)
-            case "exceeded" | "ended" | "missed" | "not_learning" as event:
-                setattr(self, event, line)
             case "stopped":
-                is_device = entry.get("outcome", "device") == "device"
-                cause = "a device is faulty" if is_device else "collectives are wrong"
+                causes = {"device": "a device is faulty", "collective": "collectives are wrong"}
+                cause = causes.get(entry.get("outcome", "device"), "the model may be damaged")
                 self.has_stopped, said = True, f"the job stops, because {cause}"
             case "continued":
                 self.has_stopped, said = False, "the job continues after a wrong collective"
             case "withdrawn":
+                self.alarms.withdraw(ELSEWHERE, entry["job_rank"])
                 gone = self.run, entry["job_rank"]
                 self.faults = [each for each in self.faults if (each.run, each.rank) != gone]
             case "well":
                 self.ranks[entry["rank"]].suspicion = ""
+                self.alarms.take_back(entry["rank"], "suspect")
             case "released":
                 self._release(entry["rank"])
                 said = f"{self.kind} {entry['rank']} is released"
+        self.alarms.add(entry, row)
         if not self.steps:
             self.step = step
         if said:
             self._note(entry, said)
 
     def _note(self, entry: Entry, said: str) -> None:
-        event = Event(self.run, float(entry["time"]), entry["step"], said)
+        step = self.step if entry.get("step") is None else entry["step"]
+        event = Event(self.run, float(entry["time"]), step, said, _is_alarm(entry))
+        for lines in self.history, self.said:
+            if len(lines) > 2 * _MOST_EVENTS:
+                del lines[:-_MOST_EVENTS]
         if not self.history or self.history[-1]._replace(time=event.time) != event:
             self.history.append(event)
 
     def _begin(self, entry: Entry) -> None:
         self.first_step = step = entry["step"]
         if self.run > 1 and self.is_whole:
-            self._note(entry, f"run {self.run} begins: {self.title}")
+            self._note(entry | {"code": ""}, f"run {self.run} begins: {self.title}")
             # Without a rule, steps are those of the process, unless the program restores them.
             incidents: list[Fault | WrongCollectives] = [*self.faults, *self.collectives]
             for fault in incidents if self.rule or step else ():
@@ -278,8 +330,8 @@ class RunView:
         width = abs(int(span[2]) - int(span[1])) + 1 if span else name.count(",") + 1
         return min(int(verdict["rank"]) // width, len(self.ranks) - 1)
 
-    def _add_verdict(self, entry: Entry) -> None:
-        row, machine = self._row(entry), _machine(entry)
+    def _add_verdict(self, entry: Entry, row: int) -> None:
+        machine = _machine(entry)
         rank = RankView(machine) if row == ELSEWHERE else self.ranks[row]
         if rank.verdict != "device":
             rank.verdict, rank.verdict_step = str(entry["outcome"]), entry["step"]
@@ -291,6 +343,8 @@ class RunView:
             return
         facts = entry if "left_out" in entry else _facts_of_old_warning(entry["said"])
         rank.left_out |= bool(facts["left_out"])
+        if rank.left_out and row != ELSEWHERE:
+            self._left_out.add(row)
         clean = self._last_clean(entry)
         self.faults.append(Fault(
             self.run, row, number, machine, entry["step"], float(entry["time"]), entry["reason"],
@@ -326,6 +380,8 @@ class RunView:
         rank, width = self.ranks[row], len(self.devices) // len(self.ranks)
         rank.suspicion, rank.verdict, rank.left_out, self.has_stopped = "", "", False, False
         rank.damaged_at = self.failed_at = None
+        self._left_out.discard(row)
+        self.alarms.take_back(row)
         own = self.devices[row * width : (row + 1) * width]
         self.faults = [
             each
@@ -334,25 +390,50 @@ class RunView:
         ]
 
     def _add_step(self, entry: Entry) -> None:
+        self.step = int(entry["step"])
+        if self.first_step is None:
+            self._begin(entry)
+        self.checks.add(entry)
+        self.steps += 1
+        if entry["event"] == "bare step":
+            return
         if (count := len(entry["times_farther"])) != len(self.ranks):
             raise ValueError(
                 f"step {entry['step']} has {count} ranks, but its run started with "
                 f"{len(self.ranks)}: a start entry is lost, or two jobs write to this log"
             )
-        self.steps += 1
-        self.step = entry["step"]
         self.times.append(entry["time"])
-        for k, rank in enumerate(self.ranks):
-            rank.times_farther = entry["times_farther"][k]
-            rank.farthest = max(rank.farthest, rank.times_farther or 0.0)
-            rank.waited += entry["waited"][k]
-            rank.not_finite += k in entry["not_finite"]
-            rank.excluded += rank.left_out or k in entry["excluded"]
-            rank.flagged += k in entry.get("flagged", ())
+        self._batch.append(entry)
+        if len(self._batch) * count >= _BATCH:
+            self.add_up()
+        self.not_finite = entry["not_finite"]
+        for k in self.not_finite:
+            self.ranks[k].not_finite += 1
+        for k in self._left_out.union(entry["excluded"]):
+            self.ranks[k].excluded += 1
+        for k in entry.get("flagged", ()):
+            self.ranks[k].flagged += 1
         for k in entry.get("lost", ()):
             if self.ranks[k].lost_at is None:
                 self.ranks[k].lost_at = self.step
                 self._note(entry, f"{self.kind} {k} ({self.ranks[k].machine}) is lost")
+
+    def add_up(self) -> None:
+        """Brings the distances and waits of `ranks` up to date. Raises ValueError."""
+        batch, self._batch = self._batch, []
+        try:
+            distances = zip(*(entry["times_farther"] for entry in batch), strict=True)
+            waits = zip(*(entry["waited"] for entry in batch), strict=True)
+            for rank, times, waited in zip(self.ranks, distances, waits, strict=bool(batch)):
+                rank.times_farther = times[-1]
+                rank.farthest = max(rank.farthest, max(filter(None, times), default=0.0))
+                rank.waited = sum(waited, rank.waited)
+        except (KeyError, TypeError, ValueError, OverflowError) as error:
+            raise ValueError(f"no entry of a watch: a step up to {self.step}") from error
+
+
+def _is_alarm(entry: Entry) -> bool:
+    return entry.get("code") in MESSAGES and bool(MESSAGES[entry["code"]].alarm)
 
 
 def _rarity(entry: Entry) -> str:
@@ -386,10 +467,20 @@ def _started(entry: Entry, before: RunView | None) -> RunView:
     view.kind, view.enforced = entry.get("kind", "rank"), entry.get("enforced", True)
     view.devices = machines if view.kind == "rank" else [*map(_machine, entry.get("devices", ()))]
     view.began, view.is_whole = entry.get("time"), not is_repeated
+    view.life.writes_end = bool(entry.get("writes_end"))
+    view.life.add(entry)
+    places = range(len(view.devices))
+    view.places = dict(zip(entry.get("job_ranks", places), places, strict=False))
     earlier: list[RunChecks] = []
     if before is not None and not (is_repeated and before.began is None):
         view.run, view.faults, view.history = before.run + 1, before.faults, before.history
         view.collectives, earlier = before.collectives, before.checks.runs
+        before.add_up()
+        alarms = before.other_alarms()
+        view.earlier_alarms = (before.run, alarms) if alarms else before.earlier_alarms
+        if before.life.writes_end and not before.life.outcome:
+            said = "the log of this run breaks off, so it was killed or has crashed"
+            view.history.append(Event(before.run, before.life.last_time, before.step, said))
     view.checks = RunChecks(entry, view.devices, earlier)
     return view
 
@@ -426,4 +517,6 @@ def follow(
                 on_step(view, entry)
         except (KeyError, IndexError, TypeError, OverflowError) as error:
             raise ValueError(f"no entry of a watch: {str(entry)[:80]}") from error
+    if view is not None:
+        view.add_up()
     return view

@@ -1,0 +1,196 @@
+# SPDX-License-Identifier: MIT
+"""Incidents in real jobs reach the summary of `top`, and the environment can turn the log on."""
+
+import json
+import multiprocessing
+import os
+import signal
+from contextlib import closing, suppress
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import byzccl
+from bad_link import BAD, FAULTS, N, Trainer, net, wrapped
+from byzccl._messages import say
+from byzccl.attack import DefectiveCollectives, inject
+from ranks import on_ranks, run
+from shards import batch
+
+
+@pytest.fixture
+def log(tmp_path):
+    return tmp_path / "run.jsonl"
+
+
+def shown(cli, log):
+    """Returns the job's state, and the text of the summary's alarms."""
+    found = json.loads(cli("top", log, "--json")[1])
+    return found["state"], " ".join(str(each) for each in found["answer"] if each["bad"])
+
+
+def train(log, incident, wrapper="ddp", steps=6, lost=(), deceit="none", **options):
+    """`incident(job, rank)` replaces the backward pass from step 3 on. Errors end the loop."""
+
+    def body(rank):
+        os.environ["BYZCCL_NODE_NAME"] = f"node-{rank}"
+        with DefectiveCollectives(0, "byzccl", kind="bit") as link:
+            with inject(deceit=deceit if rank == BAD else "none"):
+                job = Trainer(link, wrapper, "cpu", {"log": log, **options})
+            optimizer = torch.optim.SGD(job.model.parameters(), 0.01)
+            with suppress(RuntimeError):
+                for step in range(steps):
+                    if step < 3:
+                        job.backward()
+                    elif incident(job, rank) == "skip":
+                        continue
+                    optimizer.step()
+                if rank:  # Rank 0 waits for no warning at its end.
+                    job.robust.watch.close()
+                dist.barrier()
+            job.robust.watch.close()
+
+    run(N, body, lost=lost, limit=90)
+
+
+@pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])
+def test_a_healthy_job_has_no_alarm(wrapper, log, cli):
+    def in_bfloat16(job, rank):
+        with torch.autocast("cpu", torch.bfloat16):
+            job.backward()
+        assert job.robust.metrics()["byzccl/alarms"] == 0
+
+    train(log, in_bfloat16, wrapper, **FAULTS, verify_every=2)
+    assert shown(cli, log) == ("finished", "")
+
+
+@pytest.mark.parametrize(
+    ("gone", "number"), [(BAD, signal.SIGKILL), (0, signal.SIGKILL), (BAD, signal.SIGSTOP)]
+)
+def test_a_rank_dies_or_hangs(gone, number, log, cli):
+    def incident(job, rank):
+        dist.barrier()
+        if rank == gone:
+            os.kill(os.getpid(), number)
+        job.backward()
+
+    train(log, incident, lost={gone}, **FAULTS, timeout=4 if number == signal.SIGSTOP else 30)
+    state, alarms = shown(cli, log)
+    assert state == "failed" and f"A step has failed: rank {gone} (node-{gone})'" in alarms
+
+
+def test_an_attacker_ends_the_job(log, cli):
+    train(log, lambda job, rank: job.backward(), deceit="equivocate", against="attackers")
+    state, alarms = shown(cli, log)
+    assert state == "failed" and f"node-{BAD}" in alarms
+
+
+def test_a_link_keeps_altering_messages(log, cli):
+    def incident(job, rank):
+        job.link.rate = 0.04 * (rank == BAD)
+        job.model(job.x).square().mean().backward()
+
+    train(log, incident, steps=20, against="attackers")
+    alarms = shown(cli, log)[1]
+    assert "[message-resent]" in alarms and f"rank {BAD}" in alarms
+
+
+@pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])
+def test_a_wrong_sum_ends_a_checked_job(wrapper, log, cli):
+    train(log, lambda job, _: job.backward(is_damaged=True), wrapper, **FAULTS, integrity="checked")
+    state, alarms = shown(cli, log)
+    assert state == "failed" and "[step-failed]" in alarms
+
+
+def test_the_replicas_split(log, cli):
+    def incident(job, rank):
+        next(job.model.parameters()).data.add_(rank % 2)
+        byzccl.check_replicas(job.model)
+
+    train(log, incident, **FAULTS)
+    state, alarms = shown(cli, log)
+    assert state == "failed" and "DriftError" in alarms
+
+
+def test_the_loop_bypasses_the_reduction(log, cli):
+    def incident(job, rank):
+        job.model.zero_grad()
+        job.model.module(job.x).sum().backward()
+
+    train(log, incident, **FAULTS)
+    assert "[reduction-bypassed]" in shown(cli, log)[1]
+
+
+def test_every_update_is_skipped(log, cli):
+    train(log, lambda job, _: job.backward(factor=torch.nan) or "skip", steps=45, **FAULTS)
+    assert "[non-finite-steps]" in shown(cli, log)[1]
+
+
+def test_verify_forwards_the_warning_and_the_exception_of_another_rank(log, cli):
+    def body(rank):
+        model = wrapped("ddp")
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with suppress(MemoryError), byzccl.verify(log=log):
+            for _ in range(4):
+                model(batch(rank, 0)).sum().backward()
+                optimizer.step()
+            if rank == 1:
+                say("repair-failed", error="no memory")
+                raise MemoryError("nothing is left")
+            dist.barrier()
+        if rank == 1:
+            dist.barrier()
+
+    run(2, body)
+    state, alarms = shown(cli, log)
+    assert state == "failed" and "[repair-failed]" in alarms
+    assert "MemoryError: nothing is left" in alarms and "reported by rank 1" in alarms
+
+
+@pytest.mark.parametrize("state", ["finished", "failed"])
+def test_a_forked_child_writes_its_end(state, log, cli):
+    def child():
+        byzccl.verify(log=log)
+        optimizer = torch.optim.SGD((model := net()).parameters(), 0.01)
+        for _ in range(3):
+            model(batch(0, 0)).sum().backward()
+            optimizer.step()
+        assert state == "finished"
+
+    def body(_):
+        (process := multiprocessing.get_context("fork").Process(target=child)).start()
+        process.join()
+
+    run(1, body, init=False)
+    assert shown(cli, log)[0] == state
+
+
+@on_ranks(1, fresh=True)
+def test_the_environment_sets_only_what_the_program_has_not(log):
+    def chosen(monitor):
+        return monitor.settings.log.name, monitor.settings.verify_every, monitor.settings.on_fault
+
+    os.environ.update(BYZCCL_LOG=str(log), BYZCCL_VERIFY_EVERY="7", BYZCCL_ON_FAULT="raise")
+    with byzccl.verify() as verifier:
+        assert chosen(verifier._monitor) == ("run.jsonl", 7, "raise")
+    with byzccl.verify(100, log=log.with_name("own"), on_fault="warn") as verifier:
+        assert chosen(verifier._monitor) == ("own", 100, "warn")
+    first = byzccl.robustify(wrapped("ddp"), **FAULTS)
+    second = byzccl.robustify(wrapped("fsdp"), **FAULTS, verify_every=0, on_fault="warn")
+    with closing(first.watch), closing(second.watch):
+        assert chosen(first._job.monitor) == ("run.jsonl", 7, "raise")
+        assert chosen(second._job.monitor) == ("run.model2.jsonl", 0, "warn")
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [("BYZCCL_VERIFY_EVERY", "often"), ("BYZCCL_VERIFY_EVERY", "0"), ("BYZCCL_ON_FAULT", "stop")],
+)
+def test_an_invalid_variable_is_refused_by_its_name(name, text, monkeypatch, cli):
+    monkeypatch.setenv(name, text)
+    monkeypatch.setattr(os, "execve", None)
+    with pytest.raises(byzccl.InvalidArgument, match=name):
+        byzccl.verify()
+    code, _, said = cli("run", __file__)
+    assert code == 2 and name in said

@@ -1,0 +1,194 @@
+# SPDX-License-Identifier: MIT
+"""What the views say about scripted monitors: alarms, the state of the job, and the metrics."""
+
+import json
+import logging
+import time
+from string import Formatter
+from types import SimpleNamespace
+
+import pytest
+from monitors import Scripted
+from prometheus_client import generate_latest
+from prometheus_client.parser import text_string_to_metric_families
+from torch.distributed import HashStore
+
+import byzccl
+from byzccl._health.exclude_file import ExcludeFile
+from byzccl._health.findings import Notice, WrongCollective
+from byzccl._health.mailbox import Mailbox
+from byzccl._health.monitor import VERDICT_CODES, Step
+from byzccl._health.verdict import Diagnosis
+from byzccl._messages import MESSAGES, Logged, relay, say
+from byzccl._watch.run_files import RunFiles
+from byzccl._watch.run_metrics import gauges
+from byzccl.machine import Machine
+
+MACHINES = [Machine(f"node-{rank}", "") for rank in range(4)]
+
+
+@pytest.fixture
+def log(tmp_path):
+    return tmp_path / "run.jsonl"
+
+
+@pytest.fixture
+def job(log):
+    monitor = Scripted(MACHINES, log)
+    monitor.after_step(Step(0))
+    monitor.passed(0)
+    yield monitor
+    monitor.close()
+
+
+def top(cli, log, *flags):
+    return json.loads(cli("top", log, "--json", *flags)[1])
+
+
+def warnings_in(log):
+    return [x for x in map(json.loads, log.read_text().splitlines()) if x["event"] == "warning"]
+
+
+def scraped(log):
+    with RunFiles(log) as files:
+        text = generate_latest(SimpleNamespace(collect=lambda: gauges(files.view()))).decode()
+    samples = (x for family in text_string_to_metric_families(text) for x in family.samples)
+    return {(x.name, *dict(sorted(x.labels.items())).values()): x.value for x in samples}
+
+
+def values_for(message):
+    cases = [next(iter(part)) for part in message[:3] if not isinstance(part, str)]
+    texts = "".join(x if isinstance(x, str) else x[cases[0]] for x in message[:3])
+    return {name: 1 for _, name, *_ in Formatter().parse(texts) if name} | {"case": [*cases, ""][0]}
+
+
+def as_finding(job, code, values):
+    event, notice = MESSAGES[code].event, Notice(code, 1, values, {"rank": 2})
+    if event == "verdict":
+        job._has_shards = code == "faulty-shard-owner"
+        outcome = {each: outcome for outcome, each in VERDICT_CODES.items()}.get(code, "device")
+        job.publish(1, {2: Diagnosis(outcome, "why")})
+    else:
+        job.take("", [WrongCollective(1, "", "why", notice) if event == "collective" else notice])
+
+
+@pytest.mark.parametrize("way", [as_finding, lambda _, code, values: say(code, 1, 30, **values)])
+def test_each_warning_reaches_the_log_and_each_alarm_the_summary(way, tmp_path, cli):
+    for code, message in MESSAGES.items():
+        if message.level >= logging.WARNING or message.alarm:
+            job = Scripted(MACHINES, log := tmp_path / code)
+            job.after_step(Step(0))
+            way(job, code, values_for(message))
+            job.close()
+            assert f'"code":"{code}"' in log.read_text()
+            is_alarm, metrics = bool(message.alarm), scraped(log)
+            assert top(cli, log)["answer"][0]["bad"] == is_alarm, code
+            assert metrics["byzccl_needs_attention",] == job.metrics()["byzccl/alarms"] == is_alarm
+            assert metrics.get(("byzccl_alarm", code, message.alarm), 0) == is_alarm
+
+
+@pytest.mark.parametrize(
+    ("warning", "ranks"),
+    [
+        ("[late-rank] rank 2 is 30 s late (step 1); rank 0 gives it 300 s", [12]),
+        ("[ranks-lost] ranks 1, 3 are lost: ranks 0, 2 go on without them", [11, 13]),
+        ("[message-resent] the link from rank 2 to rank 3 has altered it; rank 0 sends", [12, 13]),
+    ],
+)
+def test_a_warning_of_the_library_has_its_job_ranks_and_few_entries(warning, ranks, job, log):
+    for _ in range(150):
+        relay(warning, range(10, 14))
+    found = [(x["count"], x["job_ranks"]) for x in warnings_in(log) if x["code"] in warning]
+    assert found == [(1, ranks), (10, ranks), (100, ranks)]
+
+
+def test_many_ranks_forward_one_entry_and_healthy_ones_leave_the_store_alone(log):
+    store, machines = HashStore(), MACHINES * 50
+    writer, *others = jobs = [Scripted(machines, log, own) for own in range(len(machines))]
+    for job in jobs:
+        job.connect(store, reads=job is writer)
+        job.after_step(Step(0))
+    assert store.num_keys() == 1
+    for job in others:
+        job.record_warning(Logged("late-backward-pass", 1, "said", "seen"))
+        job.close()
+    assert store.num_keys() <= 5  # A new minute may have begun.
+    sender = Mailbox(store)
+    for text in "[", '{"code":[]}', "3":
+        sender.send(text, text)
+    sender.wait()
+    writer.close()
+    assert 1 <= [each["code"] for each in warnings_in(log)].count("late-backward-pass") <= 2
+
+
+def test_a_new_run_drops_what_an_earlier_one_has_left_in_the_store():
+    store, got = HashStore(), []
+    for text in "old", "new":
+        (mailbox := Mailbox(store)).open()
+        mailbox.send(text, text)
+        mailbox.wait()
+    mailbox.read(got.append)
+    mailbox.wait()
+    assert got == [b"new"]
+
+
+def test_the_states_of_a_job(job, log, cli, monkeypatch):
+    def state(*flags):
+        return top(cli, log, *flags)["state"], cli("report", log, "--fail-on-alarm", *flags)[0]
+
+    assert state() == ("running", 0)
+    later = time.time() + 27 * 60
+    monkeypatch.setattr(time, "time", lambda: later)
+    assert state() == ("silent", 1) and cli("report", log)[0] == 0
+    assert state("--silent-after", 3600) == ("running", 0)
+    monkeypatch.setattr("byzccl._health.monitor._HEARTBEAT", 0)
+    job.after_step(Step(1))
+    assert state() == ("running", 0)
+    job.close(MemoryError("no more"))
+    assert state() == ("failed", 1)
+    (again := Scripted(MACHINES, log)).passed(0)
+    again.close()
+    assert state() == ("finished", 0) and "MemoryError" in str(top(cli, log)["answer"][1])
+    log.write_text(log.read_text().replace("writes_end", "x").replace('"end"', '"y"'))
+    later += 3600
+    assert state() == ("unknown", 0)
+
+
+def test_an_alarm_ends_with_its_cause(job, log, cli):
+    job.missed(1, "the store was slow")
+    job.publish(1, {2: Diagnosis("transient", "why")})
+    assert len(top(cli, log)["alarms"]) == 2
+    job.withdraw(2, 2)
+    job.passed(2)
+    assert cli("report", log, "--fail-on-alarm")[0] == 0
+
+
+def test_text_from_the_log_stays_text(log, cli):
+    text = '<script>"\\\n\x1b[2J\udc80'
+    job = Scripted([Machine(text, "")], log)
+    job.record_warning(Logged("step-failed", 1, text, text, [0]))
+    job.write("alive", step=1, metrics={text: 1, "byzccl/checks": text})
+    job.close()
+    assert "\x1b" not in cli("report", log)[1] + cli("top", log, "--once")[1]
+    assert log.with_suffix(".html").read_text().count("<script>") == 1  # The page has its own.
+    assert scraped(log)["byzccl_faulty", "", r'<script>"\\n\x1b[2J\udc80', "0"] == 0
+
+
+def test_the_exclude_file_takes_the_host_lists_of_slurm(tmp_path, caplog):
+    file = ExcludeFile(tmp_path / "hosts")
+    file.path.write_text(before := "node-[1-3,7],r[1-2]n[09-10] # x[1]\r\n")
+    assert file.hosts() == {*(f"node-{k}" for k in "1237"), "r1n09", "r1n10", "r2n09", "r2n10"}
+    file.pending = {"node-2", "node-4"}
+    file.flush()
+    assert file.path.read_bytes().decode() == before + "node-4\n" and not caplog.text
+    for entry in "n[3-1]", "n[1-", "n[]", "n[0-999999999999]":
+        file.path.write_text(f"{entry}\nother")
+        assert "other" in file.hosts() and entry in caplog.messages[-1]
+
+
+def test_the_command_line_says_what_it_is_and_checks_its_flags(cli, log):
+    assert cli("--version")[:2] == (0, f"byzccl {byzccl.__version__}\n")
+    assert "gradient all-reduce" in cli("--help")[1]
+    for flags in "--serve x", "--serve 70000", "--serve 0 --json", "--silent-after nan":
+        code, _, said = cli("top", log, *flags.split())
+        assert code == 2 and flags.split()[0] in said
