@@ -245,9 +245,11 @@ _MODEL = {
     ),
     "replica-changed": Message(
         _DIFFER,
-        "It is left alone, because the first of these ranks changes it, does not train it, or has "
-        f"taken other steps, as under Join. {_NOT_CLEAN}",
-        _DECLARE + ". Otherwise correct the program. {restart}",
+        "It is left alone, because the first of these ranks has begun with or loaded other values, "
+        "changes it, does not train it, or has taken other steps, as under Join. Its copy may be "
+        f"the right one. {_NOT_CLEAN}",
+        _DECLARE + ". Otherwise make sure that all ranks find and load the same checkpoint, or "
+        "correct the program. {restart}",
         "differs",
         repeat=Repeat.ONCE,
         alarm="The replicas differ",
@@ -379,13 +381,21 @@ _GRADIENTS = {
         "they cannot be shuffled and you train with SGD under DDP, try byzccl's momentum=0.9",
         "unfiltered",
     ),
+    "too-many-above-ceiling": Message(
+        "the gradients were {factor:.2g} times as far apart as usual, so more ranks have exceeded "
+        "the ceiling for rare samples in one step than the {f} that the rule can outvote",
+        "None. These gradients have reached the result, and may have harmed the model",
+        "Look at the loss after this step, and for corrupt batches. Clip the gradient's norm, as "
+        "with clip_grad_norm_, to limit the harm of such a step",
+        repeat=Repeat.TENFOLD,
+    ),
     "above-ceiling": Message(
         "{who} have each sent a gradient so large that it exceeds the ceiling for rare samples. "
         "With so many ranks, the data are the likely cause, but byzccl cannot tell corrupt batches "
         "from very rare samples with a large weight in the loss",
         {
-            "enforced": "Such gradients are always clipped or excluded, so the model does not "
-            "learn from them",
+            "enforced": "Such gradients are clipped or excluded unless too many ranks have one in "
+            "the same step, so the model does not learn from them",
             "observed": "None, because of enforce=False. They would be clipped or excluded",
         },
         "If your data have such rare samples, restart with a higher ceiling, as in "
@@ -439,7 +449,16 @@ _COVERAGE = {
     "check-missed": Message(
         "{checks} missed, because {reason}",
         "Training continues unchanged. byzccl recommends no newer checkpoint until a check passes",
-        "If it recurs, look for a straggler or an overloaded rendezvous store",
+        {
+            "late": "If it recurs, look for a straggler, or a rank that counts other steps",
+            "store": "If it recurs, look for an overloaded or unreachable rendezvous store",
+            "inspection": "If it recurs, remove that cause. If memory is short, lower the batch "
+            "size or free some memory",
+            "no step": "Call the wrapped model in training mode before each backward pass, or use "
+            "byzccl.verify(), which follows the optimizer instead",
+            "messages": "Give all groups the same verify_every, and evaluate in no step that "
+            "precedes a check",
+        },
         "missed",
         alarm="Checks are missing",
     ),
@@ -655,6 +674,15 @@ _PROTECTION = {
         _CONTINUES,
         "Move them into the model, or call robustify on the part that holds them. If each rank is "
         "meant to train its own copy, give them a separate optimizer",
+    ),
+    "gradients-replaced": Message(
+        "{optimizer} gets gradients that {by} has written after byzccl's reduction. No rule has "
+        "seen them, so nothing protects the model from a bad rank, even if other messages say that "
+        "its gradient is excluded",
+        "None. The update stays",
+        "Remove the second all-reduce, or make it with byzccl.all_reduce(). If a library makes it, "
+        "use byzccl.verify() in place of robustify",
+        repeat=Repeat.ONCE,
     ),
     "reduction-bypassed": Message(
         "{optimizer} has updated the model although no rule has run since the previous step. "

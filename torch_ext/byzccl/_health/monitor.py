@@ -473,7 +473,14 @@ class Monitor:
                 why = report if isinstance(report, str) else "no report has arrived"
                 return f"the model of {self.ranks.name([rank])} could not be inspected: {why}"
             whole[rank] = report
-        return {x.name: x.merge(self, {k: whole[k][x.name] for k in whole}) for x in inspections}
+        try:
+            return {
+                x.name: x.merge(self, {k: whole[k][x.name] for k in whole}) for x in inspections
+            }
+        except Exception as error:
+            if is_interrupt(error):
+                raise
+            return f"the reports on the model could not be compared: {error_line(error)}"
 
     def judge(self, step: int, merged: dict[str, Any] | str, is_extra: bool = False) -> bool:
         """Takes the result of merge(). Returns whether all inspections have passed.
@@ -486,7 +493,7 @@ class Monitor:
         if isinstance(merged, str):
             for each in inspections:
                 self.record.note(each.name, NotCovered(blocks=True))
-            self.missed(step, merged)
+            self.missed(step, merged, "inspection")
             return False
         for each in inspections:
             findings = list(each.judge(self, step, merged[each.name]))
@@ -518,14 +525,18 @@ class Monitor:
             **self._coverage(), metrics=self.metrics(),
         )  # fmt: skip
 
-    def missed(self, step: int, reason: str) -> None:
-        """Records that a check did not run. It warns of a new cause, and of the 10th, 100th, ..."""
+    def missed(self, step: int, reason: str, case: str = "late") -> None:
+        """Records that a check did not run. It warns of a new cause, and of the 10th, 100th, ...
+
+        `case` selects the advice of the message "check-missed".
+        """
         self._counts["missed_checks"] += 1
         self._misses += 1
         checks = "a check was" if self._misses == 1 else f"{self._misses} checks in a row were"
         is_new, self._why_missed = self._misses == 1 and reason != self._why_missed, reason
         is_due = is_new or Repeat.TENFOLD.is_due(self._counts["missed_checks"])
-        values, level = {"checks": checks, "reason": reason}, None if is_due else logging.NOTSET
+        values = {"checks": checks, "reason": reason, "case": case}
+        level = None if is_due else logging.NOTSET
         self.tell(Notice("check-missed", step, values, {"metrics": self.metrics()}, level=level))
 
     # Verdicts on devices
