@@ -3,28 +3,32 @@
 
 from __future__ import annotations
 
+import weakref
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import torch
 from torch.optim import Optimizer
 
 from byzccl._elastic.replica_repair import Repair
-from byzccl._health.checksums import values_of
+from byzccl._health.checksums import checksums_of, values_of
+from byzccl._health.findings import Finding
+from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.model import Model
 from byzccl._health.monitor import Monitor
+from byzccl._health.optimizers import Listener, listen, parameters_of
 from byzccl._health.replica_comparison import Held, ReplicaComparison, renormed_ids
 from byzccl._health.replica_vote import Outcome
-from byzccl._torch.autograd import version_of
-from byzccl._torch.optim import is_zero_redundancy
-from byzccl._torch.tensors import without_torch_function
+from byzccl._torch.autograd import is_in_backward, version_of
+from byzccl._torch.optim import is_zero_redundancy, steps_of
+from byzccl._torch.tensors import is_capturing, without_torch_function
 from byzccl._training import coverage
 from byzccl._watch.job import Job
 from byzccl.communicator import Communicator
 
 
-class ModelReplicas(ReplicaComparison):
+class ModelReplicas(ReplicaComparison, Listener):
     """Leaves out what a program may change on each rank: buffers, and frozen parameters."""
 
     def __init__(self, model: Callable[[], Model], part: int = 0) -> None:
@@ -37,6 +41,47 @@ class ModelReplicas(ReplicaComparison):
         """DDP does not reduce what was frozen at first, so that is compared but never healed."""
         with without_torch_function():  # A lazy parameter refuses most calls.
             self._agreed_versions = {k: version_of(x) for k, x in model().parameters.items()}
+        self._has_origins = False
+        self._has_loaded = weakref.WeakKeyDictionary[Optimizer, bool]()
+        """For each optimizer that has stepped, whether it has loaded a state since then."""
+        listen(self)
+
+    def after_load(self) -> None:
+        super().after_load()
+        self._has_origins = False
+
+    def before_step(self, monitor: Monitor) -> Sequence[Finding]:
+        """The first probe comes too late to tell damage from ranks that have begun differently."""
+        if self._has_origins or monitor.settings.verify_every:
+            return ()
+        if torch.is_grad_enabled() and not (is_in_backward() or is_capturing()):
+            self._has_origins = True
+            with tolerating_errors():
+                named = self._model().parameters
+                self._began_with = dict(zip(named, checksums_of([*named.values()]), strict=True))
+        return ()
+
+    def before_call(self, optimizer: Optimizer) -> None:
+        """DDP broadcasts the parameters, so only an optimizer may show that one rank resumed."""
+        if (has_loaded := self._has_loaded.get(optimizer)) is False or is_capturing():
+            return
+        flags = self._has_loaded
+        flags[optimizer] = False
+        with tolerating_errors():
+            if has_loaded is None:
+                hook = optimizer.register_load_state_dict_post_hook(
+                    lambda loading: flags.update({loading: True})
+                )
+                weakref.finalize(optimizer, weakref.finalize(self, hook.remove).detach)
+            if optimizer.state or has_loaded:
+                self._note_state(optimizer)
+
+    def _note_state(self, optimizer: Optimizer) -> None:
+        """It marks all parameters, because each rank of a sharded optimizer steps other ones."""
+        own = set(map(id, self._model().parameters.values()))
+        if not own.isdisjoint(map(id, parameters_of(optimizer))):
+            self._before_load, steps = set(self._reported), steps_of(optimizer)
+            self._began_with = {k: hash((x, steps)) for k, x in self._began_with.items()}
 
     def applies(self, monitor: Monitor) -> bool:
         return len(monitor.ranks.machines) > 1

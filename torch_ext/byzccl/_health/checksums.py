@@ -8,19 +8,23 @@ from collections.abc import Sequence
 import torch
 
 from byzccl import _C
+from byzccl._health.interrupts import tolerating_errors
 from byzccl._torch.tensors import local_part, without_torch_function
 
 
 def values_of(tensor: torch.Tensor) -> torch.Tensor | None:
-    """Returns a plain alias of the tensor's local values, or None if it is not dense."""
-    with without_torch_function():
+    """Returns a plain alias of the tensor's local values, or None if they cannot be read so."""
+    # A subclass such as ShardedTensor raises an error for each operator that it lacks.
+    with tolerating_errors(), without_torch_function():
         if torch.nn.parameter.is_lazy(tensor):
             return None
         data = local_part(tensor).data
         is_dense = data.layout == torch.strided and not (data.is_nested or data.is_quantized)
         is_plain = type(data) is torch.Tensor and (data.is_cpu or data.is_cuda)
-    # FSDP frees the storage of a gathered parameter, to which an attribute may still refer.
-    return data if is_dense and is_plain and data.untyped_storage().nbytes() else None
+        # FSDP frees the storage of a gathered parameter, to which an attribute may still refer.
+        if is_dense and is_plain and data.untyped_storage().nbytes():
+            return data
+    return None
 
 
 def in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
@@ -33,3 +37,9 @@ def digests(tensors: Sequence[torch.Tensor | None]) -> list[int]:
     # Callers add these up in int64.
     sums = iter(_C.digests([each for each in tensors if each is not None]).tolist())
     return [0 if each is None else next(sums) % 2**40 for each in tensors]
+
+
+def checksums_of(tensors: Sequence[torch.Tensor | None]) -> list[int]:
+    """Returns the digests() of the local values of any tensors, and 0 for an unreadable one."""
+    values = (None if each is None else values_of(each) for each in tensors)
+    return digests([None if each is None else in_memory_order(each) for each in values])

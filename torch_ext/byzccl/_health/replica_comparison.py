@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 
 from byzccl._C import sketches
-from byzccl._health.checksums import digests, in_memory_order, values_of
+from byzccl._health.checksums import checksums_of, digests, in_memory_order, values_of
 from byzccl._health.findings import Failed, Finding, NotCovered, Notice, Passed
 from byzccl._health.may_differ import Declaration, matches
 from byzccl._health.monitor import Inspection, Monitor
@@ -73,6 +73,10 @@ class ReplicaComparison(Inspection):
         self._reported: dict[int, dict[str, tuple[str, int]]] = {}
         """For each check whose outcome is due: the parameters' names and in-place operations."""
         self._agreed_versions: dict[str, int] = {}
+        self._began_with: dict[str, int] = {}
+        """The `origin` of each Row. It is 0 once the replicas have agreed on the parameter."""
+        self._before_load: set[int] = set()
+        """The checks whose outcomes are due, and say nothing about the values loaded since."""
         self._compared = self._total = self._damages = 0
         self._unmatched: dict[str, str] = {}
 
@@ -99,6 +103,9 @@ class ReplicaComparison(Inspection):
 
     def _can_heal(self) -> bool:
         return False
+
+    def after_load(self) -> None:
+        self._began_with, self._before_load = {}, set(self._reported)
 
     def metrics(self) -> dict[str, float]:
         return {"damaged_replicas": self._damages}
@@ -128,20 +135,21 @@ class ReplicaComparison(Inspection):
         # Master weights are plain tensors, and must not count in place of a module's buffers.
         of_modules = sum(isinstance(each, torch.nn.Parameter) for each in read.values())
         is_partial = len(read) < self._total or of_modules < len(saved)
-        gradients = (None if (x := held[key].gradient) is None else values_of(x) for key in dense)
-        of_gradient = iter(digests([None if x is None else in_memory_order(x) for x in gradients]))
+        of_gradient = iter(checksums_of([held[key].gradient for key in dense]))
         states = [in_memory_order(x) for key in dense for x in held[key].state.values()]
         sums = digests([*dense.values(), *states])
         of_state, tables = iter(sums[len(dense) :]), defaultdict[str, dict[str, Row]](dict)
         with without_torch_function():
             versions = {k: version_of(held[k].parameter) for k in dense}
         self._reported[step] = {k: (held[k].name, x) for k, x in versions.items()}
+        self._before_load.discard(step)
         for key, checksum, sketch in zip(dense, sums, sketches([*dense.values()]), strict=False):
             name, _, label, is_trained, state, _ = held[key]
             writes = versions[key] - self._agreed_versions.setdefault(key, versions[key])
             tables[label][key] = Row(
                 name, dense[key].numel(), checksum, next(of_gradient), sketch,
                 {each: next(of_state) for each in state}, writes if is_trained else None,
+                self._began_with.setdefault(key, checksum),
             )  # fmt: skip
         packed = {}
         for each, rows in tables.items():
@@ -179,6 +187,9 @@ class ReplicaComparison(Inspection):
             yield NotCovered(UNCOMPARED)
         self._compared = len({name for name, _ in reported.values()})
         self._agreed_versions |= {k: x for k, (_, x) in reported.items() if not out.unequal.get(k)}
+        if step not in self._before_load:
+            agreed = (k for k in reported if not out.unequal.get(k) and k not in out.own_state)
+            self._began_with |= dict.fromkeys(agreed, 0)
         self._damages += len(
             {groups[0][0] for kind, groups, _ in out.findings if kind == "damaged"}
         )

@@ -24,6 +24,8 @@ class Row(NamedTuple):
     """The checksums of the tensors that optimizers keep for it."""
     writes: int | None
     """The in-place operations since the replicas last agreed on it. None if it is not trained."""
+    origin: int
+    """It is equal on replicas that have once had the same values, and loaded no others since."""
 
 
 class Report(NamedTuple):

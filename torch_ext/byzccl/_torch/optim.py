@@ -6,8 +6,9 @@ from __future__ import annotations
 import sys
 import traceback
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
+import torch
 from torch.amp.grad_scaler import GradScaler
 from torch.optim.optimizer import (
     Optimizer,
@@ -81,3 +82,16 @@ def forget_step(scaler: GradScaler) -> None:
     """Lets a scaler step again without update()."""
     if scaler.is_enabled():
         scaler._per_optimizer_states.clear()
+
+
+def steps_of(optimizer: Optimizer) -> int:
+    """Returns 0 for an optimizer that keeps no count, as SGD."""
+    states = [*optimizer.state.values(), *optimizer.param_groups]
+    counts = (each.get("step") for each in states if isinstance(each, Mapping))
+    numbers = (
+        each.item() if type(each) is torch.Tensor and each.numel() == 1 else each for each in counts
+    )
+    return max(
+        (int(each) for each in numbers if isinstance(each, (int, float)) and 0 <= each < 2**53),
+        default=0,
+    )

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from byzccl._health.checksums import digests, in_memory_order, values_of
+from byzccl._health.checksums import checksums_of, values_of
 from byzccl._health.findings import Finding, NotCovered, Notice
 from byzccl._health.monitor import Monitor
 from byzccl._health.optimizers import parameters_of
@@ -54,11 +54,6 @@ class _History:
     key: str = ""
     """It is empty until the parameter has changed."""
     is_alone: bool = False
-
-
-def _checksums(tensors: Sequence[torch.Tensor | None]) -> list[int]:
-    values = (None if each is None else values_of(each) for each in tensors)
-    return digests([None if each is None else in_memory_order(each) for each in values])
 
 
 def _has_zero_gradient(parameter: torch.Tensor) -> bool:
@@ -152,7 +147,7 @@ class ObservedReplicas(ReplicaComparison):
         if dist.is_initialized() and dist.get_world_size() > 1:
             histories = (self._history(optimizer, x) for x in parameters_of(optimizer))
             new = [x for x in histories if x.origin is None and not is_lazy(x.parameter)]
-            for each, checksum in zip(new, _checksums([x.parameter for x in new]), strict=True):
+            for each, checksum in zip(new, checksums_of([x.parameter for x in new]), strict=True):
                 each.origin = checksum
 
     def restart(self) -> None:
@@ -218,8 +213,8 @@ class ObservedReplicas(ReplicaComparison):
     def _learn_keys(self, histories: Mapping[str, _History]) -> None:
         self._changed, self._origins, seen = [], [], Counter[str]()
         parameters = [each.parameter for each in histories.values()]
-        gradients = _checksums([x.grad if x.numel() < _FEW else None for x in parameters])
-        rows = zip(histories.items(), _checksums(parameters), gradients, strict=True)
+        gradients = checksums_of([x.grad if x.numel() < _FEW else None for x in parameters])
+        rows = zip(histories.items(), checksums_of(parameters), gradients, strict=True)
         for (name, history), checksum, gradient in rows:
             form = history.parameter.shape, _shard_of(history.parameter)
             if history.origin is None:

@@ -12,6 +12,7 @@ from torch.distributed.algorithms.model_averaging.averagers import ModelAverager
 from torch.distributed.algorithms.model_averaging.utils import get_params_to_average
 
 from byzccl import _C
+from byzccl._health.model import WeakModel
 from byzccl._inputs.arguments import integer_of
 from byzccl._training import coverage, setting
 from byzccl.errors import InvalidArgument
@@ -63,6 +64,7 @@ class RobustModelAverager(ModelAverager):
         self._reducer = connect(self.process_group, parameters[0].device, arguments)
         self.robust = self._reducer.robust
         """Reports and counts, in which each average is one step."""
+        self.robust._job.describe(WeakModel(model))
         coverage.guard(self, parameters)
         self.robust._begin_step()
 
