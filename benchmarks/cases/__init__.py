@@ -163,6 +163,11 @@ CASES = {
         {"attack": ["none", "steady", "erase", "burst", "adaptive"], "steps": 600, "seed": 0},
         {"steps": 3},
     ),
+    "overview": Case(
+        "overview", "the README's table: a few of those faults under DDP and FSDP2, and one attack",
+        {"steps": 400, "seed": 0, "verify_every": 100},
+        {"steps": 4},
+    ),
     "false_alarms": Case(
         "gpt_faults", "the healthy ranks that are named or altered while a small GPT trains",
         {"ranks": 8, "steps": 5000, "batch": 8, "verify_every": 100},

@@ -69,7 +69,9 @@ def _train(combine: Callable[[Tensor], Tensor], attack: str, steps: int, seed: i
     return round(model(validation_rows).item(), 4)
 
 
-def gpt_attacks(attack: str, steps: int, seed: int) -> Iterator[Row]:
+def gpt_attacks(
+    attack: str, steps: int, seed: int, variants: tuple[str, ...] = ("mean", "rule", "recipe")
+) -> Iterator[Row]:
     """Yields the loss with the mean, with the attackers' rule alone, and with their recipe."""
     torch.set_num_threads(1)
     history, left_out = byzccl.HistoryFilter(seed), []
@@ -85,6 +87,6 @@ def gpt_attacks(attack: str, steps: int, seed: int) -> Iterator[Row]:
         "rule": lambda stack: byzccl.aggregate(stack, RULE),
         "recipe": recipe,
     }
-    for name, combine in ways.items():
-        loss = _train(combine, attack, steps, seed)
+    for name in variants:
+        loss = _train(ways[name], attack, steps, seed)
         yield {"variant": name, "loss": loss, "left_out": len(left_out)}

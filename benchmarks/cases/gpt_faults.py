@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Measures how each fault of docs/examples/train_gpt.py affects plain DDP and byzccl.
+"""Measures how each fault of docs/examples/train_gpt.py affects plain PyTorch and byzccl.
 
 The ranks train the example's model on the CPU. A fault begins halfway through a training, so
 the runs of one seed and rule share their first half, which is computed once. A resumed run begins
@@ -35,7 +35,9 @@ def arguments(rule: str, **options: object) -> argparse.Namespace:
     """The rule "default" is the one that the example's `against` chooses."""
     os.environ["WORLD_SIZE"] = str(dist.get_world_size())  # The example checks its arguments by it.
     options |= {"faulty_rank": FAULTY_RANK} | ({} if rule == "default" else {"rule": rule})
-    return train_gpt.parse([f"--{k.replace('_', '-')}={value}" for k, value in options.items()])
+    fsdp = options.pop("fsdp", False)
+    flags = [f"--{k.replace('_', '-')}={value}" for k, value in options.items()]
+    return train_gpt.parse([*flags, "--fsdp"] if fsdp else flags)
 
 
 def named(robust: byzccl.ddp.Robust | byzccl.fsdp.Robust | None) -> dict[int, str]:
@@ -80,7 +82,7 @@ def gpt_faults(rule: str, faults: tuple[str, ...], **options: int) -> Iterator[R
             "healthy_named": len(first.keys() - {FAULTY_RANK, culprit}),
             **first.get(culprit, {}),
         }
-        if train_gpt.compare_replicas(model) == "different":
+        if not args.fsdp and train_gpt.compare_replicas(model) == "different":
             worst = torch.tensor(row["loss"])
             dist.all_reduce(worst, dist.ReduceOp.MAX)
             row["worst_replica_loss"] = round(float(worst), 4)
@@ -89,7 +91,10 @@ def gpt_faults(rule: str, faults: tuple[str, ...], **options: int) -> Iterator[R
                 row["discarded"] = int(robust.metrics()["byzccl/discarded_sums"])
             row["verdict"] = next((v.outcome for v in robust.verdicts() if v.rank == culprit), "")
             robust.watch.close()
-            robust.communicator.close()
+            if isinstance(robust, byzccl.ddp.Robust):
+                robust.communicator.close()
+            else:
+                robust.communicators[0].close()  # The model has one mesh.
         yield row
 
 

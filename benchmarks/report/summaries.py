@@ -189,30 +189,40 @@ def gpt_faults(rows: list[Row]) -> str:
     return table(head, lines, left=(0, 1, 4, 5))
 
 
-_KINDS_OF_FAULTS = (
-    ("none", "None", "It computes the same mean."),
-    ("spike", "A rank's gradient has one huge element.",
-     "It clips that gradient, and identifies the rank in step {named_at}."),
-    ("sign-flip", "A rank's gradient has the wrong sign.",
-     "It identifies the rank in step {named_at}, but only warns."),
-    ("kernel", "A device makes small errors in matrix products.",
-     "It identifies the device in step {named_at}, and excludes it."),
-    ("flaky-link", "A link flips bits of every 10th all-reduce.",
-     "It discards {discarded} results, and warns in step {named_at}."),
-)  # fmt: skip
+_KINDS_OF_FAULTS = {
+    "none": "None",
+    "spike": "A rank's gradient has one huge element.",
+    "sign-flip": "A rank's gradient has the wrong sign.",
+    "kernel": "A device makes small errors in matrix products.",
+    "flaky-link": "A link flips bits of every 10th reduction.",
+}
+_ACTIONS = {
+    None: "It identifies no fault.",
+    "outlier": "It clips that gradient, and identifies the rank in step {named_at}.",
+    "order test": "It identifies the rank in step {named_at}, but only warns.",
+    "verification": "It identifies the device in step {named_at}, and excludes its gradient.",
+    "wrong sum": "It discards {discarded} results, and warns in step {named_at}.",
+}
+"""What byzccl does with each kind of evidence."""
 
 
 def overview(rows: list[Row]) -> str:
-    """The README's table has one fault of each kind from gpt_faults, and one of gpt_attacks."""
+    """The README's table has one fault of each kind, and one attack."""
     lines = []
-    for fault, description, action in _KINDS_OF_FAULTS:
-        plain, robust = (where(rows, variant=fault, rule=rule)[0] for rule in (PLAIN, ROBUST))
-        lines.append([description, _loss(plain), _loss(robust), action.format(**robust)])
+    for fault, description in _KINDS_OF_FAULTS.items():
+        runs = (where(rows, variant=fault, rule=rule) for rule in (PLAIN, ROBUST))
+        for k, (plain, robust) in enumerate(zip(*runs, strict=True)):
+            action = _ACTIONS[robust.get("named_by")].format(**robust)
+            if robust["healthy_named"]:
+                action += " It also gives a false alarm."
+            job = robust.get("wrapper", "ddp").upper()
+            lines.append(["" if k else description, job, _loss(plain), _loss(robust), action])
     plain, robust = (where(rows, attack="steady", variant=name)[0] for name in ("mean", "recipe"))
     action = "It excludes {left_out} gradients in {steps} steps.".format(**robust)
-    lines.append(["An attacker hides a bias in its gradient.", _loss(plain), _loss(robust), action])
-    head = ["fault", "loss with plain PyTorch", "loss with byzccl", "what byzccl does"]
-    return table(head, lines, left=(0, 3))
+    description = "An attacker hides a bias in its gradient."
+    lines.append([description, "simulated", _loss(plain), _loss(robust), action])
+    head = ["fault", "job", "loss with plain PyTorch", "loss with byzccl", "what byzccl does"]
+    return table(head, lines, left=(0, 1, 4))
 
 
 def healthy(rows: list[Row]) -> str:

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: MIT
 // Data-parallel training in C++ alone: five processes learn Fashion-MNIST, and one of them sends
 // gradients of the wrong sign, ten times too large. They train with each of the two recipes, with
-// the plain mean, and with a recipe that only reports. Then verification names a defective kernel.
+// Krum over the ring, with the plain mean, and with a recipe that only reports. Then verification
+// identifies a faulty kernel.
 //
 //     cpp_train [FOLDER]
 //
@@ -46,6 +47,12 @@ Data load(int count, char** arguments) {
 
 torch::Tensor input(const torch::Tensor& pixels) { return pixels.to(torch::kFloat32) / 255 - 0.3; }
 
+byzccl::torch::DataParallelOptions krum_over_the_ring() {
+  byzccl::torch::DataParallelOptions options{.rule = byzccl::Rule::parse("krum(f=1)")};
+  options.communicator.algorithm = byzccl::Algorithm::kRing;
+  return options;
+}
+
 /// Trains this process's replica, and returns the share of test pictures that it knows.
 double train(const c10::intrusive_ptr<c10d::ProcessGroup>& group, const Data& data,
              byzccl::torch::DataParallelOptions options) {
@@ -63,7 +70,7 @@ double train(const c10::intrusive_ptr<c10d::ProcessGroup>& group, const Data& da
     const auto loss =
         torch::nn::functional::cross_entropy(output, data.train.y.index_select(0, batch));
     optimizer.zero_grad();
-    replica.backward(loss);  // every gradient is what the ranks agree on
+    replica.backward(loss);  // instead of loss.backward()
     optimizer.step();
   }
 
@@ -121,8 +128,9 @@ bool run(int rank, const example::Store& store, const Data& data) {
   options = DataParallelOptions::against(byzccl::Threat::kAttackers, {.ranks = kRanks});
   options.compress = torch::kBFloat16;  // Any part of a recipe may be changed.
   const double attackers = accuracy("attackers", options);
+  const double krum = accuracy("krum", krum_over_the_ring());
   const double plain = accuracy("mean", {.rule = byzccl::Rule::parse("mean")});
-  return finds_defect(rank, store) && std::min(faults, attackers) > 0.6 &&
+  return finds_defect(rank, store) && std::min({faults, attackers, krum}) > 0.6 &&
          std::max(plain, reporting) < faults - 0.2;
 }
 

@@ -26,7 +26,7 @@ import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
@@ -93,13 +93,19 @@ class GPT(nn.Module):
 
 
 class Fault:
-    """Corrupts the gradients of one model while it is `active`, before DDP sees them."""
+    """Corrupts the gradients of one model while it is `active`, before they are reduced."""
 
     def __init__(self, kind: str, model: nn.Module) -> None:
         self.kind, self.active = kind, False
         self.previous: dict[str, Tensor] = {}
+        # FSDP2 computes the gradients of the unsharded parameters, so those need the hooks.
+        sharded = [part for part in model.modules() if isinstance(part, FSDPModule)]
+        for part in sharded:
+            part.unshard()
         for name, parameter in model.named_parameters():
             parameter.register_hook(lambda gradient, name=name: self.corrupt(name, gradient))
+        for part in sharded:
+            part.reshard()
         if kind == "device":
             model.blocks[1].mlp[1].register_forward_hook(self.corrupt_activation)
 
@@ -275,8 +281,6 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
         parser.error("--steps and --batch must be positive")
     if args.text and not args.text.is_file():
         parser.error(f"{args.text} is not a file")
-    if args.fsdp and args.fault not in ("none", *HARDWARE_FAULTS):
-        parser.error(f"--fsdp takes only the faults {', '.join(HARDWARE_FAULTS)}")
     if args.verify_every is None:
         args.verify_every = 100 if args.probe_every is None else 0
     return args

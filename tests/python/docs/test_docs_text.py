@@ -85,6 +85,17 @@ def test_the_guide_for_operators_quotes_messages_that_exist() -> None:
     assert len(quoted) > 8 and [text for text in quoted if text not in code] == []
 
 
+def test_the_cuda_benchmarks_of_the_readme_use_flags_that_run_on_the_emulator() -> None:
+    """tests/install/test_guide.py runs the guide's commands for the emulator."""
+    readme = (ROOT / "README.md").read_text()
+    guide = (ROOT / "docs/guide/all_reduce.md").read_text()
+    for program in ("gpu_bench", "all_reduce_perf"):
+        [shown] = re.findall(rf"^build/benchmarks/byzccl_{program} .*", readme, re.MULTILINE)
+        [tested] = re.findall(rf"^build/benchmarks/{program}_on_cpu .*", guide, re.MULTILINE)
+        assert shown in guide
+        assert set(re.findall(r" -[\w-]+", shown)) <= set(re.findall(r" -[\w-]+", tested))
+
+
 def test_the_index_or_the_architecture_links_every_page() -> None:
     docs = (ROOT / "docs").resolve()
 

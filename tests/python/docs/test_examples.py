@@ -54,9 +54,11 @@ def test_all_reduce():
 
 
 @pytest.mark.quick
-def test_ring_prints_what_its_guide_shows():
-    guide = (EXAMPLES.parent / "guide" / "all_reduce.md").read_text()
-    assert output_of("ring.py", n=7) == re.search(r"\$ .*ring\.py\n([^`]+)", guide)[1]
+def test_ring_prints_what_its_guide_and_the_readme_show():
+    output = output_of("ring.py", n=7)
+    for page in ("docs/guide/all_reduce.md", "README.md"):
+        text = (EXAMPLES.parents[1] / page).read_text()
+        assert output == re.search(r"\$ .*ring\.py\n([^`]+)", text)[1], page
 
 
 @pytest.mark.quick
@@ -127,6 +129,12 @@ def test_train_gpt_learns_more_than_plain_ddp_beside_a_faulty_rank_and_names_it(
     # The kernels are right, so the rule must limit the gradient in each of the 39 faulty steps.
     assert robust["altered steps of each rank"].split()[2] == "39"
     assert robust["faulty devices"] == "none"
+
+
+def test_train_gpt_has_bad_gradients_under_fsdp_too() -> None:
+    summary = train_gpt("--fault=spike", "--steps=12", "--fsdp")
+    assert summary["suspects"].startswith("rank 2 ")
+    assert summary["altered steps of each rank"] == "0 0 5"
 
 
 @pytest.mark.quick
