@@ -86,7 +86,7 @@ typedef struct {
 /// neither `parent`, `stream` nor `config`, and never aborts or destroys `parent`. If a rank does
 /// not call, that ncclAllReduce stays unfinished as any other would. If `parent` is blocking, the
 /// timeout does not cover the time that NCCL takes to connect it. During the call, rank 0 listens
-/// on a TCP port, to which all ranks connect (docs/guide/c_api.md).
+/// on a TCP port, to which all ranks connect (docs/guide/cpp.md).
 ncclResult_t byzcclCommInit(byzcclComm_t* comm, ncclComm_t parent, const byzcclConfig_t* config,
                             cudaStream_t stream);
 

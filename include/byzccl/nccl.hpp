@@ -51,7 +51,7 @@ using UniqueId = std::array<std::byte, 128>;
 UniqueId unique_id();
 
 /// Creates a group of `size` ranks from an id alone. Headers are also sent over NCCL. To identify a
-/// rank that stops responding, rank 0 hosts a store over TCP (docs/guide/c_api.md). The group also
+/// rank that stops responding, rank 0 hosts a store over TCP (docs/guide/cpp.md). The group also
 /// works if that cannot be set up, but then identifies a missing rank only among two.
 /// @throws InvalidArgument, TransportError, NcclError, CudaError
 std::shared_ptr<Transport> nccl_transport(const UniqueId& id, int rank, int size,

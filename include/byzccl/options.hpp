@@ -114,7 +114,7 @@ struct CommunicatorOptions {
   /// seed, so that no input can be crafted against the sketches. Either way, the sketches differ
   /// for every step and bucket.
   std::optional<std::uint64_t> sketch_seed = std::nullopt;
-  /// If true, the hosts agree on each distinct call only once (docs/guide/cuda.md). On a CUDA
+  /// If true, the hosts agree on each distinct call only once (docs/guide/gpus.md). On a CUDA
   /// device, a repeated call is then launched on the calling thread without a host message, and a
   /// CUDA graph can capture it. In return, the communicator ends if ranks differ in such a call,
   /// and a rank can stay out of a reduction only with weights, or under `kSketched` with

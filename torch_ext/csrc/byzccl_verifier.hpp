@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Finds defective devices and wrong collectives by verifying real training steps. The method and
-// its limits are in docs/guide/verify.md.
+// its limits are in docs/guide/bad_devices.md.
 
 #pragma once
 
