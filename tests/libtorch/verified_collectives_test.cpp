@@ -363,6 +363,26 @@ TEST_CASE("RobustDataParallel verifies its own all-reduce and the program's") {
   CHECK(warnings.size() == 2);
 }
 
+TEST_CASE("RobustDataParallel guards an update against damage after the reduction") {
+  for (const bool enforce : {true, false}) {
+    std::vector<std::string> warnings;
+    const at::Tensor weight = at::ones({64}).requires_grad_(), bias = at::ones({1}).requires_grad_();
+    DataParallelOptions options{.rule = Rule::parse("mean"), .enforce = enforce};
+    options.communicator.warn = [&](const auto& text) { warnings.push_back(text); };
+    const auto store = c10::make_intrusive<c10d::HashStore>();
+    RobustDataParallel replica({{"weight", weight}, {"bias", bias}}, {},
+                               make_process_group(store, 0, 1, std::chrono::minutes(5)), options);
+    replica.backward(weight.sum() + bias.sum());
+    CHECK(replica.guard_update() == 0);
+    weight.grad()[3] = std::numeric_limits<double>::infinity();
+    CHECK(replica.guard_update() == 1);
+    CHECK(weight.grad().any().item<bool>() == !enforce);
+    CHECK(bias.grad().item<float>() == 1);
+    REQUIRE(warnings.size() == 1);
+    CHECK(warnings[0].starts_with("[non-finite-update]"));
+  }
+}
+
 TEST_CASE("RobustDataParallel checks every sum, and can discard one that is not finite") {
   const auto store = c10::make_intrusive<c10d::HashStore>();
   std::vector<std::string> warnings;

@@ -19,6 +19,7 @@ namespace byzccl::torch {
 
 class BackwardPasses;
 class ModuleReducer;
+class UpdateGuard;
 namespace replicas {
 class ModelCheck;
 }
@@ -100,6 +101,7 @@ struct DataParallelOptions {
 ///
 ///     RobustDataParallel replica(*model, group, Threat::kFaults);
 ///     replica.backward(loss);  // instead of loss.backward()
+///     replica.guard_update();
 ///     optimizer.step();
 ///
 /// The constructor gives every replica the parameters and buffers of rank 0. After that each rank
@@ -141,6 +143,12 @@ class RobustDataParallel {
   /// @throws QuorumLostError  with `survive`, if too few ranks remain
   /// @throws any other exception that hook().error() returns
   void backward(const at::Tensor& loss);
+
+  /// Replaces each gradient that contains NaN or infinity by zeros, and warns of it. Without
+  /// `enforce` it only warns. Call it just before optimizer.step(), after any clipping and after a
+  /// loss scaler has had its chance to skip the step. It waits for no device, and a CUDA graph can
+  /// capture it. Returns the number of such updates that the device has reported so far.
+  std::int64_t guard_update();
 
   /// The lost ranks, in ascending order. The surviving ranks keep their numbers.
   std::vector<int> lost() const { return communicator_->lost(); }
@@ -222,6 +230,10 @@ class RobustDataParallel {
   const at::Device device_;
   const std::optional<at::ScalarType> compress_;
   const std::unique_ptr<BackwardPasses> passes_;
+  const std::unique_ptr<UpdateGuard> update_guard_;
+  const bool enforce_;
+  std::int64_t next_update_warning_ = 1;
+  bool has_warned_of_unguarded_ = false;
   bool has_local_update_ = false;  // before the last call of backward()
   bool replicas_differ_ = false;   // after local updates
   bool has_warned_of_bypass_ = false;

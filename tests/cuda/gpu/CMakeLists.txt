@@ -3,7 +3,7 @@
 # compile everywhere; without a GPU they run nothing, and end with 77.
 set(files aggregate_cuda cuda_device digest fused_all_reduce fused_measure fused_mixes fused_processes
   fingerprint golden_bits graph_capture integrity_kernels pairwise_kernels result_check_kernels
-  sketch_kernels)
+  sketch_kernels update_guard)
 list(TRANSFORM files REPLACE ".+" "../\\0_test.cpp")
 set(gpu_files ${files} PARENT_SCOPE)
 

@@ -15,6 +15,7 @@
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
+#include "torch_ext/csrc/tensor/update_guard.hpp"
 #include "torch_ext/csrc/ddp/momentum.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
 #include "torch_ext/csrc/ddp/watch_schedule.hpp"
@@ -111,9 +112,24 @@ std::shared_ptr<ReducerHook> attach_to(
   return hook;
 }
 
+void bind_update_guard(py::module_& m) {
+  m.def("largest_magnitudes", &torch::largest_magnitudes, py::arg("tensors"), NoGil());
+  py::class_<GuardCounts>(m, "GuardCounts")
+      .def_readonly("non_finite", &GuardCounts::non_finite)
+      .def_readonly("run", &GuardCounts::run)
+      .def_readonly("is_non_finite", &GuardCounts::is_non_finite)
+      .def_readonly("is_zero", &GuardCounts::is_zero);
+  py::class_<UpdateGuard>(m, "UpdateGuard")
+      .def(py::init<>())
+      .def("apply", [](UpdateGuard& guard, const std::vector<at::Tensor>& gradients, bool enforce, bool begins_update) { return guard.apply(gradients, {enforce, begins_update}); },
+          py::arg("gradients"), py::arg("enforce"), py::arg("begins_update"), NoGil())
+      .def("counts", &UpdateGuard::counts, NoGil());
+}
+
 }  // namespace
 
 void bind_reducer(py::module_& m) {
+  bind_update_guard(m);
   m.def("advance_momentum", &advance_momentum, py::arg("last"), py::arg("gradient"),
         py::arg("beta"), py::arg("is_first"), NoGil());
   m.def("with_distances", &with_distances, py::arg("report"), py::arg("measured"));

@@ -21,6 +21,7 @@
 #include "torch_ext/csrc/tensor/blocking_reduction.hpp"
 #include "torch_ext/csrc/tensor/digests.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
+#include "torch_ext/csrc/tensor/update_guard.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -145,7 +146,8 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
                              .ceiling = options.ceiling})),
       device_(communicator_->device()),
       compress_(options.compress),
-      passes_(std::make_unique<BackwardPasses>([this] { warn_of_bypass(); })) {
+      passes_(std::make_unique<BackwardPasses>([this] { warn_of_bypass(); })),
+ update_guard_(std::make_unique<UpdateGuard>()), enforce_(options.enforce) {
   BYZCCL_CHECK(!options.ceiling || hook_->history() || widens(options, *communicator_),
                "ceiling needs the history filter, or the recipe against faults with its own rule");
   const int voters = communicator_->size() / communicator_->options().ranks_per_voter;
@@ -199,6 +201,23 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
   if (most_above_ceiling_) warn_if_above_ceiling();
   report_failed_check();
   if (verifier_ && !captures) next_verified_step();
+}
+
+std::int64_t RobustDataParallel::guard_update() {
+  std::vector<at::Tensor> gradients;
+  gradients.reserve(tensors_.parameters.size());
+  for (const auto& [name, parameter] : tensors_.parameters) gradients.push_back(parameter.grad());
+  const std::int64_t unreadable = update_guard_->apply(gradients, {.enforce = enforce_});
+  if (unreadable > 0 && !std::exchange(has_warned_of_unguarded_, true))
+    warn(concat("[update-not-guarded] byzccl cannot read ", unreadable, " of the gradients"));
+  const std::int64_t count = update_guard_->counts().non_finite;
+  if (count >= next_update_warning_) {
+    next_update_warning_ = 10 * count;
+    warn(concat("[non-finite-update] a gradient on rank ", communicator_->rank(),
+                " was not finite just before the optimizer's step (such updates so far: ", count,
+                enforce_ ? "). It was replaced by zeros" : "). It was kept, as enforce is false"));
+  }
+  return count;
 }
 
 void RobustDataParallel::follow_module() {

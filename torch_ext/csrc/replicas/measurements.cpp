@@ -11,6 +11,8 @@
 #include <random>
 #include <unordered_map>
 
+#include "torch_ext/csrc/tensor/update_guard.hpp"
+
 namespace byzccl::torch::replicas {
 namespace {
 
@@ -121,11 +123,10 @@ bool is_rounding(const Sketch& own, const Sketch& usual) {
 }
 
 std::vector<NonFinite> count_non_finite(const std::vector<at::Tensor>& tensors) {
-  const std::vector<at::Tensor> rows = measure_all(tensors, extremes);
+  const std::vector<double> largest = torch::largest_magnitudes(tensors);
   std::vector<NonFinite> counts(tensors.size());
-  for (std::size_t i = 0; i < rows.size(); ++i) {
-    const auto* const ends = rows[i].const_data_ptr<double>();
-    if (std::isfinite(ends[0]) && std::isfinite(ends[1])) continue;
+  for (std::size_t i = 0; i < tensors.size(); ++i) {
+    if (std::isfinite(largest[i])) continue;
     for (const at::Tensor& piece : tensors[i].reshape(-1).split(kPiece)) {
       counts[i][0] += piece.isnan().count_nonzero().item<std::int64_t>();
       counts[i][1] += piece.isposinf().count_nonzero().item<std::int64_t>();

@@ -106,6 +106,28 @@ class LinkedCudaPart final : public CudaPart {
     return cuda::digests(vectors, current_stream(device));
   }
 
+  GuardCounts& make_guard_counts(at::Device device) const override {
+    const c10::cuda::CUDAGuard guard(device);
+    return cuda::make_guard_counts();
+  }
+
+  GuardCounts read_guard_counts(GuardCounts& counts) const override {
+    return cuda::read_guard_counts(counts);
+  }
+
+  void guard_update(std::span<const GradientView> gradients, GuardCounts& counts, GuardOptions options, at::Device device) const override {
+    const c10::cuda::CUDAGuard guard(device);
+    use_torch_memory();
+    cuda::guard_update(gradients, counts, current_stream(device), options);
+  }
+
+  std::vector<double> largest_magnitudes(std::span<const VectorView> vectors, at::Device device) const override {
+    const c10::cuda::CUDAGuard guard(device);
+    use_torch_memory();
+    BYZCCL_CHECK(!is_capturing(device), "a CUDA graph cannot capture an inspection of the model");
+    return cuda::largest_magnitudes(vectors, current_stream(device));
+  }
+
   void record_current_stream(const at::Tensor& tensor) const override {
     c10::cuda::CUDACachingAllocator::recordStream(
         tensor.storage().data_ptr(), c10::cuda::getCurrentCUDAStream(tensor.device().index()));

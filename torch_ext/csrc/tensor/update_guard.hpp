@@ -1,0 +1,35 @@
+// SPDX-License-Identifier: MIT
+// The functions of byzccl/update_guard.hpp for tensors on any devices.
+
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include <byzccl/update_guard.hpp>
+#include <cstdint>
+#include <mutex>
+#include <unordered_map>
+#include <vector>
+
+namespace byzccl::torch {
+
+/// The class is thread-safe, and never waits for a device.
+class UpdateGuard {
+ public:
+  /// Guards dense and sparse gradients, real or complex, on the current streams of their devices.
+  /// Returns the number of those that it cannot read, such as 8-bit tensors and subclasses.
+  std::int64_t apply(const std::vector<at::Tensor>& gradients, GuardOptions options);
+  /// Returns the largest counts of any device, as far as the devices have come.
+  GuardCounts counts() const;
+
+ private:
+  mutable std::mutex mutex_;
+  GuardCounts on_cpu_;
+  std::unordered_map<at::Device, GuardCounts*> on_gpus_;
+};
+
+/// Returns the largest absolute value in each tensor, or NaN. It waits once for each device.
+/// @throws InvalidArgument unless they are dense, and float16, bfloat16, float32 or float64
+std::vector<double> largest_magnitudes(const std::vector<at::Tensor>& tensors);
+
+}  // namespace byzccl::torch
