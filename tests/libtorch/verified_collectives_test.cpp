@@ -366,7 +366,8 @@ TEST_CASE("RobustDataParallel verifies its own all-reduce and the program's") {
 TEST_CASE("RobustDataParallel guards an update against damage after the reduction") {
   for (const bool enforce : {true, false}) {
     std::vector<std::string> warnings;
-    const at::Tensor weight = at::ones({64}).requires_grad_(), bias = at::ones({1}).requires_grad_();
+    const at::Tensor weight = at::ones({64}).requires_grad_(),
+                     bias = at::ones({1}).requires_grad_();
     DataParallelOptions options{.rule = Rule::parse("mean"), .enforce = enforce};
     options.communicator.warn = [&](const auto& text) { warnings.push_back(text); };
     const auto store = c10::make_intrusive<c10d::HashStore>();

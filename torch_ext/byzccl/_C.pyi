@@ -402,6 +402,19 @@ class Communicator:
     left: Final[list[int]]
     waiting: Final[list[int]]
 
+class GuardCounts:
+    non_finite: Final[int]
+    run: Final[int]
+    is_non_finite: Final[int]
+    is_zero: Final[int]
+
+class UpdateGuard:
+    def __init__(self) -> None: ...
+    def apply(self, gradients: list[Tensor], enforce: bool, begins_update: bool) -> int: ...
+    def counts(self) -> GuardCounts: ...
+
+def largest_magnitudes(tensors: list[Tensor]) -> list[float]: ...
+
 class BlockingReduction:
     def __init__(
         self,

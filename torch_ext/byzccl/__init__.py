@@ -58,6 +58,7 @@ from byzccl.distance_rules import *  # noqa: F403
 from byzccl.errors import (
     CollectiveError,
     CudaError,
+    DamagedModelError,
     Drift,
     DriftError,
     Error,
@@ -87,6 +88,7 @@ __all__ = [
     "CollectiveError",
     "Communicator",
     "CudaError",
+    "DamagedModelError",
     "Drift",
     "DriftError",
     "Error",

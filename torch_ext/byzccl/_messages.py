@@ -68,6 +68,20 @@ MISSING_STATE = (
     "A restarted process probably lacks state that take_step uses, such as a GradScaler or a "
     "second optimizer. Pass it to Rendezvous.train() as `state`"
 )
+_RELEASE = (
+    "Remove the host. If it was repaired, remove it from any exclude file, and call "
+    "robust.watch.release() or Verifier.release() with its rank, or start a new run log"
+)
+_DAMAGE_ADVICE = {
+    "lasting": "Stop the job. {restart}. If the damage recurs, look for its cause in the data, the "
+    "learning rate, the precision or the host",
+    "replica": "Discard the checkpoints that this rank saves until byzccl has repaired its "
+    "replica. Another warning follows if the damage lasts",
+    "buffer": "Wait for the next check, because DDP may overwrite the buffer with that of rank 0. "
+    "Another warning follows if the damage lasts",
+    "mask": "If the program has written these values of -inf as a mask, let it do so before the "
+    "first step. Otherwise stop the job. {restart}",
+}
 _DIFFER = "the replicas differ in the values of the parameter {parameter} (ranks {groups})"
 _DEVICE = '{who} has a faulty device (verdict "device"). Evidence: {reason}'
 _DEVICE_ACTIONS = {
@@ -135,14 +149,22 @@ _DEVICES = {
     "faulty-device-present": Message(
         "{machine} was confirmed as faulty at step {since}, and is still in this job, running "
         "{who}",
-        "Its gradient is used until the fault is confirmed again",
-        "Remove the host. If it was repaired, call robust.watch.release() or start a new run log",
+        "No step is clean until it is released. Where byzccl can tell its rank and exclude a "
+        "gradient, it does so after the first check",
+        _RELEASE,
         repeat=Repeat.ONCE,
+        alarm="Faulty host in the job",
+    ),
+    "distrusted-shard-owner": Message(
+        "a host on which an earlier run has confirmed a faulty device holds the shards of {who}",
+        _NOT_CLEAN,
+        _RELEASE,
+        "unsound",
         alarm="Faulty host in the job",
     ),
     "excluded-host-present": Message(
         "{hosts} is still in this job, although {path} lists it as faulty",
-        _CONTINUES,
+        "No step is clean until it is released",
         "Remove the host from the job or, if it was repaired, from the file",
         alarm="Faulty host in the job",
     ),
@@ -203,6 +225,19 @@ _COLLECTIVES = {
         repeat=Repeat.TENFOLD,
         alarm="Discarded sums",
     ),
+    "non-finite-update": Message(
+        "a gradient on {who} was not finite when the optimizer was about to apply it (such "
+        "updates so far: {count})",
+        {
+            "enforced": "Each rank with such a gradient gave the optimizer zeros instead, and "
+            "training continues",
+            "observed": "The optimizer got this gradient, because enforce is False",
+        },
+        "If this recurs, check the data and the learning rate, and test the hosts with `byzccl "
+        "doctor --selftest`",
+        "discarded",
+        alarm="Gradients that are not finite",
+    ),
     "not-learning": Message(
         "the job is not learning: {discarded} of the last {steps} steps had a discarded gradient",
         "Training continues, but the optimizer applies only its momentum and weight decay there",
@@ -216,10 +251,34 @@ _MODEL = {
     "non-finite-model": Message(
         "the model is not finite on {who}: there is NaN or infinity in {tensors}",
         _NOT_CLEAN,
-        "Stop the job, and look for the cause in its data, its learning rate or its precision. "
-        "{restart}",
+        _DAMAGE_ADVICE,
         "unsound",
         alarm="The model is not finite",
+    ),
+    "parameter-jumped": Message(
+        "the model is damaged on {who}: the largest value has jumped to {size:.2g} in {tensors}",
+        _NOT_CLEAN,
+        {case: _DAMAGE_ADVICE[case] for case in ("lasting", "replica")},
+        "unsound",
+        alarm="The model is damaged",
+    ),
+    "updates-lost": Message(
+        "the gradient was discarded or not finite in {count} updates in a row",
+        "byzccl will recommend no checkpoint that was saved since they began",
+        "Stop the job, and correct the cause that the earlier warnings give. {restart}",
+        "unsound",
+        alarm="The job is not learning",
+    ),
+    "repeated-failure": Message(
+        "the job has stopped twice for damage in step {at}, from the same checkpoint and on the "
+        "same hosts, so the cause is not transient",
+        {
+            "second": "A third attempt will stop at its start",
+            "third": "This attempt stops at its start",
+        },
+        "Inspect the data and the learning rate before that step, or replace the hosts. To try "
+        'the same checkpoint there again, set on_fault="raise" for one run',
+        alarm="Restarts do not help",
     ),
     "other-group-failed": Message(
         "{who}, with another part of the model, failed the check of {source}",
@@ -462,6 +521,14 @@ _COVERAGE = {
         "missed",
         alarm="Checks are missing",
     ),
+    "nothing-inspected": Message(
+        "a check has found no parameter or buffer that it can read, on any rank",
+        "Such a check does not make a step clean",
+        "Train dense floating-point tensors with a torch.optim.Optimizer, or give the model to "
+        "robustify",
+        "verified",
+        repeat=Repeat.ONCE,
+    ),
     "checks-resumed": Message("the devices are checked again", level=INFO),
     "no-steps": Message(
         "verification completes no check, because {cause}",
@@ -612,6 +679,16 @@ _UNPROTECTED = "{where}: this sum may be a gradient, but byzccl does not protect
 _PLAIN_SUM = "It is computed without the rule"
 
 _PROTECTION = {
+    "update-not-guarded": Message(
+        "byzccl cannot read {count} of the optimizer's gradients, such as 8-bit or subclassed ones",
+        "The optimizer applies those even if they are not finite",
+        "Let the loop skip a step whose gradient has a norm that is not finite",
+    ),
+    "optimizer-unseen": Message(
+        "an optimizer's step is compiled without graph breaks, so byzccl cannot see it",
+        "Its updates are not counted, and it applies gradients even if they are not finite",
+        "Compile that step without fullgraph=True",
+    ),
     "rule-chosen": Message("{threat} uses {setting}", level=INFO),
     "too-few-voters": Message(
         "{threat} uses the plain mean, and cannot identify an outlier",

@@ -12,14 +12,19 @@ import torch.distributed as dist
 from typing_extensions import Self
 
 from byzccl import _C
+from byzccl._health.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._health.finite_values import FiniteValues
+from byzccl._health.lost_updates import LostUpdates
 from byzccl._health.saved import Saved, optional_count
 from byzccl._health.settings import settings_of
+from byzccl._health.update_guard import UpdateGuard
 from byzccl._health.verdict import Verdict
+from byzccl._inputs.defaults import is_default
 from byzccl._probe.prober import NEEDS, Prober
 from byzccl._training import robust_state
 from byzccl._training.voters import Voters
 from byzccl._verify.other_groups import OtherGroups
+from byzccl._verify.stalls import Stalls
 from byzccl._verify.verified import Verified
 from byzccl._verify.watched import WatchedChecks
 from byzccl._watch.job import Job, Reductions
@@ -75,8 +80,12 @@ class Robust(ABC):
         """Starts the monitor, with the default watch and the sources that need no option."""
         self._job = Job(self, reductions, voters)
         self._watch = Watch(self, reductions, voters, on_exceed="warn")
-        self._job.monitor.add(WrongSums())
-        self._job.monitor.add(FiniteValues())
+        values, exclusions = FiniteValues(), self._job.exclusions
+        # The thread that follows the replays of a CUDA graph must not wait for the device.
+        self._stalls = Stalls(values, may_wait=lambda: not exclusions.are_fixed)
+        self._lost_updates = LostUpdates()
+        for source in WrongSums(), values, self._lost_updates, self._stalls, KnownFaults():
+            self._job.monitor.add(source)
 
     @property
     def rule(self) -> str:
@@ -242,8 +251,15 @@ class Robust(ABC):
         if self._watch is not None:
             self._job.monitor.configure(settings)
             self._job.monitor.open_log(self._job.monitor.settings.log)
+            if self._guards_updates(arguments):
+                guard = UpdateGuard(self._job.optimizers, self.enforce, has_monitor=True)
+                self._job.monitor.add(guard)
+                self._lost_updates.own_run = guard.run
+            if settings.on_fault == "raise_if_damaged":
+                self._job.monitor.add(RepeatedFailures())
             if settings.verify_every:
                 self._verification = WatchedChecks(self._job)
+                self._stalls.check_now = self._verification.follow_suspect
                 self._job.monitor.add(self._verification)
                 for each in self._communicators[:1]:
                     if each.size < dist.get_world_size():
@@ -257,6 +273,10 @@ class Robust(ABC):
                 "byzccl.verify() instead"
             )
         return self
+
+    def _guards_updates(self, arguments: Mapping[str, Any]) -> bool:
+        given = arguments.get("discard_non_finite", StepOptions.discard_non_finite)
+        return arguments.get("against") is not None if is_default(given) else bool(given)
 
     def _health_state(self) -> dict[str, Any]:
         if self._watch is None:

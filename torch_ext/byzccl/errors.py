@@ -119,6 +119,8 @@ class SuspectError(Error, RuntimeError):
 class FaultyDeviceError(Error, RuntimeError):
     """With `on_fault="raise"`: a device is confirmed as faulty.
 
+    "raise_if_damaged" raises it only if the device owns a shard, or its gradient is not excluded.
+
     Every rank raises it before the same step, and before each later one until the rank is
     released. `verdicts` has a Verdict for each such device. Resume without them, from a checkpoint
     of at most `last_clean_optimizer_step` optimizer steps, or one that was saved before the Unix
@@ -145,10 +147,20 @@ class FaultyDeviceError(Error, RuntimeError):
 
 
 class CollectiveError(FaultyDeviceError):
-    """With `on_fault="raise"`: collectives have given wrong results in several checks.
+    """With either `on_fault` that raises: a collective's wrong result has reached the model.
+
+    "raise" also stops the job once a second wrong sum was discarded.
 
     `verdicts` has one Verdict, which names no host, because a wrong result does not show its
     cause. `byzccl doctor --selftest` looks for that. Resume as after a FaultyDeviceError.
+    """
+
+
+class DamagedModelError(FaultyDeviceError):
+    """With either `on_fault` that raises: the model is damaged, and only a checkpoint can help.
+
+    The message says where. Each of `verdicts` has the outcome "damage" and names no host, because
+    damage does not show its cause. Resume as after a FaultyDeviceError.
     """
 
 

@@ -265,10 +265,11 @@ class StepOptions:
     With None each rank draws a secret seed, so that no bias can be fitted to the sketches. With
     the algorithm "sketched", it is also the default of `sketch_seed`."""
 
-    discard_non_finite: bool = False
+    discard_non_finite: bool = cast(bool, _DefaultFalse())
     """If too many ranks have a gradient that is not finite, the result is NaN, which a GradScaler
-    needs to see. With True it is zero instead, so that a job without a scaler loses only that
-    batch. The optimizer still applies its momentum and weight decay."""
+    needs to see. Under `against`, a gradient that is still not finite when the optimizer steps
+    becomes zero, unless False is passed explicitly. True does that under any rule, and also makes
+    the reduction itself return zeros. The optimizer still applies its momentum and weight decay."""
 
     ceiling: float | None = None
     """Both recipes, and `history`, learn to accept outliers that several ranks send, up to this
@@ -307,7 +308,8 @@ class StepOptions:
             weight_cap=number_of(self.weight_cap, "weight_cap"),
             enforce=flag_of(self.enforce, "enforce"),
             survive=flag_of(self.survive, "survive"),
-            discard_non_finite=flag_of(self.discard_non_finite, "discard_non_finite"),
+            discard_non_finite=not is_default(self.discard_non_finite)
+            and flag_of(self.discard_non_finite, "discard_non_finite"),
             momentum=number_of(self.momentum, "momentum"),
             history=not is_default(self.history) and flag_of(self.history, "history"),
         )

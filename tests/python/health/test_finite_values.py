@@ -53,6 +53,54 @@ def test_only_what_may_be_intended_stays_clean(kind, first, later, clean, caplog
     assert [each.code for each in caplog.records] == ["non-finite-model"] * has_failed
 
 
+@pytest.mark.parametrize(
+    ("kind", "first", "later", "is_damage"),
+    [
+        ("trained", [0, 0, 0], [0, -3e36, 0], True),
+        ("trained", [-inf, 0, 0], [-inf, 3e36, 0], True),
+        ("trained", [0, 0, 0], [1e30, 1e30, 1e30], True),
+        ("trained", [0, 0, 0], [1e9, -1e9, 0], False),
+        ("trained", [0, 0, 0], [-1e30, -1e30, 0], False),
+        ("trained", [0, 0, 0], [torch.finfo().min, 0, 0], False),
+        ("trained", [1e30, 0, 0], [2e30, 0, 0], False),
+        ("frozen", [0, 0, 0], [0, 3e36, 0], True),
+        ("loaded", [0, 0, 0], [0, 3e36, 0], False),
+        ("buffer", [0, 0, 0], [0, 3e36, 0], False),
+        ("state", [0, 0, 0], [0, 3e26, 0], True),
+        ("state", [0, 0, 0], [0, 1e15, 0], False),
+    ],
+    ids=str,
+)
+def test_a_jump_is_damage_unless_the_program_may_have_made_it(
+    kind, first, later, is_damage, caplog
+):
+    net, values = nn.Linear(4, 4), torch.tensor(first, dtype=torch.float32)
+    optimizer = torch.optim.SGD(net.parameters())
+    if kind == "state":
+        optimizer.state[net.weight]["extra"] = values
+    elif kind == "buffer":
+        net.register_buffer("extra", values)
+    else:
+        net.extra = nn.Parameter(values, requires_grad=kind == "trained")
+    with byzccl.verify(2) as verifier:
+        for _ in range(2):
+            train(net, 3, lambda _: net(torch.ones(4)).sum(), optimizer)
+            (net.extra if kind == "loaded" else values.data).copy_(torch.tensor(later))
+    assert verifier.state_dict()["last_clean_step"] == (2 if is_damage else 4)
+    assert [each.code for each in caplog.records] == ["parameter-jumped"] * is_damage
+    assert all("rank 0" in text and "extra" in text for text in caplog.messages)
+
+
+def test_an_inspection_of_no_tensor_does_not_pass(caplog):
+    weight = torch.ones(4, 4, requires_grad=True)
+    with byzccl.verify(2, manual_steps=True) as verifier:
+        for _ in range(5):
+            (weight @ weight).sum().backward()
+            verifier.step()
+    assert verifier.state_dict()["last_clean_step"] is None
+    assert [each.code for each in caplog.records] == ["nothing-inspected"]
+
+
 def test_a_buffer_that_becomes_nan_before_the_second_check_is_no_mask():
     (net := nn.Linear(4, 4)).register_buffer("average", torch.zeros(2))
     optimizer = torch.optim.SGD(net.parameters())
@@ -102,9 +150,10 @@ def test_a_job_that_has_stopped_learning_is_told_without_a_check(rank, has_scale
         return [line.split()[0] for line in said]
 
     assert codes_after(([inf] * 32 + [1] * 64 + [inf] * 5) * has_scaler + [1]) == []
-    expected = ["[non-finite-model]"] * (not has_scaler)
-    assert codes_after([nan] * 3) == expected * (rank == 0)
-    assert codes_after([nan] * 50) == [*expected, "[non-finite-steps]"] * (rank == 0)
+    guarded = ["[non-finite-update]"] * (not has_scaler)
+    assert codes_after([nan] * 3) == guarded * (rank == 0)
+    expected = [*guarded, *guarded, "[non-finite-steps]", "[updates-lost]"]
+    assert codes_after([nan] * 50) == expected * (rank == 0)
 
 
 @pytest.mark.parametrize(

@@ -92,10 +92,10 @@ def test_a_wrong_collective_warns_twice_and_blames_no_host(job, caplog, cli):
         assert "--selftest" in said and "step 10 or" in said and "2027-01-15 08:10:00" in said
 
 
-def test_only_a_wrong_collective_that_recurs_stops_the_job(job):
-    job.run(0, 40, {20: "collective"}, on_fault="raise").act()
+@pytest.mark.parametrize("policy", ["raise", "raise_if_damaged"])
+def test_a_wrong_collective_that_has_reached_the_model_stops_the_job(job, policy):
     began = job.now
-    health = job.run(0, 40, {20: "collective", 30: "collective"}, on_fault="raise")
+    health = job.run(0, 40, {20: "collective"}, on_fault=policy)
     with pytest.raises(byzccl.FaultyDeviceError) as raised:
         health.act()
     error = pickle.loads(pickle.dumps(raised.value))

@@ -14,10 +14,12 @@ from itertools import product
 from typing import NamedTuple
 
 import job_kinds
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
 from job_kinds import RANKS
+from single_faults import SITES, check_single_fault
 
 import byzccl
 from byzccl._inputs.arguments import to_local
@@ -121,8 +123,24 @@ def test_a_recommended_checkpoint_is_the_twins(kind, entry, fault, first, bad, t
     )
     if (kind, fault) in NOT_COVERED:
         assert NOT_COVERED[kind, fault] in str(answer)
+    elif (entry, fault) == ("robustify", "NaN loss"):
+        assert all(each.metrics["byzccl/non_finite_updates"] == STEPS - first for each in outcomes)
+        assert all(np.isfinite(np.frombuffer(x.checkpoints[-1][0], "f4")).all() for x in outcomes)
+        assert "[non-finite-update]" in str(outcomes[0].warnings) and answer[0]["bad"]
     elif wrong and wrong == discarded:
         assert any("[sum-discarded]" in str(each.warnings) for each in outcomes)
     else:
         assert is_sound(advised) and is_sound(int(chosen.stem) if chosen else 0)
         assert outcomes[0].warnings and answer[0]["bad"]
+
+
+def single_cases():
+    for k, (kind, site, is_nan) in enumerate(
+        product(("Ddp", "Fsdp", "Hsdp", "Zero"), SITES, (False, True))
+    ):
+        yield pytest.param(kind, site, is_nan, marks=pytest.mark.nightly if k % 5 != 4 else ())
+
+
+@pytest.mark.parametrize(("kind", "site", "is_nan"), list(single_cases()))
+def test_a_job_survives_one_fault_or_stops_at_a_checkpoint_of_the_twin(kind, site, is_nan):
+    run(RANKS, lambda _: check_single_fault(kind, site, is_nan), limit=300)

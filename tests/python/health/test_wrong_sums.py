@@ -82,6 +82,18 @@ def test_a_job_that_discards_most_steps_is_told_repeatedly(rank):
 
 
 @on_ranks(N)
+def test_discarded_sums_are_no_damage_but_a_kept_one_is():
+    with trainer("nan", **FAULTS, on_fault="raise_if_damaged") as job:
+        for is_damaged in (True, False, True, True, False):
+            job.backward(is_damaged)
+        assert job.sums() == (3, 3)
+    with trainer("zeros", **FAULTS, on_fault="raise_if_damaged") as job:
+        job.backward(is_damaged=True)
+        with pytest.raises(byzccl.CollectiveError, match="wrong-sum-kept"):
+            job.backward()
+
+
+@on_ranks(N)
 def test_on_fault_stops_a_job_at_the_second_wrong_sum():
     with trainer("nan", **FAULTS, on_fault="raise") as job:
         for is_damaged in (True, False, False, True):

@@ -7,6 +7,7 @@ from torch import nn
 from torch.distributed._functional_collectives import all_to_all_single_autograd
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
@@ -18,18 +19,26 @@ RANKS, WIDTH = 6, 16
 class Ddp:
     entries = "robustify", "verify"
 
-    def __init__(self):
+    def __init__(self, device="cpu"):
+        self.device = torch.device(device)
         torch.manual_seed(0)
         self.net = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
         self.net.register_buffer("mask", torch.full((2, 2), -torch.inf).triu(1))
         self.net.register_buffer("average", torch.zeros(2))
+        self.net.to(device)
         self.model, self.scale = self.wrap(), 1.0
         groups = [{"params": each.parameters()} for each in self.net[::2]]
-        self.optimizer = torch.optim.AdamW(groups, 0.01, fused=True)
+        self.optimizer = self.optimizer_of(groups)
         torch.manual_seed(1 + dist.get_rank())
 
     def wrap(self):
         return DistributedDataParallel(self.net, broadcast_buffers=False)
+
+    def optimizer_of(self, groups):
+        return torch.optim.AdamW(groups, 0.01, fused=self.device.type == "cpu")
+
+    def state(self):
+        return self.optimizer.state
 
     def monitored(self, entry, every, **options):
         """Returns what has the metrics, and the function that ends the checks."""
@@ -42,7 +51,7 @@ class Ddp:
         ((output - 1).square().mean() * self.scale).backward()
 
     def passes(self):
-        self.learn_from(self.model(torch.randn(48, WIDTH)))
+        self.learn_from(self.model(torch.randn(48, WIDTH).to(self.device)))
 
     def update(self):
         self.optimizer.step()
@@ -54,9 +63,9 @@ class Ddp:
             self.update()
 
     def checkpoint(self):
-        state = (each for several in self.optimizer.state.values() for each in several.values())
+        state = (each for several in self.state().values() for each in several.values())
         tensors = *self.net.parameters(), *self.net.buffers(), *state
-        return [to_local(each.detach()).numpy().tobytes() for each in tensors]
+        return [to_local(each.detach()).cpu().numpy().tobytes() for each in tensors]
 
 
 class Accumulation(Ddp):
@@ -73,15 +82,27 @@ class Accumulation(Ddp):
         self.optimizer.param_groups = groups
 
 
+class Zero(Ddp):
+    """Each parameter's state is on one rank, which updates and broadcasts it."""
+
+    def optimizer_of(self, groups):
+        return ZeroRedundancyOptimizer(self.net.parameters(), torch.optim.AdamW, lr=0.01)
+
+    def state(self):
+        return self.optimizer.optim.state
+
+
 class Fsdp(Ddp):
     def wrap(self):
-        return fully_shard(self.net, mesh=init_device_mesh("cpu", (RANKS,)))
+        return fully_shard(
+            self.net, mesh=init_device_mesh(self.device.type, (dist.get_world_size(),))
+        )
 
 
 class Hsdp(Ddp):
     def wrap(self):
         return fully_shard(
-            self.net, mesh=init_device_mesh("cpu", (3, 2), mesh_dim_names=("r", "s"))
+            self.net, mesh=init_device_mesh(self.device.type, (3, 2), mesh_dim_names=("r", "s"))
         )
 
 

@@ -157,7 +157,7 @@ class ReplicaGuard(ModelReplicas):
         if has_joined:
             self._skipped, self._last_skipped = zlib.crc32(b"%d," % step, self._skipped), step
 
-    def _can_heal(self) -> bool:
+    def can_repair(self) -> bool:
         return True
 
     def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:

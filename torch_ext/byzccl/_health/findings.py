@@ -54,6 +54,29 @@ class Failed:
 
 
 @dataclass(frozen=True)
+class Damaged:
+    """Like Failed, but only a checkpoint can help, so the policies that raise stop the job.
+
+    The notice is logged unless the same source has reported damage since it last passed.
+    """
+
+    step: int
+    notice: Notice
+    is_logged: bool = False
+    """Whether another finding logs the notice."""
+
+
+@dataclass(frozen=True)
+class Distrusted:
+    """An earlier run has confirmed a faulty device among these ranks. The check does not pass."""
+
+    step: int
+    ranks: Sequence[int]
+    identified: Sequence[int]
+    """Those that run on the device itself, and not merely on its host."""
+
+
+@dataclass(frozen=True)
 class NotCovered:
     """The source has no evidence about something."""
 
@@ -94,9 +117,18 @@ class WrongCollective:
     """Whether the result never reached the model. Otherwise no later step is clean, also in a run
     that loads a later checkpoint."""
     stops: bool = False
-    """Whether `on_fault="raise"` raises CollectiveError before the next step."""
+    """Whether `on_fault="raise"` raises CollectiveError even if the result is contained."""
 
 
 Finding: TypeAlias = (
-    Passed | Failed | NotCovered | CleanUntil | Revoked | WrongCollective | Notice | Entry
+    Passed
+    | Failed
+    | Damaged
+    | Distrusted
+    | NotCovered
+    | CleanUntil
+    | Revoked
+    | WrongCollective
+    | Notice
+    | Entry
 )

@@ -1,27 +1,32 @@
 # SPDX-License-Identifier: MIT
-"""The source that finds NaN and infinity in the model, and long runs of non-finite gradients."""
+"""The source that finds NaN and infinity in the model, and values that have become absurd."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
+from enum import IntEnum
 from typing import Any, NamedTuple
 
 import torch
 
 from byzccl import _C
 from byzccl._health.checksums import in_memory_order, values_of
-from byzccl._health.findings import Failed, Finding, NotCovered, Notice, Passed
+from byzccl._health.findings import Damaged, Failed, Finding, NotCovered, Notice, Passed
 from byzccl._health.interrupts import tolerating_errors
-from byzccl._health.monitor import Inspection, Monitor, Step
+from byzccl._health.monitor import Inspection, Monitor
 from byzccl._torch import pytree
-from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import saved_tensors
-from byzccl._torch.tensors import is_capturing, local_part
+from byzccl._torch.tensors import local_part, without_torch_function
 
-LONG_RUN, LONG_START = 25, 100
-"""A GradScaler skips fewer updates in a row: after its first success, and before it."""
-_ASSUMED_PASSES = 10
-"""The reductions of one update, until an update has shown their number."""
+_JUMP = 2.0**20
+"""A tensor is damaged if its largest value grows by this factor, and exceeds the next limits."""
+_LARGEST_WEIGHT, _LARGEST_STATE = 2.0**40, 2.0**60
+"""A flip of the top exponent bit multiplies an ordinary value by 2^128. State may hold squares."""
+_REPAIR_STEPS = 8
+"""A replica is repaired within so many steps of the check that finds it."""
+_PIECE = 2**23
 _FLOATS = torch.float16, torch.bfloat16, torch.float32, torch.float64
 _STATISTICS = "running_mean", "running_var"
 
@@ -95,21 +100,81 @@ def _exceeds(saved: _Saved, now: _Counts, allowed: _Counts) -> bool:
     return now.nan > allowed.nan or (sum(now) > sum(allowed) and not may_grow)
 
 
+def _finite_extremes(values: torch.Tensor) -> tuple[float, float]:
+    """It works in pieces, because the device may be full."""
+    ends = [x.nan_to_num(0, 0, 0).aminmax() for x in values.reshape(-1).split(_PIECE)]
+    return min(low.item() for low, _ in ends), max(high.item() for _, high in ends)
+
+
+def _may_be_constant(saved: _Saved, values: torch.Tensor, limit: float) -> bool:
+    """A program fills masks and bounds with one huge number, which no flipped bit does."""
+    low, high = _finite_extremes(values)
+    if high > limit and saved.parameter is None:
+        return False
+    value, pieces = high if high > limit else low, values.reshape(-1).split(_PIECE)
+    is_repeated = sum(int((each == value).count_nonzero()) for each in pieces) > 1
+    return is_repeated or abs(value) == torch.finfo(values.dtype).max
+
+
+class _Place(IntEnum):
+    """Where damage is, in the order of its gravity."""
+
+    MASK = 0
+    """There is only -inf, which the program may have written."""
+    BUFFER = 1
+    """DDP's next broadcast may overwrite it."""
+    TRAINED = 2
+    """A repair of the replica would overwrite it."""
+    FROZEN = 3
+
+
+def _place_of(saved: _Saved, now: _Counts) -> _Place:
+    if now.below == sum(now) > saved.is_trained:
+        return _Place.MASK
+    if saved.is_trained:
+        return _Place.TRAINED
+    return _Place.FROZEN if isinstance(saved.tensor, torch.nn.Parameter) else _Place.BUFFER
+
+
+class Damage(NamedTuple):
+    """What one rank has found in its tensors."""
+
+    tensors: str
+    place: int
+    size: float = 0
+    """The largest value of the first tensor, if that is finite and has jumped."""
+
+    def is_grave(self) -> bool:
+        return self.place >= _Place.TRAINED
+
+    def notice(self, step: int, who: str, case: str = "lasting") -> Notice:
+        values = {"who": who, "tensors": self.tensors, "size": self.size, "case": case}
+        code = "parameter-jumped" if self.size else "non-finite-model"
+        return Notice(code, step, values, {"failed": True})
+
+
+class _Size(NamedTuple):
+    largest: float
+    version: int
+    """That of a frozen parameter, which shows whether the program has written to it."""
+
+
+_Key = tuple[int, str, torch.Size]
+
+
 class FiniteValues(Inspection):
-    """Replicas that are all NaN are equal, and their operators repeat, so only this finds them."""
+    """A shard has no replica, and replicas that are all NaN are equal, so only this finds them."""
 
     name = "finite values"
 
     def __init__(self) -> None:
-        self._allowed: dict[tuple[int, str, torch.Size], _Counts] = {}
-        self._has_warned = False
-        self._run, self._long_run = 0, 0
-        """The steps in a row with a non-finite gradient, and the number that gets a warning."""
-        self._had_finite_step = False
-        self._look_at: int | None = None
+        self._allowed: dict[_Key, _Counts] = {}
+        self._sizes: dict[_Key, _Size] = {}
+        self._since: dict[int, int] = {}
+        """By rank: the first of the checks in a row that have found damage there."""
 
-    def report(self, monitor: Monitor, step: int) -> tuple[str, list[str]]:
-        """Returns what is not finite, or "", and what is not covered."""
+    def search(self, monitor: Monitor) -> tuple[Damage | None, list[str], bool]:
+        """Returns the damage, what is not covered, and whether any tensor was read."""
         gaps = [] if monitor.modules() else ["NaN in tensors that no optimizer holds"]
         dense: list[tuple[_Saved, torch.Tensor]] = []
         for saved in _saved_by(monitor):
@@ -119,9 +184,9 @@ class FiniteValues(Inspection):
                 dense += [(saved, in_memory_order(values))] * (values.numel() > 0)
             elif _is_unreadable(saved.tensor):
                 gaps.append("NaN in sparse, 8-bit or subclassed tensors")
-        bad, allowed = [], {}
-        counts = map(_Counts._make, _C.count_non_finite([x for _, x in dense]))
-        for (saved, _), now in zip(dense, counts, strict=True):
+        bad, allowed, sizes = list[Damage](), {}, _C.largest_magnitudes([x for _, x in dense])
+        for (saved, values), size in zip(dense, sizes, strict=True):
+            now = _Counts() if math.isfinite(size) else _Counts(*_C.count_non_finite([values])[0])
             owner = saved.parameter or saved
             key = owner.root, owner.name, owner.tensor.shape
             if saved.parameter is None:
@@ -135,62 +200,92 @@ class FiniteValues(Inspection):
             elif _may_be_bound(saved, now):
                 gaps.append("single numbers that are infinite, which may be bounds")
             elif _exceeds(saved, now, allowed.get(key, _Counts())):
-                bad.append(saved.name)
+                bad.append(Damage(saved.name, _place_of(saved, now)))
+            elif owner is not saved and _may_be_padding(owner, _Counts(1)):
+                gaps += ["huge values in the state of master weights"] * (size > _LARGEST_STATE)
+            elif saved.is_trained or isinstance(saved.tensor, torch.nn.Parameter):
+                size = max(map(abs, _finite_extremes(values))) if any(now) else size
+                if self._has_jumped(saved, values, size, gaps):
+                    bad.append(Damage(saved.name, _place_of(saved, _Counts()), size))
         self._allowed = allowed
-        more = f" and {len(bad) - 1} more tensors" * (len(bad) > 1)
-        return "".join(bad[:1]) + more, sorted(set(gaps))
+        worst = max(bad, key=lambda each: each.place, default=None)
+        if worst is not None and len(bad) > 1:
+            worst = worst._replace(tensors=f"{worst.tensors} and {len(bad) - 1} more tensors")
+        return worst, sorted(set(gaps)), bool(dense)
 
-    def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> tuple[str, str, list[str]]:
-        ranks = [rank for rank, (bad, _) in reports.items() if bad]
-        gaps = sorted({gap for _, several in reports.values() for gap in several})
-        return monitor.ranks.name(ranks), reports[ranks[0]][0] if ranks else "", gaps
+    def _has_jumped(
+        self, saved: _Saved, values: torch.Tensor, size: float, gaps: list[str]
+    ) -> bool:
+        """Remembers `size` unless it is damage, and adds to `gaps` if it accepts a huge one."""
+        owner, is_state = saved.parameter or saved, saved.parameter is not None
+        key = owner.root, saved.name, values.shape
+        now = _Size(size, 0 if saved.is_trained else _version(saved.tensor))
+        if size > (least := _LARGEST_STATE if is_state else _LARGEST_WEIGHT):
+            # An optimizer creates its state after the first check. One number may be a bound.
+            before = self._sizes.get(key, _Size(0, 0) if is_state and values.numel() > 1 else now)
+            limit = max(least, _JUMP * before.largest)
+            is_unexplained = size > limit and before.version == now.version
+            if is_unexplained and not _may_be_constant(saved, values, limit):
+                return True
+            gaps.append("huge values that the program may have set, as in masks")
+        self._sizes[key] = now
+        return False
+
+    def report(self, monitor: Monitor, step: int) -> tuple[Damage | None, list[str], bool]:
+        return self.search(monitor)
+
+    def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
+        found = {rank: Damage(*damage) for rank, (damage, _, _) in reports.items() if damage}
+        ranks = sorted(found, key=lambda rank: -found[rank].place)
+        gaps = sorted({gap for _, several, _ in reports.values() for gap in several})
+        return ranks, found[ranks[0]] if ranks else None, gaps, any(x[2] for x in reports.values())
 
     def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
-        who, bad, gaps = merged
+        ranks, worst, gaps, has_read = merged
         yield from map(NotCovered, gaps)
-        notice = None if self._has_warned else _notice(step, who, bad)
-        self._has_warned = bool(bad)
-        yield Failed(step, notice) if bad else Passed(step)
-
-    def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
-        if not any(each.report.failed for each in step.reductions):
-            self._run, self._had_finite_step = 0, True
-            return
-        if not self._run:
-            passes = monitor.optimizers.reductions_per_update() or _ASSUMED_PASSES
-            self._long_run = passes * (LONG_RUN if self._had_finite_step else LONG_START)
-        self._run += 1
-        if self._run > 1 and self._run.bit_count() == 1:
-            self._look_at = step.number
-        if self._run == self._long_run:
-            self._long_run *= 10
-            yield Notice("non-finite-steps", step.number, {"count": self._run})
-
-    def before_step(self, monitor: Monitor) -> Iterator[Finding]:
-        """One rank looks at its model without waiting for a check, which alone tells the others."""
-        if self._look_at is None or is_in_backward() or is_capturing() or _C.is_observed():
-            return
-        step, self._look_at, bad = self._look_at, None, ""
-        if monitor.ranks.speaks() and not self._has_warned:
-            with tolerating_errors():
-                bad, _ = self.report(monitor, step)
-        if bad:
-            self._has_warned = True
-            yield _notice(step, monitor.ranks.name([monitor.ranks.own]), bad)
+        is_new, self._since = not self._since, {k: self._since.get(k, step) for k in ranks}
+        if not has_read:
+            yield NotCovered(notice=Notice("nothing-inspected", step), blocks=True)
+        elif not ranks:
+            yield Passed(step)
+        else:
+            damage, who = Damage(*worst), monitor.ranks.name(ranks)
+            case, patience = _prospect(monitor, damage, ranks)
+            if step - min(self._since.values()) >= patience:
+                yield Damaged(step, damage.notice(step, who))
+            else:
+                yield Failed(step, damage.notice(step, who, case) if is_new else None)
 
     def resume(self, counters: Mapping[str, int]) -> None:
-        self._has_warned, self._run = False, 0
+        self._since = {}
 
     def after_load(self) -> None:
-        self._allowed = {}  # The checkpoint may bring masks of its own.
+        self._allowed, self._sizes = {}, {}  # The checkpoint may bring masks of its own.
+
+
+def _prospect(monitor: Monitor, damage: Damage, ranks: list[int]) -> tuple[str, float]:
+    """Returns the `case` of the message, and the steps within which the damage may still go."""
+    size, width = len(monitor.ranks.machines), monitor.ranks.per_row
+    if damage.place == _Place.MASK:
+        return "mask", math.inf
+    if damage.place == _Place.BUFFER and len(ranks) < size:
+        return "buffer", 1
+    is_minority = 2 * len({rank // width for rank in ranks}) < size // width
+    if damage.place == _Place.TRAINED and is_minority and monitor.repairs():
+        # Damaged state shows in its parameter, and so gets a repair, by the next check.
+        return "replica", monitor.settings.verify_every + _REPAIR_STEPS
+    return "lasting", 0
+
+
+def _version(tensor: torch.Tensor) -> int:
+    with without_torch_function():
+        return 0 if tensor.is_inference() else version_of(tensor)
 
 
 def _is_unreadable(tensor: torch.Tensor) -> bool:
     """An empty shard and a lazy parameter have nothing to read."""
-    if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
-        return False
-    return tensor.is_floating_point() and local_part(tensor).numel() > 0
-
-
-def _notice(step: int, who: str, tensors: str) -> Notice:
-    return Notice("non-finite-model", step, {"who": who, "tensors": tensors}, {"failed": True})
+    with tolerating_errors():  # A subclass may lack even these.
+        if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
+            return False
+        return tensor.is_floating_point() and local_part(tensor).numel() > 0
+    return True

@@ -10,6 +10,7 @@ from typing import NamedTuple, TypeAlias
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from byzccl._health.interrupts import tolerating_errors
 from byzccl.errors import Error
 
 Parameters: TypeAlias = Mapping[str, torch.Tensor]
@@ -37,6 +38,11 @@ class WeakModel:
         self._ddp = None if ddp is None else weakref.ref(ddp)
         self.has_shards = has_shards
         """Whether ranks update parameters that others use."""
+
+    def parameter_ids(self) -> set[int]:
+        with tolerating_errors():  # The program may have dropped the model or its engine.
+            return set(map(id, self().parameters.values()))
+        return set()
 
     def __call__(self) -> Model:
         """Raises Error if the model is gone."""

@@ -17,13 +17,15 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import torch
-from torch.distributed import Store
+from torch.distributed import PrefixStore, Store
 
 from byzccl import _C
 from byzccl._health.advice import Moment, advice, caveat, rarity, unit
 from byzccl._health.exclude_file import ExcludeFile
 from byzccl._health.findings import (
     CleanUntil,
+    Damaged,
+    Distrusted,
     Entry,
     Failed,
     Finding,
@@ -58,7 +60,7 @@ from byzccl._messages import (
 )
 from byzccl._torch.dcp_planner import allow_missing_state
 from byzccl._torch.optim import has_shards, is_zero_redundancy
-from byzccl.errors import CollectiveError, FaultyDeviceError, InvalidArgument
+from byzccl.errors import CollectiveError, DamagedModelError, FaultyDeviceError, InvalidArgument
 from byzccl.machine import Machine, is_unknown_node
 
 VERDICT_CODES = {
@@ -69,10 +71,13 @@ VERDICT_CODES = {
     "inconclusive": "inconclusive-check",
     "healthy": "healthy-device",
 }
+_ERRORS = {"device": FaultyDeviceError, "collective": CollectiveError, "damage": DamagedModelError}
+"""A job stops with the first of these that applies, because it says most about the cause."""
 _HEARTBEAT = 60.0
 """A step writes an entry if the log has had none for so many seconds."""
 _LAG = 2
 """At most so many steps have ended that the monitor has not got yet."""
+KNOWN_FAULTS = "known faults"
 DEVICES = "devices"
 """Verification and probes both give their evidence under this name."""
 
@@ -114,8 +119,16 @@ class Source:
     def resume(self, counters: Mapping[str, int]) -> None:
         """Gets the counters() of all sources from a checkpoint, which may lack any of them."""
 
+    def before_action(self, monitor: Monitor) -> Iterable[Finding]:
+        """Runs on all ranks before `on_fault` is applied."""
+        return ()
+
+    def before_stop(self, monitor: Monitor, step: int) -> Iterable[Finding]:
+        """Runs when `on_fault` first stops the job, for what was found in that step."""
+        return ()
+
     def delays_stop(self) -> bool:
-        """Returns whether `on_fault="raise"` must wait for another step."""
+        """Returns whether `on_fault` must wait for another step before it stops the job."""
         return False
 
     def own_log(self, path: Path) -> Path:
@@ -161,6 +174,9 @@ class Inspection(Source):
 
     def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterable[Finding]:
         raise NotImplementedError
+
+    def can_repair(self) -> bool:
+        return False
 
     def repair(self, monitor: Monitor, step: int, has_met: bool) -> None:
         """Repairs what judge() has found. `has_met` if all ranks are known to make this call."""
@@ -211,6 +227,12 @@ class Monitor:
         self._exclude_files: dict[Path, ExcludeFile] = {}
         self._logged_faults: dict[Machine, int] = {}
         """Those of the log's earlier runs. Only its writer knows them, so checkpoints lack them."""
+        self._listed_hosts: set[str] = set()
+        """The job's hosts that the exclude file has listed from the start."""
+        self.last_attempt: Mapping[str, Any] = {}
+        """The log's entry on the last earlier run that "raise_if_damaged" has stopped."""
+        self.store: _C.TimedStore | None = None
+        """The sources of these ranks share it."""
         self._log: LogFile | None = None
         self._warnings, self._process = WarningEntries(), os.getpid()
         self._failed_at: int | None = None
@@ -243,6 +265,7 @@ class Monitor:
         if is_unknown_node():
             say("node-name-unknown", path=path)
         if hosts := ExcludeFile(path).hosts().intersection(x.host for x in self.ranks.machines):
+            self._listed_hosts = hosts
             values = {"hosts": ", ".join(sorted(hosts)), "path": path}
             self.tell(Notice("excluded-host-present", None, values))
 
@@ -262,6 +285,7 @@ class Monitor:
     def connect(self, store: Store, reads: bool = False) -> None:
         """Lets the ranks forward their warnings. `reads` if this one is about to open the log."""
         self._warnings.mailbox = Mailbox(store)
+        self.store = _C.TimedStore(PrefixStore("monitor", store), 5000, may_connect=False)
         if reads:
             self._warnings.mailbox.open()
 
@@ -291,20 +315,24 @@ class Monitor:
         while callable(on_fault) and self._uncalled:
             if (verdict := self._uncalled.pop(0)) in self.record.faulty():
                 on_fault(verdict)
-        error = self._error() if on_fault == "raise" else None
+        for source in list(self._sources.values()):
+            self.take(source.name, source.before_action(self))
+        error = self._error()
         was_stopped, self._has_stopped = self._has_stopped, error is not None
         if error is not None:
             if not was_stopped:
                 last = max(error.verdicts, key=lambda each: each.step)
+                for source in list(self._sources.values()):
+                    self.take(source.name, source.before_stop(self, last.step))
                 self.write("stopped", step=last.step, outcome=last.outcome)
             raise error
 
     def _error(self) -> FaultyDeviceError | None:
-        causes = [each for _, each in sorted(self.record.standing.items()) if each.stops]
+        causes = self.record.causes(self.settings.on_fault)
         if not causes or any(each.delays_stop() for each in self._sources.values()):
             return None
-        devices = [each for each in causes if each.verdict.outcome == "device"]
-        kind, causes = (FaultyDeviceError, devices) if devices else (CollectiveError, causes)
+        outcome = min((each.verdict.outcome for each in causes), key=list(_ERRORS).index)
+        kind, causes = _ERRORS[outcome], [x for x in causes if x.verdict.outcome == outcome]
         lines = dict.fromkeys(line(each.code, each.verdict.step, each.said) for each in causes)
         verdicts = [each.verdict for each in causes]
         return kind("\n".join(lines), verdicts, **clean_fields(self.record.clean))
@@ -327,6 +355,10 @@ class Monitor:
                         self.record.note_error(self.ranks.job_ranks[rank])
                     if notice is not None:
                         self.tell(notice, failed=True)
+                case Damaged():
+                    self._take_damage(source, finding)
+                case Distrusted():
+                    self._distrust(source, finding)
                 case NotCovered(what, notice):
                     self.record.note(source, finding)
                     if notice is not None or what:
@@ -336,6 +368,37 @@ class Monitor:
                     self._correct_clean(finding)
                 case WrongCollective():
                     self._take_collective(finding)
+
+    def _take_damage(self, source: str, damage: Damaged) -> None:
+        step, notice = damage.step, damage.notice
+        self.record.note(source, Failed(step))
+        if source in self.record.damage:
+            return
+        if not damage.is_logged:
+            self.tell(notice, failed=True)
+        seen = MESSAGES[notice.code].seen.format_map(notice.values)
+        verdict = Verdict(
+            step, NO_RANK, "", "", "damage", seen, "", NO_RANK,
+            not_covered=self.record.not_covered, **clean_fields(self.record.clean),
+        )  # fmt: skip
+        said = self._text(notice)
+        self.record.damage[source] = Standing(verdict, notice.code, said, False, is_damage=True)
+
+    def _distrust(self, source: str, found: Distrusted) -> None:
+        if self.settings.enforces and self._gradients is not None:
+            for rank in found.identified:
+                self._gradients.exclude(rank // self.ranks.per_row)
+        notice = Notice("distrusted-shard-owner", found.step, {"who": self.ranks.name(found.ranks)})
+        self.take(
+            source, [Damaged(found.step, notice) if self._finds_shards() else Failed(found.step)]
+        )
+
+    def _finds_shards(self) -> bool:
+        """Returns whether ranks update parameters that others use."""
+        self._has_shards |= any(
+            is_zero_redundancy(x) or has_shards(x) for x in self.optimizers.all()
+        )
+        return self._has_shards
 
     def _correct_clean(self, finding: CleanUntil | Revoked) -> None:
         before = self.record.clean
@@ -410,8 +473,9 @@ class Monitor:
         return {"unseen": "; ".join(self.record.not_covered)} if self.record.not_covered else {}
 
     def _take_collective(self, wrong: WrongCollective) -> None:
+        is_first_kept = not wrong.is_contained and self.record.wrong_since is None
         if not wrong.is_contained:
-            if self.record.wrong_since is None:
+            if is_first_kept:
                 before_save(self.root(), self.optimizers.all(), self._warn_of_save)
             self.record.note_wrong_data(wrong.step)
         verdict = Verdict(
@@ -421,8 +485,9 @@ class Monitor:
         )  # fmt: skip
         notice = replace(wrong.notice, key=(wrong.notice.key, self._continuations))
         is_due = self.tell(notice, **self._fields_of(verdict), failed=not wrong.is_contained)
-        if is_due or wrong.stops:
-            standing = Standing(verdict, notice.code, self._text(notice), wrong.stops)
+        if is_due or wrong.stops or is_first_kept:
+            said = self._text(notice)
+            standing = Standing(verdict, notice.code, said, wrong.stops, not wrong.is_contained)
             self.record.uphold(NO_RANK, standing)
 
     def note_repair(self, step: int, rank: int, place: str) -> None:
@@ -500,6 +565,10 @@ class Monitor:
             passed += Passed(step) in findings
             self.take(each.name, (x for x in findings if not (is_extra and x == Passed(step))))
         return passed == len(inspections)
+
+    def repairs(self) -> bool:
+        """Returns whether a replica that differs from the majority is repaired."""
+        return self.settings.enforces and any(each.can_repair() for each in self.inspections())
 
     def repair(self, step: int, has_met: bool = False) -> None:
         for each in self.inspections():
@@ -606,16 +675,17 @@ class Monitor:
         code, is_device = VERDICT_CODES[diagnosis.outcome], diagnosis.outcome == "device"
         values = {"who": among.name(ranks), "reason": diagnosis.reason}
         if is_device:
-            optimizers = self.optimizers.all()
-            self._has_shards |= any(is_zero_redundancy(x) or has_shards(x) for x in optimizers)
-            code = "faulty-shard-owner" if self._has_shards else code
+            code = "faulty-shard-owner" if self._finds_shards() else code
             values |= {"case": self._exclude(verdicts), "restart": self._advice(has_device=True)}
             if among.own in ranks or self._has_shards:
-                before_save(self.root(), optimizers, self._warn_of_save)
+                before_save(self.root(), self.optimizers.all(), self._warn_of_save)
         said = MESSAGES[code].text(values)
         self._warnings.note(code)
+        # The group of a device decides whether its errors still reach the model.
+        is_own = is_device and among.job_ranks[ranks[0]] in self.ranks.job_ranks
+        is_damage = is_own and (self._has_shards or values["case"] != "excluded")
         for rank, verdict in zip(ranks, verdicts, strict=True):
-            standing = Standing(verdict, code, said, stops=is_device)
+            standing = Standing(verdict, code, said, is_device, is_damage)
             if self.record.uphold(among.job_ranks[rank], standing) and is_device:
                 self._uncalled.append(verdict)
             self._write_verdict(standing)
@@ -650,12 +720,19 @@ class Monitor:
             self.withdraw(self._step, other)
         self.record.release(self.ranks.job_ranks[rank], self.ranks.machines[rank])
         self._logged_faults.pop(self.ranks.machines[rank], None)
+        self._listed_hosts.discard(self.ranks.machines[rank].host)
+        self.record.damage.pop(KNOWN_FAULTS, None)  # The next check finds any other such device.
+
+    def known_faults(self) -> tuple[set[Machine], set[str]]:
+        """Returns the devices and hosts that earlier runs have confirmed, and none has released."""
+        return {*self._logged_faults, *self.record.earlier}, self._listed_hosts
 
     def release_collective(self) -> bool:
-        """Lets the job go on. Returns whether a collective was ever wrong."""
+        """Lets the job go on. Returns whether there was ever damage or a wrong collective."""
         was_wrong = NO_RANK in self.record.standing or self.record.wrong_since is not None
         self.record.withdraw(NO_RANK)
-        self._continuations += was_wrong
+        self.record.accept_damage()
+        self._continuations += was_wrong or bool(self.record.damage)
         return self._continuations > 0
 
     # Metrics and checkpoints
@@ -763,6 +840,8 @@ class Monitor:
                 with suppress(InvalidArgument):
                     self._logged_faults = Saved.read(self._log.last("check")).faulty
                 self._warn_of_present(self._logged_faults)
+                if self.settings.on_fault == "raise_if_damaged":
+                    self.last_attempt = self._log.last("attempt")
 
     def has_log(self) -> bool:
         return self._log is not None
@@ -827,7 +906,7 @@ class Monitor:
             self._write_verdict(standing)
 
     def _write_verdict(self, standing: Standing) -> None:
-        verdict, code, said, _ = standing
+        verdict, code, said, *_ = standing
         fields = {"code": code, "said": said} | self._fields_of(verdict)
         if verdict.outcome == "collective":
             self.write(MESSAGES[code].event, **fields, failed=self.record.wrong_since is not None)

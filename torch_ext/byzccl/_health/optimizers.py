@@ -11,7 +11,8 @@ from collections.abc import Callable
 import torch
 from torch.optim import Optimizer
 
-from byzccl._torch.compiler import outside_compiler
+from byzccl._messages import say
+from byzccl._torch.compiler import constant_in_compiler, may_break_graph, outside_compiler
 from byzccl._torch.modules import outermost_holders
 from byzccl._torch.optim import StepHooks
 
@@ -62,6 +63,11 @@ def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
     return [each for group in optimizer.param_groups for each in group["params"]]
 
 
+def skips_by_itself(optimizer: Optimizer) -> bool:
+    """During step(), returns whether a GradScaler has left the skipping to this optimizer."""
+    return getattr(optimizer, "found_inf", None) is not None
+
+
 @outside_compiler
 def _tell(optimizer: Optimizer, has_ended: bool) -> None:
     for reference, process in _listeners.copy().items():
@@ -69,13 +75,20 @@ def _tell(optimizer: Optimizer, has_ended: bool) -> None:
             (listener.after_call if has_ended else listener.before_call)(optimizer)
 
 
+@constant_in_compiler
+def _warn_of_whole_graph() -> None:
+    say("optimizer-unseen")
+
+
 def _before(optimizer: Optimizer, *_: object) -> None:
-    if not torch.compiler.is_compiling() or _breaks.are_needed:
+    if not torch.compiler.is_compiling() or (_breaks.are_needed and may_break_graph()):
         _tell(optimizer, False)
+    elif _breaks.are_needed:
+        _warn_of_whole_graph()
 
 
 def _after(optimizer: Optimizer, *_: object) -> None:
-    if not torch.compiler.is_compiling() or _breaks.are_needed:
+    if not torch.compiler.is_compiling() or (_breaks.are_needed and may_break_graph()):
         _tell(optimizer, True)
 
 
@@ -88,6 +101,8 @@ class Optimizers:
     def __init__(self) -> None:
         self._stepped = weakref.WeakKeyDictionary[Optimizer, bool]()
         """For each, whether it is known to hold parameters of the model."""
+        self.has_scaler = False
+        """Whether an optimizer skips updates that are counted all the same."""
         self._searched: set[int] = set()
         self._modules: list[weakref.ref[torch.nn.Module]] = []
 
@@ -148,10 +163,12 @@ class ModelOptimizers(Optimizers, Listener):
 
     def __init__(self, reductions: Callable[[], int]) -> None:
         super().__init__()
-        self._reductions = reductions
+        self.reductions = reductions
         self._ids: Callable[[], set[int]] = set
         self._has_own = False
         self._updates = self._updated_at = self._resumed_at = 0
+        self._gaps = Counter[int]()
+        """How many updates have taken each number of reductions."""
         self._earlier: int | None = 0
 
     def follow(self, owner: object, ids: Callable[[], set[int]]) -> None:
@@ -165,11 +182,22 @@ class ModelOptimizers(Optimizers, Listener):
             self._stepped[optimizer] = is_own
             if is_own and not self._has_own:
                 self._has_own, self._updates, self._updated_at = True, 0, self._resumed_at
+                self._gaps.clear()
+
+    def updates_model(self, optimizer: Optimizer) -> bool:
+        """Returns whether it holds the model's parameters, or master weights in their place."""
+        self.note(optimizer)
+        if self._has_own:
+            return self._stepped[optimizer]
+        has_copies = not all(isinstance(x, torch.nn.Parameter) for x in parameters_of(optimizer))
+        return has_copies and self.reductions() > 0
 
     def after_call(self, optimizer: Optimizer) -> None:
         self.note(optimizer)
-        if self._stepped[optimizer] == self._has_own and self._reductions() != self._updated_at:
-            self._updates, self._updated_at = self._updates + 1, self._reductions()
+        self.has_scaler |= skips_by_itself(optimizer)
+        if self._stepped[optimizer] == self._has_own and self.reductions() != self._updated_at:
+            self._gaps[self.reductions() - self._updated_at] += 1
+            self._updates, self._updated_at = self._updates + 1, self.reductions()
 
     def all(self) -> list[Optimizer]:
         return [each for each, is_own in self._stepped.items() if is_own == self._has_own]
@@ -177,11 +205,11 @@ class ModelOptimizers(Optimizers, Listener):
     def resume(self, updates: int | None) -> None:
         """Continues from that many optimizer steps, or from an unknown number."""
         self._earlier, self._updates = updates, 0
-        self._updated_at = self._resumed_at = self._reductions()
+        self._updated_at = self._resumed_at = self.reductions()
 
     def count(self) -> int | None:
         """Returns None if no update was seen, as the program may have no optimizer of torch."""
-        if self._earlier is None or (not self._updates and self._reductions() != self._resumed_at):
+        if self._earlier is None or (not self._updates and self.reductions() != self._resumed_at):
             return None
         return self._earlier + self._updates
 
@@ -189,4 +217,5 @@ class ModelOptimizers(Optimizers, Listener):
         return self.count()
 
     def reductions_per_update(self) -> int:
-        return self._updates and round((self._updated_at - self._resumed_at) / self._updates)
+        """Returns the most frequent number, which skipped updates do not distort."""
+        return self._gaps.copy().most_common(1)[0][0] if self._updates else 0

@@ -11,6 +11,7 @@ from byzccl._health.advice import Moment, RareFault
 from byzccl._health.findings import Failed, NotCovered, Passed
 from byzccl._health.saved import Saved
 from byzccl._health.verdict import NO_RANK, Verdict
+from byzccl._inputs.defaults import RAISING
 from byzccl.machine import Machine
 
 _KEPT = 128
@@ -61,6 +62,8 @@ class Standing(NamedTuple):
     said: str
     stops: bool
     """Whether `on_fault="raise"` stops the job for it."""
+    is_damage: bool = False
+    """Whether only a checkpoint can help, so that "raise_if_damaged" stops the job too."""
 
 
 class Record:
@@ -69,6 +72,8 @@ class Record:
     def __init__(self) -> None:
         self.standing: dict[int, Standing] = {}
         """By job rank, or NO_RANK for a collective: the last verdict that was not "healthy"."""
+        self.damage: dict[str, Standing] = {}
+        """By source: the damage that it has found, until it passes or a state is loaded."""
         self.wrong_since: int | None = None
         """The first step with a wrong collective, also before a restart. No later one is clean."""
         self.resumptions = 0
@@ -90,7 +95,7 @@ class Record:
         self._clean: list[Moment] = []
         self._clean_before: dict[int, Moment | None] = {}
         """By job rank: the last clean step at its first error."""
-        self._earlier: dict[Machine, int] = {}
+        self.earlier: dict[Machine, int] = {}
         """The devices that were confirmed before a restart, with the step."""
 
     @property
@@ -136,6 +141,19 @@ class Record:
             if not finding.blocks:
                 return
         self._evidence[source] = finding
+        if isinstance(finding, Passed):
+            self.damage.pop(source, None)
+
+    def causes(self, on_fault: object) -> list[Standing]:
+        """Returns the reasons for which that policy stops the job."""
+        if on_fault not in RAISING:
+            return []
+        every = [self.standing[rank] for rank in sorted(self.standing)] + [*self.damage.values()]
+        return [each for each in every if each.is_damage or (each.stops and on_fault == "raise")]
+
+    def accept_damage(self) -> None:
+        """Lets the job go on, although no step is clean."""
+        self.damage = {k: x._replace(is_damage=False) for k, x in self.damage.items()}
 
     def limit(self, moments: Sequence[Moment | None]) -> None:
         self._limits = moments
@@ -197,8 +215,10 @@ class Record:
         return self.standing[job_rank].verdict.outcome if job_rank in self.standing else ""
 
     def uphold(self, job_rank: int, standing: Standing) -> bool:
-        """Returns whether it is now the rank's verdict. One that stops the job is not replaced."""
-        is_final = job_rank in self.standing and self.standing[job_rank].stops
+        """Returns whether it is now the rank's verdict. One that stops gives way only to damage."""
+        old = self.standing.get(job_rank)
+        is_final = old is not None and old.stops and old.is_damage >= standing.is_damage
+        is_final |= old is not None and old.is_damage > standing.is_damage
         if is_final or standing.verdict.outcome == "healthy":
             return False
         self.standing[job_rank] = standing
@@ -213,7 +233,7 @@ class Record:
         self._clean_before.pop(job_rank, None)
         self._trials_before.pop(job_rank, None)
         self._rates.pop(job_rank, None)
-        self._earlier.pop(machine, None)
+        self.earlier.pop(machine, None)
 
     def verdicts(self) -> tuple[Verdict, ...]:
         """Returns those on ranks, and then that on a wrong collective."""
@@ -225,16 +245,16 @@ class Record:
 
     def saved(self) -> Saved:
         faulty = {Machine(each.host, each.gpu): each.step for each in self.faulty()}
-        return Saved(self.clean, self._earlier | faulty, self.wrong_since)
+        return Saved(self.clean, self.earlier | faulty, self.wrong_since)
 
     def resume(self, saved: Saved, *, has_other_ranks: bool = False) -> None:
         """Continues from a checkpoint. A wrong collective of this run stays."""
         if has_other_ranks:
             self.standing, self._clean_before, self._trials_before, self._rates = {}, {}, {}, {}
         self._clean = [] if saved.clean is None else [saved.clean]
-        self._moments, self._evidence = {}, {}
+        self._moments, self._evidence, self.damage = {}, {}, {}
         self._limits = [saved.clean] * bool(self._limits)
-        self._earlier |= saved.faulty
+        self.earlier |= saved.faulty
         self.resumptions += 1
         if self.wrong_since is None:
             self.wrong_since = saved.wrong_collective_step

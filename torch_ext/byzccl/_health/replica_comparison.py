@@ -16,7 +16,7 @@ import torch
 
 from byzccl._C import sketches
 from byzccl._health.checksums import checksums_of, digests, in_memory_order, values_of
-from byzccl._health.findings import Failed, Finding, NotCovered, Notice, Passed
+from byzccl._health.findings import Damaged, Failed, Finding, NotCovered, Notice, Passed
 from byzccl._health.may_differ import Declaration, matches
 from byzccl._health.monitor import Inspection, Monitor
 from byzccl._health.replica_vote import Outcome, Report, Row, Vote
@@ -100,9 +100,6 @@ class ReplicaComparison(Inspection):
 
     def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
         """Gets each outcome before it becomes the vote's last one."""
-
-    def _can_heal(self) -> bool:
-        return False
 
     def after_load(self) -> None:
         self._began_with, self._before_load = {}, set(self._reported)
@@ -200,26 +197,30 @@ class ReplicaComparison(Inspection):
 
     def _news(self, monitor: Monitor, step: int, out: Outcome) -> Iterator[Finding]:
         """Reports each difference once while it lasts."""
-        ranks, heals = monitor.ranks, monitor.settings.enforces and self._can_heal()
-        known = {(kind, groups[0][0]) for kind, groups, _ in self._vote.last.findings}
-        known |= {("rounding", rank) for rank in self._rounded}
+        ranks, heals = monitor.ranks, monitor.settings.enforces and self.can_repair()
+        lasting = {(kind, groups[0][0]) for kind, groups, _ in self._vote.last.findings}
+        known = lasting | {("rounding", rank) for rank in self._rounded}
         for kind, groups, parameter in out.findings:
             rank = groups[0][0]
-            if any(k == kind and (k == "tie" or other == rank) for k, other in known):
-                continue
+            is_new = not any(k == kind and (k == "tie" or other == rank) for k, other in known)
             known.add((kind, rank))
             if kind == "damaged":
                 case = "healed" if heals else "kept"
                 values = {"who": ranks.name([rank]), "parameter": parameter, "case": case}
                 fields = {"rank": rank // ranks.per_row, "heals": heals}
-                yield Failed(step, Notice("replica-mismatch", step, values, fields), [rank])
-                continue
-            shown = [_listed([str(ranks.job_ranks[k]) for k in group], ", ") for group in groups]
-            values = {"parameter": parameter, "groups": _listed(shown, " | ")}
-            notice = Notice(_CODES[kind], step, values, key=tuple(values.values()))
-            if kind == "rounding":
+                notice = Notice("replica-mismatch", step, values, fields)
+            else:
+                shown = [_listed([str(ranks.job_ranks[k]) for k in each], ", ") for each in groups]
+                values = {"parameter": parameter, "groups": _listed(shown, " | ")}
+                notice = Notice(_CODES[kind], step, values, key=tuple(values.values()))
+            if is_new and kind == "rounding":
                 self._rounded.add(rank)
-            yield notice if kind == "rounding" else Failed(step, notice)
+                yield notice
+            elif is_new:
+                yield Failed(step, notice, [rank] * (kind == "damaged"))
+            # The program has until the next check to repair a replica with check_replicas().
+            if kind == "tie" or (kind == "damaged" and not heals and (kind, rank) in lasting):
+                yield Damaged(step, notice, is_logged=True)
 
     def summary(self) -> str:
         last = self._vote.last

@@ -16,7 +16,7 @@ from byzccl._inputs.user_input import user_path
 from byzccl.errors import InvalidArgument
 
 OnFault: TypeAlias = str | Callable[[Verdict], object]
-""" "warn", "raise", or a function that gets the Verdict."""
+""" "warn", "raise", "raise_if_damaged", or a function that gets the Verdict."""
 
 
 class Settings(NamedTuple):
@@ -63,7 +63,9 @@ def settings_of(arguments: Mapping[str, Any]) -> Settings:
         raise InvalidArgument("save_operands needs verify_every")
     if not (on_fault in ON_FAULT if isinstance(on_fault, str) else callable(on_fault)):
         got = shortened(repr(on_fault))
-        raise InvalidArgument(f'on_fault must be "warn", "raise" or a function, got {got}')
+        raise InvalidArgument(
+            f'on_fault must be "warn", "raise", "raise_if_damaged" or a function, got {got}'
+        )
     enforce = bool(arguments.get("enforce", True))
     path = user_path(file).absolute() if file is not None and enforce else None
     folder = "" if folder is None else str(user_path(folder).absolute())

@@ -18,7 +18,7 @@ class Verdict:
     """The outcome of a verification, probe or replay for one rank. All ranks have the same.
 
     The verdict "collective" blames no device. Its `rank` and `job_rank` are -1, and its `host` and
-    `gpu` are empty.
+    `gpu` are empty. The same holds for "damage", which only a DamagedModelError has.
     """
 
     step: int
@@ -28,7 +28,7 @@ class Verdict:
     gpu: str
     """The GPU's UUID, as `nvidia-smi -L` lists it; empty on the CPU."""
     outcome: str
-    """One of "healthy", "data", "software", "transient", "device", "collective" and
+    """One of "healthy", "data", "software", "transient", "device", "collective", "damage" and
     "inconclusive". docs/reference/messages.md says what to do about each."""
     reason: str
     """The evidence, as written in the log."""

@@ -31,7 +31,8 @@ class DefaultFalse(_Default, int):  # Python does not allow a subclass of bool.
 
 NEVER, EVERY, WARN = DefaultCount(0), DefaultCount(100), DefaultText("warn")
 """The defaults of `verify_every`, `every` and `on_fault`."""
-ON_FAULT = ("warn", "raise")
+RAISING = ("raise", "raise_if_damaged")
+ON_FAULT = ("warn", *RAISING)
 
 
 def is_default(value: object) -> bool:

@@ -36,7 +36,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--run-log", "--log", type=_path, metavar="FILE", help="for `top` and `report`")
     add("--exclude-file", type=_path, metavar="FILE", help="gets the host of a faulty device")
     add("--on-fault", choices=ON_FAULT, default=WARN,
-        help="raise ends the job with the exit code 86")  # fmt: skip
+        help="raise ends the job with the exit code 86, and raise_if_damaged does so only if "
+             "the job needs a checkpoint")  # fmt: skip
     add("--save-operands", type=_path, metavar="FOLDER", help="for `doctor --operands`")
     add("--may-differ", action="append", metavar="PATTERN",
         help="a parameter that may differ between replicas; * matches any text")  # fmt: skip

@@ -84,8 +84,11 @@ class _ScriptVerifier(Verifier):
 
     def _end_step(self, end: StepEnd, is_new_group: bool) -> None:
         self.note_training()
+        super()._end_step(end, is_new_group)
+
+    def _act(self) -> None:
         try:
-            super()._end_step(end, is_new_group)
+            super()._act()
         except FaultyDeviceError as error:
             _write_status(self._status, error.exit_code)
             _exit_if_uncaught()

@@ -42,6 +42,15 @@ def break_graph(reason: str) -> None:
     end(msg=reason)
 
 
+@constant_in_compiler
+def may_break_graph() -> bool:
+    """While a graph is traced, returns False if a break would be an error, as with `fullgraph`."""
+    from torch._dynamo.symbolic_convert import InstructionTranslator
+
+    tracer = InstructionTranslator.current_tx()
+    return not (getattr(tracer, "one_graph", 0) or getattr(tracer, "error_on_graph_break", 0))
+
+
 def is_in_compiled_call() -> bool:
     """Returns whether torch.compile wraps a caller. Unlike is_compiling(), it needs no tracing."""
     return any(frame.f_code.co_name == _WRAPPER for frame, _ in traceback.walk_stack(None))

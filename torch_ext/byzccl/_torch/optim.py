@@ -72,6 +72,12 @@ def has_shards(optimizer: Optimizer) -> bool:
     return any(local_part(each).shape != each.shape for each in filter(is_dtensor, parameters))
 
 
+def local_gradients(optimizer: Optimizer) -> list[torch.Tensor]:
+    """Returns this rank's values of the gradients. It runs in every step."""
+    gradients = [each.grad for group in optimizer.param_groups for each in group["params"]]
+    return [x if type(x) is torch.Tensor else local_part(x) for x in gradients if x is not None]
+
+
 def check_scaler(scaler: GradScaler) -> None:
     """Raises InvalidArgument if this torch lacks what forget_step() needs."""
     if scaler.is_enabled():

@@ -25,6 +25,7 @@ from byzccl._distributed.store_meeting import timed
 from byzccl._health.advice import Moment, rarity
 from byzccl._health.findings import (
     CleanUntil,
+    Damaged,
     Failed,
     Finding,
     NotCovered,
@@ -36,6 +37,7 @@ from byzccl._health.monitor import DEVICES, Monitor, Source, Step
 from byzccl._health.optimizers import Listener, listen
 from byzccl._health.record import Ranks, Standing, listed
 from byzccl._health.verdict import NO_RANK, Diagnosis
+from byzccl._inputs.defaults import RAISING
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl._verify.checks import Checks
@@ -68,6 +70,8 @@ class _Post(NamedTuple):
     stops_after: int | None
     not_covered: Sequence[str]
     messages: Shared
+    damaged: list[str]
+    """The names of the sources that have found damage for which only a checkpoint can help."""
 
 
 class _Reading(NamedTuple):
@@ -107,7 +111,7 @@ class OtherGroups(Source, Listener):
         self._is_failing = self._has_claimed = self._sees_updates = self._is_in_update = False
         self._stale: set[str] = set()
         """The store may outlive a run, so a post counts only once it has changed."""
-        if job.monitor.settings.on_fault == "raise":
+        if job.monitor.settings.on_fault in RAISING:
             listen(self, job.owner())
         if job.monitor.ranks.speaks():
             with suppress(Error):
@@ -164,7 +168,7 @@ class OtherGroups(Source, Listener):
             reading = None if due is None else json.loads(self._readings.put_first(due, "null"))
             if reading is not None:
                 yield from self._judge(monitor, _Reading(*reading))
-        if not any(each.stops for each in monitor.record.standing.values()):
+        if not monitor.record.causes(monitor.settings.on_fault):
             self._stops_after = None
         elif self._stops_after is None:  # By then, the others have taken a reading with this post.
             self._stops_after = (step.number // _PERIOD + 1) * _PERIOD + 1
@@ -209,10 +213,13 @@ class OtherGroups(Source, Listener):
         if (wrong := record.standing.get(NO_RANK)) and wrong is not self._of_others:
             x, is_contained = wrong.verdict, record.wrong_since is None
             collective = x.step, x.operator, x.reason + remark, is_contained, wrong.stops
+        damaged = [name for name, x in record.damage.items() if x.is_damage and name != self.name]
+        damaged += [DEVICES] * any(x.is_damage for k, x in record.standing.items() if k != NO_RANK)
         text = json.dumps(_Post(
             self._run, self._ranks, monitor.settings.verify_every, self._checks, record.own_clean,
             [name for name in record.failing() if name != self.name], verdicts, collective,
             self._stops_after, record.not_covered_without(self.name), list(self._messages.shared),
+            damaged,
         ))  # fmt: skip
         if text != self._posted:
             self._posts.put(key := str(self._ranks[0]), text)
@@ -245,9 +252,12 @@ class OtherGroups(Source, Listener):
                 latest = self._stops_after or step + 2 * _PERIOD
                 self._stops_after = min(post.stops_after, latest)
         causes = [(post, name) for post in posts for name in post.failing if name != DEVICES]
-        if causes and not self._is_failing:
-            values = {"who": listed(causes[0][0].ranks), "source": causes[0][1]}
-            yield Failed(step, Notice("other-group-failed", step, values))
+        # Any other policy acts on the verdict itself, or does not stop the job.
+        skipped = "" if monitor.settings.on_fault == "raise_if_damaged" else DEVICES
+        damaged = [(post, name) for post in posts for name in post.damaged if name != skipped]
+        for post, name in (damaged or causes * (not self._is_failing))[:1]:
+            notice = Notice("other-group-failed", step, {"who": listed(post.ranks), "source": name})
+            yield Damaged(step, notice) if damaged else Failed(step, notice)
         self._is_failing = bool(causes)
         yield Failed(step) if any(post.failing for post in posts) else Passed(step)
 

@@ -18,9 +18,11 @@ from typing_extensions import Self
 from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._distributed.store_meeting import gather, post, timed
+from byzccl._health.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._health.findings import NotCovered, Notice
 from byzccl._health.finite_values import FiniteValues
 from byzccl._health.kept_sums import KeptSums
+from byzccl._health.lost_updates import LostUpdates
 from byzccl._health.may_differ import MayDiffer, MustMatch
 from byzccl._health.monitor import Monitor, Step
 from byzccl._health.process_end import at_end_of_child, ending_error
@@ -40,12 +42,15 @@ from byzccl._verify.checks import Checks
 from byzccl._verify.observed_replicas import ObservedReplicas
 from byzccl._verify.resumption import Resumption
 from byzccl._verify.skipped_updates import SkippedUpdates
+from byzccl._verify.stalls import ObservedStalls
 from byzccl._verify.steps import StepEnd, Steps
 from byzccl._verify.updates import Updates
 from byzccl._verify.verified import Verified
 from byzccl.errors import Error, InvalidArgument
 from byzccl.machine import Machine, this_machine, with_index
 
+_SKIPS_BEFORE_LOOK = 8
+"""The model is searched for damage once a GradScaler has skipped so many updates in a row."""
 _MOST_UNENDED = 1024
 """With `manual_steps`, a warning follows this many updates before the first call of step()."""
 
@@ -77,7 +82,8 @@ def verify(
         exclude_file: a file to which rank 0 adds the host of each confirmed device.
         on_fault: what else happens then, on all ranks at the end of the same step: nothing
             ("warn"), FaultyDeviceError ("raise"), or one call of this function with the Verdict.
-            "raise" also stops the job once a wrong collective recurs; a function is not called.
+            "raise" and "raise_if_damaged" also stop the job if only a checkpoint can help
+            (docs/guide/operations.md); a function is not called then.
         save_operands: a folder in which a rank saves the operands of its first three failed
             operators, for `byzccl doctor --operands`. They contain weights and training data.
         may_differ: the parameters that may differ between replicas, as in byzccl.ddp.robustify.
@@ -112,8 +118,14 @@ class Verifier:
         self._monitor = Monitor(_alone(), settings._replace(log=path))
         self._source = checks = Checks(self._monitor, max_bytes)
         self._replicas = ObservedReplicas()
-        for source in KeptSums(), FiniteValues(), self._replicas, checks:
+        values, self._lost_updates = FiniteValues(), LostUpdates()
+        self._stalls = ObservedStalls(values, checks.follow_suspect)
+        self._failures = RepeatedFailures(is_ready=False)
+        inspections = KeptSums(), values, self._lost_updates, KnownFaults(), self._replicas
+        for source in *inspections, checks, self._stalls:
             self._monitor.add(source)
+        if settings.on_fault == "raise_if_damaged":
+            self._monitor.add(self._failures)
         self._core, self._is_manual = checks.core, manual
         self._log = self._monitor.settings.log
         if self._log and _job_rank() == 0:
@@ -148,7 +160,9 @@ class Verifier:
         )
         if not self._is_manual:
             self._ignore_joins = around_join(self._around_join)
-        self._ignore_skips = SkippedUpdates(checks.is_checking, self._warn_of_skips).close
+        self._ignore_skips = SkippedUpdates(
+            checks.is_checking, self._warn_of_skips, self._after_skip
+        ).close
         checks.begin_step(0)
 
     @outside_compiler
@@ -173,6 +187,18 @@ class Verifier:
     def verdicts(self) -> tuple[Verdict, ...]:
         """Returns the last verdict of each rank that has one, and then that on a collective."""
         return self._monitor.record.verdicts()
+
+    def release(self, rank: int) -> None:
+        """Trusts the rank's device again, after this run or an earlier one has confirmed it.
+
+        Call it on every rank, between the same two steps. Raises InvalidArgument if there is no
+        such rank. The ranks of a process group are known after its second step.
+        """
+        if count_of(rank, "rank") >= (size := len(self._monitor.ranks.machines)):
+            raise InvalidArgument(f"rank {rank} is not among the {size} ranks that are known")
+        self._monitor.release(rank)
+        self._monitor.write("released", step=self._step, rank=rank)
+        self._core.release(rank)
 
     def verified(self) -> Verified:
         """Returns what this rank has verified in the steps whose results have arrived."""
@@ -252,6 +278,18 @@ class Verifier:
             self._open_log_early()
             self._monitor.tell(notice)
 
+    def _after_skip(self, count: int, are_too_many: bool) -> None:
+        """No step may end any more, so this cannot wait for a check."""
+        monitor, step, lost = self._monitor, self._step, self._lost_updates
+        if count == _SKIPS_BEFORE_LOOK:
+            monitor.take(self._stalls.name, self._stalls.look_now(monitor, step))
+        if are_too_many:
+            monitor.take(lost.name, lost.give_up(step, step, count))
+            self._act()
+
+    def _act(self) -> None:
+        self._monitor.act()
+
     def _open_log_early(self) -> None:
         """The run otherwise begins when the ranks know each other, which takes two steps."""
         if self._rank == 0 and not self._monitor.has_log():
@@ -275,6 +313,7 @@ class Verifier:
     def _after_update(self, optimizer: Optimizer, has_pass: bool) -> None:
         if self._checks is None or self._updates is None:
             return
+        self._stalls.after_update(optimizer, self._step)
         if not self._is_manual:
             is_new_group = self._follow_group()
             if (end := self._steps.after_update(optimizer, has_pass)) is not None:
@@ -328,7 +367,7 @@ class Verifier:
             self._core.collect(ended, ())  # No results can be there before the next step.
         else:
             self._collect(ended)
-        self._monitor.act()
+        self._act()
 
     def _resumed_step(self) -> int:
         if self._resumption is None or (optimizer := self._steps.optimizer()) is None:
@@ -354,6 +393,7 @@ class Verifier:
         with suppress(OSError):  # The monitor warns, and tries again.
             monitor.open_log(None if self._rank and self._store is None else self._log)
         monitor.start_log()
+        self._failures.is_ready = True
         who = listed(absent) if absent else ""
         notice = Notice("ranks-not-covered", step, {"who": who}) if absent else None
         monitor.take(self._source.name, [NotCovered(who, notice, key="ranks")])

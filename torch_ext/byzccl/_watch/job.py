@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from byzccl import _C
-from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.model import WeakModel
 from byzccl._health.monitor import Monitor
 from byzccl._health.optimizers import ModelOptimizers
@@ -156,14 +155,8 @@ class Job:
 
     def describe(self, model: WeakModel) -> None:
         """Tells the monitor about the model, and begins to count its optimizer's steps."""
-
-        def ids() -> set[int]:
-            with tolerating_errors():  # The program may have dropped the model or its engine.
-                return set(map(id, model().parameters.values()))
-            return set()
-
         self.monitor.describe(model)
-        self.optimizers.follow(model.root(), ids)
+        self.optimizers.follow(model.root(), model.parameter_ids)
 
     def next_step(self) -> int:
         """Returns the job's number of the next step, without a wait for the device."""

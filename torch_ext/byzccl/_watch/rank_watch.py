@@ -182,8 +182,8 @@ class Watch:
     def release(self, rank: int) -> None:
         """Clears the rank's record. If it was ignored, it counts again from the next step on.
 
-        Call it on every rank, between the same two steps. The rank -1, which the verdict
-        "collective" has, clears that verdict; later steps are still not clean.
+        Call it on every rank, between the same two steps. The rank -1, which the verdicts
+        "collective" and "damage" have, clears those; later steps are still not clean.
         """
         if rank == NO_RANK and self._monitor.release_collective():
             self._monitor.write("continued", step=self._suspicion.next_step)

@@ -286,7 +286,10 @@ class RunView:
                 cause = causes.get(entry.get("outcome", "device"), "the model may be damaged")
                 self.has_stopped, said = True, f"the job stops, because {cause}"
             case "continued":
-                self.has_stopped, said = False, "the job continues after a wrong collective"
+                self.has_stopped, said = (
+                    False,
+                    "the job continues after damage or a wrong collective",
+                )
             case "withdrawn":
                 self.alarms.withdraw(ELSEWHERE, entry["job_rank"])
                 gone = self.run, entry["job_rank"]

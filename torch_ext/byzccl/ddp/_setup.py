@@ -86,7 +86,9 @@ def robustify(
             faulty, one per line, unless `enforce` is False.
         on_fault: what else happens then, on all ranks before the next step: nothing ("warn"),
             FaultyDeviceError ("raise"), or one call of this function with the Verdict. "raise"
-            also stops the job once a wrong collective recurs; a function is not called for that.
+            also stops the job once a wrong collective recurs, or the model is damaged; a function
+            is not called for those. "raise_if_damaged" trains on while the model is intact or can
+            be repaired, and raises only if the job needs a checkpoint (docs/guide/operations.md).
     """
     arguments = setting.arguments_of(rule, DdpKeywords, keywords)
     probes = prober.settings_of(arguments)

@@ -12,6 +12,9 @@ import torch.distributed as dist
 from torch.distributed import HashStore
 
 from byzccl import _C, _robust
+from byzccl._health.model import WeakModel
+from byzccl._health.optimizers import ModelOptimizers
+from byzccl._health.update_guard import UpdateGuard
 from byzccl._torch.fsdp_groups import ParameterGroup
 from byzccl._training import robust_state, setting
 from byzccl._training.voters import MeshCommunicator, Voters, ranks
@@ -56,6 +59,12 @@ class Robust(_robust.Robust):
         self._experts: list[ExpertSelections] = []
         if voters is not None:
             self._begin_job(selections.watched, voters)
+
+    def _guard_without_monitor(self, model: WeakModel) -> None:
+        watched = self._selections.watched
+        optimizers = ModelOptimizers(lambda: watched.begun)
+        optimizers.follow(model.root(), model.parameter_ids)
+        self._update_guard = UpdateGuard(optimizers, self.enforce, has_monitor=False)
 
     def _add_experts(self, communicator: Communicator, arguments: Mapping[str, Any]) -> Selections:
         """Returns the selections for the parameters that only the ranks of `communicator` hold."""

@@ -227,6 +227,8 @@ def robustify(
             if has_experts and each.replicas is not None:
                 guard = GroupReplicas(weak, robust.communicators, index, _ids_of(each, weak))
                 robust._job.monitor.add(guard)
+    elif robust._guards_updates(arguments):
+        robust._guard_without_monitor(WeakModel(model, fsdp.shards))
     _Steps(model, reduced, robust)
     is_first = robust.communicators[0].rank == 0
     if robust.against == "attackers" and has_shards and is_first:

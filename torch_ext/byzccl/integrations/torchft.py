@@ -40,6 +40,7 @@ from byzccl.machine import Machine, node_name
 from byzccl.options import (
     DEFAULT_RULE,
     LEAST_MAJORITY,
+    StepOptions,
 )
 from byzccl.report import Report
 from byzccl.rule import RuleLike
@@ -352,6 +353,7 @@ def robustify(
     may_differ: MayDiffer = None,
     exclude_file: str | os.PathLike[str] | None = None,
     on_fault: OnFault = WARN,
+    discard_non_finite: bool = StepOptions.discard_non_finite,
 ) -> Robust:
     """Makes `manager` reduce gradients with `rule`. Call it before the manager's first step.
 
@@ -370,7 +372,8 @@ def robustify(
 
     Reports and the watch cover the committed steps, and restart when the quorum's members change.
     If a group has several ranks, each selects and watches separately, and the first logs.
-    byzccl.ddp.robustify describes the keywords from `verify_every` on.
+    byzccl.ddp.robustify describes the keywords from `verify_every` on. Here,
+    `discard_non_finite` acts only on the optimizer's step, and not on the reduction.
     Replicas are compared only with `model`, apart from `may_differ`. A damaged group skips a
     commit, and torchft heals it, which overwrites all of its state.
 
@@ -404,6 +407,7 @@ def robustify(
     health = {
         "against": against, "verify_every": verify_every, "save_operands": save_operands,
         "exclude_file": exclude_file, "on_fault": on_fault, "may_differ": may_differ, "log": log,
+        "discard_non_finite": discard_non_finite,
     }  # fmt: skip
     settings_of(health)  # It must fail before the manager is changed.
     manager._pg = group = RobustProcessGroup(

@@ -120,7 +120,8 @@ void bind_connections(py::module_& m);
 /// Adds Node.
 void bind_node(py::module_& m);
 
-/// Adds ReducerHook, WatchSchedule, StepStatistics and tensor/update_guard.hpp. Communicator must already be bound.
+/// Adds ReducerHook, WatchSchedule, StepStatistics and tensor/update_guard.hpp. Communicator must
+/// already be bound.
 void bind_reducer(py::module_& m);
 
 /// Adds Membership, Newcomers, ReplicaVote, and the functions of elastic/reduction_sequence.hpp,

@@ -15,11 +15,11 @@
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
-#include "torch_ext/csrc/tensor/update_guard.hpp"
 #include "torch_ext/csrc/ddp/momentum.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
 #include "torch_ext/csrc/ddp/watch_schedule.hpp"
 #include "torch_ext/csrc/ddp/watched_step.hpp"
+#include "torch_ext/csrc/tensor/update_guard.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -121,7 +121,10 @@ void bind_update_guard(py::module_& m) {
       .def_readonly("is_zero", &GuardCounts::is_zero);
   py::class_<UpdateGuard>(m, "UpdateGuard")
       .def(py::init<>())
-      .def("apply", [](UpdateGuard& guard, const std::vector<at::Tensor>& gradients, bool enforce, bool begins_update) { return guard.apply(gradients, {enforce, begins_update}); },
+      .def(
+          "apply",
+          [](UpdateGuard& guard, const std::vector<at::Tensor>& gradients, bool enforce,
+             bool begins_update) { return guard.apply(gradients, {enforce, begins_update}); },
           py::arg("gradients"), py::arg("enforce"), py::arg("begins_update"), NoGil())
       .def("counts", &UpdateGuard::counts, NoGil());
 }

@@ -147,7 +147,8 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
       device_(communicator_->device()),
       compress_(options.compress),
       passes_(std::make_unique<BackwardPasses>([this] { warn_of_bypass(); })),
- update_guard_(std::make_unique<UpdateGuard>()), enforce_(options.enforce) {
+      update_guard_(std::make_unique<UpdateGuard>()),
+      enforce_(options.enforce) {
   BYZCCL_CHECK(!options.ceiling || hook_->history() || widens(options, *communicator_),
                "ceiling needs the history filter, or the recipe against faults with its own rule");
   const int voters = communicator_->size() / communicator_->options().ranks_per_voter;

@@ -115,13 +115,15 @@ class LinkedCudaPart final : public CudaPart {
     return cuda::read_guard_counts(counts);
   }
 
-  void guard_update(std::span<const GradientView> gradients, GuardCounts& counts, GuardOptions options, at::Device device) const override {
+  void guard_update(std::span<const GradientView> gradients, GuardCounts& counts,
+                    GuardOptions options, at::Device device) const override {
     const c10::cuda::CUDAGuard guard(device);
     use_torch_memory();
     cuda::guard_update(gradients, counts, current_stream(device), options);
   }
 
-  std::vector<double> largest_magnitudes(std::span<const VectorView> vectors, at::Device device) const override {
+  std::vector<double> largest_magnitudes(std::span<const VectorView> vectors,
+                                         at::Device device) const override {
     const c10::cuda::CUDAGuard guard(device);
     use_torch_memory();
     BYZCCL_CHECK(!is_capturing(device), "a CUDA graph cannot capture an inspection of the model");

@@ -56,8 +56,10 @@ class CudaPart {
   /// As the functions of byzccl/update_guard.hpp, on the device's current stream.
   virtual GuardCounts& make_guard_counts(at::Device device) const = 0;
   virtual GuardCounts read_guard_counts(GuardCounts& counts) const = 0;
-  virtual void guard_update(std::span<const GradientView> gradients, GuardCounts& counts, GuardOptions options, at::Device device) const = 0;
-  virtual std::vector<double> largest_magnitudes(std::span<const VectorView> vectors, at::Device device) const = 0;
+  virtual void guard_update(std::span<const GradientView> gradients, GuardCounts& counts,
+                            GuardOptions options, at::Device device) const = 0;
+  virtual std::vector<double> largest_magnitudes(std::span<const VectorView> vectors,
+                                                 at::Device device) const = 0;
   /// As cuda_transport().
   virtual std::shared_ptr<Transport> transport(std::shared_ptr<Transport> control,
                                                at::Device device, std::chrono::milliseconds timeout,

@@ -168,5 +168,5 @@ if __name__ == "sitecustomize":
     if _JOB:
         _after_import("torch", _after_torch)
     _load_hidden_module()
-    if _ON_FAULT == "raise" and str(os.getpid()) == _FIRST:
+    if _ON_FAULT != "warn" and str(os.getpid()) == _FIRST:
         _exit_like_ranks()

@@ -32,9 +32,9 @@ class GroupReplicas(ModelReplicas):
 
     def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
         is_wanted = any(monitor.ranks.own in dict(wanted) for _, wanted in out.repairs)
-        self._is_damaged = is_wanted and monitor.settings.enforces and self._can_heal()
+        self._is_damaged = is_wanted and monitor.settings.enforces and self.can_repair()
 
-    def _can_heal(self) -> bool:
+    def can_repair(self) -> bool:
         """The step in which a group recovers may fail too, for lack of participants."""
         return self._manager._max_retries not in (0, 1)
 

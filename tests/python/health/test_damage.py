@@ -1,0 +1,204 @@
+# SPDX-License-Identifier: MIT
+"""Which jobs `on_fault="raise_if_damaged"` stops, and what a restart remembers."""
+
+import copy
+import os
+import pickle
+from contextlib import nullcontext
+
+import pytest
+import torch
+import torch.distributed as dist
+from job_kinds import RANKS, Ddp, Fsdp, Pipeline
+from single_faults import damage
+from torch import nan
+
+import byzccl
+from byzccl import DamagedModelError
+from byzccl.attack import DefectiveKernels
+from ranks import listen, on_ranks
+
+pytestmark = pytest.mark.fresh_ranks
+
+POLICY = {"on_fault": "raise_if_damaged"}
+
+
+def clean(owner):
+    return owner.metrics()["byzccl/last_clean_step"]
+
+
+def steps_until(error, match, job, most):
+    steps = []
+    job.optimizer.register_step_post_hook(lambda *_: steps.append(1))
+    with pytest.raises(error, match=match) as raised:
+        job.train(most)
+    assert type(pickle.loads(pickle.dumps(raised.value))) is error
+    return len(steps)
+
+
+@pytest.mark.parametrize(
+    ("entry", "every", "policy"),
+    [("robustify", 100, "raise"), ("robustify", 0, "raise_if_damaged"), ("verify", 100, "raise")],
+)
+@on_ranks(3, limit=120)
+def test_a_jump_stops_all_ranks_soon_after_the_gradients_have_died(rank, entry, every, policy):
+    owner, _ = (job := Fsdp()).monitored(entry, every, on_fault=policy)
+    job.train(5)
+    if rank == 1:
+        damage(job.net[0].weight, is_nan=False)
+    job.scale = 0
+    steps = steps_until(DamagedModelError, r"parameter-jumped.*rank 1 .* 0\.weight", job, 11)
+    assert clean(owner) <= 0
+    return steps
+
+
+@on_ranks(3, limit=120)
+def test_a_replica_that_can_be_repaired_stops_nothing(rank):
+    job, said = Ddp(), listen()
+    robust, _ = job.monitored("robustify", 8, **POLICY)
+    job.train(8)
+    if rank == 1:  # The next check finds it in the state alone.
+        damage(job.state()[job.net[0].weight]["exp_avg"], is_nan=True)
+    job.train(28)
+    assert clean(robust) == 32 and "stop the job" not in str(said).lower()
+    assert ("[non-finite-model]" in str(said)) == (rank == 0)
+    return job.checkpoint()
+
+
+@on_ranks(2, limit=120)
+def test_split_replicas_stop_the_job_until_it_loads_a_checkpoint(rank):
+    robust, _ = (job := Ddp()).monitored("robustify", 4, **POLICY)
+    job.train(3)
+    saved = [(x, copy.deepcopy(x.state_dict())) for x in (job.net, job.optimizer, robust)]
+    job.net[0].weight.data[0, 0] += rank
+    steps_until(DamagedModelError, "replicas-split", job, 6)
+    for owner, state in saved:
+        owner.load_state_dict(state)
+    job.train(9)
+    assert clean(robust) == 8
+
+
+@pytest.mark.parametrize("is_after_reduction", [False, True])
+@on_ranks(3, limit=120)
+def test_fifty_lost_updates_stop_the_job_and_no_later_step_is_clean(rank, is_after_reduction):
+    robust, _ = (job := Fsdp()).monitored("robustify", 10, **POLICY)
+    is_broken = False
+
+    def before_update(*_):
+        if is_broken and is_after_reduction and rank == 2:
+            damage(job.net[0].weight.grad, is_nan=True)
+
+    job.optimizer.register_step_pre_hook(before_update)
+    for is_broken, steps in (False, 2), (True, 49), (False, 1), (True, 0):
+        job.scale = nan if is_broken and not is_after_reduction else 1
+        job.train(steps)
+    assert steps_until(DamagedModelError, "updates-lost", job, 62) >= 50
+    robust.watch.release(-1)
+    is_broken, job.scale = False, 1
+    job.train(22)
+    assert clean(robust) == 50
+
+
+def test_an_observer_stops_a_job_whose_scaler_skips_every_update(caplog):
+    net, scaler = torch.nn.Linear(4, 4), torch.amp.GradScaler("cpu")
+    optimizer, found = torch.optim.SGD(net.parameters()), []
+
+    def train():
+        for step in range(53):
+            optimizer.zero_grad()
+            scaler.scale(net(torch.ones(4)).square().sum()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            found.append("[non-finite-model]" in caplog.text)
+            if step == 2:
+                damage(net.weight, is_nan=True)
+
+    with byzccl.verify(**POLICY), pytest.raises(DamagedModelError, match="updates-lost"):
+        train()
+    assert found.index(True) == 10
+
+
+@pytest.mark.parametrize("kind", [Ddp, Fsdp])
+@on_ranks(3, limit=120)
+def test_steps_without_a_loss_are_healthy(kind):
+    job, said = kind(), listen()
+    robust, _ = job.monitored("robustify", 40, **POLICY)
+    for job.scale, steps in (1, 3), (0, 70), (1, 10):
+        job.train(steps)
+    assert clean(robust) == 80 and robust.metrics()["byzccl/checks"] == 3
+    assert robust.metrics()["byzccl/alarms"] == 0, said
+
+
+@on_ranks(RANKS, limit=120)
+def test_damage_in_one_stage_stops_all_stages_together(rank):
+    (job := Pipeline()).monitored("robustify", 4, **POLICY)
+    job.train(9)
+    if rank >= 3:
+        job.net.average[0] = nan
+    code = "non-finite-model" if rank >= 3 else "other-group-failed"
+    return steps_until(DamagedModelError, code, job, 20)
+
+
+@pytest.mark.parametrize("kind", [Ddp, Fsdp])
+@on_ranks(3, limit=120)
+def test_a_faulty_device_stops_only_a_sharded_job_and_stays_distrusted(rank, kind, tmp_path):
+    os.environ["BYZCCL_NODE_NAME"] = f"node-{rank}"
+    options = POLICY | {"log": tmp_path / f"disk-{rank}.jsonl"}
+
+    def stops(code):
+        return (
+            pytest.raises(byzccl.FaultyDeviceError, match=code) if kind is Fsdp else nullcontext()
+        )
+
+    with DefectiveKernels(float(rank == 1), kind="scale"):
+        robust, close = (job := kind()).monitored("robustify", 4, **options)
+        with stops("faulty-shard-owner"):
+            job.train(10)
+        assert [each.outcome for each in robust.verdicts()] == ["device"]
+        close()
+    robust, _ = (job := kind()).monitored("robustify", 4, **options)
+    with stops("distrusted-shard-owner"):
+        job.train(11)
+    assert clean(robust) == -1 and (kind is Fsdp or robust.report().weights[1] == 0)
+    robust.watch.release(1)
+    job.train(8)
+    assert clean(robust) > 0 and robust.report().weights[1] > 0
+
+
+def test_an_observer_distrusts_a_listed_host_until_it_is_released(tmp_path):
+    (hosts := tmp_path / "hosts").write_text(byzccl.machine.node_name())
+    optimizer = torch.optim.SGD((net := torch.nn.Linear(4, 4)).parameters())
+    with byzccl.verify(2, exclude_file=hosts) as verifier:
+        for expected in 0, 10:  # Step 0 precedes all work of the host.
+            for _ in range(6):
+                net(torch.ones(4)).sum().backward()
+                optimizer.step()
+            assert clean(verifier) == expected
+            verifier.release(0)
+        with pytest.raises(byzccl.InvalidArgument, match="rank 1"):
+            verifier.release(1)
+
+
+@pytest.mark.parametrize("entry", ["robustify", "verify"])
+@on_ranks(3, limit=120)
+def test_a_job_that_fails_twice_alike_does_not_train_a_third_time(rank, entry, tmp_path):
+    said = listen()
+
+    def attempt(strike, code="non-finite-model", start=0):
+        (job := Fsdp()).net[0].bias.data.add_(start)
+        _, close = job.monitored(entry, 4, log=tmp_path / "run.jsonl", **POLICY)
+        job.train(strike)
+        if rank == 1 and strike:
+            damage(job.net[0].weight, is_nan=True)
+        steps = steps_until(DamagedModelError, code, job, 10)
+        close()
+        dist.barrier()
+        return steps
+
+    for strike in 7, 3, 3:
+        assert "[repeated-failure]" not in str(said)
+        attempt(strike)
+    assert ("[repeated-failure]" in str(said)) == (rank == 0)
+    for _ in range(2):
+        assert attempt(0, "repeated-failure") == 2 * (entry == "verify")
+    attempt(3, start=0.1)

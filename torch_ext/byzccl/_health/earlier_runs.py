@@ -1,0 +1,130 @@
+# SPDX-License-Identifier: MIT
+"""The source that applies what a job's earlier runs have shown: faulty devices, and failures.
+
+Only the lowest rank reads the run log and the exclude file, because hosts need not share a disk.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from byzccl._health.checksums import digests, in_memory_order, values_of
+from byzccl._health.findings import Damaged, Distrusted, Entry, Finding, NotCovered, Notice, Passed
+from byzccl._health.interrupts import tolerating_errors
+from byzccl._health.monitor import KNOWN_FAULTS, Inspection, Monitor
+from byzccl._health.optimizers import parameters_of
+from byzccl._health.replica_comparison import short_hash
+from byzccl._torch.tensors import is_capturing
+from byzccl.errors import Error
+from byzccl.machine import Machine
+
+_PATIENCE = 60.0
+"""The seconds for which the others wait for the lowest rank to say whether the job may start."""
+
+
+def _checksum(parameters: list[torch.Tensor]) -> str:
+    with tolerating_errors():
+        values = [x for x in map(values_of, parameters) if x is not None and x.numel()]
+        return short_hash(digests([*map(in_memory_order, values)]))
+    return ""
+
+
+class KnownFaults(Inspection):
+    """A confirmed device may pass its checks by chance, also after a restart."""
+
+    name = KNOWN_FAULTS
+
+    def report(self, monitor: Monitor, step: int) -> tuple[list[Machine], list[str], int]:
+        """Returns the devices, the hosts, and the releases so far."""
+        devices, hosts = monitor.known_faults() if monitor.ranks.speaks() else ((), ())
+        return sorted(devices), sorted(hosts), monitor.record.releases.total()
+
+    def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
+        """Returns the fields of Distrusted, and those releases."""
+        listed, hosts, releases = max(reports.values())
+        devices, sharers = (
+            {*map(Machine._make, listed)},
+            Counter(machines := monitor.ranks.machines),
+        )
+        ranks = [k for k, each in enumerate(machines) if each in devices or each.host in hosts]
+        identified = [k for k in ranks if machines[k] in devices and sharers[machines[k]] == 1]
+        return ranks, identified, releases
+
+    def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
+        ranks, identified, releases = merged
+        if not ranks:
+            yield Passed(step)
+        elif releases == monitor.record.releases.total():
+            yield Distrusted(step, ranks, identified)
+        else:
+            yield NotCovered(blocks=True)
+
+
+class RepeatedFailures(Inspection):
+    """Refuses a third attempt after two have stopped at the same step from the same start.
+
+    A start is known by its hosts and its weights, because a program need not load our state.
+    """
+
+    name = "repeated failures"
+
+    def __init__(self, is_ready: bool = True) -> None:
+        self.is_ready = is_ready
+        """Whether the monitor knows its ranks and its log."""
+        self._weights: str | None = None
+        self._has_asked = self._is_refused = False
+
+    def applies(self, monitor: Monitor) -> bool:
+        """It has no part in a check, but must see the weights before their first update."""
+        return False
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        if self._weights is None:
+            self._weights = _checksum(parameters_of(optimizer))
+
+    def _start(self, monitor: Monitor) -> str:
+        return short_hash((self._weights, sorted(monitor.ranks.machines)))
+
+    def _earlier(self, monitor: Monitor) -> tuple[Any, bool]:
+        """Returns the step at which this start has failed last, and whether it did so twice."""
+        last = monitor.last_attempt
+        if not last or not self._weights or last.get("start") != self._start(monitor):
+            return None, False
+        return last.get("failed_at"), bool(last.get("recurs"))
+
+    def before_action(self, monitor: Monitor) -> Iterator[Finding]:
+        if self._has_asked or not self.is_ready or is_capturing():
+            return
+        self._has_asked = True
+        if self._weights is None and monitor.has_log() and (root := monitor.root()) is not None:
+            self._weights = _checksum(list(root.parameters()))
+        step, self._is_refused = json.loads(_of_lowest(monitor, json.dumps(self._earlier(monitor))))
+        if self._is_refused:
+            yield Damaged(0, Notice("repeated-failure", None, {"at": step, "case": "third"}))
+
+    def before_stop(self, monitor: Monitor, step: int) -> Iterator[Finding]:
+        if not self._is_refused and monitor.has_log():
+            if recurs := self._earlier(monitor)[0] == step:
+                yield Notice("repeated-failure", step, {"at": step, "case": "second"})
+            start = self._start(monitor)
+            yield Entry("attempt", {"start": start, "failed_at": step, "recurs": recurs})
+
+
+def _of_lowest(monitor: Monitor, own: str) -> str:
+    """Returns the lowest rank's text. If that is late, all ranks get that of another."""
+    if (store := monitor.store) is None:
+        return own
+    deadline, pause = time.monotonic() + _PATIENCE, 0.005
+    with suppress(Error):
+        while not (monitor.ranks.speaks() or store.has(["start"]) or time.monotonic() > deadline):
+            time.sleep(pause := min(2 * pause, 1.0))
+        return store.put_first("start", own)
+    return own

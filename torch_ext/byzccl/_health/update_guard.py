@@ -1,0 +1,149 @@
+# SPDX-License-Identifier: MIT
+"""The source that keeps gradients that are not finite from a model's optimizers.
+
+It acts in the optimizer's last pre-hook. By then a GradScaler, or the program, has seen the NaN and
+has had its chance to skip the step.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeAlias
+
+import torch
+from torch.optim import Optimizer
+
+from byzccl import _C
+from byzccl._health.findings import Finding, Notice
+from byzccl._health.monitor import Monitor, Source, Step
+from byzccl._health.optimizers import Listener, ModelOptimizers, listen, skips_by_itself
+from byzccl._messages import Repeat, say
+from byzccl._torch.compiler import may_break_graph, outside_compiler
+from byzccl._torch.optim import local_gradients
+from byzccl.errors import Error
+
+_Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
+
+_DELAY = 2
+"""The other ranks give the lowest one so many steps to warn for all of them."""
+
+_guards = weakref.WeakKeyDictionary[Optimizer, "weakref.ref[UpdateGuard]"]()
+"""The optimizers that have our hook. One that trains several models needs only one guard."""
+
+
+def _hook(optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> _Arguments | None:
+    """It refers to no guard, so that the optimizer can still be copied and pickled."""
+    if torch.compiler.is_compiling() and not may_break_graph():
+        return None
+    changed: _Arguments | None = _guard_call(optimizer, args, kwargs)
+    return changed
+
+
+@outside_compiler
+def _guard_call(optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> _Arguments | None:
+    guard = _guard_of(optimizer)
+    if guard is None or skips_by_itself(optimizer) or kwargs.get("grad_scaler") is not None:
+        return None
+    closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
+    if not callable(closure) or guard.has_new_gradients():
+        guard.apply(optimizer)
+    if not callable(closure):
+        return None
+    guarded = _GuardedClosure(closure, partial(guard.apply, optimizer))
+    if "closure" in kwargs:
+        return args, kwargs | {"closure": guarded}
+    return (args[0], guarded, *args[2:]), kwargs
+
+
+def _guard_of(optimizer: Optimizer) -> UpdateGuard | None:
+    return _guards[optimizer]() if optimizer in _guards else None
+
+
+class _GuardedClosure:
+    """A closure computes its gradients inside step(), as under Lightning."""
+
+    def __init__(self, closure: Callable[..., object], guard: Callable[[], None]) -> None:
+        self._closure, self._guard = closure, guard
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        loss = self._closure(*args, **kwargs)
+        self._guard()
+        return loss
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(object.__getattribute__(self, "_closure"), name)
+
+
+class UpdateGuard(Source, Listener):
+    """Each rank counts for itself, because damage after the reduction may strike only one."""
+
+    name = "update guard"
+
+    def __init__(self, optimizers: ModelOptimizers, enforces: bool, has_monitor: bool) -> None:
+        self._optimizers, self._enforces, self._has_monitor = optimizers, enforces, has_monitor
+        self._core = _C.UpdateGuard()
+        self._guarded_at: int | None = None
+        """The reductions that had begun at the last call of apply()."""
+        self._reported = 0
+        self._waiting: list[tuple[int, Notice]] = []
+        self._has_warned = False
+        listen(self, breaks_graphs=True)
+
+    def before_call(self, optimizer: Optimizer) -> None:
+        """Torch runs an optimizer's own hooks after the global ones, so ours joins this call."""
+        if _guard_of(optimizer) is None and self._optimizers.updates_model(optimizer):
+            if optimizer not in _guards:
+                optimizer.register_step_pre_hook(_hook)
+            _guards[optimizer] = weakref.ref(self)
+
+    def has_new_gradients(self) -> bool:
+        return self._optimizers.reductions() != self._guarded_at
+
+    @outside_compiler
+    def apply(self, optimizer: Optimizer) -> None:
+        begins_update, self._guarded_at = self.has_new_gradients(), self._optimizers.reductions()
+        unreadable = self._core.apply(local_gradients(optimizer), self._enforces, begins_update)
+        if unreadable and not self._has_warned:
+            self._has_warned = True
+            say("update-not-guarded", count=unreadable)
+        for count in () if self._has_monitor else filter(Repeat.TENFOLD.is_due, self._news()):
+            say("non-finite-update", **self._values("this rank", count))
+
+    def run(self) -> int:
+        """Returns how many of the latest updates in a row had a gradient that was not finite."""
+        return self._core.counts().run
+
+    def _news(self) -> range:
+        before, self._reported = self._reported, self._core.counts().non_finite
+        return range(before + 1, self._reported + 1)
+
+    def _values(self, who: str, count: int) -> dict[str, object]:
+        return {"who": who, "count": count, "case": "enforced" if self._enforces else "observed"}
+
+    def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
+        """Most such updates strike all ranks, so only the first to claim a count logs it."""
+        ranks = monitor.ranks
+        for count in self._news():
+            values = self._values(ranks.name([ranks.own]), count)
+            fields = {"metrics": monitor.metrics()}
+            notice = Notice("non-finite-update", step.number, values, fields, is_local=True)
+            if Repeat.TENFOLD.is_due(count):
+                self._waiting.append((0 if ranks.speaks() else _DELAY, notice))
+            else:
+                yield replace(notice, level=logging.NOTSET)
+        waiting, self._waiting = self._waiting, [(k - 1, x) for k, x in self._waiting if k]
+        for notice in (notice for steps, notice in waiting if not steps):
+            first = own = str(ranks.own)
+            if monitor.store is not None:
+                with suppress(Error):
+                    first = monitor.store.put_first(f"guarded/{notice.values['count']}", own)
+            if first == own or ranks.speaks():
+                yield notice
+
+    def metrics(self) -> Mapping[str, float]:
+        return {"non_finite_updates": self._core.counts().non_finite}
