@@ -31,15 +31,20 @@ exclude_docs: |
   pictures/
   reference/*.py
   requirements.txt
+  style/*.py
 
 markdown_extensions:
   - attr_list
   - tables
-  - toc: { permalink: true, toc_depth: 3 }
+  - toc:
+      permalink: true
+      toc_depth: 3
+      # These anchors are those of GitHub, which keeps repeated hyphens.
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
   - pymdownx.highlight
   - pymdownx.superfences
 
-hooks: [docs/reference/cpp_api.py]
+hooks: [docs/reference/cpp_api.py, docs/style/quoted_code.py]
 
 validation:
   nav: { omitted_files: warn, not_found: warn, absolute_links: warn }
