@@ -263,6 +263,7 @@ slow-pytest: test-package
 
 nightly-pytest: test-package
 	$(call stage,Nightly Python tests)
+	@PROMETHEUS=yes .ci/setup
 	@$(PYTHON_TESTS) -m nightly
 
 # The programs and stored files of earlier releases. ARGS=--torch adds the C++ parts that use torch.

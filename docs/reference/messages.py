@@ -29,6 +29,7 @@ def entry(code: str, message: Message) -> Iterator[str]:
     facts = [logging.getLevelName(message.level)]
     facts += [f"logged {message.repeat.value}"] * (message.repeat is not Repeat.ALWAYS)
     facts += [f"event `{message.event}`"] * bool(message.event)
+    facts += [f"**alarm:** {message.alarm}"] * bool(message.alarm)
     yield "; ".join(facts) + "\n"
     parts = {"Seen": message.seen, "Action taken": message.action, "What to do": message.advice}
     for label, texts in parts.items():
