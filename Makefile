@@ -300,7 +300,7 @@ reference: docs-setup
 docs: docs-setup
 	$(call stage,Docs)
 	@$(BIN)/python docs/reference/python_api.py --check
-	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --quiet
+	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict  # --quiet would disable --strict.
 
 lint: setup
 	$(call stage,Style)
