@@ -192,6 +192,28 @@ def test_the_verdict_depends_on_how_many_ranks_fail(kind, bad, expected):
     assert last == (dict.fromkeys(bad, expected) if expected else {})
 
 
+@pytest.mark.parametrize("begins", [0, 60], ids=["before the glitches", "after them"])
+def test_glitches_on_eight_ranks_do_not_acquit_a_device_that_always_fails(begins):
+    def defect(rank, step):
+        is_wrong = step >= begins if rank == 19 else rank < 8 and step == 10 + 5 * rank
+        return "bit", 99 * is_wrong
+
+    verdicts, *_ = play(20, 70, defect, every=1)
+    assert {rank: x for _, rank, x in verdicts} == dict.fromkeys(range(8), "transient") | {
+        19: "device"
+    }
+    assert begins or "software" not in [outcome for *_, outcome in verdicts]
+
+
+def test_old_errors_expire():
+    def outcomes_with(last):
+        steps = 0, 1, last
+        verdicts, *_ = play(3, last + 3, lambda k, step: ("bit", 99 * (step == steps[k])), every=1)
+        return {outcome for _, rank, outcome in verdicts if rank == 2}
+
+    assert (outcomes_with(10), outcomes_with(1010)) == ({"software"}, {"transient"})
+
+
 def test_suspects_cause_a_bounded_share_of_extra_steps():
     core, verified = _C.Verifier(10**6, 4096, ""), 0
     for step in range(5000):

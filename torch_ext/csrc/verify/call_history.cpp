@@ -11,6 +11,8 @@ namespace {
 constexpr std::size_t kMostShapes = 4096;
 /// An entry of a summary has at most this many checks and calls. No verdict needs more checks.
 constexpr std::size_t kListedChecks = 48, kListedCalls = 16;
+/// An error expires after this many checks, so that those of a long job do not add up.
+constexpr std::uint64_t kRememberedChecks = 1000;
 /// A call that a smaller share of an operator's checks has had belongs to particular batches.
 constexpr double kUsualShare = 0.8;
 
@@ -23,6 +25,10 @@ std::int64_t CallHistory::Uses::checks_of(std::uint64_t call) const {
 
 void CallHistory::add(const CheckedCalls& check) {
   ++checks_;
+  for (auto& [name, errors] : errors_) {
+    std::erase_if(errors.checks, [&](auto each) { return each + kRememberedChecks <= checks_; });
+    if (errors.checks.empty()) errors = {};
+  }
   for (const auto& [name, calls] : check) {
     Uses& uses = uses_[name];
     if (uses.calls.size() > kMostShapes) uses = {};
@@ -39,7 +45,8 @@ void CallHistory::add(const CheckedCalls& check) {
     if (!errors.calls.empty() && std::ranges::none_of(errors.calls, is_repeated)) {
       errors.have_spread = true;
     }
-    if (errors.checks.size() < kListedChecks) errors.checks.push_back(checks_);
+    if (errors.checks.size() == kListedChecks) errors.checks.erase(errors.checks.begin());
+    errors.checks.push_back(checks_);
     for (const std::uint64_t call : failed) {
       if (errors.calls.size() < kListedCalls && std::ranges::count(errors.calls, call) == 0) {
         errors.calls.push_back(call);
@@ -56,6 +63,10 @@ void CallHistory::read(const Summary& all) {
 }
 
 void CallHistory::write(Summary& own) const {
+  const auto has_expired = [&](const std::string& name) {
+    return errors_.contains(name) && errors_.at(name).checks.empty();
+  };
+  std::erase_if(own.entries, [&](const Summary::Entry& entry) { return has_expired(entry.name); });
   for (Summary::Entry& entry : own.entries) {
     if (!errors_.contains(entry.name)) continue;
     const Errors& errors = errors_.at(entry.name);
@@ -65,11 +76,12 @@ void CallHistory::write(Summary& own) const {
              kUsualShare * static_cast<double>(uses.checks);
     };
     entry.checks = errors.checks;
+    entry.span = static_cast<std::int64_t>(checks_ - errors.checks.front()) + 1;
     entry.calls = errors.calls;
     entry.depends_on_batch = !errors.have_spread && std::ranges::none_of(errors.calls, is_usual);
   }
   for (const auto& [name, calls] : failed_anywhere_) {
-    if (errors_.contains(name) || !uses_.contains(name)) continue;
+    if ((errors_.contains(name) && !has_expired(name)) || !uses_.contains(name)) continue;
     for (const std::uint64_t call : calls) {
       if (const std::int64_t checks = uses_.at(name).checks_of(call)) own.passed[call] = checks;
     }

@@ -24,7 +24,7 @@ class CallHistory {
   void add(const CheckedCalls& check);
   /// Notes which calls have failed on any rank.
   void read(const Summary& all);
-  /// Completes this rank's summary, which already has its entries.
+  /// Completes this rank's summary, which already has its entries, and drops the expired ones.
   void write(Summary& own) const;
   void forget_errors() { errors_.clear(); }
 

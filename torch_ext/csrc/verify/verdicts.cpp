@@ -2,6 +2,7 @@
 #include "torch_ext/csrc/verify/verdicts.hpp"
 
 #include <algorithm>
+#include <cmath>
 #include <cstddef>
 #include <set>
 #include <utility>
@@ -22,8 +23,59 @@ constexpr int kConfirmingChecks = 3;
 constexpr int kChecksPerFailingPeer = 5;
 /// Peers that have had other shapes get this many more checks to meet the same bug.
 constexpr int kChecksForOtherShapes = 3;
+/// A rank stands out if its failed checks are this improbable at the rate of its failing peers.
+constexpr double kChance = 1e-8;
 
-using RanksByOperator = std::map<std::string, int>;
+bool are_most(int count, int ranks) { return 2 * count > ranks || count > kMostDefective; }
+
+/// Counts the ranks that fail an operator, and tells apart those that do so far more often.
+class FailingRanks {
+ public:
+  FailingRanks(const Summary& summary, int ranks) : ranks_(ranks) {
+    for (const Summary::Entry& entry : summary.entries) {
+      if (entry.errors == 0) continue;
+      Totals& totals = by_operator_[entry.name];
+      ++totals.ranks;
+      totals.failed += static_cast<double>(entry.checks.size());
+      totals.checks += static_cast<double>(entry.span);
+    }
+    for (const Summary::Entry& entry : summary.entries) {
+      if (entry.errors > 0 && stands_out(entry)) ++by_operator_.at(entry.name).standing_out;
+    }
+  }
+
+  /// Returns how many ranks fail at a rate like that of this entry with errors, its own included.
+  int like(const Summary::Entry& entry) const {
+    const Totals& totals = by_operator_.at(entry.name);
+    if (are_most(totals.standing_out, ranks_)) return totals.ranks;
+    return stands_out(entry) ? totals.standing_out : totals.ranks - totals.standing_out;
+  }
+
+ private:
+  struct Totals {
+    int ranks = 0, standing_out = 0;
+    double failed = 0, checks = 0;
+  };
+
+  /// Each peer counts from its first error on, because a kernel may begin to fail at any time.
+  bool stands_out(const Summary::Entry& entry) const {
+    const Totals& totals = by_operator_.at(entry.name);
+    const auto failed = static_cast<double>(entry.checks.size());
+    const auto span = static_cast<double>(entry.span);
+    if (span < failed || totals.checks <= span || totals.failed <= failed) return false;
+    const double rate = (totals.failed - failed) / (totals.checks - span);
+    double log_chance =
+        std::log(totals.ranks);  // The bound is ranks * C(span, failed) * rate^failed.
+    for (std::size_t i = 0; i < entry.checks.size(); ++i) {
+      const auto before = static_cast<double>(i);
+      log_chance += std::log(rate * (span - before) / (before + 1));
+    }
+    return log_chance < std::log(kChance);
+  }
+
+  int ranks_;
+  std::map<std::string, Totals> by_operator_;
+};
 
 std::string text_of_list(const std::vector<std::uint64_t>& list) {
   FieldWriter out;
@@ -39,7 +91,7 @@ std::vector<std::uint64_t> parse_list(std::string_view text) {
 
 /// Whether one rank's errors are due to its device. The entries are sorted by their errors.
 bool confirms_device(const std::vector<Summary::Entry>& entries, const Summary& all,
-                     const RanksByOperator& failing, bool has_peers) {
+                     const FailingRanks& failing, bool has_peers) {
   const auto have_peers_passed = [&](std::uint64_t call) {
     return all.passed.contains(call) && all.passed.at(call) >= kConfirmingChecks;
   };
@@ -47,7 +99,7 @@ bool confirms_device(const std::vector<Summary::Entry>& entries, const Summary& 
   std::size_t shapes = 0;
   bool is_confirmed = false;
   for (const Summary::Entry& entry : entries) {
-    const int needed = kConfirmingChecks + kChecksPerFailingPeer * (failing.at(entry.name) - 1);
+    const int needed = kConfirmingChecks + kChecksPerFailingPeer * (failing.like(entry) - 1);
     if (std::ranges::any_of(entry.calls, have_peers_passed)) {
       checks_against_peers.insert(entry.checks.begin(), entry.checks.end());
       is_confirmed |= std::ssize(checks_against_peers) >= needed;
@@ -96,7 +148,8 @@ std::string Summary::text() const {
   out << step << slowest << failed_step << spent_percent << calls.bytes;
   for (const Entry& each : entries) {
     out << each.rank << each.name << each.errors << each.evidence << each.since
-        << text_of_list(each.checks) << text_of_list(each.calls) << (each.depends_on_batch ? 1 : 0);
+        << text_of_list(each.checks) << text_of_list(each.calls) << (each.depends_on_batch ? 1 : 0)
+        << each.span;
   }
   return std::move(out.bytes);
 }
@@ -120,22 +173,22 @@ Summary Summary::parse(std::string_view text) {
                                .since = in.number(),
                                .checks = parse_list(in.text()),
                                .calls = parse_list(in.text()),
-                               .depends_on_batch = in.number() != 0});
+                               .depends_on_batch = in.number() != 0,
+                               .span = in.count()});
   }
   return in.has_overrun() ? Summary() : summary;
 }
 
 std::map<int, RankVerdict> verdicts_of(const Summary& summary, int ranks) {
-  RanksByOperator failing, varying;
+  const FailingRanks failing(summary, ranks);
+  std::map<std::string, int> varying;
   std::map<int, std::vector<Summary::Entry>> by_rank;
   for (const Summary::Entry& entry : summary.entries) {
     ++varying[entry.name];
-    if (entry.errors > 0) ++failing[entry.name];
     by_rank[entry.rank].push_back(entry);
   }
-  const auto are_most = [&](int count) { return 2 * count > ranks || count > kMostDefective; };
   const auto is_software = [&](const Summary::Entry& entry) {
-    return entry.errors > 0 && failing[entry.name] > 1 && are_most(failing[entry.name]);
+    return entry.errors > 0 && failing.like(entry) > 1 && are_most(failing.like(entry), ranks);
   };
 
   std::map<int, RankVerdict> verdicts;
@@ -156,12 +209,12 @@ std::map<int, RankVerdict> verdicts_of(const Summary& summary, int ranks) {
         const auto example = std::ranges::find_if(
             summary.entries, [&](auto& other) { return other.name == name && other.errors > 0; });
         verdict = {rank, "software",
-                   c10::str("an operator fails on ", failing[name], " of ", ranks,
+                   c10::str("an operator fails on ", failing.like(entry), " of ", ranks,
                             " ranks, so look at its kernel: ", example->evidence),
                    name};
       } else if (entry.errors > 0) {
         own_errors.push_back(entry);
-      } else if (!are_most(varying[name])) {
+      } else if (!are_most(varying[name], ranks)) {
         verdict = {rank, "inconclusive",
                    entry.evidence + ", which is within rounding, but does not happen on most ranks",
                    name};

@@ -13,7 +13,7 @@
 
 namespace byzccl::torch::verify {
 
-/// The state of one rank or of several. Its errors are all those so far, so none is lost if a
+/// The state of one rank or of several. Its errors are all the recent ones, so none is lost if a
 /// summary is late or never read.
 struct Summary {
   struct Entry {
@@ -22,10 +22,11 @@ struct Summary {
     std::int64_t errors = 0;  ///< 0 if the operator is only unrepeatable
     std::string evidence;
     std::int64_t since = -1;  ///< the step of its first error, or else of its first difference
-    std::vector<std::uint64_t> checks = {};  ///< the first failed ones, as the rank counts them
+    std::vector<std::uint64_t> checks = {};  ///< the last failed ones, as the rank counts them
     std::vector<std::uint64_t> calls = {};   ///< Call::signature() of the first failed calls
     /// Whether the shapes vary from step to step, and the errors keep to those of one step.
     bool depends_on_batch = false;
+    std::int64_t span = 0;  ///< the number of checks from the first of `checks` to the newest
   };
 
   std::int64_t step = -1;  ///< the latest step that all these ranks have verified
