@@ -370,6 +370,7 @@ class CommunicatorOptions:
     ) -> None: ...
     planned: Final[bool]
     expects_reduce_scatter: bool
+    def set_job_ranks(self, job_ranks: Sequence[int]) -> None: ...
     max_channels: int
 
 class Communicator:

@@ -18,6 +18,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import ranks
+from byzccl._watch.run_files import RunFiles
+from byzccl._watch.run_metrics import gauges
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "docs" / "examples"
 RANKS = 5
@@ -179,7 +181,7 @@ def test_suspects_and_where_their_log_is_shown(tmp_path, monkeypatch):
     def show(_: int) -> list[list[int]]:
         from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-        sys.argv = ["show_log.py", "run.jsonl", "runs", "byzccl.prom"]
+        sys.argv = ["show_log.py", "run.jsonl", "runs"]
         runpy.run_path(str(EXAMPLES / "show_log.py"), run_name="__main__")
         events = EventAccumulator("runs").Reload()
         assert "suspects/text_summary" in events.Tags()["tensors"]
@@ -190,10 +192,7 @@ def test_suspects_and_where_their_log_is_shown(tmp_path, monkeypatch):
 
     (steps,) = ranks.run(1, show, init=False)  # A fork keeps its threads out of pytest.
     assert steps == [list(range(30)), [0, 1, 2]]  # Rank 4 is ignored after step 2.
-    first, *lines = Path("byzccl.prom").read_text().splitlines()
-    assert first == "# TYPE byzccl_times_farther gauge"
-    assert "byzccl_left_out 1.0" in lines and "byzccl_faulty_devices 0.0" in lines
-    assert all(
-        re.fullmatch(r'byzccl_times_farther{rank="\d",.*} (NaN|[\d.]+)', one)
-        for one in lines[:RANKS]
-    )
+    with RunFiles(Path("run.jsonl")) as files:
+        values = {each.name: [x.value for x in each.samples] for each in gauges(files.view())}
+    assert values["byzccl_left_out"] == [1] and values["byzccl_faulty_devices"] == [0]
+    assert len(values["byzccl_times_farther"]) == RANKS

@@ -124,7 +124,7 @@ def test_the_loop_bypasses_the_reduction(log, cli):
 
 def test_every_update_is_skipped(log, cli):
     train(log, lambda job, _: job.backward(factor=torch.nan) or "skip", steps=45, **FAULTS)
-    assert "[non-finite-steps]" in shown(cli, log)[1]
+    assert "The job is not learning" in shown(cli, log)[1]
 
 
 def test_verify_forwards_the_warning_and_the_exception_of_another_rank(log, cli):

@@ -6,11 +6,7 @@ import json
 import math
 import os
 import re
-import runpy
-import sys
 from dataclasses import replace
-from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -302,17 +298,6 @@ def test_a_host_name_stays_text(tmp_path, cli, monkeypatch):
     with_host(path, "\x1b[2J[/b]$_$\udc80")
     assert r"\x1b[2J[/b]$_$\udc80" in cli("top", path, "--once")[1]
     assert cli("report", path)[0] == 0 and "[/b]$_$" in (tmp_path / "run.html").read_text()
-
-
-def test_the_prometheus_example_escapes_labels(tmp_path, monkeypatch):
-    board = SimpleNamespace(SummaryWriter=None)  # the real one starts threads
-    monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", board)
-    example = runpy.run_path(str(Path(__file__).parents[3] / "docs/examples/show_log.py"))
-    path, out = tmp_path / "run.jsonl", tmp_path / "byzccl.prom"
-    with_host(path, 'a"b\\c\nd')
-    path.write_text(path.read_text() + '{"event":"st')
-    example["to_prometheus"](path, out)
-    assert r'{rank="0",host="a\"b\\c\nd",gpu=' in out.read_text()
 
 
 @pytest.mark.parametrize("shared", [True, False], ids=["one file", "a file on each host"])

@@ -80,10 +80,14 @@ class Mailbox:
 
     def wait(self) -> None:
         """Completes all requests. Each has a timeout, and the first failure ends the others."""
-        with self._working:
-            try:
-                while self._tasks:
-                    self._tasks.popleft()()
-            except Error:  # The sender's own logger still has the warning.
-                self._tasks.clear()
-                self._is_read_due = False
+        # A signal handler may call this while its thread holds a lock that `receive` needs.
+        if not self._working.acquire(timeout=5 * _TIMEOUT_MS / 1000):
+            return
+        try:
+            while self._tasks:
+                self._tasks.popleft()()
+        except Error:  # The sender's own logger still has the warning.
+            self._tasks.clear()
+            self._is_read_due = False
+        finally:
+            self._working.release()

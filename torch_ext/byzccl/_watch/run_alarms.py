@@ -25,9 +25,9 @@ class Alarm:
     row: int | None
     step: int | None
     time: float
-    """Like `step`, it is that of the first occurrence."""
     said: str = ""
-    """The first message, which is the nearest to the cause."""
+    """The message of that step and time. Of a finding it is the last, which has the totals. Of
+    other warnings it is the first, which is the nearest to the cause."""
     count: int = 0
     """A lower bound, because the log omits most repetitions."""
     job_ranks: list[int] = field(default_factory=list)
@@ -51,7 +51,8 @@ class Alarms(dict[tuple[str, int | None], Alarm]):
         first = Alarm(code, event, row, entry.get("step"), float(entry["time"]))
         first.reported_by = int(entry["reported_by"]) if "reported_by" in entry else None
         alarm = self.setdefault((code, row), first)
-        alarm.said = alarm.said or str(entry.get("said", ""))
+        if entry.get("said") and not (alarm.said and event == "warning"):
+            alarm.step, alarm.time, alarm.said = first.step, first.time, str(entry["said"])
         alarm.count = max(alarm.count + 1, int(entry.get("count", 0)))
         named = [entry.get("job_rank"), *entry.get("job_ranks", ())]
         ranks = {int(rank) for rank in named if rank is not None and rank >= 0}

@@ -91,10 +91,15 @@ def _name(view: RunView, job_rank: int) -> str:
 
 
 def _of_alarm(view: RunView, alarm: Alarm) -> Notice:
-    count = "" if alarm.count == 1 else f"at least {alarm.count:,} times, first "
-    by = "" if alarm.reported_by is None else f"by {_name(view, alarm.reported_by)} "
-    when = ("" if alarm.step is None else f"step {alarm.step}, ") + date(alarm.time)
-    lines = [f"[{alarm.code}] {alarm.said}", f"It was reported {count}{by}at {when}."]
+    lines = [alarm.said if alarm.step is None else f"step {alarm.step}: {alarm.said}"]
+    if alarm.reported_by is not None:
+        count = "" if alarm.count == 1 else f"at least {alarm.count:,} times, first "
+        by = _name(view, alarm.reported_by)
+        lines.append(f"[{alarm.code}] was reported {count}by {by} at {date(alarm.time)}.")
+    if alarm.event == "discarded":  # Checkpoints keep the total.
+        total = view.metrics.get("byzccl/discarded_sums", alarm.count)
+        lines += ["The job has stopped."] * view.has_stopped + [_of_checks(view)]
+        return Notice(f"{alarm.title}: {total:,.0f}", lines, bad=True)
     names = [_name(view, rank) for rank in alarm.job_ranks[:_MAX_NAMED]]
     rest = len(alarm.job_ranks) - len(names)
     who = f": {', '.join(names)}" * bool(names) + f" and {rest} more" * bool(rest)

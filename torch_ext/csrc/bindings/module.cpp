@@ -59,6 +59,16 @@ CommunicatorOptions communicator_options_of(const std::string& algorithm,
   return options;
 }
 
+/// A warning numbers the ranks within its communicator, whereas the run log needs those of the job.
+void set_job_ranks(CommunicatorOptions& options, const std::vector<int>& job_ranks) {
+  const auto shared = std::make_shared<const std::vector<int>>(job_ranks);
+  options.warn = [shared](const std::string& text) {
+    if (Py_IsInitialized() == 0) return;
+    const py::gil_scoped_acquire acquire;
+    py::module_::import("byzccl._messages").attr("relay")(decoded(text), *shared);
+  };
+}
+
 std::unique_ptr<Communicator> communicator_of(const MeetingTuple& met,
                                               const c10::intrusive_ptr<c10d::Store>& store,
                                               const CommunicatorOptions& options, const Wire& wire,
@@ -322,6 +332,7 @@ void bind_module(py::module_& m) {
            py::arg("integrity"), py::arg("audit_rate"), py::arg("sketch_seed"),
            py::arg("ranks_per_voter"), py::arg("chunk_bytes"), py::arg("fused"), py::arg("parts"),
            py::arg("planned"))
+      .def("set_job_ranks", &set_job_ranks, py::arg("job_ranks"))
       .def_readwrite("expects_reduce_scatter", &CommunicatorOptions::expects_reduce_scatter)
       .def_readwrite("max_channels", &CommunicatorOptions::max_channels)
       .def_readonly("planned", &CommunicatorOptions::planned);
