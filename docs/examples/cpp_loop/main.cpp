@@ -94,6 +94,7 @@ void train(byzccl::Threat threat, torch::Device device, const std::string& check
     (next_loss() / 2).backward();  // This pass only accumulates.
     const auto loss = next_loss();
     replica.backward(loss / 2);  // The last pass reduces the sum of both.
+    replica.guard_update();      // A gradient that is not finite becomes zero.
     optimizer.step();
     if (rank == 0 && state.step % 5 == 0)
       std::cout << "step " << state.step << ": loss " << loss.item() << '\n';
