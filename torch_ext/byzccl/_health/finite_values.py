@@ -169,6 +169,8 @@ class FiniteValues(Inspection):
 
     def __init__(self) -> None:
         self._allowed: dict[_Key, _Counts] = {}
+        self._at_first: dict[_Key, int] = {}
+        """The values that were not finite when a tensor was first seen."""
         self._sizes: dict[_Key, _Size] = {}
         self._since: dict[int, int] = {}
         """By rank: the first of the checks in a row that have found damage there."""
@@ -195,7 +197,10 @@ class FiniteValues(Inspection):
                     gaps.append("values that were NaN or +inf from the start")
                 if saved.is_trained and min(limit.below, now.below):
                     gaps.append("weights that were -inf from the start")
-            if _may_be_padding(owner, now):
+            # The recipe clears the padding of gradients, so that of weights stays as it began.
+            is_fixed = monitor.settings.enforces and saved is owner
+            has_grown = is_fixed and sum(now) > self._at_first.setdefault(key, sum(now))
+            if _may_be_padding(owner, now) and not has_grown:
                 gaps.append("a few non-finite values in master weights, which may be padding")
             elif _may_be_bound(saved, now):
                 gaps.append("single numbers that are infinite, which may be bounds")
@@ -260,7 +265,8 @@ class FiniteValues(Inspection):
         self._since = {}
 
     def after_load(self) -> None:
-        self._allowed, self._sizes = {}, {}  # The checkpoint may bring masks of its own.
+        """The checkpoint may bring masks of its own."""
+        self._allowed, self._at_first, self._sizes = {}, {}, {}
 
 
 def _prospect(monitor: Monitor, damage: Damage, ranks: list[int]) -> tuple[str, float]:
