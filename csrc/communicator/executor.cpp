@@ -106,6 +106,7 @@ void Executor::carry_out(const Task& task) {
     waits.enter(Stage::kTogether);
     if (task.refusal.empty()) return add_agreed_bucket(task);
     add_zeros_for_missing_buckets(request);
+    if (request.error) return;
   }
   if (request.ends_without_header() && agree_without_header(task)) return finish(task);
   const bool has_previous = task.bucket.previous != nullptr && task.refusal.empty();
@@ -146,6 +147,7 @@ bool Executor::agree_without_header(const Task& task) {
 void Executor::add_agreed_bucket(const Task& task) {
   Request& request = *task.request;
   agreement_.search_for_nonzero(task);
+  if (!prepare_later_bucket(request, task.bucket)) return;
   ++request.adds;
   request.reduction->add(task.bucket);
   note_output(task);
@@ -168,7 +170,9 @@ void Executor::add_zeros_for_missing_buckets(Request& request) {
     void* const x =
         request.scratch.emplace_back(allocate_zeros(device(), d * size_of(dtype))).get();
     group_.transport->await_device();
-    request.reduction->add({x, x, d, dtype});
+    const collective::Bucket zeros{x, x, d, dtype};
+    if (!prepare_later_bucket(request, zeros)) return;
+    request.reduction->add(zeros);
   }
 }
 
@@ -221,7 +225,11 @@ bool Executor::agree(const Task& task, MessageKind message, std::uint64_t previo
   if (agreement_.must_start_plans()) {
     agreement_.start_plans(task, path().may_fuse && fusing_.self_test(tools_for(request)).empty());
   }
-  if (adds || !request.reduction) prepare_reduction(task, outcome.agreement.last);
+  if (!request.reduction) {
+    create_reduction(task, outcome.agreement.last);
+  } else if (adds) {
+    prepare_later_bucket(request, task.bucket);
+  }
   if (request.error) return false;
   // A voter is declared zero if only one of its ranks is.
   if (!path().has_voters()) request.budget.count_zeros(static_cast<int>(request.zeros.size()));
@@ -249,29 +257,38 @@ void Executor::drain(const Request& request) {
   drain_device(request);
 }
 
-/// Creates or prepares the Reduction for the task. If that is impossible, which all ranks find
-/// alike, the request fails.
-void Executor::prepare_reduction(const Task& task, bool whole) {
+/// If the Reduction cannot be created, which all ranks find alike, the request fails.
+void Executor::create_reduction(const Task& task, bool whole) {
   Request& request = *task.request;
   try {
-    if (!request.reduction) {
-      request.reduction = reductions_.make(tools_for(request), task, whole);
-      if (request.call.checks_result || request.call.discards_non_finite) {
-        request.checker.emplace(tools_for(request), request.call, request.scratch);
-      }
-      request.follows_layout = collective::common_layout(agreement_.headers()) != 0 &&
-                               request.reduction->expect_buckets(request.ballot.layout.size());
-      // The receipts of a single bucket can travel with those of its sums, too.
-      if (whole && path().is_checked() && !path().has_voters())
-        request.reduction->expect_buckets(1);
-    } else if (request.fused != nullptr && task.adds()) {
-      fusing_.prepare_add(request, task.bucket);
+    request.reduction = reductions_.make(tools_for(request), task, whole);
+    if (request.call.checks_result || request.call.discards_non_finite) {
+      request.checker.emplace(tools_for(request), request.call, request.scratch);
     }
+    request.follows_layout = collective::common_layout(agreement_.headers()) != 0 &&
+                             request.reduction->expect_buckets(request.ballot.layout.size());
+    // The receipts of a single bucket can travel with those of its sums, too.
+    if (whole && path().is_checked() && !path().has_voters()) request.reduction->expect_buckets(1);
   } catch (const InvalidArgument&) {
-    agreement_.echoes().settle();  // Otherwise the Reduction would have done this.
-    drain(request);
-    fail(request, std::current_exception());
+    fail_on_all_ranks(request);
   }
+}
+
+/// Returns false if fusing is required but impossible. The request has then failed.
+bool Executor::prepare_later_bucket(Request& request, const collective::Bucket& bucket) {
+  try {
+    if (request.fused != nullptr) fusing_.prepare_add(request, bucket);
+  } catch (const InvalidArgument&) {
+    fail_on_all_ranks(request);
+  }
+  return !request.error;
+}
+
+/// Ends the request with the current exception, which every rank has at this point.
+void Executor::fail_on_all_ranks(Request& request) {
+  agreement_.echoes().settle();  // Otherwise the Reduction would have done this.
+  drain(request);
+  fail(request, std::current_exception());
 }
 
 void Executor::finish(const Task& task) {

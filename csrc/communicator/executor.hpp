@@ -125,7 +125,9 @@ class Executor {
   void send_next_header(const Request& request);
   void announce_previous_result(const Task& task);
   void drain(const Request& request);
-  void prepare_reduction(const Task& task, bool whole);
+  void create_reduction(const Task& task, bool whole);
+  bool prepare_later_bucket(Request& request, const collective::Bucket& bucket);
+  void fail_on_all_ranks(Request& request);
   void finish(const Task& task);
   std::shared_ptr<void> check_results(Request& request, collective::PendingReport& report);
   std::shared_ptr<void> check_completion(Request& request);

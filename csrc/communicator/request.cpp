@@ -47,14 +47,12 @@ collective::Call complete_call(collective::Call call, const Ballot& ballot, cons
 
 /// Returns Header::layout. A plan needs no header, and a previous output needs one for its digest.
 std::uint64_t hash_of_layout(const Request& request, const Path& path) {
-  const Algorithm algorithm = request.call.algorithm;
-  const bool may_use_it = algorithm == Algorithm::kSharded ||
-                          (algorithm == Algorithm::kSketched && request.call.has_history);
-  if (request.ballot.layout.empty() || !may_use_it || path.uses_plans ||
+  if (request.ballot.layout.empty() || path.uses_plans ||
       row_of(request.call.rule.kind).needs_previous) {
     return 0;
   }
-  std::vector<std::int64_t> numbers;
+  // No later header compares the paths that the ranks' tables choose.
+  std::vector<std::int64_t> numbers(path.fused_table.begin(), path.fused_table.end());
   for (const auto& [d, dtype] : request.ballot.layout) {
     numbers.insert(numbers.end(), {d, static_cast<std::int64_t>(dtype)});
   }

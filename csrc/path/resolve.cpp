@@ -147,12 +147,17 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
   path.uses_plans = launches_plans || path.plan_check_has_summaries;
   // Voters, and the checks of parts, use the result of a bucket before the next one begins.
   const bool may_overlap = !platform.on_device && path.ranks_per_vector() == 1;
-  // On a device, only a plan check can overtake a sum.
+  // On a device, only the sketch for a plan check can run beside a sum.
   path.overlaps_sums = is_sketched && (may_overlap || path.plan_check_has_summaries);
   path.sends_ahead = may_overlap && !path.uses_plans;
   path.announces_results = !platform.on_device && !path.has_voters();
   path.sharded_decides_per_bucket = options.planned;
   path.trusts_relays = options.planned;
+  // The all-gather pays off only across nodes. It gives an unchecked rank no new power, because as
+  // an owner it can already have its own vector selected.
+  constexpr int kGpusOfNode = 8;
+  path.relays_agreed_buckets = platform.on_device && !path.is_checked() &&
+                               path.ranks_per_vector() == 1 && platform.ranks > kGpusOfNode;
   path.splits_transport = options.planned || options.algorithm != Algorithm::kSharded;
   path.may_fuse = path.fused != Fused::kNever && why_not_fused(path, {}).empty();
   // The plans of `sketched` do not depend on addresses.

@@ -1,14 +1,18 @@
 // SPDX-License-Identifier: MIT
-// What a healthy exchange against attackers asks of the hosts, if the vectors are on devices.
+// What a healthy exchange asks of the hosts, if the vectors are on devices.
 
 #include <byzccl/byzccl.hpp>
 #include <cstdint>
 #include <memory>
+#include <span>
+#include <string>
+#include <utility>
 #include <vector>
 
 #include "cuda_on_cpu/runtime.hpp"
 #include "support/catch.hpp"
 #include "support/scripted_transport.hpp"
+#include "tests/cuda/support/machine.hpp"
 #include "tests/cuda/support/nccl_ranks.hpp"
 
 namespace byzccl::nccl_rounds_test {
@@ -53,7 +57,78 @@ Cost cost_of(int buckets, bool is_sketched = false) {
   return cost;
 }
 
+struct Step {
+  std::vector<test::Bytes> results;
+  int headers = 0;  ///< from rank 0 to rank 1
+  int sends = 0;    ///< the same for results that NCCL sends point to point
+  bool fused = false;
+};
+
+/// Reduces the buckets one by one, and then with a layout. Returns what rank 0 has seen of both.
+/// In between, rank 1 departs from the layout.
+std::vector<Step> steps_of(int ranks, const CommunicatorOptions& options, const char* rule,
+                           const std::vector<BucketShape>& layout) {
+  const test::Devices devices(options.fused == Fused::kNever ? 1 : ranks);
+  std::vector<Step> steps;
+  const auto body = [&](test::NcclRank& end) {
+    const int rank = end.transport->rank();
+    Step step;
+    std::vector<Step> earlier;  // A refused exchange may still read its buckets.
+    test::Script count{[&](test::Message& m) {
+      if (m.from != 0 || m.peer != 1) return;
+      step.headers += m.channel == Channel::kHeaders ? 1 : 0;
+      step.sends += m.holds(Content::kCombined) ? 1 : 0;
+    }};
+    count.control = test::scripted({end.transport, &end.transport->control()}, count);
+    Communicator communicator(test::scripted(end.transport, count), options);
+    const auto reduce = [&](const Ballot& ballot, std::size_t buckets) {
+      earlier.push_back(std::exchange(step, {}));
+      Exchange exchange = communicator.begin(Rule::parse(rule), ballot);
+      for (const auto [d, dtype] : std::span(layout).first(buckets)) {
+        step.results.push_back(test::random_vector(rank, d, dtype, static_cast<int>(d)));
+        exchange.add(step.results.back().data(), d, dtype);
+      }
+      step.fused = exchange.finish().report().fused;
+      if (rank == 0) steps.push_back(step);
+    };
+    reduce({}, layout.size());
+    const std::string said =
+        test::message_of<Error>([&] { reduce({.layout = layout}, rank == 1 ? 1 : layout.size()); });
+    test::expect(said.find("buckets, got 1") != std::string::npos, said);
+    reduce({.layout = layout}, layout.size());
+  };
+  test::run_nccl(ranks, body, test::Way::kControl, kNcclTimeout, options);
+  return steps;
+}
+
 }  // namespace
+
+TEST_CASE("Every algorithm agrees on all buckets at once, fused or not, with the same result") {
+  const Algorithm algorithm = GENERATE(Algorithm::kSharded, Algorithm::kRing, Algorithm::kSketched);
+  const Fused fused = GENERATE(Fused::kNever, Fused::kAuto);
+  CAPTURE(to_text(algorithm), to_text(fused));
+  const auto steps = steps_of(kRanks, {.algorithm = algorithm, .fused = fused}, "mda(f=1)",
+                              {{300}, {900}, {70}, {301}});
+  CHECK(steps[0].headers >= 5);
+  CHECK(steps[1].headers == 2);
+  CHECK(steps[1].fused == (fused == Fused::kAuto && algorithm != Algorithm::kSketched));
+  CHECK((steps[0].results == steps[1].results));
+}
+
+TEST_CASE("Beyond one node, an all-gather returns the results of agreed buckets") {
+  const auto steps = steps_of(9, {.fused = Fused::kNever}, "bulyan(f=1)", {{2700}, {9001}});
+  CHECK(steps[0].sends > 0);
+  CHECK(steps[1].sends == 0);
+  CHECK((steps[0].results == steps[1].results));
+}
+
+TEST_CASE("Agreed buckets continue by messages if a later one cannot be fused") {
+  // The fused kernels take at most 8 vectors of float64.
+  const auto steps = steps_of(9, {}, "krum(f=1)", {{30}, {31, DType::kFloat64}, {32}});
+  CHECK_FALSE(steps[1].fused);
+  CHECK(steps[1].headers == 2);
+  CHECK((steps[0].results == steps[1].results));
+}
 
 TEST_CASE("Against attackers, the hosts take six rounds and do not wait for each bucket") {
   const Cost group = cost_of(0);

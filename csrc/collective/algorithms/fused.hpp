@@ -30,6 +30,10 @@ class FusedReduction final : public Reduction {
   /// @throws what `gather` throws
   std::string prepare(const Bucket& bucket, FusedPath path, std::vector<std::uint64_t> places,
                       const Gather& gather);
+  /// Buckets that are reduced in place keep their headers, which say where they are.
+  bool expect_buckets(std::size_t /*buckets*/) override {
+    return defers_results() && next_.places.empty();
+  }
   void add(const Bucket& bucket) override;
   void finish() override;
 

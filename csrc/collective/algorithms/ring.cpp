@@ -38,6 +38,11 @@ class Ring final : public Reduction {
     if (keeps_vectors()) begin_total(first_squares_);
   }
 
+  /// On the host, only a header shows which rank of a ring is late.
+  bool expect_buckets(std::size_t /*buckets*/) override {
+    return uses_all_gather() && defers_results() && !checks_.on();
+  }
+
   void add(const Bucket& bucket) override {
     count(bucket);
     const int index = segments_.empty() ? 0 : segments_.back().index + 1;

@@ -434,8 +434,9 @@ class Sharded final : public Reduction {
 
   /// An all-gather sends each shard into a node once, and not once for each of its ranks.
   bool uses_all_gather(const Add& add) const {
-    return tools_.vectors.path().trusts_relays && tools_.vectors.has_sum() && all_compare() &&
-           add.bucket.d > 0;
+    const Path& path = tools_.vectors.path();
+    const bool may_relay = path.trusts_relays || (path.relays_agreed_buckets && expected_ > 0);
+    return may_relay && tools_.vectors.has_sum() && all_compare() && add.bucket.d > 0;
   }
 
   void all_gather_result(Add& add) {
