@@ -6,6 +6,7 @@
 
 #include "csrc/collective/agreement/echoes.hpp"
 #include "csrc/communicator/plan_watch.hpp"
+#include "csrc/faults/peer_errors.hpp"
 #include "csrc/faults/store_text.hpp"
 
 namespace byzccl {
@@ -142,6 +143,7 @@ collective::Witness CommunicatorFailure::witness(const PeerError& error) {
   if (const auto* contradiction = dynamic_cast<const collective::ContradictionError*>(&error)) {
     return {{Kind::kContradicted, contradiction->suspects(), error.what()}};
   }
+  collective::note_cause(error, seen);
   const collective::Waits::State state = messenger_.waits().state();
   seen.everybody = seen.peers.empty() || state.stage == Stage::kTogether;
   seen.has_waited = watch_.has_waited_long();
@@ -152,8 +154,10 @@ collective::Witness CommunicatorFailure::witness(const PeerError& error) {
   for (const int peer : late ? messenger_.missing() : messenger_.lost()) {
     if (peer != error.peer()) seen.peers.push_back(peer);
   }
-  if (const auto* missing = dynamic_cast<const MissingRanksError*>(&error))
+  if (const auto* missing = dynamic_cast<const MissingRanksError*>(&error)) {
     seen.peers = missing->ranks();
+    seen.was_interrupted = missing->is_early();
+  }
   collective::Witness witness{seen};
   if (!late) witness.lost = [this] { return messenger_.lost(); };
   if (!late) witness.missing = [this] { return messenger_.missing(); };

@@ -5,6 +5,7 @@
 
 #include "csrc/faults/failure_watch.hpp"
 #include "csrc/faults/faults.hpp"
+#include "csrc/faults/peer_errors.hpp"
 
 namespace byzccl {
 
@@ -54,12 +55,14 @@ void PlanWatch::poll_stall() {
     for (const int rank : find_missing(awaited_, 1)) peer = awaited_ = rank;
   }
   waits_.set_device_wait({{peer, since_}});
-  if (stalled < path_.timeout && !collective::somebody_failed(transport_)) return;
+  const bool is_early = stalled < path_.timeout;
+  if (is_early && !collective::somebody_failed(transport_)) return;
   // After a shorter stall, a rank that has written nothing may just be about to call.
   if (stalled >= path_.timeout / 2) {
     std::vector<int> missing = find_missing(awaited_, transport_.size());
-    if (!missing.empty()) throw MissingRanksError(std::move(missing));
+    if (!missing.empty()) throw MissingRanksError(std::move(missing), is_early);
   }
+  if (is_early) throw collective::InterruptedError();
   throw PeerError(PeerError::kAny, true, "the device did not finish in time");
 }
 

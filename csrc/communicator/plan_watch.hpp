@@ -21,12 +21,17 @@ namespace byzccl {
 /// One or more ranks have not launched a planned call in time.
 class MissingRanksError : public PeerError {
  public:
-  explicit MissingRanksError(std::vector<int> ranks)
-      : PeerError(ranks.front(), true, "it has not launched the call"), ranks_(std::move(ranks)) {}
+  MissingRanksError(std::vector<int> ranks, bool is_early)
+      : PeerError(ranks.front(), true, "it has not launched the call"),
+        ranks_(std::move(ranks)),
+        is_early_(is_early) {}
   const std::vector<int>& ranks() const noexcept { return ranks_; }
+  /// Whether another rank's failure has ended the wait before its timeout.
+  bool is_early() const noexcept { return is_early_; }
 
  private:
   std::vector<int> ranks_;
+  bool is_early_;
 };
 
 /// It shares no unguarded state with the launching thread, which may be blocked in CUDA.

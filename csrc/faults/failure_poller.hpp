@@ -7,6 +7,7 @@
 #include <chrono>
 
 #include "csrc/faults/faults.hpp"
+#include "csrc/faults/peer_errors.hpp"
 
 namespace byzccl::collective {
 
@@ -18,8 +19,7 @@ class FailurePoller {
   /// @throws PeerError if some rank has reported a failure
   void poll(Transport& transport) {
     if (Clock::now() < next_) return;
-    if (somebody_failed(transport))
-      throw PeerError(PeerError::kAny, true, "another rank has given up");
+    if (somebody_failed(transport)) throw InterruptedError();
     pause();
   }
   /// Makes poll() do nothing for the next poll_interval().

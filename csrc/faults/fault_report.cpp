@@ -25,11 +25,10 @@ using Kind = FaultReport::Kind;
 constexpr std::string_view kKindLetters = "tglac";
 constexpr char kEverybody = '*';
 /// The flag characters that may follow the peers, in this order.
-constexpr std::pair<char, bool FaultReport::*> kSigns[] = {{kEverybody, &FaultReport::everybody},
-                                                           {'!', &FaultReport::after_verdict},
-                                                           {'~', &FaultReport::has_waited},
-                                                           {'>', &FaultReport::was_stuck},
-                                                           {'<', &FaultReport::is_behind}};
+constexpr std::pair<char, bool FaultReport::*> kSigns[] = {
+    {kEverybody, &FaultReport::everybody}, {'!', &FaultReport::after_verdict},
+    {'~', &FaultReport::has_waited},       {'>', &FaultReport::was_stuck},
+    {'<', &FaultReport::is_behind},        {'?', &FaultReport::was_interrupted}};
 constexpr std::string_view kWaits = "waits";
 constexpr std::string_view kHere = "here";
 constexpr std::string_view kAwaited = " ";
@@ -71,24 +70,56 @@ std::string fault_of(int suspect, const Statements& words, milliseconds timeout)
   bool is_gone = false;
   bool is_late = false;
   bool all_waited = false;
+  bool has_passed = false;
   for (const auto& [rank, report] : words.fault_reports) {
     const bool is_listed = contains(report.peers, suspect);
     if (is_listed && report.kind == Kind::kLied) return "broke the protocol: " + report.detail;
     is_gone |= is_listed && report.kind == Kind::kGone;
     is_late |= is_listed && report.kind == Kind::kTimedOut;
     all_waited |= report.everybody && report.kind == Kind::kTimedOut;
+    has_passed |= report.kind == Kind::kTimedOut && !report.was_interrupted;
   }
   const FaultReport* const own = words.report_of(suspect);
   if (own != nullptr && own->kind == Kind::kGaveUp) return "gave up: " + own->detail;
   if (is_late || (all_waited && !is_gone)) {
     return concat(
-        "did not answer within ", in_words(timeout),
+        describe_lateness(timeout, has_passed),
         is_late_by_admission(suspect, words) ? ", and says that its device is behind" : "");
   }
   return is_gone ? "closed the connection" : "fell silent";
 }
 
+/// "on rank 2, a message of NCCL failed: ...", for the first few ranks that have such a reason.
+std::string network_reasons(const Statements& words) {
+  constexpr int kMostReasons = 4;
+  std::string text;
+  int count = 0;
+  for (const auto& [rank, report] : words.fault_reports) {
+    if (report.kind != Kind::kGone || report.detail.empty() || ++count > kMostReasons) continue;
+    text += concat(text.empty() ? "" : "; ", "on rank ", rank, ", ", report.detail);
+  }
+  if (count > kMostReasons) text += concat("; in all, ", count, " ranks have such errors");
+  return text;
+}
+
+/// Whether two ranks have each seen their connection to the other close.
+bool have_lost_each_other(const Statements& words) {
+  const auto has_lost = [&](int rank, int peer) {
+    const FaultReport* const report = words.report_of(rank);
+    return report != nullptr && report->kind == Kind::kGone && contains(report->peers, peer);
+  };
+  return std::ranges::any_of(words.fault_reports, [&](const auto& entry) {
+    return std::ranges::any_of(entry.second.peers, [&](int peer) {
+      return peer != entry.first && has_lost(entry.first, peer) && has_lost(peer, entry.first);
+    });
+  });
+}
+
 }  // namespace
+
+std::string describe_lateness(milliseconds timeout, bool has_passed) {
+  return has_passed ? "did not answer within " + in_words(timeout) : "did not answer";
+}
 
 std::string in_words(milliseconds time) {
   if (time.count() % 1000 == 0) return concat(time.count() / 1000, " s");
@@ -230,6 +261,9 @@ std::string explain_suspects(const std::vector<int>& suspects, const Statements&
     text +=
         concat(text.empty() ? "" : "; ", "rank ", suspect, " ", fault_of(suspect, words, timeout));
   }
+  if (const std::string reasons = network_reasons(words); !reasons.empty()) {
+    return text.empty() ? concat(kBrokenConnection, reasons) : concat(text, "; ", reasons);
+  }
   if (!text.empty()) return text;
   for (const auto& [rank, fault_report] : words.fault_reports) {
     const bool known = !fault_report.peers.empty();
@@ -240,7 +274,7 @@ std::string explain_suspects(const std::vector<int>& suspects, const Statements&
   for (const auto& [rank, slowest] : words.slowest) {
     text += concat("; rank ", rank, " has waited longest for rank ", slowest);
   }
-  return text;
+  return have_lost_each_other(words) ? concat(kBrokenConnection, text) : text;
 }
 
 }  // namespace byzccl::collective

@@ -10,6 +10,7 @@
 #include <optional>
 #include <set>
 #include <string>
+#include <string_view>
 #include <vector>
 
 namespace byzccl::collective {
@@ -18,7 +19,7 @@ namespace byzccl::collective {
 struct FaultReport {
   enum class Kind {
     kTimedOut,      ///< `peers` did not answer in time
-    kGone,          ///< the connections to `peers` are closed
+    kGone,          ///< the connections to `peers` are closed; `detail` may be NCCL's reason
     kLied,          ///< `peers` broke the protocol: `detail`
     kGaveUp,        ///< the rank itself stopped: `detail`
     kContradicted,  ///< some of `peers` are malicious, but it is unknown which: `detail`
@@ -40,6 +41,9 @@ struct FaultReport {
   /// peers at once.
   bool was_stuck = false;
   bool is_behind = false;  ///< as Answer::is_behind
+  /// The rank stopped waiting before its timeout, because another rank had failed. This changes the
+  /// explanation, but not who is blamed.
+  bool was_interrupted = false;
 };
 
 inline bool misses_ranks(const FaultReport& report) {
@@ -121,9 +125,15 @@ struct Statements {
 /// 7. Ranks that wait for each other in a cycle (circles.hpp).
 std::vector<int> suspects_of(const Statements& words, int n);
 
-/// "rank 3 did not answer within 300 s", for every suspect.
+/// "rank 3 did not answer within 300 s", for every suspect, and the reasons that NCCL has given.
 std::string explain_suspects(const std::vector<int>& suspects, const Statements& words,
                              std::chrono::milliseconds timeout);
+
+/// The explanation begins with this if a connection has failed, and no rank is to blame.
+inline constexpr std::string_view kBrokenConnection = "a connection between live ranks broke: ";
+
+/// "did not answer within 300 s", or only "did not answer" unless the timeout `has_passed`.
+std::string describe_lateness(std::chrono::milliseconds timeout, bool has_passed);
 
 /// "300 s" or "250 ms"
 std::string in_words(std::chrono::milliseconds time);

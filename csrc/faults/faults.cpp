@@ -171,11 +171,12 @@ Verdict verdict_without_store(Transport& transport, FaultReport seen, millisecon
   if (!misses) {  // this rank observed the fault directly
     return {seen.peers, concat(explain_suspects(seen.peers, words, timeout), " (", context, ")")};
   }
-  const std::string saw = explain_suspects({}, words, timeout);
+  // Without a store, it is unknown whether the other ranks are alive.
+  const std::string saw = seen.detail.empty() ? explain_suspects({}, words, timeout) : seen.detail;
   if (dynamic_cast<const NoStoreError*>(&cause) != nullptr) {
     return {{},
             concat("no rank can be named, because the store could not be set up: ", cause.what(),
-                   " (", context, ")")};
+                   seen.detail.empty() ? "" : "; ", seen.detail, " (", context, ")")};
   }
   const int host = transport.store().host();
   if (host >= 0 && host != me) {

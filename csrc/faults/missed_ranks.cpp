@@ -112,8 +112,9 @@ bool may_be_decided(const std::vector<int>& suspects, const Statements& words) {
 
 std::string explain(const LatenessDispute& dispute, const Statements& words,
                     std::chrono::milliseconds timeout) {
-  return concat("rank ", dispute.by, " says that rank ", dispute.late, " did not answer within ",
-                in_words(timeout), "; rank ", dispute.late, " says that ",
+  const bool has_passed = !words.fault_reports.at(dispute.by).was_interrupted;
+  return concat("rank ", dispute.by, " says that rank ", dispute.late, " ",
+                describe_lateness(timeout, has_passed), "; rank ", dispute.late, " says that ",
                 account_of(dispute.late, words));
 }
 

@@ -10,8 +10,8 @@
 namespace byzccl::recovery {
 namespace {
 
-std::string progress_key(const std::vector<int>& left, int rank) {
-  return concat(meeting_of(left), "/progress/", rank);
+std::string progress_key(const Meeting& meeting, int rank) {
+  return concat(meeting.prefix(), "/progress/", rank);
 }
 
 /// Parses the number at the start of `text`; 0 if there is none.
@@ -31,16 +31,18 @@ bool are_consistent(const std::vector<Progress>& of_all) {
 
 }  // namespace
 
-std::string meeting_of(const std::vector<int>& left) { return concat("left/", listed(left)); }
+std::string Meeting::prefix() const {
+  return concat("left/", listed(left), reconnections > 0 ? concat(" #", reconnections) : "");
+}
 
 std::string ended_key(int rank) { return concat("ended/", rank); }
 
-void write_progress(KeyStore& store, const std::vector<int>& left, int rank, Progress progress) {
-  store.put(progress_key(left, rank), concat(progress.settled, progress.has_result ? "+" : ""));
+void write_progress(KeyStore& store, const Meeting& meeting, int rank, Progress progress) {
+  store.put(progress_key(meeting, rank), concat(progress.settled, progress.has_result ? "+" : ""));
 }
 
-std::optional<Progress> progress_of(KeyStore& store, const std::vector<int>& left, int rank) {
-  const std::optional<std::string> text = store.get(progress_key(left, rank));
+std::optional<Progress> progress_of(KeyStore& store, const Meeting& meeting, int rank) {
+  const std::optional<std::string> text = store.get(progress_key(meeting, rank));
   if (!text) return std::nullopt;
   return Progress{number_in(*text), text->ends_with('+')};
 }
@@ -54,13 +56,13 @@ std::vector<Progress> ends_after(KeyStore& store, const std::vector<int>& ranks,
   return ends;
 }
 
-Ends look_for_ends(KeyStore& store, const std::vector<int>& left, Progress mine) {
-  std::vector<Progress> of_all = ends_after(store, left, mine);
+Ends look_for_ends(KeyStore& store, const Meeting& meeting, Progress mine) {
+  std::vector<Progress> of_all = ends_after(store, meeting.left, mine);
   if (of_all.empty()) return Ends::kNone;
   of_all.push_back(mine);
   Ends ends = Ends::kAllHeard;
-  for (const int peer : left) {
-    if (const std::optional<Progress> progress = progress_of(store, left, peer)) {
+  for (const int peer : meeting.left) {
+    if (const std::optional<Progress> progress = progress_of(store, meeting, peer)) {
       of_all.push_back(*progress);
     } else if (!store.get(ended_key(peer))) {
       ends = Ends::kSomeSilent;

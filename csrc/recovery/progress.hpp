@@ -18,16 +18,22 @@ struct Progress {
   bool has_result = false;   ///< whether the rank has the result of the next exchange
 };
 
-/// The key prefix for the rendezvous of the ranks `left`.
-std::string meeting_of(const std::vector<int>& left);
+/// Identifies a rendezvous. The same ranks meet again after a broken connection.
+struct Meeting {
+  std::vector<int> left;
+  int reconnections = 0;
+
+  /// The prefix of its keys in the store.
+  std::string prefix() const;
+};
 
 /// The key to which a rank that shuts down writes how many exchanges it has committed.
 std::string ended_key(int rank);
 
-void write_progress(KeyStore& store, const std::vector<int>& left, int rank, Progress progress);
+void write_progress(KeyStore& store, const Meeting& meeting, int rank, Progress progress);
 
-/// Empty if `rank` has not joined the rendezvous of `left`. An unreadable entry counts as 0.
-std::optional<Progress> progress_of(KeyStore& store, const std::vector<int>& left, int rank);
+/// Empty if `rank` has not joined the rendezvous. An unreadable entry counts as 0.
+std::optional<Progress> progress_of(KeyStore& store, const Meeting& meeting, int rank);
 
 /// The progress of those `ranks` that have shut down with more committed exchanges than `mine`.
 std::vector<Progress> ends_after(KeyStore& store, const std::vector<int>& ranks, Progress mine);
@@ -39,7 +45,7 @@ enum class Ends {
   kSomeSilent,  ///< one has, but some other ranks have not reported their progress
   kAllHeard,
 };
-Ends look_for_ends(KeyStore& store, const std::vector<int>& left, Progress mine);
+Ends look_for_ends(KeyStore& store, const Meeting& meeting, Progress mine);
 
 /// Whether this rank keeps its result. Otherwise it repeats the exchange.
 /// @throws Error if some ranks have moved past an exchange whose result others lack

@@ -6,10 +6,12 @@
 #include <cstddef>
 #include <exception>
 #include <string>
+#include <string_view>
 #include <utility>
 
 #include "byzccl/pause.hpp"
 #include "byzccl/recovery_errors.hpp"
+#include "csrc/faults/fault_report.hpp"
 #include "csrc/recovery/progress.hpp"
 
 namespace byzccl::recovery {
@@ -31,6 +33,12 @@ std::exception_ptr too_few_for(const Rule& rule, const Members& members) {
     return std::make_exception_ptr(
         QuorumLostError(concat(bound.what(), ": ", are_lost(lost)), lost));
   }
+}
+
+/// All ranks give the same answer, because they have the same verdict.
+bool is_broken_connection(const TransportError& loss) {
+  return loss.suspects().empty() &&
+         std::string_view(loss.what()).starts_with(collective::kBrokenConnection);
 }
 
 constexpr std::chrono::milliseconds kLookPause{100};
@@ -151,6 +159,7 @@ void Survival::settle(const Rule& rule, int begun,
 bool Survival::go_on_without(TransportError loss, bool has_result) {
   std::vector<int> left = this->left();
   std::vector<int> dropped;
+  bool was_connected = true;
   while (true) {
     const std::vector<int>& lost = loss.suspects();
     // No other rank can carry a lost rank's part of the vectors, so its whole voter leaves.
@@ -158,7 +167,9 @@ bool Survival::go_on_without(TransportError loss, bool has_result) {
     for (const int suspect : lost) {
       std::erase_if(left, [&](int rank) { return voter_of(rank) == voter_of(suspect); });
     }
-    if (lost.empty() || loss.contested()) throw loss;
+    const bool reconnects = std::exchange(was_connected, false) && is_broken_connection(loss);
+    if ((lost.empty() && !reconnects) || loss.contested()) throw loss;
+    if (reconnects) ++reconnections_;
     // After a network partition, at most one side may continue.
     if (2 * static_cast<int>(left.size()) <= job_size_) {
       throw QuorumLostError(concat("more than half of ", job_size_, " ranks must be left, got ",
@@ -171,6 +182,12 @@ bool Survival::go_on_without(TransportError loss, bool has_result) {
     }
     try {
       const bool result_stands = meet(left, dropped, has_result);
+      was_connected = true;
+      // Only now do all ranks know the same step, so that all or none of them give up.
+      const std::int64_t step = settled_ + (result_stands ? 1 : 0);
+      if (reconnects && std::exchange(reconnected_at_, step) == step) {
+        throw Error("the ranks had already reconnected once in this step");
+      }
       compare_steps(left);
       warn_of_loss(left, result_stands, loss);
       return result_stands;
@@ -195,23 +212,24 @@ bool Survival::meet(const std::vector<int>& left, const std::vector<int>& droppe
                     bool has_result) {
   const Progress mine{settled_, has_result};
   const auto store = survivors_->store(path_.timeout);
-  write_progress(*store, left, rank_, mine);
+  const Meeting meeting{left, reconnections_};
+  write_progress(*store, meeting, rank_, mine);
   Deadline next_look{};
   Ends ends = Ends::kNone;
   const auto look = [&] {
     if (!has_result || Clock::now() < next_look) return;
     next_look = Clock::now() + kLookPause;
-    ends = look_for_ends(*store, left, mine);
+    ends = look_for_ends(*store, meeting, mine);
     if (ends == Ends::kAllHeard) throw OthersEnded();
   };
   try {
     const auto me = static_cast<int>(std::find(left.begin(), left.end(), rank_) - left.begin());
     const auto size = static_cast<int>(left.size());
     std::shared_ptr<Transport> transport =
-        survivors_->connect({meeting_of(left), me, size, look, tolerance_.f(path_, size)});
+        survivors_->connect({meeting.prefix(), me, size, look, tolerance_.f(path_, size)});
     std::vector<Progress> of_all = ends_after(*store, dropped, mine);
     for (const int peer : left) {
-      of_all.push_back(progress_of(*store, left, peer).value_or(Progress{}));
+      of_all.push_back(progress_of(*store, meeting, peer).value_or(Progress{}));
     }
     const bool result_stands = stands(of_all, mine);
     survivors_->go_on(members_of(left), std::move(transport), settled_ + (result_stands ? 1 : 0));
@@ -248,6 +266,11 @@ void Survival::keep_result() {
 
 void Survival::warn_of_loss(const std::vector<int>& left, bool result_stands,
                             const TransportError& loss) const {
+  if (loss.suspects().empty()) {
+    return path_.warn(concat("[reconnected] the ranks have reconnected",
+                             result_stands ? "" : ", and repeat this step", " (", loss.what(),
+                             ")"));
+  }
   const std::vector<int> gone = members_of(left).lost();
   path_.warn(concat("[ranks-lost] ", are_lost(gone), ": ", list_ranks(left), " go on without ",
                     gone.size() == 1 ? "it" : "them", result_stands ? "" : ", and repeat this step",

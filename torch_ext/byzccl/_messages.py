@@ -951,6 +951,11 @@ _LIBRARY = {
     "ranks-lost": Message(
         "ranks are lost under survive=True", _CONTINUES, "Inspect their hosts", alarm="Lost ranks"
     ),
+    "reconnected": Message(
+        "a connection between live ranks broke under survive=True",
+        "The ranks have reconnected, and no step is lost",
+        "If it recurs, inspect the network between those hosts",
+    ),
     "too-many-lost": Message(
         "more ranks are lost than the rule tolerates",
         _CONTINUES,
@@ -964,7 +969,7 @@ _LIBRARY = {
     ),
     "planned-call-failed": Message(
         "a planned call has failed on the device",
-        "Later calls and replays give NaN",
+        "Its result is NaN and later calls raise, but further replays of a graph may hang",
         "Remove the cause, and resume from a checkpoint",
         alarm="A reduction has failed",
     ),

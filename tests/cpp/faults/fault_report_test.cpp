@@ -88,7 +88,19 @@ TEST_CASE("a lost link between two that live names nobody, and says so") {
   const FaultReports fault_reports = {{0, {Kind::kGone, {1}, ""}}, {1, {Kind::kGone, {0}, ""}}};
   CHECK(suspects_of({fault_reports, {}}, 6).empty());
   CHECK(explain_suspects({}, {fault_reports, {}}, std::chrono::seconds(1)) ==
-        "rank 0 lost rank 1; rank 1 lost rank 0");
+        "a connection between live ranks broke: rank 0 lost rank 1; rank 1 lost rank 0");
+}
+
+TEST_CASE("an explanation keeps the network's reason, and claims no timeout that has not passed") {
+  const std::chrono::seconds timeout(600);
+  Statements words{
+      {{0, *parse_fault_report("g* no route", 9)}, {1, *parse_fault_report("t*? ", 9)}}, {}};
+  CHECK(suspects_of(words, 3) == Ranks{2});
+  CHECK(explain_suspects({2}, words, timeout) == "rank 2 did not answer; on rank 0, no route");
+  for (int rank = 2; rank < 9; ++rank) words.fault_reports[rank] = words.fault_reports[0];
+  const std::string many = explain_suspects({}, words, timeout);
+  CHECK(many.starts_with(kBrokenConnection));
+  CHECK(many.ends_with("on rank 4, no route; in all, 8 ranks have such errors"));
 }
 
 TEST_CASE("a rank that waits for one waits for every rank that is silent") {

@@ -60,10 +60,11 @@ void check_progress(const std::string& text) {
   using namespace byzccl::recovery;
   const std::vector<int> left{0, 1, 2};
   Lines ends(text);
-  look_for_ends(ends, left, {4, true});
+  look_for_ends(ends, {left}, {4, true});
   Lines words(text);
   std::vector<Progress> of_all;
-  for (const int rank : left) of_all.push_back(progress_of(words, left, rank).value_or(Progress{}));
+  for (const int rank : left)
+    of_all.push_back(progress_of(words, {left}, rank).value_or(Progress{}));
   try {
     expect(!stands(of_all, {4, false}), "a result stands that this rank lacks");
   } catch (const byzccl::Error& error) {

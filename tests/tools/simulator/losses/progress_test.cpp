@@ -26,7 +26,7 @@ Ends seen(int settled_by_1, std::optional<Progress> of_2, bool has_2_ended = fal
   JobStore job(0);
   RankStore store(job, "",
                   [&](const std::string& key, const std::string& word) { job.words[key] = word; });
-  const std::vector<int> left{0, 1, 2};
+  const recovery::Meeting left{{0, 1, 2}};
   recovery::write_progress(store, left, 0, kHas);
   store.put(recovery::ended_key(1), std::to_string(settled_by_1));
   if (of_2) recovery::write_progress(store, left, 2, *of_2);
