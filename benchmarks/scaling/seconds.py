@@ -16,7 +16,6 @@ from benchmarks.scaling.kernels import DEVICES, Device, byzantine, selecting, st
 from benchmarks.scaling.traffic import (
     ALGORITHMS,
     BY_NODE,
-    CACHE_LINE,
     CHUNK,
     ELEMENT,
     MOST_GATHERED,
@@ -118,8 +117,6 @@ LAUNCHES["fused sharded, in place"] = LAUNCHES["fused sharded"] | {
     "copies": [count - 2 * (i + 1) for i, count in enumerate(LAUNCHES["fused sharded"]["copies"])]
 }
 
-# The plan check of `sketched` has kSmallSumCtas of the 16 channels that NCCL uses between nodes.
-CHECK_CHANNELS = 8 / 16
 RESULT_KERNELS = 3  # kernels/result_check.cu adds so many to a completion check.
 SHARD_KERNELS = 2  # A ring measures each shard with so many.
 HEAD_PARTS = 8  # kHeadParts in csrc/collective/algorithms/ring_sum.cpp
@@ -253,7 +250,7 @@ def nccl_collective(cluster: Cluster, job: Job, hop: Hop) -> Duration:
     if hop.what == "sum":
         return weighted_nccl_sum(cluster, job)
     if hop.what == "plans":
-        table = job.n * hop.bytes / (CHECK_CHANNELS if hop.bytes > SUMMARY else 1)
+        table = job.n * hop.bytes
         return Duration(latency=nccl_default(cluster, replace(job, bytes=table, scatters=False)))
     latency = nccl_ring(cluster, replace(job, bytes=0), passes=1)
     if hop.what == "vectors":  # A ring first copies its own row into the table of all rows.
@@ -324,29 +321,9 @@ def host_seconds(algorithm: str, job: Job) -> float:
     )
 
 
-def overlapped(cluster: Cluster, job: Job, alone: Duration) -> Duration:
-    """A bucket of `sketched` prepares its sum during the sum of the bucket before.
-
-    That hides latency and the selection. It does not hide the passes over device memory or the
-    bytes of the plan check, because these compete with the sum for bandwidth.
-    """
-    own = weighted_nccl_sum(cluster, job)
-    checking = reading_result(cluster, "sketched", job)  # It follows the last sum.
-    preparation = alone.total - own.bytes - own.latency - checking
-    # NCCL's protocol for small messages sends as many bytes of flags as of data.
-    on_links = 2 * moving(
-        cluster, *nccl_ring_sum(replace(job, bytes=job.n * (SUMMARY + CACHE_LINE)))
-    )
-    summing = own + Duration(on_links, GAP, sketching(cluster, job))
-    return summing + Duration(latency=max(0, preparation - summing.total), computing=checking)
-
-
 def duration(cluster: Cluster, algorithm: str, job: Job) -> Duration:
     """A planned call waits for nothing, so the host launches it while the device runs the last."""
     took = device_duration(cluster, algorithm, job)
-    is_sketched = algorithm == "sketched" or (algorithm == "sketched" + BY_NODE and not job.near)
-    if is_sketched and job.planned and not job.ends:
-        took = overlapped(cluster, job, took)
     behind = host_seconds(algorithm, job) - took.total if job.planned else 0
     return took + Duration(latency=max(0, behind))
 

@@ -20,7 +20,9 @@ from benchmarks.scaling.seconds import (
     combining,
     deciding,
     device_duration,
+    host_seconds,
     measuring,
+    nccl_collective,
     nccl_default,
     over_nccl,
     reading_result,
@@ -30,7 +32,7 @@ from benchmarks.scaling.seconds import (
     weighing_in_node,
     weighted_nccl_sum,
 )
-from benchmarks.scaling.traffic import FLOAT64, SUMMARY, Hop, Job, shards, summaries
+from benchmarks.scaling.traffic import FLOAT64, SUMMARY, Hop, Job, check_plans, shards, summaries
 
 MIB = 2**20
 SMALL_BLOCKS = 2 * MIB  # kSlabBytes in csrc/device/cuda/scratch_cache.cpp
@@ -38,6 +40,8 @@ SKETCHES = 4 * MIB  # the scratch of kernels/sketch.cu
 RESULT_PARTS = MIB // 2  # the scratch of kernels/result_check.cu
 MOST_KEPT_ROWS = 16  # kMostKeptRows in csrc/collective/algorithms/sketched.cpp
 CONTROL = 8 * MIB  # the memory that peers write in a fused kernel
+MOST_SHARED = 512 * MIB  # kMaxSharedBytes in csrc/collective/algorithms/fused.cpp
+MOST_FUSED = 16
 AUDIT_RATE = 0.05
 RESULT_GROUP = 256 * MIB  # kResultGroupBytes in csrc/collective/algorithms/sharded.cpp
 CHECKSUM = 16
@@ -111,20 +115,11 @@ def of_nccl(cluster: Cluster, n: int, step: Step) -> float:
     return step.buckets * nccl_default(cluster, step.job(cluster, n))
 
 
-def against_faults(cluster: Cluster, n: int, step: Step, *, queued: bool = False) -> Cost | None:
-    """With `queued`, each bucket is ready before the sum of the one before has ended."""
-    if queued and step.scatters:
-        return None
-
-    def time(job: Job) -> float:
-        in_series = seconds(cluster, "sketched", job)
-        alone = device_duration(cluster, "sketched", job).total
-        return in_series if queued else max(in_series, alone)
-
+def against_faults(cluster: Cluster, n: int, step: Step) -> Cost:
     # The check of the sums keeps its summary as sent and as returned, or in a small group all.
     kept = 2 * step.buckets // step.exchanges * (n if n <= MOST_KEPT_ROWS else 1)
     memory = SMALL_BLOCKS + SKETCHES + RESULT_PARTS + (n + kept) * SUMMARY
-    return Cost(step.total(step.job(cluster, n), time), memory)
+    return Cost(step.total(step.job(cluster, n), partial(seconds, cluster, "sketched")), memory)
 
 
 def round_among(cluster: Cluster, ranks: int) -> float:
@@ -207,31 +202,78 @@ def history_on_sketches(cluster: Cluster, n: int, step: Step) -> Cost:
     return Cost(step.exchanges * once + step.buckets * each, memory)
 
 
-def with_plans(cluster: Cluster, n: int, step: Step, *, algorithm: str, rule: str) -> Cost | None:
-    """The rule decides once for each exchange."""
-    job, is_fused = replace(step.job(cluster, n), rule=rule), algorithm.startswith("fused")
-    if (is_fused and job.far) or n < (7 if rule == "bulyan" else 5):
+def shared_bytes(step: Step, algorithm: str) -> float:
+    """The memory of a fused kernel that peers access. The buckets of DDP alternate in it."""
+    return CONTROL + (algorithm == "sharded") * min(2 * step.bytes, step.exchanged)
+
+
+def path_of(job: Job, step: Step, algorithm: str, fused: str) -> str:
+    fits = not job.far and job.n <= MOST_FUSED and shared_bytes(step, algorithm) <= MOST_SHARED
+    return "fused " * (fits and fused != "never" and algorithm != "sketched") + algorithm
+
+
+def without_plans(cluster: Cluster, job: Job, step: Step, path: str) -> float:
+    """The device does the work of planned calls, except for their checks, and the hosts agree.
+
+    The hosts never wait for the device, so they agree while it runs the earlier buckets. Only the
+    first agreement finds it idle. tests/cuda/nccl_rounds_test.cpp counts the agreements.
+    """
+    device = step.total(job, lambda each: device_duration(cluster, path, each).total)
+    host = step.total(job, partial(host_seconds, path))
+    if path in ("sharded", "ring"):  # Otherwise the check is part of a message or kernel.
+        device -= step.buckets * nccl_collective(cluster, job, *check_plans(job)).total
+        host -= step.buckets * GROUP
+    agreement = (1 if path == "sketched" else 2) * round_among(cluster, job.n)
+    agreements = step.exchanges * (1 if step.scatters and path != "ring" else 2)
+    return agreement + max(device, host + agreements * agreement)
+
+
+def with_rule(
+    cluster: Cluster,
+    n: int,
+    step: Step,
+    *,
+    rule: str,
+    algorithm: str = "sharded",
+    fused: str = "auto",
+    planned: bool = False,
+) -> Cost | None:
+    """Takes the keywords of robustify, for a rule that decides once for each exchange."""
+    if n < (7 if rule == "bulyan" else 5):
         return None
-    total = step.total(job, partial(seconds, cluster, algorithm))
-    if is_fused and rule == "bulyan":  # It selects in a kernel of its own.
-        total += step.exchanges * (GAP + KERNEL)
-    memory = n * step.exchanged if algorithm.endswith("ring") else step.exchanged + 2 * step.bytes
-    return Cost(total, is_fused * CONTROL + memory)
+    job = replace(step.job(cluster, n), rule=rule, planned=True)
+    path = path_of(job, step, algorithm, fused)
+    if planned:
+        total = step.total(job, partial(seconds, cluster, path))
+    else:
+        total = without_plans(cluster, job, step, path)
+    memory = {"ring": n, "sharded": 1, "sketched": 0}[algorithm] * step.exchanged
+    if path.startswith("fused"):  # Bulyan selects in a kernel of its own.
+        total += (rule == "bulyan") * step.exchanges * (GAP + KERNEL)
+        memory += shared_bytes(step, algorithm)
+    elif path == "sharded":  # The result has a padded copy, or the next group has begun.
+        memory += step.bytes
+    return Cost(total, memory)
 
 
+RULES = {"Krum": "krum", "Brute": "mda", "Bulyan": "bulyan"}
+_krum = partial(with_rule, rule="krum")
 SETTINGS: dict[str, Callable[[Cluster, int, Step], Cost | None]] = {
     '`against="faults"`': against_faults,
-    "the same, buckets back to back": partial(against_faults, queued=True),
     '`against="attackers"`': against_attackers,
     "the same, by node": partial(against_attackers, by_node=True),
     'the same, by node, `integrity="none"`': partial(
         against_attackers, by_node=True, integrity="none"
     ),
     "Krum, sketched, `history=True`": history_on_sketches,
+    **{name: partial(with_rule, rule=rule) for name, rule in RULES.items()},
+    "Krum, `planned=True`": partial(_krum, planned=True),
+    'Krum, `fused="never"`': partial(_krum, fused="never"),
     **{
-        f"{name}, {algorithm}": partial(with_plans, algorithm=algorithm, rule=rule)
-        for algorithm in ("fused sharded", "fused ring", "ring")
-        for name, rule in {"Krum": "krum", "Brute": "mda", "Bulyan": "bulyan"}.items()
+        f"{name}, ring": partial(with_rule, rule=rule, algorithm="ring")
+        for name, rule in RULES.items()
     },
+    "Krum, ring, `planned=True`": partial(_krum, algorithm="ring", planned=True),
+    'Krum, ring, `fused="never"`': partial(_krum, algorithm="ring", fused="never"),
 }
 """Each returns None where the setting is not available."""

@@ -11,20 +11,19 @@ from typing import Any
 
 from benchmarks.harness.results import STORED, read
 from benchmarks.harness.tables import table
-from benchmarks.scaling import kernels
+from benchmarks.scaling import kernels, memory, steps
 from benchmarks.scaling.seconds import (
     Cluster,
-    device_duration,
     duration,
     nccl_default,
     nccl_ring,
     seconds,
     through_card,
 )
-from benchmarks.scaling.steps import DDP, FSDP2, SETTINGS, history_on_sketches, of_nccl
+from benchmarks.scaling.steps import DDP, FSDP2, MOST_FUSED, SETTINGS, history_on_sketches, of_nccl
 from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, ELEMENT, Job
 
-MOST_VECTORS, MOST_FUSED = 256, 16
+MOST_VECTORS = 256
 MOST_LEFT_OUT = 31  # the largest f of mda
 IN_NODE = (
     "sketched", "sharded", "ring", "fused ring", "fused sharded", "fused sharded, in place",
@@ -82,6 +81,16 @@ def figures(clusters: Iterable[Cluster]) -> list[dict[str, Any]]:
     ]  # fmt: skip
 
 
+def nccl_memory() -> str:
+    """Tabulates NCCL's allocations on each of 8 GPUs, for docs/reference/gpu.md."""
+    limits = (0, 8, 4)
+    rows = [
+        [name, *(f"{memory.mebibytes(name, 8, max_channels=limit):,}" for limit in limits)]
+        for name in memory.communicators(8)
+    ]
+    return table(["estimated MiB", "default", *(f"`max_channels={k}`" for k in limits[1:])], rows)
+
+
 def whole_steps(cluster: Cluster) -> str:
     """Tabulates a step's time in each dtype as a multiple of NCCL's, and its extra memory."""
     sizes = (max(3, cluster.gpus), 8 * cluster.gpus)
@@ -98,8 +107,8 @@ def whole_steps(cluster: Cluster) -> str:
             for n in sizes:
                 ratios = (number(one.seconds / of_nccl(cluster, n, step)) for one in costs[n])
                 rows[name].append(" / ".join(ratios) or "-")
-            memory = [one.memory for n in sizes for one in costs[n]]
-            rows[name].append(size(max(memory)) if memory else "-")
+            held = [one.memory for n in sizes for one in costs[n]]
+            rows[name].append(size(max(held)) if held else "-")
     return table(head, [baseline, *rows.values()])
 
 
@@ -154,12 +163,10 @@ def overview(clusters: Sequence[Cluster]) -> str:
                 else "-"
                 for algorithm in algorithms
             ]
-            cells.insert(1, f"{device_duration(cluster, 'sketched', job).total / plain:.2f}")
             agreed = replace(job, planned=False)
             cells += [number(seconds(cluster, one, agreed) / plain) for one in unplanned]
             rows.append([f"{size(job.bytes)}, {name}, {n} ranks", number(1e3 * plain), *cells])
     columns = [*algorithms, *(f"{one}, not planned" for one in unplanned)]
-    columns.insert(1, "sketched, alone")
     return table(["modelled call", "NCCL, ms", *columns], rows)
 
 
@@ -228,32 +235,37 @@ def selection(cluster: Cluster) -> str:
 
 
 def ways_to_select(cluster: Cluster) -> str:
-    """Tabulates one call of Krum on DDP's whole gradient, for docs/guide/all_reduce.md."""
+    """Tabulates DDP's step with Krum, for docs/guide/all_reduce.md."""
     sizes = [nodes * cluster.gpus for nodes in (1, 2, 8)]
     ways = (
         ("sketched", True, "every rank's code", "none"),
         ("sketched", False, "every rank's code", "none"),
-        ("sharded", True, "every rank's code", "1 to 3"),
+        ("sharded", True, "every rank's code", "1"),
         ("sharded", False, "each shard's owner, in part", "1 to 2"),
         ("ring", True, "every rank's code", "n"),
         ("ring", False, "no single rank", "n"),
     )
     checks = {"sketched": "", "sharded": ', integrity="audited"', "ring": ', integrity="checked"'}
-    call = replace(DDP, buckets=1, bytes=DDP.exchanged)
 
-    def cell(algorithm: str, planned: bool, n: int) -> str:
-        job = Job(n, call.bytes, cluster.gpus, "krum", planned)
-        plain = nccl_default(cluster, job)
-        if algorithm == "sketched" and not planned:
-            return f"over {number(history_on_sketches(cluster, n, call).seconds / plain)}x"
-        fuses = planned and not job.far and algorithm != "sketched"
-        ratio = seconds(cluster, "fused " * fuses + algorithm, job) / plain
-        return f"{'' if planned else 'over '}{number(ratio)}x{', fused' * fuses}"
+    def cell(algorithm: str, is_default: bool, n: int) -> str:
+        fused = "auto" if is_default else "never"
+        step = steps.with_rule(cluster, n, DDP, rule="krum", algorithm=algorithm, fused=fused)
+        if not is_default and algorithm == "sketched":
+            step = history_on_sketches(cluster, n, DDP)
+        elif not is_default and algorithm == "sharded":
+            step = steps.against_attackers(cluster, n, DDP)
+        if step is None:
+            return "-"
+        fuses = steps.path_of(DDP.job(cluster, n), DDP, algorithm, fused) != algorithm
+        ratio = step.seconds / of_nccl(cluster, n, DDP)
+        if not is_default and algorithm == "ring":  # Each bucket has a header and echoes.
+            ratio += 2 * DDP.buckets * steps.round_among(cluster, n) / of_nccl(cluster, n, DDP)
+        return f"{'' if is_default else 'over '}{number(ratio)}x{', fused' * fuses}"
 
     rows = []
-    for algorithm, planned, trusted, copies in ways:
-        options = "`planned=True`" if planned else f"`history=True{checks[algorithm]}`"
-        times = (cell(algorithm, planned, n) for n in sizes)
+    for algorithm, is_default, trusted, copies in ways:
+        options = "none" if is_default else f"`history=True{checks[algorithm]}`"
+        times = (cell(algorithm, is_default, n) for n in sizes)
         rows.append([f"`{algorithm}`", options, trusted, *times, copies])
     head = ["algorithm", "options", "it trusts", *(f"{n} GPUs" for n in sizes), "extra copies"]
     return table(head, rows, left=(0, 1, 2))
@@ -267,4 +279,10 @@ def page_tables(clusters: Sequence[Cluster]) -> list[str]:
 def all_tables(clusters: Sequence[Cluster]) -> list[str]:
     first = clusters[0]
     within = [in_a_node(first), ways_to_select(first)] if first.gpus > 1 else []
-    return [*page_tables(clusters), *within, where_it_pays(clusters)]
+    return [
+        usual_jobs(first),
+        nccl_memory(),
+        *page_tables(clusters),
+        *within,
+        where_it_pays(clusters),
+    ]

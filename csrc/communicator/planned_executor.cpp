@@ -230,7 +230,8 @@ class PlannedExecutor final : public Executor {
     try {
       poll();
     } catch (const std::exception& error) {
-      path().warn(concat("[planned-call-failed] all further results are NaN: ", error.what()));
+      path().warn(concat("[planned-call-failed] this result is NaN, and further replays may hang: ",
+                         error.what()));
     }
   }
 

@@ -9,6 +9,7 @@
 #include <thread>
 #include <vector>
 
+#include "csrc/transport/nccl/channels.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
@@ -55,7 +56,7 @@ TEST_CASE("a rank that is lost while NCCL connects is named by all others") {
       const auto suspects = suspects_of([&] { nccl_transport(ends[rank], milliseconds(1500)); });
       return expect(suspects == std::vector<int>{3}, "another rank was named");
     }
-    UniqueId id{};  // this rank announces itself and then disappears
+    Bytes id(sizeof(UniqueId) + sizeof(nccl::ChannelLimits));  // It greets, and then disappears.
     for (int peer = 0; peer < 3; ++peer) {
       ends[3]->send(peer, id.data(), id.size());
       ends[3]->recv(peer, id.data(), id.size())->wait(in(20'000));
@@ -95,6 +96,20 @@ TEST_CASE("a rank that cannot join tells the others at once") {
   });
   CHECK(Clock::now() - start < milliseconds(20'000));
   CHECK(nccl_communicators() == 0);
+}
+
+TEST_CASE("ranks that know only the id also learn at once of one that cannot join") {
+  const UniqueId id = unique_id();
+  const int bad = GENERATE(0, 2);
+  test::run(3, [&](int rank) {
+    const auto join = [&] {
+      nccl_transport(id, rank, 3, std::chrono::hours(1), {.max_channels = rank == bad ? 65 : 0});
+    };
+    const std::string said = test::message_of<Error>(join);
+    expect(said.find("max_channels must be from 1 to 64, got 65") != std::string::npos, said);
+    expect(rank == bad || said.starts_with(concat("rank ", bad, " gave up")), said);
+  });
+  CHECK(test::communicators_end());
 }
 
 TEST_CASE("wrong arguments") {

@@ -299,36 +299,6 @@ TEST_CASE("repeated calls and replays of a graph give the results of their steps
   });
 }
 
-TEST_CASE("a bucket of sketched is checked and selected during the sum of the one before") {
-  constexpr std::size_t kBucket = 100;
-  std::atomic<bool> holds_sums = false;
-  std::atomic<int> checks = 0;
-  const cuda_on_cpu::WorldScope world;
-  cuda_on_cpu::nccl_world().before_sum = [&](std::size_t count) {
-    checks += count > kBucket ? 1 : 0;
-    while (count == kBucket && holds_sums) std::this_thread::sleep_for(milliseconds(2));
-  };
-  std::barrier together(3, [&]() noexcept {
-    checks = 0;
-    holds_sums = !holds_sums;
-  });
-  run_ranks(options_of("sketched"), [&](const Rank& rank) {
-    Bytes x = test::constant_vector(3 * rank.number, 3 * kBucket, kFloat);
-    Bytes first = x;
-    rank.reduce(first, "clipped_mean(f=1)", 3).report();
-    together.arrive_and_wait();
-    Pending pending = rank.reduce(x, "clipped_mean(f=1)", 3);
-    const Deadline end = Clock::now() + 4 * kShortTimeout;
-    while (checks < 6 && Clock::now() < end) std::this_thread::sleep_for(milliseconds(2));
-    std::this_thread::sleep_for(milliseconds(200));
-    const int begun = checks;
-    const bool was_done = pending.done();
-    together.arrive_and_wait();
-    expect(pending.report().planned && x == first && !was_done, "the result");
-    expect(begun == 6, concat("three ranks have begun ", begun, " checks"));
-  });
-}
-
 TEST_CASE("a captured check does not overwrite the sum before it") {
   constexpr std::size_t kColumns = 100;
   const cuda_on_cpu::WorldScope world;
@@ -363,7 +333,7 @@ TEST_CASE("a sum that stalls between two buckets ends in a timeout") {
     while (count == 10 && holds_sums) std::this_thread::sleep_for(milliseconds(2));
   };
   options.warn = [&](const std::string& text) {
-    if (text.starts_with("[planned-call-failed] all further results are NaN")) holds_sums = false;
+    if (text.starts_with("[planned-call-failed] this result is NaN")) holds_sums = false;
   };
   std::barrier warmed_up(3, [&]() noexcept { holds_sums = true; });
   run_ranks(options, [&](const Rank& rank) {

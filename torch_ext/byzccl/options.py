@@ -152,6 +152,11 @@ class CommunicatorOptions:
     guarded_mean and clipped_mean decide for each bucket, as `Report.buckets` shows. It cannot be
     combined with `integrity` or `survive`."""
 
+    max_channels: int | None = None
+    """Limits the channels of byzccl's own NCCL communicators, from 1 to 64. Fewer channels take
+    less GPU memory, and may be slower (docs/reference/gpu.md). With None, the environment variable
+    BYZCCL_MAX_CHANNELS or else the algorithm chooses. It has no effect on the CPU."""
+
     def __post_init__(self) -> None:
         algorithm = default_algorithm() if is_default(self.algorithm) else self.algorithm
         rate, seed, chunk = self.audit_rate, self.sketch_seed, self.chunk_bytes
@@ -167,6 +172,10 @@ class CommunicatorOptions:
             parts=integer_of(self.parts, "parts", 32),
             planned=not is_default(self.planned) and flag_of(self.planned, "planned"),
         )
+        if self.max_channels is not None:
+            vars(self)["max_channels"] = channels = integer_of(self.max_channels, "max_channels")
+            if not 1 <= channels <= 64:
+                raise InvalidArgument(f"max_channels must be from 1 to 64, got {channels}")
         if self.audit_rate is not None:
             if self.integrity != "audited":
                 raise InvalidArgument('audit_rate needs integrity="audited": nothing else audits')
@@ -185,7 +194,7 @@ class CommunicatorOptions:
     def _core(self) -> _C.CommunicatorOptions:
         """Returns the options as the core takes them. Raises InvalidArgument for unknown names."""
         timeout = None if self.timeout is None else in_milliseconds(self.timeout)
-        return _C.CommunicatorOptions(
+        core = _C.CommunicatorOptions(
             algorithm=self.algorithm,
             timeout_ms=None if timeout is None else timeout // timedelta(milliseconds=1),
             integrity=self.integrity,
@@ -197,6 +206,8 @@ class CommunicatorOptions:
             parts=self.parts,
             planned=self.planned,
         )
+        core.max_channels = self.max_channels or 0
+        return core
 
 
 @dataclass(frozen=True)
@@ -379,6 +390,7 @@ class CommunicatorKeywords(_ProtocolKeywords, total=False):
     """The keywords of Communicator that cannot be positional."""
 
     fused: str
+    max_channels: int | None
     parts: int
     ranks_per_voter: RanksPerVoter
 
@@ -404,6 +416,7 @@ class TrainingKeywords(_ProtocolKeywords, VoteKeywords, total=False):
     algorithm: str
     timeout: Timeout
     fused: str
+    max_channels: int | None
     history: bool
     history_seed: int | None
     discard_non_finite: bool
@@ -465,6 +478,7 @@ _UNSUPPORTED: dict[type, dict[str, str]] = {
     },
     BackendKeywords: {
         "timeout": "is that of the process group: give it to init_process_group or new_group",
+        "max_channels": "is not an option of the backend: set BYZCCL_MAX_CHANNELS",
         "enforce": "needs reports, and the calls of a process group give none",
         "survive": "cannot apply: the inner backend needs all ranks",
         **dict.fromkeys(

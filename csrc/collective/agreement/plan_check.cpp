@@ -49,15 +49,15 @@ void PlanCheck::run_on_device(const LaunchedPlan& plan,
   CheckTable own = table_;
   if (has_summaries) own.memory = table_.sent = device_.allocate(row_bytes * ranks);
   on_device_->begin_check(plan, own, summarized ? &*summarized : nullptr);
-  const bool overtakes = everybody_.path().overlaps_sums;
-  if (!overtakes) everybody_.transport().await_device();
+  const bool overlaps = everybody_.path().overlaps_sums;
+  if (!overlaps) everybody_.transport().await_device();
   // Each rank has filled only its own row, so the sum is exact. NCCL can sum over a tree, whereas
   // its all-gather takes a step for every rank.
   everybody_.sum(
       {.x = own.memory.get(),
        .out = table_.memory.get(),
        .count = static_cast<std::int64_t>(row_bytes * ranks / sizeof(float)),
-       .overlap = overtakes ? PlainSum::Overlap::kEarlierSums : PlainSum::Overlap::kNothing});
+       .overlap = overlaps ? PlainSum::Overlap::kEarlierSums : PlainSum::Overlap::kNothing});
   on_device_->compare(plan, table_);
 }
 

@@ -7,6 +7,7 @@ namespace byzccl::nccl {
 
 void Link::poll() const {
   comm->poll();
+  if (interrupt) interrupt();
   if (streams->is_incomplete()) {
     throw PeerError(PeerError::kAny, false, "a rank has aborted, and left messages incomplete");
   }
@@ -38,7 +39,7 @@ void Batches::launch(Batch& batch) {
   const cuda::DeviceScope scope(link_->streams->device());
   const cudaStream_t stream = link_->streams->comm();
   link_->graph_staging->run(batch.messages, stream, [&](std::span<const Transfer> messages) {
-    link_->comm->launch(messages, stream, Clock::now() + link_->timeout);
+    link_->comm->launch(number_, messages, stream, Clock::now() + link_->timeout);
   });
   for (const HostCopy& host_copy : batch.host_copies) {
     cuda::check(cudaMemcpyAsync(host_copy.host, host_copy.device, host_copy.bytes,

@@ -5,10 +5,12 @@
 
 #include <chrono>
 #include <cstddef>
+#include <functional>
 #include <memory>
 #include <vector>
 
 #include "csrc/device/cuda/stream_pair.hpp"
+#include "csrc/transport/nccl/channels.hpp"
 #include "csrc/transport/nccl/comm.hpp"
 #include "csrc/transport/nccl/graph_staging.hpp"
 
@@ -21,12 +23,17 @@ struct Link {
   std::chrono::milliseconds timeout;            ///< for connecting to a peer
   std::unique_ptr<GraphStaging> graph_staging;  ///< outlives the communicator
   std::unique_ptr<Comm> comm;
-  /// The number in `comm` of the communicator for sums that overtake others; 0 if there is none.
-  int for_small_sums = 0;
+  ChannelLimits channels;
+  /// The number in `comm` of the communicator for device memory among all ranks. It is 0 unless
+  /// headers travel over NCCL too.
+  int of_all = 0;
+  /// It is set while the ranks connect, and throws if another rank has failed.
+  std::function<void()> interrupt;
   /// Successive communicators share it, so that one rank can replace its communicator alone.
   std::shared_ptr<FusedReducer> fused;
 
-  /// @throws PeerError as Comm::poll(), or if a kernel has found messages incomplete
+  /// @throws PeerError as Comm::poll() and `interrupt`, or if a kernel has found messages
+  /// incomplete
   void poll() const;
 };
 
@@ -47,7 +54,8 @@ struct Batch {
 
 class Batches {
  public:
-  explicit Batches(std::shared_ptr<Link> link) : link_(std::move(link)) {}
+  /// @param number  as Comm::split() returns it
+  Batches(std::shared_ptr<Link> link, int number) : link_(std::move(link)), number_(number) {}
 
   /// Opens a batch. Nothing is sent until end(). @throws InvalidArgument inside a batch
   void start();
@@ -61,6 +69,7 @@ class Batches {
   void launch(Batch& batch);
 
   const std::shared_ptr<Link> link_;
+  const int number_;
   std::shared_ptr<Batch> open_;
 };
 

@@ -5,7 +5,9 @@
 #include <deque>
 #include <thread>
 
+#include "csrc/faults/peer_errors.hpp"
 #include "csrc/scheduler/scheduler.hpp"
+#include "csrc/transport/nccl/channels.hpp"
 
 namespace byzccl::nccl {
 namespace {
@@ -57,15 +59,17 @@ PeerError aborted() { return {PeerError::kAny, false, "the transport was aborted
 /// @throws PeerError if the error comes from another rank or the network; otherwise NcclError
 void check_remote(ncclResult_t result, const char* call, ncclComm_t comm) {
   if (result == ncclRemoteError || result == ncclSystemError) {
-    throw PeerError(PeerError::kAny, false, describe(result, call, comm));
+    throw collective::NetworkError(describe(result, call, comm));
   }
   check(result, call, comm);
 }
 
 /// The configuration of byzccl's communicators, whose calls return without waiting for peers.
-ncclConfig_t non_blocking() {
+ncclConfig_t non_blocking(int channels) {
   ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
   config.blocking = 0;
+  // It also limits the channels of NVLS and of ncclSend (NCCL 2.28.9, nvls.cc and paths.cc).
+  if (channels < kAllChannels) config.maxCTAs = channels;
   return config;
 }
 
@@ -93,7 +97,7 @@ void await(ncclComm_t comm, const char* call, const Comm::Patience& patience) {
   while (true) {
     check(ncclCommGetAsyncError(comm, &state), "ncclCommGetAsyncError", comm);
     if (state == ncclRemoteError) {
-      throw PeerError(PeerError::kAny, false, describe(state, call, comm));
+      throw collective::NetworkError(describe(state, call, comm));
     }
     if (state != ncclInProgress) return check(state, call, comm);
     if (Clock::now() > patience.deadline) throw late(call, PeerError::kAny);
@@ -102,11 +106,11 @@ void await(ncclComm_t comm, const char* call, const Comm::Patience& patience) {
   }
 }
 
-Comm::Comm(const ncclUniqueId& id, int rank, int size, std::shared_ptr<Ending> ending,
+Comm::Comm(const ncclUniqueId& id, int rank, int size, int channels, std::shared_ptr<Ending> ending,
            const Patience& patience)
     : ending_(std::move(ending)) {
   const cuda::BesideCaptures beside;
-  ncclConfig_t config = non_blocking();
+  ncclConfig_t config = non_blocking(channels);
   ncclComm_t& comm = comms_.emplace_back(nullptr);
   try {
     check(ncclCommInitRankConfig(&comm, size, id, rank, &config), "ncclCommInitRankConfig");
@@ -141,11 +145,12 @@ bool Comm::finalize() noexcept {
   });
 }
 
-void Comm::launch(std::span<const Transfer> messages, cudaStream_t stream, Deadline deadline) {
+void Comm::launch(int number, std::span<const Transfer> messages, cudaStream_t stream,
+                  Deadline deadline) {
   {
     const std::lock_guard lock(mutex_);
     if (comms_.empty()) throw aborted();
-    const ncclComm_t comm = comms_.front();
+    const ncclComm_t comm = comms_[number];
     check(ncclGroupStart(), "ncclGroupStart");
     ncclResult_t posted = ncclSuccess;
     for (const Transfer& message : messages) {
@@ -161,10 +166,9 @@ void Comm::launch(std::span<const Transfer> messages, cudaStream_t stream, Deadl
 }
 
 /// The parent is in progress until the new communicator exists, and its abort ends the split.
-int Comm::split(int color, int key, Deadline deadline, int max_ctas) {
+int Comm::split(int color, int key, int channels, Deadline deadline) {
   const cuda::BesideCaptures beside;
-  ncclConfig_t config = non_blocking();
-  config.maxCTAs = max_ctas;
+  ncclConfig_t config = non_blocking(channels);
   ncclComm_t& part = lasting_place();
   const auto enqueue = [&](ncclComm_t parent) {
     return ncclCommSplit(parent, color, key, &part, &config);
@@ -242,7 +246,7 @@ ncclResult_t Comm::state() {
     if (state == ncclInProgress) {
       of_all = state;
     } else {
-      check_remote(state, "a message", comm);
+      check_remote(state, "a message of NCCL", comm);
     }
   }
   return of_all;

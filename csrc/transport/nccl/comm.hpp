@@ -41,8 +41,9 @@ class Comm {
 
   /// Ranks 0 to size - 1 join with the same id, each on its current device. `ending` tears the
   /// communicator down if it is aborted.
+  /// @param channels  as in ChannelLimits
   /// @throws NcclError, or PeerError if not all have joined by the deadline
-  Comm(const ncclUniqueId& id, int rank, int size, std::shared_ptr<Ending> ending,
+  Comm(const ncclUniqueId& id, int rank, int size, int channels, std::shared_ptr<Ending> ending,
        const Patience& patience);
   /// Completes the enqueued work if the peers take part soon enough, and aborts it otherwise. It
   /// does not depend on the peers' destructors.
@@ -52,12 +53,12 @@ class Comm {
 
   /// Puts the messages on the stream as one group; they start together.
   /// @throws NcclError, or PeerError if a peer is not reached by the deadline
-  void launch(std::span<const Transfer> messages, cudaStream_t stream, Deadline deadline);
-  /// Splits off a communicator for the ranks with the same color, and returns its number for sum()
-  /// and all_gather(). That of all ranks is 0.
-  /// @param max_ctas  limits its thread blocks, and so its channels and their memory
+  void launch(int number, std::span<const Transfer> messages, cudaStream_t stream,
+              Deadline deadline);
+  /// Splits off a communicator for the ranks with the same color, and returns its number for the
+  /// other calls. That of the constructor's communicator is 0.
   /// @throws as launch()
-  int split(int color, int key, Deadline deadline, int max_ctas = NCCL_CONFIG_UNDEF_INT);
+  int split(int color, int key, int channels, Deadline deadline);
   /// Puts ncclAllReduce or ncclReduceScatter on the stream. @throws as launch()
   void sum(int number, const PlainSum& sum, cudaStream_t stream, Deadline deadline);
   /// Puts ncclAllGather on the stream. @throws as launch()

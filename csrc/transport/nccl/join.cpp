@@ -17,6 +17,8 @@
 #include <span>
 #include <string_view>
 #include "csrc/faults/failure_poller.hpp"
+#include "csrc/faults/peer_errors.hpp"
+#include "csrc/faults/report_reader.hpp"
 #include "csrc/path/resolve.hpp"
 #include "csrc/transport/nccl/all_to_all.hpp"
 #include "csrc/transport/nccl/nccl_transport.hpp"
@@ -37,25 +39,32 @@ ncclUniqueId to_nccl(const UniqueId& id) {
   return result;
 }
 
-/// Sends `own` to every peer that can be reached, and returns the id of the lowest rank among them
-/// and this one. @throws PeerError that names a rank that is missing
-UniqueId exchange_ids(Transport& control, const UniqueId& own, Deadline deadline) {
-  const std::vector<UniqueId> ids = nccl::all_gather(control, std::span(&own, 1), deadline);
+struct Greeting {
+  UniqueId id;
+  nccl::ChannelLimits channels;
+};
+
+/// Sends `own` to every peer that can be reached. Returns the id of the lowest rank among them and
+/// this one, and the lowest limits. @throws PeerError that names a rank that is missing
+Greeting exchange_greetings(Transport& control, const Greeting& own, Deadline deadline) {
+  const std::vector<Greeting> all = nccl::all_gather(control, std::span(&own, 1), deadline);
   int lowest = 0;
   while (lowest != control.rank() && !control.reaches(lowest)) ++lowest;
-  return ids[lowest];
+  Greeting common{all[lowest].id, own.channels};
+  for (const Greeting& greeting : all) common.channels.lower_to(greeting.channels);
+  return common;
 }
 
 /// Every rank announces itself to its peers and learns the id of rank 0. This identifies a missing
-/// rank, which NCCL would not do. With `ranks_per_voter`, no rank reaches all others, so the id
-/// takes two hops.
-UniqueId greet(Transport& control, const UniqueId& own, Deadline deadline) {
-  const UniqueId id = exchange_ids(control, own, deadline);
+/// rank, which NCCL would not do. With `ranks_per_voter`, no rank reaches all others, so the
+/// greeting takes two hops.
+Greeting greet(Transport& control, const Greeting& own, Deadline deadline) {
+  const Greeting common = exchange_greetings(control, own, deadline);
   for (int peer = 0; peer < control.size(); ++peer) {
     if (peer != control.rank() && !control.reaches(peer))
-      return exchange_ids(control, id, deadline);
+      return exchange_greetings(control, common, deadline);
   }
-  return id;
+  return common;
 }
 
 /// The longest time that an aborting rank waits for the device to release its buffers.
@@ -83,13 +92,8 @@ Path path_of(const CommunicatorOptions& options, int ranks) {
   }
 }
 
-/// Whether a communicator on this path sends point-to-point messages between the two ranks. Only
-/// checked messages are sent where NCCL has a collective, and a ring sends only repairs that way.
-bool exchanges_payload(int rank, int peer, const Path& path) {
-  const int stride = path.ranks_per_vector();
-  if (rank / stride == peer / stride) return path.is_checked();
-  if (path.algorithm == Algorithm::kSketched && !path.is_checked()) return false;
-  return path.algorithm != Algorithm::kRing && std::abs(rank - peer) % stride == 0;
+nccl::ChannelLimits channels_for(const CommunicatorOptions& options, int ranks) {
+  return nccl::channel_limits(path_of(options, ranks), options);
 }
 
 bool wants_self_test(const Transport& control, const Path& path) {
@@ -114,7 +118,7 @@ void await_streams(Link& link) {
   cuda::Event done;
   done.record(link.streams->comm());
   for (const Deadline deadline = Clock::now() + link.timeout; !done.reached();) {
-    link.comm->poll();
+    link.poll();
     if (Clock::now() > deadline) {
       throw PeerError(PeerError::kAny, true, "some rank did not connect in time");
     }
@@ -146,21 +150,17 @@ void connect(Link& link, const std::vector<int>& peers) {
       messages.push_back({false, peers[i], bytes + 1 + i, 1});
       messages.push_back({true, peers[i], bytes, 1});
     }
-    link.comm->launch(messages, link.streams->comm(), Clock::now() + link.timeout);
+    link.comm->launch(link.of_all, messages, link.streams->comm(), Clock::now() + link.timeout);
   });
 }
 
 /// The collectives of NCCL that a communicator will use.
 struct CollectiveUse {
   int ranks_per_vector = 1;
-  bool across_vectors = false;  ///< Path::splits_transport
+  bool across_vectors = false;  ///< The ranks that hold the same part use collectives.
   bool large_sums = false;
-  bool overtaking_sums = false;
 
-  int key() const {
-    return 8 * ranks_per_vector + (across_vectors ? 4 : 0) + (large_sums ? 2 : 0) +
-           (overtaking_sums ? 1 : 0);
-  }
+  int key() const { return 4 * ranks_per_vector + (across_vectors ? 2 : 0) + (large_sums ? 1 : 0); }
 };
 
 /// All ranks get the same answer, also if their hosts are not all connected: the keys are equal
@@ -174,16 +174,13 @@ bool is_same_on_all_ranks(Link& link, int ranks, double key) {
       cuda::synchronize(stream);
     };
     copy(sums, moments.data(), cudaMemcpyHostToDevice);
-    link.comm->sum(0, {sums, sums, 2, DType::kFloat64}, stream, Clock::now() + link.timeout);
+    link.comm->sum(link.of_all, {sums, sums, 2, DType::kFloat64}, stream,
+                   Clock::now() + link.timeout);
     await_streams(link);  // The copy would wait without a timeout.
     copy(moments.data(), sums, cudaMemcpyDeviceToHost);
   });
   return moments[0] == ranks * key && moments[1] == ranks * key * key;
 }
-
-/// The communicator for small sums has one channel for each NIC of a node of eight GPUs. It leaves
-/// room on the device for the sum that runs at the same time, without which the two could deadlock.
-constexpr int kSmallSumCtas = 8;
 
 /// NCCL allocates the buffers of an algorithm when it first chooses it: usually a ring for an
 /// all-gather or a reduce-scatter, a tree for a small sum, and the switches for a large one.
@@ -192,11 +189,10 @@ void connect_collectives(Transport& transport, Link& link, const CollectiveUse& 
   constexpr std::size_t kRowBytes = 8192;  // about one summary
   const int rank = transport.rank();
   const int size = transport.size();
-  const auto sum = [&](Collectives& group, std::size_t bytes, PlainSum::Overlap overlap) {
+  const auto sum = [&](Collectives& group, std::size_t bytes) {
     const auto count = static_cast<std::int64_t>(bytes / sizeof(float));
-    run_with_memory(link, bytes, [&](std::byte* x) {
-      group.sum({.x = x, .out = x, .count = count, .overlap = overlap});
-    });
+    run_with_memory(link, bytes,
+                    [&](std::byte* x) { group.sum({.x = x, .out = x, .count = count}); });
   };
   // The arguments are those of the subgroups in csrc/communicator/group.hpp.
   const auto connect_subgroup = [&](int first, int stride, int ranks, bool has_large_sums) {
@@ -205,16 +201,13 @@ void connect_collectives(Transport& transport, Link& link, const CollectiveUse& 
     Collectives& group = part ? *part : transport;
     run_with_memory(link, ranks * kRowBytes,
                     [&](std::byte* table) { group.all_gather(table, kRowBytes); });
-    if (has_large_sums) sum(group, nccl::warm_up_bytes(), PlainSum::Overlap::kNothing);
+    if (has_large_sums) sum(group, nccl::warm_up_bytes());
   };
   const int members = use.ranks_per_vector;
   connect_subgroup(rank - rank % members, 1, members, false);
   if (!use.across_vectors) return;
   connect_subgroup(rank % members, members, size / members, use.large_sums);
-  if (use.overtaking_sums) {
-    link.for_small_sums = link.comm->split(0, rank, Clock::now() + link.timeout, kSmallSumCtas);
-  }
-  if (members == 1) sum(transport, size * kRowBytes, PlainSum::Overlap::kEarlierSums);
+  if (members == 1) sum(transport, size * kRowBytes);
 }
 
 void warn_if_blocking(const Path& path) {
@@ -223,6 +216,10 @@ void warn_if_blocking(const Path& path) {
   path.warn(
       "[blocking-nccl] NCCL_COMM_BLOCKING=1 makes NCCL's calls block, so byzccl's timeout does "
       "not apply to them, and a lost rank can hang the others: unset it");
+}
+
+void announce_cannot_join(Transport& control, const std::exception& error) {
+  announce_failure(control, concat("it cannot join the NCCL group: ", error.what()));
 }
 
 /// Runs the self-test of the fused kernels if the options of all ranks allow fusing, and connects
@@ -240,7 +237,7 @@ void warm_up(Transport& transport, Link& link, const CommunicatorOptions& option
     std::vector<std::byte> own(static_cast<std::size_t>(size),
                                wants_self_test(control, path) ? kWantsSelfTest : std::byte{});
     for (int peer = 0; peer < size; ++peer) {
-      if (peer != rank && control.reaches(peer) && exchanges_payload(rank, peer, path)) {
+      if (peer != rank && control.reaches(peer) && nccl::exchanges_payload(rank, peer, path)) {
         own[peer] |= kWantsConnection;
       }
     }
@@ -255,25 +252,36 @@ void warm_up(Transport& transport, Link& link, const CommunicatorOptions& option
     }
     if (all_want_test) run_self_test(control, link, path);
     if (!peers.empty()) connect(link, peers);
-    const bool sums = path.algorithm == Algorithm::kSketched && !options.expects_reduce_scatter;
-    const CollectiveUse use{path.ranks_per_vector(), path.splits_transport, sums,
-                            sums && path.overlaps_sums};
+    const bool sums = nccl::has_large_sums(path, options);
+    const CollectiveUse use{path.ranks_per_vector(),
+                            path.splits_transport || path.relays_agreed_buckets, sums};
     if (size > 1 && is_same_on_all_ranks(link, size, use.key())) {
       connect_collectives(transport, link, use);
     }
-  } catch (...) {
+  } catch (const PeerError&) {
+    transport.abort();
+    throw;
+  } catch (const std::exception& error) {
+    announce_cannot_join(control, error);  // The abort may take longer than the others wait.
     transport.abort();
     throw;
   }
 }
 
-/// Creates the transport over a link whose communicator has just been made, and warms it up.
+/// Makes all waits on the link call `interrupt`, which may be null.
+void interrupt_by(Link& link, const std::function<void()>& interrupt) {
+  link.interrupt = interrupt;
+  link.comm->interrupt_by(interrupt);
+}
+
+/// Creates the transport over a link whose communicators have just been made, and warms it up.
 std::shared_ptr<Transport> open_transport(const std::shared_ptr<Link>& link,
                                           std::shared_ptr<Transport> control,
                                           const CommunicatorOptions& options) {
   auto transport = nccl::make_transport(link, std::move(control));
   cuda::load_kernels();
   warm_up(*transport, *link, options);
+  interrupt_by(*link, nullptr);
   return transport;
 }
 
@@ -282,10 +290,13 @@ std::shared_ptr<Transport> join_by_id(const std::shared_ptr<Transport>& control,
                                       milliseconds timeout, const CommunicatorOptions& options,
                                       const Comm::Patience& patience) {
   const std::shared_ptr<Link> link = make_link(timeout);
-  const UniqueId own = control->rank() == 0 ? unique_id() : UniqueId{};
-  const UniqueId id = greet(*control, own, patience.deadline);
-  link->comm =
-      std::make_unique<Comm>(to_nccl(id), control->rank(), control->size(), link->ending, patience);
+  const Greeting own{control->rank() == 0 ? unique_id() : UniqueId{},
+                     channels_for(options, control->size())};
+  const Greeting common = greet(*control, own, patience.deadline);
+  link->channels = common.channels;
+  link->comm = std::make_unique<Comm>(to_nccl(common.id), control->rank(), control->size(),
+                                      common.channels.of_all, link->ending, patience);
+  interrupt_by(*link, patience.interrupt);
   return open_transport(link, control, options);
 }
 
@@ -300,16 +311,30 @@ std::shared_ptr<Transport> join_over(Transport& control, milliseconds timeout, c
     return join({Clock::now() + timeout, [&] { poller.poll(control); }});
   } catch (const PeerError& error) {
     control.abort();
+    using Kind = collective::FaultReport::Kind;
+    collective::FaultReport seen{error.timed_out() ? Kind::kTimedOut : Kind::kGone, {}, {}, true};
+    collective::note_cause(error, seen);
     const TransportError verdict =
-        agree_on_failure(control, {}, timeout,
-                         concat("no NCCL group of ", control.size(), " ranks: ", error.what()));
+        collective::judge(control, {seen}, timeout,
+                          concat("no NCCL group of ", control.size(), " ranks: ", error.what()));
     control.stay_for_others(verdict.suspects());
     throw TransportError(verdict);
   } catch (const std::exception& error) {
-    announce_failure(control, concat("it cannot join the NCCL group: ", error.what()));
+    announce_cannot_join(control, error);
     control.abort();
     control.stay_for_others({control.rank()});
     throw;
+  }
+}
+
+/// The store over TCP ends with rank 0, which hosts it. No verdict can then be written, but each
+/// rank's copy of the store still has the reason why that rank gave up.
+void throw_if_host_gave_up(Transport& control) {
+  if (!collective::somebody_failed(control)) return;
+  const auto report = collective::parse_fault_report(
+      control.store().get(collective::fault_report_key(0)).value_or(""), control.size());
+  if (report && report->kind == collective::FaultReport::Kind::kGaveUp) {
+    throw TransportError("rank 0 gave up: " + report->detail, {0});
   }
 }
 
@@ -366,12 +391,26 @@ std::shared_ptr<Transport> nccl_transport(const UniqueId& id, int rank, int size
                                           const CommunicatorOptions& options) {
   BYZCCL_CHECK(size >= 1 && rank >= 0 && rank < size, "no rank ", rank, " of ", size);
   const std::shared_ptr<Link> link = make_link(timeout);
+  std::shared_ptr<Transport> control;
   try {
-    link->comm = std::make_unique<Comm>(to_nccl(id), rank, size, link->ending,
-                                        Comm::Patience{Clock::now() + timeout});
-    return open_transport(link, nccl::staged_control(link, rank, size), options);
+    // Headers connect all pairs of ranks, so they get a communicator with few channels.
+    link->comm = std::make_unique<Comm>(to_nccl(id), rank, size, nccl::channels_of_small_parent(),
+                                        link->ending, Comm::Patience{Clock::now() + timeout});
+    control = nccl::staged_control(link, rank, size);
   } catch (const PeerError& error) {
     throw TransportError(concat("no NCCL group of ", size, " ranks: ", error.what()));
+  }
+  const Join join = [&](const Comm::Patience& patience) {
+    interrupt_by(*link, patience.interrupt);
+    link->channels = greet(*control, {id, channels_for(options, size)}, patience.deadline).channels;
+    link->of_all = link->comm->split(0, rank, link->channels.of_all, patience.deadline);
+    return open_transport(link, control, options);
+  };
+  try {
+    return join_over(*control, timeout, join);
+  } catch (const TransportError&) {
+    throw_if_host_gave_up(*control);
+    throw;
   }
 }
 

@@ -74,20 +74,15 @@ class NcclCollectives final : public Collectives {
     const cuda::DeviceScope scope(streams.device());
     const Transfer buffers[] = {{.sends = true, .data = const_cast<void*>(x), .bytes = x_bytes},
                                 {.data = out, .bytes = out_bytes}};
-    const auto launch_on = [&](cudaStream_t stream) {
-      link_->graph_staging->run(buffers, stream, [&](std::span<const Transfer> staged) {
-        launch(staged[0].data, staged[1].data, stream, Clock::now() + link_->timeout);
-      });
-    };
-    if (overlap == Overlap::kEarlierSums) {
-      if (streams.was_captured()) streams.await_sums();  // Graphs share one staging block.
-      return launch_on(streams.compute());
-    }
+    // The sum overtakes nothing, since that would need a second communicator and its memory.
+    if (overlap == Overlap::kEarlierSums) streams.comm_after_compute();
     // The device stays at most one sum ahead, so that its progress shows that the sums move.
     if (overlap == Overlap::kLaterWork) streams.await_sums();
     streams.begin_sum();
-    launch_on(streams.comm());
-    if (overlap == Overlap::kNothing) streams.await_sums();
+    link_->graph_staging->run(buffers, streams.comm(), [&](std::span<const Transfer> staged) {
+      launch(staged[0].data, staged[1].data, streams.comm(), Clock::now() + link_->timeout);
+    });
+    if (overlap != Overlap::kLaterWork) streams.await_sums();
   }
 
   const std::shared_ptr<Link> link_;
@@ -101,8 +96,8 @@ class NcclTransport final : public Transport {
   NcclTransport(std::shared_ptr<Link> link, std::shared_ptr<Transport> control)
       : link_(std::move(link)),
         control_(std::move(control)),
-        batches_(link_),
-        of_all_(link_, 0, control_->rank(), control_->size()) {
+        batches_(link_, link_->of_all),
+        of_all_(link_, link_->of_all, control_->rank(), control_->size()) {
     link_->fused = cuda::make_fused(rank(), size(), link_->timeout, link_->streams);
     link_->streams->set_fused(link_->fused);
   }
@@ -119,17 +114,7 @@ class NcclTransport final : public Transport {
   void end_batch() override { batches_.end(); }
 
   bool has_sum() const override { return true; }
-  /// NCCL runs the calls of one communicator in order, so sums that overtake others need their own.
-  void sum(const PlainSum& sum) override {
-    if (sum.overlap != Overlap::kEarlierSums) return of_all_.sum(sum);
-    if (link_->for_small_sums != 0) {
-      return NcclCollectives(link_, link_->for_small_sums, rank(), size()).sum(sum);
-    }
-    PlainSum in_order = sum;
-    in_order.overlap = Overlap::kNothing;
-    await_device();
-    of_all_.sum(in_order);
-  }
+  void sum(const PlainSum& sum) override { of_all_.sum(sum); }
   void all_gather(void* table, std::size_t row_bytes) override {
     of_all_.all_gather(table, row_bytes);
   }
@@ -137,7 +122,9 @@ class NcclTransport final : public Transport {
     std::shared_ptr<Collectives>& known = splits_[{stride, size}];
     if (known) return known;
     const cuda::DeviceScope scope(link_->streams->device());
-    const int number = link_->comm->split(first, rank(), Clock::now() + link_->timeout);
+    const int channels =
+        stride == 1 ? link_->channels.within_vector : link_->channels.across_vectors;
+    const int number = link_->comm->split(first, rank(), channels, Clock::now() + link_->timeout);
     known = std::make_shared<NcclCollectives>(link_, number, (rank() - first) / stride, size);
     return known;
   }

@@ -16,6 +16,7 @@
 #include <string_view>
 #include "csrc/device/cuda/host_words.hpp"
 #include "csrc/faults/faults.hpp"
+#include "csrc/faults/peer_errors.hpp"
 #include "csrc/faults/store_text.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 #include "csrc/transport/endpoint.hpp"
@@ -193,7 +194,7 @@ class StagedControl final : public Transport {
   StagedControl(std::shared_ptr<Link> link, int rank, int size)
       : link_(std::move(link)),
         staging_(std::make_shared<Staging>(link_->streams)),
-        batches_(link_),
+        batches_(link_, 0),
         rank_(rank),
         size_(size) {
     link_->ending->keep(staging_);
@@ -230,7 +231,7 @@ class StagedControl final : public Transport {
   void throw_if_failed() {
     if (!has_failed()) return;
     throw_if_blamed();
-    throw PeerError(PeerError::kAny, true, "another rank has given up");
+    throw collective::InterruptedError();
   }
 
   std::unique_ptr<Work> post(const Transfer& message) {

@@ -10,8 +10,8 @@
 
 namespace byzccl::nccl {
 
-/// A transport for host memory, staged through the communicator of `link` and ordered after the
-/// messages in flight there. Waiting blocks the host until the deadline at most. All ranks must
+/// A transport for host memory, staged through communicator 0 of `link` and ordered after the
+/// messages on its stream. Waiting blocks the host until the deadline at most. All ranks must
 /// call this function, because it sets up their store.
 std::shared_ptr<Transport> staged_control(std::shared_ptr<Link> link, int rank, int size);
 

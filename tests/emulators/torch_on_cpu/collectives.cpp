@@ -144,6 +144,7 @@ ncclResult_t add_to_group(const Message& message, ncclComm_t comm, cudaStream_t 
   if (group.comm != nullptr && (group.comm != comm || group.stream != stream))
     return refuse("the emulator lacks groups of two communicators or streams");
   ncclGroupStart();
+  comm->peers.insert(message.peer);
   group.comm = comm;
   group.stream = stream;
   group.messages.push_back(message);

@@ -1,14 +1,19 @@
 // SPDX-License-Identifier: MIT
-// The calls of nccl.h that create and end communicators among processes.
+// The calls of nccl.h that create and end communicators among processes, and the functions by
+// which tests inspect and break them.
 
 #include "torch_on_cpu/communicator.hpp"
 
+#include <atomic>
 #include <cstdio>
 #include <cstdlib>
+#include <mutex>
 #include <random>
 #include <string>
+#include <string_view>
 #include <thread>
 #include <utility>
+#include <vector>
 
 #include "cuda_on_cpu/capture.hpp"
 
@@ -27,7 +32,54 @@ bool is_blocking(const ncclConfig_t* config, bool otherwise) {
   return is_set ? config->blocking != 0 : otherwise;
 }
 
+/// Tests see only the non-blocking communicators, which are byzccl's and not torch's.
+struct NonBlocking {
+  std::mutex mutex;
+  std::vector<ncclComm_t> open;
+  std::atomic<bool> report_lost_peers = false;
+  std::atomic<bool> lack_memory = false;
+};
+
+NonBlocking& non_blocking() {
+  static auto& all = *new NonBlocking;  // An abort may end after main().
+  return all;
+}
+
+ncclComm_t create(std::shared_ptr<Mesh> mesh, const ncclConfig_t* config, bool blocks_by_default) {
+  auto* const comm = new ncclComm{std::move(mesh), is_blocking(config, blocks_by_default)};
+  if (comm->blocking) return comm;
+  if (config != nullptr && config->maxCTAs > 0) comm->max_ctas = config->maxCTAs;
+  const std::lock_guard lock(non_blocking().mutex);
+  return non_blocking().open.emplace_back(comm);
+}
+
 }  // namespace
+
+/// From now on, a closed connection is an ncclRemoteError, as over sockets. Otherwise the call
+/// waits, as over NVLink.
+extern "C" void torch_on_cpu_report_lost_peers() { non_blocking().report_lost_peers = true; }
+
+/// From now on, a communicator fails when it needs the buffers of a collective.
+extern "C" void torch_on_cpu_exhaust_memory() { non_blocking().lack_memory = true; }
+
+/// Closes the connection to `peer` in the newest communicator.
+extern "C" void torch_on_cpu_cut_connection(int peer) {
+  const std::lock_guard lock(non_blocking().mutex);
+  non_blocking().open.back()->mesh->cut(peer);
+}
+
+/// Returns a line for each communicator, which must be idle: its maxCTAs, the number of its peers
+/// in sends and receives, and whether it has run a collective.
+extern "C" const char* torch_on_cpu_communicators() {
+  thread_local std::string text;
+  text.clear();
+  const std::lock_guard lock(non_blocking().mutex);
+  for (const ncclComm* const comm : non_blocking().open) {
+    text += std::to_string(comm->max_ctas) + " " + std::to_string(comm->peers.size()) +
+            (comm->has_collectives ? " 1\n" : " 0\n");
+  }
+  return text.c_str();
+}
 
 ncclResult_t torch_on_cpu::refuse(const char* why) {
   std::fprintf(stderr, "torch_on_cpu: NCCL: %s\n", why);
@@ -35,13 +87,20 @@ ncclResult_t torch_on_cpu::refuse(const char* why) {
 }
 
 ncclResult_t ncclComm::state() const {
+  if (!blocking) {
+    if (non_blocking().lack_memory && has_collectives) return ncclUnhandledCudaError;
+    if (non_blocking().report_lost_peers && mesh->lost_peer() >= 0) return ncclRemoteError;
+  }
   const bool is_ready = mesh->is_connected() && (!last_part || last_part->is_connected());
   return is_ready ? ncclSuccess : ncclInProgress;
 }
 
 ncclResult_t ncclComm::launch(const char* call, cudaStream_t stream,
                               std::function<void(Mesh&)> work) {
-  if (state() != ncclSuccess) return torch_on_cpu::refuse("the communicator is still connecting");
+  has_collectives = has_collectives || !std::string_view(call).starts_with("ncclSend");
+  const ncclResult_t now = state();
+  if (now == ncclInProgress) return torch_on_cpu::refuse("the communicator is still connecting");
+  if (now != ncclSuccess) return now;
   cuda_on_cpu::note(call);
   std::shared_future<void> earlier;
   // Its destruction releases the next call, also if a failed stream has skipped this one.
@@ -63,10 +122,18 @@ ncclResult_t ncclGetVersion(int* version) {
 }
 
 const char* ncclGetErrorString(ncclResult_t result) {
+  if (result == ncclRemoteError) return "remote error";
+  if (result == ncclUnhandledCudaError) return "CUDA error";
   return result == ncclSuccess ? "no error" : "the emulator has printed the reason";
 }
 
-const char* ncclGetLastError(ncclComm_t /*comm*/) { return ""; }
+const char* ncclGetLastError(ncclComm_t comm) {
+  if (non_blocking().lack_memory) return "out of memory";
+  if (comm == nullptr || comm->state() != ncclRemoteError) return "";
+  thread_local std::string text;
+  text = "connection closed by peer-" + std::to_string(comm->mesh->lost_peer());
+  return text.c_str();
+}
 
 ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
   std::random_device random;
@@ -77,7 +144,7 @@ ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
 
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank,
                                     ncclConfig_t* config) {
-  *comm = new ncclComm{std::make_shared<Mesh>(id.internal), is_blocking(config, true)};
+  *comm = create(std::make_shared<Mesh>(id.internal), config, true);
   return connect((*comm)->mesh, {.rank = rank}, size, (*comm)->blocking);
 }
 
@@ -92,9 +159,7 @@ ncclResult_t ncclCommSplit(ncclComm_t comm, int color, int key, ncclComm_t* part
   const Mesh& parent = *comm->mesh;
   const std::string name = parent.name() + "." + std::to_string(comm->splits++);
   comm->last_part = std::make_shared<Mesh>(name);
-  *part = color == NCCL_SPLIT_NOCOLOR
-              ? nullptr
-              : new ncclComm{comm->last_part, is_blocking(config, comm->blocking)};
+  *part = color == NCCL_SPLIT_NOCOLOR ? nullptr : create(comm->last_part, config, comm->blocking);
   return connect(comm->last_part, {parent.rank(), color, key}, parent.size(), comm->blocking);
 }
 
@@ -102,6 +167,10 @@ ncclResult_t ncclCommFinalize(ncclComm_t /*comm*/) { return ncclSuccess; }
 
 /// Calls that are still enqueued keep the connections.
 ncclResult_t ncclCommDestroy(ncclComm_t comm) {
+  {
+    const std::lock_guard lock(non_blocking().mutex);
+    std::erase(non_blocking().open, comm);
+  }
   delete comm;
   return ncclSuccess;
 }

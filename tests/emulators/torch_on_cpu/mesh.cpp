@@ -105,13 +105,14 @@ class Lane {
 /// The key is the socket and whether the lane sends.
 using Lanes = std::map<std::pair<int, bool>, Lane>;
 
-void run(Lanes lanes, const std::atomic<bool>& is_aborted) {
+void run(Lanes lanes, const std::atomic<bool>& is_aborted, std::atomic<int>& closed_socket) {
   while (!is_aborted) {
     std::vector<pollfd> awaited;
     bool is_done = true;
     for (auto& [key, lane] : lanes) {
       const auto [socket, sends] = key;
       lane.advance(socket);
+      if (lane.has_lost_peer() && closed_socket < 0) closed_socket = socket;
       if (lane.is_done()) continue;
       is_done = false;
       const short event = sends ? POLLOUT : POLLIN;
@@ -173,7 +174,7 @@ void Mesh::connect(const Member& own, int size) {
     greetings[{socket, false}].add({false, peer, &heard, sizeof heard});
   }
   close(listener);
-  run(std::move(greetings), is_aborted_);
+  run(std::move(greetings), is_aborted_, closed_socket_);
 
   std::ranges::sort(met, {},
                     [](const auto& one) { return std::tie(one.first.key, one.first.rank); });
@@ -192,7 +193,15 @@ void Mesh::move(const std::vector<Message>& messages) {
     const Link& link = links_.at(static_cast<std::size_t>(message.peer));
     lanes[{message.sends ? link.out : link.in, message.sends}].add(message);
   }
-  run(std::move(lanes), is_aborted_);
+  run(std::move(lanes), is_aborted_, closed_socket_);
+}
+
+void Mesh::cut(int peer) const { shutdown(links_.at(peer).out, SHUT_RDWR); }
+
+int Mesh::lost_peer() const {
+  if (!is_connected_) return -1;
+  const auto found = std::ranges::find(links_, closed_socket_.load(), &Link::out);
+  return found == links_.end() ? -1 : static_cast<int>(found - links_.begin());
 }
 
 void Mesh::abort() {

@@ -50,6 +50,11 @@ class Mesh {
   /// @throws std::runtime_error if a send and its receive differ in size
   void move(const std::vector<Message>& messages);
 
+  /// Closes the connection to a live peer, in both directions.
+  void cut(int peer) const;
+  /// A peer whose connection a move has found closed, or -1.
+  int lost_peer() const;
+
   /// Ends the current and all later moves, and returns once no buffer is in use. As in NCCL, the
   /// sends of those moves may still complete their receives, which then keep their old contents.
   void abort();
@@ -70,6 +75,7 @@ class Mesh {
   std::mutex moving_;
   std::atomic<bool> is_connected_ = false;
   std::atomic<bool> is_aborted_ = false;
+  std::atomic<int> closed_socket_ = -1;
 };
 
 }  // namespace torch_on_cpu

@@ -34,6 +34,7 @@ OF_TRAINING = {
     "enforce",
     "against",
     "fused",
+    "max_channels",
     "history",
     "history_seed",
     "discard_non_finite",

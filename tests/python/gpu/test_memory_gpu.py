@@ -1,17 +1,21 @@
 # SPDX-License-Identifier: MIT
 """How much device memory a training step takes, and when."""
 
+import ctypes
 import os
+from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 
 import pytest
 import torch
 import torch.distributed as dist
-from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
+from benchmarks.scaling.memory import NcclCommunicator, communicators, mebibytes
 from bucket_cost import traced
 from gpu import NEEDS_EMULATOR, NEEDS_NCCL, check_path, held_stream, on_gpus, sized, use_path
 from shards import batch, net, sharded
@@ -153,4 +157,62 @@ def test_nccl_is_set_up_before_the_first_backward_pass():
             splits(sharded()),
         )
 
-    assert on_gpus(4, body, nccl=True) == [((1, 3, 1), (2, 2, 2), (0, 2, 1))] * 4
+    assert on_gpus(4, body, nccl=True) == [((0, 3, 1), (2, 2, 2), (0, 2, 1))] * 4
+
+
+def opened() -> list[NcclCommunicator]:
+    """Returns byzccl's communicators. The emulator does not know which sums NVLS would get."""
+    torch.cuda.synchronize()
+    listing = ctypes.CDLL(None).torch_on_cpu_communicators
+    listing.restype = ctypes.c_char_p
+    return [NcclCommunicator(*map(int, line.split())) for line in listing().splitlines()]
+
+
+@NEEDS_EMULATOR
+@pytest.mark.parametrize(
+    ("setting", "options", "most"),
+    [
+        ("faults, DDP", {"against": "faults", "verify_every": 2}, 582),
+        ("faults, DDP", {"against": "faults", "max_channels": 4}, 150),
+        ("faults, FSDP2", {"against": "faults", "verify_every": 2}, 518),
+        ("faults, HSDP", {"against": "faults", "verify_every": 2}, 634),
+        ("attackers, or `sharded`", {"against": "attackers"}, 1670),
+        ("`ring`", {"rule": "median", "algorithm": "ring", "fused": "never"}, 518),
+    ],
+)
+def test_a_recipe_opens_the_communicators_that_the_model_prices(setting, options, most):
+    n, limit = 6 if "HSDP" in setting else N, options.get("max_channels", 0)
+
+    def body(rank):
+        model = net()
+        if "SDP" in setting:
+            shape, names = ((N, 2), ("replicate", "shard")) if n > N else ((N,), None)
+            model = sharded(model, mesh=init_device_mesh("cuda", shape, mesh_dim_names=names))
+        else:
+            model = DistributedDataParallel(model.cuda())
+        byzccl.robustify(model, **options)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False)
+        for step in range(4):
+            model(batch(rank, step).cuda()).square().mean().backward()
+            optimizer.step()
+        return opened()
+
+    priced = [replace(one, has_large_sums=False) for one in communicators(n, limit)[setting]]
+    assert on_gpus(n, body, nccl=True) == [priced] * n
+    assert mebibytes(setting, 8, max_channels=limit) <= most
+
+
+@NEEDS_EMULATOR
+def test_the_variable_limits_the_channels_and_the_lowest_limit_applies():
+    def body(rank):
+        connect = partial(byzccl.Communicator, algorithm="sketched", device="cuda")
+        os.environ["BYZCCL_MAX_CHANNELS"] = str(8 - rank)
+        _kept = connect(), connect(max_channels=32)
+        assert [one.limit for one in opened()] == [6, 32]
+        os.environ["BYZCCL_MAX_CHANNELS"] = "4 or so" if rank == 1 else ""
+        with pytest.raises(byzccl.Error, match="BYZCCL_MAX_CHANNELS must be from 1 to 64, got"):
+            connect()
+        with pytest.raises(byzccl.InvalidArgument, match="max_channels must be from 1 to 64"):
+            connect(max_channels=0)
+
+    on_gpus(N, body)

@@ -7,8 +7,11 @@ tests/cuda/planned_test.cpp those in tests/counted_launches.json.
 
 from __future__ import annotations
 
+import inspect
 import json
 from dataclasses import replace
+from functools import partial
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -18,6 +21,7 @@ import byzccl
 from benchmarks import gpu_model
 from benchmarks.scaling import kernels, steps, tables, traffic
 from benchmarks.scaling.kernels import DEVICES, Device
+from benchmarks.scaling.memory import NcclCommunicator
 from benchmarks.scaling.seconds import (
     CLUSTERS,
     counted,
@@ -157,9 +161,34 @@ def test_the_page_has_the_tables() -> None:
         assert table in page, f"print it with python -m benchmarks.scaling:\n{table}"
 
 
-def test_the_guide_has_its_table() -> None:
-    table = tables.ways_to_select(CLUSTERS[0])
-    assert table in (TESTS.parent / "docs/guide/all_reduce.md").read_text(encoding="utf-8"), table
+def test_other_pages_have_their_tables() -> None:
+    for page, table in {
+        "docs/guide/all_reduce.md": tables.ways_to_select(CLUSTERS[0]),
+        "docs/reference/gpu.md": tables.nccl_memory(),
+    }.items():
+        assert table in (TESTS.parent / page).read_text(encoding="utf-8"), f"{page}:\n{table}"
+
+
+def test_the_model_has_the_defaults_of_robustify() -> None:
+    model, real = (inspect.signature(f).parameters for f in (steps.with_rule, byzccl.robustify))
+    assert all(model[k].default == real[k].default for k in ("algorithm", "fused", "planned"))
+
+
+@pytest.mark.parametrize("fused", ["auto", "never"])
+@pytest.mark.parametrize("algorithm", ["sharded", "ring"])
+@pytest.mark.parametrize("rule", steps.RULES.values())
+def test_a_rule_without_options_costs_little_more_than_with_plans(rule, algorithm, fused) -> None:
+    cost = partial(steps.with_rule, CLUSTERS[0], rule=rule, algorithm=algorithm, fused=fused)
+    for n, step in product((8, 16, 64), (steps.DDP, steps.FSDP2)):
+        assert cost(n, step).seconds <= 1.2 * cost(n, step, planned=True).seconds, (n, step)
+
+
+def test_the_prices_give_what_nccl_allocated_for_release_0_6_0() -> None:
+    """These MiB were counted in NCCL 2.28.9's own code, which ran on CPUs for 8 emulated H100s."""
+    assert NcclCommunicator().mebibytes() == 518
+    assert [NcclCommunicator(k, peers=7).mebibytes() for k in (0, 16, 8)] == [3206, 1670, 838]
+    of_ddp = NcclCommunicator(has_large_sums=True), NcclCommunicator(8)
+    assert sum(one.mebibytes() for one in of_ddp) == 940
 
 
 def test_every_figure_is_in_the_json() -> None:

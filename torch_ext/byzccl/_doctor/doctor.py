@@ -32,6 +32,7 @@ from byzccl.options import ALGORITHMS, default_algorithm
 ENVIRONMENT = {
     "BYZCCL_ALGORITHM": "the algorithm where a program names none; sharded if not set",
     "BYZCCL_FUSED": "0: GPUs never reduce by fused kernels; or a table of when they do",
+    "BYZCCL_MAX_CHANNELS": "limits the channels, and so the GPU memory, of byzccl's NCCL",
     "BYZCCL_NUM_THREADS": "threads of C++ programs; Python uses as many as torch",
     "BYZCCL_SHM": "0: CPU ranks of one host use TCP instead of shared memory",
     "LOCAL_WORLD_SIZE": 'ranks on each node, for ranks_per_voter="node"; torchrun sets it',

@@ -131,7 +131,7 @@ def per_rank_communicator(communicator: Communicator, group: dist.ProcessGroup) 
             "robust_buffers and check_replicas compare single ranks, not voters, and take at most "
             f"{_C.most_vectors} ranks, got {group.size()}"
         )
-    options = replace(communicator._options, ranks_per_voter=1, parts=1)
+    options = replace(communicator._options, ranks_per_voter=1, parts=1, max_channels=1)
     return Communicator(group, device=communicator.device, **vars(options))
 
 

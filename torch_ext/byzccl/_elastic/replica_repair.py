@@ -83,7 +83,8 @@ class Repair:
     def _run(self, team: list[int], own: Tensors | None, also: Sequence[str]) -> None:
         job = self._job
         ranks = torch.tensor([[job.global_ranks[rank]] for rank in team], device="cpu")
-        options = CommunicatorOptions(timeout=job._options.timeout)
+        # The GPUs are full by now, and NCCL allocates for each peer and channel.
+        options = CommunicatorOptions(timeout=job._options.timeout, max_channels=1)
         with ExitStack() as stack:
             stack.callback(self._store.put, f"{self._key}/done", "yes")
             among = stack.enter_context(closing(MeshCommunicator(ranks, job.device, options)))
