@@ -303,6 +303,16 @@ TEST_CASE("parameters that may differ are not compared") {
   CHECK(loops[0].replica->last_clean_step() == 2);
 }
 
+TEST_CASE("values that only one rank has loaded stay, and no step is clean") {
+  const Loops loops = on_ranks([](Loop& loop) {
+    loop.start({.rule = Rule::parse("median"), .verify = VerifierOptions{.every = 2}});
+    if (loop.rank == 0) loop.parameter("1.bias").detach().add_(1);
+    loop.train(6);
+  });
+  CHECK((loops[0].weights() - loops[1].weights()).max().item<double>() > 0.99);
+  for (const Loop& loop : loops) CHECK(!loop.replica->last_clean_step());
+}
+
 TEST_CASE("damaged replicas and values that are not finite end the clean steps") {
   const std::vector<std::pair<const char*, Action>> faults{
       {"the replica of rank 1 differs from the others in 1.bias",

@@ -154,3 +154,50 @@ def test_a_replica_that_makes_its_rank_a_suspect_is_healed_at_once(rank):
         ddp.module[0].weight.data[0, 0] = torch.nan
     train(ddp, 4, optimizer=optimizer)
     assert clean_and_damaged(robust) == (0, 1) and robust.check_replicas(optimizer) == ()
+
+
+def load_other_values(ddp, optimizer, what):
+    if what == "optimizer":
+        optimizer.load_state_dict(train(mlp(seed=1), 2).state_dict())
+    elif what == "data":
+        for own, saved in zip(ddp.parameters(), mlp(seed=1).parameters(), strict=True):
+            own.data.copy_(saved)
+    elif what == "one tensor":
+        ddp.module[5].load_state_dict({"bias": torch.ones(4)}, strict=False)
+    else:
+        ddp.module.load_state_dict(mlp(seed=1).state_dict())
+
+
+@pytest.mark.parametrize("check", ["verify_every", "probe_every"])
+@pytest.mark.parametrize("step", [0, 3])
+@on_ranks(3, limit=150)
+def test_what_only_one_rank_has_loaded_is_never_overwritten(rank, check, step):
+    def trained(what, **options):
+        ddp = DistributedDataParallel(mlp())
+        robust = byzccl.robustify(ddp, "mean", **options)
+        optimizer = train(ddp, step)
+        if rank == 0:
+            load_other_values(ddp, optimizer, what)
+        train(ddp, 9, optimizer=optimizer)
+        return [each.tolist() for each in ddp.parameters()], *clean_and_damaged(robust)
+
+    for what in "model", "one tensor", "data", "optimizer":
+        said = listen()
+        values, clean, damaged = trained(what, **{check: 3})
+        assert values == trained(what)[0] and clean <= step and damaged == 0, what
+        assert ("[replica-changed]" in str(said)) == (rank == 0), what
+
+
+@on_ranks(3, limit=150)
+def test_damage_is_repaired_right_after_all_ranks_have_loaded_the_same(rank):
+    ddp, robust, _, weight = started()
+    optimizer = train(ddp, 0)
+    for damages in 1, 2:
+        for what in "model", "optimizer":
+            load_other_values(ddp, optimizer, what)
+        for each in (each for state in optimizer.state.values() for each in state.values()):
+            dist.broadcast(each, 0)
+        train(ddp, 1, optimizer=optimizer)
+        weight.data[0, 0] += rank == BAD
+        train(ddp, 8, optimizer=optimizer)
+        assert clean_and_damaged(robust) == (9 * damages - 3, damages)

@@ -125,11 +125,11 @@ replicas::Replica read_replica(py::handle report) {
   replicas::Replica replica{.position = report.attr("position").cast<std::int64_t>(),
                             .agreements = report.attr("agreements").cast<Count>()};
   for (const auto& [key, row] : py::dict(report.attr("rows"))) {
-    replica.rows.push_back({key.cast<std::string>(), row.attr("name").cast<std::string>(),
-                            row.attr("checksum").cast<std::int64_t>(),
-                            row.attr("sketch").cast<replicas::Sketch>(),
-                            row.attr("state").cast<std::map<std::string, std::int64_t>>(),
-                            row.attr("writes").cast<Count>()});
+    replica.rows.push_back(
+        {key.cast<std::string>(), row.attr("name").cast<std::string>(),
+         row.attr("checksum").cast<std::int64_t>(), row.attr("sketch").cast<replicas::Sketch>(),
+         row.attr("state").cast<std::map<std::string, std::int64_t>>(),
+         row.attr("writes").cast<Count>(), row.attr("origin").cast<std::int64_t>()});
   }
   return replica;
 }

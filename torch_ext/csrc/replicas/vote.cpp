@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <byzccl/error.hpp>
+#include <cmath>
 #include <cstddef>
 
 namespace byzccl::torch::replicas {
@@ -91,6 +92,19 @@ bool compare_rows(const RowsByRank& rows, const Ranks& voters, std::map<int, Une
   return 2 * most.size() + (has_near && has_far ? 1 : 0) > votes.size();
 }
 
+/// Whether a finite tensor differs from another in most of its cells, and not just in one place.
+bool differs_throughout(const Sketch& own, const Sketch& usual) {
+  constexpr std::size_t kFirstCell = 2;  // The limits for rounding precede the cells.
+  if (usual.size() != own.size()) return false;
+  std::size_t unequal = 0, used = 0;  // A short tensor leaves cells empty.
+  for (std::size_t i = kFirstCell; i < own.size(); ++i) {
+    if (!std::isfinite(own[i])) return false;
+    if (own[i] != 0 || usual[i] != 0) ++used;
+    if (own[i] != usual[i]) ++unequal;
+  }
+  return 2 * unequal > used;
+}
+
 bool is_beyond_rounding(const Unequal& unequal) {
   return std::ranges::any_of(unequal, [](const auto& each) { return each.second; });
 }
@@ -167,21 +181,28 @@ Keys ReplicaVote::to_overwrite(const Replica& own, const Replica& usual, const U
                                bool is_faulty) const {
   if (own.position != usual.position) return {};
   Keys all, unexplained;
-  std::size_t trained = 0;
+  std::size_t trained = 0, replaced = 0;
   bool has_other_state = false;
   for (const Row& row : own.rows) {
     if (row.writes) ++trained;
     if (!unequal.contains(row.key)) continue;
     const auto right = std::ranges::find(usual.rows, row.key, &Row::key);
-    if (right == usual.rows.end()) continue;
+    if (right == usual.rows.end() || row.origin != right->origin) continue;
+    const bool is_trained = row.writes && right->writes, is_far = unequal.at(row.key);
+    const std::int64_t more_writes = is_trained ? *row.writes - *right->writes : 0;
+    if (is_far && differs_throughout(row.sketch, right->sketch)) {
+      if (more_writes > 0) continue;  // This is what load_state_dict() leaves.
+      if (!row.state.empty() && row.state == right->state) ++replaced;
+    }
     all.push_back(row.key);
     has_other_state |= row.state != right->state;
-    const bool is_far = unequal.at(row.key);
     // A fault adds no operation, but a drill such as `x[0] += 1` adds two.
-    if (!row.writes || !right->writes || *row.writes - *right->writes > (is_far ? 2 : 0)) continue;
+    if (!is_trained || more_writes > (is_far ? 2 : 0)) continue;
     if (is_far || !last_unequal_.contains(row.key)) unexplained.push_back(row.key);
   }
   if (is_faulty) return all;
+  // A fault reaches most parameters only through their gradients, and so changes their state too.
+  if (replaced > 1 && 2 * replaced > trained) return {};
   if (own.agreements) {  // A Join before a restart has left no position.
     const bool has_loaded = *own.agreements < 2 && has_other_state;
     if (has_loaded || 2 * all.size() > trained) return {};

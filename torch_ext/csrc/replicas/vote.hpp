@@ -32,6 +32,8 @@ struct Row {
   std::map<std::string, std::int64_t> state = {};
   /// The in-place operations since the replicas last agreed on it, if it may be overwritten.
   std::optional<std::int64_t> writes = std::nullopt;
+  /// It is equal on replicas that have once had the same values, and have loaded no others since.
+  std::int64_t origin = 0;
 };
 
 struct Replica {
