@@ -104,7 +104,7 @@ class Communicator:
             launch_order.warn()
         self._timeout_ms = timeout // timedelta(milliseconds=1)
         self._store_host = members.index(host) if host in members else -1
-        met = _C.meet(
+        met, store = _C.meet(
             store,
             rank,
             size,
@@ -160,7 +160,7 @@ class Communicator:
         self._open()
         self._meetings += 1
         store = PrefixStore(f"connections/{self._meetings}", self.store)
-        met = _C.meet(
+        met, store = _C.meet(
             store, self.rank, self.size, self._timeout_ms, self.device, what, self._store_host,
             ranks_per_voter=self.ranks_per_voter,
         )  # fmt: skip

@@ -98,7 +98,7 @@ class Node:
         self.size = dist.get_world_size(group)
         self.count = count
         self.dtype = dtype
-        met = _C.meet(
+        met, store = _C.meet(
             store,
             self.rank,
             self.size,

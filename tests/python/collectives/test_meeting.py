@@ -17,7 +17,7 @@ from torch.distributed import distributed_c10d as c10d
 import byzccl
 from byzccl._torch.c10d import store_host_of
 from byzccl.attack import inject
-from ranks import await_events, await_loss, free_port, mark, on_ranks, run
+from ranks import await_loss, free_port, on_ranks, run
 
 pytestmark = pytest.mark.fresh_ranks  # The tests set limits, variables and timers.
 
@@ -193,34 +193,31 @@ def test_a_rank_that_has_no_such_interface_is_named(rank):
     reduces(rank, 3)
 
 
-def test_a_restart_on_the_store_of_a_failed_setup_gets_the_remedy(monkeypatch, port):
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_job_restarts_on_the_store_of_a_failed_setup(monkeypatch, port, is_killed):
     monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")  # Otherwise torch would read stale addresses.
 
-    def join(rank, prefix="job"):
-        store = dist.PrefixStore(prefix, dist.TCPStore("127.0.0.1", port))
+    def join(rank):
+        store = dist.TCPStore("127.0.0.1", port)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
+        world = dist.group.WORLD
+        return dist.PrefixStore(f"byzccl/{world.group_name}/0", world.get_group_store())
 
     def first_run(rank):
-        join(rank)
-        if rank == 0:
+        store = join(rank)
+        if rank == 0 and is_killed:
+            store.compare_set("come/0", "", "cpu")
+        elif rank == 0:
             error = fails_to_meet(0.5)
             assert error.suspects == (1,) and "restart" not in str(error)
 
     def restart(rank):
-        join(rank)
-        if rank == 1:
-            await_events("failed0")
-        error = fails_to_meet(20)
-        mark(f"failed{rank}")
-        assert "earlier run: restart the job on a new store" in str(error)
-        if rank == 0:
-            assert error.suspects == () and "holds the keys of a setup that failed" in str(error)
-
-    def restart_under_a_new_prefix(rank):
-        join(rank, "second job")
+        store = join(rank)
+        if rank == (0 if is_killed else 1):  # Rank 1 has no key that shows it the restart.
+            store.wait(["come/1" if is_killed else "next"])
         reduces(rank, 2)
 
-    for body in (first_run, restart, restart_under_a_new_prefix):
+    for body in (first_run, restart, restart):
         run(2, body, init=False)
 
 

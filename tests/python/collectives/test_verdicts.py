@@ -88,14 +88,6 @@ def test_the_reason_of_an_abort_arrives_as_printable_text(rank, reason, shown):
     dist.barrier()
 
 
-def board_of(communicator: int = 0):
-    """Returns the store, with the key prefix of the group's `communicator`-th communicator."""
-    group = dist.group.WORLD
-    return dist.PrefixStore(
-        f"byzccl/{group.group_name}/{communicator}", dist.distributed_c10d._get_default_store()
-    )
-
-
 def test_the_verdict_of_an_earlier_run_on_the_same_store_is_not_used(monkeypatch, port):
     monkeypatch.setenv("TORCH_GLOO_LAZY_INIT", "1")  # Otherwise torch would read stale addresses.
 
@@ -125,7 +117,7 @@ def test_a_false_verdict_is_contested(rank):
     communicator = byzccl.Communicator(timeout=TIMEOUT)
     communicator.all_reduce(torch.ones(3), "mean").wait()
     if rank == 2:
-        board_of().set("byzccl/verdict", b"1 1 \nrank 1 \xff\x07 closed the connection")
+        communicator.store.set("byzccl/verdict", b"1 1 \nrank 1 \xff\x07 closed the connection")
     dist.barrier()
     if rank == 3:
         die()

@@ -3,12 +3,14 @@
 
 from __future__ import annotations
 
+import itertools
+import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
 
-from torch.distributed import Store
+from torch.distributed import PrefixStore, Store
 
 from byzccl import _C
 from byzccl._health.interrupts import is_interrupt
@@ -21,6 +23,23 @@ PATIENCE = 5.0
 def timed(store: Store) -> _C.TimedStore:
     """Returns the store as checks use it: with a timeout, and over torch's own connection."""
     return _C.TimedStore(store, 5000, may_connect=False)
+
+
+def store_of_attempt(store: Store, rank: int, size: int) -> Store:
+    """Returns `store` under a prefix that no earlier attempt of the job has used on this rank.
+
+    Each rank calls it once, and waits for no other. A rank that finds its place taken begins the
+    next attempt for all. torchrun's count of restarts cannot serve, as it differs between hosts.
+    Ranks that create a communicator get such a store from its rendezvous instead.
+    """
+    places, own, attempt = timed(store), os.urandom(8).hex(), 0
+    with suppress(Error):  # The next check reports a store that has failed.
+        for attempt in itertools.count():
+            if not places.has([ended := f"{size}/{attempt}/ended"]):
+                if places.put_first(f"{size}/{attempt}/place/{rank}", own) == own:
+                    break
+                places.put(ended, "yes")
+    return PrefixStore(f"{size}/{attempt}", store)
 
 
 def post(store: _C.TimedStore | None, topic: str, rank: int, text: str) -> None:

@@ -40,7 +40,7 @@ class Path(NamedTuple):
         """Creates a communicator that takes only this path. All ranks must call it."""
         store = PrefixStore(f"{purpose}/{ranks.device.type}/{self}", ranks.store)
         milliseconds = ranks.timeout // timedelta(milliseconds=1)
-        met = _C.meet(
+        met, store = _C.meet(
             store,
             ranks.rank,
             ranks.size,

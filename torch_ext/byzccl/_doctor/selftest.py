@@ -21,7 +21,7 @@ import torch
 from torch.distributed import PrefixStore, Store, TCPStore
 
 from byzccl import _C
-from byzccl._distributed.store_meeting import exchange
+from byzccl._distributed.store_meeting import exchange, store_of_attempt
 from byzccl._doctor import cuda
 from byzccl._doctor.finding import Finding
 from byzccl._doctor.links import examine_links
@@ -283,7 +283,8 @@ def _take_part(job: Job, machine: Sequence[Finding]) -> tuple[list[Finding], boo
         if f.broken
     ]
     try:
-        store = PrefixStore("byzccl/selftest", job.store(TIMEOUT))
+        shared = PrefixStore("byzccl/selftest", job.store(TIMEOUT))
+        store = store_of_attempt(shared, job.rank, job.size)
         devices: list[torch.device] = []
         mine = _own_finding(store, job, devices)
         findings = [mine, *faults]

@@ -17,7 +17,7 @@ from typing_extensions import Self
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
-from byzccl._distributed.store_meeting import gather, post, timed
+from byzccl._distributed.store_meeting import gather, post, store_of_attempt, timed
 from byzccl._health.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._health.findings import NotCovered, Notice
 from byzccl._health.finite_values import FiniteValues
@@ -239,8 +239,6 @@ class Verifier:
         if self.verified().failed and len(self._monitor.ranks.machines) == 1 and not self._store:
             self._collect(self._step)
         checks.finish(self._monitor)
-        if self._resumption is not None and self._rank == 0:  # The store may have gone with rank 0.
-            self._resumption.end(self._store)
         self._report_end("" if self._is_manual or updates is None else updates.cause())
         self._monitor.close(ending_error())
 
@@ -401,7 +399,7 @@ class Verifier:
     def _join(self, checks: Checks, group: dist.ProcessGroup) -> None:
         """Publishes this rank's machine. The others read it after the next step's all-reduce."""
         rank, size = dist.get_rank(), dist.get_world_size()
-        store = _C.next_store(group, store_of(group), "byzccl/verify")
+        store = store_of_attempt(_C.next_store(group, store_of(group), "byzccl/verify"), rank, size)
         self._group = weakref.ref(group)
         self._store = shared = timed(store)
         self._rank, self._size, self._are_ranks_due = rank, size, True

@@ -95,16 +95,18 @@ std::optional<std::array<std::size_t, 3>> descriptors(int size) {
                     room->limit};
 }
 
-MeetingTuple meet_for_python(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
-                             std::int64_t timeout_ms, const at::Device& device,
-                             const std::string& what, int store_host, const std::string& machine,
-                             int ranks_per_voter, int global_rank) {
+/// Also returns the store that the ranks use from then on.
+std::pair<MeetingTuple, c10::intrusive_ptr<c10d::Store>> meet_for_python(
+    const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, std::int64_t timeout_ms,
+    const at::Device& device, const std::string& what, int store_host, const std::string& machine,
+    int ranks_per_voter, int global_rank) {
   BYZCCL_CHECK(timeout_ms >= 1, "timeout must be at least 1 ms, got ", timeout_ms);
   const py::gil_scoped_release release;
   auto met = meet({store, rank, size, std::chrono::milliseconds(timeout_ms),
                    c10::DeviceTypeName(device.type(), true), see_signals, what, store_host, machine,
                    ranks_per_voter, global_rank});
-  return {std::move(met.backend), met.store_host, std::move(met.machines), met.ranks_per_voter};
+  return {{std::move(met.backend), met.store_host, std::move(met.machines), met.ranks_per_voter},
+          store_of_attempt(store, met.attempt)};
 }
 
 /// Returns the compiler version and the compile-time and run-time versions of the libraries. "cuda"

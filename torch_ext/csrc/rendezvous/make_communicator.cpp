@@ -34,8 +34,9 @@ std::shared_ptr<Transport> transport_of(MeetingResult met,
   const RankRange sharing =
       device.is_cpu() ? ranks_that_share_memory(met, options.algorithm) : RankRange{};
   const bool preposts_payload = should_prepost_payload(met, options);
-  auto transport = preposting_c10d_transport(std::move(met.backend), store, met.store_host, sharing,
-                                             preposts_payload);
+  auto transport =
+      preposting_c10d_transport(std::move(met.backend), store_of_attempt(store, met.attempt),
+                                met.store_host, sharing, preposts_payload);
   if (!device.is_cpu()) {
     transport = cuda_transport(std::move(transport), device, options.timeout, options);
   }
@@ -64,7 +65,8 @@ std::unique_ptr<Node> make_node(const NodeGroup& group, std::int64_t count, DTyp
                                 NodeOptions options) {
   MeetingResult met =
       meet({group.store, group.rank, group.size, group.timeout, "cpu", nullptr, "node"});
-  auto transport = c10d_transport(std::move(met.backend), group.store, met.store_host);
+  auto transport = c10d_transport(std::move(met.backend),
+                                  store_of_attempt(group.store, met.attempt), met.store_host);
   return std::make_unique<Node>(std::move(transport), count, dtype, std::move(options));
 }
 

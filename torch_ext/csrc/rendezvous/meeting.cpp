@@ -19,6 +19,7 @@
 #include <optional>
 #include <string>
 #include <string_view>
+#include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <utility>
 #include <vector>
 
@@ -116,8 +117,12 @@ constexpr std::string_view kLeft = "left";
 const std::string kOutcome = "outcome";  ///< the first write wins, so no rank continues alone
 const std::string kInVain = "not all have met";
 const std::string kHost = "host";  ///< the rank that hosts the store, if one does
-constexpr std::string_view kRestartAdvice =
-    "restart the job on a new store, or under a new prefix (PrefixStore)";
+constexpr std::string_view kAllHaveMet = "all have met at ";
+/// This key says that the others belong to an earlier attempt. It is also the prefix of the next.
+const std::string kNextAttempt = "next";
+
+/// Ends a Meeting whose keys belong to an earlier attempt.
+class Outdated : public std::exception {};
 
 /// A local problem that prevents this rank from joining.
 class LocalError : public Error {
@@ -137,21 +142,24 @@ class Meeting {
         host_(options.store_host) {}
 
   MeetingResult hold() {
+    leave_if_outdated();
     if (options_.ranks_per_voter == 1) check_descriptors(options_.size);
     tell_host();
     timed_->put(key(kCome, options_.rank),
                 to_text({options_.device, options_.machine, own_voter()}));
     await(kCome, "each must create the " + options_.what);
-    if (options_.rank == 0) remove_old_verdict();
     if (host_ < 0) host_ = store_host();
     check_devices();
     const int ranks_per_voter = agree_on_voters();
     auto backend = connect_all(ranks_per_voter);
     timed_->put(key(kMet, options_.rank), "");
     await(kMet, "the others have connected");
-    if (!is_outcome("all have met")) did_not_meet();
+    const std::string outcome =
+        timed_->put_first(kOutcome, concat(kAllHaveMet, Clock::now().time_since_epoch().count()));
+    if (!outcome.starts_with(kAllHaveMet)) did_not_meet();
     leave_nothing();
-    return {std::move(backend), host_, std::move(machines_), ranks_per_voter};
+    return {std::move(backend), host_, std::move(machines_), ranks_per_voter,
+            outcome.substr(kAllHaveMet.size())};
   }
 
   ~Meeting() {
@@ -208,7 +216,19 @@ class Meeting {
   /// Checks for an interrupt, and returns whether another rank has failed. Call it periodically.
   bool has_failed() {
     if (options_.interrupt) options_.interrupt();
-    return timed_->has({kFailing}) && is_outcome(kInVain);
+    if (!timed_->has({kFailing})) return false;
+    if (timed_->has({kNextAttempt})) throw Outdated();
+    return is_outcome(kInVain);
+  }
+
+  /// A rank arrives and signs off only once, so its keys can only come from an earlier attempt.
+  void leave_if_outdated() {
+    if (timed_->has({kNextAttempt})) throw Outdated();
+    if (!timed_->has({key(kCome, options_.rank)}) && !timed_->has({key(kLeft, options_.rank)}))
+      return;
+    timed_->put(kNextAttempt, "");
+    timed_->put(kFailing, "");  // The ranks that have no such keys may be waiting here.
+    throw Outdated();
   }
 
   void await(std::string_view stage, std::string_view remark) {
@@ -355,27 +375,19 @@ class Meeting {
 
   [[noreturn]] void fail(MeetingFailure seen, const std::string& context) {
     seen.f = options_.f;
-    // A rank signs off only once, so its key can only come from an earlier run. The request throws
-    // if the store is unreachable, as no agreement is possible then.
-    const bool failed_before = timed_->has({key(kLeft, options_.rank)});
+    // The request throws if the store is unreachable, as no agreement is possible then.
+    if (timed_->has({kNextAttempt})) throw Outdated();
     const TransportError verdict = agree_on_failure(
         store_transport_, seen, std::min(options_.timeout, kLongestOfGloo), context);
     timed_->put(key(kLeft, options_.rank), "");
     const std::vector<int>& suspects = verdict.suspects();
     stay(suspects);
-    if (failed_before) {  // This verdict is stale, so no suspects are reported.
-      throw TransportError(concat(headline(),
-                                  ", because the store holds the keys of a setup that failed in an "
-                                  "earlier run: ",
-                                  kRestartAdvice));
-    }
     // A rank that was missing from the earlier run has left no key, and cannot tell that run's
     // verdict from one that blames it for arriving late.
     if (seen.kind != Kind::kGaveUp && std::ranges::count(suspects, options_.rank) > 0) {
       throw TransportError(concat(verdict.what(),
                                   ". If the job was restarted, this may be the failure of an "
-                                  "earlier run: ",
-                                  kRestartAdvice),
+                                  "earlier run: restart the job once more"),
                            suspects, verdict.contested());
     }
     throw TransportError(verdict);
@@ -389,14 +401,6 @@ class Meeting {
     if (!timed_->has(keys(kLeft))) return;
     for (const std::string_view stage : {kCome, kMet, kLeft}) timed_->remove(keys(stage));
     timed_->remove({kHost, kOutcome});
-  }
-
-  /// A store that outlives the ranks may still hold the verdict of an earlier run under the same
-  /// keys. All ranks have arrived, so none reads it, and none can use the store before this one has
-  /// connected. A failure of this rendezvous sets kFailing first, and is kept.
-  void remove_old_verdict() {
-    const std::vector<std::string> old = keys_of_failure(store_transport_);
-    if (!old.empty() && !timed_->has({kFailing})) timed_->remove(old);
   }
 
   /// Announces that this rank hosts the store, if it does. This precedes its arrival, so every rank
@@ -442,9 +446,7 @@ class Meeting {
   std::vector<std::string> voters_;    ///< by rank, as Arrival::voter
 };
 
-}  // namespace
-
-MeetingResult meet(const MeetingOptions& options) {
+MeetingResult meet_once(const MeetingOptions& options) {
   Meeting meeting(options);
   try {
     try {
@@ -454,6 +456,8 @@ MeetingResult meet(const MeetingOptions& options) {
     } catch (const std::system_error& error) {  // out of threads or memory
       meeting.give_up(message_of(error));
     }
+  } catch (const Outdated&) {
+    throw;
   } catch (const TransportError&) {
     throw;
   } catch (const MismatchError&) {
@@ -466,6 +470,24 @@ MeetingResult meet(const MeetingOptions& options) {
     meeting.leave();
     throw;
   }
+}
+
+}  // namespace
+
+MeetingResult meet(const MeetingOptions& options) {
+  for (MeetingOptions current = options;;) {
+    try {
+      return meet_once(current);
+    } catch (const Outdated&) {
+      current.store = store_of_attempt(current.store, kNextAttempt);
+    }
+  }
+}
+
+c10::intrusive_ptr<c10d::Store> store_of_attempt(const c10::intrusive_ptr<c10d::Store>& store,
+                                                 const std::string& attempt) {
+  if (attempt.empty()) return store;
+  return c10::make_intrusive<c10d::PrefixStore>(attempt, store);
 }
 
 }  // namespace byzccl::torch

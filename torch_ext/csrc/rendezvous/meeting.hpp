@@ -42,13 +42,21 @@ struct MeetingResult {
   int store_host;  ///< the rank whose process hosts the store; -1: none or unknown
   std::vector<std::string> machines;  ///< by rank; self-reported and made printable
   int ranks_per_voter = 1;            ///< the actual number, even for kRanksOfNode
+  /// It is the same on all ranks, and differs from that of any earlier meeting in the store. A
+  /// store can outlive the ranks, as torchrun's does, so all later keys must have this prefix.
+  std::string attempt = {};
 };
+
+/// Returns `store` under the prefix `attempt`, if that is not empty.
+c10::intrusive_ptr<c10d::Store> store_of_attempt(const c10::intrusive_ptr<c10d::Store>& store,
+                                                 const std::string& attempt);
 
 /// Runs the rendezvous with the other ranks.
 ///
 /// It ends within the timeout plus the few seconds needed to agree on a failure, whatever the store
 /// and the other ranks do. All ranks on which it fails blame the same ranks: those that did not
 /// arrive, did not finish, or reported a local error. On success it leaves no keys in the store.
+/// If a rank finds its own keys of a meeting that did not end so, all move to a new prefix.
 ///
 /// @throws TransportError, MismatchError if the devices or `ranks_per_voter` differ,
 ///         InvalidArgument if the ranks cannot form such voters

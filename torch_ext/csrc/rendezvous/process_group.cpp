@@ -19,6 +19,7 @@ struct GroupRecord {
   c10::weak_intrusive_ptr<c10d::ProcessGroup> group;
   std::unordered_map<std::string, int> counts = {};  ///< by prefix
   std::weak_ptr<JobGroup> job = {};
+  std::string attempt = {};  ///< that of the meeting of the group's latest communicator
 };
 
 struct LockedRecord {
@@ -77,8 +78,16 @@ c10::intrusive_ptr<c10d::ProcessGroup> make_process_group(
 
 std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                                 CommunicatorOptions options, at::Device device) {
-  auto communicator =
-      make_communicator(unused_store(group), group->getRank(), group->getSize(), options, device);
+  MeetingOptions meeting{unused_store(group),
+                         group->getRank(),
+                         group->getSize(),
+                         options.timeout,
+                         device.is_cpu() ? "cpu" : "cuda",
+                         nullptr};
+  meeting.ranks_per_voter = options.ranks_per_voter;
+  MeetingResult met = meet(meeting);
+  record_of(group).record.attempt = met.attempt;
+  auto communicator = make_communicator(std::move(met), meeting.store, std::move(options), device);
   const std::shared_ptr<JobGroup> of_job = job_of(group);
   if (of_job && of_job->add_voters) of_job->add_voters(communicator->options().ranks_per_voter);
   return communicator;
@@ -87,7 +96,9 @@ std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::P
 void survive(const std::shared_ptr<Communicator>& communicator,
              const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
   const std::shared_ptr<JobGroup> of_job = job_of(group);
-  survive(communicator, unused_store(group), of_job ? std::optional(of_job->job) : std::nullopt);
+  const std::string attempt = record_of(group).record.attempt;
+  survive(communicator, store_of_attempt(unused_store(group), attempt),
+          of_job ? std::optional(of_job->job) : std::nullopt);
   if (of_job) of_job->communicators.push_back(communicator);
 }
 
