@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
-from byzccl._health.optimizers import Listener, listen
+from byzccl._health.optimizers import Listener, listen, parameters_of
 from byzccl._inputs.arguments import to_local
 from byzccl._messages import say
 from byzccl._torch.autograd import version_of
@@ -191,6 +191,14 @@ def _before_step(optimizer: torch.optim.Optimizer) -> None:
         stepped.ids = ids
         if _has_peers():
             warn_of_strays(optimizer, [group["params"] for group in optimizer.param_groups])
+            _warn_of_opacus(optimizer)
+
+
+def _warn_of_opacus(optimizer: torch.optim.Optimizer) -> None:
+    """Opacus replaces `grad` by a plain all-reduce of what it keeps in `summed_grad`."""
+    private = {id(each) for each in parameters_of(optimizer) if "summed_grad" in vars(each)}
+    if any(each.counter and not each.ids.isdisjoint(private) for each in _guarded.values()):
+        say("gradients-replaced", optimizer=type(optimizer).__name__, by="Opacus")
 
 
 def _after_step(optimizer: torch.optim.Optimizer) -> None:

@@ -29,7 +29,7 @@ from byzccl._torch.tensors import is_capturing
 from byzccl._verify.collective_coverage import CollectiveCoverage
 from byzccl._verify.launches import check_trust, follow_launches
 from byzccl._verify.shared_messages import SharedMessages, wrong_collective
-from byzccl._verify.unseen import Unseen
+from byzccl._verify.unseen import BACKWARD, Unseen
 from byzccl._verify.verified import Verified
 
 _FILE_CLOCK_LAG = 0.02
@@ -53,7 +53,7 @@ class Checks(Source):
         self.absent: Sequence[int] = ()
         """The ranks that take no part in the checks."""
         self.messages: SharedMessages | None = None
-        """It takes the messages to and from ranks outside of the monitor's."""
+        """It takes the messages and collectives that involve ranks outside of the monitor's."""
         self._attached: dict[str, Any] = {}
         """What _merge() gets from this rank about the step that has begun last."""
         self._unseen = Unseen()
@@ -88,6 +88,8 @@ class Checks(Source):
             is_frozen = not whole.in_backward and self._monitor.optimizers.are_frozen()
             unseen = self._unseen.describe(whole, root, is_frozen or self._may_idle())
             self._attached |= {"unseen": unseen, "frozen": is_frozen}
+            if root is None and not self._monitor.optimizers.all():
+                self._attached["infers"] = not (whole.in_backward or whole.unseen)
         self._send()
         self._attached, self._passes = {}, None
         self._is_check = self.core.begin_step(step)
@@ -167,7 +169,7 @@ class Checks(Source):
 
     def verified(self) -> Verified:
         own = self._unseen.added_to(Verified(**self.core.operators()))
-        shared = Counter(send=self.messages.verified if self.messages else 0)
+        shared = self.messages.verified if self.messages else Counter[str]()
         return replace(own, collectives=dict(Counter(own.collectives) + shared))
 
     def summary(self) -> str:
@@ -205,6 +207,9 @@ class Checks(Source):
             if frozen := merged.get("frozen"):
                 who = monitor.ranks.name(frozen)
                 yield NotCovered(f"any training on {who}, where all is frozen", key="frozen")
+            if inferring := merged.get("infers"):
+                who = monitor.ranks.name(inferring)
+                yield NotCovered(f"any training on {who}, where none was seen", key="infers")
         yield from map(self.count, found.collectives)
         diagnoses = {
             rank: Diagnosis(outcome, reason, operator=name)
@@ -229,8 +234,11 @@ class Checks(Source):
         elif found.step is not None and not diagnoses:
             monitor.conclude(checked, NotCovered(blocks=True) if found.passed else Failed(checked))
         if found.problem:
-            monitor.missed(step.number, found.problem)
+            self._note_problem(monitor, step.number, found.problem)
             yield from self._own_errors(monitor)
+
+    def _note_problem(self, monitor: Monitor, step: int, problem: str) -> None:
+        monitor.missed(step, problem, "store" if problem.startswith("the store") else "late")
 
     def count(self, wrong: _C.WrongCollective) -> WrongCollective:
         """Counts a wrong collective, and returns its finding."""
@@ -288,5 +296,10 @@ def _merge(monitor: Monitor, texts: Mapping[int, str]) -> dict[str, Any]:
     if moments := [each["moment"] for each in topics.values() if "moment" in each]:
         merged["moment"] = moments[0]
     if unseen := {rank: each["unseen"] for rank, each in topics.items() if "unseen" in each}:
+        # A rank that only generates samples has no backward pass. Some other rank must show one.
+        if any(BACKWARD not in keys for k, (keys, _) in unseen.items() if not topics[k]["frozen"]):
+            merged["infers"] = [rank for rank in unseen if topics[rank].get("infers")]
+            for rank in merged["infers"]:
+                unseen[rank][0].remove(BACKWARD)
         merged["unseen"] = Unseen.merge(unseen)
     return merged

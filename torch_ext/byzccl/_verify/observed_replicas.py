@@ -196,6 +196,7 @@ class ObservedReplicas(ReplicaComparison):
             kept[optimizer][id(each)] = history = self._history(optimizer, each)
             has_trained = each.grad is not None or each in optimizer.state
             is_compared = (each.requires_grad or has_trained) and id(each) not in exempt
+            is_compared = is_compared and values_of(each) is not None
             is_trained = has_trained or optimizer not in has_gradients
             own[id(each)] = (
                 Held(name, each, "job" * is_compared, is_trained, {}, each.grad),

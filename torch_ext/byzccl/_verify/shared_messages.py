@@ -1,13 +1,14 @@
 # SPDX-License-Identifier: MIT
-"""Compares the sends and receives between the groups of different robustified models.
+"""Compares the messages and collectives between the groups of different robustified models.
 
-A group's check sees only one end of such a link, so the rank that merges it shares that end through
-the job's store. In each group, one rank compares what all have shared, and all judge its results.
+A group's check sees only some ranks of such a call, so the rank that merges it shares their records
+through the job's store. In each group, one rank compares what all have shared, and all judge its
+results.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
@@ -49,7 +50,10 @@ def wrong_collective(call: _C.WrongCollective | WrongCall) -> WrongCollective:
 class _Comparison(NamedTuple):
     step: int
     keys: Sequence[str] = ()
-    verified: int = 0
+    verified: Mapping[str, int] = {}
+    unverified: Mapping[str, int] = {}
+    excused: int = 0
+    """The unverified calls that are no sums, or not finite."""
     covers_all_links: bool = False
     is_undecided: bool = False
     wrong: Sequence[Any] | None = None
@@ -60,7 +64,7 @@ class SharedMessages:
     def __init__(self, store: _C.TimedStore, first_rank: int, every: int) -> None:
         self._store, self._first_rank, self._every = store, first_rank, every
         self.shared = deque[tuple[int, str]](maxlen=_SLOTS // 2)
-        self.verified = 0
+        self.verified = Counter[str]()
         """The calls of all groups so far."""
         self.wrong_steps: set[int] = set()
         self._compared: Mapping[int, _Comparison] = {}
@@ -89,9 +93,13 @@ class SharedMessages:
         if (known := self._compared.get(step)) and set(keys) <= set(known.keys):
             return known
         ends = b"".join(self._store.get(key) or b"" for key in keys)
-        verified, covers_all_links, is_undecided, wrong = _C.judge_shared_messages(ends)
+        verified, unverified, excused, covers_links, is_undecided, wrong = _C.judge_shared_messages(
+            ends
+        )
         fields = None if wrong is None else [getattr(wrong, name) for name in WrongCall._fields]
-        return _Comparison(step, keys, verified, covers_all_links, is_undecided, fields)
+        return _Comparison(
+            step, keys, verified, unverified, excused, covers_links, is_undecided, fields
+        )
 
     def judge(self, monitor: Monitor, compared: Sequence[Sequence[Any]]) -> Iterator[Finding]:
         """Takes the result of compare(), on every rank."""
@@ -100,9 +108,12 @@ class SharedMessages:
         for newest in results[-1:]:
             what = "" if newest.covers_all_links else "some messages to and from other groups"
             yield NotCovered(what, key="messages")
+            missing = (x for k, x in newest.unverified.items() if not k.startswith("send:"))
+            what = "some collectives with other groups" if sum(missing) > newest.excused else ""
+            yield NotCovered(what, key="collectives")
         for each in results:
             step, before = each.step, judged.get(each.step, _Comparison(each.step))
-            self.verified += max(0, each.verified - before.verified)
+            self.verified += Counter(each.verified) - Counter(before.verified)
             if each.wrong is not None and step not in self.wrong_steps:
                 call = WrongCall(*each.wrong)._replace(step=step, recurs=bool(self.wrong_steps))
                 self.wrong_steps.add(step)
@@ -111,5 +122,5 @@ class SharedMessages:
             elif each.is_undecided and not before.is_undecided:
                 yield Revoked(step)
                 if self._was_undecided:  # No first check has the step before it.
-                    monitor.missed(step, _UNDECIDED)
+                    monitor.missed(step, _UNDECIDED, "messages")
                 self._was_undecided = True

@@ -9,16 +9,26 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 import torch
-from torch.distributed import PrefixStore, Store, TCPStore, is_initialized
+from torch.distributed import PrefixStore, Store, TCPStore, get_process_group_ranks, is_initialized
+from torch.optim import Optimizer
 
+from byzccl import _C
 from byzccl._health.findings import Finding, Notice
+from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Monitor, Step
+from byzccl._health.optimizers import parameters_of
 from byzccl._health.record import Ranks
-from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.autograd import current_task, is_in_backward
+from byzccl._torch.c10d import resolve_group
 from byzccl._torch.compiler import check_callbacks
 from byzccl._torch.tensors import is_capturing
 from byzccl._verify.checks import Checks
 from byzccl._watch.job import Job, Suspects
+
+_LATE_STEPS = 16
+"""The verifier awaits the results of a check for so many steps."""
+_UNBEGUN_PASSES = 3
+"""A check counts as missed after at least so many backward passes in which no step could begin."""
 
 
 def _ends_with_a_rank(store: Store) -> bool:
@@ -33,6 +43,10 @@ class WatchedChecks(Checks):
 
     The watch processes a step only after all ranks have begun its reduction. They have published
     the results of the step before by then, unless a GPU lags behind.
+
+    A loss that caches gradients runs the model without a graph, and again in the backward pass,
+    where no step can begin. The pass without a graph then begins the step, which covers all
+    reductions until the next such pass.
     """
 
     def __init__(self, job: Job) -> None:
@@ -45,6 +59,16 @@ class WatchedChecks(Checks):
         self._resumptions = -1
         self._releases: Counter[int] = Counter()
         self._suspects: Suspects = set()
+        self._unbegun: set[int] = set()
+        """The steps that were first seen in a backward pass, until the monitor gets them."""
+        self._inner_step: int | None = None
+        """The last step whose model has recorded a graph only in a backward pass."""
+        self._outer_step: int | None = None
+        """The last step whose model has recorded a graph outside of one."""
+        self._had_graph = False
+        """Whether the last forward pass outside of a backward pass has recorded a graph."""
+        self._inner_passes: set[int] = set()
+        """The backward passes with such steps since a step has last begun."""
         self._had_group = is_initialized()
         weakref.finalize(job.owner(), self.finish, job.monitor)
 
@@ -64,6 +88,12 @@ class WatchedChecks(Checks):
     def before_step(self, monitor: Monitor) -> Iterator[Finding]:
         job, step = self._job, self._job.next_step()
         if is_in_backward():
+            is_inner = not self._had_graph and step != self._outer_step
+            if is_inner and job.is_watched and not job.voters.may_join():
+                self._inner_step = step
+                if step != self._step:
+                    self._unbegun.add(step)
+                    self._inner_passes.add(current_task())
             return
         if not job.is_watched or job.is_replayed or is_capturing():
             self.end_step()
@@ -73,14 +103,54 @@ class WatchedChecks(Checks):
                 yield Notice("watch-closed", step)
             return
         self._follow_record()
+        self._had_graph = torch.is_grad_enabled()
+        if self._had_graph:
+            self._outer_step, self._inner_step = step, None
         if step != self._step:
             self.end_step()
-            if torch.is_grad_enabled():
-                if not job.voters.may_join():  # DDP's hook for Join heals once all ranks are there.
-                    monitor.repair(step)
-                reports, self._step = self.inspect(step), step
-                self.begin_step(step)
-                self.attach(reports)
+            if self._had_graph or self._is_cached_pass(step):
+                self._begin(monitor, step)
+
+    def _is_cached_pass(self, step: int) -> bool:
+        """An evaluation must begin no step, because one rank may swap in other weights for it."""
+        root = self._monitor.root()
+        return self._inner_step == step - 1 and root is not None and root.training
+
+    def _begin(self, monitor: Monitor, step: int) -> None:
+        if self._inner_step is not None and self._is_check and torch.cuda.is_initialized():
+            torch.cuda.current_stream().synchronize()  # The next chance may be many steps later.
+        self._unbegun.discard(step)
+        self._inner_passes.clear()
+        if not self._job.voters.may_join():  # DDP's hook for Join heals once all ranks are there.
+            monitor.repair(step)
+        reports, self._step = self.inspect(step), step
+        self.begin_step(step)
+        self.attach(reports)
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        if self.is_checking():
+            with tolerating_errors():
+                self._find_replaced_gradients(optimizer)
+        super().before_update(optimizer)
+
+    def _find_replaced_gradients(self, optimizer: Optimizer) -> None:
+        """A sum within one voter, as for tensor parallelism, undoes no decision of the rule."""
+        monitor = self._monitor
+        if monitor.model is None or (model := monitor.model()).ddp is None:
+            return
+        guarded = set(map(id, model.parameters.values()))
+        stepped = (each.grad for each in parameters_of(optimizer) if id(each) in guarded)
+        for name in _C.groups_that_summed([each for each in stepped if each is not None]):
+            rows = map(monitor.ranks.row_of, get_process_group_ranks(resolve_group(name)))
+            if len(set(rows) - {None}) > 1:
+                values = {"optimizer": type(optimizer).__name__, "by": "an all-reduce of torch"}
+                monitor.tell(Notice("gradients-replaced", self._step, values))
+
+    def _note_problem(self, monitor: Monitor, step: int, problem: str) -> None:
+        if self._step is None or self._step < step - _LATE_STEPS:
+            monitor.missed(step, "no forward pass of the model has recorded a graph", "no step")
+        else:
+            super()._note_problem(monitor, step, problem)
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
         job = self._job
@@ -91,6 +161,13 @@ class WatchedChecks(Checks):
         if has_ended and not monitor.ranks.speaks() and _ends_with_a_rank(job.voters.store):
             return  # Rank 0 may have exited, and torch prints a traceback for each failed request.
         self._follow_record()
+        if step.number in self._unbegun:
+            self._unbegun.remove(step.number)
+            if len(self._inner_passes) >= max(_UNBEGUN_PASSES, self._every):
+                self._inner_passes.clear()
+                reason = "the model has been called for training only inside of backward passes"
+                monitor.missed(step.number, reason, "no step")
+            return
         before, self._suspects = self._suspects, job.suspects()
         yield from super().after_step(monitor, step)
         if self._suspects - before:

@@ -53,8 +53,16 @@ VerifierResults collect_results(Verifier& verifier, std::int64_t step, const std
 py::tuple judged_messages(const std::string& records) {
   verify::CollectiveOutcome outcome;
   const bool covers_all_links = verify::judge_shared_messages(records, outcome);
-  return py::make_tuple(verify::total(outcome.counts.verified), covers_all_links,
+  return py::make_tuple(outcome.counts.verified, outcome.counts.unverified,
+                        outcome.counts.in_part + outcome.counts.not_finite, covers_all_links,
                         outcome.is_undecided, outcome.wrong);
+}
+
+/// Covers the steps that this thread is verifying.
+std::set<std::string> groups_that_summed(const std::vector<at::Tensor>& tensors) {
+  std::set<std::string> names;
+  for (const auto& step : verify::current_steps()) names.merge(step->summed.groups_of(tensors));
+  return names;
 }
 
 /// Another thread may hold the verifier's lock while it needs the GIL.
@@ -175,6 +183,7 @@ void bind_verifier(py::module_& m) {
       py::arg("name"), py::arg("results") = std::vector<std::size_t>(),
       py::arg("arguments") = std::vector<std::string>());
   m.def("judge_shared_messages", &judged_messages, py::arg("records"));
+  m.def("groups_that_summed", &groups_that_summed, py::arg("tensors"));
   m.def("is_observed", &verify::is_observed);
   m.def("note_unseen", &verify::note_unseen, py::arg("kind"));
 }

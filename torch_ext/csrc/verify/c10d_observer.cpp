@@ -219,6 +219,13 @@ void add_to_steps(const Check& check, const std::optional<LinkEnd>& end, bool is
   if (!is_wanted) check->skip(kNotInSample);
 }
 
+void note_sum(const C10dCall& call, const Steps& steps) {
+  if (call.name() != "all_reduce" || is_in_backward()) return;
+  for (const at::Tensor& result : call.written()) {
+    for (const auto& step : steps) step->summed.add(result, call.group()->getGroupName());
+  }
+}
+
 AfterFunction begin_collective(Call operands, const Steps& steps) {
   const Tensors tensors = tensors_in(operands.operands);
   // A subclass calls the operator again with its plain tensors.
@@ -249,6 +256,7 @@ AfterFunction begin_collective(Call operands, const Steps& steps) {
     is_in_collective = false;
     try {
       if (has_thrown || !carrier || outputs.empty()) return check->close("it has failed");
+      if (carrier->has_got_call()) note_sum(call, steps);
       const auto follow = call.is_message() ? follow_message : follow_work;
       follow(check, call, *carrier, outputs.back().toCustomClass<c10d::Work>());
     } catch (const std::exception& error) {

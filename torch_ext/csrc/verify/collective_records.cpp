@@ -26,6 +26,8 @@ static_assert(kBytesWithoutSums == 176 && sizeof(CollectiveRecord) == 440);
 /// = 30.
 constexpr double kMostSquares = 120;
 constexpr std::size_t kMostNamedRanks = 64, kMostShownRanges = 8;
+/// A group shares so many records with the other groups, which is less than 1 MiB.
+constexpr std::size_t kMostSharedRecords = 2048;
 
 struct NumberFormat {
   double unit;       ///< the relative error of one operation
@@ -79,11 +81,6 @@ class MatchedCall {
     return error_.empty() ? std::nullopt : std::optional(describe(name));
   }
 
- private:
-  using Digests = std::array<std::uint32_t, kCells>;
-
-  const CollectiveRecord& first() const { return records_.front(); }
-
   bool is_complete() const {
     std::vector<bool> seen(records_.size());
     for (const CollectiveRecord& each : records_) {
@@ -93,6 +90,16 @@ class MatchedCall {
     }
     return true;
   }
+
+  void add_to(std::map<int, CollectiveRecords>& by_job_rank) const {
+    for (std::size_t i = 0; i < records_.size(); ++i)
+      by_job_rank[job_ranks_[i]].records.push_back(records_[i]);
+  }
+
+ private:
+  using Digests = std::array<std::uint32_t, kCells>;
+
+  const CollectiveRecord& first() const { return records_.front(); }
 
   Digests sum_of(Digests CollectiveRecord::*digests) const {
     Digests sum{};
@@ -257,7 +264,7 @@ void CollectiveRecord::measure(const verification::Fingerprint& input, double we
   }
 }
 
-std::string CollectiveRecords::text() const {
+std::string CollectiveRecords::text(std::size_t most) const {
   // The categories take turns, and so do the kinds within each, so that thousands of other calls
   // leave room for the gradients' sum. The hashes make it another sample in each check.
   std::vector<std::size_t> order(records.size()), turns(records.size());
@@ -270,7 +277,7 @@ std::string CollectiveRecords::text() const {
     std::ranges::stable_sort(order, {}, [&](std::size_t i) { return turns[i]; });
   }
   VerifiedOperators::Calls left_out = unverified;
-  for (; order.size() > kMostRecords; order.pop_back()) {
+  for (; order.size() > most; order.pop_back()) {
     const CollectiveRecord& record = records[order.back()];
     ++left_out[collective_name(record.collective, record.is_own != 0) + ": " + kNotInSample];
   }
@@ -285,7 +292,8 @@ std::string CollectiveRecords::text() const {
   return std::move(out.bytes);
 }
 
-CollectiveOutcome judge_collectives(const std::map<int, std::string_view>& texts) {
+CollectiveOutcome judge_collectives(const std::map<int, std::string_view>& texts,
+                                    std::string* lone_calls) {
   CollectiveOutcome outcome;
   std::deque<MatchedCall> calls;  // in the order in which the ranks have made them
   std::map<std::pair<std::uint64_t, std::uint64_t>, MatchedCall*> by_key;
@@ -299,14 +307,33 @@ CollectiveOutcome judge_collectives(const std::map<int, std::string_view>& texts
     }
   }
   int errors = 0;
+  std::map<int, CollectiveRecords> lone;
   for (MatchedCall& call : calls) {
+    if (lone_calls != nullptr && !call.is_complete()) {
+      call.add_to(lone);
+      continue;
+    }
     std::optional<WrongCollective> wrong = call.judge(outcome.counts);
     if (wrong && ++errors == 1) outcome.wrong = std::move(wrong);
   }
   if (errors > 1) {
     outcome.wrong->reason += concat("; ", errors, " of ", calls.size(), " collectives were wrong");
   }
+  if (lone_calls == nullptr) return outcome;
+  for (const auto& [job_rank, own] : lone) {
+    const std::size_t most = std::max<std::size_t>(1, kMostSharedRecords / texts.size());
+    *lone_calls += (FieldWriter() << job_rank << own.text(most)).bytes;
+  }
   return outcome;
+}
+
+CollectiveOutcome judge_shared_collectives(std::string_view lone_calls) {
+  std::map<int, std::string_view> texts;
+  for (FieldReader in(lone_calls); in.has_more();) {
+    const auto job_rank = static_cast<int>(in.count());
+    texts.emplace(job_rank, in.text());
+  }
+  return judge_collectives(texts);
 }
 
 std::string CollectiveOutcome::text() const {

@@ -82,8 +82,8 @@ struct CollectiveRecords {
   std::vector<CollectiveRecord> records;
   VerifiedOperators::Calls unverified;  ///< as in VerifiedCollectives
 
-  /// Returns at most kMostRecords of them. Ranks that have made the same calls choose the same.
-  std::string text() const;
+  /// Returns at most `most` of them. Ranks that have made the same calls choose the same.
+  std::string text(std::size_t most = kMostRecords) const;
 };
 
 /// The outcome of one check's collectives on all ranks. Its size does not grow with the job.
@@ -97,7 +97,13 @@ struct CollectiveOutcome {
   static CollectiveOutcome parse(std::string_view text);
 };
 
-/// @param texts  CollectiveRecords::text() by job rank
-CollectiveOutcome judge_collectives(const std::map<int, std::string_view>& texts);
+/// @param texts       CollectiveRecords::text() by job rank
+/// @param lone_calls  If it is given, it gets the calls that lack some ranks, which are not
+/// counted.
+CollectiveOutcome judge_collectives(const std::map<int, std::string_view>& texts,
+                                    std::string* lone_calls = nullptr);
+
+/// The same for the concatenated `lone_calls` of several groups of ranks.
+CollectiveOutcome judge_shared_collectives(std::string_view lone_calls);
 
 }  // namespace byzccl::torch::verify

@@ -282,7 +282,13 @@ bool judge_messages(const std::multimap<int, std::string_view>& texts, Collectiv
   return covers_all_links;
 }
 
-bool judge_shared_messages(std::string_view lone_ends, CollectiveOutcome& outcome) {
+bool judge_shared_messages(std::string_view shared, CollectiveOutcome& outcome) {
+  std::string lone_calls, lone_ends;
+  for (FieldReader in(shared); in.has_more();) {
+    lone_calls += in.text();
+    lone_ends += in.text();
+  }
+  outcome = judge_shared_collectives(lone_calls);
   std::multimap<int, std::string_view> texts;
   for (FieldReader in(lone_ends); in.has_more();) {
     const auto job_rank = static_cast<int>(in.count());

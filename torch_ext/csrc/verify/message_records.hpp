@@ -68,7 +68,9 @@ struct FirstMessages {
 bool judge_messages(const std::multimap<int, std::string_view>& texts, CollectiveOutcome& outcome,
                     std::string* lone_ends = nullptr);
 
-/// The same for the concatenated `lone_ends` of several groups of ranks.
-bool judge_shared_messages(std::string_view lone_ends, CollectiveOutcome& outcome);
+/// Judges the collectives and the messages between several groups of ranks.
+/// @param shared  the concatenation of what their ShareMessages have got: for each group, a field
+///                with its `lone_calls`, and one with its `lone_ends`
+bool judge_shared_messages(std::string_view shared, CollectiveOutcome& outcome);
 
 }  // namespace byzccl::torch::verify

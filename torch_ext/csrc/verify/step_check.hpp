@@ -21,6 +21,7 @@
 #include "torch_ext/csrc/verify/collective_check.hpp"
 #include "torch_ext/csrc/verify/message_log.hpp"
 #include "torch_ext/csrc/verify/operator_check.hpp"
+#include "torch_ext/csrc/verify/summed_storages.hpp"
 
 namespace byzccl::torch::verify {
 
@@ -86,6 +87,7 @@ class StepCheck {
       false;  ///< It then serves the next step's check, and verifies nothing.
   PinnedMemory pinned;
   CollectiveChecks collectives;
+  SummedStorages summed;  ///< outside of backward passes
   /// Those of the whole step and of the step before. Each is null if it was not observed.
   std::shared_ptr<MessageLog> messages, previous_messages;
 

@@ -181,13 +181,13 @@ struct Verifier::State {
     for (std::size_t i = 0; i < present.size(); ++i) {
       FieldReader in(texts[i]);
       Summary one = Summary::parse(in.text());
-      one.slowest = present[i];
+      const int job_rank = job_ranks.empty() ? present[i] : job_ranks[present[i]];
+      one.slowest = job_rank;
       all.merge(one);
       const decltype(wrong) known{in.number(), in.text()};
       if (!known.second.empty()) wrong = std::max(wrong, known);
       while (in.has_more()) {
         const std::int64_t step = in.number();
-        const int job_rank = job_ranks.empty() ? present[i] : job_ranks[present[i]];
         records[step][job_rank] = in.text();
         links[step].emplace(job_rank, in.text());
         if (const auto text = in.text(); !text.empty()) attached[step][present[i]] = text;
@@ -197,12 +197,14 @@ struct Verifier::State {
     if (wrong.first >= 0) outcomes << wrong.first << wrong.second << "";
     for (const auto& [step, by_rank] : records) {
       if (step <= std::max(complete, wrong.first) || step > all.step) continue;
-      verify::CollectiveOutcome outcome = verify::judge_collectives(by_rank);
-      std::string lone_ends;
+      std::string lone_calls, lone_ends;
+      verify::CollectiveOutcome outcome =
+          verify::judge_collectives(by_rank, share ? &lone_calls : nullptr);
       verify::judge_messages(links[step], outcome, share ? &lone_ends : nullptr);
       FieldWriter attachment;
       try {
-        if (!lone_ends.empty()) share(step, lone_ends);
+        if (!lone_calls.empty() || !lone_ends.empty())
+          share(step, (FieldWriter() << lone_calls << lone_ends).bytes);
         if (merge_attachments && attached.contains(step)) {
           for (const int other : present) attached[step].try_emplace(other);
           attachment << merge_attachments(step, attached[step]);
