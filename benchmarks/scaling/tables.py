@@ -280,7 +280,6 @@ def all_tables(clusters: Sequence[Cluster]) -> list[str]:
     first = clusters[0]
     within = [in_a_node(first), ways_to_select(first)] if first.gpus > 1 else []
     return [
-        usual_jobs(first),
         nccl_memory(),
         *page_tables(clusters),
         *within,
