@@ -33,7 +33,7 @@ MAY_INCLUDE = {
     "watch": "",
     "attack": "rule device device/cpu pipeline transport communicator",
     "node": "scheduler transport device/cpu",
-    "recovery": "scheduler rule path transport communicator",
+    "recovery": "scheduler rule path transport faults communicator",
 }
 
 # The folders of torch_ext/csrc that each of them may include directly. The installed headers are in
