@@ -27,6 +27,7 @@ from byzccl._verify.other_groups import OtherGroups
 from byzccl._verify.stalls import Stalls
 from byzccl._verify.verified import Verified
 from byzccl._verify.watched import WatchedChecks
+from byzccl._watch.ceiling_breaches import CeilingBreaches
 from byzccl._watch.job import Job, Reductions
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.rule_traits import tolerated
@@ -86,6 +87,7 @@ class Robust(ABC):
         self._lost_updates = LostUpdates()
         for source in WrongSums(), values, self._lost_updates, self._stalls, KnownFaults():
             self._job.monitor.add(source)
+        self._job.monitor.add(CeilingBreaches(self._step.ceiling))
 
     @property
     def rule(self) -> str:

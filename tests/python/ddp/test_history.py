@@ -155,6 +155,22 @@ def test_outliers_of_more_than_f_ranks_get_a_warning_or_a_higher_ceiling(rank, a
         assert len(found) == (not ceiling and len(rare) > 1 and rank == 0), lines
 
 
+@pytest.mark.parametrize("is_sharded", [False, True])
+@pytest.mark.parametrize("against", ["faults", "attackers"])
+@on_ranks(4)
+def test_more_than_f_huge_gradients_in_one_step_get_a_warning(rank, against, is_sharded):
+    lines = listen()
+    for huge, ceiling in (1, None), (2, None), (2, 1e6):
+        model = fully_shard(Echo()) if is_sharded else ddp()
+        robust = byzccl.robustify(model, against=against, ceiling=ceiling)
+        lines.clear()
+        for step in range(11):
+            reduce(model, rows(step, 7)[3 + rank] * (1e4 if step == 8 and rank < huge else 1))
+        robust.watch.look()
+        found = ["step 8" in line for line in lines if "[too-many-above-ceiling]" in line]
+        assert found == [True] * (huge == 2 and not ceiling and rank == 0), lines
+
+
 @on_ranks(3)
 def test_a_ceiling_that_cannot_apply_is_refused(rank):
     for ceiling in (0, 9, float("inf"), float("nan"), "high", True):
