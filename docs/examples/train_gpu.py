@@ -8,21 +8,27 @@ The second command resumes from the checkpoint of the first, and enforces the ru
 hosts, add torchrun's --nnodes and --rdzv-endpoint, and put --out on shared storage. With --cpu the
 same code runs without GPUs.
 
-If a device is confirmed as faulty or a wrong collective recurs, the enforcing job exits with the
-code 86. Remove the cause and run the same command again: it resumes from a clean checkpoint.
+The enforcing job trains on while its model is intact or can be repaired. Otherwise it exits with
+the code 86, and its next run resumes from a clean checkpoint. torchrun can start that run itself:
+
+    export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1
+    torchrun --standalone --max-restarts 3 --nproc-per-node 8 docs/examples/train_gpu.py --out run
 """
 
 import argparse
 import os
+import shutil
 import sys
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 
@@ -52,19 +58,45 @@ def batch_of(step: int, device: torch.device) -> tuple[torch.Tensor, torch.Tenso
     return x, x[:, :CLASSES].argmax(1)
 
 
-def gathered(state: Any) -> Any:
-    """Whole tensors load on any number of ranks. Large models need torch.distributed.checkpoint."""
-    if isinstance(state, dict):
-        return {key: gathered(value) for key, value in state.items()}
-    return state.full_tensor() if isinstance(state, DTensor) else state
+def sharded_state(model: nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    return dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
 
 
-def load_optimizer(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
-    optimizer.load_state_dict(state)
-    for parameter, own in optimizer.state.items():
-        if isinstance(parameter, DTensor):
-            for key in ("exp_avg", "exp_avg_sq"):
-                own[key] = distribute_tensor(own[key], parameter.device_mesh, parameter.placements)
+def save(
+    path: Path, model: nn.Module, optimizer: torch.optim.Optimizer, rest: dict[str, Any]
+) -> None:
+    """Saves a file, or a folder of shards. A crash never leaves half a checkpoint under `path`."""
+    partial = path.with_name(f"{path.name}.partial")
+    if isinstance(model, FSDPModule):
+        dcp.save(sharded_state(model, optimizer) | rest, checkpoint_id=partial)
+    elif dist.get_rank() == 0:
+        torch.save(
+            {"model": model.state_dict(), "optimizer": optimizer.state_dict()} | rest, partial
+        )
+    if dist.get_rank() == 0:
+        shutil.rmtree(path, ignore_errors=True)  # An earlier run may have saved a damaged one.
+        partial.replace(path)
+
+
+def load(
+    path: Path, model: nn.Module, optimizer: torch.optim.Optimizer, rest: dict[str, Any]
+) -> dict[str, Any]:
+    """Loads either form on any number of ranks. The result has the saved values for `rest`."""
+    if path.is_dir():
+        dcp.load(state := sharded_state(model, optimizer) | rest, checkpoint_id=path)
+        set_state_dict(
+            model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
+        )
+        return state
+    state = torch.load(path, map_location="cpu")
+    for index, (name, own) in enumerate(model.named_parameters()):
+        if isinstance(own, DTensor):  # A file has whole tensors.
+            adam = state["optimizer"]["state"][index]
+            for whole, key in (state["model"], name), (adam, "exp_avg"), (adam, "exp_avg_sq"):
+                whole[key] = distribute_tensor(whole[key], own.device_mesh, own.placements)
+    model.load_state_dict(state["model"])
+    optimizer.load_state_dict(state["optimizer"])
+    return state
 
 
 def main() -> int:
@@ -80,9 +112,6 @@ def main() -> int:
     model = nn.Sequential(nn.Linear(FEATURES, 256), nn.GELU(), nn.Linear(256, CLASSES)).to(device)
     log = args.out / "run.jsonl"
     saved = byzccl.newest_clean_checkpoint(args.out, log, allow_unchecked=True)
-    state = torch.load(saved, map_location="cpu") if saved else {}
-    if state:
-        model.load_state_dict(state["model"])
     if args.fsdp:
         fully_shard(model, mesh=init_device_mesh(device.type, (dist.get_world_size(),)))
     parallel = model if args.fsdp else DistributedDataParallel(model)
@@ -94,22 +123,15 @@ def main() -> int:
         enforce=not args.report_only,
         log=log,
         exclude_file=args.out / "bad_hosts",
-        on_fault="warn" if args.report_only else "raise",
+        on_fault="warn" if args.report_only else "raise_if_damaged",
     )
-    if state:
-        load_optimizer(optimizer, state["optimizer"])
-        robust.load_state_dict(state["byzccl"])
 
-    def save(step: int, loss: float) -> None:
-        whole = gathered({"model": model.state_dict(), "optimizer": optimizer.state_dict()})
-        if dist.get_rank() == 0:
-            partial = args.out / f"checkpoint-{step}.partial"
-            torch.save(whole | {"byzccl": robust.state_dict(), "step": step}, partial)
-            partial.replace(partial.with_suffix(".pt"))  # A crash never leaves half a checkpoint.
-            print(f"step {step}: loss {loss:.3f}, altered {robust.altered}", flush=True)
-
-    first, exit_code = state.get("step", 0), 0
+    first, exit_code = 0, 0
     try:
+        if saved:
+            state = load(saved, model, optimizer, {"byzccl": robust.state_dict(), "step": 0})
+            robust.load_state_dict(state["byzccl"])
+            first = state["step"]
         for step in range(first, args.steps):
             x, y = batch_of(step, device)
             with torch.autocast(device.type, torch.bfloat16):
@@ -117,8 +139,11 @@ def main() -> int:
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-            if (step + 1) % args.save_every == 0 or step + 1 == args.steps:
-                save(step + 1, loss.item())
+            if (done := step + 1) % args.save_every == 0 or done == args.steps:
+                path = args.out / f"checkpoint-{done}{'' if args.fsdp else '.pt'}"
+                save(path, model, optimizer, {"byzccl": robust.state_dict(), "step": done})
+                if dist.get_rank() == 0:
+                    print(f"step {done}: loss {loss:.3f}, altered {robust.altered}", flush=True)
     except byzccl.FaultyDeviceError as error:
         exit_code = error.exit_code
 

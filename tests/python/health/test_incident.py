@@ -1,16 +1,20 @@
 # SPDX-License-Identifier: MIT
 """A whole incident, with the script and the commands of docs/guide/operations.md."""
 
+import io
 import json
 import os
 import re
 import subprocess
+from itertools import pairwise
 
 import pytest
 import torch
+import torch.distributed.checkpoint.state_dict
 import torch.distributed.fsdp
 from torch import nn
 from torch.distributed import run as torchrun
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
 import byzccl
@@ -18,6 +22,7 @@ import ranks
 from pages import ROOT
 
 STEPS, FIRST_BAD_STEP = 40, 13
+GUIDE = ROOT / "docs/guide/operations.md"
 
 ON_A_CLUSTER = f"""
 import itertools, os, runpy
@@ -36,15 +41,43 @@ with DefectiveKernels(0.5 * (node == "broken"), ("mm", "addmm", "addcdiv_")) as 
 """
 
 
-def submit(folder, nodes, flags):
+WITH_TRANSIENT_FAULTS = f"""
+import itertools, os, runpy, torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+from byzccl.attack import DefectiveCollectives
+
+is_struck = (os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]) == ("1", "0")
+steps = itertools.count(1)
+
+def strike(optimizer, *_):
+    step = next(steps)
+    link.rate = is_struck and step == 4
+    if is_struck and step == {FIRST_BAD_STEP} and "flips" in os.environ["NODES"]:
+        shard = optimizer.param_groups[0]["params"][0].detach().to_local()
+        shard.numpy().view("int32")[0, 0] ^= 1 << 30
+
+register_optimizer_step_post_hook(strike)
+with DefectiveCollectives(0, "all_gather", kind="nan") as link:
+    runpy.run_path({str(ROOT / "docs/examples/train_gpu.py")!r}, run_name="__main__")
+"""
+
+
+def submit(folder, nodes, flags, program=ON_A_CLUSTER, restarts=False):
     """Returns the ranks' exit code. torchrun forks them, which spares each the import of torch."""
     folder.mkdir(exist_ok=True)
-    (script := folder / "job.py").write_text(ON_A_CLUSTER)
-    launch = f"--nproc-per-node={len(nodes)} --master-port={ranks.free_port()} --start-method=fork"
+    (script := folder / "job.py").write_text(program)
+    launch = f"--nproc-per-node={len(nodes)} --start-method=fork "
     job = f"--cpu --steps={STEPS} --verify-every=10 --save-every=5 {flags}"
+    environment = {"NODES": " ".join(nodes)}
+    if restarts:
+        command = r"export (\w+)=(\w+)\ntorchrun (.*--max-restarts \d+)"
+        name, value, options = re.search(command, GUIDE.read_text()).groups()
+        environment[name], launch = value, f"{launch} --local-addr=127.0.0.1 {options}"
+    else:
+        launch += f"--master-port={ranks.free_port()}"
 
     def agent(_):
-        os.environ["NODES"] = " ".join(nodes)
+        os.environ.update(environment)
         try:
             torchrun.main(
                 [*launch.split(), "--run-path", str(script), f"--out={folder}/run", *job.split()]
@@ -57,15 +90,22 @@ def submit(folder, nodes, flags):
 
 
 def arguments_of_sbatch(folder):
-    guide = (ROOT / "docs/guide/operations.md").read_text()
+    guide = GUIDE.read_text()
     (lines,) = re.findall(r"^bad=.*\nsbatch .*", guide, re.M)
     command = ["bash", "-euo", "pipefail", "-c", f'sbatch() {{ echo "$@"; }}\n{lines}']
     return subprocess.check_output(command, cwd=folder, text=True).split()
 
 
+def state_of(checkpoint):
+    if not checkpoint.is_dir():
+        return torch.load(checkpoint.with_suffix(".pt"))
+    dcp_to_torch_save(checkpoint, whole := io.BytesIO())
+    return torch.load(io.BytesIO(whole.getvalue()))
+
+
 def loss_of(checkpoint):
     model = nn.Sequential(nn.Linear(64, 256), nn.GELU(), nn.Linear(256, 10))
-    model.load_state_dict(torch.load(checkpoint)["model"])
+    model.load_state_dict(state_of(checkpoint)["model"])
     x = torch.randn(4096, 64, generator=torch.Generator().manual_seed(10**6))
     return nn.functional.cross_entropy(model(x), x[:, :10].argmax(1)).item()
 
@@ -81,13 +121,13 @@ def test_a_job_names_rank_0_stops_and_recovers_without_it(flags, tmp_path, cli):
     assert arguments_of_sbatch(tmp_path) == ["--exclude=worn", "job.sh"]
     (fault,) = json.loads(cli("top", run / "run.jsonl", "--json")[1])["faults"]
     assert (fault["rank"], fault["last_clean_step"], fault["owns_shard"]) == (0, 10, bool(flags))
-    assert loss_of(run / "checkpoint-10.pt") == loss_of(healthy / "checkpoint-10.pt")
-    assert loss_of(run / "checkpoint-15.pt") != loss_of(healthy / "checkpoint-15.pt")
+    assert loss_of(run / "checkpoint-10") == loss_of(healthy / "checkpoint-10")
+    assert loss_of(run / "checkpoint-15") != loss_of(healthy / "checkpoint-15")
 
     assert submit(tmp_path, ["a", "b", "c"], flags) == 0
-    recovered, expected = (loss_of(each / f"checkpoint-{STEPS}.pt") for each in (run, healthy))
+    recovered, expected = (loss_of(each / f"checkpoint-{STEPS}") for each in (run, healthy))
     assert recovered == pytest.approx(expected, rel=0.05)
-    assert recovered < loss_of(run / "checkpoint-10.pt") / 2
+    assert recovered < loss_of(run / "checkpoint-10") / 2
     now, before = json.loads(cli("report", run / "run.jsonl", "--json")[1])["answer"]
     assert re.fullmatch(
         r"All ranks last passed a check at optimizer step 30, .* UTC\..*", *now["lines"]
@@ -102,3 +142,34 @@ def test_a_restart_on_a_faulty_host_keeps_the_clean_checkpoint(tmp_path):
         assert byzccl.newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-10.pt"
     (run / "checkpoint-10.pt").touch()  # The checks say nothing about a newer file.
     assert byzccl.newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-5.pt"
+
+
+def test_an_unattended_job_survives_an_all_gather_and_restarts_after_a_flipped_bit(tmp_path):
+    def trained(node):
+        folder = tmp_path / node
+        assert submit(folder, ["a", node, "b"], "--fsdp", WITH_TRANSIENT_FAULTS, restarts=True) == 0
+        log = [json.loads(line) for line in (folder / "run/run.jsonl").read_text().splitlines()]
+        assert next(x["step"] for x in log if x.get("code") == "non-finite-update") == 4
+        state = state_of(last := folder / f"run/checkpoint-{STEPS}")
+        assert loss_of(last) < loss_of(folder / "run/checkpoint-10") / 2
+        return log, [state["model"], state["optimizer"]["state"]]
+
+    def story(log):
+        return [each["event"] for each in log if each["event"] in ("start", "stopped")]
+
+    (twin_log, expected), (log, state) = trained("sound"), trained("flips")
+    assert story(twin_log) == ["start"] and story(log) == ["start", "stopped", "start"]
+    steps = [each["step"] for each in log if each["event"] == "step"]
+    assert [after for before, after in pairwise(steps) if after < before] == [10]
+    torch.testing.assert_close(state, expected, rtol=0, atol=0)
+
+
+def test_ddp_and_fsdp_resume_from_each_others_checkpoints(tmp_path):
+    """The file of DDP is also what the script of release 0.6.0 has saved under FSDP2."""
+    for flags in "--steps=5", "--steps=10 --fsdp", "--steps=15":
+        assert submit(tmp_path, ["a", "b", "c"], flags) == 0
+    names = sorted(each.name for each in (tmp_path / "run").glob("checkpoint-*"))
+    assert names == ["checkpoint-10", "checkpoint-15.pt", "checkpoint-5.pt"]
+    assert submit(tmp_path / "whole", ["a", "b", "c"], "--steps=15") == 0
+    resumed, whole = (loss_of(x / "run/checkpoint-15") for x in (tmp_path, tmp_path / "whole"))
+    assert resumed == pytest.approx(whole, rel=1e-3)
