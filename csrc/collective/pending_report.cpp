@@ -137,37 +137,46 @@ void for_each_block(PendingReport& pending, const BlockVisitor& visit) {
         sizeof(double) * pending.selection.votes.ranks * pending.ranks_per_voter);
 }
 
-/// That memory as the pieces of one record, in which each block occurs once.
+/// That memory of some reports as the pieces of one record, in which each block occurs once.
 class Record {
  public:
-  explicit Record(PendingReport pending) : pending_(std::move(pending)) {
-    for_each_block(pending_, [&](const std::shared_ptr<void>& block, std::size_t bytes) {
-      if (!block || !offsets_.try_emplace({block.get(), bytes}, bytes_).second) return;
-      pieces_.emplace_back(static_cast<const std::byte*>(block.get()), bytes);
-      bytes_ += bytes;
-    });
+  explicit Record(std::span<PendingReport> reports) {
+    for (PendingReport& pending : reports) {
+      for_each_block(pending, [&](const std::shared_ptr<void>& block, std::size_t bytes) {
+        if (!block || !offsets_.try_emplace({block.get(), bytes}, bytes_).second) return;
+        pieces_.emplace_back(static_cast<const std::byte*>(block.get()), bytes);
+        bytes_ += bytes;
+      });
+    }
   }
 
   std::span<const std::span<const std::byte>> pieces() const { return pieces_; }
   std::size_t bytes() const { return bytes_; }
 
-  /// Fills in `report` from a copy of the pieces on the host.
-  void describe(std::vector<std::byte>& copy, Report& report) const {
-    PendingReport on_host = pending_;
-    for_each_block(on_host, [&](std::shared_ptr<void>& block, std::size_t bytes) {
-      if (block) block = {block, copy.data() + offsets_.at({block.get(), bytes})};
-    });
-    on_host.read(*make_cpu_device(), report);
+  /// Makes those reports refer to a copy of the pieces on the host.
+  void redirect(std::span<PendingReport> reports, std::vector<std::byte> copy) const {
+    const auto owner = std::make_shared<std::vector<std::byte>>(std::move(copy));
+    for (PendingReport& pending : reports) {
+      for_each_block(pending, [&](std::shared_ptr<void>& block, std::size_t bytes) {
+        if (block) block = {owner, owner->data() + offsets_.at({block.get(), bytes})};
+      });
+    }
   }
 
  private:
-  PendingReport pending_;
   std::map<std::pair<const void*, std::size_t>, std::size_t> offsets_;
   std::vector<std::span<const std::byte>> pieces_;
   std::size_t bytes_ = 0;
 };
 
 }  // namespace
+
+void move_to_host(std::span<PendingReport> reports, Device& device) {
+  const Record record(reports);
+  std::vector<std::byte> copy(record.bytes());
+  device.read_all(copy.data(), record.pieces());
+  record.redirect(reports, std::move(copy));
+}
 
 Report PendingReport::OfAdd::describe(const Rule& of_rule, Device& device) const {
   Report report;
@@ -178,10 +187,9 @@ Report PendingReport::OfAdd::describe(const Rule& of_rule, Device& device) const
 
 void PendingReport::read(Device& device, Report& report) const {
   if (device.enqueues()) {
-    const Record record(*this);
-    std::vector<std::byte> copy(record.bytes());
-    device.read_all(copy.data(), record.pieces());
-    return record.describe(copy, report);
+    PendingReport on_host = *this;
+    move_to_host({&on_host, 1}, device);
+    return on_host.read(*make_cpu_device(), report);
   }
   if (step) device.read(&report.step, step.get(), sizeof report.step);
   BYZCCL_CHECK(report.step >= 0,
@@ -240,15 +248,17 @@ std::vector<double> PendingReport::read_own_weights(Device& device) const {
 }
 
 void PendingReport::log_replays(PlannedDevice& device) {
-  replays = device.log_replays(Record(*this).pieces());
+  replays = device.log_replays(Record({this, 1}).pieces());
 }
 
 std::vector<Report> PendingReport::read_replays(const Report& report) const {
   std::vector<Report> reports;
   if (!replays) return reports;
-  const Record record(*this);
-  for (ReplayLog::Record& copy : replays->take())
-    record.describe(copy, reports.emplace_back(report));
+  for (ReplayLog::Record& copy : replays->take()) {
+    PendingReport on_host = *this;
+    Record({&on_host, 1}).redirect({&on_host, 1}, std::move(copy));
+    on_host.read(*make_cpu_device(), reports.emplace_back(report));
+  }
   return reports;
 }
 

@@ -8,6 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <span>
 #include <vector>
 
 #include "csrc/device/device.hpp"
@@ -76,5 +77,9 @@ struct PendingReport {
   /// Returns a copy of `report` for each record of ReplayLog::take(), filled in as by read().
   std::vector<Report> read_replays(const Report& report) const;
 };
+
+/// Copies what read() needs of all reports to the host together, and makes them refer to the copy.
+/// They must then be read with the CPU's device.
+void move_to_host(std::span<PendingReport> reports, Device& device);
 
 }  // namespace byzccl::collective

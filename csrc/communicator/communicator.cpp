@@ -8,6 +8,8 @@
 #include <chrono>
 #include <cstdint>
 #include <functional>
+#include <map>
+#include <mutex>
 #include <optional>
 #include <string>
 #include <utility>
@@ -86,8 +88,22 @@ auto with_result(const PromisedResult& outcome, const Function& use) {
 
 class Pending::State {
  public:
-  std::shared_ptr<const PromisedResult> outcome;
-  CUstream_st* stream;
+  State(std::shared_ptr<const PromisedResult> promised, CUstream_st* of_call)
+      : outcome(std::move(promised)), stream(of_call) {}
+
+  /// Replaces the report's contents that prefetch_reports() has left, and returns the old ones.
+  std::optional<collective::PendingReport> exchange_prefetched(
+      std::optional<collective::PendingReport> on_host) {
+    const std::lock_guard lock(mutex_);
+    return std::exchange(prefetched_, std::move(on_host));
+  }
+
+  const std::shared_ptr<const PromisedResult> outcome;
+  CUstream_st* const stream;
+
+ private:
+  std::mutex mutex_;
+  std::optional<collective::PendingReport> prefetched_;
 };
 
 Pending::Pending(std::shared_ptr<State> state) : state_(std::move(state)) {}
@@ -104,12 +120,47 @@ void Pending::wait(CUstream_st* stream) {
 }
 
 Report Pending::report() {
-  return with_result(*state_->outcome, [](const Result& result) {
+  return with_result(*state_->outcome, [&](const Result& result) {
     await_end(result);
     Report report = result.report;
-    result.pending_report.read(result.device->reader(), report);
+    if (const auto on_host = state_->exchange_prefetched(std::nullopt)) {
+      on_host->read(*make_cpu_device(), report);
+    } else {
+      result.pending_report.read(result.device->reader(), report);
+    }
     check_in_flight(result);
     return report;
+  });
+}
+
+void Pending::prefetch_reports(const std::vector<Pending>& reductions) {
+  try {
+    std::map<Device*, std::vector<State*>> by_device;
+    for (const Pending& each : reductions) {
+      const Result& result = each.state_->outcome->get();
+      await_end(result);
+      // Each replay of a captured call writes a new report.
+      if (result.device->enqueues() && result.capture == 0)
+        by_device[result.device.get()].push_back(each.state_.get());
+    }
+    for (const auto& [device, states] : by_device) {
+      std::vector<collective::PendingReport> reports;
+      reports.reserve(states.size());
+      for (const State* state : states) reports.push_back(state->outcome->get().pending_report);
+      collective::move_to_host(reports, device->reader());
+      for (std::size_t i = 0; i < states.size(); ++i)
+        states[i]->exchange_prefetched(std::move(reports[i]));
+    }
+  } catch (
+      const std::exception&) {  // report() throws it again, for the reduction that it belongs to.
+  }
+}
+
+std::shared_ptr<const std::int32_t> Pending::discard_flag() {
+  return with_result(*state_->outcome, [](const Result& result) {
+    const auto verdict =
+        std::static_pointer_cast<const rules::ResultVerdict>(result.pending_report.verdict);
+    return std::shared_ptr<const std::int32_t>(verdict, verdict ? &verdict->discards : nullptr);
   });
 }
 
@@ -221,8 +272,7 @@ class Exchange::State {
 
  private:
   Pending pending() {
-    return Pending(
-        std::make_shared<Pending::State>(Pending::State{request_->outcome, executor_->stream()}));
+    return Pending(std::make_shared<Pending::State>(request_->outcome, executor_->stream()));
   }
 
   std::uint64_t capture() const {

@@ -6,6 +6,7 @@
 #include <deque>
 #include <iterator>
 #include <limits>
+#include <utility>
 
 namespace byzccl {
 namespace {
@@ -13,7 +14,7 @@ namespace {
 using Statistic = OrderTest::Statistic;
 
 constexpr double kNotCompared = std::numeric_limits<double>::quiet_NaN();
-constexpr std::size_t kFewestCompared = 3;
+constexpr double kFewestCompared = 3;
 constexpr std::size_t kWholeStatistics = 4;
 constexpr std::size_t kBucketStatistics = 3;
 /// 100,000 steps, divided by a probability of 1 %.
@@ -32,8 +33,10 @@ std::size_t index_of(Statistic statistic, std::size_t bucket = 0) {
 double median_of_finite(std::vector<double> values) {
   std::erase_if(values, [](double value) { return !std::isfinite(value); });
   if (values.empty()) return kNotCompared;
-  std::ranges::sort(values);
-  return (values[(values.size() - 1) / 2] + values[values.size() / 2]) / 2;
+  const auto middle = values.begin() + std::ssize(values) / 2;
+  std::ranges::nth_element(values, middle);
+  const double lower = values.size() % 2 == 1 ? *middle : *std::max_element(values.begin(), middle);
+  return (lower + *middle) / 2;
 }
 
 /// A layer that only some ranks use sets those apart in every step.
@@ -50,13 +53,45 @@ void add_products(const Report& report, std::span<const BucketReport* const> buc
     if (bucket->norms.empty() || report.distances.size() != n * n) return;
     for (std::size_t i = 0; i < n; ++i) squares[i] += bucket->norms[i] * bucket->norms[i];
   }
-  for (std::size_t i = 0; i < n; ++i) {
-    if (!std::isfinite(squares[i])) products[i] = kNotCompared;
-    for (std::size_t j = 0; j < n; ++j) {
-      if (j == i || !std::isfinite(squares[j])) continue;
-      products[i] += (squares[i] + squares[j] - report.distances[i * n + j]) / 2;
+  // The distances are symmetric, and this order of the loops lets the compiler vectorize.
+  for (std::size_t j = 0; j < n; ++j) {
+    if (!std::isfinite(squares[j])) {
+      products[j] = kNotCompared;
+      continue;
     }
+    const double before = products[j], square = squares[j];
+    const double* const distances = &report.distances[j * n];
+    for (std::size_t i = 0; i < n; ++i) products[i] += (squares[i] + square - distances[i]) / 2;
+    products[j] = before;
   }
+}
+
+/// Returns each rank's place in ascending order, or NaN if its value is not finite.
+///
+/// A rank that has been `found` keeps one place to itself, and would push all others toward the
+/// opposite end. Each rank is therefore compared only with those that have not been found.
+std::vector<double> places_of(const std::vector<double>& values,
+                              const std::vector<std::optional<std::size_t>>& found) {
+  using Entry = std::pair<double, std::size_t>;
+  std::vector<Entry> sorted;
+  sorted.reserve(values.size());
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    if (std::isfinite(values[i])) sorted.emplace_back(values[i], i);
+  }
+  std::ranges::sort(sorted, {}, [](const Entry& entry) { return entry.first; });
+  std::vector<double> places(values.size(), kNotCompared);
+  double below = 0;
+  for (auto next = sorted.begin(); next != sorted.end();) {
+    auto end = next;
+    double equal = 0;
+    for (; end != sorted.end() && end->first == next->first; ++end)
+      equal += found[end->second] ? 0 : 1;
+    // Equal values share the mean of their places, which keeps the bound.
+    for (; next != end; ++next)
+      places[next->second] = below + (equal - (found[next->second] ? 0 : 1)) / 2;
+    below += equal;
+  }
+  return places;
 }
 
 }  // namespace
@@ -96,8 +131,8 @@ void OrderTest::observe(std::span<const Report* const> reports) {
     };
     if (std::ranges::all_of(buckets, is_zero)) products[i] = kNotCompared;
   }
-  add_order(index_of(Statistic::kReach), reach, 1);
-  add_order(index_of(Statistic::kDirection), products, -1);
+  add_order(index_of(Statistic::kReach), places_of(reach, found_), 1);
+  add_order(index_of(Statistic::kDirection), places_of(products, found_), -1);
   add_norms(buckets);
   update_findings();
 }
@@ -117,34 +152,30 @@ void OrderTest::add_norms(std::span<const BucketReport* const> buckets) {
     scale[i] = median_of_finite(own);
     for (Values& of_bucket : logs) of_bucket[i] -= scale[i];
   }
-  add_order(index_of(Statistic::kLargeNorm), scale, 1);
-  add_order(index_of(Statistic::kSmallNorm), scale, -1);
+  Values places = places_of(scale, found_);
+  add_order(index_of(Statistic::kLargeNorm), places, 1);
+  add_order(index_of(Statistic::kSmallNorm), places, -1);
   for (std::size_t b = 0; b < buckets.size(); ++b) {
-    add_order(index_of(Statistic::kLargeShare, b), logs[b], 1);
-    add_order(index_of(Statistic::kSmallShare, b), logs[b], -1);
+    places = places_of(logs[b], found_);
+    add_order(index_of(Statistic::kLargeShare, b), places, 1);
+    add_order(index_of(Statistic::kSmallShare, b), places, -1);
   }
 }
 
-/// A rank that has been found keeps one place to itself, and would push all others toward the
-/// opposite end. Each rank is therefore compared only with those that have not been found.
-void OrderTest::add_order(std::size_t statistic, const Values& values, double sign) {
-  Values sorted;
-  for (std::size_t i = 0; i < ranks_; ++i) {
-    if (std::isfinite(values[i]) && !found_[i]) sorted.push_back(sign * values[i]);
-  }
-  std::ranges::sort(sorted);
-  for (std::size_t i = 0; i < ranks_; ++i) {
-    const std::size_t itself = found_[i] ? 1 : 0;
-    if (!std::isfinite(values[i]) || sorted.size() + itself < kFewestCompared) continue;
-    const auto count = static_cast<double>(sorted.size() + itself);
+/// A negative `sign` reverses the order.
+void OrderTest::add_order(std::size_t statistic, const Values& places, double sign) {
+  std::size_t not_found = 0;
+  for (std::size_t i = 0; i < ranks_; ++i) not_found += std::isnan(places[i]) || found_[i] ? 0 : 1;
+  for (const bool is_found : {false, true}) {
+    const auto count = static_cast<double>(not_found + (is_found ? 1 : 0));
+    if (count < kFewestCompared) continue;
     const double tilt = kTilt / count;
     // It is the mean of exp(tilt * place) over all places.
     const double normalizer = std::log(std::expm1(kTilt) / std::expm1(tilt) / count);
-    // Equal values share the mean of their places, which keeps the bound.
-    const auto equal = std::ranges::equal_range(sorted, sign * values[i]);
-    const double place = static_cast<double>(std::distance(sorted.begin(), equal.begin())) +
-                         (static_cast<double>(equal.size() + itself) - 1) / 2;
-    gains_[statistic][i] = tilt * place - normalizer;
+    for (std::size_t i = 0; i < ranks_; ++i) {
+      if (std::isnan(places[i]) || found_[i].has_value() != is_found) continue;
+      gains_[statistic][i] = tilt * (sign > 0 ? places[i] : count - 1 - places[i]) - normalizer;
+    }
   }
 }
 

@@ -58,6 +58,14 @@ class Pending {
   /// the sum of `Algorithm::kSketched`. It is NaN if that sum has failed closed or this rank has
   /// added a previous output. For other algorithms the result is empty.
   std::vector<double> own_weights();
+  /// Returns a word in the device's memory that is not 0 if Report::check has discarded the result.
+  /// Work that wait() has ordered after the result may read it, and must precede the communicator's
+  /// next call. It is null if the result has no check.
+  std::shared_ptr<const std::int32_t> discard_flag();
+
+  /// Waits as report() does, and copies the reports of these reductions from their device together.
+  /// The next report() of each then reads no device. Errors are left to that call.
+  static void prefetch_reports(const std::vector<Pending>& reductions);
 
  private:
   std::shared_ptr<State> state_;

@@ -52,7 +52,7 @@ class OrderTest {
  private:
   using Values = std::vector<double>;  // [ranks]; NaN: the rank is not compared
 
-  void add_order(std::size_t statistic, const Values& values, double sign);
+  void add_order(std::size_t statistic, const Values& places, double sign);
   void add_outliers(std::size_t statistic, const BucketReport& bucket);
   void add_norms(std::span<const BucketReport* const> buckets);
   void update_findings();

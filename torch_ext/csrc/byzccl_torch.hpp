@@ -92,6 +92,10 @@ class Pending {
   Report report();
   /// As byzccl::Pending::take_replay_reports.
   std::vector<Report> take_replay_reports();
+  /// As byzccl::Pending::discard_flag: a scalar of int32 that must not be written, or undefined.
+  at::Tensor discard_flag() const;
+  /// As byzccl::Pending::prefetch_reports.
+  static void prefetch_reports(const std::vector<Pending>& reductions);
 
  private:
   std::shared_ptr<InFlight> flight_;

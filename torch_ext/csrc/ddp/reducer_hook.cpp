@@ -201,14 +201,16 @@ struct ReducerStep {
       if (bucket.room) outputs.keep(bucket.buffer, *bucket.room);
     }
   }
-  /// Like keep_outputs(), without the report: the device skips a bucket that is all NaN, as the
-  /// result of a failed step is.
-  void keep_outputs_unless_nan(PreviousOutputs& outputs) const {
+  /// Like keep_outputs(), without the report: the device skips a discarded result, and a bucket
+  /// that is all NaN, as the result of a failed step is.
+  void keep_valid_outputs(PreviousOutputs& outputs) const {
     const at::NoGradGuard no_grad;
     for (const PendingBucket& bucket : buckets) {
-      if (!bucket.room) continue;
+      if (!bucket.room || !pending) continue;
       at::Tensor kept = bucket.room->flat;
-      at::where_out(kept, bucket.sent.isnan().all(), kept, bucket.sent);
+      const at::Tensor skips = bucket.sent.isnan().all(), discarded = pending->discard_flag();
+      at::where_out(kept, discarded.defined() ? skips.logical_or(discarded) : skips, kept,
+                    bucket.sent);
       outputs.keep(kept, *bucket.room);
     }
   }
@@ -495,7 +497,7 @@ class ReducerHook::Impl {
         return watched.read(std::move(report), voter_, outputs_);
       };
       if (reads_late_ || step.is_captured) {
-        step.keep_outputs_unless_nan(outputs_);
+        step.keep_valid_outputs(outputs_);
         return statistics_.add_unread({*step.pending, std::move(describe)});
       }
       step_report = describe(step.pending->report());

@@ -121,7 +121,14 @@ bool StepStatistics::read_next() {
   if (unread_.empty()) return false;
   UnreadReduction next = std::move(unread_.front());
   unread_.pop_front();
+  // The rest of the step is read next. The thread that follows replays must not wait for it.
+  std::vector<Pending> of_step{next.pending};
+  for (const UnreadReduction& later : unread_) {
+    if (!next.begins_step || later.begins_step || followed_) break;
+    of_step.push_back(later.pending);
+  }
   lock.unlock();
+  if (of_step.size() > 1) Pending::prefetch_reports(of_step);
   StepReport step = next.record_of(next.pending.report());
   keep_replays_before(step.report.step);
   keep(std::move(step));

@@ -159,6 +159,23 @@ std::vector<Report> Pending::take_replay_reports() {
   return flight_->pending->take_replay_reports();
 }
 
+at::Tensor Pending::discard_flag() const {
+  auto& core = flight_->pending;
+  const auto flag = std::const_pointer_cast<std::int32_t>(core ? core->discard_flag() : nullptr);
+  if (!flag) return {};
+  const at::Device device = flight_->device;
+  return at::from_blob(
+      flag.get(), {}, [flag](void*) {}, at::dtype(at::kInt).device(device), device);
+}
+
+void Pending::prefetch_reports(const std::vector<Pending>& reductions) {
+  std::vector<byzccl::Pending> cores;
+  for (const Pending& each : reductions) {
+    if (const auto& core = each.flight_->pending) cores.push_back(*core);
+  }
+  byzccl::Pending::prefetch_reports(cores);
+}
+
 namespace {
 
 /// Bumps the version counter, because autograd does not see the library's write to `tensor`.
