@@ -1,9 +1,12 @@
 # SPDX-License-Identifier: MIT
 """The median of buffers preserves the values that ranks share, for every dtype."""
 
+from unittest.mock import patch
+
 import pytest
 import torch
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._python_dispatch import TorchDispatchMode
 
 import byzccl
 from byzccl.ddp._buffers import exchanged_dtype, from_median, to_exchange
@@ -103,3 +106,34 @@ def test_integers_take_the_lower_median():
     sent = to_exchange(buffer, torch.float64)
     median = torch.tensor([2.5, -2.5, torch.nan], dtype=torch.float64)
     assert from_median(median, sent, buffer).tolist() == [2, -3, -5]
+
+
+def operators_of_buffers(count, rank):
+    """Returns the operators of a forward pass without views, and checks the medians."""
+    operators = []
+
+    class Counting(TorchDispatchMode):
+        def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+            operators.extend([operator] * (not operator.is_view))
+            return operator(*args, **(kwargs or {}))
+
+    model = torch.nn.Linear(3, 3)
+    wanted = [torch.arange(k, k + 6).view(2, 3) * (1 if k % 2 else 0.5) for k in range(count)]
+    for k, values in enumerate(wanted):
+        model.register_buffer(f"buffer_{k}", values + (rank + k) % 3 - 1)
+    ddp = DistributedDataParallel(model, init_sync=False)
+    byzccl.ddp.robustify(ddp, "median", robust_buffers=True)
+    with Counting():
+        ddp(torch.ones(3))
+    torch.testing.assert_close(list(model.buffers()), wanted, rtol=0, atol=0)
+    return len(operators)
+
+
+def test_more_buffers_take_more_operators_only_once_a_pack_is_full():
+    def body(rank):
+        few = operators_of_buffers(4, rank)
+        assert operators_of_buffers(100, rank) == few < 100
+        with patch("byzccl.ddp._buffers._PACK_ELEMENTS", 13):
+            assert operators_of_buffers(4, rank) == few < operators_of_buffers(9, rank)
+
+    run(3, body)

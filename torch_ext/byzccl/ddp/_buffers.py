@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import warnings
 from collections import defaultdict
+from collections.abc import Sequence
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -19,6 +20,7 @@ from byzccl._messages import say
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.ddp import named_buffers, register_buffer_hook
 from byzccl._torch.modules import remove_forward_hooks
+from byzccl._torch.tensors import copy_all, flatten, unflatten
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument, TransportError
 from byzccl.options import CommunicatorOptions, StepOptions, is_default
@@ -38,6 +40,39 @@ def _padding(communicator: Communicator) -> list[torch.Tensor]:
     return [torch.zeros(n * tile, dtype=torch.float16, device=communicator.device)]
 
 
+_Pack = tuple[str, ...]
+"""The names of buffers that are processed as one vector, because each operator is a launch."""
+
+_PACK_ELEMENTS = 1 << 22
+"""This bounds the temporary tensors. A larger buffer has a pack of its own."""
+
+
+def _packs(buffers: dict[str, torch.Tensor]) -> list[_Pack]:
+    packs: list[list[str]] = []
+    newest: dict[object, tuple[list[str], int]] = {}
+    for name, buffer in buffers.items():
+        is_usual = type(buffer) is torch.Tensor and buffer.dtype in _PACKED
+        kind = (buffer.dtype, buffer.device) if is_usual else name
+        pack, room = newest.get(kind, ([], -1))
+        if buffer.numel() > room:
+            pack, room = [], _PACK_ELEMENTS
+            packs.append(pack)
+        pack.append(name)
+        newest[kind] = pack, room - buffer.numel()
+    return list(map(tuple, packs))
+
+
+def _flat(pack: _Pack, tensors: dict[str, torch.Tensor]) -> torch.Tensor:
+    return flatten([tensors[name] for name in pack])
+
+
+def _copy(targets: list[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    if len(targets) > 1:
+        copy_all(targets, sources)
+    else:  # Its class or dtype may have no foreach operators.
+        targets[0].copy_(sources[0])
+
+
 class _Medians:
     """One exchange of a model's buffers: it sends them, takes the medians and copies them back.
 
@@ -50,15 +85,14 @@ class _Medians:
         self, communicator: Communicator, buffers: dict[str, torch.Tensor], step: int
     ) -> None:
         self.step = step
-        self._alike: defaultdict[torch.dtype, list[str]] = defaultdict(list)
-        self._sent: dict[str, torch.Tensor] = {}
-        for name, buffer in buffers.items():
-            dtype = exchanged_dtype(buffer.dtype)
-            if dtype is not None and buffer.numel() > 0:
-                self._alike[dtype].append(name)
-                self._sent[name] = to_exchange(buffer, dtype).to(communicator.device)
+        self._alike: defaultdict[torch.dtype, list[_Pack]] = defaultdict(list)
+        self._sent: dict[_Pack, torch.Tensor] = {}
+        for pack in _packs({name: each for name, each in buffers.items() if each.numel() > 0}):
+            if (dtype := exchanged_dtype(buffers[pack[0]].dtype)) is not None:
+                self._alike[dtype].append(pack)
+                self._sent[pack] = to_exchange(_flat(pack, buffers), dtype).to(communicator.device)
         self._flats = [
-            torch.cat([self._sent[name] for name in names]) for names in self._alike.values()
+            torch.cat([self._sent[pack] for pack in packs]) for packs in self._alike.values()
         ]
         self._exchange = _C.BlockingReduction(
             communicator._open(),
@@ -84,26 +118,27 @@ class _Medians:
         if self._values is None:
             self._values = self._agreed(buffers)
         if not self._landed:
-            for name, value in self._values.items():
-                buffers[name].detach().copy_(value)
+            for pack in self._sent:
+                _copy([buffers[name] for name in pack], [self._values[name] for name in pack])
             self._landed = True
         return self._values
 
     def _agreed(self, buffers: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         """Returns the new value of each buffer. The buffers must be unchanged since sending."""
-        values = {}
-        for flat, names in zip(self._flats, self._alike.values(), strict=True):
-            medians = flat.split([self._sent[name].numel() for name in names])
-            for name, median in zip(names, medians, strict=True):
-                buffer, device = buffers[name].detach(), buffers[name].device
-                sent = self._sent[name].to(device)
-                values[name] = from_median(median.to(device), sent, buffer)
+        values: dict[str, torch.Tensor] = {}
+        for flat, packs in zip(self._flats, self._alike.values(), strict=True):
+            medians = flat.split([self._sent[pack].numel() for pack in packs])
+            for pack, median in zip(packs, medians, strict=True):
+                own = _flat(pack, buffers)
+                new = from_median(median.to(own.device), self._sent[pack].to(own.device), own)
+                values.update(zip(pack, unflatten(new, [buffers[n] for n in pack]), strict=True))
         return values
 
 
 _RUNNING_STATISTICS = ("running_mean", "running_var")
 _AS_THEY_ARE = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 _INTEGERS = (torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64)
+_PACKED = frozenset(_AS_THEY_ARE + _INTEGERS)
 
 
 def exchanged_dtype(dtype: torch.dtype) -> torch.dtype | None:
@@ -211,6 +246,7 @@ class RobustBuffers:
         communicator, hook = self._communicator, self._hook
         if communicator is None or hook is None:
             return
+        buffers = {name: each.detach() for name, each in buffers.items()}
         step, medians = hook.begun, self._medians
         if medians is None or medians.step != step or not medians.is_done():
             medians = self._medians = _Medians(communicator, buffers, step)
@@ -232,12 +268,16 @@ class RobustBuffers:
         evaluated at any time. Non-finite values that were agreed on, such as the -inf of a mask,
         stay.
         """
-        for name, buffer in model.module.named_buffers():
-            agreed = self._agreed.get(name)
-            if agreed is not None and agreed.shape == buffer.shape:
-                # Use .data, because autograd may have saved the buffer and would reject a change.
-                data = buffer.data
-                data.copy_(torch.where(data.isfinite(), data, agreed))
+        # Use .data, because autograd may have saved a buffer and would reject a change.
+        buffers = {
+            name: each.data
+            for name, each in model.module.named_buffers()
+            if name in self._agreed and self._agreed[name].shape == each.shape
+        }
+        for pack in _packs(buffers):
+            own, targets = _flat(pack, buffers), [buffers[name] for name in pack]
+            finite = torch.where(own.isfinite(), own, _flat(pack, self._agreed))
+            _copy(targets, unflatten(finite, targets))
 
 
 def _is_ours(hook: object) -> bool:
