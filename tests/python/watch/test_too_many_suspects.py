@@ -6,6 +6,7 @@ import json
 import math
 import os
 import re
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -15,6 +16,7 @@ import torch.distributed as dist
 import byzccl
 import replicas
 import shards
+from byzccl import _C
 from byzccl._training.voters import Voters
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.run_view import follow
@@ -288,3 +290,25 @@ def test_healthy_training_with_small_batches_goes_on():
         steps.take(report)
         too_many += len(steps.suspects()) > 1
     assert too_many > 0
+
+
+def test_a_healthy_step_runs_no_python_for_each_rank(tmp_path):
+    def lines_of_step(n):
+        source, lines = Steps(n, log=tmp_path / f"{n}.jsonl"), []
+
+        def trace(frame, event, argument):
+            lines.extend([event] * frame.f_code.co_filename.startswith(byzccl.__path__[0]))
+            return trace
+
+        for step in range(30):
+            stack = torch.randn(n, 200, generator=torch.Generator().manual_seed(step))
+            stack[1] *= 100 if step == 0 else 1  # It must come to rest again.
+            report, before = _C.explain(stack, _C.Rule("krum(f=1)")).read(), sys.gettrace()
+            sys.settrace(trace if step > 25 else before)
+            source.take(report)
+            sys.settrace(before)
+        source.watching.close()
+        return len(lines)
+
+    few = lines_of_step(8)
+    assert few > 0 and lines_of_step(200) < few + 192

@@ -10,7 +10,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from byzccl._health.findings import Notice
 from byzccl._watch.rule_traits import alters_only_outliers, scales_toward_zero
-from byzccl._watch.suspicion import Reported, Sight, may_be_scaled
+from byzccl._watch.sights import Reported, Sights
+from byzccl._watch.suspicion import may_be_scaled
 
 _FEWEST_STEPS = 5
 """A rate of altered steps means nothing below this count."""
@@ -39,23 +40,23 @@ class Alterations:
     def observe(
         self,
         step: int,
-        sights: Sequence[Sight],
+        sights: Sights,
         reports: Sequence[Reported],
-        buckets: Sequence[str],
+        name_buckets: Callable[[], Sequence[str]],
         suspects: Collection[int],
         names: Callable[[Iterable[int]], str],
     ) -> Iterator[Notice]:
         """Takes one step, and yields the messages that are due.
 
-        Suspects are left out, because they have their own warning. `buckets` names the buckets of
-        all `reports`, and `names` describes ranks.
+        Suspects are left out, because they have their own warning. `name_buckets` names the
+        buckets of all `reports`, and `names` describes ranks.
         """
         self._steps += 1
         rule, widening = reports[0].rule, max(report.widening for report in reports)
         if widening > 1 and not self._has_told_widening:
             self._has_told_widening = True
             yield Notice("limit-widened", step, {"rule": rule, "factor": math.sqrt(widening)})
-        flagged = [rank for rank, sight in enumerate(sights) if sight.flagged]
+        flagged = [rank for rank, sight in sights.unusual.items() if sight.flagged]
         if not flagged or not reports[0].enforced or not alters_only_outliers(rule):
             return
         if widening:  # A GradScaler makes healthy ranks overflow, so these do not count below.
@@ -75,6 +76,7 @@ class Alterations:
         ranks = {rank for rank in flagged if rank not in suspects}
         if not ranks:
             return
+        buckets = name_buckets()
         flags: list[Sequence[int]] = []
         for report in reports:
             flags += [bucket.flagged for bucket in report.buckets] or [report.flagged]

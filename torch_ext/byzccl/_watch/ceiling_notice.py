@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from byzccl._health.findings import Notice
 from byzccl._watch.rule_traits import tolerated
-from byzccl._watch.suspicion import Reported
+from byzccl._watch.sights import Reported
 
 
 class CeilingNotice:

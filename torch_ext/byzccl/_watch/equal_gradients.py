@@ -5,7 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from byzccl._watch.suspicion import Reported, listed
+from byzccl import _C
+from byzccl._watch.sights import Reported
 
 Pair = tuple[int, int]
 
@@ -29,14 +30,10 @@ class EqualGradients:
         Returns the groups of ranks that have reached k steps, each group only once. A step that
         measured no distances does not count.
         """
-        equal: set[Pair] | None = None
-        for pairs in map(_equal_pairs, reports):
-            if pairs is not None:
-                equal = pairs if equal is None else equal & pairs
-            if equal is not None and not equal:
-                break  # usually after the first report
-        if equal is None:
+        pairs = _C.equal_pairs(list(reports))
+        if pairs is None:
             return []
+        equal = set(pairs)
         if equal:  # Batches without a loss give zeros, whatever their data.
             zeros = set(reports[0].zeros).intersection(*(report.zeros for report in reports))
             equal = {pair for pair in equal if pair[0] not in zeros}
@@ -56,13 +53,3 @@ class EqualGradients:
     def streak(self, ranks: Sequence[int]) -> int:
         """Returns for how many steps the first two ranks of a group have been equal."""
         return self._streaks.get((ranks[0], ranks[1]), self._k)
-
-
-def _equal_pairs(report: Reported) -> set[Pair] | None:
-    """Returns the pairs i < j at distance 0; None if the ranks' distances were not measured."""
-    n, distances = report.n, listed(report.distances)
-    if len(distances) != n * n or n < 2:
-        return None
-    if distances.count(0.0) == distances[:: n + 1].count(0.0):  # only the diagonal has zeros
-        return set()
-    return {(i, j) for i in range(n) for j in range(i + 1, n) if distances[n * i + j] == 0}

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 
 from byzccl._health.findings import Notice
-from byzccl._watch.suspicion import Reported
+from byzccl._watch.sights import Reported
 
 _WINDOW = 100
 """The filter may stand aside by chance, but not in half of so many steps."""

@@ -3,10 +3,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from byzccl import _C
-from byzccl._watch.suspicion import Reported
+from byzccl._watch.sights import Reported
 
 _FINDINGS = (  # in the order of OrderTest::Statistic
     "keeps sending a larger gradient than the others",
@@ -29,18 +29,20 @@ class OrderTest:
         self._next_step = 0
 
     def observe(
-        self, step: int, reports: Sequence[Reported], buckets: Sequence[str]
+        self, step: int, reports: Sequence[Reported], name_buckets: Callable[[], Sequence[str]]
     ) -> dict[int, str]:
         """Takes one step. Returns the rest of a sentence about each rank that stands out by now.
 
-        `buckets` names the buckets of all `reports`.
+        `name_buckets` names the buckets of all `reports`.
         """
         if step >= self._next_step:
             self._next_step = step + self._stride
             self._core.observe([report for report in reports if isinstance(report, _C.Report)])
+        findings = self._core.findings()
+        buckets = name_buckets() if findings else ()
         return {
             rank: _FINDINGS[kind].format(buckets[at] if 0 <= at < len(buckets) else "one bucket")
-            for rank, kind, at in self._core.findings()
+            for rank, kind, at in findings
         }
 
     def forget(self, rank: int) -> None:

@@ -10,6 +10,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
+from byzccl import _C
 from byzccl._health.findings import Entry, Finding, Notice
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._messages import MESSAGES, line
@@ -23,17 +24,8 @@ from byzccl._watch.rule_traits import protects, tolerated
 from byzccl._watch.run_log import start_fields, step_fields
 from byzccl._watch.run_view import far
 from byzccl._watch.self_report import SelfReport, SelfReports
-from byzccl._watch.suspicion import (
-    Cause,
-    Limits,
-    RankRecord,
-    Reported,
-    Sight,
-    Spell,
-    Suspicion,
-    badness,
-    see,
-)
+from byzccl._watch.sights import Reported, Sight, Sights
+from byzccl._watch.suspicion import Cause, Limits, RankRecord, Spell, Suspicion
 from byzccl.errors import SuspectError
 
 _PATIENCE = 1.0
@@ -195,7 +187,7 @@ class Outliers(Source):
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
         number, reports, ignored = step.number, step.reports, self._exclusions.rows
         self.rule, self._is_enforced = reports[0].rule, reports[0].enforced
-        buckets = _bucket_names(step.reductions, reports)
+        buckets = partial(_bucket_names, step.reductions, reports)
         orders = self._order_test.observe(number, reports, buckets)
         faulty = [row for row in ignored if self._is_faulty(monitor, row)]
         may_join = self.voters.may_join()
@@ -216,7 +208,7 @@ class Outliers(Source):
             yield Notice("equal-gradients", number, values, {"ranks": ranks})
 
     def _entries(
-        self, monitor: Monitor, step: int, sights: Sequence[Sight], reports: Sequence[Reported]
+        self, monitor: Monitor, step: int, sights: Sights, reports: Sequence[Reported]
     ) -> Iterator[Entry]:
         fields, left = step_fields(step, sights, reports), self.voters.left()
         before, self._logged_metrics = self._logged_metrics, monitor.metrics()
@@ -234,7 +226,9 @@ class Outliers(Source):
         if not own.finite and (found := [one.own for one in reductions if one.own]):
             self._self_reports.give(_NOT_FINITE, found[0])
         if self.suspicion.since(self.voters.own) == step:
-            worst = max(reductions, key=lambda one: badness(see(one.report)[self.voters.own]))
+            worst = reductions[
+                _C.worst_reduction([one.report for one in reductions], self.voters.own)
+            ]
             is_known = not own.zero and self.voters.own in self.suspicion.firm_suspects()
             parameter = worst.deviating_parameter if is_known else ""
             self._self_reports.give(f"deviation/{step}", SelfReport(parameter))

@@ -31,6 +31,11 @@ class Events(NamedTuple):
             return self
         return Events((self.bits << 1 | happened) & ((1 << window) - 1), window)
 
+    def after_none(self, steps: int, window: int) -> Events:
+        """Adds that many steps without an event."""
+        bits = self.bits and (self.bits << min(steps, window)) & ((1 << window) - 1)
+        return Events(bits, min(self.steps + steps, window))
+
     @property
     def streak(self) -> int:
         """The number of consecutive events up to the newest step."""

@@ -10,10 +10,13 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import compress, repeat
 from typing import Any, BinaryIO
 
+from byzccl import _C
 from byzccl._inputs.input_limits import MAX_LINE_BYTES, MIB
-from byzccl._watch.suspicion import Limits, Reported, Sight, listed
+from byzccl._watch.sights import Reported, Sights
+from byzccl._watch.suspicion import Limits
 from byzccl.machine import Machine
 
 _DECODER = json.JSONDecoder()
@@ -44,20 +47,16 @@ def start_fields(
     }  # fmt: skip
 
 
-def step_fields(step: int, sights: Sequence[Sight], reports: Sequence[Reported]) -> Entry:
-    waited = [0.0] * len(sights)
-    for report in reports:
-        waits = listed(report.waits)
-        for rank, seconds in enumerate(waits):
-            waited[rank * len(sights) // len(waits)] += seconds
+def step_fields(step: int, sights: Sights, reports: Sequence[Reported]) -> Entry:
+    unusual = sights.unusual.items()
     return {
         "step": step,
-        "times_farther": [round(math.sqrt(sight.ratio), 2) for sight in sights],
-        "not_finite": [rank for rank, sight in enumerate(sights) if not sight.finite],
-        "excluded": [rank for rank, sight in enumerate(sights) if sight.excluded],
-        "flagged": [rank for rank, sight in enumerate(sights) if sight.flagged],
-        "zeros": [rank for rank, sight in enumerate(sights) if sight.zero],
-        "waited": [round(seconds, 4) for seconds in waited],
+        "times_farther": list(map(round, map(math.sqrt, sights.ratios()), repeat(2))),
+        "not_finite": [rank for rank, sight in unusual if not sight.finite],
+        "excluded": list(compress(range(len(sights)), sights.exclusions())),
+        "flagged": [rank for rank, sight in unusual if sight.flagged],
+        "zeros": [rank for rank, sight in unusual if sight.zero],
+        "waited": list(map(round, _C.total_waits(list(reports)), repeat(4))),
     }
 
 

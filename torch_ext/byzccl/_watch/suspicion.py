@@ -7,21 +7,16 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from statistics import median_low
+from operator import add, attrgetter
 from typing import Literal, NamedTuple, TypeAlias
 
-import torch
-
-from byzccl import _C
 from byzccl._watch.peers import Events, Peers
 from byzccl._watch.rule_traits import tolerated
+from byzccl._watch.sights import UNSEEN, Reported, Sight, Sights
 from byzccl.machine import Machine
 from byzccl.options import LEAST_MAJORITY
-from byzccl.report import Report
 
-Floats = Sequence[float] | torch.Tensor
 Cause = Literal["frequent", "rare", "zeros", "altered", "order"]
-Reported: TypeAlias = _C.Report | Report
 
 
 class Limits(NamedTuple):
@@ -136,31 +131,6 @@ class RankRecord:
         return rank if self.job_rank is None else self.job_rank
 
 
-class Sight(NamedTuple):
-    """The observation of one rank in one step."""
-
-    excluded: bool
-    finite: bool
-    ratio: float
-    """Its reach in the whole step as a multiple of the typical one; NaN if nothing was measured."""
-    reach: float = math.nan
-    score: float = math.nan
-    failed: bool = False
-    """Whether the step failed closed, because more than f ranks were broken."""
-    flagged: bool = False
-    """The rule treated it as an outlier. Its weight may be small rather than 0."""
-    zero: bool | None = False
-    """Whether its gradient was exactly zero unlike the others'; None if it was not seen."""
-    member: int | None = None
-    """The rank of a voter whose norm explains why it is an outlier or zero."""
-
-    def is_outlier(self, limits: Limits) -> bool:
-        return not self.finite or self.ratio > limits.threshold
-
-
-UNSEEN = Sight(excluded=False, finite=True, ratio=math.nan, zero=None)
-
-
 class Spell(NamedTuple):
     """A run of consecutive steps in which a rank was an outlier."""
 
@@ -195,7 +165,6 @@ _NO_EVIDENCE = _Evidence()
 class _State(NamedTuple):
     """The accumulated state of one rank."""
 
-    excluded: int = 0
     streak: int = 0
     not_finite: int = 0
     first_bad: int | None = None
@@ -225,11 +194,16 @@ class _State(NamedTuple):
         """Whether it is a suspect on evidence on which a policy may act."""
         return self.frequent.holds or self.rare.holds or self.zeros.holds
 
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether a step in which the rank is ordinary would change only `last`."""
+        kinds = self.frequent, self.rare, self.zeros, self.altered
+        return self.since is None and not any(kind.history for kind in kinds)
+
     def after(
         self, step: int, sight: Sight, limits: Limits, finding: str, stands_out: bool
     ) -> _State:
-        # This runs for every rank in every step, so it builds one tuple and avoids _replace().
-        bad = sight.is_outlier(limits)
+        bad = sight.is_outlier(limits.threshold)
         streak, last, far, lasted = self.streak, self.last, self.far, self.lasted
         frequent, rare, zeros = self.frequent, self.rare, self.zeros
         if bad or not math.isnan(sight.ratio):  # The step measured distances.
@@ -262,7 +236,7 @@ class _State(NamedTuple):
                 since = step if self.since is None or self.is_firm else self.since
         first_bad = step if (bad or sight.zero) and self.first_bad is None else self.first_bad
         return _State(
-            self.excluded + sight.excluded, streak, self.not_finite + (not sight.finite), first_bad,
+            streak, self.not_finite + (not sight.finite), first_bad,
             since, last, far, lasted, self.flagged + sight.flagged,
             self.member if sight.member is None else sight.member, frequent, rare, zeros, altered,
             finding,
@@ -300,6 +274,15 @@ def _past_after(
     if size is None:
         return first + past[_OUTLIER:]
     return first + tuple(each.after(i < size, window) for i, each in enumerate(past[_OUTLIER:]))
+
+
+@lru_cache(maxsize=16)
+def _past_after_rest(past: _Past, steps: int, measured: int, window: int) -> _Past:
+    """Adds steps without an event, of which `measured` have measured distances."""
+    return tuple(
+        each.after_none(steps if kind < _OUTLIER else measured, window)
+        for kind, each in enumerate(past)
+    )
 
 
 def may_be_scaled(reports: Sequence[Reported]) -> bool:
@@ -348,15 +331,48 @@ def _standing_out(
     }
 
 
+class _Clock(NamedTuple):
+    steps: int = 0
+    measured: int = 0
+    """How many of the steps have measured distances."""
+
+
+class _Entry(NamedTuple):
+    """What was known of one rank at some time. It has been ordinary in all steps since then."""
+
+    state: _State = _State()
+    past: _Past = _NO_PAST
+    time: _Clock = _Clock()
+
+
 class _Books(NamedTuple):
-    next_step: int
-    steps: int
-    ranks: list[_State]
-    sights: Sequence[Sight] = ()
+    """A step updates only the entries of unusual and active ranks: usually none."""
+
+    entries: list[_Entry]
+    excluded: list[int]
+    """For each rank, the steps in which it got no weight."""
+    active: Sequence[int] = ()
+    """The ranks whose state is not at rest, ascending. All suspects are among them."""
+    next_step: int = 0
+    time: _Clock = _Clock()
+    sights: Sights | Sequence[Sight] = ()
     """The observations of the last step."""
+    measured: Sights | Sequence[Sight] = ()
+    """Those of the last step that measured distances."""
     enforced: bool = True
-    pasts: Sequence[_Past] = ()
-    """Empty unless ranks are compared with their peers."""
+
+    def state(self, rank: int) -> _State:
+        state, _, time = self.entries[rank]
+        if time.measured == self.time.measured:
+            return state
+        return state._replace(last=self.measured[rank])
+
+    def past(self, rank: int, window: int) -> _Past:
+        (_, past, then), now = self.entries[rank], self.time
+        return _past_after_rest(past, now.steps - then.steps, now.measured - then.measured, window)
+
+    def active_states(self) -> list[tuple[int, _State]]:
+        return [(rank, self.entries[rank].state) for rank in self.active]
 
 
 class Suspicion:
@@ -367,10 +383,10 @@ class Suspicion:
     ) -> None:
         """`kind` is as in RankRecord. With `is_relative`, only what the peers lack is evidence."""
         self.limits = limits
-        self._kind = kind
+        self._kind, self._is_relative = kind, is_relative
         # This is replaced as a whole, so an exception from a signal handler leaves a consistent
         # state.
-        self._books = _Books(0, 0, [_State()] * n, pasts=[_NO_PAST] * n if is_relative else ())
+        self._books = _Books([_Entry()] * n, [0] * n)
 
     @property
     def next_step(self) -> int:
@@ -385,53 +401,52 @@ class Suspicion:
         expects_zeros: bool = False,
         findings: Mapping[int, str] | None = None,
         faulty: Collection[int] = (),
-    ) -> list[Sight]:
+    ) -> Sights:
         """Processes one step, given a report for each of its reductions.
 
         The state of `ignored` ranks does not change. With `expects_zeros`, as under Join, a
         gradient of zeros is not a fault. `findings` are those of the order test. The ignored ranks
         that are `faulty` count as excluded.
         """
-        books = self._books
-        sights, findings = _see_step(reports), findings or {}
-        participating = set(reports[0].participating)
-        zeros = participating.intersection(*(report.zeros for report in reports))
-        for rank in zeros:
-            if expects_zeros:  # Its distance from the others is not a fault either.
-                sights[rank] = UNSEEN._replace(excluded=sights[rank].excluded)
-            elif 2 * len(zeros) <= len(participating):
-                sights[rank] = sights[rank]._replace(zero=True)
-        if reports[0].ranks_per_voter > 1:
-            for voter, sight in enumerate(sights):
-                if sight.zero or sight.is_outlier(self.limits):
-                    sights[voter] = sight._replace(member=_member(reports[0], voter, sight))
-        for rank in ignored:
-            sights[rank] = UNSEEN._replace(excluded=rank in faulty and rank not in participating)
-        pasts, unusual = self._compare(reports, sights, participating.difference(ignored), zeros)
-        after = [
-            state.after(step, sight, self.limits, findings.get(rank, ""), rank in unusual)
-            for rank, (state, sight) in enumerate(zip(books.ranks, sights, strict=True))
-        ]
-        for rank in range(len(pasts)):
-            if books.ranks[rank].is_firm and not after[rank].is_firm:
-                pasts[rank] = _cleared(pasts[rank])
-        self._books = _Books(step + 1, books.steps + 1, after, sights, reports[0].enforced, pasts)
+        books, findings = self._books, findings or {}
+        sights = Sights(reports, self.limits.threshold, ignored, expects_zeros, faulty)
+        changing = sorted({*sights.unusual, *books.active, *findings})
+        pasts, standing_out = self._compare(reports, sights, changing)
+        now = _Clock(books.time.steps + 1, books.time.measured + sights.is_measured)
+        entries = books.entries.copy()
+        for rank in changing:
+            old, past, finding = books.state(rank), pasts[rank], findings.get(rank, "")
+            new = old.after(step, sights[rank], self.limits, finding, rank in standing_out)
+            entries[rank] = _Entry(
+                new, _cleared(past) if old.is_firm and not new.is_firm else past, now
+            )
+        self._books = _Books(
+            entries=entries,
+            excluded=list(map(add, books.excluded, sights.exclusions())),
+            active=[rank for rank in changing if not entries[rank].state.is_at_rest],
+            next_step=step + 1,
+            time=now,
+            sights=sights,
+            measured=sights if sights.is_measured else books.measured,
+            enforced=reports[0].enforced,
+        )
         return sights
 
     def _compare(
-        self, reports: Sequence[Reported], sights: Sequence[Sight], seen: set[int], zeros: set[int]
-    ) -> tuple[list[_Past], Collection[int]]:
-        """Returns the pasts after a step, and the ranks against which it can be evidence."""
-        pasts, window, bad = list(self._books.pasts), self.limits.long, []
-        if not pasts:
-            return pasts, range(len(sights))
+        self, reports: Sequence[Reported], sights: Sights, changing: Sequence[int]
+    ) -> tuple[dict[int, _Past], Collection[int]]:
+        """Returns these ranks' pasts after a step, and those against which it can be evidence."""
+        books, window, ranks, bad = self._books, self.limits.long, range(len(sights)), []
+        if not (self._is_relative and changing):
+            return dict.fromkeys(changing, _NO_PAST), ranks
+        pasts = {rank: books.past(rank, window) for rank in changing}
         failed = any(each.failed for each in reports)
         # A step in which all ranks overflow blames none of them.
         all_overflow = failed and all(each.finite for each in sights)
-        for rank in seen:
-            sight = sights[rank]
+        for rank in pasts.keys() - sights.unseen:
+            sight, is_zero = sights[rank], rank in sights.zeros
             size, overflows = _size(sight, self.limits), all_overflow or not sight.finite
-            pasts[rank] = _past_after(pasts[rank], rank in zeros, overflows, failed, size, window)
+            pasts[rank] = _past_after(pasts[rank], is_zero, overflows, failed, size, window)
             if size or sight.zero or not sight.finite:
                 bad.append(rank)
         if bad and may_be_scaled(reports):
@@ -440,19 +455,25 @@ class Suspicion:
             bad = [rank for rank in bad if sights[rank].finite or counts[rank] >= often]
         if not bad:
             return pasts, ()
-        trusted, f = seen.difference(self.firm_suspects()), tolerated(reports[0].rule, len(pasts))
-        return pasts, _standing_out(pasts, bad, trusted, f, self.limits)
+        every = [
+            pasts.get(rank)
+            or _past_after_rest(books.past(rank, window), 1, sights.is_measured, window)
+            for rank in ranks
+        ]
+        trusted = set(ranks).difference(sights.unseen, self.firm_suspects())
+        f = tolerated(reports[0].rule, len(ranks))
+        return pasts, _standing_out(every, bad, trusted, f, self.limits)
 
     def suspects(self) -> list[int]:
-        return [rank for rank, state in enumerate(self._books.ranks) if state.since is not None]
+        return [rank for rank, state in self._books.active_states() if state.since is not None]
 
     def flagged(self) -> int:
         """Returns how many gradients the rule has treated as outliers."""
-        return sum(state.flagged for state in self._books.ranks)
+        return sum(map(attrgetter("state.flagged"), self._books.entries))
 
     def firm_suspects(self) -> list[int]:
         """Returns the suspects on which a policy may act."""
-        return [rank for rank, state in enumerate(self._books.ranks) if state.is_firm]
+        return [rank for rank, state in self._books.active_states() if state.is_firm]
 
     def lasting(self) -> dict[int, Spell]:
         """Returns the suspects that were outliers for too long to be chance, with their spells.
@@ -460,16 +481,16 @@ class Suspicion:
         It includes only ranks that were measured in the last step, because ranks may learn of a
         loss one step apart.
         """
-        pairs = enumerate(zip(self._books.ranks, self._books.sights, strict=False))
-        return {r: s.lasted for r, (s, sight) in pairs if s.lasted and not math.isnan(sight.reach)}
+        states, sights = self._books.active_states(), self._books.sights
+        return {r: s.lasted for r, s in states if s.lasted and not math.isnan(sights[r].reach)}
 
     def since(self, rank: int) -> int | None:
         """Returns the step at which the rank became a suspect, or None if it is not one."""
-        return self._books.ranks[rank].since
+        return self._books.state(rank).since
 
     def is_near(self, rank: int) -> bool:
         """Returns whether one more bad step with a finite gradient can make it a firm suspect."""
-        state = self._books.ranks[rank]
+        state = self._books.state(rank)
         counts = (kind.history.bit_count() for kind in (state.frequent, state.rare, state.zeros))
         return not state.is_firm and max(counts) + 1 >= self.limits.k
 
@@ -479,38 +500,40 @@ class Suspicion:
 
     def cause(self, rank: int) -> Cause:
         """Returns the criterion that makes the rank a suspect."""
-        state = self._books.ranks[rank]
+        state = self._books.state(rank)
         if not state.is_firm:
             return "altered" if state.altered.holds else "order"
         return "zeros" if state.zeros.holds else "frequent" if state.frequent.holds else "rare"
 
     def finding(self, rank: int) -> str:
         """Returns what the order test says about the rank, or ""."""
-        return self._books.ranks[rank].finding
+        return self._books.state(rank).finding
 
     def is_blind(self) -> bool:
         """Returns whether steps were observed, but none has measured distances between ranks."""
         books = self._books
-        if len(books.ranks) < LEAST_MAJORITY:  # Distances would not identify anybody either.
+        if len(books.entries) < LEAST_MAJORITY:  # Distances would not identify anybody either.
             return False
-        return books.steps > 0 and all(math.isnan(state.last.ratio) for state in books.ranks)
+        states = map(books.state, range(len(books.entries)))
+        return books.time.steps > 0 and all(math.isnan(state.last.ratio) for state in states)
 
     def forgive(self, rank: int) -> None:
         """Clears the rank's state."""
-        ranks = [_State() if r == rank else s for r, s in enumerate(self._books.ranks)]
-        pasts = [_cleared(p) if r == rank else p for r, p in enumerate(self._books.pasts)]
-        self._books = self._books._replace(ranks=ranks, pasts=pasts)
+        books, entries = self._books, self._books.entries.copy()
+        entries[rank] = _Entry(_State(), _cleared(books.past(rank, self.limits.long)), books.time)
+        excluded = [0 if r == rank else count for r, count in enumerate(books.excluded)]
+        self._books = books._replace(entries=entries, excluded=excluded)
 
     def record(self, rank: int, machine: Machine, ignored: bool) -> RankRecord:
         books = self._books
-        state = books.ranks[rank]
+        state = books.state(rank)
         return RankRecord(
             rank=rank,
             host=machine.host,
             gpu=machine.gpu,
             suspect_since=state.since,
             ignored=ignored,
-            exclusion_rate=state.excluded / max(1, books.steps),
+            exclusion_rate=books.excluded[rank] / max(1, books.time.steps),
             streak=state.streak,
             score=state.last.score,
             reach=state.last.reach,
@@ -522,108 +545,7 @@ class Suspicion:
             member=None if state.since is None else state.member,
             zeros=state.zeros.history.bit_count(),
             huge_outliers=state.rare.history.bit_count(),
-            flagged_rate=state.flagged / max(1, books.steps),
+            flagged_rate=state.flagged / max(1, books.time.steps),
             enforced=books.enforced,
             only_warns=state.since is not None and not state.is_firm,
         )
-
-
-def _see_step(reports: Sequence[Reported]) -> list[Sight]:
-    """Returns the observation of each rank in a whole step.
-
-    A small or rarely used bucket has outliers among healthy ranks too, so the ratio is that of the
-    whole gradient. The rest is from the rank's worst reduction.
-    """
-    last = reports[-1]
-    spent, typical = listed(last.step_reach), last.typical_step_reach
-    if len(reports) == 1 and not spent:
-        return see(last)
-    seen = list(zip(*map(see, reports), strict=True))
-    # A budget has not seen the gradients that the history filter has left out.
-    has_budget = bool(spent) and not any(report.filtered for report in reports)
-    if not has_budget:
-        spent = [sum(s.reach for s in own if not math.isnan(s.reach)) for own in seen]
-        typical = sum(report.typical_reach for report in reports if not report.failed)
-    sights = []
-    for own, reach in zip(seen, spent, strict=True):
-        worst, flagged = max(own, key=badness), any(sight.flagged for sight in own)
-        if worst.finite and not math.isnan(worst.ratio):
-            # A budget without any scale has accepted a gradient that only this rank has data for.
-            is_alone = has_budget and typical == 0 and not flagged
-            worst = worst._replace(ratio=1.0 if is_alone else _ratio(reach, typical))
-        sights.append(worst._replace(flagged=flagged))
-    return sights
-
-
-def see(report: Reported) -> list[Sight]:
-    """Returns the observation of each rank in one reduction."""
-    n, M = report.n, report.typical_reach
-    weights, reach, scores = (listed(x) for x in (report.weights, report.reach, report.scores))
-    # A measurement beside the rule fails alone, which shows only in its typical reach.
-    if report.failed or math.isinf(M):
-        return _see_failure(n, listed(report.distances), report.participating)
-    excluded = [weight == 0 for weight in weights] if len(weights) == n else [False] * n
-    if len(reach) != n:  # the rule measures no distances, or only those between buckets
-        return [Sight(out, True, math.nan) for out in excluded]
-    flagged = set(report.flagged)
-    return [
-        Sight(out, r != math.inf, _ratio(r, M), r, score, False, rank in flagged)
-        for rank, (out, r, score) in enumerate(zip(excluded, reach, scores, strict=True))
-    ]
-
-
-def _member(report: Reported, voter: int, sight: Sight) -> int | None:
-    """Returns the voter's rank whose norm is 0, or explains the voter's deviation, or None."""
-    size, norms = report.ranks_per_voter, listed(report.norms)
-    members = range(voter * size, (voter + 1) * size)
-    if sight.zero:
-        return next((rank for rank in members if norms[rank] == 0), None)
-    others = [
-        norm for rank, norm in enumerate(norms) if rank // size != voter and math.isfinite(norm)
-    ]
-    if not others:
-        return None
-    usual = median_low(others)
-    # NaN marks non-participants.
-    measured = (rank for rank in members if not math.isnan(norms[rank]))
-    rank = max(measured, key=lambda rank: abs(norms[rank] - usual), default=None)
-    # A fault that keeps the norm, such as a wrong sign, leaves the farthest norm to chance. A rank
-    # moves its voter's mean by at least the change of its norm, divided by the voter's size.
-    if rank is None or (
-        sight.finite and abs(norms[rank] - usual) / size < math.sqrt(sight.reach) / 3
-    ):
-        return None
-    return rank
-
-
-def _ratio(reach: float, M: float) -> float:
-    if M > 0:
-        return reach / M
-    return math.inf if reach > 0 else 1.0  # most ranks are equal
-
-
-def _see_failure(n: int, distances: list[float], participating: Collection[int]) -> list[Sight]:
-    """Returns the observations of a step that failed closed, in which all ranks count as broken.
-
-    It blames the participating ranks that are infinitely far from all others. If that is true of
-    every rank, it blames none.
-    """
-    rows = [distances[n * i : n * i + n] for i in range(n)] if len(distances) == n * n else []
-    finite = [any(d < math.inf for j, d in enumerate(row) if j != i) for i, row in enumerate(rows)]
-    if not any(finite):
-        return [UNSEEN] * n
-    finite = [good or rank not in participating for rank, good in enumerate(finite)]
-    return [Sight(False, good, math.nan if good else math.inf, failed=True) for good in finite]
-
-
-def badness(sight: Sight) -> tuple[bool, float]:
-    """Returns a sort key for one rank's observations in a step; the worst is the largest."""
-    return not sight.finite, -1.0 if math.isnan(sight.ratio) else sight.ratio
-
-
-def listed(values: Floats) -> list[float]:
-    """Returns the values as a flat list of floats."""
-    if isinstance(values, torch.Tensor):
-        found: list[float] = values.flatten().tolist()
-        return found
-    return list(values)
