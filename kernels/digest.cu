@@ -13,7 +13,9 @@
 #include "kernels/device/elements.cuh"
 #include "kernels/device/flag.cuh"
 #include "kernels/device/launch_kernel.cuh"
+#include "kernels/device/vector_table.cuh"
 #include "kernels/launch.hpp"
+#include "kernels/replica_sums.hpp"
 
 namespace byzccl::kernels {
 namespace {
@@ -67,18 +69,19 @@ __device__ unsigned count_odd(const DigestWords (&pairs)[kPairs]) {
   return odd;
 }
 
-/// Adds to `sums`, which must start at zero, and copies x to `copy` unless that is null.
+/// Adds to `sums`, which must start at zero, and copies x to `copy` unless that is null. The
+/// calling block is one of `blocks` that share x.
 template <class T>
-__global__ void __launch_bounds__(kThreads)
-    digest_kernel(const T* x, std::int64_t columns, rules::DigestSums* sums, T* copy) {
+__device__ void add_digest(const T* x, std::int64_t columns, rules::DigestSums* sums, T* copy,
+                           std::int64_t block, std::int64_t blocks) {
   constexpr int V = kWidest<T>;
   using P = Pack<T, V>;
   constexpr std::int64_t kApart = std::int64_t{kThreads} * V;  // stride between a thread's pairs
   constexpr std::uint64_t kWordsApart = std::uint64_t{kThreads} * rules::kDigestWords;
   const bool aligned = is_aligned<P>(x);
   rules::DigestSums own;
-  for (std::int64_t first = blockIdx.x * kPairs * kApart + threadIdx.x * V; first < columns;
-       first += gridDim.x * kPairs * kApart) {
+  for (std::int64_t first = block * kPairs * kApart + threadIdx.x * V; first < columns;
+       first += blocks * kPairs * kApart) {
     const std::uint64_t index = static_cast<std::uint64_t>(first) / (V / rules::kDigestWords);
     DigestWords pairs[kPairs];
     if (aligned && first + (kPairs - 1) * kApart + V <= columns) {
@@ -113,6 +116,21 @@ __global__ void __launch_bounds__(kThreads)
 
 template <class T>
 __global__ void __launch_bounds__(kThreads)
+    digest_kernel(const T* x, std::int64_t columns, rules::DigestSums* sums, T* copy) {
+  add_digest(x, columns, sums, copy, blockIdx.x, gridDim.x);
+}
+
+template <class T>
+__global__ void __launch_bounds__(kThreads)
+    digests_kernel(const __grid_constant__ VectorTable<const void*> table,
+                   rules::DigestSums* sums) {
+  const auto own = table.share();
+  add_digest<T>(static_cast<const T*>(own.vector.x), own.vector.d, sums + own.vector.index, nullptr,
+                own.block, own.blocks);
+}
+
+template <class T>
+__global__ void __launch_bounds__(kThreads)
     clear_odd_kernel(T* x, std::int64_t columns, const rules::DigestSums* sums) {
   if (sums->odd == 0) return;
   constexpr int V = kWidest<T>;
@@ -143,6 +161,16 @@ void digest(const void* x, std::int64_t columns, DType dtype, rules::DigestSums*
     launch("digest", digest_kernel<T>, blocks, stream, static_cast<const T*>(x), columns, sums,
            static_cast<T*>(copy));
   });
+}
+
+void digests(std::span<const VectorView> vectors, rules::DigestSums* sums, cudaStream_t stream) {
+  constexpr std::int64_t kDigestedBytes = sizeof(DigestWords) * kThreads * kPairs;
+  for_each_table(vectors, kDigestedBytes, kBlocks,
+                 [&]<class T>(Type<T>, const VectorTable<const void*>& table) {
+                   const LaunchShape grid{table.blocks(), kThreads,
+                                          sizeof(ReduceShared<rules::DigestSums, kThreads>)};
+                   launch("digests", digests_kernel<T>, grid, stream, table, sums);
+                 });
 }
 
 void clear_odd(void* x, std::int64_t columns, DType dtype, const rules::DigestSums* sums,

@@ -7,6 +7,7 @@
 #include <byzccl/dtype.hpp>
 #include <cstdint>
 #include <limits>
+#include <span>
 #include <type_traits>
 
 struct CUstream_st;
@@ -176,6 +177,22 @@ BYZCCL_HD Reference reference_part(const Product& p, const Difference& differenc
   return found + Reference{p.result.at<T>(b, i, j), added, size, size, added * added, 0};
 }
 
+/// Two arrays that are not empty, and the place for their difference.
+struct Compared {
+  Arrays arrays;
+  Difference* out = nullptr;
+};
+
+/// A copy of fewer than 2^31 bytes, in which each `period` bytes are rotated by `offset`.
+struct Copy {
+  const void* from = nullptr;
+  void* to = nullptr;
+  std::uint32_t bytes = 0;  ///< a positive multiple of `period`
+  std::uint32_t period = 1;
+  std::uint32_t offset = 0;
+  std::uint64_t flipped = 0;  ///< The bits to invert in 8 bytes. They repeat with each element.
+};
+
 /// The number of Differences that cuda::compare() needs as scratch memory.
 inline constexpr int kScratch = 1024;
 
@@ -187,6 +204,15 @@ namespace byzccl::cuda {
 /// @throws CudaError
 void compare(const verification::Arrays& arrays, verification::Difference* scratch,
              verification::Difference* out, CUstream_st* stream);
+
+/// Enqueues many comparisons in few launches. Each `out` may also be in pinned host memory.
+/// @throws CudaError
+void compare_all(std::span<const verification::Compared> pairs, verification::Difference* scratch,
+                 CUstream_st* stream);
+
+/// Enqueues many copies in few launches. No copy may write what another one reads or writes.
+/// @throws CudaError
+void copy_all(std::span<const verification::Copy> copies, CUstream_st* stream);
 
 /// Enqueues the computation of out [samples], as reference_part() defines them.
 /// @throws CudaError

@@ -4,7 +4,7 @@
 #include <cstddef>
 
 #include "csrc/device/cuda/cuda_device.hpp"
-#include "kernels/launch.hpp"
+#include "kernels/replica_sums.hpp"
 
 namespace byzccl::cuda {
 
@@ -16,10 +16,7 @@ std::vector<std::uint64_t> digests(std::span<const VectorView> vectors, CUstream
   const auto memory = device->allocate(bytes);
   auto* const on_device = static_cast<rules::DigestSums*>(memory.get());
   device->clear(on_device, bytes);
-  for (std::size_t i = 0; i < vectors.size(); ++i) {
-    const auto& [x, d, dtype] = vectors[i];
-    kernels::digest(x, d, dtype, on_device + i, nullptr, stream);
-  }
+  kernels::digests(vectors, on_device, stream);
   device->read(sums.data(), on_device, bytes);
 
   std::vector<std::uint64_t> values;
@@ -28,6 +25,17 @@ std::vector<std::uint64_t> digests(std::span<const VectorView> vectors, CUstream
     values.push_back(rules::digest_value(sums[i], vectors[i].d));
   }
   return values;
+}
+
+std::vector<float> column_sums(std::span<const VectorView> vectors, CUstream_st* stream) {
+  std::vector<float> sums(vectors.size() * kSummedColumns);
+  const std::size_t bytes = sums.size() * sizeof(float);
+  const std::unique_ptr<Device> device = make_device(stream);
+  const auto memory = device->allocate(bytes);
+  device->clear(memory.get(), bytes);
+  kernels::column_sums(vectors, static_cast<float*>(memory.get()), stream);
+  device->read(sums.data(), memory.get(), bytes);
+  return sums;
 }
 
 }  // namespace byzccl::cuda

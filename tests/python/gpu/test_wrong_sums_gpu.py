@@ -49,3 +49,20 @@ def test_each_replay_of_a_graph_is_checked(wrapper, kind, monkeypatch):
             torch.testing.assert_close(job.gradient(), right)
 
     on_gpus(3, body, nccl=True)
+
+
+def test_a_discarded_result_does_not_become_the_previous_output():
+    def body(rank):
+        with trainer(
+            "nan_in_result", "ddp", "cuda", rule="centered_clipping(tau=0.01)", **FAULTS
+        ) as job:
+            job.backward()
+            job.backward()
+            before = [each.clone() for _, each in job.robust._hook.previous_outputs()]
+            assert not job.gradient(is_damaged=True).any() and all(each.any() for each in before)
+            after = [each for _, each in job.robust._hook.previous_outputs()]
+            assert before and all(map(torch.equal, before, after))
+            job.backward()
+            assert not torch.equal(before[0], job.robust._hook.previous_outputs()[0][1])
+
+    on_gpus(3, body, nccl=True)

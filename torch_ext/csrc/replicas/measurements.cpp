@@ -5,61 +5,30 @@
 #include <ATen/core/grad_mode.h>
 
 #include <algorithm>
+#include <byzccl/column_sums.hpp>
 #include <charconv>
 #include <cmath>
 #include <cstddef>
 #include <random>
 #include <unordered_map>
 
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+#include "torch_ext/csrc/tensor/rows.hpp"
 #include "torch_ext/csrc/tensor/update_guard.hpp"
 
 namespace byzccl::torch::replicas {
 namespace {
 
 constexpr std::size_t kLimits = 2, kCells = 8;
-/// A prime number of columns does not line up with the rows of a layer.
-constexpr std::int64_t kColumns = 1021;
-/// A sum on the CPU converts its whole input first, so this bounds its memory.
-constexpr std::int64_t kPiece = kColumns << 13;
+/// This bounds the memory for counting the elements that are not finite.
+constexpr std::int64_t kPiece = 1 << 23;
 
-/// Returns measure(tensor) as float64 on the CPU, or an undefined tensor unless is_usual_float().
-std::vector<at::Tensor> measure_all(const std::vector<at::Tensor>& tensors,
-                                    at::Tensor (*measure)(const at::Tensor&)) {
-  const at::NoGradGuard no_grad;
-  const c10::impl::ExcludeDispatchKeyGuard no_autocast(c10::autocast_dispatch_keyset);
-  std::unordered_map<at::Device, std::vector<std::size_t>> devices;
-  for (std::size_t i = 0; i < tensors.size(); ++i) {
-    if (is_usual_float(tensors[i])) devices[tensors[i].device()].push_back(i);
-  }
-  std::vector<at::Tensor> found(tensors.size());
-  for (const auto& [device, places] : devices) {
-    std::vector<at::Tensor> rows;
-    rows.reserve(places.size());
-    for (const std::size_t place : places) rows.push_back(measure(tensors[place]));
-    rows = at::stack(rows).cpu().to(at::kDouble).unbind();
-    for (std::size_t i = 0; i < places.size(); ++i) found[places[i]] = rows[i];
-  }
-  return found;
-}
-
-/// Returns [2]: the minimum and the maximum.
-at::Tensor extremes(const at::Tensor& tensor) {
-  const auto [low, high] = tensor.aminmax();
-  return at::stack({low, high});
-}
-
-/// Returns [2 + kColumns] float32: the extremes and the sums of the columns.
-at::Tensor fold(const at::Tensor& tensor) {
-  const at::Tensor flat = tensor.reshape(-1);
-  const std::int64_t rest = flat.numel() % kColumns, whole = flat.numel() - rest;
-  at::Tensor folded =
-      at::cat({extremes(flat), flat.slice(0, whole), flat.new_zeros({kColumns - rest})})
-          .to(at::kFloat);
-  for (std::int64_t begin = 0; begin < whole; begin += kPiece) {
-    const at::Tensor piece = flat.slice(0, begin, std::min(whole, begin + kPiece));
-    folded.slice(0, 2).add_(piece.view({-1, kColumns}).sum(0, /*keepdim=*/false, at::kFloat));
-  }
-  return folded;
+/// Returns a pseudorandom 1 or -1 for each column.
+std::vector<double> draw_signs() {
+  std::mt19937 bits(0);
+  std::vector<double> signs(kSummedColumns);
+  for (double& sign : signs) sign = bits() % 2 == 0 ? 1 : -1;
+  return signs;
 }
 
 /// Python sends sketches as decimal text, which this keeps short.
@@ -72,21 +41,21 @@ double with_digits(double value, int digits) {
   return value;
 }
 
-Sketch sketch_of(const double* folded, at::ScalarType type) {
+Sketch sketch_of(const float* sums, double largest, at::ScalarType type) {
   // The sums are in float32, so float64 has the same tolerance.
   const double tolerance = type == at::kHalf ? 0x1p-9 : type == at::kBFloat16 ? 0x1p-7 : 0x1p-18;
   Sketch sketch(kLimits + kCells);
-  std::mt19937 signs(0);
+  static const std::vector<double> kSigns = draw_signs();
   double squares = 0;
-  for (std::int64_t column = 0; column < kColumns; ++column) {
-    const double sum = folded[2 + column];
+  for (std::int64_t column = 0; column < kSummedColumns; ++column) {
+    const double sum = sums[column];
     squares += sum * sum;
-    sketch[kLimits + column % kCells] += signs() % 2 == 0 ? sum : -sum;
+    sketch[kLimits + column % kCells] += kSigns[column] * sum;
   }
   const double norm = std::sqrt(squares);
   sketch[0] = tolerance * norm;
   // The sum of a column has a rounding error of its own.
-  sketch[1] = tolerance * 2 * std::max(-folded[0], folded[1]) + 0x1p-24 * norm;
+  sketch[1] = tolerance * 2 * largest + 0x1p-24 * norm;
   for (std::size_t i = 0; i < sketch.size(); ++i)
     sketch[i] = with_digits(sketch[i], i < kLimits ? 2 : 9);
   return sketch;
@@ -99,11 +68,25 @@ bool is_usual_float(const at::Tensor& tensor) {
 }
 
 std::vector<Sketch> sketches(const std::vector<at::Tensor>& tensors) {
-  const std::vector<at::Tensor> rows = measure_all(tensors, fold);
+  const at::NoGradGuard no_grad;
+  std::unordered_map<at::Device, std::vector<std::size_t>> devices;
+  for (std::size_t i = 0; i < tensors.size(); ++i) {
+    if (is_usual_float(tensors[i])) devices[tensors[i].device()].push_back(i);
+  }
   std::vector<Sketch> found(tensors.size());
-  for (std::size_t i = 0; i < rows.size(); ++i) {
-    if (!rows[i].defined()) continue;
-    found[i] = sketch_of(rows[i].const_data_ptr<double>(), tensors[i].scalar_type());
+  follow_torch_threads();
+  for (const auto& [device, places] : devices) {
+    std::vector<at::Tensor> dense;
+    std::vector<VectorView> vectors;
+    for (const std::size_t place : places) {
+      const at::Tensor& x = dense.emplace_back(tensors[place].contiguous());
+      vectors.push_back({x.const_data_ptr(), x.numel(), dtype_of(x.scalar_type())});
+    }
+    const std::vector<double> largest = torch::largest_magnitudes(dense);
+    const std::vector<float> sums =
+        device.is_cpu() ? column_sums(vectors) : cuda_part(device).column_sums(vectors, device);
+    for (std::size_t i = 0; i < places.size(); ++i)
+      found[places[i]] = sketch_of(&sums[i * kSummedColumns], largest[i], dense[i].scalar_type());
   }
   return found;
 }

@@ -27,8 +27,19 @@ at::Tensor stored_values(const at::Tensor& tensor) {
   at::Tensor values = tensor.detach();
   if (values.is_sparse()) values = values.coalesce();
   if (values.layout() != at::kStrided) values = values.values();
-  if (values.is_complex()) return at::view_as_real(values.resolve_conj());
-  return values.is_floating_point() && !is_usual_float(values) ? values.to(at::kFloat) : values;
+  return values.is_complex() ? at::view_as_real(values.resolve_conj()) : values;
+}
+
+/// Like count_non_finite(), also for FP8. Only one such tensor has a copy in float32 at a time.
+std::vector<NonFinite> count_in_any_float(const std::vector<at::Tensor>& tensors) {
+  std::vector<at::Tensor> usual = tensors;
+  std::erase_if(usual, [](const at::Tensor& x) { return !is_usual_float(x); });
+  std::vector<NonFinite> counts = count_non_finite(usual);
+  for (std::int64_t i = 0; i < std::ssize(tensors); ++i) {
+    if (is_usual_float(tensors[i])) continue;
+    counts.insert(counts.begin() + i, count_non_finite({tensors[i].to(at::kFloat)}).front());
+  }
+  return counts;
 }
 
 void write_rows(const NamedTensors& parameters, FieldWriter& out) {
@@ -83,11 +94,11 @@ std::string ModelCheck::find_non_finite(const NamedTensors& saved) {
   for (const auto& each : saved) {
     if (!each.second.defined()) continue;
     at::Tensor values = stored_values(each.second);
-    if (!is_usual_float(values) || values.numel() == 0) continue;
+    if (!values.is_floating_point() || values.numel() == 0) continue;
     floats.push_back(each);
     tensors.push_back(std::move(values));
   }
-  const std::vector<NonFinite> counts = count_non_finite(tensors);
+  const std::vector<NonFinite> counts = count_in_any_float(tensors);
   std::string found;
   for (std::size_t i = 0; i < floats.size(); ++i) {
     const auto& [name, tensor] = floats[i];

@@ -10,6 +10,7 @@
 #include <c10/cuda/CUDAStream.h>
 
 #include <array>
+#include <byzccl/column_sums.hpp>
 #include <byzccl/cuda.hpp>
 #include <byzccl/error.hpp>
 #include <memory>
@@ -106,6 +107,14 @@ class LinkedCudaPart final : public CudaPart {
     return cuda::digests(vectors, current_stream(device));
   }
 
+  std::vector<float> column_sums(std::span<const VectorView> vectors,
+                                 at::Device device) const override {
+    const c10::cuda::CUDAGuard guard(device);
+    use_torch_memory();
+    BYZCCL_CHECK(!is_capturing(device), "a CUDA graph cannot capture a comparison of replicas");
+    return cuda::column_sums(vectors, current_stream(device));
+  }
+
   GuardCounts& make_guard_counts(at::Device device) const override {
     const c10::cuda::CUDAGuard guard(device);
     return cuda::make_guard_counts();
@@ -149,12 +158,16 @@ class LinkedCudaPart final : public CudaPart {
     return copy;
   }
 
-  void compare(const verification::Arrays& arrays, verification::Difference* out,
-               at::Device device) const override {
-    const at::DataPtr scratch =
-        c10::cuda::CUDACachingAllocator::get()->allocate(verification::kScratch * sizeof *out);
-    cuda::compare(arrays, static_cast<verification::Difference*>(scratch.get()), out,
-                  current_stream(device));
+  void compare_all(std::span<const verification::Compared> pairs,
+                   at::Device device) const override {
+    using verification::Difference;
+    const at::DataPtr scratch = c10::cuda::CUDACachingAllocator::get()->allocate(
+        verification::kScratch * sizeof(Difference));
+    cuda::compare_all(pairs, static_cast<Difference*>(scratch.get()), current_stream(device));
+  }
+
+  void copy_all(std::span<const verification::Copy> copies, at::Device device) const override {
+    cuda::copy_all(copies, current_stream(device));
   }
 
   void compute_references(const verification::Product& product,
@@ -171,7 +184,6 @@ class LinkedCudaPart final : public CudaPart {
     const at::DataPtr scratch = c10::cuda::CUDACachingAllocator::get()->allocate(
         verification::kScratchCells * sizeof(Cell));
     CUstream_st* const stream = current_stream(device);
-    C10_CUDA_CHECK(cudaMemsetAsync(out, 0, sizeof *out, stream));
     for (const verification::Piece& piece : pieces) {
       cuda::add_fingerprint(piece, static_cast<Cell*>(scratch.get()), out, stream);
     }

@@ -53,6 +53,9 @@ class CudaPart {
   /// byzccl::digests of vectors on a device, in the order of its current stream. Waits for it.
   virtual std::vector<std::uint64_t> digests(std::span<const VectorView> vectors,
                                              at::Device device) const = 0;
+  /// Likewise for byzccl::column_sums.
+  virtual std::vector<float> column_sums(std::span<const VectorView> vectors,
+                                         at::Device device) const = 0;
   /// As the functions of byzccl/update_guard.hpp, on the device's current stream.
   virtual GuardCounts& make_guard_counts(at::Device device) const = 0;
   virtual GuardCounts read_guard_counts(GuardCounts& counts) const = 0;
@@ -73,12 +76,13 @@ class CudaPart {
   virtual at::Tensor read_finished(const at::Tensor& tensor) const = 0;
   virtual CudaBuild build() const = 0;
   /// As the functions of byzccl/verification.hpp, on the current stream. The device is current.
-  virtual void compare(const verification::Arrays& arrays, verification::Difference* out,
-                       at::Device device) const = 0;
+  virtual void compare_all(std::span<const verification::Compared> pairs,
+                           at::Device device) const = 0;
+  virtual void copy_all(std::span<const verification::Copy> copies, at::Device device) const = 0;
   virtual void compute_references(const verification::Product& product,
                                   const verification::Difference* difference, int samples,
                                   verification::Reference* out, at::Device device) const = 0;
-  /// Likewise, it enqueues the fingerprint of these pieces. `out` is in device memory.
+  /// Likewise, it adds the fingerprint of these pieces to `out`, which is in pinned memory.
   virtual void fingerprint(std::span<const verification::Piece> pieces,
                            verification::Fingerprint* out, at::Device device) const = 0;
 };

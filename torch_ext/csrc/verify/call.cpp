@@ -12,6 +12,8 @@
 #include <tuple>
 #include <utility>
 
+#include "torch_ext/csrc/verify/copies.hpp"
+
 namespace byzccl::torch::verify {
 namespace {
 
@@ -120,11 +122,13 @@ bool Call::has_separate_operands() const {
 }
 
 Call Call::with_copies() const {
-  const auto copy = [](const at::Tensor& x) -> at::Tensor { return allocate_like(x).copy_(x); };
+  Copies copies;
+  const auto copy = [&](const at::Tensor& x) { return copies.add(x); };
   Call other = *this;
   for (std::size_t i = 0; i < operands.size(); ++i) {
     if (updates(i)) other.operands[i] = map_tensors(operands[i], copy);
   }
+  copies.finish();
   return other;
 }
 

@@ -50,14 +50,13 @@ void take_fingerprint(const std::vector<Operand>& operands, at::Device device,
     BYZCCL_CHECK(holds(operand.storage, operand.addresses), "its memory was freed");
     pieces.push_back(operand.piece);
   }
+  Fingerprint& out = *new (on_host.mutable_data_ptr()) Fingerprint();
   if (device.is_cpu()) {
-    Fingerprint& out = *new (on_host.mutable_data_ptr()) Fingerprint();
     for (const verification::Piece& piece : pieces) verification::add_fingerprint(piece, out);
     return;
   }
-  const at::Tensor out = at::empty({sizeof(Fingerprint)}, on_host.options().device(device));
-  cuda_part(device).fingerprint(pieces, static_cast<Fingerprint*>(out.mutable_data_ptr()), device);
-  on_host.copy_(out, /*non_blocking=*/true);
+  PinnedMemory::record_current_stream(on_host, device);
+  cuda_part(device).fingerprint(pieces, &out, device);
 }
 
 Fingerprint fingerprint_in(const at::Tensor& on_host) {

@@ -2,7 +2,9 @@
 #include "torch_ext/csrc/verify/comparison.hpp"
 
 #include <ATen/Context.h>
+#include <ATen/core/CachingHostAllocator.h>
 #include <ATen/ops/empty.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
 
 #include <algorithm>
 #include <array>
@@ -104,12 +106,6 @@ bool have_equal_bits(const Arrays& arrays) {
   return true;
 }
 
-void compare(const Arrays& arrays, Difference* out, at::Device device) {
-  if (!device.is_cpu()) return cuda_part(device).compare(arrays, out, device);
-  arrays.with_type(
-      [&]<class T>(Type<T>) { *out = verification::compare_elements<T>(arrays, 0, 1); });
-}
-
 void compute_references(const Product& product, const Difference* difference, int samples,
                         Reference* out, at::Device device) {
   if (!device.is_cpu()) {
@@ -135,7 +131,7 @@ std::string two_values(double x, double y) {
 
 }  // namespace
 
-/// Only the samples in use are copied from a device.
+/// Only the samples in use have memory.
 struct Comparison::Measurements {
   Difference results;
   Difference operand;  ///< It gives the magnitude of the operand that cancels.
@@ -152,6 +148,42 @@ at::Tensor PinnedMemory::take(std::int64_t bytes) {
   return piece;
 }
 
+void PinnedMemory::record_current_stream(const at::Tensor& piece, at::Device device) {
+  const at::DataPtr& block = piece.storage().data_ptr();
+  const c10::Stream stream = c10::impl::VirtualGuardImpl(at::kCUDA).getStream(device);
+  const bool is_known =
+      at::getHostAllocator(at::kCUDA)->record_event(block.get(), block.get_context(), stream);
+  TORCH_CHECK(is_known, "torch's pinned memory does not come from its allocator for CUDA");
+}
+
+at::Tensor ComparisonBatch::allocate(std::int64_t bytes, at::Device device) {
+  if (device.is_cpu()) return at::empty({bytes}, at::kByte);
+  at::Tensor piece = pinned_.take(bytes);
+  PinnedMemory::record_current_stream(piece, device);
+  return piece;
+}
+
+void ComparisonBatch::add(const verification::Compared& pair, const at::Tensor& x,
+                          const at::Tensor& y) {
+  if (x.is_cpu()) {
+    return pair.arrays.with_type([&]<class T>(Type<T>) {
+      *pair.out = verification::compare_elements<T>(pair.arrays, 0, 1);
+    });
+  }
+  TORCH_CHECK(owners_.empty() || owners_.front().device() == x.device(),
+              "its results are on several devices");
+  pairs_.push_back(pair);
+  owners_.insert(owners_.end(), {x, y});
+}
+
+void ComparisonBatch::launch() {
+  if (pairs_.empty()) return;
+  const at::Device device = owners_.front().device();
+  cuda_part(device).compare_all(pairs_, device);
+  pairs_.clear();
+  owners_.clear();
+}
+
 bool is_real(const at::Tensor& x) { return x.is_floating_point() && x.element_size() > 1; }
 
 bool has_reference(const Call& call, const at::Tensor& result) {
@@ -162,7 +194,7 @@ bool has_reference(const Call& call, const at::Tensor& result) {
 }
 
 Comparison::Comparison(const Call& call, at::Tensor own, at::Tensor other, const Axis* axis,
-                       std::optional<std::uint64_t> seed, PinnedMemory& pinned)
+                       std::optional<std::uint64_t> seed, ComparisonBatch& batch)
     : dtype_(own.scalar_type()), elements_(own.numel()), is_rotated_(axis != nullptr) {
   TORCH_CHECK(other.defined() && own.sizes() == other.sizes() && own.dtype() == other.dtype() &&
                   own.device() == other.device(),
@@ -185,16 +217,20 @@ Comparison::Comparison(const Call& call, at::Tensor own, at::Tensor other, const
   const bool is_equal = device.is_cpu() && have_equal_bits(arrays);
   if (is_equal && samples_ <= 1) return;
 
-  measurements_ = at::empty({sizeof(Measurements)}, own.options().dtype(at::kByte));
+  const std::int64_t used =
+      std::int64_t{offsetof(Measurements, samples)} + samples_ * std::int64_t{sizeof(Reference)};
+  measurements_ = batch.allocate(used, device);
   auto* const out = static_cast<Measurements*>(measurements_.mutable_data_ptr());
   if (is_equal) {
     out->results = {};
   } else {
-    compare(arrays, &out->results, device);
+    batch.add({arrays, &out->results}, own, other);
   }
   const at::Tensor operand = of_operand_ > 0 ? cancelling_operand(call, device) : at::Tensor();
   if (operand.defined()) {
-    compare(arrays_of(operand, operand), &out->operand, device);
+    const bool is_copy = operand.use_count() == 1;
+    batch.add({arrays_of(operand, operand), &out->operand}, operand, operand);
+    if (is_copy) batch.launch();  // The limit on memory allows for one such copy.
   } else {
     of_operand_ = 0;
   }
@@ -203,12 +239,9 @@ Comparison::Comparison(const Call& call, at::Tensor own, at::Tensor other, const
     product.seed = seed.value_or(0);
     depth_ = static_cast<double>(product.depth);
     has_factors_ = product.alpha != 1 || (product.beta != 0 && product.beta != 1);
+    batch.launch();  // The first sample is the element that differs most.
     compute_references(product, &out->results, samples_, out->samples, device);
   }
-  if (device.is_cpu()) return;
-  const std::int64_t used =
-      std::int64_t{offsetof(Measurements, samples)} + samples_ * std::int64_t{sizeof(Reference)};
-  measurements_ = pinned.take(used).copy_(measurements_.slice(0, 0, used), /*non_blocking=*/true);
 }
 
 void Comparison::set_limits(const Call& call, const at::Tensor& own) {

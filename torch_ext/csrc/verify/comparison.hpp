@@ -9,6 +9,7 @@
 #include <mutex>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "torch_ext/csrc/verify/rows.hpp"
 
@@ -19,10 +20,31 @@ namespace byzccl::torch::verify {
 class PinnedMemory {
  public:
   at::Tensor take(std::int64_t bytes);
+  /// Call this before a kernel on the device's current stream writes to a piece. Torch then reuses
+  /// its memory only after that kernel. Under unified addressing, kernels take the host's pointer.
+  static void record_current_stream(const at::Tensor& piece, at::Device device);
 
  private:
   std::mutex mutex_;
   at::Tensor rest_;
+};
+
+/// The comparisons of one call, which share a launch on its GPU. The CPU compares at once.
+class ComparisonBatch {
+ public:
+  explicit ComparisonBatch(PinnedMemory& pinned) : pinned_(pinned) {}
+
+  /// Returns host memory to which the device's current stream can write.
+  at::Tensor allocate(std::int64_t bytes, at::Device device);
+  /// x and y own the arrays, and are kept until launch().
+  void add(const verification::Compared& pair, const at::Tensor& x, const at::Tensor& y);
+  /// Enqueues what has been added on the current stream.
+  void launch();
+
+ private:
+  PinnedMemory& pinned_;
+  std::vector<verification::Compared> pairs_;
+  Tensors owners_;
 };
 
 struct Outcome {
@@ -40,13 +62,13 @@ bool is_real(const at::Tensor& x);
 /// It keeps no device memory: torch.compile's CUDA graphs allow no stray allocation in their pool.
 class Comparison {
  public:
-  /// Enqueues the comparison of `own`, a result of `call`, with `other` on the current stream.
+  /// Adds the comparison of `own`, a result of `call`, with `other` to the batch.
   /// @param axis  along which the rows of `other` are rotated, or null
   /// @param seed  if it is given, samples of a matrix product are also compared with float64
   Comparison(const Call& call, at::Tensor own, at::Tensor other, const Axis* axis,
-             std::optional<std::uint64_t> seed, PinnedMemory& pinned);
+             std::optional<std::uint64_t> seed, ComparisonBatch& batch);
 
-  /// The stream must have finished the comparison.
+  /// The batch must have been launched, and its stream must have finished it.
   Outcome outcome() const;
 
  private:

@@ -175,6 +175,7 @@ std::int64_t OperatorCheck::needed_bytes() const {
 Comparisons OperatorCheck::run_tests(PinnedMemory& pinned) const {
   const Call& call = *tested_;
   Comparisons comparisons;
+  ComparisonBatch batch(pinned);
   const auto compare_with = [&](const Tensors& other, const Axis* rows) {
     TORCH_CHECK(other.size() == own_.size(), "the number of its results varies");
     const bool has_samples = options_.is_thorough && rows == nullptr;
@@ -182,14 +183,13 @@ Comparisons OperatorCheck::run_tests(PinnedMemory& pinned) const {
       if (!has_elements(own_[i])) continue;
       comparisons.results.emplace_back(
           call, written_part(call, own_, i), written_part(call, other, i), rows,
-          has_samples ? std::optional(options_.seed) : std::nullopt, pinned);
+          has_samples ? std::optional(options_.seed) : std::nullopt, batch);
     }
+    batch.launch();
   };
   const std::optional<Axis> rows = rotates() ? axis() : std::nullopt;
   if (rows) {
-    Call variant = rotated(call, *rows);
-    if (call.traits.rows == Rows::kMatrix && !is_partial_)
-      negate_factors(variant, *rows, options_.max_bytes - needed_bytes());
+    Call variant = rotated(call, *rows, is_partial_ ? 0 : options_.max_bytes - needed_bytes());
     const Tensors other = variant.run();
     variant.operands.clear();
     compare_with(other, &*rows);
@@ -202,8 +202,9 @@ Comparisons OperatorCheck::run_tests(PinnedMemory& pinned) const {
   check_operands();
   for (const auto& [operand, copy] : read_copies_) {
     comparisons.operands.emplace_back(Call{call.op, Traits(), {}}, operand, copy, nullptr,
-                                      std::nullopt, pinned);
+                                      std::nullopt, batch);
   }
+  batch.launch();
   return comparisons;
 }
 

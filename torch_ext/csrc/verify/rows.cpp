@@ -2,7 +2,6 @@
 #include "torch_ext/csrc/verify/rows.hpp"
 
 #include <ATen/Context.h>
-#include <ATen/ops/neg.h>
 #include <c10/core/WrapDimMinimal.h>
 
 #include <algorithm>
@@ -11,6 +10,8 @@
 #include <string_view>
 #include <utility>
 #include <vector>
+
+#include "torch_ext/csrc/verify/copies.hpp"
 
 namespace byzccl::torch::verify {
 namespace {
@@ -198,31 +199,25 @@ Tensors operands_along(const Call& call, const Axis& axis) {
   return found;
 }
 
-Call rotated(const Call& call, const Axis& axis) {
+Call rotated(const Call& call, const Axis& axis, std::int64_t spare_bytes) {
   Call other = call;
   for (std::size_t i = 0; i < call.operands.size(); ++i) {
     const bool is_updated = call.updates(i) && !tensors_in(call.operands[i]).empty();
     TORCH_CHECK(axis.operands.contains(i) || !is_updated, "an updated operand has no rows");
   }
-  for (const auto& [i, dim] : axis.operands) {
-    const at::Tensor& x = call.operands[i].toTensor();
-    const at::Tensor y = allocate_like(x);
-    const std::int64_t shift = axis.shift() * axis.width(x, dim), rest = x.size(dim) - shift;
-    y.narrow(dim, shift, rest).copy_(x.narrow(dim, 0, rest));
-    y.narrow(dim, 0, shift).copy_(x.narrow(dim, rest, shift));
-    other.operands[i] = y;
-  }
+  std::size_t factor = call.operand("beta").isNone() ? 0 : 1, cofactor = factor + 1;
+  if (!axis.operands.contains(factor)) std::swap(factor, cofactor);
+  const bool negates = call.traits.rows == Rows::kMatrix && axis.operands.contains(factor) &&
+                       bytes_of({call.operands[cofactor].toTensor()}) <= spare_bytes;
+  std::map<std::size_t, Variation> variations;
+  for (const auto& [i, dim] : axis.operands)
+    variations[i] = {dim, axis.shift() * axis.width(call.operands[i].toTensor(), dim)};
+  if (negates) variations[factor].negates = variations[cofactor].negates = true;
+  Copies copies;
+  for (const auto& [i, variation] : variations)
+    other.operands[i] = copies.add(call.operands[i].toTensor(), variation);
+  copies.finish();
   return other;
-}
-
-void negate_factors(Call& product, const Axis& axis, std::int64_t bytes) {
-  std::size_t copied = product.operand("beta").isNone() ? 0 : 1, other = copied + 1;
-  if (!axis.operands.contains(copied)) std::swap(copied, other);
-  const at::Tensor x = product.operands[other].toTensor();
-  if (!axis.operands.contains(copied) || bytes_of({x}) > bytes) return;
-  at::Tensor negated = allocate_like(x);
-  product.operands[other] = at::neg_out(negated, x);
-  product.operands[copied].toTensor().neg_();
 }
 
 Call part_of(const Call& call, const std::optional<Axis>& axis, double share, std::uint64_t seed) {

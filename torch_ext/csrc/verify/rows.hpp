@@ -34,11 +34,9 @@ std::optional<Axis> axis_of(const Call& call, const at::Tensor& result, bool is_
 Tensors operands_along(const Call& call, const Axis& axis);
 
 /// Returns the call with row i in the place of row i + shift(). It owns the operands it updates.
-Call rotated(const Call& call, const Axis& axis);
-
-/// Negates both factors of a matrix product that rotated() has returned, if the copy of the other
-/// one takes at most `bytes`. That changes no term, but a fault that depends on bits sees new ones.
-void negate_factors(Call& product, const Axis& axis, std::int64_t bytes);
+/// Both factors of a matrix product are also negated, if a copy of the one without these rows takes
+/// at most `spare_bytes`. That changes no term, but a fault that depends on bits sees new ones.
+Call rotated(const Call& call, const Axis& axis, std::int64_t spare_bytes);
 
 /// Returns a call on about `share` of the rows, or of the elements of the lists.
 /// @throws c10::Error if the call cannot be divided so far
