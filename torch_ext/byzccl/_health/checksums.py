@@ -8,23 +8,29 @@ from collections.abc import Sequence
 import torch
 
 from byzccl import _C
-from byzccl._health.interrupts import tolerating_errors
+from byzccl._health.interrupts import is_interrupt
 from byzccl._torch.tensors import local_part, without_torch_function
 
 
 def values_of(tensor: torch.Tensor) -> torch.Tensor | None:
     """Returns a plain alias of the tensor's local values, or None if they cannot be read so."""
-    # A subclass such as ShardedTensor raises an error for each operator that it lacks.
-    with tolerating_errors(), without_torch_function():
-        if torch.nn.parameter.is_lazy(tensor):
-            return None
-        data = local_part(tensor).data
-        is_dense = data.layout == torch.strided and not (data.is_nested or data.is_quantized)
-        is_plain = type(data) is torch.Tensor and (data.is_cpu or data.is_cuda)
-        # FSDP frees the storage of a gathered parameter, to which an attribute may still refer.
-        if is_dense and is_plain and data.untyped_storage().nbytes():
-            return data
-    return None
+    try:  # An inspection reads thousands of tensors, so this avoids context managers.
+        if type(tensor) in (torch.Tensor, torch.nn.Parameter):
+            return _if_dense(tensor.data)
+        with without_torch_function():
+            is_lazy = torch.nn.parameter.is_lazy(tensor)
+            return None if is_lazy else _if_dense(local_part(tensor).data)
+    except Exception as error:  # A subclass such as ShardedTensor lacks many operators.
+        if is_interrupt(error):
+            raise
+        return None
+
+
+def _if_dense(data: torch.Tensor) -> torch.Tensor | None:
+    is_dense = data.layout == torch.strided and not (data.is_nested or data.is_quantized)
+    is_plain = type(data) is torch.Tensor and (data.is_cpu or data.is_cuda)
+    # FSDP frees the storage of a gathered parameter, to which an attribute may still refer.
+    return data if is_dense and is_plain and data.untyped_storage().nbytes() else None
 
 
 def in_memory_order(tensor: torch.Tensor) -> torch.Tensor:

@@ -69,7 +69,8 @@ def _saved_by(monitor: Monitor) -> list[_Saved]:
 
 def _state_tensors(state: object) -> Iterator[tuple[str, torch.Tensor]]:
     for key, value in state.items() if isinstance(state, Mapping) else [(0, state)]:
-        for k, leaf in enumerate(filter(torch.is_tensor, pytree.tree_leaves(value))):
+        leaves = [value] if isinstance(value, torch.Tensor) else pytree.tree_leaves(value)
+        for k, leaf in enumerate(filter(torch.is_tensor, leaves)):
             yield f"the optimizer's state[{key!r}]" + f"[{k}]" * (k > 0), leaf
 
 
@@ -188,6 +189,9 @@ class FiniteValues(Inspection):
                 gaps.append("NaN in sparse, 8-bit or subclassed tensors")
         bad, allowed, sizes = list[Damage](), {}, _C.largest_magnitudes([x for _, x in dense])
         for (saved, values), size in zip(dense, sizes, strict=True):
+            if saved.parameter is not None and size <= _LARGEST_STATE:  # Most tensors end here.
+                self._sizes[saved.parameter.root, saved.name, values.shape] = _Size(size, 0)
+                continue
             now = _Counts() if math.isfinite(size) else _Counts(*_C.count_non_finite([values])[0])
             owner = saved.parameter or saved
             key = owner.root, owner.name, owner.tensor.shape

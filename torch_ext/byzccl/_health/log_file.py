@@ -38,7 +38,11 @@ def _plain(value: Any) -> Any:
 
 
 def _line(entry: dict[str, Any]) -> bytes:
-    return json.dumps(_plain(entry), separators=(",", ":")).encode() + b"\n"
+    try:  # _plain() would visit the numbers of all ranks in every step.
+        text = json.dumps(entry, separators=(",", ":"), allow_nan=False)
+    except ValueError:
+        text = json.dumps(_plain(entry), separators=(",", ":"))
+    return text.encode() + b"\n"
 
 
 def rotated_parts(path: Path) -> list[Path]:

@@ -12,9 +12,10 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
+from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import torch
 from torch.distributed import PrefixStore, Store
@@ -82,14 +83,15 @@ DEVICES = "devices"
 """Verification and probes both give their evidence under this name."""
 
 
-class Step(NamedTuple):
+@dataclass
+class Step:
     """A step that has ended. On a CUDA device it reaches the monitor one step late."""
 
     number: int
     reductions: Sequence[Any] = ()
     """Each is like a _C.StepReport. There are none under byzccl.verify()."""
 
-    @property
+    @cached_property
     def reports(self) -> list[_C.Report]:
         return [each.report for each in self.reductions]
 
