@@ -29,6 +29,7 @@ _FRAMEWORKS = [
     "megatron", "megatron+overlap", "megatron+shards", "torchft",
 ]
 _CLUSTERS = ["4x1", "8x1", "4x2", "2x4"]
+_MODELS = ["ResNet-50", "GPT-2", "Llama"]
 _ACCURACIES = {
     "against": "with each setting of against=",
     "rivals": "with the attackers' rule and its rivals",
@@ -111,10 +112,20 @@ CASES = {
          "algorithm": "sharded", "parts": 1, "turns": 20},
         {"ranks": 4, "megabytes": 25, "turns": 5},
     ),
-    "watch": Case(
-        "watch", "a robust DDP step with the watch against one without",
-        {"ranks": 4, "megabytes": [1, 25], "rule": "guarded_mean(f=1)", "turns": 40},
-        {"megabytes": 1},
+    "host_time": Case(
+        "host_time", "the host's time in a step: plain, against faults, and with verification",
+        {"model": _MODELS, "ranks": 3, "turns": 8},
+        {"model": "GPT-2", "turns": 1},
+    ),
+    "launches": Case(
+        "host_time", "the launches of those steps on a GPU; needs the emulator's script `run`",
+        {"model": _MODELS, "ranks": 3},
+        {"model": "GPT-2"},
+    ),
+    "watch_time": Case(
+        "host_time", "the watch's time in a healthy step of a large job",
+        {"voters": [64, 256], "groups": 33, "turns": 20},
+        {"turns": 3},
     ),
     "verify_cost": Case(
         "verify", "a step of a GPT under plain DDP, against faults, and with verification",
@@ -200,7 +211,8 @@ CASES = {
 
 DEFAULT = [
     "kernels", "peers", "all_reduce", "trace", "hosts", "sites", "one_host", "step_memory",
-    "sketch_size", "integrity", "watch", "node", "verify_cost", "verify_compiled", "verify_delay",
+    "sketch_size", "integrity", "node", "verify_cost", "verify_compiled", "verify_delay",
+    "host_time", "watch_time",
 ]
 """The cases that run if none is named."""
 # fmt: on
@@ -232,6 +244,9 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "step": {"help": "the step whose kernels are counted", "choices": _KERNEL_STEPS},
     "steps": {"help": "the training steps"},
     "batch": {"help": "the sequences of each rank in a step"},
+    "model": {"help": "the model whose layers a job has", "choices": _MODELS},
+    "voters": {"help": "the number of voters"},
+    "groups": {"help": "the parameter groups of FSDP2"},
     "width": {"help": "the width of the model"},
     "passes": {"help": "the mean number of passes from one wrong result to the next"},
     "verify_every": {"help": "the steps between two checks; 0 for none"},

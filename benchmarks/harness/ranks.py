@@ -22,12 +22,14 @@ from benchmarks.harness.results import Row
 T = TypeVar("T")
 
 
-def _rank(rank: int, n: int, body: Callable[[], object], hosts: Hosts | None, folder: Path) -> None:
+def _rank(
+    rank: int, n: int, body: Callable[[], object], hosts: Hosts | None, backend: str, folder: Path
+) -> None:
     if hosts is not None:
         enter(hosts, rank, n)
     torch.set_num_threads(1)
     store, timeout = f"file://{folder}/store", timedelta(minutes=5)
-    dist.init_process_group("gloo", store, timeout, world_size=n, rank=rank)
+    dist.init_process_group(backend, store, timeout, world_size=n, rank=rank)
     result = body()
     if rank == 0:
         (folder / "result").write_bytes(pickle.dumps(result))
@@ -35,7 +37,7 @@ def _rank(rank: int, n: int, body: Callable[[], object], hosts: Hosts | None, fo
     dist.destroy_process_group()
 
 
-def launch(n: int, body: Callable[[], T], hosts: Hosts | None = None) -> T:
+def launch(n: int, body: Callable[[], T], hosts: Hosts | None = None, backend: str = "gloo") -> T:
     """Runs body() on n ranks, each with one thread for torch, and returns the result of rank 0.
 
     Call this function before torch has run anything in parallel, because the ranks are forked.
@@ -43,7 +45,7 @@ def launch(n: int, body: Callable[[], T], hosts: Hosts | None = None) -> T:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         torch.multiprocessing.start_processes(
-            _rank, args=(n, body, hosts, folder), nprocs=n, start_method="fork"
+            _rank, args=(n, body, hosts, backend, folder), nprocs=n, start_method="fork"
         )
         return pickle.loads((folder / "result").read_bytes())
 

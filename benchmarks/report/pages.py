@@ -22,7 +22,8 @@ _CASES = {
     "overview": ("gpt_faults", "gpt_attacks"),
     "recipes": ("hosts", "sites", "one_host"),
     "verification": ("verify_cost", "verify_compiled", "verify_delay"),
-    "features": ("integrity", "watch", "node"),
+    "features": ("integrity", "node"),
+    "host": ("host_time", "launches", "watch_time"),
 }
 """The summaries that are not named after their only case."""
 

@@ -70,6 +70,30 @@ def verification(rows: list[Row]) -> str:
     ])  # fmt: skip
 
 
+def host(rows: list[Row]) -> str:
+    columns = []
+    for model in dict.fromkeys(row["model"] for row in rows if "model" in row):
+        own = where(rows, model=model)
+        plain, ordinary, verified, inspection = (r["cpu_time"] for r in own if "cpu_time" in r)
+        counts = [row["launches"] for row in own if "launches" in row]
+        columns.append({
+            "": model,
+            "plain step, ms": number(plain),
+            "added to an ordinary step, ms": f"{ordinary - plain:.1f}",
+            "added by a check, ms": number(verified - ordinary),
+            "of which the inspection of the model, ms": number(inspection),
+            "launches of a plain, an ordinary and a verified step": "; ".join(map(number, counts)),
+        })  # fmt: skip
+    head, *lines = ([title, *(column[title] for column in columns)] for title in columns[0])
+    watch = pivot(
+        [row for row in rows if "voters" in row],
+        "{voters} voters, {groups} parameter groups",
+        "{variant}, ms",
+        lambda cell: f"{cell[0]['cpu_time']:.1f}",
+    )
+    return f"{table(head, lines)}\n\n{watch}"
+
+
 def step_memory(rows: list[Row]) -> str:
     gradient = rows[0]["gradient_bytes"]
     extra = {row["variant"]: row["extra_bytes"] for row in rows[1:]}
@@ -106,15 +130,11 @@ def integrity(rows: list[Row]) -> str:
 
 
 def features(rows: list[Row]) -> str:
-    """Tabulates the case integrity, and gives a sentence each to the cases watch and node."""
+    """Tabulates the case integrity, and gives a sentence to the case node."""
     by_name = {row["variant"]: where(rows, variant=row["variant"]) for row in rows}
-    watched, logged = (
-        _span([row["look_time"] for row in by_name[name]], 1) for name in ("watched", "with a log")
-    )
     copying, direct = (by_name[f"Node, copy={copy}"][0]["ratio"] for copy in (True, False))
     return (
         f"{integrity([row for row in rows if 'formula_bytes' in row])}\n\n"
-        f"The watch takes {watched} ms of CPU time per step, or {logged} ms with a log.\n"
         f"`Node` takes {copying:.2f} times an all-to-all, or {direct:.2f} with `copy=False`."
     )
 
