@@ -7,11 +7,12 @@ import math
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from benchmarks.harness.results import STORED, read
 from benchmarks.harness.tables import table
-from benchmarks.scaling import kernels, memory, steps
+from benchmarks.scaling import jobs, kernels, memory, steps
 from benchmarks.scaling.seconds import (
     Cluster,
     duration,
@@ -79,6 +80,42 @@ def figures(clusters: Iterable[Cluster]) -> list[dict[str, Any]]:
         for cluster in clusters for n in (2, 4, 8, *RANKS) for d in sorted((*SIZES, BUCKET))
         for algorithm in (OVER_NODES if n > cluster.gpus else IN_NODE)
     ]  # fmt: skip
+
+
+def usual_jobs(cluster: Cluster) -> str:
+    """Tabulates for the README what each line adds to a step's time and to a GPU's memory."""
+    krum, paired = partial(steps.with_rule, rule="krum"), "attackers, or `sharded`"
+
+    def percent(share: float) -> str:
+        return f"{100 * share:,.0f} %"
+
+    def column(job: jobs.TrainingJob) -> dict[str, str]:
+        own = steps.against_faults(cluster, job.ranks, job.largest)
+        held = jobs.all_memory(cluster, job, f"faults, {job.step.name}", own)
+        held += jobs.VERIFICATION_BYTES
+        cells = {
+            "assumed time of a plain step": f"{number(1e3 * job.gpu_seconds)} ms",
+            '`against="faults", verify_every=100`': (
+                f"{percent(jobs.faults_if_gpu_limits(cluster, job))}, {size(held)}"
+            ),
+            "the same, if the host limits the step": (
+                f"{percent(jobs.faults_if_host_limits(cluster, job))}, {size(held)}"
+            ),
+        }
+        for name, model, setting in (
+            ('`against="attackers"`', partial(steps.against_attackers), paired),
+            ('`"krum(f=1)"`', krum, paired),
+            ('`"krum(f=1)", algorithm="ring"`', partial(krum, algorithm="ring"), "`ring`"),
+        ):
+            added = jobs.added_on_gpu(cluster, job, model(cluster, job.ranks, job.step))
+            held = jobs.all_memory(cluster, job, setting, model(cluster, job.ranks, job.largest))
+            cells[name] = f"{percent(added)}, {size(held)}"
+        return cells
+
+    columns = [column(job) for job in jobs.JOBS]
+    head = [f"{job.name}, {job.step.name}, {job.ranks} GPUs" for job in jobs.JOBS]
+    rows = [[name, *(cells[name] for cells in columns)] for name in columns[0]]
+    return table(["estimated extra time and memory", *head], rows)
 
 
 def nccl_memory() -> str:
@@ -280,6 +317,7 @@ def all_tables(clusters: Sequence[Cluster]) -> list[str]:
     first = clusters[0]
     within = [in_a_node(first), ways_to_select(first)] if first.gpus > 1 else []
     return [
+        usual_jobs(first),
         nccl_memory(),
         *page_tables(clusters),
         *within,

@@ -163,6 +163,7 @@ def test_the_page_has_the_tables() -> None:
 
 def test_other_pages_have_their_tables() -> None:
     for page, table in {
+        "README.md": tables.usual_jobs(CLUSTERS[0]),
         "docs/guide/all_reduce.md": tables.ways_to_select(CLUSTERS[0]),
         "docs/reference/gpu.md": tables.nccl_memory(),
     }.items():
