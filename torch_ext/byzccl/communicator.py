@@ -131,6 +131,7 @@ class Communicator:
         self.store = store
         """A store whose keys only the ranks of this communicator share."""
         core_options = self._options._core()
+        core_options.set_job_ranks(self._job_ranks)
         core_options.expects_reduce_scatter = self._expects_reduce_scatter
         wire = _C.Wire(faults.delay_ms, faults.deceit, faults.before_message, faults.deceit_if)
         add_defect(wire, self.global_ranks)

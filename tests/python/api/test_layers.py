@@ -71,6 +71,12 @@ def test_imports_form_no_cycle():
     assert set(TopologicalSorter(IMPORTS).static_order()) == {*MODULES, "byzccl._C"}
 
 
+def test_the_checks_only_read_the_monitor():
+    text = "".join(MODULES[f"byzccl._verify.{name}"].read_text() for name in ("checks", "watched"))
+    queries = {"inspections", "is_faulty", "merge", "model", "moment", "report", "root"}
+    assert set(re.findall(r"monitor\.(\w+)\(", text)) <= queries
+
+
 def test_only_the_rendezvous_connects_byzccl():
     """A group of torch has none of the safeguards of _C.meet."""
     makers = ("ProcessGroupGloo", "ProcessGroupNCCL", "new_group", "init_process_group")

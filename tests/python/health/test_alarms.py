@@ -93,7 +93,9 @@ def test_a_link_keeps_altering_messages(log, cli):
 
     train(log, incident, steps=20, against="attackers")
     alarms = shown(cli, log)[1]
-    assert "[message-resent]" in alarms and f"rank {BAD}" in alarms
+    assert (
+        "[message-resent]" in alarms and f"rank {BAD} (node-{BAD})" in alarms.partition("lines")[0]
+    )
 
 
 @pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])

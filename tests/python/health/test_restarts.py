@@ -32,7 +32,7 @@ class Job:
         machines, faults = [Machine(host, "") for host in hosts], dict(faults)
         health = Scripted(machines, self.log, verify_every=10, **options)
         self.checks = Checks(health)
-        self.checks.finish(health)
+        health.take(self.checks.name, self.checks.finish(health))
         health.add(self.checks)
         health.load_state_dict(state or {})
         for step in range(first, end):

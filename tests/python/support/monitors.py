@@ -1,11 +1,10 @@
 # SPDX-License-Identifier: MIT
 """A monitor without a job, to which a test gives the outcomes of checks."""
 
-from byzccl._health.findings import Passed
+from byzccl._health.findings import Passed, finding_of
 from byzccl._health.monitor import Monitor
 from byzccl._health.record import Ranks
 from byzccl._health.settings import settings_of
-from byzccl._health.verdict import finding_of
 
 
 class Scripted(Monitor):

@@ -3,11 +3,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from byzccl._health.advice import Moment
+from byzccl._health.verdict import Diagnosis
 
 
 @dataclass(frozen=True)
@@ -120,8 +121,64 @@ class WrongCollective:
     """Whether `on_fault="raise"` raises CollectiveError even if the result is contained."""
 
 
+@dataclass(frozen=True)
+class CheckArrived:
+    """All ranks have reported a verified step. Its findings follow, and then CheckEnded."""
+
+    step: int
+    has_error: bool
+
+
+@dataclass(frozen=True)
+class Diagnosed:
+    """What a check says about the devices, by rank."""
+
+    step: int
+    diagnoses: Mapping[int, Diagnosis]
+
+
+@dataclass(frozen=True)
+class Inspected:
+    """What a check has carried for the monitor."""
+
+    step: int
+    moment: Moment | None
+    """Monitor.moment() of the lowest rank."""
+    merged: dict[str, Any] | str | None
+    """The result of Monitor.merge(), if the model was inspected."""
+    is_extra: bool
+
+
+@dataclass(frozen=True)
+class CheckEnded:
+    step: int
+    devices: Passed | Failed | NotCovered
+
+
+@dataclass(frozen=True)
+class Missed:
+    """A check did not run. `case` selects the advice of the message "check-missed"."""
+
+    step: int
+    reason: str
+    case: str
+
+
+@dataclass(frozen=True)
+class StepBegins:
+    """The ranks are about to train, and nothing is being verified, so the model can be repaired."""
+
+    step: int
+
+
 Finding: TypeAlias = (
-    Passed
+    CheckArrived
+    | Diagnosed
+    | Inspected
+    | CheckEnded
+    | Missed
+    | StepBegins
+    | Passed
     | Failed
     | Damaged
     | Distrusted
@@ -132,3 +189,9 @@ Finding: TypeAlias = (
     | Notice
     | Entry
 )
+
+
+def finding_of(step: int, diagnoses: Iterable[Diagnosis]) -> Failed | NotCovered:
+    """Returns what a check that has not passed says about the devices."""
+    has_error = any(each.outcome in ("software", "transient", "device") for each in diagnoses)
+    return Failed(step) if has_error else NotCovered(blocks=True)

@@ -24,16 +24,22 @@ from byzccl import _C
 from byzccl._health.advice import Moment, advice, caveat, rarity, unit
 from byzccl._health.exclude_file import ExcludeFile
 from byzccl._health.findings import (
+    CheckArrived,
+    CheckEnded,
     CleanUntil,
     Damaged,
+    Diagnosed,
     Distrusted,
     Entry,
     Failed,
     Finding,
+    Inspected,
+    Missed,
     NotCovered,
     Notice,
     Passed,
     Revoked,
+    StepBegins,
     WrongCollective,
 )
 from byzccl._health.interrupts import is_interrupt
@@ -108,6 +114,10 @@ class Source:
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterable[Finding]:
         """Gets each step once. After the capture of a CUDA graph, another thread may call it."""
+        return ()
+
+    def finish(self, monitor: Monitor) -> Iterable[Finding]:
+        """Runs when verification ends. It must wait for no other rank."""
         return ()
 
     def metrics(self) -> Mapping[str, float]:
@@ -307,6 +317,10 @@ class Monitor:
         if self._log is not None and time.monotonic() > self._log.written_at + _HEARTBEAT:
             self.write("alive", step=step.number)
 
+    def finish(self) -> None:
+        for source in list(self._sources.values()):
+            self.take(source.name, source.finish(self))
+
     def act(self) -> None:
         """Applies `on_fault`. Call it on all ranks before each step. Raises FaultyDeviceError.
 
@@ -370,6 +384,21 @@ class Monitor:
                     self._correct_clean(finding)
                 case WrongCollective():
                     self._take_collective(finding)
+                case StepBegins(step):
+                    self.repair(step)
+                case CheckArrived(step, has_error):
+                    self.note_trial(step, has_error)
+                case Diagnosed(step, diagnoses):
+                    self.publish(step, diagnoses)
+                case Inspected(step, moment, merged, is_extra):
+                    if moment is not None:
+                        self.note_moment(moment)
+                    if merged is not None:
+                        self.judge(step, merged, is_extra)
+                case CheckEnded(step, devices):
+                    self.conclude(step, devices)
+                case Missed(step, reason, cause):
+                    self.missed(step, reason, cause)
 
     def _take_damage(self, source: str, damage: Damaged) -> None:
         step, notice = damage.step, damage.notice

@@ -3,11 +3,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
-
-from byzccl._health.findings import Failed, NotCovered
 
 NO_RANK = -1
 """The rank of a verdict on a collective."""
@@ -62,9 +59,3 @@ class Diagnosis(NamedTuple):
     is_quiet: bool = False
     """Whether it needs no warning, because it is a matter of chance or follows from another."""
     operator: str = ""
-
-
-def finding_of(step: int, diagnoses: Iterable[Diagnosis]) -> Failed | NotCovered:
-    """Returns what a check that has not passed says about the devices."""
-    has_error = any(each.outcome in ("software", "transient", "device") for each in diagnoses)
-    return Failed(step) if has_error else NotCovered(blocks=True)

@@ -16,11 +16,11 @@ import torch
 from byzccl import _C
 from byzccl._distributed import jobs
 from byzccl._health.advice import Moment
-from byzccl._health.findings import Notice, Passed
+from byzccl._health.findings import Notice, Passed, finding_of
 from byzccl._health.interrupts import is_interrupt
 from byzccl._health.model import WeakModel
 from byzccl._health.record import Ranks
-from byzccl._health.verdict import Diagnosis, Verdict, finding_of
+from byzccl._health.verdict import Diagnosis, Verdict
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.input_limits import MIB
 from byzccl._inputs.user_input import error_line

@@ -17,12 +17,25 @@ from torch.optim import Optimizer
 
 from byzccl import _C
 from byzccl._health.advice import Moment
-from byzccl._health.findings import Failed, Finding, NotCovered, Notice, Passed, WrongCollective
+from byzccl._health.findings import (
+    CheckArrived,
+    CheckEnded,
+    Diagnosed,
+    Failed,
+    Finding,
+    Inspected,
+    Missed,
+    NotCovered,
+    Notice,
+    Passed,
+    WrongCollective,
+    finding_of,
+)
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._health.optimizers import Listener, listen
 from byzccl._health.replica_comparison import UNCOMPARED, ReplicaComparison
-from byzccl._health.verdict import Diagnosis, finding_of
+from byzccl._health.verdict import Diagnosis
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.custom_operators import observe_flash_attn
 from byzccl._torch.tensors import is_capturing
@@ -198,7 +211,7 @@ class Checks(Source):
         checked = step.number if found.step is None else found.step
         topics = [(attached, json.loads(text)) for attached, text in found.attachments]
         if found.step is not None:
-            monitor.note_trial(checked, has_error=not found.passed)
+            yield CheckArrived(checked, has_error=not found.passed)
             if not any(isinstance(each, ReplicaComparison) for each in monitor.inspections()):
                 yield NotCovered(UNCOMPARED)
         for attached, merged in topics:  # The advice of a verdict says what is not covered.
@@ -216,36 +229,34 @@ class Checks(Source):
             for rank, outcome, reason, name in found.verdicts
         }
         if diagnoses:
-            monitor.publish(checked, diagnoses)
+            yield Diagnosed(checked, diagnoses)
         for attached, merged in topics:
             if "messages" in merged and self.messages is not None:
                 self.messages.shared.append((attached, merged["messages"]))
-            if "moment" in merged:
-                monitor.note_moment(Moment(*merged["moment"]))
-            if "reports" in merged:
-                monitor.judge(attached, merged["reports"], merged["extra"])
+            moment = Moment(*merged["moment"]) if "moment" in merged else None
+            yield Inspected(attached, moment, merged.get("reports"), merged.get("extra", False))
         if found.step is not None:
             yield Notice("check-summary", checked, {"summary": self.summary()})
             yield from self._collectives.after_check(checked, self.core)
         if diagnoses:
-            monitor.conclude(checked, finding_of(checked, diagnoses.values()))
+            yield CheckEnded(checked, finding_of(checked, diagnoses.values()))
         if found.passed and self._unseen.has_seen_passes:
-            monitor.conclude(checked, Passed(checked))
+            yield CheckEnded(checked, Passed(checked))
         elif found.step is not None and not diagnoses:
-            monitor.conclude(checked, NotCovered(blocks=True) if found.passed else Failed(checked))
+            yield CheckEnded(checked, NotCovered(blocks=True) if found.passed else Failed(checked))
         if found.problem:
-            self._note_problem(monitor, step.number, found.problem)
+            yield self._missed(step.number, found.problem)
             yield from self._own_errors(monitor)
 
-    def _note_problem(self, monitor: Monitor, step: int, problem: str) -> None:
-        monitor.missed(step, problem, "store" if problem.startswith("the store") else "late")
+    def _missed(self, step: int, problem: str) -> Missed:
+        return Missed(step, problem, "store" if problem.startswith("the store") else "late")
 
     def count(self, wrong: _C.WrongCollective) -> WrongCollective:
         """Counts a wrong collective, and returns its finding."""
         self._wrong_collectives += 1
         return wrong_collective(wrong)
 
-    def finish(self, monitor: Monitor) -> None:
+    def finish(self, monitor: Monitor) -> Iterator[Finding]:
         """Waits for the last results, which the other ranks may no longer be there to read."""
         self._listener = None
         if self._thread is None or self._thread[0] != os.getpid():
@@ -253,7 +264,7 @@ class Checks(Source):
         self.end_step(wait=not is_capturing())
         self._thread = None
         if not monitor.is_faulty(monitor.ranks.own):
-            monitor.take(self.name, self._own_errors(monitor))
+            yield from self._own_errors(monitor)
 
     def _own_errors(self, monitor: Monitor) -> Iterator[Notice]:
         if failed := (verified := self.verified()).failed:

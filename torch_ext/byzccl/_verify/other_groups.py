@@ -240,7 +240,7 @@ class OtherGroups(Source, Listener):
         if posts:
             yield NotCovered("replicas between the groups of different models")
         yield from (NotCovered(what) for post in posts for what in post.not_covered)
-        yield from self._messages.judge(monitor, reading.messages)
+        yield from self._messages.judge(reading.messages)
         limits = [post.clean for post in posts]
         limits += [reading.clean] * bool(posts and self._messages.shared)
         yield CleanUntil([None if each is None else Moment(*each) for each in limits])

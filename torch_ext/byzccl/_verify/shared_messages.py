@@ -13,8 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 from byzccl import _C
-from byzccl._health.findings import Finding, NotCovered, Notice, Revoked, WrongCollective
-from byzccl._health.monitor import Monitor
+from byzccl._health.findings import Finding, Missed, NotCovered, Notice, Revoked, WrongCollective
 
 _SLOTS = 8
 """A group overwrites so many keys in turn, because removing one could block its reader."""
@@ -101,7 +100,7 @@ class SharedMessages:
             step, keys, verified, unverified, excused, covers_links, is_undecided, fields
         )
 
-    def judge(self, monitor: Monitor, compared: Sequence[Sequence[Any]]) -> Iterator[Finding]:
+    def judge(self, compared: Sequence[Sequence[Any]]) -> Iterator[Finding]:
         """Takes the result of compare(), on every rank."""
         results = [_Comparison(*each) for each in compared]
         judged, self._judged = self._judged, {each.step: each for each in results}
@@ -122,5 +121,5 @@ class SharedMessages:
             elif each.is_undecided and not before.is_undecided:
                 yield Revoked(step)
                 if self._was_undecided:  # No first check has the step before it.
-                    monitor.missed(step, _UNDECIDED, "messages")
+                    yield Missed(step, _UNDECIDED, "messages")
                 self._was_undecided = True

@@ -238,7 +238,7 @@ class Verifier:
         checks.end_step(wait=not is_capturing())
         if self.verified().failed and len(self._monitor.ranks.machines) == 1 and not self._store:
             self._collect(self._step)
-        checks.finish(self._monitor)
+        self._monitor.finish()
         self._report_end("" if self._is_manual or updates is None else updates.cause())
         self._monitor.close(ending_error())
 

@@ -13,7 +13,7 @@ from torch.distributed import PrefixStore, Store, TCPStore, get_process_group_ra
 from torch.optim import Optimizer
 
 from byzccl import _C
-from byzccl._health.findings import Finding, Notice
+from byzccl._health.findings import Finding, Missed, Notice, StepBegins
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Monitor, Step
 from byzccl._health.optimizers import parameters_of
@@ -69,8 +69,9 @@ class WatchedChecks(Checks):
         """Whether the last forward pass outside of a backward pass has recorded a graph."""
         self._inner_passes: set[int] = set()
         """The backward passes with such steps since a step has last begun."""
+        self._replaced: Notice | None = None
         self._had_group = is_initialized()
-        weakref.finalize(job.owner(), self.finish, job.monitor)
+        weakref.finalize(job.owner(), job.monitor.finish)
 
     def _may_idle(self) -> bool:
         return self._job.voters.may_join()
@@ -109,20 +110,20 @@ class WatchedChecks(Checks):
         if step != self._step:
             self.end_step()
             if self._had_graph or self._is_cached_pass(step):
-                self._begin(monitor, step)
+                yield from self._begin(step)
 
     def _is_cached_pass(self, step: int) -> bool:
         """An evaluation must begin no step, because one rank may swap in other weights for it."""
         root = self._monitor.root()
         return self._inner_step == step - 1 and root is not None and root.training
 
-    def _begin(self, monitor: Monitor, step: int) -> None:
+    def _begin(self, step: int) -> Iterator[Finding]:
         if self._inner_step is not None and self._is_check and torch.cuda.is_initialized():
             torch.cuda.current_stream().synchronize()  # The next chance may be many steps later.
         self._unbegun.discard(step)
         self._inner_passes.clear()
         if not self._job.voters.may_join():  # DDP's hook for Join heals once all ranks are there.
-            monitor.repair(step)
+            yield StepBegins(step)
         reports, self._step = self.inspect(step), step
         self.begin_step(step)
         self.attach(reports)
@@ -144,16 +145,17 @@ class WatchedChecks(Checks):
             rows = map(monitor.ranks.row_of, get_process_group_ranks(resolve_group(name)))
             if len(set(rows) - {None}) > 1:
                 values = {"optimizer": type(optimizer).__name__, "by": "an all-reduce of torch"}
-                monitor.tell(Notice("gradients-replaced", self._step, values))
+                self._replaced = Notice("gradients-replaced", self._step, values)
 
-    def _note_problem(self, monitor: Monitor, step: int, problem: str) -> None:
+    def _missed(self, step: int, problem: str) -> Missed:
         if self._step is None or self._step < step - _LATE_STEPS:
-            monitor.missed(step, "no forward pass of the model has recorded a graph", "no step")
-        else:
-            super()._note_problem(monitor, step, problem)
+            return Missed(step, "no forward pass of the model has recorded a graph", "no step")
+        return super()._missed(step, problem)
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
-        job = self._job
+        job, replaced, self._replaced = self._job, self._replaced, None
+        if replaced is not None:
+            yield replaced
         if job.is_replayed:
             yield Notice("graph-not-verified", step.number)
             return
@@ -166,7 +168,7 @@ class WatchedChecks(Checks):
             if len(self._inner_passes) >= max(_UNBEGUN_PASSES, self._every):
                 self._inner_passes.clear()
                 reason = "the model has been called for training only inside of backward passes"
-                monitor.missed(step.number, reason, "no step")
+                yield Missed(step.number, reason, "no step")
             return
         before, self._suspects = self._suspects, job.suspects()
         yield from super().after_step(monitor, step)
