@@ -113,7 +113,7 @@ def _read(log: Path) -> RunView | None:
         return None
     try:
         with RunFiles(log) as files:
-            view = follow(files.entries())
+            view = follow(files.entries(has_ranks=False))
     except ValueError as error:
         raise InvalidArgument(f"{log} cannot be read: {error}") from error
     if view is None and files.damage.count:

@@ -16,6 +16,11 @@ _CHANCE = 1e-6
 _ODDS = 3
 """In a long window, even a slight difference between the ranks' data would be that improbable."""
 
+_FEW_RANKS = 8
+"""Up to so many ranks, a burst seldom makes a suspect, and a fault is identified without delay."""
+_MOST_CONTINUED = 0.5
+"""Peers whose bursts go on more often than this must not excuse a fault for long."""
+
 
 class Events(NamedTuple):
     """The recent steps in which one kind of event happened to a rank."""
@@ -45,6 +50,11 @@ class Events(NamedTuple):
         """Returns the numbers of events and of steps among the newest `window` steps."""
         return (self.bits & ((1 << window) - 1)).bit_count(), min(self.steps, window)
 
+    def bursts(self, window: int) -> int:
+        """Returns the number of runs of consecutive events among the newest `window` steps."""
+        bits = self.bits & ((1 << window) - 1)
+        return (bits & ~(bits >> 1)).bit_count()
+
 
 class Peers:
     """Compares the ranks' events of one kind in one step."""
@@ -63,6 +73,7 @@ class Peers:
         self._peers = {rank for rank in trusted if events[rank].streak < k}
         counts = ([events[rank].within(window) for rank in self._peers] for window in windows)
         self._totals = [(sum(c for c, _ in each), sum(s for _, s in each)) for each in counts]
+        self._bursts = sum(events[rank].bursts(windows[-1]) for rank in self._peers)
         # Nor must up to f ranks that fail now and then. Leaving out peers with fewer than k events
         # would make a suspect of the first healthy rank that draws k rare samples.
         repeated = (rank for rank in sorted(self._peers) if events[rank].bits.bit_count() >= k)
@@ -87,15 +98,36 @@ class Peers:
         limit = _CHANCE / len(self._events)
         return any(
             all(_chance(*own.within(window), *baseline) < limit for baseline in baselines)
+            and self._chance_of_bursts(rank, window) < limit
             for window in (own.streak, *self._windows)
         )
 
-    def _of_peers(self, rank: int) -> list[tuple[int, int]]:
+    def _chance_of_bursts(self, rank: int, window: int) -> float:
+        """Returns the probability of the rank's events if they go on as often as its peers' do.
+
+        A long document makes outliers in consecutive steps, which are no independent evidence.
+        """
+        own, (peer_count, peer_steps) = self._events[rank], self._of_peers(rank)[-1]
+        left_out = (self._events[each] for each in self._left_out(rank))
+        peer_bursts = self._bursts - sum(each.bursts(self._windows[-1]) for each in left_out)
+        (count, steps), bursts = own.within(window), own.bursts(window)
+        if count == bursts or len(self._events) <= _FEW_RANKS:
+            return 0.0
+        # Laplace's rule of succession allows for how few bursts the peers may have had.
+        continued = peer_count - peer_bursts
+        goes_on = min(_MOST_CONTINUED, (continued + 1) / (peer_count + 2))
+        lengths = _log_binomial(count - 1, bursts - 1) + (count - bursts) * math.log(goes_on)
+        starts = _chance(bursts, steps - count + bursts, peer_bursts, peer_steps - continued)
+        return starts * math.exp(min(0.0, lengths))
+
+    def _left_out(self, rank: int) -> list[int]:
         left_out = [rank] if rank in self._peers else []
         spare = max(0, len(self._peers) - len(left_out) - self._fewest_peers)
-        left_out += [each for each in self._repeated if each != rank][:spare]
+        return left_out + [each for each in self._repeated if each != rank][:spare]
+
+    def _of_peers(self, rank: int) -> list[tuple[int, int]]:
         totals = self._totals
-        for each in left_out:
+        for each in self._left_out(rank):
             pairs = zip(totals, map(self._events[each].within, self._windows), strict=True)
             totals = [(total[0] - part[0], total[1] - part[1]) for total, part in pairs]
         return totals

@@ -39,17 +39,17 @@ class RunFiles(ExitStack):
             raise ValueError(f"{self._path} is no run log, which has one JSON object in each line")
         return view
 
-    def entries(self) -> Iterator[Entry]:
+    def entries(self, has_ranks: bool = True) -> Iterator[Entry]:
         """Yields the entries that no earlier call has yielded, as run_log.entries() does."""
         while self._older:
             with open_lines(self._older.pop(0)) as file:
-                yield from entries(file, self.damage)
+                yield from entries(file, self.damage, has_ranks)
         is_replaced = self._is_replaced()
-        yield from entries(self.file, self.damage)
+        yield from entries(self.file, self.damage, has_ranks)
         if is_replaced:
             self.close()
             self._open()
-            yield from entries(self.file, self.damage)
+            yield from entries(self.file, self.damage, has_ranks)
 
     def _is_replaced(self) -> bool:
         if not self._path.is_file():

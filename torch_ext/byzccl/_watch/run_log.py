@@ -22,6 +22,7 @@ from byzccl.machine import Machine
 _DECODER = json.JSONDecoder()
 # This cannot match inside a JSON string, where quotes are escaped.
 _BEFORE_ENTRY = re.compile(rb'(?=\{\s*"event"\s*:)')
+_STEP = re.compile(rb'\{"event": ?"step", ?"time": ?(\d+\.?\d*), ?"step": ?(\d{1,19}),')
 # An editor or a JSON tool may have put these around the entries.
 _PADDING = "\ufeff \t\r\n[,]"
 
@@ -91,16 +92,28 @@ class Damage:
         return {"skipped_lines": self.count, "first_skipped_line": self.first}
 
 
-def entries(file: BinaryIO, damage: Damage | None = None) -> Iterator[Entry]:
+def entries(
+    file: BinaryIO, damage: Damage | None = None, has_ranks: bool = True
+) -> Iterator[Entry]:
     """Yields the entries from the file's position on. Raises ValueError for an overlong line.
 
     An entry that is still being written is left for the next call. One that is damaged, or that a
     crash cut off, is skipped and recorded in `damage`. An entry that earlier versions appended to
-    the same line is still read.
+    the same line is still read. Without `has_ranks`, a step that follows another may become an
+    entry "bare step" with only its time and number, which is much faster to read.
     """
+    may_skip = False
     while line := file.readline(MAX_LINE_BYTES + 1):
         if len(line) > MAX_LINE_BYTES:
             raise ValueError(f"this is no run log: a line exceeds {MAX_LINE_BYTES // MIB} MiB")
+        if line.endswith(b"}\n") and (start := _STEP.match(line)) and line.find(b"{", 1) < 0:
+            entry, rest = (_bare(start), "") if may_skip else _entry(line)
+            if entry is not None and not rest:
+                may_skip = not has_ranks
+                if damage is not None:
+                    damage.note(False, True)
+                yield entry
+                continue
         pieces = _BEFORE_ENTRY.split(line)
         found, rests = zip(*map(_entry, pieces), strict=True)
         ends_line = line.endswith(b"\n")
@@ -111,6 +124,10 @@ def entries(file: BinaryIO, damage: Damage | None = None) -> Iterator[Entry]:
             if found[-1] is None and file.seekable():
                 file.seek(-len(pieces[-1]), os.SEEK_CUR)
             return
+
+
+def _bare(start: re.Match[bytes]) -> Entry:
+    return {"event": "bare step", "time": float(start[1]), "step": int(start[2])}
 
 
 def _entry(piece: bytes) -> tuple[Entry | None, str]:
