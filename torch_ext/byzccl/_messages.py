@@ -155,8 +155,9 @@ _DEVICES = {
         repeat=Repeat.ONCE,
         alarm="Faulty host in the job",
     ),
-    "distrusted-shard-owner": Message(
-        "a host on which an earlier run has confirmed a faulty device holds the shards of {who}",
+    "distrusted-device": Message(
+        "an earlier run has confirmed a faulty device on the host of {who}, and its errors would "
+        "reach the model",
         _NOT_CLEAN,
         _RELEASE,
         "unsound",
@@ -683,6 +684,11 @@ _PROTECTION = {
         "byzccl cannot read {count} of the optimizer's gradients, such as 8-bit or subclassed ones",
         "The optimizer applies those even if they are not finite",
         "Let the loop skip a step whose gradient has a norm that is not finite",
+    ),
+    "replays-not-stopped": Message(
+        "on_fault cannot stop the replays of a CUDA graph, because they run no Python",
+        "The job stops only at its next step without the graph",
+        "Call robust.watch.suspects() and then robust.watch.look() on all ranks from time to time",
     ),
     "optimizer-unseen": Message(
         "an optimizer's step is compiled without graph breaks, so byzccl cannot see it",

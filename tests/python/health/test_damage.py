@@ -99,6 +99,27 @@ def test_fifty_lost_updates_stop_the_job_and_no_later_step_is_clean(rank, is_aft
     assert clean(robust) == 50
 
 
+@on_ranks(1, limit=120)
+def test_lost_updates_between_two_checks_are_not_forgotten_until_a_load():
+    robust, _ = (job := Ddp()).monitored("robustify", 70, **POLICY)
+    state, weight = robust.state_dict(), job.net[0].weight
+    with job.optimizer.register_step_pre_hook(lambda *_: weight.grad.__setitem__(0, nan)):
+        job.train(55)
+    steps_until(DamagedModelError, "updates-lost", job, 20)
+    robust.load_state_dict(state)
+    job.train(73)
+    assert clean(robust) == 70
+
+
+@on_ranks(1, limit=120)
+def test_a_scaler_may_skip_its_first_updates_of_many_reductions():
+    robust, _ = (job := Ddp()).monitored("robustify", 0, **POLICY)
+    job.scale = torch.inf
+    for _ in range(16 * 32):
+        job.passes()
+    assert robust.report().failed and not robust.metrics()["byzccl/alarms"]
+
+
 def test_an_observer_stops_a_job_whose_scaler_skips_every_update(caplog):
     net, scaler = torch.nn.Linear(4, 4), torch.amp.GradScaler("cpu")
     optimizer, found = torch.optim.SGD(net.parameters()), []
@@ -157,7 +178,7 @@ def test_a_faulty_device_stops_only_a_sharded_job_and_stays_distrusted(rank, kin
         assert [each.outcome for each in robust.verdicts()] == ["device"]
         close()
     robust, _ = (job := kind()).monitored("robustify", 4, **options)
-    with stops("distrusted-shard-owner"):
+    with stops("distrusted-device"):
         job.train(11)
     assert clean(robust) == -1 and (kind is Fsdp or robust.report().weights[1] == 0)
     robust.watch.release(1)
@@ -169,7 +190,7 @@ def test_an_observer_distrusts_a_listed_host_until_it_is_released(tmp_path):
     (hosts := tmp_path / "hosts").write_text(byzccl.machine.node_name())
     optimizer = torch.optim.SGD((net := torch.nn.Linear(4, 4)).parameters())
     with byzccl.verify(2, exclude_file=hosts) as verifier:
-        for expected in 0, 10:  # Step 0 precedes all work of the host.
+        for expected in -1, 10:
             for _ in range(6):
                 net(torch.ones(4)).sum().backward()
                 optimizer.step()

@@ -91,6 +91,13 @@ def test_a_jump_is_damage_unless_the_program_may_have_made_it(
     assert all("rank 0" in text and "extra" in text for text in caplog.messages)
 
 
+def test_a_flipped_bit_from_a_checkpoint_is_no_mask(caplog):
+    (net := nn.Linear(4, 4)).extra = nn.Parameter(torch.tensor([0.1, 0.02 * 2**128]))
+    with byzccl.verify(2) as verifier:
+        train(net, 4, lambda _: net(torch.ones(4)).sum(), torch.optim.SGD(net.parameters()))
+    assert verifier.state_dict()["last_clean_step"] is None and "parameter-jumped" in caplog.text
+
+
 def test_an_inspection_of_no_tensor_does_not_pass(caplog):
     weight = torch.ones(4, 4, requires_grad=True)
     with byzccl.verify(2, manual_steps=True) as verifier:

@@ -65,6 +65,8 @@ class Damaged:
     notice: Notice
     is_logged: bool = False
     """Whether another finding logs the notice."""
+    source: str = ""
+    """The source that can show that the damage has gone, if it is another."""
 
 
 @dataclass(frozen=True)

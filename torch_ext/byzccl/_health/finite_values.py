@@ -117,6 +117,15 @@ def _may_be_constant(saved: _Saved, values: torch.Tensor, limit: float) -> bool:
     return is_repeated or abs(value) == torch.finfo(values.dtype).max
 
 
+def _is_lone_spike(values: torch.Tensor, size: float, limit: float) -> bool:
+    """A damaged checkpoint has no earlier size to compare with, but one arbitrary huge value."""
+    rounding = torch.finfo(values.dtype).eps
+    pieces = values.reshape(-1).split(_PIECE)
+    count = sum(int((each.nan_to_num(0, 0, 0).abs() > limit).count_nonzero()) for each in pieces)
+    is_round = math.isclose(size, 10.0 ** round(math.log10(size)), rel_tol=rounding)
+    return count == 1 and not is_round and size < torch.finfo(values.dtype).max
+
+
 class _Place(IntEnum):
     """Where damage is, in the order of its gravity."""
 
@@ -231,7 +240,8 @@ class FiniteValues(Inspection):
         now = _Size(size, 0 if saved.is_trained else _version(saved.tensor))
         if size > (least := _LARGEST_STATE if is_state else _LARGEST_WEIGHT):
             # An optimizer creates its state after the first check. One number may be a bound.
-            before = self._sizes.get(key, _Size(0, 0) if is_state and values.numel() > 1 else now)
+            is_odd = is_state or (saved.is_trained and _is_lone_spike(values, size, least))
+            before = self._sizes.get(key, _Size(0, 0) if is_odd and values.numel() > 1 else now)
             limit = max(least, _JUMP * before.largest)
             is_unexplained = size > limit and before.version == now.version
             if is_unexplained and not _may_be_constant(saved, values, limit):

@@ -15,6 +15,8 @@ MOST_LOST = 50
 """After so many, momentum and weight decay alone have moved the model too far to call it clean."""
 _ASSUMED_PASSES = 10
 """The reductions of one update, until an update has shown their number."""
+_MOST_PASSES = 256
+"""No job is stopped on that assumption while a GradScaler may be skipping its first updates."""
 
 
 class LostUpdates(Inspection):
@@ -28,10 +30,14 @@ class LostUpdates(Inspection):
         self._lost = self._non_finite = 0
         """The steps in a row with such a reduction."""
         self._long_run = LONG_START
-        self._has_learned = self._is_damaged = self._has_loaded = False
+        self._has_learned = self._is_damaged = False
+        self._first: int | None = None
+        """The step in which this rank's first run of too many lost updates has begun."""
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
-        self._has_loaded = False
+        if self._first is None and (run := self.own_run()) >= MOST_LOST:
+            steps = run * (monitor.optimizers.reductions_per_update() or 1)
+            self._first = max(0, step.number + 1 - steps)
         is_non_finite = any(each.failed for each in step.reports)
         if not is_non_finite and not any(each.check.discarded for each in step.reports):
             self._lost, self._non_finite, self._has_learned, self._long_run = 0, 0, True, LONG_RUN
@@ -43,30 +49,29 @@ class LostUpdates(Inspection):
             self._long_run *= 10
             yield Notice("non-finite-steps", step.number, {"count": self._non_finite})
         limit = LONG_START if optimizers.has_scaler and not self._has_learned else MOST_LOST
+        if is_non_finite and not optimizers.reductions_per_update():
+            passes = _MOST_PASSES
         if self._lost >= passes * limit:
             yield from self.give_up(step.number, step.number + 1 - self._lost, limit)
 
     def give_up(self, step: int, first: int, count: int) -> Iterator[Finding]:
         """Lets no step after `first` be clean, until a checkpoint is loaded."""
         if not self._is_damaged:
-            self._is_damaged = True
+            self._is_damaged, self._first = True, first
             yield Revoked(first + 1)
             yield Damaged(step, Notice("updates-lost", step, {"count": count}))
 
-    def report(self, monitor: Monitor, step: int) -> tuple[int, int]:
-        """Returns the length of the run, and its first step."""
-        count = max(0 if self._has_loaded else self.own_run(), MOST_LOST * self._is_damaged)
-        return count, max(0, step - count * (monitor.optimizers.reductions_per_update() or 1))
+    def report(self, monitor: Monitor, step: int) -> int | None:
+        return self._first
 
     def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
-        return max(reports.values())
+        return min((first for first in reports.values() if first is not None), default=None)
 
     def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
-        count, first = merged
-        if count >= MOST_LOST:
-            yield from self.give_up(step, first, count)
+        if merged is not None:
+            yield from self.give_up(step, merged, MOST_LOST)
         elif not self._is_damaged:
             yield Passed(step)
 
     def after_load(self) -> None:
-        self._lost, self._non_finite, self._is_damaged, self._has_loaded = 0, 0, False, True
+        self._lost, self._non_finite, self._is_damaged, self._first = 0, 0, False, None

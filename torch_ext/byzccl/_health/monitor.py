@@ -11,7 +11,7 @@ import os
 import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -240,7 +240,7 @@ class Monitor:
         self._logged_faults: dict[Machine, int] = {}
         """Those of the log's earlier runs. Only its writer knows them, so checkpoints lack them."""
         self._listed_hosts: set[str] = set()
-        """The job's hosts that the exclude file has listed from the start."""
+        """The hosts that the exclude file has listed from the start."""
         self.last_attempt: Mapping[str, Any] = {}
         """The log's entry on the last earlier run that "raise_if_damaged" has stopped."""
         self.store: _C.TimedStore | None = None
@@ -372,7 +372,7 @@ class Monitor:
                     if notice is not None:
                         self.tell(notice, failed=True)
                 case Damaged():
-                    self._take_damage(source, finding)
+                    self._take_damage(finding.source or source, finding)
                 case Distrusted():
                     self._distrust(source, finding)
                 case NotCovered(what, notice):
@@ -416,12 +416,13 @@ class Monitor:
         self.record.damage[source] = Standing(verdict, notice.code, said, False, is_damage=True)
 
     def _distrust(self, source: str, found: Distrusted) -> None:
-        if self.settings.enforces and self._gradients is not None:
-            for rank in found.identified:
-                self._gradients.exclude(rank // self.ranks.per_row)
-        notice = Notice("distrusted-shard-owner", found.step, {"who": self.ranks.name(found.ranks)})
+        gradients = self._gradients if self.settings.enforces else None
+        rows = (rank // self.ranks.per_row for rank in found.identified)
+        kept = [row for row in rows if gradients is None or not gradients.exclude(row)]
+        notice = Notice("distrusted-device", found.step, {"who": self.ranks.name(found.ranks)})
         self.take(
-            source, [Damaged(found.step, notice) if self._finds_shards() else Failed(found.step)]
+            source,
+            [Damaged(found.step, notice) if kept or self._finds_shards() else Failed(found.step)],
         )
 
     def _finds_shards(self) -> bool:
@@ -753,6 +754,16 @@ class Monitor:
         self._logged_faults.pop(self.ranks.machines[rank], None)
         self._listed_hosts.discard(self.ranks.machines[rank].host)
         self.record.damage.pop(KNOWN_FAULTS, None)  # The next check finds any other such device.
+
+    def recall_faults(self) -> None:
+        """Reads known_faults() for a check that precedes configure() and open_log()."""
+        log, hosts = self.settings.log, self.settings.exclude_file
+        with suppress(OSError, InvalidArgument):  # Those two report what cannot be used.
+            if hosts is not None and hosts.is_file() and os.access(hosts, os.R_OK | os.W_OK):
+                self._listed_hosts = ExcludeFile(hosts).hosts()
+            if log is not None and log.is_file():
+                with closing(LogFile(log)) as file:
+                    self._logged_faults = Saved.read(file.last("check")).faulty
 
     def known_faults(self) -> tuple[set[Machine], set[str]]:
         """Returns the devices and hosts that earlier runs have confirmed, and none has released."""

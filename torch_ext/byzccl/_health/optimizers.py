@@ -185,12 +185,15 @@ class ModelOptimizers(Optimizers, Listener):
                 self._gaps.clear()
 
     def updates_model(self, optimizer: Optimizer) -> bool:
-        """Returns whether it holds the model's parameters, or master weights in their place."""
+        """Returns whether it holds the model's parameters, or master weights in their place.
+
+        Every optimizer counts if the model is unknown, as under torchft without `model`.
+        """
         self.note(optimizer)
         if self._has_own:
             return self._stepped[optimizer]
         has_copies = not all(isinstance(x, torch.nn.Parameter) for x in parameters_of(optimizer))
-        return has_copies and self.reductions() > 0
+        return self.reductions() > 0 and (has_copies or self._ids is set)
 
     def after_call(self, optimizer: Optimizer) -> None:
         self.note(optimizer)

@@ -31,6 +31,8 @@ _Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 
 _DELAY = 2
 """The other ranks give the lowest one so many steps to warn for all of them."""
+_INCIDENT = 16
+"""Equal counts within so many steps are one incident, because GPUs report at different times."""
 
 _guards = weakref.WeakKeyDictionary[Optimizer, "weakref.ref[UpdateGuard]"]()
 """The optimizers that have our hook. One that trains several models needs only one guard."""
@@ -89,7 +91,7 @@ class UpdateGuard(Source, Listener):
         self._core = _C.UpdateGuard()
         self._guarded_at: int | None = None
         """The reductions that had begun at the last call of apply()."""
-        self._reported = 0
+        self._reported = self._before_load = 0
         self._waiting: list[tuple[int, Notice]] = []
         self._has_warned = False
         listen(self, breaks_graphs=True)
@@ -116,7 +118,11 @@ class UpdateGuard(Source, Listener):
 
     def run(self) -> int:
         """Returns how many of the latest updates in a row had a gradient that was not finite."""
-        return self._core.counts().run
+        counts = self._core.counts()
+        return min(counts.run, counts.non_finite - self._before_load)
+
+    def resume(self, counters: Mapping[str, int]) -> None:
+        self._before_load = self._core.counts().non_finite
 
     def _news(self) -> range:
         before, self._reported = self._reported, self._core.counts().non_finite
@@ -131,8 +137,9 @@ class UpdateGuard(Source, Listener):
         for count in self._news():
             values = self._values(ranks.name([ranks.own]), count)
             fields = {"metrics": monitor.metrics()}
-            notice = Notice("non-finite-update", step.number, values, fields, is_local=True)
-            if Repeat.TENFOLD.is_due(count):
+            key = f"{count}/{step.number // _INCIDENT}" if Repeat.TENFOLD.is_due(count) else None
+            notice = Notice("non-finite-update", step.number, values, fields, key, is_local=True)
+            if key:
                 self._waiting.append((0 if ranks.speaks() else _DELAY, notice))
             else:
                 yield replace(notice, level=logging.NOTSET)
@@ -141,7 +148,7 @@ class UpdateGuard(Source, Listener):
             first = own = str(ranks.own)
             if monitor.store is not None:
                 with suppress(Error):
-                    first = monitor.store.put_first(f"guarded/{notice.values['count']}", own)
+                    first = monitor.store.put_first(f"guarded/{notice.key}", own)
             if first == own or ranks.speaks():
                 yield notice
 

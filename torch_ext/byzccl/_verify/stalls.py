@@ -2,7 +2,7 @@
 """The source that looks for damage ahead of the next check, while gradients are zero or NaN.
 
 Healthy jobs have such steps too, so each rank first reads only its own tensors. One that finds
-damage says so in the store, where the others read it two steps later. Only then is a check due.
+damage says so in the store, where the others read it two steps later.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ class Stalls(Source):
         return True
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
-        if self.check_now is None and not self._has_baseline:  # A jump needs an earlier size.
-            self._has_baseline = True
+        if not monitor.settings.verify_every and not self._has_baseline:
+            self._has_baseline = True  # The first search shows which values are intended.
             self._look(monitor)
         if self._looked_at == step.number - _DELAY:
             yield from self._conclude(monitor, step.number)
@@ -94,10 +94,11 @@ class Stalls(Source):
     def _conclude(self, monitor: Monitor, step: int) -> Iterator[Finding]:
         if (found := self._first(monitor, key := self._key(monitor), self._own)) is None:
             return
-        if self.check_now is None:  # Without checks, nothing repairs a replica.
-            yield Damaged(step, found[1].notice(step, monitor.ranks.name([found[0]])))
+        if self.check_now is not None and monitor.repairs():
+            self.check_now()  # Only a comparison shows whether enough replicas are intact.
         elif self._have_all_looked(monitor, key):
-            self.check_now()
+            notice = found[1].notice(step, monitor.ranks.name([found[0]]))
+            yield Damaged(step, notice, source=self._values.name)
         else:
             yield from self._warn(monitor, step, *found)
 
@@ -114,9 +115,9 @@ class Stalls(Source):
 class ObservedStalls(Stalls):
     """byzccl.verify() sees no reductions, so each rank measures its gradients once in a period."""
 
-    def __init__(self, values: FiniteValues, check_now: Callable[[], None]) -> None:
+    def __init__(self, values: FiniteValues) -> None:
         super().__init__(values)
-        self.check_now, self._gradients = check_now, _C.UpdateGuard()
+        self._gradients = _C.UpdateGuard()
 
     def after_update(self, optimizer: Optimizer, step: int) -> None:
         """A GPU has one more step to deliver the result, so the host does not wait."""

@@ -119,7 +119,7 @@ class Verifier:
         self._source = checks = Checks(self._monitor, max_bytes)
         self._replicas = ObservedReplicas()
         values, self._lost_updates = FiniteValues(), LostUpdates()
-        self._stalls = ObservedStalls(values, checks.follow_suspect)
+        self._stalls = ObservedStalls(values)
         self._failures = RepeatedFailures(is_ready=False)
         inspections = KeptSums(), values, self._lost_updates, KnownFaults(), self._replicas
         for source in *inspections, checks, self._stalls:
@@ -128,6 +128,8 @@ class Verifier:
             self._monitor.add(self._failures)
         self._core, self._is_manual = checks.core, manual
         self._log = self._monitor.settings.log
+        if _job_rank() == 0:
+            self._monitor.recall_faults()
         if self._log and _job_rank() == 0:
             self._log.open("a").close()
         self._group: Callable[[], dist.ProcessGroup | None] = lambda: None

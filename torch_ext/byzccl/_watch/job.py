@@ -9,9 +9,11 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from byzccl import _C
+from byzccl._health.findings import Notice
 from byzccl._health.model import WeakModel
 from byzccl._health.monitor import Monitor
 from byzccl._health.optimizers import ModelOptimizers
+from byzccl._inputs.defaults import RAISING
 from byzccl._messages import failure
 from byzccl._training.voters import Voters
 from byzccl._watch.rule_traits import can_ignore, tolerated
@@ -150,6 +152,8 @@ class Job:
         return error
 
     def note_capture(self) -> None:
+        if self.monitor.settings.on_fault in RAISING and not self.is_replayed:
+            self.monitor.tell(Notice("replays-not-stopped", None))
         self.exclusions.are_fixed = True
         self.optimizers.resume(None)
 
