@@ -179,6 +179,11 @@ CASES = {
         {"steps": 400, "seed": 0, "verify_every": 100},
         {"steps": 4},
     ),
+    "single_faults": Case(
+        "single_faults", "the trainings that survive one fault at a random place of a step",
+        {"layout": ["ddp", "fsdp2", "hsdp"], "seed": 0, "places": ("all",)},
+        {"layout": "fsdp2", "places": ("parameter",)},
+    ),
     "false_alarms": Case(
         "gpt_faults", "the healthy ranks that are named or altered while a small GPT trains",
         {"ranks": 8, "steps": 5000, "batch": 8, "verify_every": 100},
@@ -252,6 +257,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "verify_every": {"help": "the steps between two checks; 0 for none"},
     "faults": {"help": "the faults of docs/examples/train_gpt.py", "type": str},
     "wrapper": {"help": "how the model is distributed", "choices": ["ddp", "fsdp2"]},
+    "layout": {"help": "how the model is distributed", "choices": ["ddp", "fsdp2", "hsdp"]},
+    "places": {"help": "the sites of benchmarks/cases/single_faults.py", "type": str},
     "traits": {"help": "the models of benchmarks/cases/healthy.py", "type": str},
     "one_in": {"help": "the samples for each one of the rare class"},
     "runs": {"help": "the runs with each fault"},

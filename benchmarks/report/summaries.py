@@ -299,6 +299,17 @@ def accuracy_resist(rows: list[Row]) -> str:
 accuracy_sketched = accuracy_resist
 
 
+def single_faults(rows: list[Row]) -> str:
+    counted = [
+        row | {"job": row["layout"].upper(), "column": each, "count": row["outcome"] == each}
+        for row in rows
+        for each in ("survived", "stopped", "split", "ruined")
+    ]
+    return pivot(
+        counted, "{job}, {variant}", "{column}", lambda cell: str(sum(x["count"] for x in cell))
+    )
+
+
 def rare_class(rows: list[Row]) -> str:
     return pivot(
         rows, "{variant}", "seed {seed}", lambda c: "{recall:.2f}; {auc:.2f}".format(**c[0])
