@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-#include "csrc/watch/sights.hpp"
+#include <byzccl/sights.hpp>
 
 #include <algorithm>
 #include <byzccl/error.hpp>

@@ -73,6 +73,7 @@ PUBLIC_MODULES = {
     "order_test.hpp": "watch",
     "rule.hpp": "rule",
     "segments.hpp": "pipeline",
+    "sights.hpp": "watch",
     "threat.hpp": "rule",
     "transport.hpp": "transport",
 }

@@ -15,7 +15,7 @@
 #include <vector>
 
 #include <byzccl/order_test.hpp>
-#include "csrc/watch/sights.hpp"
+#include <byzccl/sights.hpp>
 #include "torch_ext/csrc/tensor/local_call.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/tensor/rows.hpp"
@@ -65,7 +65,7 @@ std::pair<at::Tensor, Report> aggregate_filtered(HistoryFilter& history, const a
   return {out, aggregate_with_history(x, d, dtype, rule, history, out.data_ptr(), call.caller)};
 }
 
-/// The reports of a step. Of a byzccl.Report, it copies the fields that csrc/watch/sights.hpp
+/// The reports of a step. Of a byzccl.Report, it copies the fields that byzccl/sights.hpp
 /// reads.
 class CoreReports {
  public:
