@@ -160,9 +160,9 @@ class Communicator:
         """
         self._open()
         self._meetings += 1
-        store = PrefixStore(f"connections/{self._meetings}", self.store)
+        keys = PrefixStore(f"connections/{self._meetings}", self.store)
         met, store = _C.meet(
-            store, self.rank, self.size, self._timeout_ms, self.device, what, self._store_host,
+            keys, self.rank, self.size, self._timeout_ms, self.device, what, self._store_host,
             ranks_per_voter=self.ranks_per_voter,
         )  # fmt: skip
         return _C.Connections(met, store, self._timeout_ms)

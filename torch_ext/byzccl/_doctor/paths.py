@@ -38,10 +38,10 @@ class Path(NamedTuple):
 
     def connect(self, ranks: Ranks, purpose: str, chunk_bytes: int = 0) -> _C.Communicator:
         """Creates a communicator that takes only this path. All ranks must call it."""
-        store = PrefixStore(f"{purpose}/{ranks.device.type}/{self}", ranks.store)
+        keys = PrefixStore(f"{purpose}/{ranks.device.type}/{self}", ranks.store)
         milliseconds = ranks.timeout // timedelta(milliseconds=1)
         met, store = _C.meet(
-            store,
+            keys,
             ranks.rank,
             ranks.size,
             milliseconds,

@@ -92,9 +92,9 @@ class WarningEntries:
 
     def _receive(self, log: LogFile, text: bytes) -> None:
         with suppress(ValueError, TypeError, LookupError, OverflowError, RecursionError):
-            got = dict(json.loads(text))
+            got: dict[str, Any] = {"step": None, **json.loads(text)}
             names = "code", "step", "said", "seen", "job_ranks", "reported_by"
-            fields = _fields(*(({"step": None} | got)[name] for name in names))
+            fields = _fields(*(got[name] for name in names))
             count = int(got["count"])
             self.note(fields["code"])
             own, written = self._written.get(_kind(fields), (0, -math.inf))

@@ -51,10 +51,10 @@ def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -
 
 def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Returns the elements of all tensors as one vector, which may be a view of a single tensor."""
-    flat: torch.Tensor = torch._utils._flatten_dense_tensors(tensors)  # type: ignore[no-untyped-call]
+    flat: torch.Tensor = torch._utils._flatten_dense_tensors(tensors)
     return flat
 
 
 def unflatten(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """Returns views of consecutive parts of `flat`, with the shapes of the tensors `like`."""
-    return list(torch._utils._unflatten_dense_tensors(flat, like))  # type: ignore[no-untyped-call]
+    return list(torch._utils._unflatten_dense_tensors(flat, like))

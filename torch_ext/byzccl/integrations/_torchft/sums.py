@@ -224,11 +224,11 @@ class SketchedSums(Sums):
         close_at_exit(self)
 
     def connect(self, voters: Voters) -> None:
-        store, device = PrefixStore("communicator", voters.store), self._device
+        keys, device = PrefixStore("communicator", voters.store), self._device
         assert self.options.timeout is not None
         milliseconds = in_milliseconds(self.options.timeout) // timedelta(milliseconds=1)
         n, machine = len(voters.machines), this_machine(device).text
-        met, store = _C.meet(store, voters.own, n, milliseconds, device, machine=machine)
+        met, store = _C.meet(keys, voters.own, n, milliseconds, device, machine=machine)
         add_defect(wire := _C.Wire(), list(range(n)))
         self._communicator = _C.Communicator(met, store, self.options._core(), wire, device)
         self._budget = _C.StepBudget()
