@@ -69,6 +69,7 @@ def heat_map(run: Run) -> Picture:
     image = axes.imshow(
         worst.T, cmap=colours, norm=LogNorm(1, FARTHEST), aspect="auto", interpolation="nearest",
         extent=(steps[0] - 0.5, steps[-1] + 0.5, n - 0.5, -0.5),
+        interpolation_stage="data",  # Resampling the colours of narrow columns takes more memory.
     )  # fmt: skip
     for place, rank in enumerate(shown.values()):
         if rank.verdict == "device" and rank.verdict_step is not None:
