@@ -36,7 +36,7 @@ class NcclCommunicator:
 def communicators(n: int, max_channels: int = 0) -> dict[str, list[NcclCommunicator]]:
     """Returns what each setting opens among n ranks, in order."""
     costly = max_channels or COSTLY_CHANNELS
-    small, sums = NcclCommunicator(1), NcclCommunicator(costly, has_large_sums=True)
+    small, sums = NcclCommunicator(1), NcclCommunicator(max_channels, has_large_sums=True)
     return {
         "faults, DDP": [sums],
         "faults, FSDP2": [NcclCommunicator(max_channels)],

@@ -10,8 +10,8 @@
 namespace byzccl::nccl {
 namespace {
 
-/// The limit where channels cost the most: those of ncclSend have buffers for every peer, and large
-/// sums add the buffers of NVLS. On H100s, NVLS has this many channels anyway.
+/// The limit where channels cost the most: those of ncclSend have buffers for every peer. Plain
+/// sums keep NCCL's choice, because their order of additions, and so their bits, depend on it.
 constexpr std::uint8_t kCostlyChannels = 16;
 
 std::string variable(const char* name) {
@@ -59,8 +59,7 @@ ChannelLimits channel_limits(const Path& path, const CommunicatorOptions& option
   const int members = path.ranks_per_vector();
   const bool connects_pairs = exchanges_payload(0, 1, path) || exchanges_payload(0, members, path);
   std::uint8_t most = given_limit(options.max_channels);
-  if (most == 0)
-    most = connects_pairs || has_large_sums(path, options) ? kCostlyChannels : kAllChannels;
+  if (most == 0) most = connects_pairs ? kCostlyChannels : kAllChannels;
   ChannelLimits limits{most, most, most};
   if (!connects_pairs && members > 1 && path.voters > 1) {  // The two splits carry all vectors.
     limits.of_all = std::min(most, channels_of_small_parent());

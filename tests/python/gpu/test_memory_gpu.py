@@ -172,10 +172,10 @@ def opened() -> list[NcclCommunicator]:
 @pytest.mark.parametrize(
     ("setting", "options", "most"),
     [
-        ("faults, DDP", {"against": "faults", "verify_every": 2}, 582),
+        ("faults, DDP", {"against": "faults", "verify_every": 2}, 774),
         ("faults, DDP", {"against": "faults", "max_channels": 4}, 150),
         ("faults, FSDP2", {"against": "faults", "verify_every": 2}, 518),
-        ("faults, HSDP", {"against": "faults", "verify_every": 2}, 634),
+        ("faults, HSDP", {"against": "faults", "verify_every": 2}, 826),
         ("attackers, or `sharded`", {"against": "attackers"}, 1670),
         ("`ring`", {"rule": "median", "algorithm": "ring", "fused": "never"}, 518),
     ],
