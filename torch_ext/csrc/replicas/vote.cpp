@@ -181,19 +181,21 @@ Keys ReplicaVote::to_overwrite(const Replica& own, const Replica& usual, const U
                                bool is_faulty) const {
   if (own.position != usual.position) return {};
   Keys all, unexplained;
-  std::size_t trained = 0, replaced = 0;
+  std::size_t trained = 0, replaced = 0, loaded = 0;
   bool has_other_state = false;
   for (const Row& row : own.rows) {
     if (row.writes) ++trained;
     if (!unequal.contains(row.key)) continue;
     const auto right = std::ranges::find(usual.rows, row.key, &Row::key);
-    if (right == usual.rows.end() || row.origin != right->origin) continue;
+    if (right == usual.rows.end()) continue;
     const bool is_trained = row.writes && right->writes, is_far = unequal.at(row.key);
     const std::int64_t more_writes = is_trained ? *row.writes - *right->writes : 0;
-    if (is_far && differs_throughout(row.sketch, right->sketch)) {
-      if (more_writes > 0) continue;  // This is what load_state_dict() leaves.
-      if (!row.state.empty() && row.state == right->state) ++replaced;
+    const bool is_replaced = is_far && differs_throughout(row.sketch, right->sketch);
+    if (row.origin != right->origin || (is_replaced && more_writes > 0)) {
+      ++loaded;  // This is what load_state_dict() leaves.
+      continue;
     }
+    if (is_replaced && !row.state.empty() && row.state == right->state) ++replaced;
     all.push_back(row.key);
     has_other_state |= row.state != right->state;
     // A fault adds no operation, but a drill such as `x[0] += 1` adds two.
@@ -201,11 +203,12 @@ Keys ReplicaVote::to_overwrite(const Replica& own, const Replica& usual, const U
     if (is_far || !last_unequal_.contains(row.key)) unexplained.push_back(row.key);
   }
   if (is_faulty) return all;
+  if (2 * loaded > trained) return {};  // A repair of the rest would mix two models.
   // A fault reaches most parameters only through their gradients, and so changes their state too.
   if (replaced > 1 && 2 * replaced > trained) return {};
   if (own.agreements) {  // A Join before a restart has left no position.
     const bool has_loaded = *own.agreements < 2 && has_other_state;
-    if (has_loaded || 2 * all.size() > trained) return {};
+    if (has_loaded || 2 * (all.size() + loaded) > trained) return {};
   }
   return unexplained;
 }

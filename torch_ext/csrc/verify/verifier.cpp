@@ -286,9 +286,13 @@ struct Verifier::State {
 
   void judge(const Summary& all, int ranks, VerifierResults& results) {
     bool is_open = false;
+    auto before = std::exchange(known_errors, {});
+    for (const Summary::Entry& entry : all.entries) known_errors[entry.rank] += entry.errors;
     for (const auto& [other, found] : verify::verdicts_of(all, ranks)) {
       const OperatorVerdict &verdict = found.verdict, &known = verdicts[other].verdict;
       if (known.outcome == "device" && verdict.outcome != "software") continue;
+      // That the errors of other ranks have expired is no new evidence against this one.
+      if (known.outcome == "software" && known_errors[other] <= before[other]) continue;
       if (verdict.outcome != known.outcome) results.verdicts.push_back(verdict);
       if (verdict.outcome == "transient") {
         is_open = true;
@@ -337,6 +341,7 @@ struct Verifier::State {
   /// The step and the outcome. They are published again, for a rank whose store has failed then.
   std::pair<std::int64_t, std::string> last_wrong{-1, ""};
   std::map<int, verify::RankVerdict> verdicts;
+  std::map<int, std::int64_t> known_errors;  ///< by rank, in the last merged summary
 };
 
 Verifier::Verifier(VerifierOptions options) : state_(std::make_unique<State>()) {
