@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import re
 import threading
+import warnings
 import weakref
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -690,6 +691,17 @@ _PROTECTION = {
         "The job stops only at its next step without the graph",
         "Call robust.watch.suspects() and then robust.watch.look() on all ranks from time to time",
     ),
+    "python-warning": Message(
+        "{text}",
+        "It was issued through Python's module `warnings`, and has this code only in the run log",
+        "Follow its text",
+    ),
+    "environment-ignored": Message(
+        "BYZCCL_LOG and BYZCCL_VERIFY_EVERY do not apply to a model whose parameters are sharded "
+        "over different groups of ranks",
+        "robustify neither logs nor verifies this model",
+        "Call byzccl.verify() too, which reads these variables",
+    ),
     "optimizer-unseen": Message(
         "an optimizer's step is compiled without graph breaks, so byzccl cannot see it",
         "Its updates are not counted, and it applies gradients even if they are not finite",
@@ -766,6 +778,7 @@ _PROTECTION = {
         "Remove the second all-reduce, or make it with byzccl.all_reduce(). If a library makes it, "
         "use byzccl.verify() in place of robustify",
         repeat=Repeat.ONCE,
+        alarm="Gradients bypass the rule",
     ),
     "reduction-bypassed": Message(
         "{optimizer} has updated the model although no rule has run since the previous step. "
@@ -1076,6 +1089,12 @@ def say(code: str, step: int | None = None, level: int = 0, /, **values: object)
     emit(code, step, said := message.text(values), level := level or message.level)
     if level >= WARNING:
         _record(Logged(code, step, said, message.seen.format_map(values)))
+
+
+def warn_in_python(text: str, category: type[Warning], stacklevel: int) -> None:
+    """Like warnings.warn(), for the warnings that programs filter that way. The run log gets it."""
+    _record(Logged("python-warning", None, text, text))
+    warnings.warn(text, category, stacklevel=stacklevel + 1)
 
 
 def relay(warning: str, job_ranks: Sequence[int] = ()) -> None:

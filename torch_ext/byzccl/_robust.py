@@ -20,6 +20,7 @@ from byzccl._health.settings import settings_of
 from byzccl._health.update_guard import UpdateGuard
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.defaults import is_default
+from byzccl._messages import say
 from byzccl._probe.prober import NEEDS, Prober
 from byzccl._training import robust_state
 from byzccl._training.voters import Voters
@@ -268,12 +269,14 @@ class Robust(ABC):
                         self._job.monitor.add(
                             OtherGroups(self._job, each.global_ranks, self._verification)
                         )
-        elif settings.verify_every or settings.log:
-            option = "verify_every" if settings.verify_every else "log"
+        elif arguments.get("verify_every") or arguments.get("log") is not None:
+            option = "verify_every" if arguments.get("verify_every") else "log"
             raise InvalidArgument(
                 f"{option} needs all parameters sharded over the same ranks; call "
                 "byzccl.verify() instead"
             )
+        elif (settings.verify_every or settings.log) and dist.get_rank() == 0:
+            say("environment-ignored")
         return self
 
     def _guards_updates(self, arguments: Mapping[str, Any]) -> bool:

@@ -4,10 +4,11 @@
 from __future__ import annotations
 
 import os
-import warnings
 
 from torch.nn import SyncBatchNorm
 from torch.nn.parallel import DistributedDataParallel
+
+from byzccl._messages import warn_in_python
 
 SETTINGS = ("CUDA_DEVICE_MAX_CONNECTIONS", "NCCL_LAUNCH_ORDER_IMPLICIT")
 """Each takes effect when set to 1. The first gives all streams one queue (Megatron-LM requires it).
@@ -49,4 +50,4 @@ def problem() -> str:
 def warn() -> None:
     """Issues a RuntimeWarning, at the caller's call site, if one of the settings is in effect."""
     if found := problem():
-        warnings.warn(f"{found}; {REMEDY}", RuntimeWarning, stacklevel=3)
+        warn_in_python(f"{found}; {REMEDY}", RuntimeWarning, stacklevel=3)

@@ -185,6 +185,7 @@ class Loop:
                 self._take_step(ddp, self.progress.step)
                 self.after_step(self.progress.step)
                 if returned := self.rendezvous._returned():
+                    robust.watch.close()
                     return returned
             dist.barrier()  # a rank whose last step has failed still needs the others
             return []

@@ -20,7 +20,7 @@ def ending_error(is_collected: bool = False) -> BaseException | None:
         error = getattr(sys, "last_value", None)
     if isinstance(error, SystemExit) and error.code:
         return error.__context__ or error  # torch.multiprocessing.spawn exits in its handler.
-    return error if isinstance(error, Exception) else None
+    return error if isinstance(error, Exception) and not isinstance(error, StopIteration) else None
 
 
 def at_end_of_child(method: Callable[[], None]) -> None:

@@ -259,7 +259,7 @@ class OtherGroups(Source, Listener):
             notice = Notice("other-group-failed", step, {"who": listed(post.ranks), "source": name})
             yield Damaged(step, notice) if damaged else Failed(step, notice)
         self._is_failing = bool(causes)
-        yield Failed(step) if any(post.failing for post in posts) else Passed(step)
+        yield Failed(step) if damaged or any(post.failing for post in posts) else Passed(step)
 
     def _is_new(self, *key: object) -> bool:
         """A verdict that this group has released must not come back with a late reading."""

@@ -7,7 +7,6 @@ import os
 import sys
 import threading
 import time
-import warnings
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -20,7 +19,7 @@ from byzccl import _C
 from byzccl._health.monitor import Step
 from byzccl._health.process_end import at_end_of_child, ending_error
 from byzccl._health.verdict import NO_RANK
-from byzccl._messages import failure, say
+from byzccl._messages import failure, say, warn_in_python
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
 from byzccl._training import capture
@@ -170,7 +169,7 @@ class Watch:
         with self._lock:
             self._take_in(all=self._job.is_replayed)
             if self._suspicion.is_blind():
-                warnings.warn(blindness(self._outliers.rule), UserWarning, stacklevel=2)
+                warn_in_python(blindness(self._outliers.rule), UserWarning, stacklevel=2)
             return tuple(self._record(rank) for rank in self._suspicion.suspects())
 
     def ranks(self) -> tuple[RankRecord, ...]:

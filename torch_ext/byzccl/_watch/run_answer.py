@@ -97,7 +97,8 @@ def _of_alarm(view: RunView, alarm: Alarm) -> Notice:
         by = _name(view, alarm.reported_by)
         lines.append(f"[{alarm.code}] was reported {count}by {by} at {date(alarm.time)}.")
     if alarm.event == "discarded":  # Checkpoints keep the total.
-        total = view.metrics.get("byzccl/discarded_sums", alarm.count)
+        name = "non_finite_updates" if alarm.code == "non-finite-update" else "discarded_sums"
+        total = view.metrics.get(f"byzccl/{name}") or alarm.count
         lines += ["The job has stopped."] * view.has_stopped + [_of_checks(view)]
         return Notice(f"{alarm.title}: {total:,.0f}", lines, bad=True)
     names = [_name(view, rank) for rank in alarm.job_ranks[:_MAX_NAMED]]

@@ -4,13 +4,13 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Callable
 from typing import Protocol
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import count_of, integer_of, text_of, type_name
+from byzccl._messages import warn_in_python
 from byzccl._training import capture
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.rule_traits import blindness, can_ignore, measures_ranks
@@ -100,7 +100,7 @@ def watch(
         capture.check_watch(policy, on_exceed, every)
     n = len(old.voters.machines)
     if every == 0 and not measures_ranks(robust.rule, n):
-        warnings.warn(blindness(robust.rule), UserWarning, stacklevel=2)
+        warn_in_python(blindness(robust.rule), UserWarning, stacklevel=2)
     log = old._job.monitor.settings.log if log is None else log
     old.close()
     new = Watch(

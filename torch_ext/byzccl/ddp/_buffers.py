@@ -7,7 +7,6 @@ on rank 0 permanently makes the running statistics of every replica NaN.
 
 from __future__ import annotations
 
-import warnings
 from collections import defaultdict
 from collections.abc import Sequence
 
@@ -16,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
 from byzccl._health.checksums import digests, values_of
-from byzccl._messages import say
+from byzccl._messages import say, warn_in_python
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.ddp import named_buffers, register_buffer_hook
 from byzccl._torch.modules import remove_forward_hooks
@@ -402,7 +401,7 @@ class BroadcastWarning:
         self._before, self._due = None, None if changed else self._GROWTH * max(1, step - 1)
         if changed:
             more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
-            warnings.warn(
+            warn_in_python(
                 f"DDP broadcasts rank 0's buffers before a forward pass ({changed[0]}{more}), and "
                 "no rule guards them: one NaN there reaches every replica. Call robustify with "
                 "robust_buffers=True, or build DDP with broadcast_buffers=False",

@@ -4,12 +4,12 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
 from byzccl import fsdp
+from byzccl._messages import warn_in_python
 from byzccl._training import robust_state
 from byzccl._watch import watching
 from byzccl.ddp import Robust, robustify
@@ -28,7 +28,7 @@ def _restore(robust: Robust | fsdp.Robust, state: object, own: Mapping[str, Any]
     try:
         robust.load_state_dict(robust_state.with_own_part(state, own))
     except InvalidArgument as error:  # The model may have changed.
-        warnings.warn(f"byzccl restarts its state: {error}", UserWarning, stacklevel=3)
+        warn_in_python(f"byzccl restarts its state: {error}", UserWarning, stacklevel=3)
 
 
 def _is_fitting(strategy: Any) -> bool:

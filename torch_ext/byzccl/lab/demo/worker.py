@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import time
 import warnings
 from contextlib import nullcontext
@@ -144,6 +145,8 @@ def attach(
     The messages of torch's own all-reduce cannot be altered from outside, so under an attack on
     messages the baseline is byzccl's mean.
     """
+    for name in "BYZCCL_LOG", "BYZCCL_VERIFY_EVERY", "BYZCCL_ON_FAULT":
+        os.environ.pop(name, None)  # A simulated fault must not reach the log of a real job.
     if run.faulty is not None:
         return byzccl.robustify(ddp, against=run.rule, verify_every=VERIFY_EVERY)
     lies = adversary.on_messages(run.attack)
