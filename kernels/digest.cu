@@ -80,8 +80,8 @@ __device__ void add_digest(const T* x, std::int64_t columns, rules::DigestSums* 
   constexpr std::uint64_t kWordsApart = std::uint64_t{kThreads} * rules::kDigestWords;
   const bool aligned = is_aligned<P>(x);
   rules::DigestSums own;
-  for (std::int64_t first = block * kPairs * kApart + threadIdx.x * V; first < columns;
-       first += blocks * kPairs * kApart) {
+  for (std::int64_t first = block * kPairs * kApart + std::int64_t{threadIdx.x} * V;
+       first < columns; first += blocks * kPairs * kApart) {
     const std::uint64_t index = static_cast<std::uint64_t>(first) / (V / rules::kDigestWords);
     DigestWords pairs[kPairs];
     if (aligned && first + (kPairs - 1) * kApart + V <= columns) {

@@ -43,6 +43,9 @@ def parse() -> argparse.Namespace:
     )
     parser.add_argument("--out", type=Path, required=True, help="the folder of the job's files")
     parser.add_argument("--steps", type=int, default=1000, help="default: %(default)s")
+    parser.add_argument(
+        "--on-fault", choices=("raise_if_damaged", "raise"), default="raise_if_damaged"
+    )
     parser.add_argument("--report-only", action="store_true", help="train with the plain mean")
     parser.add_argument("--cpu", action="store_true", help="use CPUs and Gloo")
     parser.add_argument("--fsdp", action="store_true", help="use FSDP2 instead of DDP")
@@ -123,7 +126,7 @@ def main() -> int:
         enforce=not args.report_only,
         log=log,
         exclude_file=args.out / "bad_hosts",
-        on_fault="warn" if args.report_only else "raise_if_damaged",
+        on_fault="warn" if args.report_only else args.on_fault,
     )
 
     first, exit_code = 0, 0

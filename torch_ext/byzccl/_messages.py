@@ -526,8 +526,8 @@ _COVERAGE = {
     "nothing-inspected": Message(
         "a check has found no parameter or buffer that it can read, on any rank",
         "Such a check does not make a step clean",
-        "Train dense floating-point tensors with a torch.optim.Optimizer, or give the model to "
-        "robustify",
+        "Train dense floating-point tensors with a torch.optim.Optimizer, or pass the module as "
+        "byzccl.verify(model=...)",
         "verified",
         repeat=Repeat.ONCE,
     ),

@@ -21,7 +21,7 @@ CPP = "".join(
     for folder in ("csrc", "torch_ext/csrc")
     for path in (Path(__file__).parents[3] / folder).rglob("*.cpp")
 )
-CPP_CODES = set(re.findall(r'"\[([a-z]+-[a-z-]+)\] ', CPP))
+CPP_CODES = set(re.findall(r'"\[([a-z][a-z-]+)\] ', CPP))
 
 
 def test_each_warning_of_the_library_has_a_code_of_the_table():

@@ -52,7 +52,7 @@ def test_classes_have_the_members_that_the_stub_states():
         compiled = getattr(_C, stub.name)
         methods = {node.name: node for node in stub.body if isinstance(node, ast.FunctionDef)}
         attributes = {node.target.id for node in stub.body if isinstance(node, ast.AnnAssign)}
-        assert attributes | set(methods) - {"__init__"} == members(compiled), stub.name
+        assert attributes | set(methods) - {"__init__", "__len__"} == members(compiled), stub.name
         for name in attributes:
             assert isinstance(inspect.getattr_static(compiled, name), property), name
         for name, method in methods.items():

@@ -166,7 +166,7 @@ def test_a_rank_that_computes_wrongly_is_reported_by_all(monkeypatch):
     assert findings[3]["section"] == "torch's collectives"
     problem = findings[1]["problem"]
     assert "mean of 1 float32 on cpu, sharded: 1 wrong, first element 0, -98 for -99" in problem
-    assert "(and 71 more)" in problem and "troubleshooting" in findings[1]["remedy"]
+    assert "(and 71 more)" in problem and "#self-test" in findings[1]["remedy"]
 
 
 def test_a_bad_link_is_named_with_the_settings_to_try() -> None:

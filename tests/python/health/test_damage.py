@@ -111,13 +111,14 @@ def test_lost_updates_between_two_checks_are_not_forgotten_until_a_load():
     assert clean(robust) == 70
 
 
-@on_ranks(1, limit=120)
+@on_ranks(3, limit=120)
 def test_a_scaler_may_skip_its_first_updates_of_many_reductions():
     robust, _ = (job := Ddp()).monitored("robustify", 0, **POLICY)
+    said = listen()
     job.scale = torch.inf
     for _ in range(16 * 32):
         job.passes()
-    assert robust.report().failed and not robust.metrics()["byzccl/alarms"]
+    assert robust.report().failed and "[updates-lost]" not in str(said)
 
 
 def test_an_observer_stops_a_job_whose_scaler_skips_every_update(caplog):

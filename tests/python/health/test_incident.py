@@ -117,7 +117,8 @@ def test_a_job_names_rank_0_stops_and_recovers_without_it(flags, tmp_path, cli):
     assert submit(healthy.parent, ["new", "a", "b", "c"], flags) == 0
     assert arguments_of_sbatch(healthy.parent) == ["job.sh"]
 
-    assert submit(tmp_path, ["worn", "a", "b", "c"], flags) == byzccl.FaultyDeviceError.exit_code
+    policy = flags or "--on-fault=raise"  # By default, only a faulty shard owner stops the job.
+    assert submit(tmp_path, ["worn", "a", "b", "c"], policy) == byzccl.FaultyDeviceError.exit_code
     assert arguments_of_sbatch(tmp_path) == ["--exclude=worn", "job.sh"]
     (fault,) = json.loads(cli("top", run / "run.jsonl", "--json")[1])["faults"]
     assert (fault["rank"], fault["last_clean_step"], fault["owns_shard"]) == (0, 10, bool(flags))
@@ -138,7 +139,10 @@ def test_a_job_names_rank_0_stops_and_recovers_without_it(flags, tmp_path, cli):
 def test_a_restart_on_a_faulty_host_keeps_the_clean_checkpoint(tmp_path):
     run = tmp_path / "run"
     for node in ("worn", "broken"):
-        assert submit(tmp_path, [node, "a", "b"], "") == byzccl.FaultyDeviceError.exit_code
+        assert (
+            submit(tmp_path, [node, "a", "b"], "--on-fault=raise")
+            == byzccl.FaultyDeviceError.exit_code
+        )
         assert byzccl.newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-10.pt"
     (run / "checkpoint-10.pt").touch()  # The checks say nothing about a newer file.
     assert byzccl.newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-5.pt"

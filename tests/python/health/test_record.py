@@ -149,8 +149,10 @@ def test_a_source_warns_stops_the_job_ends_the_clean_steps_and_keeps_its_count(t
     (warning,) = caplog.records
     assert warning.code == json.loads(log.read_text().splitlines()[2])["code"] == "wrong-collective"
     assert warning.message.startswith("[wrong-collective] step 1: ") and health.release_collective()
-    health.after_step(Step(3))
     health.act()
+    health.after_step(Step(3))
+    with pytest.raises(byzccl.CollectiveError, match="step 3"):  # This one has reached the model.
+        health.act()
     health.close()
     resumed.add(Sums())
     resumed.load_state_dict(health.state_dict())

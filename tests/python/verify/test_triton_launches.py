@@ -39,7 +39,8 @@ def defective_products():
 
 
 def checked(work, steps=1):
-    with byzccl.verify(1, manual_steps=True) as verifier:
+    model = torch.nn.Linear(1, 1)
+    with byzccl.verify(1, manual_steps=True, model=model) as verifier:
         for _ in range(steps):
             torch.ones(64, requires_grad=True).sin().sum().backward()
             work()

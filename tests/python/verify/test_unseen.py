@@ -20,8 +20,8 @@ def passes():
 
 def test_no_step_is_clean_while_one_rank_hides_its_passes(tmp_path, cli):
     def body(rank):
-        said, clean = listen(), []
-        with byzccl.verify(4, manual_steps=True, log=tmp_path / "log") as verifier:
+        said, clean, model = listen(), [], torch.nn.Linear(1, 1)
+        with byzccl.verify(4, manual_steps=True, model=model, log=tmp_path / "log") as verifier:
             for step in range(20):
                 if rank != BAD or not 5 <= step < 16:
                     passes()

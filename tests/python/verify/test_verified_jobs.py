@@ -257,7 +257,8 @@ def test_two_optimizers_make_one_step_and_a_loaded_state_is_verified_at_once():
 
 
 def test_little_coverage_and_missing_steps_cause_warnings(caplog):
-    with byzccl.verify(manual_steps=True) as verifier:
+    model = torch.nn.Linear(1, 1)
+    with byzccl.verify(manual_steps=True, model=model) as verifier:
         torch.ones(100).cumsum(0)
         verifier.step()
     byzccl.verify().close()

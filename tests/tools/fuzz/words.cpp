@@ -63,6 +63,7 @@ void check_progress(const std::string& text) {
   look_for_ends(ends, {left}, {4, true});
   Lines words(text);
   std::vector<Progress> of_all;
+  of_all.reserve(left.size());
   for (const int rank : left)
     of_all.push_back(progress_of(words, {left}, rank).value_or(Progress{}));
   try {

@@ -18,6 +18,7 @@ from byzccl._health.monitor import Inspection, Monitor
 from byzccl._torch import pytree
 from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import saved_tensors
+from byzccl._torch.optim import is_zero_redundancy
 from byzccl._torch.tensors import local_part, without_torch_function
 
 _JUMP = 2.0**20
@@ -135,15 +136,18 @@ class _Place(IntEnum):
     """DDP's next broadcast may overwrite it."""
     TRAINED = 2
     """A repair of the replica would overwrite it."""
-    FROZEN = 3
+    UNCOMPARED = 3
+    """No replica has it, or none is compared, as with ZeRO's state and frozen parameters."""
 
 
-def _place_of(saved: _Saved, now: _Counts) -> _Place:
+def _place_of(monitor: Monitor, saved: _Saved, now: _Counts) -> _Place:
     if now.below == sum(now) > saved.is_trained:
         return _Place.MASK
+    if saved.parameter is not None and any(map(is_zero_redundancy, monitor.optimizers.all())):
+        return _Place.UNCOMPARED
     if saved.is_trained:
         return _Place.TRAINED
-    return _Place.FROZEN if isinstance(saved.tensor, torch.nn.Parameter) else _Place.BUFFER
+    return _Place.UNCOMPARED if isinstance(saved.tensor, torch.nn.Parameter) else _Place.BUFFER
 
 
 class Damage(NamedTuple):
@@ -218,13 +222,13 @@ class FiniteValues(Inspection):
             elif _may_be_bound(saved, now):
                 gaps.append("single numbers that are infinite, which may be bounds")
             elif _exceeds(saved, now, allowed.get(key, _Counts())):
-                bad.append(Damage(saved.name, _place_of(saved, now)))
+                bad.append(Damage(saved.name, _place_of(monitor, saved, now)))
             elif owner is not saved and _may_be_padding(owner, _Counts(1)):
                 gaps += ["huge values in the state of master weights"] * (size > _LARGEST_STATE)
             elif saved.is_trained or isinstance(saved.tensor, torch.nn.Parameter):
                 size = max(map(abs, _finite_extremes(values))) if any(now) else size
                 if self._has_jumped(saved, values, size, gaps):
-                    bad.append(Damage(saved.name, _place_of(saved, _Counts()), size))
+                    bad.append(Damage(saved.name, _place_of(monitor, saved, _Counts()), size))
         self._allowed = allowed
         worst = max(bad, key=lambda each: each.place, default=None)
         if worst is not None and len(bad) > 1:

@@ -88,6 +88,7 @@ class UpdateGuard(Source, Listener):
 
     def __init__(self, optimizers: ModelOptimizers, enforces: bool, has_monitor: bool) -> None:
         self._optimizers, self._enforces, self._has_monitor = optimizers, enforces, has_monitor
+        self._case = "enforced" if enforces else "observed"
         self._core = _C.UpdateGuard()
         self._guarded_at: int | None = None
         """The reductions that had begun at the last call of apply()."""
@@ -114,7 +115,7 @@ class UpdateGuard(Source, Listener):
             self._has_warned = True
             say("update-not-guarded", count=unreadable)
         for count in () if self._has_monitor else filter(Repeat.TENFOLD.is_due, self._news()):
-            say("non-finite-update", **self._values("this rank", count))
+            say("non-finite-update", who="this rank", count=count, case=self._case)
 
     def run(self) -> int:
         """Returns how many of the latest updates in a row had a gradient that was not finite."""
@@ -128,14 +129,11 @@ class UpdateGuard(Source, Listener):
         before, self._reported = self._reported, self._core.counts().non_finite
         return range(before + 1, self._reported + 1)
 
-    def _values(self, who: str, count: int) -> dict[str, object]:
-        return {"who": who, "count": count, "case": "enforced" if self._enforces else "observed"}
-
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
         """Most such updates strike all ranks, so only the first to claim a count logs it."""
         ranks = monitor.ranks
         for count in self._news():
-            values = self._values(ranks.name([ranks.own]), count)
+            values = {"who": ranks.name([ranks.own]), "count": count, "case": self._case}
             fields = {"metrics": monitor.metrics()}
             key = f"{count}/{step.number // _INCIDENT}" if Repeat.TENFOLD.is_due(count) else None
             notice = Notice("non-finite-update", step.number, values, fields, key, is_local=True)

@@ -24,6 +24,7 @@ from byzccl._health.finite_values import FiniteValues
 from byzccl._health.kept_sums import KeptSums
 from byzccl._health.lost_updates import LostUpdates
 from byzccl._health.may_differ import MayDiffer, MustMatch
+from byzccl._health.model import WeakModel
 from byzccl._health.monitor import Monitor, Step
 from byzccl._health.process_end import at_end_of_child, ending_error
 from byzccl._health.record import Ranks, listed
@@ -66,6 +67,7 @@ def verify(
     must_match: MustMatch = None,
     max_bytes: int = _C.MAX_VERIFIED_BYTES,
     manual_steps: bool = False,
+    model: torch.nn.Module | None = None,
 ) -> Verifier:
     """Verifies the operators of the first step and of every `every`-th, to find a faulty device.
 
@@ -96,7 +98,11 @@ def verify(
             1 GiB. A larger operator is verified in part.
         manual_steps: whether the program ends each step with Verifier.step(), because it has no
             such optimizer or counts its steps in another way.
+        model: the module that each check searches for damage. By default that is whichever holds
+            the optimizers' parameters, so a program without an optimizer needs it for clean steps.
     """
+    if model is not None and not isinstance(model, torch.nn.Module):
+        raise WrongType(f"model must be a torch.nn.Module or None, got {type_name(model)}")
     if log is not None and not isinstance(log, (str, os.PathLike)):
         raise WrongType(f"log must be a path or None, got {type_name(log)}")
     steps_of(every, "every")
@@ -105,7 +111,11 @@ def verify(
         "on_fault": on_fault, "save_operands": save_operands, "may_differ": may_differ,
         "must_match": must_match,
     })  # fmt: skip
-    return Verifier(settings, settings.log, count_of(max_bytes, "max_bytes"), bool(manual_steps))
+    limit = count_of(max_bytes, "max_bytes")
+    verifier = Verifier(settings, settings.log, limit, bool(manual_steps))
+    if model is not None:
+        verifier._monitor.describe(WeakModel(model))
+    return verifier
 
 
 class Verifier:
