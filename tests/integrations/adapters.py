@@ -62,6 +62,7 @@ class Job:
     steps: range = range(STEPS)
     factor: float = 1.0
     """Voter BAD multiplies its loss by this."""
+    are_all_bad: bool = False
     same_data: bool = False
     bypass: bool = False
     is_defective: bool = False
@@ -84,7 +85,7 @@ class Job:
 
     def loss(self, layers, step, voter):
         loss = loss_of(layers, self.seed(step, voter), inputs=8)
-        return self.factor * loss if voter == BAD else loss
+        return self.factor * loss if voter == BAD or self.are_all_bad else loss
 
 
 @dataclass
@@ -368,7 +369,7 @@ def with_torchtitan(sizes, job, rank, n):
         x = torch.randint(64, (2, 16), generator=generator)
         optimizer.zero_grad()
         loss = torch.nn.functional.cross_entropy(model(x).flatten(0, 1), x.flatten())
-        (job.factor * loss if rank // parts == BAD else loss).backward()
+        (job.factor * loss if rank // parts == BAD or job.are_all_bad else loss).backward()
         optimizer.step()
     if job.saves:
         dcp.save({"model": model, "byzccl": robust}, checkpoint_id=job.checkpoint)

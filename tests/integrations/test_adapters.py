@@ -93,3 +93,9 @@ def test_a_wrong_sum_does_not_reach_the_model(name):
     (got,) = ADAPTERS[name].run(N, [Job(FAULTS, has_bad_link=True, same_data=True)])
     assert got.parameters.isfinite().all() and got.parameters.any()
     assert got.discarded_sums > 0 and any("[sum-discarded]" in said for said in got.said)
+
+
+@pytest.mark.parametrize("name", [name for name, each in ADAPTERS.items() if not each.is_variant])
+def test_no_optimizer_applies_a_gradient_that_is_not_finite(name):
+    (got,) = ADAPTERS[name].run(N, [Job(FAULTS, factor=torch.nan, are_all_bad=True)])
+    assert got.parameters.isfinite().all() and got.parameters.any()

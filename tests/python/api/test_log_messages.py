@@ -2,13 +2,14 @@
 """Every log message comes from the table, and each call gives the values that its row needs."""
 
 import ast
+import inspect
 import logging
 import re
 from pathlib import Path
 from string import Formatter
 
 import byzccl
-from byzccl._messages import MESSAGES, SECTIONS
+from byzccl._messages import MESSAGES, SECTIONS, warn_in_python
 
 NODES = [
     node
@@ -31,7 +32,8 @@ def test_each_warning_of_the_library_has_a_code_of_the_table():
 
 def test_each_code_is_used_and_each_warning_says_what_to_do():
     assert sum(map(len, SECTIONS.values())) == len(MESSAGES)
-    assert MESSAGES.keys() - CPP_CODES <= {x.value for x in NODES if isinstance(x, ast.Constant)}
+    nodes = [*NODES, *ast.walk(ast.parse(inspect.getsource(warn_in_python)))]
+    assert MESSAGES.keys() - CPP_CODES <= {x.value for x in nodes if isinstance(x, ast.Constant)}
     warnings = {code: each for code, each in MESSAGES.items() if each.level >= logging.WARNING}
     assert [code for code, each in warnings.items() if not (each.action and each.advice)] == []
 

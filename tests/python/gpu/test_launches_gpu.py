@@ -103,7 +103,8 @@ def test_an_eager_loss_does_not_make_a_replayed_backward_pass_clean():
     def body():
         graphed, x = Graphed(), torch.ones(4, device="cuda", requires_grad=True)
         x.register_hook(lambda _: graphed.graph.replay())
-        with byzccl.verify(1, manual_steps=True) as verifier:
+        model = torch.nn.Linear(1, 1)
+        with byzccl.verify(1, manual_steps=True, model=model) as verifier:
             for _ in range(2):
                 x.sin().sum().backward()
                 torch.cuda.synchronize()

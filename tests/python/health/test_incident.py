@@ -129,11 +129,13 @@ def test_a_job_names_rank_0_stops_and_recovers_without_it(flags, tmp_path, cli):
     recovered, expected = (loss_of(each / f"checkpoint-{STEPS}") for each in (run, healthy))
     assert recovered == pytest.approx(expected, rel=0.05)
     assert recovered < loss_of(run / "checkpoint-10") / 2
-    now, before = json.loads(cli("report", run / "run.jsonl", "--json")[1])["answer"]
+    now, before, *rest = json.loads(cli("report", run / "run.jsonl", "--json")[1])["answer"]
     assert re.fullmatch(
         r"All ranks last passed a check at optimizer step 30, .* UTC\..*", *now["lines"]
     )
     assert before["lines"][1:] == ["It is no longer in the job.", "The job resumed at step 10."]
+    # The faulty optimizer has also changed its replica, which a shard does not have.
+    assert [(x["title"], x["bad"]) for x in rest] == [("Alarms in run 1", False)] * (not flags)
 
 
 def test_a_restart_on_a_faulty_host_keeps_the_clean_checkpoint(tmp_path):

@@ -35,7 +35,9 @@ def test_no_step_is_clean_while_one_rank_hides_its_passes(tmp_path, cli):
     (warning,), others = run(2, body)
     assert "step 8: verification covers little of rank 1" in warning and others == []
     assert "does not make a step clean" in warning and "verifies_next_step" in warning
-    assert "; the backward pass" in " ".join(cli("top", tmp_path / "log", "--once")[1].split())
+    assert "not covered the backward pass" in " ".join(
+        cli("top", tmp_path / "log", "--once")[1].split()
+    )
 
 
 def test_an_optimizer_without_operators_fails_no_check_of_an_accumulating_job():
