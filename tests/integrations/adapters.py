@@ -307,7 +307,8 @@ def with_deepspeed(config, job, rank, n):
     for step in range(batches * job.steps.start, batches * job.steps.stop):
         engine.backward(job.loss(engine, step, rank))
         engine.step()
-    assert engine.skipped_steps == 0
+    # ZeRO sees the NaN of all ranks first, and skips those steps by itself.
+    assert engine.skipped_steps == len(job.steps) * (job.are_all_bad and engine.zero_optimization())
     save(job, engine, robust, rank)
     return engine, robust
 

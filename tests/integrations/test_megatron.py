@@ -81,16 +81,24 @@ def model_of(
     return model
 
 
+def descend(values, gradient):
+    """Megatron's optimizers give a torch optimizer plain tensors, such as master weights."""
+    master = values.to(gradient.dtype)
+    master.grad = gradient
+    torch.optim.SGD([master], 0.1).step()
+    values.copy_(master)
+
+
 def update(model):
     """Takes a step of SGD. Like the distributed optimizer, a rank may update only its shards."""
     if model.ddp_config.use_distributed_optimizer and not model.force_all_reduce:
         for bucket in (bucket for buffer in model.buffers for bucket in buffer.buckets):
             shard = bucket.param_data.view(dist.get_world_size(), -1)[dist.get_rank()]
-            shard -= 0.1 * bucket.grad_data.view(dist.get_world_size(), -1)[dist.get_rank()]
+            descend(shard, bucket.grad_data.view(dist.get_world_size(), -1)[dist.get_rank()])
         model.start_param_sync(force_sync=True)
     else:
         for parameter in model.parameters():
-            parameter.data -= 0.1 * parameter.main_grad
+            descend(parameter.data, parameter.main_grad)
 
 
 def take_step(model, batch_loss, tokens=64):

@@ -165,12 +165,16 @@ def test_an_error_comes_out_of_the_backward_pass():
 
 
 @pytest.mark.parametrize("planned", [False, True])
-def test_no_rank_keeps_or_saves_an_incomplete_gradient_after_the_abort_of_a_peer(planned):
+@pytest.mark.parametrize("is_guarded", [False, True])
+def test_no_rank_keeps_or_saves_an_incomplete_gradient_after_the_abort_of_a_peer(
+    planned, is_guarded
+):
     """Rank 3 aborts while its kernels wait for rank 0, so its later sends carry no data."""
 
     def body(rank):
         ddp = DistributedDataParallel(torch.nn.Linear(64, 64).cuda())
-        robust = byzccl.robustify(ddp, against="faults", planned=planned, timeout=SECONDS)
+        options = {"planned": planned} | ({} if is_guarded else {"discard_non_finite": False})
+        robust = byzccl.robustify(ddp, against="faults", timeout=SECONDS, **options)
         optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)
         x = torch.full((4, 64), 1 + rank / 10, device="cuda")
 
@@ -181,6 +185,7 @@ def test_no_rank_keeps_or_saves_an_incomplete_gradient_after_the_abort_of_a_peer
 
         for _ in range(DDP_WARM_UP):
             step()
+        before = ddp.module.weight.detach().cpu()
         torch.cuda.synchronize()
         with held_stream() if rank == 0 else contextlib.nullcontext():
             step()
@@ -190,9 +195,12 @@ def test_no_rank_keeps_or_saves_an_incomplete_gradient_after_the_abort_of_a_peer
                 robust.communicator.abort("preempted")
                 mark("aborted")
             await_events("aborted")
-        assert ddp.module.weight.grad.isnan().all()
-        with pytest.raises(byzccl.Error):
-            ddp.module.state_dict()
+        if is_guarded:
+            assert torch.equal(ddp.module.state_dict()["weight"].cpu(), before)
+        else:
+            assert ddp.module.weight.grad.isnan().all()
+            with pytest.raises(byzccl.Error):
+                ddp.module.state_dict()
         assert "preempted" in str(robust.error)
 
     on_gpus(4, body)

@@ -141,7 +141,8 @@ def test_a_failed_launch_names_a_gpu_only_on_request(trust, outcome):
         double = importlib.import_module("triton_kernels").double
         byzccl.declare_pure_kernels("triton_kernels")
         x, errors = torch.ones(8, device="cuda"), itertools.count(1)
-        with byzccl.verify(1, manual_steps=True) as verifier:
+        model = torch.nn.Linear(1, 1)
+        with byzccl.verify(1, manual_steps=True, model=model) as verifier:
             for step in range(7):
                 if step == 2:
                     assert x.eq(4).all()
