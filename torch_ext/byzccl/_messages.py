@@ -14,7 +14,7 @@ import warnings
 import weakref
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import Enum
 from logging import ERROR, INFO, WARNING
 from typing import Any, NamedTuple, Protocol
@@ -1073,11 +1073,20 @@ _muted: set[int] = set()
 
 
 def _record(warning: Logged) -> None:
+    held = _give_to_recorders(warning)
+    # These may be the last references to a communicator, whose own thread must not destroy it.
+    if held and threading.get_ident() != threading.main_thread().ident:
+        with suppress(RuntimeError):  # Python starts no thread while it exits.
+            threading.Thread(target=held.clear, name="byzccl-release", daemon=False).start()
+
+
+def _give_to_recorders(warning: Logged) -> list[Recorder]:
     found = [each for weak in recorders.valuerefs() if (each := weak()) is not None]
     for recorder in found:
         recorder.record_warning(warning)
     if not found and not MESSAGES[warning.code].alarm:  # An alarm belongs to an earlier job.
         unrecorded.append(warning)
+    return found
 
 
 def say(code: str, step: int | None = None, level: int = 0, /, **values: object) -> None:

@@ -4,12 +4,14 @@
 import ast
 import inspect
 import logging
+import queue
 import re
+import threading
 from pathlib import Path
 from string import Formatter
 
 import byzccl
-from byzccl._messages import MESSAGES, SECTIONS, warn_in_python
+from byzccl._messages import MESSAGES, SECTIONS, recorders, relay, warn_in_python
 
 NODES = [
     node
@@ -57,3 +59,18 @@ def test_no_call_bypasses_the_table_or_lacks_a_value():
             texts += [part[case.value]] if isinstance(case, ast.Constant) else part.values()
         needed |= {name for _, name, *_ in Formatter().parse("".join(texts)) if name}
         assert needed == given.keys(), ast.unparse(call)
+
+
+def test_a_thread_of_the_library_never_destroys_a_monitor():
+    class Dropped:
+        def record_warning(self, warning):
+            owners.clear()
+
+        def __del__(self):
+            destroyers.put(threading.current_thread())
+
+    owners, destroyers = [Dropped()], queue.SimpleQueue()
+    recorders[id(owners[0])] = owners[0]
+    (thread := threading.Thread(target=relay, args=["[not-fused] no peer access"])).start()
+    assert destroyers.get(timeout=30) is not thread
+    thread.join()

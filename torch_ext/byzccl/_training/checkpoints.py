@@ -2,8 +2,8 @@
 """Keeps a model from being saved after an optimizer step on the gradients of a failed reduction.
 
 On a CUDA device, `backward()` returns once the reduction is enqueued. If it fails after that, the
-gradients become NaN, and the optimizer's step runs before any call can raise. The recipes guard that
-update, so their model only loses the step.
+gradients become NaN, and the optimizer's step runs before any call can raise. The recipes guard
+that update, so their model only loses the step.
 """
 
 from __future__ import annotations
