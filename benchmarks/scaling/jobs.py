@@ -26,7 +26,7 @@ class TrainingJob:
     model: str  # as the benchmarks call it
     ranks: int
     step: Step
-    gpu_seconds: float  # of a plain step
+    gpu_seconds: float  # A plain step takes this long.
     copied_parameters: int = 0  # DDP copies each gradient back from its bucket.
     largest_group: float = 0  # bytes, under FSDP2
 
