@@ -17,9 +17,11 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from statistics import median
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 import byzccl
 from benchmarks.harness.narrow_models import NarrowJob
@@ -41,6 +43,15 @@ def _milliseconds(call: Callable[[], object]) -> float:
     start = time.thread_time()
     call()
     return 1e3 * (time.thread_time() - start)
+
+
+def _without_hooks(job: NarrowJob) -> float:
+    """Times a step without the hooks that byzccl has put on all optimizers of the process."""
+    with (
+        patch.dict(_global_optimizer_pre_hooks, clear=True),
+        patch.dict(_global_optimizer_post_hooks, clear=True),
+    ):
+        return _milliseconds(job.step)
 
 
 def _protect(job: NarrowJob, every: int) -> byzccl.Robust:
@@ -71,9 +82,7 @@ def host_time(model: str, turns: int) -> Iterator[Row]:
     gc.freeze()  # A full collection would outweigh a step.
     for _ in range(1 + turns):
         checks.append(sum(_milliseconds(job.step) for _ in range(_CHECK)))
-        pairs += [
-            (_milliseconds(plain.step), _milliseconds(job.step)) for _ in range(_CHECK, _EVERY)
-        ]
+        pairs += [(_without_hooks(plain), _milliseconds(job.step)) for _ in range(_CHECK, _EVERY)]
     if robust.verified().steps != 1 + turns:
         raise RuntimeError("a step that counts as ordinary was verified")
     del pairs[: _EVERY - _CHECK], checks[0], inspections[0]
