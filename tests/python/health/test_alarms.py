@@ -168,6 +168,21 @@ def test_a_forked_child_writes_its_end(state, log, cli):
     assert shown(cli, log)[0] == state
 
 
+def test_training_in_the_handler_of_an_exception_is_no_failure(log, cli):
+    def body(_):
+        optimizer = torch.optim.SGD((model := net()).parameters(), 0.01)
+        try:
+            torch.load(log.with_name("missing.pt"))
+        except FileNotFoundError:
+            with byzccl.verify(log=log):
+                for _ in range(3):
+                    model(batch(0, 0)).sum().backward()
+                    optimizer.step()
+
+    run(1, body, init=False)
+    assert shown(cli, log)[0] == "finished"
+
+
 @on_ranks(1, fresh=True)
 def test_the_environment_sets_only_what_the_program_has_not(log):
     def chosen(monitor):

@@ -9,6 +9,7 @@ from typing import Any, TypeAlias
 
 from byzccl._health.advice import Moment
 from byzccl._health.verdict import Diagnosis
+from byzccl.machine import Machine
 
 
 @dataclass(frozen=True)
@@ -140,6 +141,26 @@ class Diagnosed:
 
 
 @dataclass(frozen=True)
+class DiagnosedElsewhere:
+    """What another group of the job has found about one of its devices."""
+
+    step: int
+    job_rank: int
+    rank: int
+    """The rank within that group."""
+    machine: Machine
+    diagnosis: Diagnosis
+
+
+@dataclass(frozen=True)
+class Withdrawn:
+    """The other group no longer has a verdict on this rank."""
+
+    step: int
+    job_rank: int
+
+
+@dataclass(frozen=True)
 class Inspected:
     """What a check has carried for the monitor."""
 
@@ -176,6 +197,8 @@ class StepBegins:
 Finding: TypeAlias = (
     CheckArrived
     | Diagnosed
+    | DiagnosedElsewhere
+    | Withdrawn
     | Inspected
     | CheckEnded
     | Missed

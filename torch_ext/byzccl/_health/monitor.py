@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
@@ -29,6 +30,7 @@ from byzccl._health.findings import (
     CleanUntil,
     Damaged,
     Diagnosed,
+    DiagnosedElsewhere,
     Distrusted,
     Entry,
     Failed,
@@ -40,6 +42,7 @@ from byzccl._health.findings import (
     Passed,
     Revoked,
     StepBegins,
+    Withdrawn,
     WrongCollective,
 )
 from byzccl._health.interrupts import is_interrupt
@@ -47,6 +50,7 @@ from byzccl._health.log_file import LogFile
 from byzccl._health.mailbox import Mailbox
 from byzccl._health.model import WeakModel
 from byzccl._health.optimizers import Optimizers
+from byzccl._health.process_end import identity_of
 from byzccl._health.record import Ranks, Record, Standing
 from byzccl._health.save_warning import before_save
 from byzccl._health.saved import Saved, clean_fields
@@ -249,6 +253,8 @@ class Monitor:
         self._warnings, self._process = WarningEntries(), os.getpid()
         self._failed_at: int | None = None
         """The last step before an exception."""
+        self._handled: Hashable = None
+        """The exception in whose handler the last step has begun, as after a missing checkpoint."""
         self.open_log(None)
         self.settings = self._with_own_log(settings)
         while unrecorded:
@@ -327,6 +333,7 @@ class Monitor:
         A function gets only confirmed devices, because it may drain a host or leave out a rank.
         """
         self.flush()
+        self._handled = identity_of(sys.exc_info()[1])
         on_fault, self._has_warned_of_save = self.settings.on_fault, False
         while callable(on_fault) and self._uncalled:
             if (verdict := self._uncalled.pop(0)) in self.record.faulty():
@@ -390,6 +397,12 @@ class Monitor:
                     self.note_trial(step, has_error)
                 case Diagnosed(step, diagnoses):
                     self.publish(step, diagnoses)
+                case DiagnosedElsewhere(step, job_rank, rank, machine, diagnosis):
+                    own = 0 if self.ranks.speaks() else NO_RANK
+                    among = Ranks([machine] * (rank + 1), [job_rank] * (rank + 1), own)
+                    self.publish(step, {rank: diagnosis}, among=among)
+                case Withdrawn(step, job_rank):
+                    self._withdraw(step, job_rank)
                 case Inspected(step, moment, merged, is_extra):
                     if moment is not None:
                         self.note_moment(moment)
@@ -686,10 +699,10 @@ class Monitor:
 
     def _retract(self, step: int, rank: int, among: Ranks) -> None:
         """A kernel with a bug may fail on one rank long before it does on the others."""
-        self.withdraw(step, among.job_ranks[rank])
+        self._withdraw(step, among.job_ranks[rank])
         self.tell(Notice("device-cleared", step, {"who": among.name([rank])}))
 
-    def withdraw(self, step: int, job_rank: int) -> None:
+    def _withdraw(self, step: int, job_rank: int) -> None:
         if job_rank not in self.record.standing:
             return
         self.record.withdraw(job_rank)
@@ -749,7 +762,7 @@ class Monitor:
     def release(self, rank: int) -> None:
         # No call can release a rank of another group. So any release withdraws its verdict.
         for other in self.record.standing.keys() - {NO_RANK, *self.ranks.job_ranks}:
-            self.withdraw(self._step, other)
+            self._withdraw(self._step, other)
         self.record.release(self.ranks.job_ranks[rank], self.ranks.machines[rank])
         self._logged_faults.pop(self.ranks.machines[rank], None)
         self._listed_hosts.discard(self.ranks.machines[rank].host)
@@ -967,6 +980,8 @@ class Monitor:
 
     def close(self, error: BaseException | None = None) -> None:
         """Ends the run, because of `error` if there is one. open_log() may begin another."""
+        if identity_of(error) == self._handled:
+            error = None
         has_failed = self._failed_at is not None and 0 <= self._step - self._failed_at <= _LAG
         if error is not None and not has_failed and not isinstance(error, FaultyDeviceError):
             self._keep(failure(error))

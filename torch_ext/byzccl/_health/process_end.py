@@ -7,7 +7,7 @@ import multiprocessing.util
 import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 
 
 def ending_error(is_collected: bool = False) -> BaseException | None:
@@ -21,6 +21,13 @@ def ending_error(is_collected: bool = False) -> BaseException | None:
     if isinstance(error, SystemExit) and error.code:
         return error.__context__ or error  # torch.multiprocessing.spawn exits in its handler.
     return error if isinstance(error, Exception) and not isinstance(error, StopIteration) else None
+
+
+def identity_of(error: BaseException | None) -> Hashable:
+    """Tells exceptions apart without a reference, which would keep their frames' tensors alive."""
+    if error is None:
+        return None
+    return id(error), type(error), getattr(error.__traceback__, "tb_lineno", None)
 
 
 def at_end_of_child(method: Callable[[], None]) -> None:

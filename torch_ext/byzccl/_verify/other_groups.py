@@ -26,11 +26,13 @@ from byzccl._health.advice import Moment, rarity
 from byzccl._health.findings import (
     CleanUntil,
     Damaged,
+    DiagnosedElsewhere,
     Failed,
     Finding,
     NotCovered,
     Notice,
     Passed,
+    Withdrawn,
     WrongCollective,
 )
 from byzccl._health.monitor import DEVICES, Monitor, Source, Step
@@ -245,7 +247,7 @@ class OtherGroups(Source, Listener):
         limits += [reading.clean] * bool(posts and self._messages.shared)
         yield CleanUntil([None if each is None else Moment(*each) for each in limits])
         for post in posts:
-            self._take_verdicts(monitor, post)
+            yield from self._take_verdicts(post)
             if post.collective is not None:
                 yield from self._take_collective(monitor, post.ranks, *post.collective)
             if post.stops_after is not None and post.stops_after >= step:
@@ -267,15 +269,14 @@ class OtherGroups(Source, Listener):
         self._taken.add(key)
         return is_new
 
-    def _take_verdicts(self, monitor: Monitor, post: _Post) -> None:
+    def _take_verdicts(self, post: _Post) -> Iterator[Finding]:
         for step, job_rank, rank, machine, diagnosis in post.verdicts:
             if self._is_new(step, job_rank, diagnosis[0]):
-                own = 0 if monitor.ranks.speaks() else NO_RANK
-                among = Ranks([Machine(*machine)] * (rank + 1), [job_rank] * (rank + 1), own)
-                monitor.publish(step, {rank: Diagnosis(*diagnosis)}, among=among)
+                found = Diagnosis(*diagnosis)
+                yield DiagnosedElsewhere(step, job_rank, rank, Machine(*machine), found)
         taken = {key[1] for key in self._taken}.intersection(post.ranks)
         for job_rank in taken - {job_rank for _, job_rank, *_ in post.verdicts}:
-            monitor.withdraw(self._step, job_rank)
+            yield Withdrawn(self._step, job_rank)
 
     def _take_collective(
         self, monitor: Monitor, ranks: list[int], step: int, operator: str, reason: str,

@@ -294,14 +294,14 @@ class Outliers(Source):
         level = logging.NOTSET if self._excess else None
         return Notice(code, step, values, {"ranks": ranks, "evidence": evidence}, level=level)
 
-    def act(self, monitor: Monitor) -> None:
+    def act(self, monitor: Monitor) -> Iterator[Notice]:
         """Raises SuspectError. All ranks have seen the same steps, so they act alike."""
         if self.policy != "warn" and not self._excess:
-            self._apply_policy(monitor)
+            yield from self._apply_policy(monitor)
         if self._excess:
             raise SuspectError(*self._excess)
 
-    def _apply_policy(self, monitor: Monitor) -> None:
+    def _apply_policy(self, monitor: Monitor) -> Iterator[Notice]:
         suspects, ignored = set(self.suspicion.firm_suspects()), self._exclusions.rows
         if not suspects:
             return
@@ -309,7 +309,7 @@ class Outliers(Source):
         if len(bad) > self._tolerated():
             told = {k: f"{x.reason} (step {x.suspect_since})" for k, x in self._reported.items()}
             why = {rank: told.get(rank, "is ignored from earlier on") for rank in bad}
-            monitor.tell(self._exceed(monitor, why))
+            yield self._exceed(monitor, why)
         elif self.policy == "raise" and (new := suspects - self._raised):
             self._raised |= new
             raise SuspectError(f"bad gradients of {self._names(monitor, new)}", sorted(new))

@@ -143,7 +143,7 @@ class Watch:
         if is_training and not self.voters.may_join():
             self._monitor.act()
         try:
-            self._outliers.act(self._monitor)
+            self._monitor.take(self._outliers.name, self._outliers.act(self._monitor))
         except SuspectError as error:
             self._monitor.record_warning(failure(error))
             raise
