@@ -37,7 +37,7 @@ from byzccl._health.findings import (
 )
 from byzccl._health.monitor import DEVICES, Monitor, Source, Step
 from byzccl._health.optimizers import Listener, listen
-from byzccl._health.record import Ranks, Standing, listed
+from byzccl._health.record import Standing, listed
 from byzccl._health.verdict import NO_RANK, Diagnosis
 from byzccl._inputs.defaults import RAISING
 from byzccl._torch.autograd import is_in_backward
