@@ -24,21 +24,23 @@ from installed import (
     run,
 )
 
-LIBRARIES = {"_C.so", "libbyzccl.so.0.6", "libbyzccl_attack.so.0.6", "libbyzccl_torch.so"}
+
+def project_version() -> str:
+    text = (ROOT / "include" / "byzccl" / "version.hpp").read_text()
+    return re.findall(r'BYZCCL_VERSION "(.+)"', text)[0]
+
+
+SO = "so." + project_version().rpartition(".")[0]
+LIBRARIES = {"_C.so", f"libbyzccl.{SO}", f"libbyzccl_attack.{SO}", "libbyzccl_torch.so"}
 if extension_has_cuda():
-    LIBRARIES |= {"libbyzccl_cuda.so.0.6", "libbyzccl_torch_cuda.so"}
+    LIBRARIES |= {f"libbyzccl_cuda.{SO}", "libbyzccl_torch_cuda.so"}
 # Libraries that every Linux system has, or that `import torch` loads before ours.
 FROM_SYSTEM = {"libc.so.6", "libm.so.6", "libstdc++.so.6", "libgcc_s.so.1"}
 FROM_SYSTEM |= {"ld-linux-x86-64.so.2", "ld-linux-aarch64.so.1"}
 FROM_TORCH = {"libc10.so", "libtorch_cpu.so", "libtorch_python.so"}
 # The libraries that are linked to CUDA, and loaded only with a CUDA tensor.
-ON_CUDA = {"libbyzccl_cuda.so.0.6", "libbyzccl_torch_cuda.so"}
+ON_CUDA = {f"libbyzccl_cuda.{SO}", "libbyzccl_torch_cuda.so"}
 FROM_TORCH_WITH_CUDA = re.compile(r"libc10_cuda\.so|libcudart\.so\.\d+|libnccl\.so\.2")
-
-
-def project_version() -> str:
-    text = (ROOT / "include" / "byzccl" / "version.hpp").read_text()
-    return re.findall(r'BYZCCL_VERSION "(.+)"', text)[0]
 
 
 @pytest.fixture(scope="module")
@@ -106,7 +108,7 @@ def test_asks_for_nothing_that_it_does_not_bring(site: Path) -> None:
 
 
 def test_shares_no_symbol_with_pythons_openssl(site: Path) -> None:
-    symbols = run("nm", "--dynamic", site / "byzccl" / "libbyzccl.so.0.6")
+    symbols = run("nm", "--dynamic", site / "byzccl" / f"libbyzccl.{SO}")
     assert not re.findall(r" (?:SHA|OPENSSL_|CRYPTO_)\w+", symbols)
 
 

@@ -55,6 +55,7 @@ def test_replicas_are_measured_in_few_launches_and_as_on_the_cpu():
 
 def test_the_tensors_of_a_list_share_the_launches_of_their_check():
     def body():
+        torch.manual_seed(0)
         tensors = [torch.randn(d).cuda() for d in (*range(1, 61), 20_000, 3, 30_000, 0)]
         with traced() as calls:
             verified = verify_once(lambda: torch._foreach_mul_(tensors, 3.0))

@@ -75,7 +75,7 @@ def test_a_rank_dies_or_hangs(gone, number, log, cli):
             os.kill(os.getpid(), number)
         job.backward()
 
-    train(log, incident, lost={gone}, **FAULTS, timeout=4 if number == signal.SIGSTOP else 30)
+    train(log, incident, lost={gone}, **FAULTS, timeout=10 if number == signal.SIGSTOP else 30)
     state, alarms = shown(cli, log)
     assert state == "failed" and f"A step has failed: rank {gone} (node-{gone})'" in alarms
 

@@ -90,7 +90,7 @@ class Liveness:
             if not self._is_repeated:  # A rotation has taken the entries in between.
                 self.longest_pause = max(self.longest_pause, now - (self.last_time or now))
             self.last_time, self._is_repeated = now, "repeated" in entry
-        if event in ("step", "check", "alive", "continued", "released"):
+        if event in ("step", "bare step", "check", "alive", "continued", "released"):
             self.has_error, self.outcome = False, ""  # An earlier writer may have ended late.
         elif event == "stopped" or entry.get("code") == "step-failed":
             self.has_error = True
