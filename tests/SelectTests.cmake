@@ -29,7 +29,8 @@ set(without_threads centered_clipping_test mda_test projector_test threat_test v
 # All ranks of these are fibers of a simulation. They take turns, so TSan can find no race.
 list(APPEND without_threads altered_messages_test audited_test checked_liars_test checked_parts_test
   checked_voters_test circles_test equivocation_test failure_watch_test false_accusation_test
-  healing_test layout_test presence_test relays_test replayed_messages_test secrets_test witnesses_test)
+  healing_test large_groups_test layout_test mesh_test presence_test relays_test replayed_messages_test
+  secrets_test witnesses_test)
 
 # Whether a test runs threads of its own or ranks as threads, as its includes have it: its own, and
 # those of the support that it includes.

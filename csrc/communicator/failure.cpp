@@ -115,6 +115,7 @@ std::exception_ptr CommunicatorFailure::judge(const PeerError& error, const std:
   collective::Witness seen = witness(error);
   seen.ranks_per_voter = messenger_.path().ranks_per_voter;
   seen.f = messenger_.f();
+  seen.is_checked = messenger_.path().is_checked();
   if (misses_ranks(seen.seen)) {  // A protocol violation must be reported in any case.
     if (const auto verdict = watch_.verdict_while_stopped())
       return std::make_exception_ptr(*verdict);

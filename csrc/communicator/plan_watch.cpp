@@ -5,9 +5,24 @@
 
 #include "csrc/faults/failure_watch.hpp"
 #include "csrc/faults/faults.hpp"
+#include "csrc/faults/large_groups.hpp"
 #include "csrc/faults/peer_errors.hpp"
 
 namespace byzccl {
+
+std::vector<int> StragglerSearch::find(int limit, const std::function<bool(int rank)>& has_begun) {
+  // So many ranks then find each straggler, which is more than it takes to blame it.
+  constexpr int kWitnesses = 4;
+  const bool is_large = collective::is_large_group(size_);
+  std::vector<int> missing;
+  for (int i = begun_; i < size_ && std::ssize(missing) < limit; ++i) {
+    if (is_large && i - std::ssize(missing) == kWitnesses) break;
+    const int rank = is_large ? (rank_ + 1 + i) % size_ : i;
+    if (rank != rank_ && !has_begun(rank)) missing.push_back(rank);
+    if (missing.empty()) begun_ = i + 1;
+  }
+  return missing;
+}
 
 PlanWatch::PlanWatch(const PlannedDevice& device, Transport& transport, collective::Waits& waits,
                      const Path& path)
@@ -34,7 +49,8 @@ void PlanWatch::poll_device() {
   if (progress != seen_) {
     seen_ = progress;
     since_ = Clock::now();
-    awaited_ = 0;
+    search_ = {transport_.rank(), transport_.size()};
+    has_written_ = false;
     waits_.set_device_wait(std::nullopt);
   } else if (!is_idle() && Clock::now() >= next_poll_) {
     poll_stall();
@@ -46,20 +62,22 @@ void PlanWatch::poll_device() {
 
 void PlanWatch::poll_stall() {
   try {
-    transport_.store().put(key_of(transport_.rank()), std::to_string(seen_.checks));
+    if (!has_written_)
+      transport_.store().put(key_of(transport_.rank()), std::to_string(seen_.checks));
+    has_written_ = true;
   } catch (const std::exception&) {  // Without a store the timeout still applies.
   }
   const Clock::duration stalled = Clock::now() - since_;
   int peer = PeerError::kAny;
   if (stalled >= collective::patience(path_.timeout)) {
-    for (const int rank : find_missing(awaited_, 1)) peer = awaited_ = rank;
+    for (const int rank : find_missing(1)) peer = rank;
   }
   waits_.set_device_wait({{peer, since_}});
   const bool is_early = stalled < path_.timeout;
   if (is_early && !collective::somebody_failed(transport_)) return;
   // After a shorter stall, a rank that has written nothing may just be about to call.
   if (stalled >= path_.timeout / 2) {
-    std::vector<int> missing = find_missing(awaited_, transport_.size());
+    std::vector<int> missing = find_missing(transport_.size());
     if (!missing.empty()) throw MissingRanksError(std::move(missing), is_early);
   }
   if (is_early) throw collective::InterruptedError();
@@ -71,21 +89,17 @@ std::string PlanWatch::key_of(int rank) const {
   return concat("byzccl/checks/", path_.first_step, "/", rank);
 }
 
-std::vector<int> PlanWatch::find_missing(int first, int limit) {
-  std::vector<int> missing;
-  if (seen_.stage != PlanProgress::Stage::kChecking) return missing;
+std::vector<int> PlanWatch::find_missing(int limit) {
+  if (seen_.stage != PlanProgress::Stage::kChecking) return {};
   try {
-    for (int rank = first; rank < transport_.size() && std::ssize(missing) < limit; ++rank) {
-      if (rank == transport_.rank()) continue;
+    return search_.find(limit, [this](int rank) {
       // A rank can be one check ahead, because it does not wait for the sum between the two.
       const std::optional<std::string> checks = transport_.store().get(key_of(rank));
-      if (checks != std::to_string(seen_.checks) && checks != std::to_string(seen_.checks + 1))
-        missing.push_back(rank);
-    }
+      return checks == std::to_string(seen_.checks) || checks == std::to_string(seen_.checks + 1);
+    });
   } catch (const std::exception&) {
-    missing.clear();
+    return {};
   }
-  return missing;
 }
 
 }  // namespace byzccl

@@ -8,6 +8,7 @@
 #pragma once
 
 #include <byzccl/transport.hpp>
+#include <functional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -34,6 +35,20 @@ class MissingRanksError : public PeerError {
   bool is_early_;
 };
 
+/// Finds the ranks that have not begun one check. In a large group it looks only at the ranks that
+/// follow this one, until it has found a few that have.
+class StragglerSearch {
+ public:
+  StragglerSearch(int rank, int size) : rank_(rank), size_(size) {}
+  /// Returns at most `limit` ranks. A later call begins with the first of them.
+  std::vector<int> find(int limit, const std::function<bool(int rank)>& has_begun);
+
+ private:
+  int rank_;
+  int size_;
+  int begun_ = 0;  // So many ranks at the start of the search have begun the check.
+};
+
 /// It shares no unguarded state with the launching thread, which may be blocked in CUDA.
 class PlanWatch {
  public:
@@ -51,8 +66,8 @@ class PlanWatch {
   void poll_device();
   void poll_stall();
   std::string key_of(int rank) const;
-  /// Returns at most `limit` missing ranks from `first` on, and none if there is no store.
-  std::vector<int> find_missing(int first, int limit);
+  /// Returns at most `limit` missing ranks, and none if there is no store.
+  std::vector<int> find_missing(int limit);
 
   const PlannedDevice& device_;
   Transport& transport_;
@@ -61,7 +76,8 @@ class PlanWatch {
   PlanProgress seen_;
   Deadline since_;      // when the device made its last progress
   Deadline next_poll_;  // when the store is accessed next
-  int awaited_ = 0;     // All ranks before this one have begun the check.
+  StragglerSearch search_{transport_.rank(), transport_.size()};
+  bool has_written_ = false;  // whether the store has this rank's progress
 };
 
 }  // namespace byzccl

@@ -5,8 +5,7 @@
 #include <byzccl/error.hpp>
 #include <cstddef>
 #include <set>
-
-#include "csrc/faults/ranks.hpp"
+#include <utility>
 
 namespace byzccl::collective {
 namespace {
@@ -36,16 +35,19 @@ std::vector<Circle> circles_in(const Statements& words) {
   std::set<int> all;
   for (const auto& entry : words.fault_reports) all.insert(entry.first);
   for (const auto& entry : words.stuck_on) all.insert(entry.first);
-  for (const int lowest : all) {
-    std::vector<int> ranks = {lowest};
-    int next = awaited_by(lowest, words);
-    while (next > lowest && !contains(ranks, next)) {
-      ranks.push_back(next);
-      next = awaited_by(next, words);
-    }
-    if (next == lowest && ranks.size() > 1) circles.push_back({ranks});
+  // Each rank waits for at most one other, so no rank needs a second visit.
+  while (!all.empty()) {
+    std::vector<int> ranks;
+    int next = *all.begin();
+    for (; all.erase(next) > 0; next = awaited_by(next, words)) ranks.push_back(next);
+    ranks.erase(ranks.begin(), std::ranges::find(ranks, next));
+    if (ranks.size() < 2) continue;
+    std::ranges::rotate(ranks, std::ranges::min_element(ranks));
+    circles.push_back({ranks});
   }
-  std::ranges::stable_sort(circles, {}, [](const Circle& circle) { return circle.ranks.size(); });
+  std::ranges::sort(circles, {}, [](const Circle& circle) {
+    return std::pair(circle.ranks.size(), circle.ranks.front());
+  });
   return circles;
 }
 

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "csrc/faults/faults.hpp"
+#include "csrc/faults/large_groups.hpp"
 
 namespace byzccl::collective {
 
@@ -126,8 +127,10 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
   auto late = std::chrono::duration_cast<milliseconds>(now - state.since);
   if (late >= std::chrono::seconds(1)) late = std::chrono::floor<std::chrono::seconds>(late);
   // A rank of another voter may itself be waiting for one that this rank does not talk to.
-  const int size = path_.ranks_per_voter;
-  const bool of_other_voter = size > 1 && state.peer / size != transport_.rank() / size;
+  const int size = path_.ranks_per_vector();
+  const int beside_peer = state.peer / size * size + (state.peer + 1) % size;
+  const bool of_other_voter = state.peer / size != transport_.rank() / size &&
+                              (path_.has_voters() || !transport_.control().reaches(beside_peer));
   path_.warn(concat("[late-rank] rank ", state.peer,
                     of_other_voter ? " or another rank of its voter" : "", " is ", in_words(late),
                     " late (", state.call, "); rank ", transport_.rank(), " gives it ",
@@ -153,6 +156,10 @@ void FailureWatch::respond(const Waits::State& state, Deadline now) {
   // A store may come back, but c10d logs every query that fails.
   store_backoff_ = failed ? milliseconds(0) : std::max(2 * store_backoff_, patience(path_.timeout));
   store_retry_ = now + store_backoff_;
+  if (const int n = transport_.size();
+      failed == false && is_large_group(n) && !path_.is_checked()) {
+    store_retry_ += polling_pause(n);
+  }
   // The process may also be suspended in the middle of this poll.
   if (!failed || verdict_while_stopped() || !*failed || was_stopped(Clock::now())) return;
   own.slowest = slowest_peer(waits_.seconds(), state, now);

@@ -36,32 +36,45 @@ constexpr std::string_view kSlowest = ", longest for ";
 constexpr std::string_view kStuckOn = ", stuck on ";
 constexpr std::string_view kBehind = ", behind";
 
-/// Whether other ranks are still waiting for `rank`, which has written no report. If `rank` has
+/// So many ranks of six digits fit into kMaxText.
+constexpr std::size_t kMostPeers = 512;
+
+/// The ranks that have written no report, and that others are still waiting for. If a rank has
 /// answered, the claim of f other ranks that it disconnected or was late is not enough.
-bool is_missed(int rank, const Statements& words, int n) {
-  if (!words.present.contains(rank)) {
-    return words.any_report([&](const FaultReport& report) {
-      return report.everybody || contains(report.peers, rank);
-    });
+std::set<int> still_missed(const Statements& words, int n) {
+  std::vector<bool> is_listed(n);
+  bool everybody = false;
+  for (const auto& [rank, report] : words.fault_reports) {
+    for (const int peer : report.peers) is_listed.at(peer) = true;
+    everybody = everybody || report.everybody;
   }
-  if (words.answered(rank, Presence::kWaits)) return false;
-  return lost_by(rank, words) >= enough_of(n, words) ||
-         std::ssize(kept_waiting_by(rank, words)) >= enough_of(n, words);
+  const auto is_missed = [&](int rank) {
+    if (!words.present.contains(rank)) return everybody || is_listed[rank];
+    if (!is_listed[rank] || words.answered(rank, Presence::kWaits)) return false;
+    return lost_by(rank, words) >= enough_of(n, words) ||
+           std::ssize(kept_waiting_by(rank, words)) >= enough_of(n, words);
+  };
+  std::set<int> missed;
+  for (int rank = 0; rank < n; ++rank) {
+    if (words.is_examined(rank) && !words.fault_reports.contains(rank) && is_missed(rank)) {
+      missed.insert(rank);
+    }
+  }
+  return missed;
 }
 
 /// The ranks that woke up late: enough others timed out on them, but their own report is not a
 /// timeout. No rank is silent here, so each rank that was awaited first has reported or is waiting.
 std::set<int> woken_late(const Statements& words, int n) {
   std::set<int> suspects;
-  for (const auto& [rank, fault_report] : words.fault_reports) {
-    if (fault_report.kind != Kind::kTimedOut || fault_report.peers.empty()) continue;
-    const int first = fault_report.peers.front();
-    const FaultReport* const its = words.report_of(first);
-    if (its != nullptr && its->kind != Kind::kTimedOut &&
-        std::ssize(kept_waiting_by(first, words)) >= enough_of(n, words)) {
-      suspects.insert(first);
-    }
+  for (const auto& [rank, report] : words.fault_reports) {
+    if (report.kind == Kind::kTimedOut && !report.peers.empty()) suspects.insert(report.peers[0]);
   }
+  std::erase_if(suspects, [&](int rank) {
+    const FaultReport* const its = words.report_of(rank);
+    return its == nullptr || its->kind == Kind::kTimedOut ||
+           std::ssize(kept_waiting_by(rank, words)) < enough_of(n, words);
+  });
   return suspects;
 }
 
@@ -128,9 +141,14 @@ std::string in_words(milliseconds time) {
 
 std::string to_text(const FaultReport& fault_report) {
   std::string text(1, kKindLetters[static_cast<std::size_t>(fault_report.kind)]);
-  text += listed(fault_report.peers, ",");
+  FaultReport written = fault_report;
+  if (misses_ranks(written) && written.peers.size() > kMostPeers) {
+    written.peers.resize(kMostPeers);
+    written.everybody = true;
+  }
+  text += listed(written.peers, ",");
   for (const auto& [sign, holds] : kSigns) {
-    if (fault_report.*holds) text += sign;
+    if (written.*holds) text += sign;
   }
   return cut(concat(text, " ", printable(fault_report.detail)), kMaxText);
 }
@@ -220,11 +238,7 @@ std::vector<int> suspects_of(const Statements& words, int n) {
     if (ranks.size() == 1) suspects.insert(ranks.front());
   }
   if (suspects.empty() && !accusations.empty()) return accusations.front().suspects();
-  if (suspects.empty()) {
-    for (int rank = 0; rank < n; ++rank) {
-      if (!words.fault_reports.contains(rank) && is_missed(rank, words, n)) suspects.insert(rank);
-    }
-  }
+  if (suspects.empty()) suspects = still_missed(words, n);
   if (suspects.empty()) suspects = woken_late(words, n);
   if (suspects.empty()) {
     for (int rank = 0; rank < n; ++rank) {
@@ -258,6 +272,10 @@ std::string explain_suspects(const std::vector<int>& suspects, const Statements&
   }
   std::string text;
   for (const int suspect : suspects) {
+    if (text.size() > kMaxText / 4) {
+      text += concat("; in all, ", suspects.size(), " ranks are to blame");
+      break;
+    }
     text +=
         concat(text.empty() ? "" : "; ", "rank ", suspect, " ", fault_of(suspect, words, timeout));
   }

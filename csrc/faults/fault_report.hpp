@@ -50,6 +50,7 @@ inline bool misses_ranks(const FaultReport& report) {
   return report.kind == FaultReport::Kind::kTimedOut || report.kind == FaultReport::Kind::kGone;
 }
 
+/// A report that has too many peers to list accuses every silent rank instead of the last ones.
 std::string to_text(const FaultReport& fault_report);
 /// Returns nullopt if `text` is not a valid fault report for `n` ranks.
 std::optional<FaultReport> parse_fault_report(const std::string& text, int n);
@@ -90,6 +91,8 @@ struct Statements {
   std::set<int> behind = {};         ///< the ranks with Answer::is_behind
   int ranks_per_voter = 1;           ///< as in Path
   int f = 1;                         ///< how many ranks may lie together; see Tolerance
+  /// If it is not empty, only these ranks and their witnesses were read, so no other can be judged.
+  std::set<int> examined = {};
 
   /// Records the answer of a rank that has not failed.
   void add(int rank, const Answer& answer);
@@ -106,6 +109,7 @@ struct Statements {
     return std::ranges::any_of(fault_reports, holds, &FaultReports::value_type::second);
   }
   bool has(int rank) const { return fault_reports.contains(rank) || present.contains(rank); }
+  bool is_examined(int rank) const { return examined.empty() || examined.contains(rank); }
   /// The number of ranks among n that have written neither a report nor an answer.
   int silent(int n) const;
 };
@@ -125,7 +129,7 @@ struct Statements {
 /// 7. Ranks that wait for each other in a cycle (circles.hpp).
 std::vector<int> suspects_of(const Statements& words, int n);
 
-/// "rank 3 did not answer within 300 s", for every suspect, and the reasons that NCCL has given.
+/// "rank 3 did not answer within 300 s", for the suspects, and the reasons that NCCL has given.
 std::string explain_suspects(const std::vector<int>& suspects, const Statements& words,
                              std::chrono::milliseconds timeout);
 

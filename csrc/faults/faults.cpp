@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "csrc/faults/accusations.hpp"
+#include "csrc/faults/large_groups.hpp"
 #include "csrc/faults/missed_ranks.hpp"
 #include "csrc/faults/ranks.hpp"
 #include "csrc/faults/report_reader.hpp"
@@ -114,51 +115,138 @@ bool is_alike(const Verdict& standing, const Verdict& own, const FaultReport& se
          seen.kind != Kind::kLied;
 }
 
-Verdict agree_on_verdict(Transport& transport, const Witness& witness, milliseconds timeout,
-                         const std::string& context) {
-  Store& store = transport.store();
-  const int n = transport.size();
-  const int me = transport.rank();
-  std::optional<Verdict> standing = standing_verdict(transport);
-  FaultReport seen = witness.seen;
-  seen.after_verdict = standing.has_value();
-  Statements words{{{me, seen}}, {}};
-  words.ranks_per_voter = witness.ranks_per_voter;
-  words.f = witness.f;
-  try {
-    write(store, me, seen);
-  } catch (const std::exception&) {
-    // A store that keeps a copy on each rank still has the verdict after its host has exited.
-    if (!standing_verdict(transport)) throw;
+/// One rank's part in the agreement. Its methods throw if the store is unreachable.
+class VerdictAgreement {
+ public:
+  VerdictAgreement(Transport& transport, const Witness& witness, milliseconds timeout,
+                   const std::string& context)
+      : transport_(transport),
+        store_(transport.store()),
+        witness_(witness),
+        timeout_(timeout),
+        context_(context),
+        n_(transport.size()),
+        me_(transport.rank()),
+        others_(transport, witness.since, timeout) {}
+
+  Verdict run() {
+    report();
+    const bool trusts_readers = is_large_group(n_) && !witness_.is_checked && witness_.f == 1;
+    return trusts_readers ? agree_through_readers() : agree_by_reading_all();
   }
-  const Deadline start = Clock::now();
-  const Deadline end = start + grace(timeout);
-  ReportReader others(transport, witness.since, timeout);
-  std::function<void()> close = witness.close;
-  while (true) {
-    if (!standing) standing = standing_verdict(transport);
-    if (standing && close) std::exchange(close, nullptr)();
-    if (!standing) others.read(words);
-    if (standing && !others.read_again(words)) break;
-    words.early = Clock::now() < start + time_to_answer(timeout);
-    const bool is_over = Clock::now() >= end;
-    if (standing && (is_over || agrees(*standing, words, me, n))) break;
-    if (!standing && (is_over || all_explained(words, n))) {
-      look_again(store, witness, is_over, me, words);
-      const Verdict own = verdict_on(words, n, timeout, context);
-      const std::string text = store.put_first(kVerdictKey, to_text(own));
-      standing = parse_verdict(text, n);
-      if (!standing) return contested({{}, "(unreadable)"}, own, me);  // others' may differ
-      if (text == to_text(own) || is_alike(*standing, own, witness.seen, me)) return *standing;
-      continue;  // another rank wrote its verdict first: read the evidence for it
+
+ private:
+  /// Ends the reading of a rank that another reader has overtaken.
+  class Overtaken : public std::exception {};
+
+  void report() {
+    standing_ = standing_verdict(transport_);
+    FaultReport& seen = words_.fault_reports[me_] = witness_.seen;
+    seen.after_verdict = standing_.has_value();
+    words_.ranks_per_voter = witness_.ranks_per_voter;
+    words_.f = witness_.f;
+    try {
+      write(store_, me_, seen);
+    } catch (const std::exception&) {
+      // A store that keeps a copy on each rank still has the verdict after its host has exited.
+      if (!standing_verdict(transport_)) throw;
     }
-    pause_for(kStorePause);
   }
-  const Verdict own = verdict_on(words, n, timeout, context);
-  return is_alike(*standing, own, witness.seen, me) || agrees(*standing, words, me, n)
-             ? *standing
-             : contested(*standing, own, me);
-}
+
+  Verdict agree_by_reading_all() {
+    const Deadline start = Clock::now();
+    std::function<void()> close = witness_.close;
+    while (true) {
+      if (!standing_) standing_ = standing_verdict(transport_);
+      if (standing_ && close) std::exchange(close, nullptr)();
+      if (!standing_) others_.read(words_);
+      if (standing_ && !others_.read_again(words_)) return accept_or_contest();
+      words_.early = Clock::now() < start + time_to_answer(timeout_);
+      const bool is_over = Clock::now() >= start + grace(timeout_);
+      if (standing_ && (is_over || agrees(*standing_, words_, me_, n_))) return accept_or_contest();
+      if (!standing_ && (is_over || all_explained(words_, n_))) {
+        if (std::optional<Verdict> outcome = propose(is_over)) return *outcome;
+        continue;
+      }
+      pause_for(kStorePause);
+    }
+  }
+
+  Verdict agree_through_readers() {
+    const Clock::duration pause = polling_pause(n_);
+    // The other ranks poll the store less often, and so learn of the failure later.
+    const Clock::duration period = grace(timeout_) + 2 * pause;
+    const Deadline answered = Clock::now() + time_to_answer(timeout_) + 2 * pause;
+    const Deadline end = Clock::now() + period;
+    for (ReaderElection election(transport_, period); !standing_ && !finds_verdict();) {
+      if (!election.should_read()) {
+        pause_for(pause);
+      } else if (std::optional<Verdict> outcome = read_for_all()) {
+        return *outcome;
+      }
+    }
+    if (standing_ && witness_.close) witness_.close();
+    words_.examined = {me_};  // This stays if the store is gone.
+    for (Clock::duration backoff = pause;; backoff *= 2) {
+      const Deadline now = Clock::now();
+      if (!others_.read_sample(words_, standing_.value_or(Verdict{}).suspects)) break;
+      words_.early = now < answered;
+      if (now >= end || (standing_ && agrees(*standing_, words_, me_, n_))) break;
+      pause_for(std::min(backoff, end - now));
+    }
+    return accept_or_contest();
+  }
+
+  /// Returns whether the store has a verdict, even an unreadable one.
+  bool finds_verdict() {
+    const std::optional<std::string> text = store_.get(kVerdictKey);
+    if (text) standing_ = parse_verdict(*text, n_);
+    return text.has_value();
+  }
+
+  /// The grace period is over, so one pass suffices. Returns what propose() returns.
+  std::optional<Verdict> read_for_all() {
+    try {
+      others_.read(words_, [this] {
+        if (finds_verdict()) throw Overtaken();
+      });
+    } catch (const Overtaken&) {
+      return std::nullopt;
+    }
+    return finds_verdict() ? std::nullopt : propose(true);
+  }
+
+  /// Returns the outcome, or nullopt if another rank's verdict came first and must be checked.
+  std::optional<Verdict> propose(bool at_the_end) {
+    look_again(store_, witness_, at_the_end, me_, words_);
+    const Verdict own = verdict_on(words_, n_, timeout_, context_);
+    if (is_large_group(n_)) cite_witnesses(store_, own.suspects, words_);
+    const std::string text = store_.put_first(kVerdictKey, to_text(own));
+    standing_ = parse_verdict(text, n_);
+    if (!standing_) return accept_or_contest();
+    if (text == to_text(own) || is_alike(*standing_, own, witness_.seen, me_)) return standing_;
+    return std::nullopt;
+  }
+
+  Verdict accept_or_contest() const {
+    if (standing_ && agrees(*standing_, words_, me_, n_)) return *standing_;
+    const Verdict own = verdict_on(words_, n_, timeout_, context_);
+    if (!standing_) return contested({{}, "(unreadable)"}, own, me_);  // Others' may differ.
+    return is_alike(*standing_, own, witness_.seen, me_) ? *standing_
+                                                         : contested(*standing_, own, me_);
+  }
+
+  Transport& transport_;
+  Store& store_;
+  const Witness& witness_;
+  const milliseconds timeout_;
+  const std::string& context_;
+  const int n_;
+  const int me_;
+  ReportReader others_;
+  Statements words_;
+  std::optional<Verdict> standing_;  // the verdict in the store, once a readable one was found
+};
 
 Verdict verdict_without_store(Transport& transport, FaultReport seen, milliseconds timeout,
                               const std::string& context, const std::exception& cause) {
@@ -194,7 +282,7 @@ Verdict verdict_without_store(Transport& transport, FaultReport seen, millisecon
 TransportError judge(Transport& transport, const Witness& witness, milliseconds timeout,
                      const std::string& context) {
   try {
-    return error_of(agree_on_verdict(transport, witness, timeout, context));
+    return error_of(VerdictAgreement(transport, witness, timeout, context).run());
   } catch (const std::exception& cause) {
     return error_of(verdict_without_store(transport, witness.seen, timeout, context, cause));
   }
@@ -222,7 +310,8 @@ bool somebody_failed(Transport& transport) noexcept {
 }
 
 std::vector<std::string> failure_keys(int n) {
-  std::vector<std::string> keys{kVerdictKey, kAlarmKey};
+  std::vector<std::string> keys = keys_of_large_group(n);
+  keys.insert(keys.end(), {kVerdictKey, kAlarmKey});
   for (int rank = 0; rank < n; ++rank) {
     keys.push_back(fault_report_key(rank));
     keys.push_back(presence_key(rank));

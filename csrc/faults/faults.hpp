@@ -38,6 +38,8 @@ struct Witness {
   std::function<void()> close = nullptr;
   int ranks_per_voter = 1;  ///< as in Path
   int f = 1;                ///< as in Statements
+  /// With integrity checks no rank relies on another to read for it, even in a large group.
+  bool is_checked = false;
 };
 
 /// Turns this rank's observation into the error that all ranks of the group throw. It writes the

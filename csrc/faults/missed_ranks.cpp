@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <byzccl/error.hpp>
+#include <map>
 
 #include "csrc/faults/ranks.hpp"
 
@@ -52,7 +53,9 @@ std::vector<int> kept_waiting_by(int rank, const Statements& words) {
   }
   if (waiting.empty()) return waiting;
   for (const auto& [by, awaited] : words.awaited) {
-    if (by != rank && awaited == rank && !contains(waiting, by)) waiting.push_back(by);
+    if (by == rank || awaited != rank) continue;
+    const FaultReport* const its = words.report_of(by);
+    if (its == nullptr || !calls_late(*its, rank)) waiting.push_back(by);
   }
   return waiting;
 }
@@ -88,10 +91,14 @@ std::vector<int> LatenessDispute::suspects() const {
 
 std::vector<LatenessDispute> lateness_disputes_in(const Statements& words) {
   std::vector<LatenessDispute> disputes;
+  std::map<int, int> counts;  // Thousands of ranks may call the same one late.
   for (const auto& [by, report] : words.fault_reports) {
     for (const int peer : report.peers) {
       if (!calls_late(report, peer) || !contradicts(report, peer, words)) continue;
-      const auto accusers = std::ssize(kept_waiting_by(peer, words));
+      if (!counts.contains(peer)) {
+        counts[peer] = static_cast<int>(kept_waiting_by(peer, words).size());
+      }
+      const int accusers = counts[peer];
       if (accusers > 0 && accusers <= words.f) disputes.push_back({peer, by});
     }
   }

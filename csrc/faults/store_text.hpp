@@ -10,7 +10,7 @@
 
 namespace byzccl::collective {
 
-/// The maximum length of an entry, in bytes.
+/// The maximum length of an entry, in bytes. Only a verdict with hundreds of suspects is longer.
 inline constexpr std::size_t kMaxText = 4096;
 
 /// Returns `text` as valid UTF-8 that prints as one line. A line break or a tab becomes a space.

@@ -85,17 +85,21 @@ bool spares_violator(const FaultReport& own, const std::vector<int>& named,
          });
 }
 
+/// A list of suspects is never cut, and leaves room for the message.
+std::size_t longest_verdict(std::size_t bytes_of_suspects) {
+  return std::max(kMaxText, bytes_of_suspects + kMaxText / 2);
+}
+
 }  // namespace
 
 std::string to_text(const Verdict& verdict) {
   std::string text;
   for (const int suspect : verdict.suspects) text += concat(suspect, " ");
-  return cut(concat(text, "\n", printable(verdict.message)), kMaxText);
+  return cut(concat(text, "\n", printable(verdict.message)), longest_verdict(text.size()));
 }
 
 std::optional<Verdict> parse_verdict(const std::string& text, int n) {
   std::string_view rest = text;
-  if (rest.size() > kMaxText) return std::nullopt;
   std::set<int> suspects;
   while (!rest.starts_with('\n')) {
     const std::optional<int> suspect = take_rank(rest, n);
@@ -103,6 +107,7 @@ std::optional<Verdict> parse_verdict(const std::string& text, int n) {
     rest.remove_prefix(1);
     suspects.insert(*suspect);
   }
+  if (text.size() > longest_verdict(text.size() - rest.size())) return std::nullopt;
   return Verdict{{suspects.begin(), suspects.end()}, printable(rest.substr(1))};
 }
 
@@ -112,7 +117,8 @@ bool agrees(const Verdict& verdict, const Statements& words, int me, int n) {
   if (spares_violator(own, named, words)) return false;
   if (is_circle(named, words)) return true;
   for (const int suspect : named) {
-    if (suspect != me && !is_accused(suspect, named, words, me, n)) return false;
+    if (suspect == me || !words.is_examined(suspect)) continue;
+    if (!is_accused(suspect, named, words, me, n)) return false;
   }
   if (contains(named, me)) {
     if (own.kind == Kind::kGaveUp) return true;
@@ -125,8 +131,9 @@ bool agrees(const Verdict& verdict, const Statements& words, int me, int n) {
   if (own.kind == Kind::kContradicted) return true;  // a verdict may blame fewer ranks
   if (own.kind == Kind::kLied) return true;
   // The verdict's author may have missed a second loss. The survivors find it when they reconnect.
-  return !named.empty() ||
-         std::all_of(own.peers.begin(), own.peers.end(), [&](int peer) { return words.has(peer); });
+  return !named.empty() || std::ranges::all_of(own.peers, [&](int peer) {
+    return words.has(peer) || !words.is_examined(peer);
+  });
 }
 
 Verdict contested(const Verdict& standing, Verdict own, int me) {
