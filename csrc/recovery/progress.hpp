@@ -5,7 +5,6 @@
 #pragma once
 
 #include <cstdint>
-#include <optional>
 #include <string>
 #include <vector>
 
@@ -25,15 +24,22 @@ struct Meeting {
 
   /// The prefix of its keys in the store.
   std::string prefix() const;
+  /// In a large group, a key stands for all ranks with the same progress, so none reads n keys.
+  bool is_large() const;
 };
 
 /// The key to which a rank that shuts down writes how many exchanges it has committed.
 std::string ended_key(int rank);
+/// In a large group, this key says that some rank has shut down after `settled` exchanges.
+std::string ended_after_key(std::int64_t settled);
+/// Writes these keys for one of `size` ranks.
+void write_end(KeyStore& store, int rank, int size, std::int64_t settled);
 
 void write_progress(KeyStore& store, const Meeting& meeting, int rank, Progress progress);
 
-/// Empty if `rank` has not joined the rendezvous. An unreadable entry counts as 0.
-std::optional<Progress> progress_of(KeyStore& store, const Meeting& meeting, int rank);
+/// The progress of the ranks, once all have met. In a large group it has each value once, and only
+/// those within two exchanges of `mine`. The next headers reveal a rank that is further off.
+std::vector<Progress> progress_of_all(KeyStore& store, const Meeting& meeting, Progress mine);
 
 /// The progress of those `ranks` that have shut down with more committed exchanges than `mine`.
 std::vector<Progress> ends_after(KeyStore& store, const std::vector<int>& ranks, Progress mine);

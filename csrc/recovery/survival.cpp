@@ -5,6 +5,7 @@
 #include <chrono>
 #include <cstddef>
 #include <exception>
+#include <iterator>
 #include <string>
 #include <string_view>
 #include <utility>
@@ -76,10 +77,11 @@ void Survival::end() noexcept {
   if (has_ended_.exchange(true)) return;
   try {
     const auto store = survivors_->store(kFinalWriteTimeout);
-    store->put(ended_key(rank_), std::to_string(settled_));
+    write_end(*store, rank_, size_, settled_);
     std::vector<std::string> all;
     for (const int rank : left()) all.push_back(ended_key(rank));
     const bool nobody_waits = store->has(all);
+    all.push_back(ended_after_key(settled_));
     if (nobody_waits) store->remove(all);
   } catch (const std::exception&) {  // the others wait for this rank and then blame it
   }
@@ -228,9 +230,7 @@ bool Survival::meet(const std::vector<int>& left, const std::vector<int>& droppe
     std::shared_ptr<Transport> transport =
         survivors_->connect({meeting.prefix(), me, size, look, tolerance_.f(path_, size)});
     std::vector<Progress> of_all = ends_after(*store, dropped, mine);
-    for (const int peer : left) {
-      of_all.push_back(progress_of(*store, meeting, peer).value_or(Progress{}));
-    }
+    std::ranges::copy(progress_of_all(*store, meeting, mine), std::back_inserter(of_all));
     const bool result_stands = stands(of_all, mine);
     survivors_->go_on(members_of(left), std::move(transport), settled_ + (result_stands ? 1 : 0));
     const std::lock_guard lock(mutex_);
@@ -259,7 +259,7 @@ void Survival::compare_steps(const std::vector<int>& left) {
 void Survival::keep_result() {
   take_in({});
   try {
-    survivors_->store(kFinalWriteTimeout)->put(ended_key(rank_), std::to_string(settled_ + 1));
+    write_end(*survivors_->store(kFinalWriteTimeout), rank_, size_, settled_ + 1);
   } catch (const Error&) {  // without the store, the others cannot reconnect either
   }
 }

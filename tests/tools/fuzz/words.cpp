@@ -62,10 +62,7 @@ void check_progress(const std::string& text) {
   Lines ends(text);
   look_for_ends(ends, {left}, {4, true});
   Lines words(text);
-  std::vector<Progress> of_all;
-  of_all.reserve(left.size());
-  for (const int rank : left)
-    of_all.push_back(progress_of(words, {left}, rank).value_or(Progress{}));
+  const std::vector<Progress> of_all = progress_of_all(words, {left}, {4, false});
   try {
     expect(!stands(of_all, {4, false}), "a result stands that this rank lacks");
   } catch (const byzccl::Error& error) {

@@ -4,6 +4,7 @@
 #include "csrc/recovery/progress.hpp"
 
 #include <byzccl/error.hpp>
+#include <numeric>
 #include <optional>
 #include <string>
 #include <vector>
@@ -48,6 +49,31 @@ TEST_CASE("a rank goes by its own progress, whatever the store says about it") {
   CHECK(recovery::stands({kHas, kHas}, kHas));
   CHECK(!recovery::stands({kHas, kHas}, kLacks));
   CHECK_THROWS_AS(recovery::stands({kHas, kAhead}, kLacks), Error);
+}
+
+TEST_CASE("the survivors of a large group learn each other's progress from a few short keys") {
+  JobStore job(0);
+  RankStore store(job, "",
+                  [&](const std::string& key, const std::string& word) { job.words[key] = word; });
+  recovery::Meeting meeting{std::vector<int>(1000)};
+  std::iota(meeting.left.begin(), meeting.left.end(), 0);
+  CHECK(meeting.prefix().size() < 32);
+  recovery::Meeting other = meeting;
+  ++other.left.back();
+  CHECK(other.prefix() != meeting.prefix());
+
+  const Progress odd = GENERATE(kLacks, kHas, kAhead);
+  for (const int rank : meeting.left) {
+    recovery::write_progress(store, meeting, rank, rank == 700 ? odd : kHas);
+  }
+  const std::vector<Progress> of_all = recovery::progress_of_all(store, meeting, kHas);
+  const bool all_have_result = odd.has_result || odd.settled == kAhead.settled;
+  CHECK(of_all.size() <= 2);
+  CHECK(recovery::stands(of_all, kHas) == all_have_result);
+  CHECK(recovery::look_for_ends(store, meeting, kHas) == Ends::kNone);
+  recovery::write_end(store, 300, 1001, kAhead.settled);
+  CHECK(recovery::look_for_ends(store, meeting, kHas) ==
+        (all_have_result ? Ends::kAllHeard : Ends::kNone));
 }
 
 }  // namespace
