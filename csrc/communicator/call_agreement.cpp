@@ -41,7 +41,8 @@ Header as_planned(const Request& request, Header own) {
 CallAgreement::CallAgreement(Group& group, std::function<void(const Request&)> drain)
     : group_(group),
       drain_(std::move(drain)),
-      across_(group.path.has_voters() ? group.vectors : group.everybody, *group.device),
+      across_(group.path.has_voters() ? group.vectors : group.everybody, *group.device,
+              group.path.parts),
       inside_(group.parts, *group.device),
       voter_claims_(group.parts),
       plan_check_(group.everybody, *group.device),

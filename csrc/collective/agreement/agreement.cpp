@@ -60,16 +60,23 @@ bool is_on_device(Subgroup& group) { return &group.transport().control() != &gro
 
 }  // namespace
 
-HeaderExchange::HeaderExchange(Subgroup& group, Device& device)
+HeaderExchange::HeaderExchange(Subgroup& group, Device& device, int row_length)
     : group_(group),
       device_(device),
       echoes_(group),
       headers_(static_cast<std::size_t>(group.size())),
-      arriving_(headers_) {}
+      arriving_(headers_) {
+  for (const auto [to, from] : group.peers()) {
+    if (row_length == 1 || group.transport().control().reaches(group.rank_of(to))) continue;
+    relay_.emplace(group, row_length);
+    break;
+  }
+}
 
 void HeaderExchange::post(const Header& own, const rules::SketchedView* summarized) {
-  if (!is_on_device(group_) && !trusts_peers(own)) echoes_.expect();
   arriving_[group_.rank()] = own;
+  if (relay_) return;
+  if (!is_on_device(group_) && !trusts_peers(own)) echoes_.expect();
   arriving_[group_.rank()].has_summary = summarized != nullptr ? 1 : 0;
   summaries_ = {};
   posted_summaries_ = {};
@@ -97,11 +104,7 @@ void HeaderExchange::post_summary(const rules::SketchedView* summarized) {
   posted_summaries_ = group_.post_early(Channel::kDigests, all);
 }
 
-Agreement HeaderExchange::agree(std::exception_ptr refusal) {
-  group_.clear();
-  const Deadline deadline = group_.deadline();
-  group_.are_due(posted_headers_);
-  group_.wait_received(posted_headers_, deadline);
+void HeaderExchange::check_arrivals() const {
   for (int r = 0; r < group_.size(); ++r) {
     const std::string fault = find_fault(arriving_[r], group_.rank_of(r));
     if (!fault.empty()) throw ProtocolError(group_.rank_of(r), fault);
@@ -109,6 +112,20 @@ Agreement HeaderExchange::agree(std::exception_ptr refusal) {
       throw ProtocolError(group_.rank_of(r), "a header with a summary, which no device sends");
     }
   }
+}
+
+Agreement HeaderExchange::agree(std::exception_ptr refusal) {
+  group_.clear();
+  if (relay_) {
+    relay_->gather(arriving_);
+    check_arrivals();
+    headers_ = arriving_;
+    return outcome_of(group_, headers_, echoes_.compare(headers_), std::move(refusal));
+  }
+  const Deadline deadline = group_.deadline();
+  group_.are_due(posted_headers_);
+  group_.wait_received(posted_headers_, deadline);
+  check_arrivals();
   group_.wait_sent(posted_headers_, deadline);
   headers_ = arriving_;
   Agreement agreement = outcome_of(group_, headers_, echoes_.compare(headers_), std::move(refusal));

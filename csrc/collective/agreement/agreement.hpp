@@ -6,11 +6,13 @@
 
 #include <cstdint>
 #include <exception>
+#include <optional>
 #include <utility>
 #include <vector>
 
 #include "csrc/collective/agreement/echoes.hpp"
 #include "csrc/collective/agreement/header.hpp"
+#include "csrc/collective/agreement/header_relay.hpp"
 #include "csrc/collective/subgroup.hpp"
 #include "csrc/device/planned.hpp"
 
@@ -26,7 +28,9 @@ struct Agreement {
 /// live until the transport has been aborted.
 class HeaderExchange {
  public:
-  HeaderExchange(Subgroup& group, Device& device);
+  /// @param row_length  If the transport connects the ranks only along the rows and columns of a
+  ///     mesh with such rows, agree() relays the headers, without echoes or summaries.
+  HeaderExchange(Subgroup& group, Device& device, int row_length = 1);
 
   /// Sends `own` to every peer. Other messages may come and go until agree() is called.
   /// @param summarized  if it is not null, its float32 summary is sent too
@@ -52,11 +56,13 @@ class HeaderExchange {
   Echoes& echoes() { return echoes_; }
 
  private:
+  void check_arrivals() const;
   void post_summary(const rules::SketchedView* summarized);
 
   Subgroup& group_;
   Device& device_;
   Echoes echoes_;
+  std::optional<HeaderRelay> relay_;
   std::vector<Header> headers_;
   std::vector<Header> arriving_;  // The current bucket may still need `headers_`.
   PostedRange posted_headers_;

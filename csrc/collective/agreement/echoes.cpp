@@ -16,7 +16,7 @@ bool same(const Header& a, const Header& b) { return std::memcmp(&a, &b, sizeof(
 
 }  // namespace
 
-Echoes::Echoes(Subgroup& group) : group_(group), n_(group.size()), echoes_(n_ * n_) {}
+Echoes::Echoes(Subgroup& group) : group_(group), n_(group.size()), own_(n_) {}
 
 /// Returns `header` as `rank` would send it for the same call.
 Header Echoes::from_rank(Header header, int rank, const std::vector<Header>& headers) const {
@@ -28,6 +28,7 @@ Header Echoes::from_rank(Header header, int rank, const std::vector<Header>& hea
 }
 
 void Echoes::expect() {
+  echoes_.resize(n_ * n_);
   arriving_ = group_.post_early(Channel::kEchoes, {.in = group_.gathering(echoes_.data(), n_).in});
   expects_ = true;
 }
@@ -35,13 +36,15 @@ void Echoes::expect() {
 bool Echoes::compare(const std::vector<Header>& headers) {
   const int me = group_.rank();
   for (int rank = 0; rank < group_.size(); ++rank) {
-    echoes_[me * n_ + rank] = same(headers[rank], from_rank(headers[me], rank, headers)) ? 0 : 1;
+    own_[rank] = same(headers[rank], from_rank(headers[me], rank, headers)) ? 0 : 1;
   }
-  return has_account(me);
+  return std::ranges::count(own_, 1) > 0;
 }
 
 void Echoes::post(const std::vector<Header>& headers) {
   headers_ = &headers;
+  echoes_.resize(n_ * n_);
+  std::ranges::copy(own_, &echoes_[group_.rank() * n_]);
   deadline_ = group_.deadline();
   const Transfers all = group_.gathering(echoes_.data(), n_);
   if (expects_) {

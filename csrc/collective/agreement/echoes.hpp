@@ -69,7 +69,8 @@ class Echoes {
   PostedRange arriving_;
   PostedRange leaving_;
   Deadline deadline_;
-  std::vector<std::uint8_t> echoes_;  // [n, n] indexed by the echoing rank
+  std::vector<std::uint8_t> own_;     // [n] this rank's echo
+  std::vector<std::uint8_t> echoes_;  // [n, n] by the echoing rank; empty until it is needed
   std::vector<Header> accounts_;      // [n, n] likewise, for ranks that sent an account
 };
 

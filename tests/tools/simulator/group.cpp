@@ -7,10 +7,22 @@
 #include <random>
 #include <utility>
 
+#include "support/scripted_transport.hpp"
 #include "support/simulation.hpp"
 
 namespace byzccl::test {
 namespace {
+
+/// Leaves out the connections that the rendezvous leaves out for vectors in parts.
+std::shared_ptr<Transport> as_connected(std::shared_ptr<Transport> end,
+                                        const CommunicatorOptions& options) {
+  if (options.algorithm != Algorithm::kSketched || options.integrity != Integrity::kNone)
+    return end;
+  const auto reaches = [rank = end->rank(), parts = options.parts](int peer) {
+    return peer / parts == rank / parts || peer % parts == rank % parts;
+  };
+  return scripted(std::move(end), {.reaches = reaches});
+}
 
 /// One rank: the calling code and its communicator.
 class Member {
@@ -193,8 +205,8 @@ Play play(const Scenario& scenario) {
   std::atomic<int> honest = 0;
   Play result;
   for (int rank = 0; rank < scenario.n; ++rank) {
-    members.push_back(
-        std::make_unique<Member>(scenario, rank, std::move(ends[static_cast<std::size_t>(rank)])));
+    members.push_back(std::make_unique<Member>(
+        scenario, rank, as_connected(std::move(ends[rank]), scenario.options)));
     honest += members.back()->is_honest() ? 1 : 0;
     result.culprits.push_back(members.back()->culprit());
   }

@@ -255,6 +255,9 @@ Scenario scenario_of(std::uint64_t seed) {
   if (options.algorithm == Algorithm::kSketched && options.parts == 1 && draw.one_in(2)) {
     repeat_with_plans(scenario);
   }
+  if (options.algorithm == Algorithm::kSketched && options.parts > 1 && draw.one_in(2)) {
+    scenario.options.integrity = Integrity::kNone;
+  }
   if (options.algorithm == Algorithm::kSharded && draw.one_in(2)) announce_layouts(scenario, draw);
   return scenario;
 }
