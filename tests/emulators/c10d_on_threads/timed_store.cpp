@@ -53,9 +53,7 @@ std::optional<std::string> TimedStore::get(const std::string& key) {
   return lines_->keys->get(lines_->prefix + key);
 }
 std::vector<std::optional<std::string>> TimedStore::get_all(const std::vector<std::string>& keys) {
-  std::vector<std::optional<std::string>> values;
-  for (const std::string& key : keys) values.push_back(get(key));
-  return values;
+  return KeyStore::get_all(keys);
 }
 std::string TimedStore::put_first(const std::string& key, const std::string& value) {
   return lines_->keys->put_first(lines_->prefix + key, value);

@@ -136,6 +136,9 @@ void bind_rule(py::module_& m);
 /// Adds aggregate_serialized().
 void bind_serialized(py::module_& m);
 
+/// Adds TimedStore and StoreGather.
+void bind_store(py::module_& m);
+
 void bind_verifier(py::module_& m);
 
 }  // namespace byzccl::torch

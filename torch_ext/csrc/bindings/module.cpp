@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The entry point of the Python module byzccl._C. It binds the communicator, the rendezvous and the
-// store, and calls the bind_ functions of the other files.
+// The entry point of the Python module byzccl._C. It binds the communicator and the rendezvous,
+// and calls the bind_ functions of the other files.
 
 #include <torch/csrc/utils/pybind.h>
 
@@ -24,7 +24,6 @@
 #include "torch_ext/csrc/rendezvous/descriptors.hpp"
 #include "torch_ext/csrc/rendezvous/job_group.hpp"
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
-#include "torch_ext/csrc/store/timed_store.hpp"
 #include "torch_ext/csrc/tensor/blocking_reduction.hpp"
 #include "torch_ext/csrc/tensor/digests.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
@@ -350,29 +349,7 @@ void bind_module(py::module_& m) {
         py::arg("store_host") = -1, py::arg("machine") = "", py::arg("ranks_per_voter") = 1,
         py::arg("global_rank") = -1);
   // For short messages between ranks outside their collectives. Every call has a timeout.
-  py::class_<TimedStore, Holder<TimedStore>>(m, "TimedStore")
-      .def(py::init(
-               [](c10::intrusive_ptr<c10d::Store> store, std::int64_t limit_ms, bool may_connect) {
-                 return Holder<TimedStore>(new TimedStore(
-                     std::move(store), std::chrono::milliseconds(limit_ms), -1, may_connect));
-               }),
-           py::arg("store"), py::arg("limit_ms"), py::arg("may_connect") = true)
-      .def("put", &TimedStore::put, py::arg("key"), py::arg("value"), NoGil())
-      .def("put_first", &TimedStore::put_first, py::arg("key"), py::arg("value"), NoGil())
-      .def("get_all", &TimedStore::get_all, py::arg("keys"), NoGil())
-      .def("has", &TimedStore::has, py::arg("keys"), NoGil())
-      .def("remove", &TimedStore::remove, py::arg("keys"), NoGil())
-      .def(
-          "get",
-          [](TimedStore& store, const std::string& key) -> std::optional<py::bytes> {
-            std::optional<std::string> value;
-            {
-              const py::gil_scoped_release release;
-              value = store.get(key);
-            }
-            return value ? std::optional(py::bytes(*value)) : std::nullopt;
-          },
-          py::arg("key"));
+  bind_store(m);
   bind_replicas(m);
   bind_connections(m);
   bind_verifier(m);

@@ -19,8 +19,10 @@
 namespace byzccl::torch {
 namespace {
 
-/// The longest time that the store's host waits for readers.
-constexpr std::chrono::milliseconds kLongestStay{5000};
+/// The longest time that the store's host waits for readers. A verdict among many takes longer.
+std::chrono::milliseconds longest_stay(std::int64_t readers) {
+  return std::chrono::milliseconds(readers <= 64 ? 5000 : 15'000 + 4 * readers);
+}
 
 /// Returns the store underneath any PrefixStore wrappers.
 c10d::Store& bare_store(c10d::Store& store) {
@@ -60,6 +62,10 @@ std::string name_of(c10d::Store& store) {
   return "the store";
 }
 
+bool is_tcp_store(c10d::Store& store) {
+  return dynamic_cast<const c10d::TCPStore*>(&bare_store(store)) != nullptr;
+}
+
 // A TCPStore does not say whether it is the server, so look for a socket that listens on its port.
 bool hosts(c10d::Store& store) {
   const auto* const tcp = dynamic_cast<const c10d::TCPStore*>(&bare_store(store));
@@ -79,7 +85,7 @@ bool hosts(c10d::Store& store) {
 void stay_for_readers(c10d::Store& store, TimedStore& timed, const std::vector<std::string>& keys,
                       const std::string& own) {
   if (!hosts(store)) return;
-  const Deadline end = deadline_after(kLongestStay);
+  const Deadline end = deadline_after(longest_stay(std::ssize(keys)));
   Backoff pause;
   while (Clock::now() < end && !timed.has(keys) && timed.has({own})) pause.sleep();
 }

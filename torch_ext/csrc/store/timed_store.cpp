@@ -8,6 +8,7 @@
 #include <thread>
 #include <utility>
 
+#include "csrc/store/gather.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/store/store_host.hpp"
 
@@ -16,6 +17,19 @@ namespace {
 
 /// A response takes about a millisecond. A connection that is silent for this long counts as busy.
 constexpr std::chrono::milliseconds kBusyAfter{1000};
+
+/// Store::get() waits for a missing key, and together with check() takes three requests. A TCPStore
+/// answers a compare-and-set that changes nothing in one, with the expected value if it has none.
+std::optional<std::string> get_without_waiting(c10d::Store& store, const std::string& key) {
+  if (is_tcp_store(store)) {
+    const std::string absent = "\x01no such key";
+    std::string value = store.compareSet(key, absent, absent);
+    if (value == absent) return std::nullopt;
+    // Torch does not document that answer, so an empty one is not taken for a value.
+    return !value.empty() || store.check({key}) ? std::optional(std::move(value)) : std::nullopt;
+  }
+  return store.check({key}) ? std::optional(store.get_to_str(key)) : std::nullopt;
+}
 
 }  // namespace
 
@@ -120,13 +134,15 @@ void TimedStore::put(const std::string& key, const std::string& value) {
 
 std::optional<std::string> TimedStore::get(const std::string& key) {
   const Answer answer = ask([key](c10d::Store& store) -> Answer {
-    if (!store.check({key})) return std::nullopt;  // get alone would wait for it
-    return std::vector{store.get_to_str(key)};
+    std::optional<std::string> value = get_without_waiting(store, key);
+    if (!value) return std::nullopt;
+    return std::vector{*std::move(value)};
   });
   return answer ? std::optional(answer->front()) : std::nullopt;
 }
 
 std::vector<std::optional<std::string>> TimedStore::get_all(const std::vector<std::string>& keys) {
+  if (keys.size() < 3) return KeyStore::get_all(keys);  // A batch takes three requests.
   const Answer all = ask([keys](c10d::Store& store) -> Answer {
     if (!store.check(keys)) return std::nullopt;
     std::vector<std::string> values;
@@ -134,9 +150,7 @@ std::vector<std::optional<std::string>> TimedStore::get_all(const std::vector<st
     return values;
   });
   if (all) return {all->begin(), all->end()};
-  std::vector<std::optional<std::string>> values;
-  for (const std::string& key : keys) values.push_back(get(key));
-  return values;
+  return KeyStore::get_all(keys);
 }
 
 std::string TimedStore::put_first(const std::string& key, const std::string& value) {
@@ -148,16 +162,30 @@ std::string TimedStore::put_first(const std::string& key, const std::string& val
 }
 
 bool TimedStore::has(const std::vector<std::string>& keys) {
-  return ask([keys](c10d::Store& store) -> Answer {
-           if (store.check(keys)) return std::vector<std::string>{};
-           return std::nullopt;
-         })
-      .has_value();
+  bool has_all = true;
+  for_each_batch<std::string>(keys, [&](const std::vector<std::string>& batch) {
+    const auto check = [batch](c10d::Store& store) -> Answer {
+      if (store.check(batch)) return std::vector<std::string>{};
+      return std::nullopt;
+    };
+    has_all = has_all && ask(check).has_value();
+  });
+  return has_all;
 }
 
 void TimedStore::remove(const std::vector<std::string>& keys) {
-  ask([keys](c10d::Store& store) -> Answer {
-    for (const std::string& key : keys) store.deleteKey(key);
+  for_each_batch<std::string>(keys, [&](const std::vector<std::string>& batch) {
+    ask([batch](c10d::Store& store) -> Answer {
+      for (const std::string& key : batch) store.deleteKey(key);
+      return std::nullopt;
+    });
+  });
+}
+
+void TimedStore::increment(const std::string& key) {
+  BYZCCL_CHECK(!may_connect_, "a store that may repeat a request cannot count");
+  ask([key](c10d::Store& store) -> Answer {
+    store.add(key, 1);
     return std::nullopt;
   });
 }

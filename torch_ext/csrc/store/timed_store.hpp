@@ -41,11 +41,13 @@ class TimedStore : public recovery::KeyStore {
   std::string put_first(const std::string& key, const std::string& value) override;
   int host() const override { return host_; }
 
-  /// Returns get() of each key. If all exist they are read in one batch, which matters when n ranks
-  /// read n keys each.
-  std::vector<std::optional<std::string>> get_all(const std::vector<std::string>& keys);
+  /// If all keys exist, they are read in one request. Use a StoreGather for a key of each rank.
+  std::vector<std::optional<std::string>> get_all(const std::vector<std::string>& keys) override;
   bool has(const std::vector<std::string>& keys) override;
   void remove(const std::vector<std::string>& keys) override;
+  /// Adds one to the decimal number under `key`. That is not idempotent, so it throws
+  /// InvalidArgument with `may_connect`.
+  void increment(const std::string& key);
 
  private:
   using Answer = std::optional<std::vector<std::string>>;  ///< nullopt: a key is missing
