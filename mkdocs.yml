@@ -100,6 +100,7 @@ nav:
       - internals/result_check.md
       - internals/integrity_protocol.md
       - internals/failure_protocol.md
+      - internals/store.md
       - internals/gpu_protocol.md
       - internals/verification.md
       - internals/collective_checks.md

@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "byzccl/clock.hpp"
-#include "csrc/recovery/key_store.hpp"
 #include "csrc/scheduler/scheduler.hpp"
+#include "csrc/store/key_store.hpp"
 
 namespace byzccl::recovery {
 

@@ -11,8 +11,8 @@
 #include <vector>
 
 #include "byzccl/communicator.hpp"
-#include "csrc/recovery/key_store.hpp"
 #include "csrc/recovery/members.hpp"
+#include "csrc/store/key_store.hpp"
 
 namespace byzccl::recovery {
 

@@ -18,7 +18,7 @@
 #include <string>
 #include <vector>
 
-#include "csrc/recovery/key_store.hpp"
+#include "csrc/store/key_store.hpp"
 
 namespace byzccl {
 

@@ -13,7 +13,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/recovery/key_store.hpp"
+#include "csrc/store/key_store.hpp"
 #include "torch_ext/csrc/rendezvous/rendezvous_store.hpp"
 
 namespace byzccl::test {
@@ -25,9 +25,9 @@ class EmulatedStore : public torch::RendezvousStore {
 
   /// @param contents  what `keys` holds; only listKeys() needs it
   EmulatedStore(std::shared_ptr<recovery::KeyStore> keys, const Contents* contents)
-      : RendezvousStore(nullptr), keys_(std::move(keys)), contents_(contents) {}
+      : RendezvousStore(nullptr, "", 0, 1, {}), keys_(std::move(keys)), contents_(contents) {}
   EmulatedStore(const EmulatedStore& parent, const std::string& prefix)
-      : RendezvousStore(nullptr),
+      : RendezvousStore(nullptr, "", 0, 1, {}),
         keys_(parent.keys_),
         contents_(parent.contents_),
         prefix_(parent.prefix_ + prefix) {}

@@ -83,14 +83,6 @@ std::shared_ptr<Transport> take_end(c10d::Backend& backend) {
 
 namespace torch {
 
-Connecting::Connecting(std::shared_ptr<TimedStore> timed, int rank, int size,
-                       std::chrono::milliseconds timeout, std::string prefix, bool beside_nccl)
-    : store_(c10::make_intrusive<RendezvousStore>(std::move(timed), std::move(prefix))),
-      rank_(rank),
-      size_(size),
-      timeout_(timeout),
-      beside_nccl_(beside_nccl) {}
-
 void Connecting::start() {
   has_device_ = true;
   backend_ = std::make_shared<test::Gloo>(*store_, rank_, size_);

@@ -26,14 +26,15 @@ MAY_INCLUDE = {
     "integrity": "rule device/cpu",
     "transport": "scheduler",
     "transport/nccl": "scheduler path transport faults device/cuda",
-    "faults": "scheduler path transport",
+    "store": "transport",
+    "faults": "scheduler path transport store",
     "collective": "scheduler rule device path pipeline transport faults integrity",
     "communicator": "scheduler rule device path pipeline transport faults integrity collective",
     "c_api": "scheduler rule device device/cuda path transport transport/nccl communicator",
     "watch": "",
     "attack": "rule device device/cpu pipeline transport communicator",
     "node": "scheduler transport device/cpu",
-    "recovery": "scheduler rule path transport faults communicator",
+    "recovery": "scheduler rule path transport store faults communicator",
 }
 
 # The folders of torch_ext/csrc that each of them may include directly. The installed headers are in
@@ -183,7 +184,7 @@ def test_code_that_talks_to_other_ranks_has_time_waits_and_threads_from_the_sche
         r"|this_thread::sleep|chrono::(steady|system|high_resolution)_clock)|<random>"
     )
     assert re.search(others, "std::this_thread::sleep_for(pause);")
-    names = ("transport", "faults", "collective", "communicator", "node", "recovery")
+    names = ("transport", "store", "faults", "collective", "communicator", "node", "recovery")
     folders = [f"csrc/{name}" for name in names]
     assert len(sources(*folders)) > 50
     assert matching(others, *folders) == set()
@@ -195,11 +196,11 @@ def test_code_below_a_path_reads_no_option() -> None:
     assert readers == {"csrc/communicator/communicator.cpp"}  # It calls resolve().
 
 
-def test_the_extension_includes_only_public_headers_the_paths_and_the_recovery_protocol() -> None:
+def test_the_extension_includes_only_public_headers_the_paths_the_store_and_recovery() -> None:
     assert len(sources("torch_ext")) > 10
     for file, header in direct("torch_ext"):
         is_private = header.startswith(("csrc/", "kernels/"))
-        assert not is_private or module_of(header) in ("path", "recovery"), (file, header)
+        assert not is_private or module_of(header) in ("path", "store", "recovery"), (file, header)
 
 
 def test_each_folder_of_the_extension_includes_only_the_folders_below_it() -> None:

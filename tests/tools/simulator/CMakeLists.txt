@@ -14,8 +14,8 @@ compile_as_tests(simulate simulator)
 set(emulators ${PROJECT_SOURCE_DIR}/tests/emulators)
 file(GLOB sources CONFIGURE_DEPENDS losses/*.cpp ${emulators}/c10d_on_threads/*.cpp)
 list(FILTER sources EXCLUDE REGEX "(_test|/simulate_losses)\\.cpp$")
-set(survival_sources elastic/membership.cpp rendezvous/descriptors.cpp rendezvous/meeting.cpp
-  rendezvous/rendezvous_store.cpp)
+set(survival_sources elastic/membership.cpp rendezvous/arrivals.cpp rendezvous/descriptors.cpp
+  rendezvous/meeting.cpp rendezvous/rendezvous_store.cpp)
 list(TRANSFORM survival_sources PREPEND ${PROJECT_SOURCE_DIR}/torch_ext/csrc/)
 add_library(losses STATIC ${sources} ${survival_sources})
 target_link_libraries(losses PUBLIC simulator)

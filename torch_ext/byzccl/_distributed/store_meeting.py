@@ -4,9 +4,10 @@
 from __future__ import annotations
 
 import itertools
+import json
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 
@@ -14,15 +15,18 @@ from torch.distributed import PrefixStore, Store
 
 from byzccl import _C
 from byzccl._health.interrupts import is_interrupt
+from byzccl._health.record import listed
 from byzccl.errors import Error
 
 PATIENCE = 5.0
 """The seconds for which a rank waits for the others before the work is postponed."""
+_ATTEMPT_SECONDS = 30.0
+"""The store is busiest at the start, and a rank that gives up may stay in an earlier attempt."""
 
 
-def timed(store: Store) -> _C.TimedStore:
+def timed(store: Store, seconds: float = 5.0) -> _C.TimedStore:
     """Returns the store as checks use it: with a timeout, and over torch's own connection."""
-    return _C.TimedStore(store, 5000, may_connect=False)
+    return _C.TimedStore(store, round(1000 * seconds), may_connect=False)
 
 
 def store_of_attempt(store: Store, rank: int, size: int) -> Store:
@@ -32,7 +36,7 @@ def store_of_attempt(store: Store, rank: int, size: int) -> Store:
     next attempt for all. torchrun's count of restarts cannot serve, as it differs between hosts.
     Ranks that create a communicator get such a store from its rendezvous instead.
     """
-    places, own, attempt = timed(store), os.urandom(8).hex(), 0
+    places, own, attempt = timed(store, _ATTEMPT_SECONDS), os.urandom(8).hex(), 0
     with suppress(Error):  # The next check reports a store that has failed.
         for attempt in itertools.count():
             if not places.has([ended := f"{size}/{attempt}/ended"]):
@@ -42,30 +46,81 @@ def store_of_attempt(store: Store, rank: int, size: int) -> Store:
     return PrefixStore(f"{size}/{attempt}", store)
 
 
-def post(store: _C.TimedStore | None, topic: str, rank: int, text: str) -> None:
-    """Returns once gather() would find the text. The next check reports a store that has failed."""
-    if store is not None:
-        with suppress(Error):
-            store.put(key := f"{topic}/{rank}", text)
-            store.has([key])  # A TCPStore does not acknowledge a put.
+def wait_until(is_done: Callable[[], bool], seconds: float, size: int = 1) -> bool:
+    """Polls as one of `size` ranks that do so. Returns False after `seconds`."""
+    start = time.monotonic()
+    while not is_done():
+        if (waited := time.monotonic() - start) >= seconds:
+            return False
+        time.sleep(min(_C.poll_pause(size, waited).total_seconds(), seconds - waited))
+    return True
 
 
-def gather(store: _C.TimedStore | None, topic: str, size: int) -> list[str]:
-    """Returns what each rank has posted, or "". It waits for no rank."""
-    if store is not None:
-        with suppress(Error):
-            return [x or "" for x in store.get_all([f"{topic}/{rank}" for rank in range(size)])]
-    return [""] * size
+class CountedPosts:
+    """A gather that every rank may look at whenever it likes, however many ranks have posted.
+
+    A counter says with one request whether anything has changed. The methods raise Error.
+    """
+
+    def __init__(self, store: _C.TimedStore, topic: str, rank: int, size: int) -> None:
+        self._store, self._topic, self._rank, self._size = store, topic, rank, size
+        self._posts = _C.StoreGather(store, topic, rank, size)
+        self._published: list[_C.StoreGather] = []
+
+    def post(self, text: str) -> None:
+        """Returns once the others would find the text. No rank may need an older merge any more."""
+        self._posts.post(text, confirm=False)
+        self._store.increment(f"{self._topic}/count")
+        while self._published:
+            self._published.pop().remove_result()
+
+    def count(self) -> int:
+        """Returns how often post() has been called on all ranks."""
+        return int(self._store.get(f"{self._topic}/count") or 0)
+
+    def merged(self, merge: Callable[[list[str | None]], list[int]]) -> list[int]:
+        """Returns `merge` of the posts so far. In a large job, one rank computes it for all."""
+        if self._size <= _C.MOST_READERS:
+            return merge(self._posts.read(range(self._size)))
+        topic = f"{self._topic}/merged/{self.count()}"
+        shared = _C.StoreGather(self._store, topic, self._rank, self._size)
+
+        def compute() -> str:
+            self._published.append(shared)
+            return json.dumps(merge(self._posts.read(range(self._size))))
+
+        return list(json.loads(shared.compute_once(compute, PATIENCE)))
 
 
-def exchange(
-    store: Store, topic: str, rank: int, size: int, text: str, timeout: timedelta
-) -> list[str]:
-    """Like post() and gather(), but waits for all ranks. Raises torch's error after `timeout`."""
-    keys = [f"{topic}/{each}" for each in range(size)]
-    store.set(keys[rank], text)
-    store.wait(keys, timeout)
-    return [value.decode() for value in store.multi_get(keys)]
+class Rounds:
+    """A series of all-gathers of short texts. Only the keys of the last one stay in the store."""
+
+    def __init__(self, store: Store, topic: str, rank: int, size: int, timeout: timedelta) -> None:
+        self._rank, self._size, self._seconds = rank, size, timeout.total_seconds()
+        keys = timed(store, self._seconds)
+        self._rounds = (_C.StoreGather(keys, f"{topic}/{k}", rank, size) for k in itertools.count())
+        self._last: _C.StoreGather | None = None
+
+    def exchange(self, text: str) -> list[str]:
+        """Returns each rank's text. Raises Error, which names the ranks that are late."""
+        gather, merged = next(self._rounds), ""
+
+        def has_all() -> bool:
+            nonlocal merged
+            merged = gather.poll(json.dumps) or ""
+            return bool(merged)
+
+        gather.post(text, confirm=False)
+        if not wait_until(has_all, self._seconds, self._size):
+            late = gather.conclude(json.dumps)
+            if not has_all():
+                raise Error(f"{listed(late)} did not answer within {self._seconds:g} s")
+        if self._last is not None:
+            self._last.remove([self._rank])
+            if self._rank == 0:
+                self._last.remove_result()
+        self._last = gather
+        return list(json.loads(merged))
 
 
 def meet(
@@ -77,16 +132,17 @@ def meet(
     alone, while they wait for it in a barrier. The answer stays in the store, under `key`. The
     exception of a signal handler ends the wait, and is added to `interrupts`. Raises Error.
     """
-    own, arrivals = f"{key}/{rank}", [f"{key}/{each}" for each in ranks]
-    deadline, pause, is_complete = time.monotonic() + PATIENCE, 1e-4, False
+    own, is_complete = ranks.index(rank), False
+    arrivals = _C.StoreGather(store, key, own, len(ranks))
+
+    def is_decided() -> bool:
+        nonlocal is_complete
+        is_complete = own == 0 and arrivals.is_complete()
+        return is_complete or store.has([key])
+
     try:
-        store.put(own, "here")
-        while not store.has([key]):
-            is_complete = rank == ranks[0] and store.has(arrivals)
-            if is_complete or time.monotonic() > deadline:
-                break
-            time.sleep(pause)
-            pause = min(1.3 * pause, 0.05)
+        arrivals.post("here", confirm=False)
+        wait_until(is_decided, PATIENCE, len(ranks) if own else 1)
     except Exception as error:
         if not is_interrupt(error):
             raise
@@ -94,5 +150,5 @@ def meet(
     finally:  # A rank that is interrupted withdraws.
         has_met = store.put_first(key, "yes" if is_complete else "no") == "yes"
     with suppress(Error):  # The others rely on the answer.
-        store.remove([own])
+        arrivals.remove([own])
     return has_met

@@ -10,10 +10,11 @@ from typing import NamedTuple
 
 import torch.distributed as dist
 
-from byzccl._distributed.store_meeting import exchange
+from byzccl._distributed.store_meeting import Rounds
 from byzccl._doctor.finding import Finding
 from byzccl._doctor.known_collectives import BACKENDS, calls, default_group, wrong_elements
 from byzccl._doctor.paths import Ranks
+from byzccl.errors import Error
 from byzccl.machine import Machine, this_machine
 
 BYTES = {"cpu": [1 << k for k in range(8, 25, 4)], "cuda": [1 << k for k in range(8, 29)]}
@@ -82,8 +83,9 @@ class _Search:
     """The ranks share their results through the store, because a collective may be wrong."""
 
     def __init__(self, ranks: Ranks) -> None:
-        self._ranks, self._store = ranks, dist.PrefixStore("links", ranks.store)
-        self._rounds = 0
+        self._ranks = ranks
+        timeout = 4 * ranks.timeout  # A rank may first wait for a collective that hangs.
+        self._share = Rounds(ranks.store, "links", ranks.rank, ranks.size, timeout).exchange
         self.machines: list[Machine] = []
         self.failures: list[Failure] = []
         self.tested: list[Group] = []
@@ -108,12 +110,6 @@ class _Search:
                 self.tested += pairs
                 if any(self._share("late" * (time.monotonic() > deadline))):
                     break
-
-    def _share(self, text: str) -> list[str]:
-        """Returns each rank's text. A rank may first wait for a collective that hangs."""
-        self._rounds += 1
-        _, rank, size, _, timeout = self._ranks
-        return exchange(self._store, str(self._rounds), rank, size, text, 4 * timeout)
 
     def _test(self, groups: list[Group], sizes: Sequence[int]) -> None:
         """Tests disjoint groups at the same time."""
@@ -155,7 +151,7 @@ def examine_links(ranks: Ranks) -> Finding:
     search, problems = _Search(ranks), []
     try:
         search.run()
-    except RuntimeError as error:
+    except (Error, RuntimeError) as error:
         problems.append("The test has not finished: " + str(error).partition("\n")[0])
     if search.failures:
         failed = sorted({failure.group for failure in search.failures} & set(search.tested))

@@ -21,7 +21,7 @@ import torch
 from torch.distributed import PrefixStore, Store, TCPStore
 
 from byzccl import _C
-from byzccl._distributed.store_meeting import exchange, store_of_attempt
+from byzccl._distributed.store_meeting import Rounds, store_of_attempt, timed, wait_until
 from byzccl._doctor import cuda
 from byzccl._doctor.finding import Finding
 from byzccl._doctor.links import examine_links
@@ -213,7 +213,7 @@ def _own_gpu(store: Store, job: Job) -> torch.device | None:
     count = len(cuda.gpus()) if _C.build_info()["nccl"] else 0
     device = torch.device("cuda", job.local_rank % count) if count else None
     mine = str(torch.cuda.get_device_properties(device).uuid) if device else ""
-    known = set(exchange(store, "gpu", job.rank, job.size, mine, TIMEOUT))
+    known = set(Rounds(store, "gpu", job.rank, job.size, TIMEOUT).exchange(mine))
     return device if len(known) == job.size and "" not in known else None
 
 
@@ -252,26 +252,28 @@ def _own_finding(store: Store, job: Job, devices: list[torch.device]) -> Finding
     return _finding(job.rank, value, problems[0] + more if problems else "")
 
 
-def _of_all_ranks(store: Store, job: Job) -> list[Finding]:
-    """Collects each rank's findings on rank 0. A rank that does not answer counts as broken."""
-    findings, end = [], time.monotonic() + TIMEOUT.total_seconds()
-    for rank in range(job.size):
-        left = timedelta(seconds=max(0.1, end - time.monotonic()))
-        try:
-            store.wait([f"finding/{rank}"], left)
-            findings += [Finding(**one) for one in json.loads(store.get(f"finding/{rank}"))]
-        except Exception as error:
-            findings.append(_finding(rank, "no answer", str(error).partition("\n")[0]))
+def _gather(store: Store, job: Job, topic: str) -> _C.StoreGather:
+    return _C.StoreGather(timed(store, TIMEOUT.total_seconds()), topic, job.rank, job.size)
+
+
+def _of_all_ranks(posts: _C.StoreGather, size: int) -> tuple[list[Finding], list[int]]:
+    """Returns each rank's findings, and the ranks that have answered. The others are broken."""
+    wait_until(posts.is_complete, seconds := TIMEOUT.total_seconds())
+    findings, heard = [], []
+    for rank, text in enumerate(posts.read(range(size))):
+        if text is None:
+            findings.append(_finding(rank, "no answer", f"it was silent for {seconds:g} s"))
+        else:
+            findings += [Finding(**one) for one in json.loads(text)]
+            heard.append(rank)
     # Several ranks may send the same note, and each section is printed in one piece.
-    return sorted(dict.fromkeys(findings), key=lambda finding: finding.section != "selftest")
+    return sorted(dict.fromkeys(findings), key=lambda finding: finding.section != "selftest"), heard
 
 
-def _leave(store: Store, job: Job) -> None:
+def _leave(store: Store, job: Job, awaited: list[int]) -> None:
     """The store may end with rank 0, so that rank waits briefly until the others have left."""
-    store.set(f"left/{job.rank}", "")
-    if job.rank == 0:
-        heard = [rank for rank in range(job.size) if store.check([f"finding/{rank}"])]
-        store.wait([f"left/{rank}" for rank in heard], timedelta(seconds=5))
+    (left := _gather(store, job, "left")).post("", confirm=False)
+    wait_until(lambda: not left.missing(awaited), 5.0, job.size)
 
 
 def _take_part(job: Job, machine: Sequence[Finding]) -> tuple[list[Finding], bool]:
@@ -290,11 +292,12 @@ def _take_part(job: Job, machine: Sequence[Finding]) -> tuple[list[Finding], boo
         findings = [mine, *faults]
         if not mine.broken and devices[-1].type == "cpu" and torch.cuda.device_count():
             findings.append(UNTESTED_GPUS)
-        store.set(f"finding/{job.rank}", json.dumps([asdict(finding) for finding in findings]))
+        posts, heard = _gather(store, job, "finding"), list[int]()
+        posts.post(json.dumps([asdict(finding) for finding in findings]))
         if job.rank == 0:
-            findings = _of_all_ranks(store, job)
+            findings, heard = _of_all_ranks(posts, job.size)
             wrong = any(f.broken for f in findings if f.section == "selftest")
-            answered = store.check([f"finding/{rank}" for rank in range(job.size)])
+            answered = len(heard) == job.size
             store.set("verdict", "absent" if not answered else "broken" if wrong else "passed")
         store.wait(["verdict"], 2 * TIMEOUT)
         ranks = Ranks(store, job.rank, job.size, devices[-1], TIMEOUT)
@@ -304,7 +307,7 @@ def _take_part(job: Job, machine: Sequence[Finding]) -> tuple[list[Finding], boo
             if verdict == b"passed" and not links.broken:
                 findings += timings(ranks, deadline)
         with suppress(Exception):
-            _leave(store, job)
+            _leave(store, job, heard)
         return findings if job.rank == 0 else [], any(finding.broken for finding in findings)
     except Exception as error:  # if rank 0 is lost, each rank prints its own finding
         if mine is None or not mine.broken:

@@ -72,13 +72,13 @@ class Repair:
 
     def _wait(self) -> None:
         """In the next reduction, a long repair would count against the timeout."""
-        last, since = None, time.monotonic()
+        last, since = None, (start := time.monotonic())
         while not self._store.has([f"{self._key}/done"]):
             if (progress := self._store.get(f"{self._key}/progress")) != last:
                 last, since = progress, time.monotonic()
             elif time.monotonic() - since > 2 * self._job._timeout_ms / 1000:
                 return
-            time.sleep(0.05)
+            time.sleep(_C.poll_pause(self._job.size, time.monotonic() - start).total_seconds())
 
     def _run(self, team: list[int], own: Tensors | None, also: Sequence[str]) -> None:
         job = self._job

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from byzccl import _C
 from byzccl._health.checksums import digests, in_memory_order, values_of
 from byzccl._health.findings import Damaged, Distrusted, Entry, Finding, NotCovered, Notice, Passed
 from byzccl._health.interrupts import tolerating_errors
@@ -50,6 +51,8 @@ class KnownFaults(Inspection):
     def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
         """Returns the fields of Distrusted, and those releases."""
         listed, hosts, releases = max(reports.values())
+        if not listed and not hosts:  # This rank may have to read the machines from the store.
+            return [], [], releases
         devices, sharers = (
             {*map(Machine._make, listed)},
             Counter(machines := monitor.ranks.machines),
@@ -122,9 +125,11 @@ def _of_lowest(monitor: Monitor, own: str) -> str:
     """Returns the lowest rank's text. If that is late, all ranks get that of another."""
     if (store := monitor.store) is None:
         return own
-    deadline, pause = time.monotonic() + _PATIENCE, 0.005
+    start, size = time.monotonic(), len(monitor.ranks.machines)
     with suppress(Error):
-        while not (monitor.ranks.speaks() or store.has(["start"]) or time.monotonic() > deadline):
-            time.sleep(pause := min(2 * pause, 1.0))
+        while not monitor.ranks.speaks() and (waited := time.monotonic() - start) < _PATIENCE:
+            if (text := store.get("start")) is not None:
+                return text.decode()
+            time.sleep(_C.poll_pause(size, waited).total_seconds())
         return store.put_first("start", own)
     return own

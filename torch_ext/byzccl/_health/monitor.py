@@ -869,9 +869,11 @@ class Monitor:
         self.record.rewind(step)
 
     def _warn_of_present(self, faulty: Mapping[Machine, int]) -> None:
+        if not self.ranks.speaks():
+            return
         for machine, since in sorted(faulty.items()):
             ranks = [rank for rank, each in enumerate(self.ranks.machines) if each == machine]
-            if ranks and self.ranks.speaks():
+            if ranks:
                 values = {"machine": machine, "since": since, "who": self.ranks.name(ranks)}
                 self.tell(Notice("faulty-device-present", None, values, key=machine))
 

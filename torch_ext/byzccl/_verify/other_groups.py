@@ -43,6 +43,7 @@ from byzccl._inputs.defaults import RAISING
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl._verify.checks import Checks
+from byzccl._verify.group_posts import GroupPosts
 from byzccl._verify.shared_messages import Shared, SharedMessages
 from byzccl._watch.job import Job
 from byzccl.errors import Error
@@ -59,7 +60,8 @@ _LAG = 3
 
 class _Post(NamedTuple):
     run: str
-    ranks: list[int]
+    first: int
+    """The group's first rank."""
     every: int
     checks: int
     clean: Sequence[Any] | None
@@ -96,13 +98,14 @@ class OtherGroups(Source, Listener):
         self._owner = job.owner
         self._ranks, self._size = sorted(global_ranks), world.size()
         self._posts = timed(_C.next_store(world, store_of(world), "byzccl/groups"))
+        self._groups = GroupPosts(self._posts, self._ranks, self._size)
         self._readings = timed(dist.PrefixStore("groups", job.voters.store))
         every = job.monitor.settings.verify_every
         self._messages = checks.messages = SharedMessages(self._posts, self._ranks[0], every)
-        self._run = self._posted = ""
+        self._run = ""
         self._due: str | None = None
         """The key of the reading that all ranks take in the next step."""
-        self._written = deque[str]()
+        self._written = deque[_C.StoreGather]()
         self._step, self._checks, self._has_checked = 0, 0, False
         self._progress: dict[int, tuple[int, int]] = {}
         """By each known group's first rank: its checks, and the step at which they last grew."""
@@ -111,14 +114,14 @@ class OtherGroups(Source, Listener):
         """The verdict "collective", if it has come from another group."""
         self._stops_after: int | None = None
         self._is_failing = self._has_claimed = self._sees_updates = self._is_in_update = False
-        self._stale: set[str] = set()
-        """The store may outlive a run, so a post counts only once it has changed."""
+        self._absent: tuple[list[int] | None, str] = None, ""
+        """The groups of the last reading, and the ranks outside of them and of this one."""
         if job.monitor.settings.on_fault in RAISING:
             listen(self, job.owner())
         if job.monitor.ranks.speaks():
             with suppress(Error):
                 self._readings.put("run", os.urandom(8).hex())
-                self._stale = set(self._read(range(self._size)))
+                self._groups.ignore_present()
 
     def before_step(self, monitor: Monitor) -> Sequence[Finding]:
         if not self._has_claimed and self._ranks[0] == 0 and monitor.log_path and monitor.has_log():
@@ -167,14 +170,14 @@ class OtherGroups(Source, Listener):
         self._step, due, self._due = step.number, self._due, None
         with suppress(Error):  # The group's own checks report a store that has failed.
             self._run = self._run or (self._readings.get("run") or b"").decode()
-            reading = None if due is None else json.loads(self._readings.put_first(due, "null"))
+            reading = None if due is None else json.loads(self._reading(due).publish("null"))
             if reading is not None:
                 yield from self._judge(monitor, _Reading(*reading))
         if not monitor.record.causes(monitor.settings.on_fault):
             self._stops_after = None
         elif self._stops_after is None:  # By then, the others have taken a reading with this post.
             self._stops_after = (step.number // _PERIOD + 1) * _PERIOD + 1
-        # A search takes one request for each rank that has posted nothing, so it becomes rare.
+        # Groups seldom begin late, so the search for them becomes rare.
         searches = self._has_checked and self._checks.bit_count() == 1
         if searches or (self._progress and (self._has_checked or step.number % _PERIOD == 0)):
             self._due = f"{self._run}/{monitor.record.resumptions}/{step.number}"
@@ -183,25 +186,20 @@ class OtherGroups(Source, Listener):
             with suppress(Error):
                 self._post(monitor)
                 if self._due is not None:
-                    self._pass_on(self._due, range(self._size) if searches else [*self._progress])
+                    self._pass_on(self._due, searches)
 
-    def _read(self, ranks: Sequence[int]) -> list[str]:
-        texts, known = [], set(self._ranks)
-        for rank in ranks:
-            text = None if rank in known else self._posts.get(str(rank))
-            if text is not None and text.decode() not in self._stale:
-                texts.append(text.decode())
-                known.update(_Post(*json.loads(text)).ranks)
-        return texts
+    def _reading(self, key: str) -> _C.StoreGather:
+        return _C.StoreGather(self._readings, key, 0, 1)
 
-    def _pass_on(self, key: str, ranks: Sequence[int]) -> None:
-        posts = [_Post(*json.loads(text)) for text in self._read(ranks)]
+    def _pass_on(self, key: str, searches: bool) -> None:
+        texts = self._groups.search() if searches else self._groups.read(self._progress)
+        posts = [_Post(*json.loads(text)) for text in texts.values()]
         compared = self._messages.compare([post.messages for post in posts])
         reading = _Reading(posts, compared, self._job.monitor.record.own_clean)
-        self._readings.put_first(key, json.dumps(reading))
-        self._written.append(key)
+        self._written.append(self._reading(key))
+        self._written[-1].publish(json.dumps(reading))
         if len(self._written) > _KEPT_READINGS:
-            self._readings.remove([self._written.popleft()])
+            self._written.popleft().remove_result()
 
     def _post(self, monitor: Monitor) -> None:
         record, collective = monitor.record, None
@@ -218,27 +216,27 @@ class OtherGroups(Source, Listener):
         damaged = [name for name, x in record.damage.items() if x.is_damage and name != self.name]
         damaged += [DEVICES] * any(x.is_damage for k, x in record.standing.items() if k != NO_RANK)
         text = json.dumps(_Post(
-            self._run, self._ranks, monitor.settings.verify_every, self._checks, record.own_clean,
-            [name for name in record.failing() if name != self.name], verdicts, collective,
-            self._stops_after, record.not_covered_without(self.name), list(self._messages.shared),
-            damaged,
+            self._run, self._ranks[0], monitor.settings.verify_every, self._checks,
+            record.own_clean, [name for name in record.failing() if name != self.name], verdicts,
+            collective, self._stops_after, record.not_covered_without(self.name),
+            list(self._messages.shared), damaged,
         ))  # fmt: skip
-        if text != self._posted:
-            self._posts.put(key := str(self._ranks[0]), text)
-            self._posts.has([key])  # A TCPStore does not acknowledge a put.
-            self._posted = text
+        self._groups.post(text)
 
     def _is_awaited(self, post: _Post) -> bool:
-        checks, since = self._progress.get(post.ranks[0], (0, 0))
+        checks, since = self._progress.get(post.first, (0, 0))
         since = min(since, self._step) if checks == post.checks else self._step
-        self._progress[post.ranks[0]] = post.checks, since
+        self._progress[post.first] = post.checks, since
         is_silent = self._step - since > _SILENT_PERIODS * post.every + _LATE_STEPS
         return bool(not is_silent or post.failing or post.verdicts or post.collective)
 
     def _judge(self, monitor: Monitor, reading: _Reading) -> Iterator[Finding]:
         step, posts = self._step, list(filter(self._is_awaited, map(_Post._make, reading.posts)))
-        absent = set(range(self._size)).difference(self._ranks, *(post.ranks for post in posts))
-        yield NotCovered(listed(absent) if absent else "", key="ranks")
+        ranks_of = self._groups.ranks_of(groups := [post.first for post in posts])
+        if self._absent[0] != groups:
+            absent = set(range(self._size)).difference(self._ranks, *ranks_of.values())
+            self._absent = groups, listed(absent) if absent else ""
+        yield NotCovered(self._absent[1], key="ranks")
         if posts:
             yield NotCovered("replicas between the groups of different models")
         yield from (NotCovered(what) for post in posts for what in post.not_covered)
@@ -247,9 +245,9 @@ class OtherGroups(Source, Listener):
         limits += [reading.clean] * bool(posts and self._messages.shared)
         yield CleanUntil([None if each is None else Moment(*each) for each in limits])
         for post in posts:
-            yield from self._take_verdicts(post)
+            yield from self._take_verdicts(post, ranks_of[post.first])
             if post.collective is not None:
-                yield from self._take_collective(monitor, post.ranks, *post.collective)
+                yield from self._take_collective(monitor, ranks_of[post.first], *post.collective)
             if post.stops_after is not None and post.stops_after >= step:
                 latest = self._stops_after or step + 2 * _PERIOD
                 self._stops_after = min(post.stops_after, latest)
@@ -258,7 +256,8 @@ class OtherGroups(Source, Listener):
         skipped = "" if monitor.settings.on_fault == "raise_if_damaged" else DEVICES
         damaged = [(post, name) for post in posts for name in post.damaged if name != skipped]
         for post, name in (damaged or causes * (not self._is_failing))[:1]:
-            notice = Notice("other-group-failed", step, {"who": listed(post.ranks), "source": name})
+            values = {"who": listed(ranks_of[post.first]), "source": name}
+            notice = Notice("other-group-failed", step, values)
             yield Damaged(step, notice) if damaged else Failed(step, notice)
         self._is_failing = bool(causes)
         yield Failed(step) if damaged or any(post.failing for post in posts) else Passed(step)
@@ -269,20 +268,20 @@ class OtherGroups(Source, Listener):
         self._taken.add(key)
         return is_new
 
-    def _take_verdicts(self, post: _Post) -> Iterator[Finding]:
+    def _take_verdicts(self, post: _Post, ranks: frozenset[int]) -> Iterator[Finding]:
         for step, job_rank, rank, machine, diagnosis in post.verdicts:
             if self._is_new(step, job_rank, diagnosis[0]):
                 found = Diagnosis(*diagnosis)
                 yield DiagnosedElsewhere(step, job_rank, rank, Machine(*machine), found)
-        taken = {key[1] for key in self._taken}.intersection(post.ranks)
+        taken = {key[1] for key in self._taken} & ranks
         for job_rank in taken - {job_rank for _, job_rank, *_ in post.verdicts}:
             yield Withdrawn(self._step, job_rank)
 
     def _take_collective(
-        self, monitor: Monitor, ranks: list[int], step: int, operator: str, reason: str,
+        self, monitor: Monitor, ranks: frozenset[int], step: int, operator: str, reason: str,
         is_contained: bool, stops: bool,
     ) -> Iterator[Finding]:  # fmt: skip
-        if (is_contained and not stops) or not self._is_new(step, NO_RANK, ranks[0], stops):
+        if (is_contained and not stops) or not self._is_new(step, NO_RANK, min(ranks), stops):
             return
         code = "wrong-collective-again" if stops else "wrong-collective"
         values = {"reason": reason, "who": listed(ranks)}

@@ -20,7 +20,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from byzccl import _C
-from byzccl._distributed.store_meeting import gather, post
+from byzccl._distributed.store_meeting import CountedPosts
 from byzccl._health.optimizers import parameters_of
 from byzccl._messages import say
 from byzccl._torch.progress import count_communication, count_nodes
@@ -50,6 +50,14 @@ def _shape_of(parameter: torch.Tensor) -> tuple[int, ...]:
 def _identity_of(parameters: list[torch.Tensor]) -> Hashable:
     """A reference would keep a model alive, and a weak one makes torch.utils.swap_tensors fail."""
     return len(parameters), *((id(x), _shape_of(x)) for x in parameters[:1] + parameters[-1:])
+
+
+def _without_post(posts: list[str | None]) -> list[int]:
+    return [rank for rank, text in enumerate(posts) if text is None]
+
+
+def _two_highest(posts: list[str | None]) -> list[int]:
+    return sorted({int(text) for text in posts if text and text.isdecimal()})[-2:]
 
 
 class _Series:
@@ -101,6 +109,7 @@ class Steps:
         """The last one counts. The others did before, and do again if they continue."""
         self._others: dict[Hashable, _Series] = {}
         """The series that had an update since the last step, ordered by their latest one."""
+        self._topics: dict[str, CountedPosts] = {}
         self._posted: set[str] = set()
         self._offers: set[str] = set()
         """Those since the last step that another rank may have seen accepted."""
@@ -122,7 +131,7 @@ class Steps:
         if drops:
             self._counting.clear()
         self._store, self._rank, self._size = store if size > 1 else None, rank, size
-        self._posted, self._joins, self.absent = set(), 0, ()
+        self._topics, self._posted, self._joins, self.absent = {}, set(), 0, ()
         self._forget_others()
         return drops
 
@@ -136,12 +145,16 @@ class Steps:
     def before_join(self) -> None:
         """Posts this rank's count. Two keys alternate, as others may still read the last one."""
         self._joins += 1
-        post(self._store, f"joined/{self._joins % 2}", self._rank, str(self.count()))
+        if self._store is not None:
+            with suppress(Error):  # The next check reports a store that has failed.
+                self._posts(f"joined/{self._joins % 2}").post(str(self.count()))
 
     def after_join(self) -> bool:
         """Takes the count of the rank that had the most data. Returns whether any rank had less."""
-        texts = gather(self._store, f"joined/{self._joins % 2}", self._size)
-        counts = {int(text) for text in texts if text.isdecimal()}
+        counts: list[int] = []
+        if self._store is not None:
+            with suppress(Error):
+                counts = self._posts(f"joined/{self._joins % 2}").merged(_two_highest)
         if len(counts) > 1:
             self._counting.clear()  # A rank may have had too few updates to agree on a series.
             self.restart(max(counts))
@@ -218,8 +231,9 @@ class Steps:
         return self._adopt(series, self._start, goes_back or bool(self._counting))
 
     def _silent_ranks(self) -> list[int]:
-        offers = gather(self._store, f"steps/shared/{self._start}", self._size)
-        return [rank for rank, offer in enumerate(offers) if not offer]
+        with suppress(Error):
+            return self._posts(f"shared/{self._start}").merged(_without_post)
+        return list(range(self._size))
 
     def _agree_on_absent(self, silent: list[int] | None) -> tuple[int, ...]:
         """The first rank that proposes a list decides. With None, it only reads the decision."""
@@ -270,13 +284,24 @@ class Steps:
         if self._store is None or key in self._posted:
             return False
         self._posted.add(key)
-        post(self._store, f"steps/{key}", self._rank, "1")
+        with suppress(Error):
+            self._posts(key).post("1")
         return True
 
+    def _posts(self, key: str) -> CountedPosts:
+        assert self._store is not None
+        if key not in self._topics:
+            self._topics[key] = CountedPosts(self._store, f"steps/{key}", self._rank, self._size)
+        return self._topics[key]
+
     def _all_have(self, key: str) -> bool:
-        keys = [f"steps/{key}/{rank}" for rank in range(self._size) if rank not in self.absent]
+        if self._store is None:
+            return True
         try:
-            return self._store is None or self._store.has(keys)
+            posts, absent = self._posts(key), set(self.absent)
+            if (lacking := self._size - posts.count()) > len(absent):
+                return False
+            return lacking <= 0 or absent.issuperset(posts.merged(_without_post))
         except Error:  # The steps go on, so that the next check reports the failed store.
             return True
 

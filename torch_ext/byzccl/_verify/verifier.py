@@ -17,7 +17,7 @@ from typing_extensions import Self
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
-from byzccl._distributed.store_meeting import gather, post, store_of_attempt, timed
+from byzccl._distributed.store_meeting import store_of_attempt, timed
 from byzccl._health.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._health.findings import NotCovered, Notice
 from byzccl._health.finite_values import FiniteValues
@@ -40,6 +40,7 @@ from byzccl._torch.compiler import check_callbacks, outside_compiler
 from byzccl._torch.progress import around_join, check_progress
 from byzccl._torch.tensors import is_capturing
 from byzccl._verify.checks import Checks
+from byzccl._verify.machines import Machines
 from byzccl._verify.observed_replicas import ObservedReplicas
 from byzccl._verify.resumption import Resumption
 from byzccl._verify.skipped_updates import SkippedUpdates
@@ -145,6 +146,7 @@ class Verifier:
         self._group: Callable[[], dist.ProcessGroup | None] = lambda: None
         self._size, self._are_ranks_due = 1, True
         self._store: _C.TimedStore | None = None
+        self._machines: Machines | None = None
         self._resumption: Resumption | None = None
         """It is for a script that cannot call load_state_dict()."""
         self._resumed_at: int | None = None
@@ -358,6 +360,8 @@ class Verifier:
         if (checks := self._checks) is None:
             return
         ended, self._step, self._has_stepped = self._step, end.steps, True
+        if checks.is_checking() or ended.bit_count() == 1:
+            self._repeat_machines()
         checks.end_step()
         if checks.absent != self._steps.absent:
             checks.absent, self._are_ranks_due = self._steps.absent, True
@@ -394,19 +398,32 @@ class Verifier:
 
     def _regroup(self, step: int) -> None:
         monitor, absent, self._are_ranks_due = self._monitor, self._source.absent, False
-        if self._store is None:
+        if self._machines is None:
             monitor.regroup(_alone())
         else:
-            machines = list(map(Machine.parse, gather(self._store, "machine", self._size)))
             lowest = min(set(range(self._size)).difference(absent))
-            monitor.regroup(Ranks(machines, range(self._size), self._rank, lambda: lowest))
-        with suppress(OSError):  # The monitor warns, and tries again.
-            monitor.open_log(None if self._rank and self._store is None else self._log)
-        monitor.start_log()
+            if self._rank == lowest or self._size <= _C.MOST_READERS:
+                self._machines.read_all()
+            monitor.regroup(Ranks(self._machines, range(self._size), self._rank, lambda: lowest))
+        self._begin_run()
         self._failures.is_ready = True
         who = listed(absent) if absent else ""
         notice = Notice("ranks-not-covered", step, {"who": who}) if absent else None
         monitor.take(self._source.name, [NotCovered(who, notice, key="ranks")])
+
+    def _begin_run(self) -> None:
+        with suppress(OSError):  # The monitor warns, and tries again.
+            self._monitor.open_log(None if self._rank and self._store is None else self._log)
+        self._monitor.start_log()
+
+    def _repeat_machines(self) -> None:
+        """Makes up for a store that was too slow. Only a new run can give the log the hosts."""
+        if (machines := self._machines) is None:
+            return
+        machines.post()
+        if machines.recover(self._source.absent) and self._monitor.ranks.speaks():
+            self._monitor.configure(self._monitor.settings)
+            self._begin_run()
 
     def _join(self, checks: Checks, group: dist.ProcessGroup) -> None:
         """Publishes this rank's machine. The others read it after the next step's all-reduce."""
@@ -423,7 +440,7 @@ class Verifier:
             checks.begin_step(self._step)
         self._replicas.connect(size)
         self._monitor.connect(store, reads=rank == 0 and self._log is not None)
-        post(shared, "machine", rank, _own_machine().text)
+        self._machines = Machines(shared, rank, size, _own_machine())
 
 
 def _job_rank() -> int:

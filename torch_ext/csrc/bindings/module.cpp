@@ -2,6 +2,7 @@
 // The entry point of the Python module byzccl._C. It binds the communicator and the rendezvous,
 // and calls the bind_ functions of the other files.
 
+#include <pybind11/functional.h>
 #include <torch/csrc/utils/pybind.h>
 
 #include <torch/headeronly/version.h>
@@ -98,12 +99,12 @@ std::optional<std::array<std::size_t, 3>> descriptors(int size) {
 std::pair<MeetingTuple, c10::intrusive_ptr<c10d::Store>> meet_for_python(
     const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, std::int64_t timeout_ms,
     const at::Device& device, const std::string& what, int store_host, const std::string& machine,
-    int ranks_per_voter, int global_rank) {
+    int ranks_per_voter, int global_rank, int row_length, const MockGloo& mock_gloo) {
   BYZCCL_CHECK(timeout_ms >= 1, "timeout must be at least 1 ms, got ", timeout_ms);
   const py::gil_scoped_release release;
   auto met = meet({store, rank, size, std::chrono::milliseconds(timeout_ms),
                    c10::DeviceTypeName(device.type(), true), see_signals, what, store_host, machine,
-                   ranks_per_voter, global_rank});
+                   ranks_per_voter, global_rank, /*f=*/1, row_length, mock_gloo});
   return {{std::move(met.backend), met.store_host, std::move(met.machines), met.ranks_per_voter},
           store_of_attempt(store, met.attempt)};
 }
@@ -347,8 +348,7 @@ void bind_module(py::module_& m) {
   m.def("meet", &meet_for_python, py::arg("store"), py::arg("rank"), py::arg("size"),
         py::arg("timeout_ms"), py::arg("device"), py::arg("what") = "communicator",
         py::arg("store_host") = -1, py::arg("machine") = "", py::arg("ranks_per_voter") = 1,
-        py::arg("global_rank") = -1);
-  // For short messages between ranks outside their collectives. Every call has a timeout.
+        py::arg("global_rank") = -1, py::arg("row_length") = 1, py::arg("mock_gloo") = nullptr);
   bind_store(m);
   bind_replicas(m);
   bind_connections(m);

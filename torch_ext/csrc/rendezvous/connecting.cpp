@@ -1,22 +1,29 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/rendezvous/connecting.hpp"
 
+#include <ATen/ops/empty.h>
+
 #include <exception>
 #include <thread>
 #include <utility>
+#include <vector>
 
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/transport/gloo_backend.hpp"
 
 namespace byzccl::torch {
+namespace {
 
-Connecting::Connecting(std::shared_ptr<TimedStore> timed, int rank, int size,
-                       std::chrono::milliseconds timeout, std::string prefix, bool beside_nccl)
-    : store_(c10::make_intrusive<RendezvousStore>(std::move(timed), std::move(prefix))),
-      rank_(rank),
-      size_(size),
-      timeout_(timeout),
-      beside_nccl_(beside_nccl) {}
+std::string all_gather_bytes(c10d::Backend& backend, const std::string& own) {
+  const at::Tensor table = at::empty({backend.getSize(), std::ssize(own)}, at::kByte);
+  std::vector<at::Tensor> inputs{at::empty({std::ssize(own)}, at::kByte)};
+  own.copy(static_cast<char*>(inputs.front().data_ptr()), own.size());
+  std::vector<std::vector<at::Tensor>> outputs{table.unbind()};
+  backend.allgather(outputs, inputs)->wait();
+  return {static_cast<const char*>(table.data_ptr()), table.nbytes()};
+}
+
+}  // namespace
 
 void Connecting::start() {
   std::thread([self = shared_from_this()] { self->connect(); }).detach();
@@ -29,6 +36,7 @@ void Connecting::connect() noexcept {
   try {
     backend =
         eager_gloo(store_, rank_, size_, timeout_, [this] { has_device_ = true; }, beside_nccl_);
+    if (!gathered_.empty()) gathered_ = all_gather_bytes(*backend, gathered_);
     connected = true;
   } catch (const std::exception& error) {
     message = message_of(error);

@@ -11,10 +11,9 @@
 #include <mutex>
 #include <string>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
-#include <vector>
+#include <utility>
 
 #include "torch_ext/csrc/rendezvous/rendezvous_store.hpp"
-#include "torch_ext/csrc/store/timed_store.hpp"
 
 namespace byzccl::torch {
 
@@ -24,10 +23,17 @@ class Connecting : public std::enable_shared_from_this<Connecting> {
  public:
   enum class ConnectResult { kConnected, kNoDevice, kNotConnected };
 
-  /// @param prefix       as in RendezvousStore
+  /// @param own          Unless it is empty, the ranks gather these bytes once they have connected.
+  ///                     They must have the same length on all ranks.
   /// @param beside_nccl  as in eager_gloo()
-  Connecting(std::shared_ptr<TimedStore> timed, int rank, int size,
-             std::chrono::milliseconds timeout, std::string prefix = "", bool beside_nccl = false);
+  Connecting(c10::intrusive_ptr<RendezvousStore> store, int rank, int size,
+             std::chrono::milliseconds timeout, std::string own, bool beside_nccl)
+      : store_(std::move(store)),
+        rank_(rank),
+        size_(size),
+        timeout_(timeout),
+        beside_nccl_(beside_nccl),
+        gathered_(std::move(own)) {}
 
   void start();
   /// Waits until `moment` at the latest, and returns whether the attempt has ended.
@@ -40,11 +46,7 @@ class Connecting : public std::enable_shared_from_this<Connecting> {
   ConnectResult outcome() const { return outcome_; }
   const std::string& message() const { return message_; }
   c10::intrusive_ptr<c10d::Backend> take() { return std::move(backend_); }
-
-  /// Makes Gloo's waits for store keys fail from now on.
-  void give_up() { store_->give_up(); }
-  /// Keys on the store that this rank has written.
-  std::vector<std::string> written() { return store_->written(); }
+  const std::string& gathered() const { return gathered_; }
 
  private:
   void connect() noexcept;
@@ -54,6 +56,7 @@ class Connecting : public std::enable_shared_from_this<Connecting> {
   const int size_;
   const std::chrono::milliseconds timeout_;
   const bool beside_nccl_;
+  std::string gathered_;
   std::mutex mutex_;
   std::condition_variable changed_;
   std::atomic<bool> has_device_ = false;

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: MIT
 // Implements meet(). Each rank announces its arrival in the store, connects over Gloo, confirms
-// that it has connected, and signs off; the last one removes the keys. If a stage fails, the ranks
-// agree on whom to blame through the store alone (StoreOnlyTransport).
+// that it has connected, and signs off. If a stage fails, the ranks agree on whom to blame through
+// the store alone (StoreOnlyTransport). docs/internals/store.md explains what differs in a large
+// group, where no ordinary rank may read a key of every other.
 
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
 
@@ -10,11 +11,11 @@
 #include <algorithm>
 #include <byzccl/meeting_failure.hpp>
 #include <byzccl/nodes.hpp>
+#include <byzccl/pause.hpp>
 #include <byzccl/transport.hpp>
 #include <charconv>
 #include <cstddef>
 #include <exception>
-#include <map>
 #include <memory>
 #include <optional>
 #include <string>
@@ -24,8 +25,10 @@
 #include <vector>
 
 #include "csrc/recovery/members.hpp"
+#include "csrc/store/gather.hpp"
 #include "torch_ext/csrc/common/backoff.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/rendezvous/arrivals.hpp"
 #include "torch_ext/csrc/rendezvous/connecting.hpp"
 #include "torch_ext/csrc/rendezvous/descriptors.hpp"
 #include "torch_ext/csrc/store/store_host.hpp"
@@ -35,46 +38,12 @@
 namespace byzccl::torch {
 namespace {
 
-struct Arrival {
-  std::string device;   ///< "cpu" or "cuda": where its tensors are
-  std::string machine;  ///< a readable description; may be empty
-  /// The rank's `ranks_per_voter`: empty for 1, a number, or for "node" the result of node_of().
-  std::string voter = {};
-};
-
-constexpr std::size_t kLongestMachine = 200;
-
-bool is_device_name(const std::string& text) {
-  return !text.empty() && text.size() < 32 &&
-         std::all_of(text.begin(), text.end(), [](char c) { return c >= 'a' && c <= 'z'; });
-}
-
-std::string to_text(const Arrival& arrival) {
-  return arrival.device + (arrival.voter.empty() ? "" : "/") + arrival.voter + ' ' +
-         arrival.machine;
-}
-
-/// Parses an arrival, or returns nullopt if it names no device. The text is untrusted, so the
-/// machine and the voter are truncated and made printable.
-std::optional<Arrival> read_arrival(const std::string& text) {
-  const std::size_t space = std::min(text.find(' '), text.size());
-  const std::size_t slash = std::min(text.find('/'), space);
-  Arrival arrival{text.substr(0, slash), text.substr(std::min(space + 1, text.size()))};
-  if (slash < space) arrival.voter = text.substr(slash + 1, space - slash - 1);
-  if (!is_device_name(arrival.device)) return std::nullopt;
-  for (std::string* const words : {&arrival.machine, &arrival.voter}) {
-    words->resize(std::min(words->size(), kLongestMachine));
-    std::replace_if(words->begin(), words->end(), [](char c) { return c < ' ' || c > '~'; }, '?');
-  }
-  return arrival;
-}
-
 /// The key that signals a failure. All other ranks then report their status and read the verdict.
 inline const std::string kFailing = "failing";
 
 /// The transport of a rank that is not connected yet. It has only the store, which is all that
 /// agree_on_failure() needs.
-class StoreOnlyTransport : public Transport, private Store {
+class StoreOnlyTransport : public Transport, public recovery::KeyStore {
  public:
   StoreOnlyTransport(std::shared_ptr<TimedStore> timed, int rank, int size)
       : timed_(std::move(timed)), rank_(rank), size_(size) {}
@@ -94,6 +63,11 @@ class StoreOnlyTransport : public Transport, private Store {
  private:
   void put(const std::string& key, const std::string& value) override { timed_->put(key, value); }
   std::optional<std::string> get(const std::string& key) override { return timed_->get(key); }
+  std::vector<std::optional<std::string>> get_all(const std::vector<std::string>& keys) override {
+    return timed_->get_all(keys);
+  }
+  bool has(const std::vector<std::string>& keys) override { return timed_->has(keys); }
+  void remove(const std::vector<std::string>& keys) override { timed_->remove(keys); }
   /// Also sets kFailing when a rank reports its failure, for ranks that poll only that key. It sets
   /// the key after the report, or they would reach a verdict without the report.
   std::string put_first(const std::string& key, const std::string& value) override {
@@ -139,31 +113,29 @@ class Meeting {
         timed_(
             std::make_shared<TimedStore>(options.store, std::min(options.timeout, kLongestOfGloo))),
         store_transport_(timed_, options.rank, options.size),
-        host_(options.store_host) {}
+        arrivals_(*timed_, std::string(kCome), options.rank, options.size),
+        connected_(*timed_, std::string(kMet), options.rank, options.size),
+        host_(options.store_host),
+        machines_(static_cast<std::size_t>(options.size)) {}
 
   MeetingResult hold() {
     leave_if_outdated();
-    if (options_.ranks_per_voter == 1) check_descriptors(options_.size);
+    if (options_.ranks_per_voter == 1 && options_.row_length == 1) check_descriptors(options_.size);
     tell_host();
-    timed_->put(key(kCome, options_.rank),
-                to_text({options_.device, options_.machine, own_voter()}));
-    await(kCome, "each must create the " + options_.what);
-    if (host_ < 0) host_ = store_host();
-    check_devices();
-    const int ranks_per_voter = agree_on_voters();
-    auto backend = connect_all(ranks_per_voter);
-    timed_->put(key(kMet, options_.rank), "");
-    await(kMet, "the others have connected");
+    const ArrivalSummary summary = arrive();
+    auto backend = connect_all(summary);
+    connected_.post("", /*confirm=*/false);
+    await(connected_, nullptr, "the others have connected");
     const std::string outcome =
         timed_->put_first(kOutcome, concat(kAllHaveMet, Clock::now().time_since_epoch().count()));
     if (!outcome.starts_with(kAllHaveMet)) did_not_meet();
-    leave_nothing();
-    return {std::move(backend), host_, std::move(machines_), ranks_per_voter,
+    remove_keys();
+    return {std::move(backend), host_, std::move(machines_), summary.ranks_per_voter,
             outcome.substr(kAllHaveMet.size())};
   }
 
   ~Meeting() {
-    for (const auto& connecting : connecting_) connecting->give_up();
+    for (const auto& store : addresses_) store->give_up();
   }
   Meeting(const Meeting&) = delete;
   Meeting& operator=(const Meeting&) = delete;
@@ -195,15 +167,17 @@ class Meeting {
     return all;
   }
 
-  std::vector<int> missing(std::string_view stage) {
-    std::vector<int> ranks;
-    for (int rank = 0; rank < options_.size; ++rank) {
-      if (!timed_->has({key(stage, rank)})) ranks.push_back(rank);
-    }
-    return ranks;
+  bool is_large() const { return options_.size > kMostReaders; }
+
+  /// A rank that sees a failure too late would be blamed for its silence.
+  Clock::duration pause_since(Deadline start) const {
+    const milliseconds longest =
+        std::clamp(options_.timeout / 20, milliseconds(50), kLongestOfGloo);
+    return std::min<Clock::duration>(poll_pause(options_.size, Clock::now() - start), longest);
   }
 
   void check_descriptors(int connected) const {
+    if (options_.mock_gloo) return;
     const std::string lack = lack_of_descriptors(
         options_.what, connected, std::max<std::size_t>(1, gloo_interfaces().size()));
     if (!lack.empty()) throw LocalError(lack);
@@ -221,32 +195,41 @@ class Meeting {
     return is_outcome(kInVain);
   }
 
-  /// A rank arrives and signs off only once, so its keys can only come from an earlier attempt.
+  /// A rank arrives and signs off only once, and the others cannot have met without it. So such
+  /// keys can only come from an earlier attempt.
   void leave_if_outdated() {
     if (timed_->has({kNextAttempt})) throw Outdated();
-    if (!timed_->has({key(kCome, options_.rank)}) && !timed_->has({key(kLeft, options_.rank)}))
+    if (!arrivals_.has_posted(options_.rank) && !timed_->has({key(kLeft, options_.rank)}) &&
+        !timed_->get(kOutcome).value_or("").starts_with(kAllHaveMet)) {
       return;
+    }
     timed_->put(kNextAttempt, "");
     timed_->put(kFailing, "");  // The ranks that have no such keys may be waiting here.
     throw Outdated();
   }
 
-  void await(std::string_view stage, std::string_view remark) {
-    const Deadline end = deadline_after(options_.timeout);
-    const std::vector<std::string> wanted = keys(stage);
-    int next = 0;
-    for (Backoff pause; !timed_->has(wanted); pause.sleep()) {
-      // The failure may be about the keys that have just come. This rank must then read them too,
-      // or the rank that reported it would be blamed as the only witness.
-      if (has_failed() && !timed_->has(wanted)) did_not_meet();
+  /// Returns `merge` of the posts of all ranks, or an empty text if the others have met meanwhile.
+  std::string await(StoreGather& stage, const StoreGather::Merge& merge, std::string_view remark) {
+    const Deadline start = Clock::now(), end = deadline_after(options_.timeout);
+    for (int next = 0;; pause_for(pause_since(start))) {
+      if (auto result = stage.poll(merge)) return *std::move(result);
+      const bool is_failing = has_failed();
       const Deadline now = Clock::now();
-      if (now >= end - options_.timeout / 2) {
-        while (next < options_.size && timed_->has({key(stage, next)})) ++next;
+      const bool has_waited_long = now >= start + (end - start) / 2;
+      if (is_failing) {
+        // The failure may be about the keys that have just come. This rank must then read them too,
+        // or the rank that reported it would be blamed as the only witness.
+        if (auto result = stage.poll(merge)) return *std::move(result);
+        if (has_waited_long && is_large()) awaited_ = stage.conclude(merge);
+        did_not_meet();
+      }
+      if (has_waited_long && !is_large()) {
+        while (next < options_.size && stage.has_posted(next)) ++next;
         if (next < options_.size) awaited_ = {next};
       }
       if (now < end) continue;
-      const MeetingFailure seen{.missed = missing(stage)};
-      if (seen.missed.empty() || !is_outcome(kInVain)) return;
+      const MeetingFailure seen{.missed = stage.conclude(merge)};
+      if (seen.missed.empty() || !is_outcome(kInVain)) return stage.poll(merge).value_or("");
       did_not_meet(seen, remark);
     }
   }
@@ -258,10 +241,11 @@ class Meeting {
 
   /// Describes how far the ranks got.
   std::string progress() {
-    const std::vector<int> absent = missing(kCome);
+    if (is_large()) return have_all_come_ ? "all have come" : "it is not known that all have come";
+    const std::vector<int> absent = arrivals_.missing();
     if (!absent.empty()) return "of these have not come: " + recovery::listed(absent);
     return "all have come, and of these it is not known that they have connected: " +
-           recovery::listed(missing(kMet));
+           recovery::listed(connected_.missing());
   }
 
   [[noreturn]] void did_not_meet(const MeetingFailure& seen, std::string_view remark) {
@@ -271,28 +255,35 @@ class Meeting {
     did_not_meet({.kind = Kind::kFoundFailing, .missed = awaited_}, "another rank gave up before");
   }
 
-  void check_devices() {
-    std::map<std::string, std::vector<int>> ranks_by_device;
-    const auto texts = timed_->get_all(keys(kCome));
-    for (int rank = 0; rank < options_.size; ++rank) {
-      std::optional<Arrival> arrival =
-          read_arrival(texts.at(static_cast<std::size_t>(rank)).value_or(""));
-      if (!arrival) {
-        fail({Kind::kBrokeProtocol, rank, "it names no device that its tensors are on"},
-             headline());
-      }
-      ranks_by_device[arrival->device].push_back(rank);
-      machines_.push_back(std::move(arrival->machine));
-      voters_.push_back(std::move(arrival->voter));
+  /// All ranks get the same summary, so all return or all throw the same error.
+  ArrivalSummary arrive() {
+    const Arrival own{options_.device, options_.machine, own_voter(), options_.row_length};
+    arrivals_.post(own.text(), /*confirm=*/false);
+    const auto merge = [this](const std::vector<std::string>& posts) { return summarize(posts); };
+    std::optional<ArrivalSummary> summary = ArrivalSummary::parse(
+        await(arrivals_, merge, "each must create the " + options_.what), options_.size);
+    if (!summary) did_not_meet({}, "the store holds no valid summary of the arrivals");
+    have_all_come_ = true;
+    if (host_ < 0) host_ = summary->store_host;
+    if (summary->kind == ArrivalSummary::Kind::kAgreed) return *std::move(summary);
+    if (summary->kind == ArrivalSummary::Kind::kUnreadable) {
+      fail({Kind::kBrokeProtocol, summary->culprit, "it names no device that its tensors are on"},
+           headline());
     }
-    if (ranks_by_device.size() == 1) return;
-    std::string said;
-    for (const auto& [device, ranks] : ranks_by_device) {
-      said += concat(said.empty() ? "" : "; ", device, " on [", recovery::listed(ranks), "]");
-    }
-    leave_nothing();
+    sign_off();
     stay({});
-    throw MismatchError("ranks reduce tensors of different devices: " + said);
+    if (summary->kind == ArrivalSummary::Kind::kMismatch) throw MismatchError(summary->message);
+    throw InvalidArgument(summary->message);
+  }
+
+  /// Only the ranks that read all arrivals run this.
+  std::string summarize(const std::vector<std::string>& posts) {
+    for (std::size_t rank = 0; rank < posts.size(); ++rank) {
+      machines_[rank] = Arrival::parse(posts[rank]).value_or(Arrival{}).machine;
+    }
+    ArrivalSummary summary = ArrivalSummary::of(posts, options_.ranks_per_voter);
+    summary.store_host = host_ >= 0 && host_ < options_.size ? host_ : store_host();
+    return summary.text();
   }
 
   /// Returns this rank's Arrival::voter.
@@ -306,54 +297,53 @@ class Meeting {
     }
   }
 
-  /// All ranks have read the same arrivals, so all return the same number or throw the same error.
-  int agree_on_voters() {
-    const auto option_in = [](const std::string& voter) {
-      return voter.empty() ? "1" : voter.find(':') == std::string::npos ? voter : "node";
-    };
-    try {
-      for (std::size_t rank = 1; rank < voters_.size(); ++rank) {
-        if (option_in(voters_[rank]) == option_in(voters_.front())) continue;
-        throw MismatchError(
-            concat("ranks disagree on ranks_per_voter: ", option_in(voters_.front()),
-                   " from rank 0; ", option_in(voters_[rank]), " from rank ", rank));
-      }
-      const int size = options_.ranks_per_voter == kRanksOfNode ? ranks_of_each_node(voters_)
-                                                                : options_.ranks_per_voter;
-      check_ranks_per_voter(size, options_.size);
-      return size;
-    } catch (const Error&) {
-      leave_nothing();
-      stay({});
-      throw;
+  /// A large group exchanges its machines over the new connections, because the store would have to
+  /// send all of them to every rank.
+  c10::intrusive_ptr<c10d::Backend> connect_all(const ArrivalSummary& summary) {
+    const std::size_t width = is_large() ? summary.machine_bytes : 0;
+    std::string table = printable_name(options_.machine);
+    table.resize(width);
+    auto backend = connect_rows(summary.row_length, table);
+    for (std::size_t rank = 0; rank * width < table.size(); ++rank) {
+      const std::string padded = table.substr(rank * width, width);
+      machines_.at(rank) = printable_name(padded.substr(0, padded.find('\0')));
     }
+    return backend;
   }
 
-  c10::intrusive_ptr<c10d::Backend> connect_all(int ranks_per_voter) {
-    const int voters = options_.size / ranks_per_voter;
-    if (ranks_per_voter == 1 || voters == 1) {
-      if (options_.ranks_per_voter != 1) check_descriptors(options_.size);
-      return connect(options_.rank, options_.size, "");
+  c10::intrusive_ptr<c10d::Backend> connect_rows(int length, std::string& gathered) {
+    const int rows = options_.size / length;
+    if (length == 1 || rows == 1) {
+      if (options_.ranks_per_voter != 1 || options_.row_length != 1)
+        check_descriptors(options_.size);
+      return connect(options_.rank, options_.size, "", gathered);
     }
-    check_descriptors(ranks_per_voter + voters);
-    const int voter = options_.rank / ranks_per_voter;
-    const int member = options_.rank % ranks_per_voter;
-    auto members = connect(member, ranks_per_voter, concat("voter/", voter, "/"));
-    return join_for_voters(std::move(members),
-                           connect(voter, voters, concat("member/", member, "/")));
+    check_descriptors(length + rows);
+    const int row = options_.rank / length;
+    const int column = options_.rank % length;
+    auto of_row = connect(column, length, concat("row/", row, "/"), gathered);
+    auto of_column = connect(row, rows, concat("column/", column, "/"), gathered);
+    if (options_.mock_gloo) return {};
+    return join_for_voters(std::move(of_row), std::move(of_column));
   }
 
-  c10::intrusive_ptr<c10d::Backend> connect(int rank, int size, std::string prefix) {
-    const Deadline end = deadline_after(options_.timeout);
+  /// Also replaces `gathered` by the concatenation of those of the `size` ranks.
+  c10::intrusive_ptr<c10d::Backend> connect(int rank, int size, const std::string& prefix,
+                                            std::string& gathered) {
+    const Deadline start = Clock::now(), end = deadline_after(options_.timeout);
+    const auto& store = addresses_.emplace_back(
+        c10::make_intrusive<RendezvousStore>(timed_, prefix, rank, size, pause_since(start)));
+    if (options_.mock_gloo) {
+      options_.mock_gloo(store, rank, size);
+      return {};
+    }
     const auto connecting =
-        std::make_shared<Connecting>(timed_, rank, size, std::min(options_.timeout, kLongestOfGloo),
-                                     std::move(prefix), options_.device == "cuda");
+        std::make_shared<Connecting>(store, rank, size, std::min(options_.timeout, kLongestOfGloo),
+                                     gathered, options_.device == "cuda");
     connecting_.push_back(connecting);
     connecting->start();
-    Backoff pause;
-    milliseconds spent{0};
-    while (!connecting->done_by(pause_end(end, pause, spent))) {
-      if (spent < kQuick) continue;
+    while (!connecting->done_by(std::min(end, Clock::now() + pause_since(start)))) {
+      if (Clock::now() < std::min(end, start + kQuick)) continue;
       if (has_failed()) did_not_meet();
       if (Clock::now() < end) continue;
       if (connecting->has_device()) did_not_meet({}, "Gloo still connects");
@@ -364,13 +354,8 @@ class Meeting {
     using Result = Connecting::ConnectResult;
     if (connecting->outcome() == Result::kNoDevice) give_up(connecting->message());
     if (connecting->outcome() == Result::kNotConnected) did_not_meet({}, connecting->message());
+    gathered = connecting->gathered();
     return connecting->take();
-  }
-
-  static Deadline pause_end(Deadline end, Backoff& pause, milliseconds& spent) {
-    const milliseconds next = pause.next();
-    spent += next;
-    return std::min(end, Clock::now() + next);
   }
 
   [[noreturn]] void fail(MeetingFailure seen, const std::string& context) {
@@ -393,12 +378,21 @@ class Meeting {
     throw TransportError(verdict);
   }
 
-  /// Signs off once all ranks have connected or seen that they cannot. The last rank to sign off
-  /// removes all keys.
-  void leave_nothing() {
-    for (const auto& connecting : connecting_) timed_->remove(connecting->written());
+  /// Call it once all ranks have connected. No rank of a large group learns that it is the last
+  /// one, so the keys that tell the others of the success stay.
+  void remove_keys() {
+    for (const auto& store : addresses_) store->remove_keys();
+    if (!is_large()) return sign_off();
+    timed_->remove({key(kCome, options_.rank), key(kMet, options_.rank)});
+    if (options_.rank != 0) return;
+    arrivals_.remove_result();
+    timed_->remove({kHost});
+  }
+
+  /// The last rank of a small group to sign off removes all keys.
+  void sign_off() {
     timed_->put(key(kLeft, options_.rank), "");
-    if (!timed_->has(keys(kLeft))) return;
+    if (is_large() || !timed_->has(keys(kLeft))) return;
     for (const std::string_view stage : {kCome, kMet, kLeft}) timed_->remove(keys(stage));
     timed_->remove({kHost, kOutcome});
   }
@@ -439,11 +433,14 @@ class Meeting {
   const MeetingOptions& options_;
   std::shared_ptr<TimedStore> timed_;
   StoreOnlyTransport store_transport_;
+  StoreGather arrivals_;
+  StoreGather connected_;
+  std::vector<c10::intrusive_ptr<RendezvousStore>> addresses_;
   std::vector<std::shared_ptr<Connecting>> connecting_;
-  int host_;                           ///< the rank that hosts the store; -1: none or unknown
-  std::vector<int> awaited_;           ///< the last rank that was missing after half of the timeout
+  int host_;                  ///< the rank that hosts the store; -1: none or unknown
+  std::vector<int> awaited_;  ///< the last rank that was missing after half of the timeout
+  bool have_all_come_ = false;
   std::vector<std::string> machines_;  ///< by rank
-  std::vector<std::string> voters_;    ///< by rank, as Arrival::voter
 };
 
 MeetingResult meet_once(const MeetingOptions& options) {

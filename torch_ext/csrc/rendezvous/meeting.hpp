@@ -16,6 +16,9 @@
 
 namespace byzccl::torch {
 
+/// Gets the store in which Gloo would exchange its addresses, and a rank and size for it.
+using MockGloo = std::function<void(const c10::intrusive_ptr<c10d::Store>&, int, int)>;
+
 struct MeetingOptions {
   c10::intrusive_ptr<c10d::Store> store;  ///< holds only the keys of these ranks
   int rank;
@@ -34,6 +37,11 @@ struct MeetingOptions {
   int ranks_per_voter = 1;
   int global_rank = -1;  ///< the rank in the whole job, to find its node; -1: `rank`
   int f = 1;             ///< as in MeetingFailure
+  /// Without `ranks_per_voter`, the ranks connect in that way in rows of this length, provided that
+  /// all give the same divisor of `size`.
+  int row_length = 1;
+  /// For benchmarks of more ranks than a machine can connect. The result then has no backend.
+  MockGloo mock_gloo = nullptr;
 };
 
 struct MeetingResult {
@@ -55,8 +63,9 @@ c10::intrusive_ptr<c10d::Store> store_of_attempt(const c10::intrusive_ptr<c10d::
 ///
 /// It ends within the timeout plus the few seconds needed to agree on a failure, whatever the store
 /// and the other ranks do. All ranks on which it fails blame the same ranks: those that did not
-/// arrive, did not finish, or reported a local error. On success it leaves no keys in the store.
-/// If a rank finds its own keys of a meeting that did not end so, all move to a new prefix.
+/// arrive, did not finish, or reported a local error. On success it leaves no keys in the store,
+/// or two with more than 16 ranks. If a rank finds keys of an earlier meeting, all move to a new
+/// prefix.
 ///
 /// @throws TransportError, MismatchError if the devices or `ranks_per_voter` differ,
 ///         InvalidArgument if the ranks cannot form such voters

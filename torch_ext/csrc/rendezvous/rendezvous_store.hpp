@@ -12,17 +12,28 @@
 #include <torch/csrc/distributed/c10d/Store.hpp>
 #include <vector>
 
+#include "csrc/store/gather.hpp"
 #include "torch_ext/csrc/store/timed_store.hpp"
 
 namespace byzccl::torch {
 
-/// Adapts a TimedStore to c10d::Store. Every call has the TimedStore's timeout, give_up() ends
-/// waits, and written keys are recorded so that they can be removed.
+/// Adapts a TimedStore to c10d::Store. Every call has the TimedStore's timeout, and give_up() ends
+/// waits.
+///
+/// For each interface, Gloo writes a key that ends with its rank, and reads those of all ranks one
+/// by one. Each value has 8 bytes for every rank, but they hardly differ. So this class gathers
+/// them into one packed table, and answers Gloo from that. Other keys pass through.
 class RendezvousStore : public c10d::Store {
  public:
-  /// @param prefix  keeps apart the backends that connect over one store
-  explicit RendezvousStore(std::shared_ptr<TimedStore> timed, std::string prefix = "")
-      : timed_(std::move(timed)), prefix_(std::move(prefix)) {}
+  /// @param prefix          keeps apart the backends that connect over one store
+  /// @param shortest_pause  between two polls, because many backends may connect at the same time
+  RendezvousStore(std::shared_ptr<TimedStore> timed, const std::string& prefix, int rank, int size,
+                  Clock::duration shortest_pause)
+      : timed_(std::move(timed)),
+        prefix_("gloo/" + prefix),
+        rank_(rank),
+        size_(size),
+        shortest_pause_(shortest_pause) {}
 
   c10::intrusive_ptr<c10d::Store> clone() override;
   using c10d::Store::set;
@@ -38,19 +49,26 @@ class RendezvousStore : public c10d::Store {
 
   /// Makes current and later waits for missing keys fail.
   void give_up() { given_up_ = true; }
-  /// The keys that this rank has written, with their prefix.
-  std::vector<std::string> written();
+  /// Removes what this rank has written. Call it once all ranks have connected.
+  void remove_keys();
 
  private:
+  struct Table {
+    StoreGather gather;
+    std::vector<std::string> values = {};  ///< by rank; empty until all ranks have written
+  };
+
   std::optional<std::string> read(const std::string& key);
-  std::string in_store(const std::string& key) const { return "gloo/" + prefix_ + key; }
 
   std::shared_ptr<TimedStore> timed_;
   const std::string prefix_;
+  const int rank_;
+  const int size_;
+  const Clock::duration shortest_pause_;
   std::atomic<bool> given_up_ = false;
   std::mutex mutex_;
-  std::vector<std::string> written_;
-  std::map<std::string, std::string> read_;
+  std::map<std::string, Table> tables_;  ///< by the part of the keys before the rank
+  std::vector<std::string> other_keys_;
 };
 
 }  // namespace byzccl::torch

@@ -182,12 +182,12 @@ void TimedStore::remove(const std::vector<std::string>& keys) {
   });
 }
 
-void TimedStore::increment(const std::string& key) {
+std::int64_t TimedStore::increment(const std::string& key) {
   BYZCCL_CHECK(!may_connect_, "a store that may repeat a request cannot count");
-  ask([key](c10d::Store& store) -> Answer {
-    store.add(key, 1);
-    return std::nullopt;
+  const Answer sum = ask([key](c10d::Store& store) -> Answer {
+    return std::vector{std::to_string(store.add(key, 1))};
   });
+  return std::stoll(sum->front());
 }
 
 }  // namespace byzccl::torch

@@ -6,6 +6,7 @@
 #include <atomic>
 #include <byzccl/transport.hpp>
 #include <chrono>
+#include <cstdint>
 #include <functional>
 #include <memory>
 #include <mutex>
@@ -14,7 +15,7 @@
 #include <torch/csrc/distributed/c10d/Store.hpp>
 #include <vector>
 
-#include "csrc/recovery/key_store.hpp"
+#include "csrc/store/key_store.hpp"
 
 namespace byzccl::torch {
 
@@ -28,8 +29,8 @@ namespace byzccl::torch {
 /// keeps the shared one busy by waiting for a key, and only with `may_connect`.
 ///
 /// A request may reach the store twice, and late, so it must be idempotent. Do not remove a key
-/// that another process may be reading: its get() would then block the shared connection for the
-/// whole timeout of the c10d::Store.
+/// that another process may be reading: that could block its shared connection for the whole
+/// timeout of the c10d::Store. Only get() on a TCPStore is safe from this.
 class TimedStore : public recovery::KeyStore {
  public:
   /// `host` is the value that host() returns.
@@ -45,9 +46,9 @@ class TimedStore : public recovery::KeyStore {
   std::vector<std::optional<std::string>> get_all(const std::vector<std::string>& keys) override;
   bool has(const std::vector<std::string>& keys) override;
   void remove(const std::vector<std::string>& keys) override;
-  /// Adds one to the decimal number under `key`. That is not idempotent, so it throws
-  /// InvalidArgument with `may_connect`.
-  void increment(const std::string& key);
+  /// Adds one to the decimal number under `key`, and returns the sum. That is not idempotent, so it
+  /// throws InvalidArgument with `may_connect`.
+  std::int64_t increment(const std::string& key);
 
  private:
   using Answer = std::optional<std::vector<std::string>>;  ///< nullopt: a key is missing

@@ -13,7 +13,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/recovery/key_store.hpp"
+#include "csrc/store/key_store.hpp"
 
 namespace byzccl::test {
 
