@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import struct
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import patch
@@ -28,6 +29,7 @@ from byzccl.machine import Machine
 Meter = Callable[[], float]
 """Returns the cost so far, such as the CPU time of the store's process."""
 RANKS_PER_NODE = 8
+_SECONDS = 600
 
 
 def _machine(rank: int) -> Machine:
@@ -38,15 +40,9 @@ def _machine(rank: int) -> Machine:
 def _address(rank: int, size: int) -> bytes:
     """Returns a host name, a socket's address, and a number for each peer."""
     host = f"node-{rank}".encode()
-    socket = b"\2\0" + hashlib.sha256(host).digest()[:6]
+    socket = b"\2\0" + hashlib.sha512(host).digest()  # Gloo does not clear its padding.
     layout = f"=Q{len(host)}sQ128sq{size}q"
     return struct.pack(layout, len(host), host, 136, socket, -1, *range(size))
-
-
-def _mock_gloo(store: Store, rank: int, size: int) -> None:
-    store.set(f"0/{rank}", _address(rank, size))  # type: ignore[arg-type]
-    if store.get(f"0/{size - 1}") != _address(size - 1, size):
-        raise RuntimeError("an address has arrived with other bytes")
 
 
 def _cost(store: Store, meter: Meter, work: Callable[[], object]) -> float:
@@ -57,37 +53,44 @@ def _cost(store: Store, meter: Meter, work: Callable[[], object]) -> float:
     return meter() - before
 
 
-def _meeting(store: Store, meter: Meter, size: int, nodes: set[int]) -> float:
-    """Returns the cost of the ranks of `nodes`."""
-    played = []
-    for rank in range(size):
-        node, place = divmod(rank, RANKS_PER_NODE)
-        if node in nodes:
-            played.append(rank)
-            continue
-        address = _address(node, size // RANKS_PER_NODE)
-        store.set(f"come/{rank}", f"cpu/{RANKS_PER_NODE} {_machine(rank).text}")
-        store.set(f"gloo/column/{place}/0/address/{node}", address)  # type: ignore[arg-type]
-        store.set(f"met/{rank}", "")
+def _meet(store: Store, size: int, ranks: range) -> None:
+    barrier = threading.Barrier(len(ranks), timeout=_SECONDS)
+
+    def mock_gloo(addresses: Store, rank: int, peers: int) -> None:
+        barrier.wait()  # No rank may finish before all have arrived.
+        addresses.set(f"0/{rank}", _address(rank, peers))  # type: ignore[arg-type]
+        if addresses.get(f"0/{peers - 1}") != _address(peers - 1, peers):
+            raise RuntimeError("an address has arrived with other bytes")
 
     def meet(rank: int) -> None:
         _C.meet(
-            store, rank, size, 600_000, torch.device("cpu"), machine=_machine(rank).text,
-            ranks_per_voter=RANKS_PER_NODE, mock_gloo=_mock_gloo,
+            store, rank, size, 1000 * _SECONDS, torch.device("cpu"), machine=_machine(rank).text,
+            ranks_per_voter=RANKS_PER_NODE, mock_gloo=mock_gloo,
         )  # fmt: skip
 
-    with ThreadPoolExecutor(len(played)) as pool:
-        return _cost(store, meter, lambda: list(pool.map(meet, played)))
+    with ThreadPoolExecutor(len(ranks)) as pool:
+        list(pool.map(meet, ranks))
 
 
-def cost_of_meeting(store: Store, meter: Meter, size: int, sample: int = 512) -> float:
-    """Returns the cost of the rendezvous of robustify(), for DDP with one voter on each node."""
-    nodes = size // RANKS_PER_NODE
-    readers = {0, nodes // 2, nodes - 1}
-    played = readers.union(range(min(sample // RANKS_PER_NODE, nodes)))
-    of_readers = _meeting(PrefixStore(f"readers/{size}", store), meter, size, readers)
-    of_played = _meeting(PrefixStore(f"sample/{size}", store), meter, size, played)
-    return of_readers + (of_played - of_readers) * (nodes - len(readers)) / len(played - readers)
+def cost_of_meeting(store: Store, meter: Meter, size: int, sample: int = 128) -> float:
+    """Returns the cost of the rendezvous of robustify(), for DDP with one voter on each node.
+
+    One of the three nodes with readers runs first, so the ordinary ranks wait for no straggler.
+    """
+    store, nodes = PrefixStore(f"meeting/{size}", store), size // RANKS_PER_NODE
+    readers = range(size - RANKS_PER_NODE, size)
+    ordinary = range(RANKS_PER_NODE, min(RANKS_PER_NODE + sample, nodes // 2 * RANKS_PER_NODE))
+    for rank in range(readers.start):
+        node, place = divmod(rank, RANKS_PER_NODE)
+        address = _address(node, nodes)
+        store.set(f"come/{rank}", f"cpu/{RANKS_PER_NODE} {_machine(rank).text}")
+        store.set(f"gloo/column/{place}/0/address/{node}", address)  # type: ignore[arg-type]
+        store.set(f"met/{rank}", "")
+    of_readers = _cost(store, meter, lambda: _meet(store, size, readers))
+    for key in "outcome", *(f"come/{rank}" for rank in ordinary):
+        store.delete_key(key)
+    of_ordinary = _cost(store, meter, lambda: _meet(store, size, ordinary))
+    return 3 * of_readers + of_ordinary * (size - 3 * len(readers)) / len(ordinary)
 
 
 def cost_of_verify(store: Store, meter: Meter, size: int, sample: int = 512) -> float:

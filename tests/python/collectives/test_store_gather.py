@@ -141,12 +141,12 @@ def test_a_tcp_store_tells_an_empty_value_from_a_missing_key(port):
 
 
 @in_a_new_process
-def test_at_most_three_ranks_read_each_arrival_and_address():
+def test_only_the_readers_read_each_arrival_and_address():
     store = CountingStore()
     cost_of_meeting(store, lambda: 0, 1024, sample=16)
     posts = [n for key, n in store.reads.items() if key[-3:] == "/70"]
-    assert posts and max(posts) <= 3 and store.most_keys <= 64
-    assert store.longest < 32 * 128  # The 128 addresses of a column have over 1 kB each.
+    assert set(posts) == {1} and store.most_keys <= 64
+    assert store.longest < 100 * 128  # The 128 addresses of a column have over 1 kB each.
 
 
 @in_a_new_process

@@ -110,8 +110,9 @@ class Meeting {
  public:
   explicit Meeting(const MeetingOptions& options)
       : options_(options),
-        timed_(
-            std::make_shared<TimedStore>(options.store, std::min(options.timeout, kLongestOfGloo))),
+        timed_(std::make_shared<TimedStore>(options.store,
+                                            std::min(options.timeout, kLongestOfGloo), -1,
+                                            options.size <= kMostSecondConnections)),
         store_transport_(timed_, options.rank, options.size),
         arrivals_(*timed_, std::string(kCome), options.rank, options.size),
         connected_(*timed_, std::string(kMet), options.rank, options.size),
@@ -211,7 +212,10 @@ class Meeting {
   /// Returns `merge` of the posts of all ranks, or an empty text if the others have met meanwhile.
   std::string await(StoreGather& stage, const StoreGather::Merge& merge, std::string_view remark) {
     const Deadline start = Clock::now(), end = deadline_after(options_.timeout);
-    for (int next = 0;; pause_for(pause_since(start))) {
+    // The few readers can poll often. For any other rank, no result can exist yet.
+    const Clock::duration longest = stage.is_reader() ? milliseconds(50) : kLongestOfGloo;
+    if (!stage.is_reader()) pause_for(pause_since(start));
+    for (int next = 0;; pause_for(std::min(longest, pause_since(start)))) {
       if (auto result = stage.poll(merge)) return *std::move(result);
       const bool is_failing = has_failed();
       const Deadline now = Clock::now();
@@ -427,6 +431,9 @@ class Meeting {
 
   /// A cap on timeouts, because Gloo adds them to the current time in nanoseconds.
   static constexpr milliseconds kLongestOfGloo = std::chrono::hours(24 * 365);
+  /// More ranks make the store slow by their number, and a second connection of each would add to
+  /// it.
+  static constexpr int kMostSecondConnections = 256;
   /// Connecting usually takes less than this, so the store is not polled for failures until then.
   static constexpr milliseconds kQuick{100};
 

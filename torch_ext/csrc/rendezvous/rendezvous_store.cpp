@@ -38,6 +38,7 @@ void RendezvousStore::set(const std::string& key, const std::vector<uint8_t>& va
   if (rank == rank_) {
     const Table table{{*timed_, prefix_ + stem + "address", rank_, size_}};
     tables_.insert_or_assign(stem, table).first->second.gather.post(text, /*confirm=*/false);
+    if (!table.gather.is_reader()) pause_for(shortest_pause_);  // No table can exist yet.
   } else {
     timed_->put(other_keys_.emplace_back(prefix_ + key), text);
   }
