@@ -212,11 +212,24 @@ def test_counted_posts_are_merged_once_for_each_count():
         assert ranks[0].count() == store.reads["topic/1"] == count
 
 
-def test_machines_are_posted_and_read_once_the_store_is_back():
+def test_a_failed_post_is_repeated_and_counts_once():
+    posts = CountedPosts(timed(store := CountingStore(), 60), "topic", 0, 2)
+    store.is_down = True
+    with pytest.raises(byzccl.Error):
+        posts.post("x")
+    store.is_down = False
+    for _ in range(2):
+        posts.repeat_failed_post()
+        assert posts.count() == 1
+
+
+@pytest.mark.parametrize("fails_to_read", [True, False])
+def test_machines_are_posted_and_read_once_the_store_is_back(fails_to_read):
     store, expected = CountingStore(), [Machine(f"node-{rank}", "GPU-1") for rank in range(3)]
     store.is_down = True
     ranks = [Machines(timed(store, 60), rank, 4, own) for rank, own in enumerate(expected)]
-    ranks[0].read_all()
+    store.is_down = fails_to_read
+    ranks[0].read_all(expected=[] if fails_to_read else range(3))
     assert ranks[1][2].host == "unknown host"
     store.is_down = False
     for machines in ranks:

@@ -66,13 +66,24 @@ class CountedPosts:
         self._store, self._topic, self._rank, self._size = store, topic, rank, size
         self._posts = _C.StoreGather(store, topic, rank, size)
         self._published: list[_C.StoreGather] = []
+        self._unsent: str | None = None
+        self._reminders = 0
 
     def post(self, text: str) -> None:
         """Returns once the others would find the text. No rank may need an older merge any more."""
+        self._unsent = text
         self._posts.post(text, confirm=False)
+        self._unsent = None  # An increment that times out still arrives, and must not be repeated.
         self._store.increment(f"{self._topic}/count")
         while self._published:
             self._published.pop().remove_result()
+
+    def repeat_failed_post(self) -> None:
+        """Call it in each step. The attempts become rare, because the store may be gone."""
+        if self._unsent is not None:
+            self._reminders += 1
+            if self._reminders.bit_count() == 1:
+                self.post(self._unsent)
 
     def count(self) -> int:
         """Returns how often post() has been called on all ranks."""

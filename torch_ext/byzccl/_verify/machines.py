@@ -34,8 +34,10 @@ class Machines(Sequence[Machine]):
                 self._posts.post(self._unsent.text)
                 self._unsent = None
 
-    def read_all(self) -> None:
+    def read_all(self, expected: Iterable[int] = ()) -> None:
+        """It also counts as failed if one of the `expected` ranks has not posted."""
         self._has_failed |= not self._read(range(self._size))
+        self._has_failed |= any(rank not in self._known for rank in expected)
 
     def recover(self, absent: Collection[int]) -> bool:
         """Repeats a read_all() that has failed. Returns True once, when only `absent` are left."""

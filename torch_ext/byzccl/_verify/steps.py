@@ -162,6 +162,9 @@ class Steps:
 
     def after_update(self, optimizer: Optimizer, has_pass: bool) -> StepEnd | None:
         """Returns None unless the update ends a step. `has_pass` if it surely follows a pass."""
+        with suppress(Error):
+            for posts in self._topics.values():
+                posts.repeat_failed_post()
         parameters = parameters_of(optimizer)
         identity = _identity_of(parameters)
         for known in reversed(self._counting):

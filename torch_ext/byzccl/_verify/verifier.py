@@ -401,9 +401,10 @@ class Verifier:
         if self._machines is None:
             monitor.regroup(_alone())
         else:
-            lowest = min(set(range(self._size)).difference(absent))
+            lowest = min(present := set(range(self._size)).difference(absent))
             if self._rank == lowest or self._size <= _C.MOST_READERS:
-                self._machines.read_all()
+                # With manual steps, a healthy rank may not have got this far.
+                self._machines.read_all(() if self._is_manual else present)
             monitor.regroup(Ranks(self._machines, range(self._size), self._rank, lambda: lowest))
         self._begin_run()
         self._failures.is_ready = True

@@ -110,9 +110,8 @@ class Meeting {
  public:
   explicit Meeting(const MeetingOptions& options)
       : options_(options),
-        timed_(std::make_shared<TimedStore>(options.store,
-                                            std::min(options.timeout, kLongestOfGloo), -1,
-                                            options.size <= kMostSecondConnections)),
+        timed_(
+            std::make_shared<TimedStore>(options.store, std::min(options.timeout, kLongestOfGloo))),
         store_transport_(timed_, options.rank, options.size),
         arrivals_(*timed_, std::string(kCome), options.rank, options.size),
         connected_(*timed_, std::string(kMet), options.rank, options.size),
@@ -388,9 +387,19 @@ class Meeting {
     for (const auto& store : addresses_) store->remove_keys();
     if (!is_large()) return sign_off();
     timed_->remove({key(kCome, options_.rank), key(kMet, options_.rank)});
+    if (host_ == options_.rank) stay_for_pollers();
     if (options_.rank != 0) return;
     arrivals_.remove_result();
     timed_->remove({kHost});
+  }
+
+  /// The others learn of the success up to one pause later, and the store may end with this
+  /// process.
+  void stay_for_pollers() {
+    const Deadline end = deadline_after(std::chrono::seconds(5));
+    for (int rank = 0; rank < options_.size && Clock::now() < end; ++rank) {
+      for (Backoff pause; connected_.has_posted(rank) && Clock::now() < end;) pause.sleep();
+    }
   }
 
   /// The last rank of a small group to sign off removes all keys.
@@ -431,9 +440,6 @@ class Meeting {
 
   /// A cap on timeouts, because Gloo adds them to the current time in nanoseconds.
   static constexpr milliseconds kLongestOfGloo = std::chrono::hours(24 * 365);
-  /// More ranks make the store slow by their number, and a second connection of each would add to
-  /// it.
-  static constexpr int kMostSecondConnections = 256;
   /// Connecting usually takes less than this, so the store is not polled for failures until then.
   static constexpr milliseconds kQuick{100};
 
