@@ -114,6 +114,7 @@ class Communicator:
             machine=this_machine(self.device).text,
             ranks_per_voter=core_ranks_per_voter(options.ranks_per_voter),
             global_rank=dist.get_rank(),
+            row_length=options._row_length(),
         )
         self.rank = rank
         self.size = size
@@ -154,7 +155,7 @@ class Communicator:
         close_at_exit(self)
 
     def _connect_again(self, what: str) -> _C.Connections:
-        """Connects the same pairs of ranks once more, for messages beside the reductions.
+        """Connects to this rank's voter and counterparts, for messages beside the reductions.
 
         This is a collective operation. Its TransportError leaves the communicator usable.
         """
@@ -163,7 +164,7 @@ class Communicator:
         keys = PrefixStore(f"connections/{self._meetings}", self.store)
         met, store = _C.meet(
             keys, self.rank, self.size, self._timeout_ms, self.device, what, self._store_host,
-            ranks_per_voter=self.ranks_per_voter,
+            ranks_per_voter=self.ranks_per_voter, row_length=self._options.parts,
         )  # fmt: skip
         return _C.Connections(met, store, self._timeout_ms)
 

@@ -21,8 +21,8 @@ from ranks import die, hosted_store, on_ranks, same_on_all
 @on_ranks(6, limit=150, tcp=True)
 def test_messages_reach_all_ranks_over_the_pairs_of_the_communicator(rank, monkeypatch):
     monkeypatch.setattr(store_meeting, "PATIENCE", 60)
-    for ranks_per_voter in (1, 2, 3):
-        communicator = byzccl.Communicator(ranks_per_voter=ranks_per_voter)
+    for options in ({}, {"ranks_per_voter": 2}, {"ranks_per_voter": 3}, {"parts": 2}):
+        communicator = byzccl.Communicator(**options)
         group = peers.Peers(communicator)
         assert group.gather(torch.tensor([rank, -rank])).tolist() == [[r, -r] for r in range(6)]
         assert group.gather(torch.empty(0)).shape == (6, 0)

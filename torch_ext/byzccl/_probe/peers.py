@@ -40,7 +40,8 @@ class Peers:
         limit = min(_STORE_LIMIT_MS, (communicator._timeout_ms + 1) // 2)
         self._store = _C.TimedStore(PrefixStore("probe", communicator.store), limit)
         # A rank is connected only to the members of its voter and to its counterparts.
-        voter, member = divmod(self.rank, width := communicator.ranks_per_voter)
+        width = communicator.ranks_per_voter * communicator._options.parts
+        voter, member = divmod(self.rank, width)
         self._members = range(voter * width, (voter + 1) * width)
         self._counterparts = range(member, self.size, width)
         self._connections: _C.Connections | None = None
