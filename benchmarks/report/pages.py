@@ -19,7 +19,6 @@ _FACTS = {
 }  # fmt: skip
 """How a summary names the facts of the context that its results have."""
 _CASES = {
-    "overview": ("gpt_faults", "gpt_attacks"),
     "recipes": ("hosts", "sites", "one_host"),
     "verification": ("verify_cost", "verify_compiled", "verify_delay"),
     "features": ("integrity", "node"),

@@ -235,7 +235,7 @@ def overview(rows: list[Row]) -> str:
             action = _ACTIONS[robust.get("named_by")].format(**robust)
             if robust["healthy_named"]:
                 action += " It also gives a false alarm."
-            job = robust.get("wrapper", "ddp").upper()
+            job = robust["wrapper"].upper()
             lines.append(["" if k else description, job, _loss(plain), _loss(robust), action])
     plain, robust = (where(rows, attack="steady", variant=name)[0] for name in ("mean", "recipe"))
     action = "It excludes {left_out} gradients in {steps} steps.".format(**robust)
