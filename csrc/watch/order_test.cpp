@@ -25,6 +25,9 @@ constexpr double kTilt = 4;
 constexpr double kOutlierRate = 0.9;
 /// A sum loses this much in a step without evidence, so that every finding ends.
 constexpr double kFading = 0.1;
+/// For one step after forget(), a rank counts as found by this statistic. The caller forgets a
+/// known outlier in every step, and it must not push the others toward one end of the order.
+constexpr std::size_t kForgotten = std::numeric_limits<std::size_t>::max();
 
 std::size_t index_of(Statistic statistic, std::size_t bucket = 0) {
   return static_cast<std::size_t>(statistic) + kBucketStatistics * bucket;
@@ -197,6 +200,9 @@ void OrderTest::add_outliers(std::size_t statistic, const BucketReport& bucket) 
 }
 
 void OrderTest::update_findings() {
+  for (std::optional<std::size_t>& statistic : found_) {
+    if (statistic == kForgotten) statistic.reset();
+  }
   const double limit = std::log(static_cast<double>(ranks_ * sums_.size()) * kStepsPerFalseFinding);
   for (std::size_t statistic = 0; statistic < sums_.size(); ++statistic) {
     for (std::size_t i = 0; i < ranks_; ++i) {
@@ -212,7 +218,7 @@ std::vector<OrderTest::Finding> OrderTest::findings() const {
   std::vector<Finding> findings;
   for (std::size_t i = 0; i < ranks_; ++i) {
     const std::optional<std::size_t>& index = found_[i];
-    if (!index) continue;
+    if (!index || *index == kForgotten) continue;
     const bool is_whole = *index < kWholeStatistics;
     const std::size_t bucket = is_whole ? 0 : (*index - kWholeStatistics) / kBucketStatistics;
     findings.push_back({static_cast<int>(i),
@@ -223,7 +229,7 @@ std::vector<OrderTest::Finding> OrderTest::findings() const {
 }
 
 void OrderTest::forget(int rank) {
-  found_.at(static_cast<std::size_t>(rank)).reset();
+  found_.at(static_cast<std::size_t>(rank)) = kForgotten;
   for (Values& sums : sums_) sums[static_cast<std::size_t>(rank)] = 0;
 }
 

@@ -46,7 +46,7 @@ class OrderTest {
   void observe(std::span<const Report* const> reports);
   /// One finding for each rank whose sum has reached the limit and has not returned to 0 since.
   std::vector<Finding> findings() const;
-  /// Clears the evidence against a rank.
+  /// Clears the evidence against a rank. In the next step, it does not affect the others' places.
   void forget(int rank);
 
  private:

@@ -65,6 +65,18 @@ Change times(float factor, int only = -1) {
 
 }  // namespace
 
+TEST_CASE("Known outliers do not make the other ranks' gradients look small") {
+  constexpr int kOutliers = 3;
+  Run run(1);
+  for (int step = 0; step < 300; ++step) {
+    run.step([](int rank, int /*bucket*/, Gradient& gradient) {
+      for (float& value : gradient) value *= rank < kOutliers ? 100.0F : 1.0F;
+    });
+    for (int rank = 0; rank < kOutliers; ++rank) run.test.forget(rank);
+    REQUIRE(run.test.findings().empty());
+  }
+}
+
 TEST_CASE("The order test finds a small persistent fault, and forgets it once it has ended") {
   struct Case {
     Change change;
