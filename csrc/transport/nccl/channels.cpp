@@ -1,11 +1,17 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/transport/nccl/channels.hpp"
 
+#include <pwd.h>
+#include <unistd.h>
+
 #include <algorithm>
+#include <array>
 #include <byzccl/error.hpp>
 #include <charconv>
 #include <cstdlib>
+#include <fstream>
 #include <string>
+#include <vector>
 
 namespace byzccl::nccl {
 namespace {
@@ -17,6 +23,37 @@ constexpr std::uint8_t kCostlyChannels = 16;
 std::string variable(const char* name) {
   const char* const text = std::getenv(name);
   return text == nullptr ? "" : text;
+}
+
+/// In order of precedence. NCCL 2.28.9 takes the home folder from the user database, and 2.30.7
+/// from HOME (src/misc/param.cc).
+std::vector<std::string> configuration_files() {
+  std::vector<std::string> files{variable("NCCL_CONF_FILE")};
+  if (files.front().empty()) {
+    files.front() = variable("HOME") + "/.nccl.conf";
+    passwd entry{};
+    passwd* user = nullptr;
+    std::array<char, 16384> texts{};
+    if (getpwuid_r(getuid(), &entry, texts.data(), texts.size(), &user) == 0 && user != nullptr) {
+      files.push_back(std::string(user->pw_dir) + "/.nccl.conf");
+    }
+  }
+  files.emplace_back("/etc/nccl.conf");
+  return files;
+}
+
+/// NCCL copies its files into the environment when it is first used. Often only the rank that has
+/// made the unique id has come so far, but all ranks need the same answer.
+std::string nccl_setting(const std::string& name) {
+  if (const char* const text = std::getenv(name.c_str())) return text;
+  const std::string prefix = name + "=";
+  for (const std::string& path : configuration_files()) {
+    std::ifstream file(path);
+    for (std::string line; std::getline(file, line);) {
+      if (line.starts_with(prefix)) return line.substr(prefix.size());
+    }
+  }
+  return "";
 }
 
 /// Returns 0 if the user has set no limit.
@@ -71,7 +108,8 @@ ChannelLimits channel_limits(const Path& path, const CommunicatorOptions& option
 /// A split that shares its parent's resources cannot have more channels than the parent, and this
 /// variable overrides a communicator's configuration (NCCL 2.28.9, src/graph/connect.cc).
 std::uint8_t channels_of_small_parent() {
-  return variable("NCCL_COMM_SPLIT_SHARE_RESOURCES") == "1" ? kAllChannels : 1;
+  const std::string shares = nccl_setting("NCCL_COMM_SPLIT_SHARE_RESOURCES");
+  return std::strtoll(shares.c_str(), nullptr, 0) == 1 ? kAllChannels : 1;
 }
 
 }  // namespace byzccl::nccl

@@ -216,3 +216,21 @@ def test_the_variable_limits_the_channels_and_the_lowest_limit_applies():
             connect(max_channels=0)
 
     on_gpus(N, body)
+
+
+@NEEDS_EMULATOR
+def test_a_parent_keeps_its_channels_if_nccls_file_lets_splits_share_them(tmp_path):
+    name = "NCCL_COMM_SPLIT_SHARE_RESOURCES"
+    (tmp_path / ".nccl.conf").write_text(f"#{name}=0\n{name}_NOT=0\n{name}=1\r\n{name}=0\n")
+
+    def body(rank):
+        connect = partial(byzccl.Communicator, None, "sketched", device="cuda", ranks_per_voter=2)
+        # On rank 0, NCCL has already copied its file into the environment.
+        ways = {name: "1"}, {"HOME": str(tmp_path)}, {"NCCL_CONF_FILE": f"{tmp_path}/.nccl.conf"}
+        os.environ.update(ways[rank % 3])
+        _shared = connect()
+        os.environ[name] = "0"
+        _separate = connect()
+        assert [one.limit for one in opened()] == [0, 0, 0, 1, 0, 0]
+
+    on_gpus(4, body)
