@@ -10,11 +10,12 @@
 
 namespace byzccl::collective {
 
-/// A wait has ended before its timeout, because another rank has reported a failure. The awaited
-/// ranks still count as late.
+/// A wait has ended before its timeout, because another rank has reported a failure or a fused
+/// kernel has given up. The awaited ranks still count as late.
 class InterruptedError : public PeerError {
  public:
   InterruptedError() : PeerError(kAny, true, "another rank has given up") {}
+  InterruptedError(int peer, const std::string& what) : PeerError(peer, true, what) {}
 };
 
 /// The network library has reported an error. The text is its own, and usually has the address of

@@ -435,10 +435,12 @@ TEST_CASE("A rank that does not call is named on every rank, and the parent stay
   // a kernel are threads, and there is room for one group only.
   test::run(test::kTsan ? 1 : static_cast<int>(cases.size()), [&](int group) {
     const auto [call, missing, is_gone] = cases[group];
+    // A fused kernel gives up before the timeout, which its error then does not quote.
+    const bool hosts_wait = messages || call == Call::kFirst || call == Call::kUnplanned;
+    const std::string time = hosts_wait ? concat("within ", kShortTimeoutMs / 1000, " s (") : "";
     miss_call(call, missing, is_gone,
               is_gone && missing == 0 ? "rank 0, which hosts the store, is out of reach"
-                                      : concat("rank ", missing, " did not answer within ",
-                                               kShortTimeoutMs / 1000, " s ("));
+                                      : concat("rank ", missing, " did not answer ", time));
   });
 }
 

@@ -15,6 +15,7 @@
 
 #include "csrc/device/cuda/peer_kernels.hpp"
 #include "csrc/device/cuda/stream_event.hpp"
+#include "csrc/faults/peer_errors.hpp"
 #include "kernels/fused/peer_control.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
@@ -58,12 +59,16 @@ struct Polls {
       try {
         inner.poll();
       } catch (const PeerError& error) {
+        collective::FaultReport report;
+        collective::note_cause(error, report);
+        if (error.timed_out() && !report.was_interrupted) claims_timeout = true;
         if (!hides_kernel_fault || !error.timed_out()) throw;
       }
     }};
   }
 
   std::atomic<bool> stuck{false};
+  std::atomic<bool> claims_timeout{false};
   /// The host then times out by itself, as it does if its kernel has started late.
   std::atomic<bool> hides_kernel_fault{false};
 };
@@ -117,6 +122,7 @@ void stop_a_rank(const Stop& stop, const test::Signal& is_waiting) {
     const auto [said, suspects] = fault_of(call());
     const auto took = std::chrono::steady_clock::now() - since;
     ++ended;
+    expect(!polls.claims_timeout, "a kernel's shorter limit was reported as the timeout");
     expect(took < (test::kInstrumented ? 8 : 3) * kTimeout, "the error came several timeouts late");
     expect(suspects == std::vector<int>{kLate} && !said.starts_with("contested"), said);
   };

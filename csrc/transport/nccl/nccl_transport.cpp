@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "csrc/device/cuda/stream_pair.hpp"
+#include "csrc/faults/peer_errors.hpp"
 #include "csrc/transport/endpoint.hpp"
 #include "csrc/transport/sum_factors.hpp"
 
@@ -137,7 +138,8 @@ class NcclTransport final : public Transport {
   void poll() override {
     link_->poll();
     const auto fault = link_->streams->peer_kernels()->fault(rank());
-    if (fault) throw PeerError(fault->rank, true, fault->text);
+    // A kernel gives up before the timeout has passed, so the error must not quote that.
+    if (fault) throw collective::InterruptedError(fault->rank, fault->text);
   }
   void interrupt_by(std::function<void()> check) override {
     link_->comm->interrupt_by(std::move(check));
