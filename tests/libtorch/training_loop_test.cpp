@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // RobustDataParallel and the operator in programs without Python. The ranks are threads.
 
+#include <ATen/record_function.h>
 #include <torch/csrc/autograd/autograd.h>
 #include <torch/nn/modules/container/sequential.h>
 #include <torch/nn/modules/linear.h>
@@ -21,6 +22,7 @@
 #include <vector>
 
 #include "csrc/recovery/members.hpp"
+#include "torch_ext/csrc/replicas/model_check.hpp"
 
 #include "catch_beside_torch.hpp"
 
@@ -339,6 +341,48 @@ TEST_CASE("damaged replicas and values that are not finite end the clean steps")
     check_contains(loops[0].warnings.front(), fault.first);
     check_contains(loops[0].warnings.front(), "a checkpoint of step 2 or earlier");
   }
+}
+
+TEST_CASE("a check finds NaN in FP8, and holds one copy in float32 at a time") {
+  NamedTensors saved;
+  for (int i = 0; i < 6; ++i) {
+    const at::Tensor values = at::full({100}, i == 3 ? NAN : 1.f);
+    saved.emplace_back(concat("tensor ", i), values.to(i % 2 ? at::kFloat8_e4m3fn : at::kFloat));
+  }
+  // The callbacks are plain function pointers, so they capture nothing.
+  static std::vector<c10::weak_intrusive_ptr<c10::StorageImpl>> copies;
+  static std::size_t most_alive = 0;
+  const auto note_copy = [](const at::RecordFunction& call, at::ObserverContext*) {
+    if (std::string(call.name()) != "aten::_to_copy") return;
+    std::erase_if(copies, [](const auto& copy) { return copy.expired(); });
+    const at::Tensor& copy = call.outputs().front().toTensor();
+    if (copy.numel() == 100) copies.push_back(copy.storage().getWeakStorageImpl());
+    most_alive = std::max(most_alive, copies.size());
+  };
+  const at::CallbackHandle handle =
+      at::addThreadLocalCallback(at::RecordFunctionCallback(nullptr, note_copy).needsOutputs(true));
+  const std::string report = replicas::ModelCheck(1).report({}, saved);
+  at::removeCallback(handle);
+  check_contains(report, "has NaN or infinity in tensor 3");
+  CHECK(most_alive == 1);
+}
+
+TEST_CASE("with only a rule, the later buckets of a repeated step have no header") {
+  std::vector<std::int64_t> sent;
+  check_equal(on_ranks([&](Loop& loop) {
+    for (int i = 0; i < 3; ++i) {
+      const nn::Linear layer(i == 0 ? 4 : 8, i == 2 ? 4 : 8);
+      for (const at::Tensor& each : layer->parameters()) each.detach().copy_(wave(each.sizes(), i));
+      loop.model->push_back(layer);
+    }
+    loop.start({.rule = Rule::parse("mda(f=1)")});
+    for (int step = 0; step < 3; ++step) {  // The Reducer orders its buckets after the first.
+      loop.train(1);
+      if (loop.rank == 0) sent.push_back(loop.replica->hook().report()->bytes_sent);
+    }
+  }));
+  constexpr int kBuckets = 5, kHeadersAndEchoes = (512 + kRanks) * (kRanks - 1);
+  CHECK(sent.at(1) - sent.at(2) == (kBuckets - 1) * kHeadersAndEchoes);
 }
 
 TEST_CASE("the recipe against faults discards a sum that a link has damaged") {
