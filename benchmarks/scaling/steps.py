@@ -66,6 +66,10 @@ RESULT_PASSES = ("projection", "digests")
 SKETCHED_ROUNDS, SKETCHED_WAITS = 2, 4
 SKETCHED_LAUNCHES = 14  # for each bucket, with the rule's own distances
 
+# tests/python/gpu/test_agreements_gpu.py counts these in a step of DDP or FSDP2 without plans.
+AGREEMENTS = 2
+HANDOVER = 20e-6  # seconds to pass an exchange to the communicator's thread, and back
+
 
 @dataclass(frozen=True)
 class Step:
@@ -215,17 +219,24 @@ def path_of(job: Job, step: Step, algorithm: str, fused: str) -> str:
 def without_plans(cluster: Cluster, job: Job, step: Step, path: str) -> float:
     """The device does the work of planned calls, except for their checks, and the hosts agree.
 
-    The hosts never wait for the device, so they agree while it runs the earlier buckets. Only the
-    first agreement finds it idle. tests/cuda/nccl_rounds_test.cpp counts the agreements.
+    The first agreement finds the device idle. The hosts never wait for it, so the second overlaps
+    with the work that they have launched since.
     """
     device = step.total(job, lambda each: device_duration(cluster, path, each).total)
-    host = step.total(job, partial(host_seconds, path))
+    host = step.total(job, partial(host_seconds, path)) + step.exchanges * HANDOVER
     if path in ("sharded", "ring"):  # Otherwise the check is part of a message or kernel.
         device -= step.buckets * nccl_collective(cluster, job, *check_plans(job)).total
         host -= step.buckets * GROUP
+    # This share of the work is launched after the second agreement.
+    if step.scatters:
+        late = 1 / step.buckets
+    elif path.endswith("ring"):
+        late = step.buckets * combining(cluster, job) / device
+    else:  # These are the sums of `sketched`, or the results of `sharded`.
+        late = 1 if path == "sketched" else 1 / 2
     agreement = (1 if path == "sketched" else 2) * round_among(cluster, job.n)
-    agreements = step.exchanges * (1 if step.scatters and path != "ring" else 2)
-    return agreement + max(device, host + agreements * agreement)
+    agreed = min(AGREEMENTS, step.buckets + (not step.scatters)) * agreement + (1 - late) * host
+    return max(agreement + device, agreed + late * max(device, host))
 
 
 def with_rule(

@@ -149,6 +149,30 @@ def whole_steps(cluster: Cluster) -> str:
     return table(head, [baseline, *rows.values()])
 
 
+def cost_without_plans(cluster: Cluster) -> str:
+    """Tabulates Krum's default against `planned=True`, for steps of several sizes."""
+    places = [
+        (nodes * cluster.gpus, fused) for nodes, fused in ((1, "auto"), (1, "never"), (8, "auto"))
+    ]
+
+    def cell(step: steps.Step, n: int, fused: str) -> str:
+        krum = partial(steps.with_rule, cluster, n, step, rule="krum", fused=fused)
+        default, planned = krum(), krum(planned=True)
+        if default is None or planned is None:
+            return "-"
+        more = 1e3 * (default.seconds - planned.seconds)
+        return f"{default.seconds / planned.seconds:.2f} ({more:+.1f} ms)"
+
+    sized = [replace(DDP, buckets=buckets) for buckets in (4, 20, DDP.buckets)]
+    sized += [replace(FSDP2, bytes=count) for count in (4e6, 38e6, 100e6, FSDP2.bytes)]
+    rows = [
+        [f"{step.name}, {step.buckets} x {size(step.bytes)}", *(cell(step, *at) for at in places)]
+        for step in sized
+    ]
+    head = [f"{n} GPUs" + ', `fused="never"`' * (fused == "never") for n, fused in places]
+    return table(["modelled default against plans", *head], rows)
+
+
 def kernel_times(cluster: Cluster) -> str:
     """Tabulates microseconds for a bucket's bytes. Those that instructions limit are bold."""
     sizes = (1, 8, 16, 32, 64)
@@ -310,7 +334,13 @@ def ways_to_select(cluster: Cluster) -> str:
 
 def page_tables(clusters: Sequence[Cluster]) -> list[str]:
     first = clusters[0]
-    return [whole_steps(first), overview(clusters), kernel_times(first), selection(first)]
+    return [
+        whole_steps(first),
+        cost_without_plans(first),
+        overview(clusters),
+        kernel_times(first),
+        selection(first),
+    ]
 
 
 def all_tables(clusters: Sequence[Cluster]) -> list[str]:

@@ -4,6 +4,7 @@
 
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <functional>
 #include <optional>
@@ -54,6 +55,8 @@ class CallAgreement {
 
   /// The step of the next exchange.
   std::int64_t step() const { return step_; }
+  /// Counts an exchange that needs no agreement of its own.
+  void skip_step() { step_ = std::min(step_ + 1, collective::kMaxStep); }
   /// The latest header of each rank, or of each voter.
   const std::vector<collective::Header>& headers() const { return across_.headers(); }
   /// The latest header of each rank in this rank's voter.

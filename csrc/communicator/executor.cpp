@@ -102,6 +102,7 @@ void Executor::carry_out(const Task& task) {
     device().wait_event(*task.ready);
     request.ready = task.ready;
   }
+  if (series_.owes_call() && continue_series(task)) return;
   if (request.owes_bucket()) {
     waits.enter(Stage::kTogether);
     if (task.refusal.empty()) return add_agreed_bucket(task);
@@ -142,6 +143,42 @@ bool Executor::agree_without_header(const Task& task) {
   }
   request.budget.count_zeros(static_cast<int>(request.zeros.size()));
   return true;
+}
+
+/// Returns false if all ranks have departed from the series, so that the task needs headers.
+bool Executor::continue_series(const Task& task) {
+  Request& request = *task.request;
+  if (series_.expects(task, declare(task, task.message, 0).header)) {
+    run_agreed_call(task);
+  } else {
+    // Other ranks may have launched the announced call, and cannot cancel it.
+    const Task zeros = series_.depart(request);
+    request.scratch.push_back(zeros.request);  // After a failure, the device may still use it.
+    run_agreed_call(zeros);
+    if (zeros.request->error) std::rethrow_exception(zeros.request->error);
+    drain_device(request);
+    request.scratch.pop_back();
+    group_.messenger.waits().enter(Stage::kRendezvous);
+    const std::exception_ptr mismatch = series_.compare_departures(task);
+    if (!mismatch) return false;
+    fail(request, mismatch);
+  }
+  series_.advance();
+  agreement_.skip_step();
+  return true;
+}
+
+/// The headers of the series' first call stand for those of this one.
+void Executor::run_agreed_call(const Task& task) {
+  Request& request = *task.request;
+  request.planned = false;
+  group_.messenger.waits().enter(Stage::kLeaving);
+  create_reduction(task, true);
+  if (request.error) return;
+  ++request.adds;
+  request.reduction->add(task.bucket);
+  note_output(task);
+  finish(task);
 }
 
 void Executor::add_agreed_bucket(const Task& task) {
@@ -209,7 +246,8 @@ bool Executor::agree(const Task& task, MessageKind message, std::uint64_t previo
   const bool adds = message == MessageKind::kAdd;
   const Timed timed(request.phases.headers, adds ? static_cast<int>(request.adds) : -1);
   const std::optional<Declaration>& ahead = agreement_.sent_ahead();
-  const Declaration mine = ahead ? *ahead : declare(task, message, previous);
+  Declaration mine = ahead ? *ahead : declare(task, message, previous);
+  bool is_in_series = series_.close(mine);
   const CallAgreement::Outcome outcome = agreement_.agree(task, mine);
   if (outcome.agreement.error) {
     drain(request);
@@ -234,7 +272,14 @@ bool Executor::agree(const Task& task, MessageKind message, std::uint64_t previo
   // A voter is declared zero if only one of its ranks is.
   if (!path().has_voters()) request.budget.count_zeros(static_cast<int>(request.zeros.size()));
   agreement_.conclude(task, mine.header, outcome);
-  return outcome.agreement.last && (request.fused != nullptr || !path().confirms_finish);
+  if (task.finishes && device().enqueues() &&
+      collective::common_layout(agreement_.headers()) != 0) {
+    series_.open(request, mine.header);
+    is_in_series = true;
+  }
+  // In a series, as with plans, the completion check confirms that a ring has finished.
+  return outcome.agreement.last &&
+         (request.fused != nullptr || is_in_series || !path().confirms_finish);
 }
 
 /// Every rank sends one more header after an agreed bucket, so it is safe to send that header
@@ -265,7 +310,7 @@ void Executor::create_reduction(const Task& task, bool whole) {
     if (request.call.checks_result || request.call.discards_non_finite) {
       request.checker.emplace(tools_for(request), request.call, request.scratch);
     }
-    request.follows_layout = collective::common_layout(agreement_.headers()) != 0 &&
+    request.follows_layout = !whole && collective::common_layout(agreement_.headers()) != 0 &&
                              request.reduction->expect_buckets(request.ballot.layout.size());
     // The receipts of a single bucket can travel with those of its sums, too.
     if (whole && path().is_checked() && !path().has_voters()) request.reduction->expect_buckets(1);
@@ -301,7 +346,7 @@ void Executor::finish(const Task& task) {
   Result result{group_.device, nullptr, std::move(pending), report_of(request), task.capture};
   end_exchange(task, completion.get(), result);
   request.result = std::move(result);
-  group_.messenger.waits().enter(Stage::kRendezvous);
+  group_.messenger.waits().enter(series_.owes_call() ? Stage::kBetweenBuckets : Stage::kRendezvous);
 }
 
 /// Returns the completion check, which a check of the results among the ranks includes.

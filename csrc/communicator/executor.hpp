@@ -16,6 +16,7 @@
 #include <string_view>
 
 #include "csrc/communicator/call_agreement.hpp"
+#include "csrc/communicator/call_series.hpp"
 #include "csrc/communicator/failure.hpp"
 #include "csrc/communicator/fusing.hpp"
 #include "csrc/communicator/group.hpp"
@@ -118,6 +119,8 @@ class Executor {
  private:
   bool agree(const Task& task, collective::MessageKind message, std::uint64_t previous);
   bool agree_without_header(const Task& task);
+  bool continue_series(const Task& task);
+  void run_agreed_call(const Task& task);
   void add_agreed_bucket(const Task& task);
   void note_output(const Task& task);
   void add_zeros_for_missing_buckets(Request& request);
@@ -134,6 +137,7 @@ class Executor {
   collective::Tools tools_for(Request& request);
   Report report_of(const Request& request);
 
+  CallSeries series_{group_};
   Fusing fusing_;
   ReductionFactory reductions_;
   const std::shared_ptr<const InFlight> lifetime_;  // It fails with the communicator, for poll().

@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/communicator/request.hpp"
 
+#include <algorithm>
 #include <bit>
 #include <cmath>
 
+#include "csrc/communicator/arguments.hpp"
 #include "csrc/communicator/mixed_weights.hpp"
 #include "csrc/integrity/sha256.hpp"
 #include "csrc/path/combinations.hpp"
@@ -45,14 +47,31 @@ collective::Call complete_call(collective::Call call, const Ballot& ballot, cons
   return call;
 }
 
+/// Whether a single call may be part of a CallSeries, which its layout then describes. A rank that
+/// departs reduces zeros, so the call must change no history or budget, and must need no address.
+bool fits_series(const Task& task, const Path& path) {
+  const Request& request = *task.request;
+  const bool scatters = request.call.operation == Operation::kReduceScatter;
+  const auto involves_all = [&](const BucketShape& shape) {
+    return shape.d > 0 && (!scatters || shape.d % path.voters == 0);
+  };
+  return task.finishes && (scatters || path.parts > 1) && !path.is_checked() &&
+         !request.call.has_history && !plan(request.call.rule, path.voters).separable &&
+         request.ballot.layout.size() > 1 &&
+         find_layout_error(request.ballot.layout, 0, task.bucket).empty() &&
+         std::ranges::all_of(request.ballot.layout, involves_all);
+}
+
 /// Returns Header::layout. A plan needs no header, and a previous output needs one for its digest.
-std::uint64_t hash_of_layout(const Request& request, const Path& path) {
+std::uint64_t hash_of_layout(const Task& task, const Path& path) {
+  const Request& request = *task.request;
   if (request.ballot.layout.empty() || path.uses_plans ||
-      row_of(request.call.rule.kind).needs_previous) {
+      row_of(request.call.rule.kind).needs_previous || (task.last() && !fits_series(task, path))) {
     return 0;
   }
   // No later header compares the paths that the ranks' tables choose.
   std::vector<std::int64_t> numbers(path.fused_table.begin(), path.fused_table.end());
+  if (task.last()) numbers.push_back(-1);  // A series must not match the buckets of an exchange.
   for (const auto& [d, dtype] : request.ballot.layout) {
     numbers.insert(numbers.end(), {d, static_cast<std::int64_t>(dtype)});
   }
@@ -88,7 +107,7 @@ Declaration declare(const Task& task, MessageKind message, const Path& path) {
                    .has_history = request.ballot.history != nullptr});
       check_ballot(request.ballot, request.call.rule, path.voters);
       collective::write_ballot(request.ballot, header);
-      if (!task.last()) header.layout = hash_of_layout(request, path);
+      header.layout = hash_of_layout(task, path);
     }
   } catch (const InvalidArgument& error) {
     mine.refusal = std::current_exception();

@@ -73,10 +73,10 @@ struct Ballot {
   /// reduction from being fused. With `Algorithm::kSketched` it trusts the ranks' own sketches.
   std::shared_ptr<HistoryFilter> history = nullptr;
   /// The buckets that an Exchange will get, in order, if they are known. Other buckets are then a
-  /// usage error. If all ranks announce the same, and the rule decides over all of them, the
-  /// ranks agree on them and verify them together instead of one by one. On the host and with
-  /// `integrity`, only `Algorithm::kSharded` does so. No result depends on it, and single calls
-  /// ignore it.
+  /// usage error. If all ranks announce the same, they may agree on them and verify them together.
+  /// For a reduce_scatter on a device, or a single call with `parts`, it predicts this call and the
+  /// next ones, which then share the first one's header and votes (docs/internals/collectives.md).
+  /// Other single calls ignore it, and results do not depend on it otherwise.
   std::vector<BucketShape> layout = {};
   /// If true, a reduce_scatter may overwrite all of its input. With `Algorithm::kSketched` on a
   /// device, that saves a copy of it. No result depends on it, and it may differ between ranks.

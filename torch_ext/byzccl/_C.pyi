@@ -177,6 +177,7 @@ class Ballot:
         widens: bool = False,
         history: HistoryFilter | None = None,
     ) -> None: ...
+    def set_layout(self, shapes: Sequence[tuple[int, dtype]]) -> None: ...
     discards_input: bool
     checks_result: bool
     discards_non_finite: bool

@@ -180,8 +180,15 @@ def test_the_model_has_the_defaults_of_robustify() -> None:
 @pytest.mark.parametrize("rule", steps.RULES.values())
 def test_a_rule_without_options_costs_little_more_than_with_plans(rule, algorithm, fused) -> None:
     cost = partial(steps.with_rule, CLUSTERS[0], rule=rule, algorithm=algorithm, fused=fused)
-    for n, step in product((8, 16, 64), (steps.DDP, steps.FSDP2)):
+    for n, step in product((8, 16, 64), (steps.DDP, steps.FSDP2, replace(steps.FSDP2, bytes=1e8))):
         assert cost(n, step).seconds <= 1.2 * cost(n, step, planned=True).seconds, (n, step)
+
+
+@pytest.mark.parametrize("step", [steps.DDP, steps.FSDP2])
+def test_slow_hosts_delay_a_step_by_the_agreements_that_were_counted(step: steps.Step) -> None:
+    cluster = replace(CLUSTERS[0], message=1000)
+    took = steps.with_rule(cluster, 8, step, rule="krum").seconds
+    assert took / (2 * steps.round_among(cluster, 8)) == pytest.approx(steps.AGREEMENTS, rel=1e-4)
 
 
 def test_the_prices_give_what_nccl_allocated_for_release_0_6_0() -> None:

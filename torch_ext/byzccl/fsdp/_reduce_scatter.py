@@ -75,7 +75,7 @@ class RobustReduceScatter(ReduceScatter):
         # After record_stream() each layer that the host is ahead would take a new one.
         return self._selections.start(
             self._name, self._communicator, whole, _factor(op, self._selections.n), shard,
-            index=self._index, records_stream=False, discards_input=True,
+            index=self._index, records_stream=False, discards_input=True, in_series=True,
         )  # fmt: skip
 
 
@@ -178,7 +178,7 @@ class SplitReduceScatter(GroupReduceScatter):
         packing = self._split.packings[self._group]
         packed = packing.pack(whole, self._selections.n)
         # Vectors in parts have only an all-reduce, of whose result this rank keeps its shard.
-        wait = self._selections.start(self._name, self._communicator, packed)
+        wait = self._selections.start(self._name, self._communicator, packed, in_series=True)
 
         def wait_and_unpack() -> None:
             if wait():

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -17,6 +18,7 @@ from byzccl._watch.rank_watch import Watch
 from byzccl.communicator import Communicator
 from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.fsdp._passes import Passes
+from byzccl.fsdp._series import Series
 from byzccl.fsdp._watch import WatchedSelections
 from byzccl.options import CommunicatorOptions, StepOptions
 from byzccl.pending import Pending
@@ -57,6 +59,7 @@ class Selections:
         """The step's budget for each communicator."""
         self.histories: dict[str, _C.HistoryFilter] = {}
         """The history filter of each selection that has one, by name."""
+        self._series: defaultdict[int, Series] = defaultdict(Series)
         self._voter = voter
         self.passes = Passes()
         self._tamper = injection.current().tamper
@@ -127,6 +130,8 @@ class Selections:
         self.of_step.clear()
         for budget in self.budgets:
             budget.begin_step()
+        for series in self._series.values():
+            series.begin_step()
 
     @property
     def waits_for_hosts(self) -> bool:
@@ -154,12 +159,14 @@ class Selections:
         index: int = 0,
         records_stream: bool = True,
         discards_input: bool = False,
+        in_series: bool = False,
     ) -> Wait:
         """Starts an all-reduce of `gradient`, or a reduce-scatter into `shard`, which may be in it.
 
         The result is `factor` times the aggregate, or NaN if the reduction fails. `index` is that
         of the communicator among the model's. `records_stream` is as in Pending._wait(). With
-        `discards_input`, a reduce-scatter may overwrite all of `gradient`.
+        `discards_input`, a reduce-scatter may overwrite all of `gradient`. The calls with
+        `in_series` share the agreements of their step on GPUs, if they repeat the step before.
         """
         result = gradient if shard is None else shard
         is_overwritten = result.untyped_storage() is gradient.untyped_storage()
@@ -167,6 +174,9 @@ class Selections:
         copy = gradient.clone() if needs_copy else gradient
 
         def reduce(rule: str, ballot: _C.Ballot) -> Pending:
+            may_share = in_series and not self._options.planned and gradient.is_cuda
+            if may_share and self.watched.measuring() is None:
+                ballot.set_layout(self._series[index].add(gradient))
             if shard is None:
                 return communicator._all_reduce(gradient, rule, None, ballot)
             ballot.discards_input = discards_input and self.watched.measuring() is None

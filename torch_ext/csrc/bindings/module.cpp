@@ -237,6 +237,13 @@ void bind_communicator(py::module_& m) {
            py::arg("finds_zeros") = false, py::arg("ignored") = std::vector<int>(),
            py::arg("lowers_f") = false, py::arg("budget") = py::none(), py::arg("widens") = false,
            py::arg("history") = py::none())
+      .def(
+          "set_layout",
+          [](Ballot& ballot, const std::vector<std::pair<std::int64_t, at::ScalarType>>& shapes) {
+            ballot.layout.clear();
+            for (const auto& [d, type] : shapes) ballot.layout.push_back({d, dtype_of(type)});
+          },
+          py::arg("shapes"))
       .def_readwrite("checks_result", &Ballot::checks_result)
       .def_readwrite("discards_non_finite", &Ballot::discards_non_finite)
       .def_readwrite("ceiling", &Ballot::ceiling)
