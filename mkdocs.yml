@@ -98,6 +98,7 @@ nav:
       - internals/numerics.md
       - internals/collectives.md
       - internals/result_check.md
+      - internals/subgroups.md
       - internals/integrity_protocol.md
       - internals/failure_protocol.md
       - internals/store.md

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: MIT
-// Each kernel is one block, with a thread for each vector.
+// Each kernel is one block, or one for each subgroup, with a thread for each vector.
 
 #include "kernels/votes.hpp"
 
 #include <algorithm>
 #include <byzccl/rules/scaling.hpp>
+#include <byzccl/rules/subgroup_share.hpp>
 #include <cfloat>
 
 #include "kernels/device/block_team.cuh"
@@ -28,19 +29,22 @@ struct VoterList {
 struct VoteShared {
   Participants list;  // must be first: list_participants() expects offset 0
   double median;
+  double counted[kMaxVectors];  // those of a subgroup
 };
 
-__global__ void __launch_bounds__(kMaxVectors)
-    count_votes_kernel(const double* weights, const __grid_constant__ VoterList voters, int members,
-                       double weight_cap, double* counted) {
+/// Implements count_votes() for the voters voter_at(0) to voter_at(count - 1). It leaves their list
+/// and their median in VoteShared. The whole block must call it.
+template <class VoterAt>
+__device__ void count_in_block(const double* weights, int count, VoterAt voter_at, int members,
+                               double weight_cap, double* counted) {
   const BlockTeam team;
   double& median = shared_memory<VoteShared>().median;
-  team.for_each(voters.count, [&](int i) {
+  team.for_each(count, [&](int i) {
     double sum = 0;
-    for (int k = 0; k < members; ++k) sum += weights[voters.voter[i] * members + k];
+    for (int k = 0; k < members; ++k) sum += weights[voter_at(i) * members + k];
     counted[i] = sum > 0 && sum <= DBL_MAX ? sum : 0;
   });
-  const Participants& list = list_participants(counted, voters.count);
+  const Participants& list = list_participants(counted, count);
   team.for_each(list.count, [&](int k) {
     if (rules::longer_rows(list.weight, list.count, k) == list.count / 2) median = list.weight[k];
   });
@@ -50,6 +54,33 @@ __global__ void __launch_bounds__(kMaxVectors)
                               : weight > weight_cap ? weight_cap
                                                     : weight;
   });
+}
+
+__global__ void __launch_bounds__(kMaxVectors)
+    count_votes_kernel(const double* weights, const __grid_constant__ VoterList voters, int members,
+                       double weight_cap, double* counted) {
+  count_in_block(
+      weights, voters.count, [&](int i) { return voters.voter[i]; }, members, weight_cap, counted);
+}
+
+__global__ void __launch_bounds__(kMaxVectors)
+    count_subgroup_votes_kernel(SubgroupVotes votes, double* counted, double* totals) {
+  auto& shared = shared_memory<VoteShared>();
+  const int subgroup = static_cast<int>(blockIdx.x);
+  const int count = (votes.voters - subgroup + votes.subgroups - 1) / votes.subgroups;
+  if (subgroup != votes.own) counted = shared.counted;
+  count_in_block(
+      votes.weights, count, [&](int i) { return subgroup + i * votes.subgroups; }, votes.members,
+      votes.weight_cap, counted);
+  if (threadIdx.x != 0) return;
+  double sum = 0;
+  for (int i = 0; i < count; ++i) sum += counted[i];
+  totals[subgroup] = sum > 0 ? sum * shared.median : 0;
+}
+
+__global__ void __launch_bounds__(32)
+    scale_share_kernel(const double* totals, int subgroups, int own, rules::Share* share) {
+  if (threadIdx.x == 0) rules::scale_share(totals, subgroups, own, *share);
 }
 
 /// With the norm 0, a vector that does not participate is never among the longest.
@@ -100,6 +131,22 @@ void count_votes(const double* weights, std::span<const int> voters, int members
   std::copy(voters.begin(), voters.end(), list.voter);
   launch("count_votes", count_votes_kernel, block_for(list.count), stream, weights, list, members,
          weight_cap, counted);
+}
+
+void count_subgroup_votes(const SubgroupVotes& votes, double* counted, double* totals,
+                          cudaStream_t stream) {
+  const int most = (votes.voters + votes.subgroups - 1) / votes.subgroups;
+  BYZCCL_CHECK(votes.subgroups <= votes.voters && most <= kMaxVectors, "a subgroup must have 1 to ",
+               kMaxVectors, " votes");
+  LaunchShape shape = block_for(most);
+  shape.blocks = votes.subgroups;
+  launch("count_subgroup_votes", count_subgroup_votes_kernel, shape, stream, votes, counted,
+         totals);
+}
+
+void scale_share(const double* totals, int subgroups, int own, rules::Share* share,
+                 cudaStream_t stream) {
+  launch("scale_share", scale_share_kernel, {.threads = 32}, stream, totals, subgroups, own, share);
 }
 
 void scale_voters(const CountedVotes& votes, const Plan& plan, double* norms,

@@ -9,6 +9,7 @@
 
 #include <byzccl/rule.hpp>
 #include <byzccl/rules/decision.hpp>
+#include <byzccl/rules/share.hpp>
 #include <cstddef>
 #include <span>
 
@@ -30,6 +31,25 @@ void cast_vote(double weight, int rank, int ranks, double* weights, cudaStream_t
 /// from v * members on, and participates if that is positive and finite.
 void count_votes(const double* weights, std::span<const int> voters, int members, double weight_cap,
                  double* counted, cudaStream_t stream);
+
+/// The weights [voters, members] of a job in which voter v belongs to subgroup v % subgroups.
+struct SubgroupVotes {
+  const double* weights = nullptr;
+  int voters = 0;
+  int members = 1;
+  int subgroups = 1;
+  int own = 0;
+  double weight_cap = 1;
+};
+
+/// Like count_votes(), in every subgroup. It writes `counted` for the subgroup `own`, and
+/// totals [subgroups] as rules::scale_share() takes them.
+void count_subgroup_votes(const SubgroupVotes& votes, double* counted, double* totals,
+                          cudaStream_t stream);
+
+/// As rules::scale_share().
+void scale_share(const double* totals, int subgroups, int own, rules::Share* share,
+                 cudaStream_t stream);
 
 /// As scale() in launch.hpp.
 void scale_voters(const CountedVotes& votes, const Plan& plan, double* norms,

@@ -70,15 +70,22 @@ void read_norms_of_ranks(const PendingReport& pending, Device& device, Report& r
 }
 
 /// The ranks whose digest differs from that of most ranks with the same part.
-std::vector<int> ranks_outside_majority(const rules::ResultCheck& check) {
+std::vector<int> ranks_outside_majority(const rules::ResultCheck& check,
+                                        const PendingReport::Digests& left) {
+  std::vector<double> digests(check.ranks);
+  if (left.memory) {
+    left.device->reader().read(digests.data(), left.memory.get(), digests.size() * sizeof(double));
+  } else {
+    std::copy_n(check.digests(), check.ranks, digests.begin());
+  }
   std::vector<int> ranks;
   for (int part = 0; part < check.parts; ++part) {
     std::map<double, int> counts;
-    for (int rank = part; rank < check.ranks; rank += check.parts) ++counts[check.digests()[rank]];
+    for (int rank = part; rank < check.ranks; rank += check.parts) ++counts[digests[rank]];
     for (const auto& [digest, count] : counts) {
       if (2 * count * check.parts <= check.ranks) continue;
       for (int rank = part; rank < check.ranks; rank += check.parts) {
-        if (check.digests()[rank] != digest) ranks.push_back(rank);
+        if (digests[rank] != digest) ranks.push_back(rank);
       }
     }
   }
@@ -101,7 +108,8 @@ void remove_statistics(Report& report) {
 }
 
 /// Fills in Report::check from a verdict in host memory.
-void describe_verdict(const rules::ResultCheck& check, Report& report) {
+void describe_verdict(const rules::ResultCheck& check, const PendingReport::Digests& digests,
+                      Report& report) {
   using enum ResultFinding;
   CheckedResult& found = report.check;
   // The verdict is arbitrary if it was read during the first replay of a CUDA graph.
@@ -109,7 +117,8 @@ void describe_verdict(const rules::ResultCheck& check, Report& report) {
   if (check.ranks == 1 && found.finding == kIdentical) found.finding = kNotChecked;
   if (found.finding == kNotChecked) return;
   found.discarded = check.verdict->discards != 0;
-  if (found.finding == kResultsDiffer) found.differing_ranks = ranks_outside_majority(check);
+  if (found.finding == kResultsDiffer)
+    found.differing_ranks = ranks_outside_majority(check, digests);
   if (found.finding == kDecisionsDiffer) remove_statistics(report);
   if (check.sums == 0) return;
   const auto severity = [](const rules::SumVerdict& sum) {
@@ -121,6 +130,13 @@ void describe_verdict(const rules::ResultCheck& check, Report& report) {
   found.terms = worst.terms;
 }
 
+/// Whether only other subgroups have participants, so that this one's decision means nothing.
+bool is_idle_subgroup(const SubgroupWeights& subgroups) {
+  if (!subgroups.totals) return false;
+  const std::span<const double> totals(subgroups.data(), subgroups.count);
+  return totals[subgroups.own] == 0 && std::ranges::max(totals) > 0;
+}
+
 std::size_t nan_counts_of(const PendingReport& pending) {
   return pending.nan_counts > 0 ? pending.nan_counts
                                 : static_cast<std::size_t>(pending.selection.votes.ranks);
@@ -129,7 +145,10 @@ std::size_t nan_counts_of(const PendingReport& pending) {
 /// Visits the memory that PendingReport::read() reads.
 void for_each_block(PendingReport& pending, const BlockVisitor& visit) {
   visit(pending.step, sizeof(std::int64_t));
-  visit(pending.verdict, pending.check.verdict_bytes());
+  const std::size_t left = pending.digests.memory ? sizeof(double) * pending.check.ranks : 0;
+  visit(pending.verdict, pending.check.verdict_bytes() - left);
+  SubgroupWeights& subgroups = pending.selection.votes.subgroups;
+  visit(subgroups.totals, sizeof(double) * subgroups.count);
   pending.selection.for_each_block(visit);
   for (PendingReport::OfAdd& add : pending.adds) add.selection.for_each_block(visit);
   visit(pending.nan_columns, sizeof(std::int64_t) * nan_counts_of(pending));
@@ -208,10 +227,14 @@ void PendingReport::read(Device& device, Report& report) const {
   } catch (const ProtocolError&) {
     report.nan_columns = -1;
   }
+  if (is_idle_subgroup(selection.votes.subgroups)) {
+    remove_statistics(report);
+    report.participating.clear();
+  }
   if (!verdict) return;
   rules::ResultCheck on_host = check;
   on_host.verdict = static_cast<rules::ResultVerdict*>(verdict.get());
-  describe_verdict(on_host, report);
+  describe_verdict(on_host, digests, report);
 }
 
 std::int64_t PendingReport::count_nan_columns(Device& device) const {
@@ -248,6 +271,7 @@ std::vector<double> PendingReport::read_own_weights(Device& device) const {
 }
 
 void PendingReport::log_replays(PlannedDevice& device) {
+  digests = {};  // The next replay overwrites them, so they must be logged too.
   replays = device.log_replays(Record({this, 1}).pieces());
 }
 

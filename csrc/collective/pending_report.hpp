@@ -61,6 +61,13 @@ struct PendingReport {
   std::shared_ptr<void> share_in_voter = nullptr;
   rules::ResultCheck check = {};            ///< Only its sizes are valid after the exchange.
   std::shared_ptr<void> verdict = nullptr;  ///< rules::ResultCheck::verdict; null without a check
+  struct Digests {
+    std::shared_ptr<void> memory;
+    Device* device;
+  };
+  /// The verdict's digests grow with the ranks. If this is set, they stay on that device, and are
+  /// read only if they differ.
+  Digests digests = {};
 
   /// Waits for the device and fills in `report` from the decision. An impossible NaN count does not
   /// throw here, because ranks read reports independently and one would fail alone.

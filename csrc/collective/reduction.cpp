@@ -99,7 +99,7 @@ void Reduction::gather(Subgroup& group, Checks& checks, const ContentTag& tag, v
 }
 
 void Reduction::share_summaries(std::span<const rules::SketchedView> own, void* table, int index) {
-  Subgroup& group = tools_.vectors;
+  Subgroup& group = tools_.compared;
   const DType dtype = summary_dtype(own.front().dtype);
   const std::size_t row_bytes = own.size() * summary_bytes(dtype);
   auto* next = static_cast<std::byte*>(table) + group.rank() * row_bytes;

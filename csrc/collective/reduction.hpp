@@ -34,7 +34,10 @@ struct Tools {
   Subgroup& vectors;    ///< the ranks that hold the same columns, each of its own vector
   Subgroup& parts;      ///< the ranks that hold the parts of one vector; usually only this rank
   Subgroup& everybody;  ///< all ranks of the communicator
+  Subgroup& compared;   ///< `vectors`, or with Path::subgroups those of this rank's subgroup
+  Subgroup& row;        ///< It begins with one rank of each subgroup, in their order.
   const std::vector<Header>& headers;  ///< the latest header of each rank, or of each voter
+  const std::vector<Header>& seeding;  ///< as CallAgreement::seeding_headers()
   const std::vector<Header>& headers_of_parts;  ///< the same, or those of this rank's voter
   Echoes& echoes;
   Device& device;

@@ -7,6 +7,11 @@
 
 namespace byzccl::collective {
 
+void Subgroup::use_ring(std::vector<int> order) {
+  place_ = static_cast<int>(std::ranges::find(order, rank_) - order.begin());
+  ring_ = std::make_shared<const std::vector<int>>(std::move(order));
+}
+
 std::vector<Subgroup::Peers> Subgroup::peers() const {
   std::vector<Peers> all(size_ - 1);
   for (int offset = 1; offset < size_; ++offset) all[offset - 1] = {peer(offset), peer(-offset)};

@@ -73,8 +73,13 @@ class Subgroup {
     return {messenger_, rank_of(first), stride_ * stride, size};
   }
 
-  /// The peer at `offset` from this rank.
-  int peer(int offset) const { return (rank_ + offset + size_) % size_; }
+  /// The peer at `offset` from this rank in a ring of all ranks.
+  int peer(int offset) const {
+    const int place = (place_ + offset + size_) % size_;
+    return ring_ ? (*ring_)[place] : place;
+  }
+  /// Gives that ring another order than the ascending one.
+  void use_ring(std::vector<int> order);
   struct Peers {
     int to;
     int from;
@@ -153,6 +158,8 @@ class Subgroup {
   const int stride_;
   const int size_;
   const int rank_;
+  int place_ = rank_;  // in the ring
+  std::shared_ptr<const std::vector<int>> ring_;
   std::shared_ptr<Collectives> split_;
 };
 

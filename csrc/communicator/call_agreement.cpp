@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "csrc/collective/agreement/device_voting.hpp"
+#include "csrc/communicator/subgroup_headers.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 
 namespace byzccl {
@@ -41,9 +42,11 @@ Header as_planned(const Request& request, Header own) {
 CallAgreement::CallAgreement(Group& group, std::function<void(const Request&)> drain)
     : group_(group),
       drain_(std::move(drain)),
-      across_(group.path.has_voters() ? group.vectors : group.everybody, *group.device,
-              group.path.parts),
+      across_(group.path.has_voters() || group.path.has_subgroups() ? group.compared()
+                                                                    : group.everybody,
+              *group.device, group.path.parts),
       inside_(group.parts, *group.device),
+      between_(group.row, *group.device),
       voter_claims_(group.parts),
       plan_check_(group.everybody, *group.device),
       step_(group.path.first_step),
@@ -115,10 +118,11 @@ void CallAgreement::conclude(const Task& task, const Header& own, const Outcome&
 }
 
 std::vector<int> CallAgreement::declared_zeros() const {
-  const int parts = group_.path.parts;
+  const int voters = group_.compared().size();
+  const auto parts = std::ssize(headers()) / voters;
   std::vector<int> zeros;
   auto part = headers().begin();
-  for (int vector = 0; vector < group_.path.voters; ++vector, part += parts) {
+  for (int vector = 0; vector < voters; ++vector, part += parts) {
     const auto says_zero = [](const Header& header) { return header.zero != 0; };
     if (std::all_of(part, part + parts, says_zero)) zeros.push_back(vector);
   }
@@ -150,6 +154,7 @@ void CallAgreement::post_header(const Task& task, const Declaration& mine) {
 }
 
 collective::Agreement CallAgreement::exchange_headers(const Task& task, const Declaration& mine) {
+  if (group_.path.has_subgroups()) return exchange_headers_of_subgroups(mine, *task.request);
   if (group_.path.has_voters()) return exchange_headers_of_voters(mine);
   if (!std::exchange(sent_ahead_, std::nullopt)) post_header(task, mine);
   collective::Agreement agreement = across_.agree(mine.refusal);
@@ -174,6 +179,32 @@ collective::Agreement CallAgreement::exchange_headers_of_voters(Declaration mine
   if (group_.path.is_checked() && !inside.error) voter_claims_.compare(headers());
   // A header carries only the beginning of the error text.
   if (inner_mismatch) agreement.error = inner_mismatch;
+  return agreement;
+}
+
+/// As with voters, each stage passes on a refusal if its ranks disagree, and so all ranks learn of
+/// it.
+collective::Agreement CallAgreement::exchange_headers_of_subgroups(Declaration mine,
+                                                                   const Request& request) {
+  std::exception_ptr first_error;  // A header carries only the beginning of its text.
+  const auto exchange = [&](collective::HeaderExchange& stage) {
+    stage.post(mine.header);
+    collective::Agreement agreement = stage.agree(mine.refusal);
+    if (!first_error) first_error = agreement.error;
+    return agreement;
+  };
+  if (group_.parts.size() > 1) {
+    const auto declare_for = group_.path.has_voters() ? declare_for_voter : declare_for_parts;
+    const collective::Agreement inside = exchange(inside_);
+    mine = declare_for(mine, member_headers(), inside);
+  }
+  const collective::Agreement across = exchange(across_);
+  mine = declare_for_subgroup(mine, headers(), across, !request.reduction);
+  collective::Agreement agreement = exchange(between_);
+  agreement.error = first_error;
+  if (agreement.error || request.reduction) return agreement;
+  with_nonces_ = {subgroup_headers().front()};
+  agreement.error = find_vote_error(subgroup_headers());
   return agreement;
 }
 

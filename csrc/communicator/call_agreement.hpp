@@ -61,6 +61,12 @@ class CallAgreement {
   const std::vector<collective::Header>& headers() const { return across_.headers(); }
   /// The latest header of each rank in this rank's voter.
   const std::vector<collective::Header>& member_headers() const { return inside_.headers(); }
+  /// It begins with the header of each subgroup in the latest exchange of headers.
+  const std::vector<collective::Header>& subgroup_headers() const { return between_.headers(); }
+  /// Their nonces seed the sketches. They are the same on all ranks that add up the same columns.
+  const std::vector<collective::Header>& seeding_headers() const {
+    return group_.path.has_subgroups() ? with_nonces_ : headers();
+  }
   /// Returns the vectors whose parts are all zero according to the latest headers.
   std::vector<int> declared_zeros() const;
   collective::Echoes& echoes() { return across_.echoes(); }
@@ -72,6 +78,7 @@ class CallAgreement {
   bool sends_summary(const Task& task, const collective::Header& own) const;
   collective::Agreement exchange_headers(const Task& task, const Declaration& mine);
   collective::Agreement exchange_headers_of_voters(Declaration mine);
+  collective::Agreement exchange_headers_of_subgroups(Declaration mine, const Request& request);
   const CallPlan* check_plan(const Task& task, const CallPlan* plan);
   collective::Agreement recall(const CallPlan& plan, Request& request);
   void keep_plan(const Task& task, const collective::Header& own, bool last);
@@ -79,12 +86,14 @@ class CallAgreement {
   Group& group_;
   const std::function<void(const Request&)> drain_;
   // Headers go to all ranks. With `ranks_per_voter` they go to the ranks of this voter, and then
-  // from each of these to its counterpart in the other voters.
+  // from each of these to its counterpart in the other voters. With subgroups, those are the
+  // voters of this subgroup, and the subgroup's header then goes to one rank of each other one.
   collective::HeaderExchange across_;
   collective::HeaderExchange inside_;
+  collective::HeaderExchange between_;
   std::optional<Declaration> sent_ahead_;
   // The headers of the latest `sketched` call. Their nonces seed a summary that is sent before the
-  // headers of its own bucket have arrived.
+  // headers of its own bucket have arrived. With subgroups, it has only the first one's header.
   std::vector<collective::Header> with_nonces_;
   collective::VoterClaims voter_claims_;
   CallPlans plans_;

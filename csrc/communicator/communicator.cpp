@@ -331,12 +331,21 @@ class Communicator::Impl {
       : executor(make_executor(std::move(transport), options)) {}
 
   std::shared_ptr<Exchange::State> begin(const Rule& rule, Operation operation, int root,
-                                         const Ballot& ballot = {}) const {
+                                         Ballot ballot = {}) const {
     check(executor->path(), {.operation = operation, .root = root});
     Algorithm algorithm = executor->path().algorithm;
     if (ballot.exact && algorithm == Algorithm::kSketched) algorithm = Algorithm::kSharded;
-    return std::make_shared<Exchange::State>(
-        executor, Call{rule, to_text(rule), operation, root, algorithm, ballot.enforce}, ballot);
+    if (executor->path().has_subgroups()) abstain_if_ignored(ballot);
+    Call call{rule, to_text(rule), operation, root, algorithm, ballot.enforce};
+    return std::make_shared<Exchange::State>(executor, std::move(call), std::move(ballot));
+  }
+
+  /// A header cannot list so many voters. An invalid number stays, so that the call is refused.
+  void abstain_if_ignored(Ballot& ballot) const {
+    const Path& path = executor->path();
+    const int own = executor->transport().rank() / path.ranks_per_vector();
+    if (std::ranges::count(ballot.ignored, own) > 0) ballot.vote.participates = false;
+    std::erase_if(ballot.ignored, [&](int voter) { return voter >= 0 && voter < path.voters; });
   }
 
   const std::shared_ptr<Executor> executor;

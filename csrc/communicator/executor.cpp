@@ -259,6 +259,7 @@ bool Executor::agree(const Task& task, MessageKind message, std::uint64_t previo
   if (device().enqueues()) {
     group_.parts.split();
     if (path().splits_transport) group_.vectors.split();
+    if (path().has_subgroups()) group_.column.split();
   }
   if (agreement_.must_start_plans()) {
     agreement_.start_plans(task, path().may_fuse && fusing_.self_test(tools_for(request)).empty());
@@ -414,7 +415,10 @@ collective::Tools Executor::tools_for(Request& request) {
       .vectors = group_.vectors,
       .parts = group_.parts,
       .everybody = group_.everybody,
+      .compared = group_.compared(),
+      .row = group_.row,
       .headers = agreement_.headers(),
+      .seeding = agreement_.seeding_headers(),
       .headers_of_parts = path().has_voters() ? agreement_.member_headers() : agreement_.headers(),
       .echoes = agreement_.echoes(),
       .device = device(),
@@ -440,7 +444,9 @@ Report Executor::report_of(const Request& request) {
   report.planned = request.planned;
   report.step = request.step;
   report.bytes_sent = group_.traffic.sent - request.bytes_sent_before;
-  report.waits = group_.messenger.waits().seconds();
+  const int members = path().ranks_per_vector();
+  report.waits = group_.messenger.waits().seconds(group_.own_subgroup() * members, members,
+                                                  path().subgroups * members);
   request.phases.describe(report);
   return report;
 }

@@ -47,7 +47,11 @@ std::unique_ptr<collective::Reduction> ReductionFactory::make(const collective::
   Request& request = *task.request;
   const std::vector<int> ignored = collective::ignored_by(agreement_.headers().front());
   Votes votes = count_votes_of(request, ignored);
-  Plan plan = byzccl::plan(request.call.rule, votes, static_cast<int>(ignored.size()));
+  // A subgroup without participants only passes the sum on. Its mean of any vector gets no weight.
+  const bool is_idle = group_.path.has_subgroups() && votes.voters.empty();
+  if (is_idle) votes.voters = {0};
+  Plan plan =
+      byzccl::plan(is_idle ? Rule() : request.call.rule, votes, static_cast<int>(ignored.size()));
   plan.step = request.step;
   plan.device_step = tools.device_step;
   prepare_budget(task, plan, whole);
@@ -65,13 +69,17 @@ Votes ReductionFactory::count_votes_of(Request& request, const std::vector<int>&
   Votes votes = count_declared_votes(ignored);
   votes.lowers_f = request.ballot.lowers_f;
   const Rule& rule = request.call.rule;
+  if (!voting_ && group_.path.has_subgroups()) votes.subgroups = declared_subgroup_weights();
   if (!voting_ || !(request.always_votes || collective::can_vote_on_device(headers))) return votes;
   // Only a first call has this step's headers, and it reports too few voters as other calls do.
-  if (!request.planned) byzccl::plan(rule, votes, static_cast<int>(ignored.size()));
+  if (!request.planned && !group_.path.has_subgroups()) {
+    byzccl::plan(rule, votes, static_cast<int>(ignored.size()));
+  }
   request.votes_on_device = true;
   // The cap limits the weights that ranks claim, and not the number of ranks in a voter.
   Ballot ballot = request.ballot;
   const bool is_weighted =
+      (group_.path.has_subgroups() && ballot.vote.weight) ||
       std::ranges::any_of(headers, [](const auto& header) { return header.weighs != 0; });
   if (!is_weighted) ballot.weight_cap = group_.path.ranks_per_voter;
   return voting_->exchange(rule, ballot, agreement_.plan_check().weights(), is_weighted);
@@ -99,6 +107,16 @@ Votes ReductionFactory::count_declared_votes(const std::vector<int>& ignored) {
   } catch (const InvalidArgument& error) {
     throw InvalidArgument(concat(who, ": ", error.what()));
   }
+}
+
+SubgroupWeights ReductionFactory::declared_subgroup_weights() const {
+  const int count = group_.path.subgroups;
+  SubgroupWeights weights{group_.device->allocate(sizeof(double) * count), count,
+                          group_.own_subgroup()};
+  for (int i = 0; i < count; ++i) {
+    weights.data()[i] = std::bit_cast<double>(agreement_.subgroup_headers()[i].weight);
+  }
+  return weights;
 }
 
 /// Each text is logged once, and ranks that take turns cannot flood the log.

@@ -24,7 +24,7 @@ bool devices_always_vote(const Path& path, const collective::Call& call, const B
     return false;
   }
   try {
-    return takes_weights(plan(call.rule, path.voters));
+    return takes_weights(plan(call.rule, path.voters_of_rule()));
   } catch (const InvalidArgument&) {  // The header reports that to all ranks.
     return false;
   }
@@ -56,7 +56,7 @@ bool fits_series(const Task& task, const Path& path) {
     return shape.d > 0 && (!scatters || shape.d % path.voters == 0);
   };
   return task.finishes && (scatters || path.parts > 1) && !path.is_checked() &&
-         !request.call.has_history && !plan(request.call.rule, path.voters).separable &&
+         !request.call.has_history && !plan(request.call.rule, path.voters_of_rule()).separable &&
          request.ballot.layout.size() > 1 &&
          find_layout_error(request.ballot.layout, 0, task.bucket).empty() &&
          std::ranges::all_of(request.ballot.layout, involves_all);
@@ -104,8 +104,9 @@ Declaration declare(const Task& task, MessageKind message, const Path& path) {
     if (!request.reduction) {
       check(path, {.rule = &request.call.rule,
                    .algorithm = request.call.algorithm,
-                   .has_history = request.ballot.history != nullptr});
-      check_ballot(request.ballot, request.call.rule, path.voters);
+                   .has_history = request.ballot.history != nullptr,
+                   .keeps_f = !request.ballot.lowers_f});
+      check_ballot(request.ballot, request.call.rule, path.voters_of_rule());
       collective::write_ballot(request.ballot, header);
       header.layout = hash_of_layout(task, path);
     }
@@ -136,13 +137,25 @@ Declaration declare(const Task& task, MessageKind message, const Path& path) {
   return mine;
 }
 
-Declaration declare_for_voter(Declaration mine, const std::vector<collective::Header>& members,
-                              const collective::Agreement& inside) {
+Declaration declare_for_all(Declaration mine, const collective::Agreement& inside,
+                            const std::function<void(collective::Header&)>& complete) {
   collective::Header& header = mine.header;
   header.step = inside.next_step - 1;
   header.last = inside.last ? 1 : 0;
   try {
     if (inside.error) std::rethrow_exception(inside.error);
+    complete(header);
+  } catch (const Error& error) {
+    mine.refusal = std::current_exception();
+    header.refused = 1;
+    collective::write_text(header.reason, error.what());
+  }
+  return mine;
+}
+
+Declaration declare_for_voter(Declaration mine, const std::vector<collective::Header>& members,
+                              const collective::Agreement& inside) {
+  return declare_for_all(std::move(mine), inside, [&](collective::Header& header) {
     header.layout = collective::common_layout(members);
     const std::vector<Vote> votes = votes_of_members(members);
     const Votes counted = count_votes(votes, kWeightCap);  // It throws if only some have a weight.
@@ -154,12 +167,7 @@ Declaration declare_for_voter(Declaration mine, const std::vector<collective::He
     // Without weights this is the number of ranks that participate.
     header.weight = std::bit_cast<std::uint64_t>(weight);
     for (const collective::Header& member : members) header.zero |= member.zero;
-  } catch (const Error& error) {
-    mine.refusal = std::current_exception();
-    header.refused = 1;
-    collective::write_text(header.reason, error.what());
-  }
-  return mine;
+  });
 }
 
 }  // namespace byzccl

@@ -6,6 +6,7 @@
 #include <byzccl/communicator.hpp>
 #include <byzccl/report.hpp>
 #include <exception>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -145,6 +146,11 @@ struct Declaration {
   std::exception_ptr refusal;  ///< why this rank cannot take part, as in the header; or null
 };
 Declaration declare(const Task& task, collective::MessageKind message, const Path& path);
+
+/// Makes `mine` the announcement of several ranks, which have exchanged headers with the outcome
+/// `inside`. It is a refusal if they disagree, or if `complete` throws.
+Declaration declare_for_all(Declaration mine, const collective::Agreement& inside,
+                            const std::function<void(collective::Header&)>& complete);
 
 /// Builds the announcement of a whole voter, which each of its ranks sends to the other voters. It
 /// carries the combined vote of these ranks, and is a refusal if they disagree.

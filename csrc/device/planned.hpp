@@ -73,6 +73,16 @@ struct VotesOnDevice {
   PlansByCount of_mean = {};
 };
 
+/// How much each subgroup counts in the sum over all ranks.
+struct SubgroupWeights {
+  /// [count] float64 on the device, as in rules::scale_share(); null without subgroups
+  std::shared_ptr<void> totals = nullptr;
+  int count = 1;
+  int own = 0;
+
+  double* data() const { return static_cast<double*>(totals.get()); }
+};
+
 struct PlanProgress {
   enum class Stage { kIdle, kChecking, kRunning, kMismatch };
   Stage stage = Stage::kIdle;
@@ -123,6 +133,13 @@ class PlannedDevice {
   /// `weights` from v * members on.
   virtual std::shared_ptr<void> count_votes(const double* weights, std::span<const int> voters,
                                             int members, double weight_cap) = 0;
+  /// Like count_votes(), in every subgroup of so many voters. It writes SubgroupWeights::totals,
+  /// and returns the weights of this rank's subgroup.
+  virtual std::shared_ptr<void> count_subgroup_votes(const double* weights, int voters, int members,
+                                                     double weight_cap,
+                                                     const SubgroupWeights& subgroups) = 0;
+  /// As rules::scale_share().
+  virtual void scale_share(const SubgroupWeights& subgroups, rules::Share* share) = 0;
   /// As Device::scale(), among the vectors that participate.
   virtual void scale(const VotesOnDevice& votes, const Plan& plan, double* norms,
                      const rules::Decision& decision) = 0;

@@ -131,9 +131,10 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
   const int beside_peer = state.peer / size * size + (state.peer + 1) % size;
   const bool of_other_voter = state.peer / size != transport_.rank() / size &&
                               (path_.has_voters() || !transport_.control().reaches(beside_peer));
-  path_.warn(concat("[late-rank] rank ", state.peer,
-                    of_other_voter ? " or another rank of its voter" : "", " is ", in_words(late),
-                    " late (", state.call, "); rank ", transport_.rank(), " gives it ",
+  const char* other = of_other_voter ? " or another rank of its voter" : "";
+  if (path_.has_subgroups()) other = " or a rank that it waits for";
+  path_.warn(concat("[late-rank] rank ", state.peer, other, " is ", in_words(late), " late (",
+                    state.call, "); rank ", transport_.rank(), " gives it ",
                     in_words(path_.timeout)));
 }
 

@@ -98,6 +98,15 @@ class Waits {
     const std::lock_guard lock(mutex_);
     return seconds_;
   }
+  /// The same, for runs of `length` ranks that begin at first, first + stride, ...
+  std::vector<double> seconds(int first, int length, int stride) const {
+    const std::lock_guard lock(mutex_);
+    std::vector<double> picked;
+    for (int rank = first; rank < std::ssize(seconds_); rank += stride) {
+      picked.insert(picked.end(), seconds_.begin() + rank, seconds_.begin() + rank + length);
+    }
+    return picked;
+  }
 
   /// Marks the worker as posting messages, or as waiting for `peer`, for the lifetime of the scope.
   class Scope {

@@ -18,10 +18,10 @@ struct Feature {
   std::string_view name;  ///< in the manual, as Markdown
   bool (*test)(const Query& query) = nullptr;
   std::string (*value)(const Query& query) = nullptr;  ///< for messages
-  std::string_view keyword = {};                       ///< in Use::declared, if there is no test
+  std::string_view keyword = {};                       ///< in Use::declared
 
   bool is_used(const Query& query) const {
-    return test != nullptr ? test(query) : std::ranges::count(query.use.declared, keyword) > 0;
+    return (test != nullptr && test(query)) || std::ranges::count(query.use.declared, keyword) > 0;
   }
 };
 
@@ -55,6 +55,10 @@ constexpr Feature kVoters{"`ranks_per_voter`",
     [](const Query& q) { return q.path.has_voters(); }};
 constexpr Feature kParts{"`parts`",
     [](const Query& q) { return q.path.parts > 1; }};
+constexpr Feature kSubgroups{"subgroups (more than 256 voters)",
+    [](const Query& q) { return q.path.has_subgroups(); }, nullptr, "has_subgroups"};
+constexpr Feature kUnplannedOnDevice{"`planned=False` on GPUs",
+    [](const Query& q) { return q.use.is_on_device && !q.path.planned; }};
 constexpr Feature kSurvive{"`survive`",
     [](const Query& q) { return q.use.survives; }};
 // Only why_not_fused() reads its rows, because Fused::kAuto sends messages instead of refusing.
@@ -70,6 +74,11 @@ constexpr Feature kNeedsOwn{"`monna`",
     [](const Query& q) { return q.plan && q.plan->needs_own; }, rule_of};
 constexpr Feature kNeedsPrevious{"`centered_clipping`",
     [](const Query& q) { return q.plan && q.plan->needs_previous; }, rule_of};
+constexpr Feature kOtherThanMeans{"rules other than `clipped_mean`, `guarded_mean` and `mean`",
+    [](const Query& q) {
+      return q.plan && (q.plan->has_pre_aggregations() ||
+                        !(q.plan->separable || q.use.rule->kind == Rule().kind));
+    }, rule_of};
 constexpr Feature kWithoutF{"a rule without f",
     [](const Query& q) { return q.use.rule != nullptr && !q.use.rule->f; }, rule_of};
 
@@ -81,7 +90,11 @@ constexpr Feature kOtherOperation{"`reduce`, `reduce_scatter`",
 constexpr Feature kNotEnforced{"`enforce=False`",
     [](const Query& q) { return !q.use.enforces; }};
 constexpr Feature kHistory{"`history`",
-    [](const Query& q) { return q.use.has_history; }};
+    [](const Query& q) { return q.use.has_history; }, nullptr, "filters"};
+constexpr Feature kNotAgainstFaults{R"(calls without `against="faults"`)",
+    [](const Query& q) {
+      return q.use.keeps_f || q.use.algorithm.value_or(Algorithm::kSketched) != Algorithm::kSketched;
+    }, nullptr, "lacks_recipe"};
 constexpr Feature kPrevious{"`previous`",
     [](const Query& q) { return q.use.has_previous; }};
 constexpr Feature kUnequalVotes{"unequal `weights`, absent ranks",
@@ -107,6 +120,11 @@ constexpr Feature kAsync = declared("is_async", "`async_op`");
 constexpr Feature kProbes = declared("probes", "probes, `Replay`");
 constexpr Feature kReplay = declared("replays", "`Replay`");
 constexpr Feature kIgnores = declared("ignores_suspects", R"(the watch's `policy="ignore"`)");
+constexpr Feature kActingWatch = declared("watch_acts", "a watch that ignores or raises");
+constexpr Feature kUncheckedResult = declared("skips_result_check", R"(`integrity="none"`)");
+constexpr Feature kExperts = declared("has_experts", "expert parallelism");
+constexpr Feature kChecksRanks = declared("checks_ranks", "`robust_buffers`, `check_replicas`");
+constexpr Feature kCppWrapper = declared("is_cpp_wrapper", "`RobustDataParallel`");
 constexpr Feature kMesh = declared("has_mesh", "`mesh`");
 constexpr Feature kTensorParallel = declared("is_tensor_parallel", "tensor parallelism");
 constexpr Feature kShardedModel = declared("is_sharded", "FSDP2, HSDP, DeepSpeed, Megatron-Core");
@@ -134,6 +152,35 @@ constexpr Conflict kConflicts[] = {
     {&kSketched, &kAudited,
      "the algorithm sketched cannot be audited, because no rank holds the vectors of others: use "
      "integrity \"checked\", or the algorithm sharded"},
+    {&kSubgroups, &kNotAgainstFaults,
+     "so many voters need subgroups, which only against=\"faults\" has: other reductions take at "
+     "most 256 voters"},
+    {&kSubgroups, &kOtherThanMeans,
+     "so many voters need subgroups, which cannot run {}: use the rule of against=\"faults\""},
+    {&kSubgroups, &kIntegrity,
+     "so many voters need subgroups, which cannot have integrity \"{}\": without that option, the "
+     "ranks check every result"},
+    {&kSubgroups, &kUncheckedResult,
+     "so many voters need subgroups, which learn of each other's failures from the check of every "
+     "result: omit the option integrity"},
+    {&kSubgroups, &kHistory, "so many voters need subgroups, which have no history filter"},
+    {&kSubgroups, &kSurvive, "so many voters need subgroups, which cannot survive a lost rank"},
+    {&kSubgroups, &kUnplannedOnDevice,
+     "so many voters need subgroups, which run on GPUs only with planned"},
+    {&kSubgroups, &kProbes,
+     "so many voters need subgroups, which cannot run a probe or a Replay: use verify_every"},
+    {&kSubgroups, &kActingWatch,
+     "so many voters need subgroups, and only its own subgroup knows a suspect: give the watch "
+     "policy=\"warn\" and on_exceed=\"warn\", and let on_fault act on confirmed devices"},
+    {&kSubgroups, &kExperts,
+     "so many voters need subgroups, which take neither experts nor other parameters that are "
+     "sharded over different ranks"},
+    {&kSubgroups, &kChecksRanks,
+     "so many voters need subgroups, whereas robust_buffers and check_replicas compare all ranks: "
+     "verify_every compares and repairs the parameters"},
+    {&kSubgroups, &kCppWrapper,
+     "so many voters need subgroups, which RobustDataParallel does not have: raise "
+     "ranks_per_voter"},
     {&kHistory, &kPlanned, "history cannot be combined with planned: the hosts run the filter"},
     {&kAnyPath, &kNeedsOwn, "{} gives every rank another result: it is for aggregate() alone"},
     {&kPlanned, &kIntegrity,
@@ -231,7 +278,7 @@ void check_keyword(std::string_view keyword) {
 std::string find_refusal(const Path& path, const Use& use) {
   std::ranges::for_each(use.declared, check_keyword);
   Query query{path, use};
-  if (use.rule != nullptr && path.voters > 0) query.plan = plan(*use.rule, path.voters);
+  if (use.rule != nullptr && path.voters > 0) query.plan = plan(*use.rule, path.voters_of_rule());
   for (const Conflict& conflict : kConflicts) {
     if (conflict.feature->is_used(query) && conflict.excluded->is_used(query)) {
       return message_of(conflict, query);

@@ -25,12 +25,14 @@ struct Use {
   std::optional<Algorithm> algorithm = std::nullopt;  ///< It replaces that of the path.
   bool enforces = true;                               ///< as Ballot::enforce
   bool has_history = false;                           ///< Ballot::history is set.
+  bool keeps_f = false;                               ///< Ballot::lowers_f is not set.
   bool has_previous = false;                          ///< The caller passes a previous output.
   bool has_unequal_votes = false;     ///< Weights differ, or some vector does not participate.
   bool abstains_unannounced = false;  ///< This rank stays out, and no device would learn of it.
   bool is_captured = false;           ///< A CUDA graph captures the call.
   bool survives = false;              ///< The group continues without lost ranks.
   bool lacks_sum = false;             ///< The transport has no sum of its own.
+  bool is_on_device = false;          ///< The vectors are in the memory of a GPU.
   bool compares_replicas = false;     ///< The ranks vote on their parameters or buffers.
   std::string_view host_work = {};    ///< an option that makes the host act in a training step
   /// The features that only the wrapper of a model or a call knows, by their keywords in the table.

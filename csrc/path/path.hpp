@@ -45,7 +45,8 @@ struct Path {
   std::function<void(const std::string&)> warn = [](const std::string&) {};
 
   // These follow from the options, the ranks and the device.
-  int voters = 0;  ///< the rule's n; 0 if the ranks are not known
+  int voters = 0;     ///< of all subgroups; 0 if the ranks are not known
+  int subgroups = 1;  ///< The rule decides within each (byzccl/subgroups.hpp).
   ExecutorKind executor = ExecutorKind::kQueued;
   /// Whether a repeated call sends the number of its plan instead of a header. On the host it does
   /// only if summaries travel with the number.
@@ -80,6 +81,9 @@ struct Path {
   /// The number of consecutive ranks that together hold one input vector of the rule.
   int ranks_per_vector() const { return parts * ranks_per_voter; }
   bool has_voters() const { return ranks_per_voter > 1; }
+  bool has_subgroups() const { return subgroups > 1; }
+  /// The rule's n. Some subgroups may have one more voter.
+  int voters_of_rule() const { return voters / subgroups; }
   bool is_checked() const { return integrity != Integrity::kNone; }
 };
 

@@ -2,6 +2,7 @@
 #include "csrc/path/resolve.hpp"
 
 #include <byzccl/error.hpp>
+#include <byzccl/subgroups.hpp>
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
@@ -142,11 +143,13 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
 
   const bool launches_plans = options.planned && platform.on_device;
   path.voters = platform.ranks / path.ranks_per_vector();
+  path.subgroups = subgroups_of(options, platform.ranks).subgroups;
+  const bool compares_all_ranks = path.ranks_per_vector() == 1 && !path.has_subgroups();
   path.executor = launches_plans ? ExecutorKind::kPlanned : ExecutorKind::kQueued;
-  path.plan_check_has_summaries = options.planned && is_sketched && path.ranks_per_vector() == 1;
+  path.plan_check_has_summaries = options.planned && is_sketched && compares_all_ranks;
   path.uses_plans = launches_plans || path.plan_check_has_summaries;
   // Voters, and the checks of parts, use the result of a bucket before the next one begins.
-  const bool may_overlap = !platform.on_device && path.ranks_per_vector() == 1;
+  const bool may_overlap = !platform.on_device && compares_all_ranks;
   // On a device, only the sketch for a plan check can run beside a sum.
   path.overlaps_sums = is_sketched && (may_overlap || path.plan_check_has_summaries);
   path.sends_ahead = may_overlap && !path.uses_plans;
@@ -166,6 +169,7 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
 
   Use whole = use;
   whole.lacks_sum = !platform.has_sum;
+  whole.is_on_device = platform.on_device;
   check(path, whole);
   return path;
 }

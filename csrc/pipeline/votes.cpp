@@ -89,10 +89,10 @@ Votes count_votes(std::span<const Vote> votes, double weight_cap) {
   if (weights.empty()) return counted;
   std::vector<double> sorted = weights;
   std::sort(sorted.begin(), sorted.end());
-  const double typical = sorted[(sorted.size() - 1) / 2];
+  counted.median = sorted[(sorted.size() - 1) / 2];
   // A weight is never 0, because a voter that is selected alone must get the full weight.
   constexpr double kLeast = std::numeric_limits<double>::min();
-  for (double& weight : weights) weight = std::clamp(weight / typical, kLeast, weight_cap);
+  for (double& weight : weights) weight = std::clamp(weight / counted.median, kLeast, weight_cap);
   return counted;
 }
 

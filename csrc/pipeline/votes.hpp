@@ -24,6 +24,8 @@ struct Votes {
   /// If it is set, `voters` are all vectors that are not ignored, and it has their weights.
   std::optional<VotesOnDevice> on_device = std::nullopt;
   bool lowers_f = false;  ///< as in Ballot
+  double median = 1;      ///< the unit of `weights`
+  SubgroupWeights subgroups = {};
 
   /// Whether the voters' weights are not all equal.
   bool differ() const;

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include <algorithm>
 #include <byzccl/error.hpp>
+#include <byzccl/subgroups.hpp>
 #include <byzccl/threat.hpp>
 
 namespace byzccl {
@@ -9,7 +10,7 @@ namespace {
 constexpr int kLeastVoters = 3;
 
 /// Prefers whole nodes, because ranks of one node fail together and exchange data cheaply.
-int fewest_ranks_per_voter(const Cluster& cluster) {
+int fewest_ranks_per_voter(Threat threat, const Cluster& cluster) {
   if (cluster.ranks <= kMaxVectors) return 1;
   for (const int unit : {std::max(1, cluster.ranks_per_node), 1}) {
     for (int size = unit; size <= kMaxVectors; size += unit) {
@@ -17,6 +18,7 @@ int fewest_ranks_per_voter(const Cluster& cluster) {
       if (cluster.ranks % size == 0 && voters >= kLeastVoters && voters <= kMaxVectors) return size;
     }
   }
+  if (threat == Threat::kFaults) return 1;  // Subgroups take any number of voters.
   throw InvalidArgument(concat(cluster.ranks, " ranks cannot be divided into ", kLeastVoters,
                                " to ", kMaxVectors, " voters of equal size"));
 }
@@ -79,10 +81,10 @@ Setting setting_against(Threat threat, const Cluster& cluster) {
     options.fused = Fused::kNever;  // Fused kernels let ranks write to each other's memory.
     setting.history = true;
   }
-  options.ranks_per_voter =
-      cluster.ranks_per_voter != 0 ? cluster.ranks_per_voter : fewest_ranks_per_voter(cluster);
+  options.ranks_per_voter = cluster.ranks_per_voter != 0 ? cluster.ranks_per_voter
+                                                         : fewest_ranks_per_voter(threat, cluster);
   check_ranks_per_voter(options.ranks_per_voter, cluster.ranks);
-  setting.rule = rule_against(threat, cluster.ranks / options.ranks_per_voter);
+  setting.rule = rule_against(threat, subgroups_of(options, cluster.ranks).rows());
   return setting;
 }
 

@@ -50,11 +50,19 @@ class Reducer(Protocol):
     def counts(self) -> _C.StepCounts: ...
 
 
+def _map_lists(
+    counts: _C.StepCounts, convert: Callable[[Sequence[int]], list[int]]
+) -> _C.StepCounts:
+    excluded, broken, altered = map(convert, (counts.excluded, counts.broken, counts.altered))
+    return _C.StepCounts(counts.steps, excluded, broken, altered, counts.unguarded, counts.passes)
+
+
 class Robust(ABC):
     """The settings, reports and counts of a model's reductions.
 
     They refer to voters. A voter is a rank, unless several ranks share a vote, as those of a
-    replica do under HSDP. A selection is one decision of the rule; DDP has one in each step.
+    replica do under HSDP. A selection is one decision of the rule; DDP has one in each step. With
+    subgroups, reports and counts cover this rank's subgroup (docs/guide/gpus.md).
     """
 
     def __init__(
@@ -162,12 +170,27 @@ class Robust(ABC):
         """
         return tuple(self._counts().excluded)
 
+    def _compared(self) -> range:
+        """Returns the voters that the reducer counts, which are those of this rank's subgroup."""
+        if self._watch is None or self._job.voters.subgroups == 1:
+            return range(self._voters)
+        return self._job.voters.compared()
+
+    def _for_all_voters(self, counts: Sequence[int]) -> list[int]:
+        rows, spread = self._compared(), [0] * self._voters
+        spread[rows.start :: rows.step] = counts
+        return spread
+
+    def _read_state(self, state: Mapping[str, Any]) -> robust_state.State:
+        loaded, rows = robust_state.read(state, self._voters), self._compared()
+        return loaded._replace(counts=_map_lists(loaded.counts, lambda x: [x[k] for k in rows]))
+
     def _counts(self) -> _C.StepCounts:
         """Adds the faulty devices, which the core counts as absent."""
         core = self._reducer.counts()
         if self._watch is None:
             return core
-        missed = self._job.exclusions.missed
+        missed, core = self._job.exclusions.missed, _map_lists(core, self._for_all_voters)
         excluded = [count + missed(row, core.steps) for row, count in enumerate(core.excluded)]
         return _C.StepCounts(
             core.steps, excluded, core.broken, core.altered, core.unguarded, core.passes
@@ -180,7 +203,7 @@ class Robust(ABC):
         guarded_mean has then left it out, and clipped_mean has limited it. While all counts are 0,
         these rules have given the plain mean. It waits for a CUDA device like `excluded`.
         """
-        return tuple(self._reducer.counts().altered)
+        return tuple(self._for_all_voters(self._reducer.counts().altered))
 
     @property
     def unguarded(self) -> int:

@@ -114,7 +114,7 @@ class Communicator:
             machine=this_machine(self.device).text,
             ranks_per_voter=core_ranks_per_voter(options.ranks_per_voter),
             global_rank=dist.get_rank(),
-            row_length=options._row_length(),
+            row_length=options._row_length(size),
         )
         self.rank = rank
         self.size = size
@@ -132,6 +132,7 @@ class Communicator:
         self.store = store
         """A store whose keys only the ranks of this communicator share."""
         core_options = self._options._core()
+        self._subgroups = _C.count_subgroups(core_options, size)
         core_options.set_job_ranks(self._job_ranks)
         core_options.expects_reduce_scatter = self._expects_reduce_scatter
         wire = _C.Wire(faults.delay_ms, faults.deceit, faults.before_message, faults.deceit_if)

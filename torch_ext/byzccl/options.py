@@ -191,12 +191,14 @@ class CommunicatorOptions:
         """Returns these options with the effective timeout in `group`, as a timedelta."""
         return replace(self, timeout=resolve(self.timeout, group))
 
-    def _row_length(self) -> int:
-        """Above 1, the ranks connect only along the rows and columns of their mesh.
+    def _row_length(self, ranks: int) -> int:
+        """Above 1, the ranks connect only along the rows and columns of their mesh or subgroups.
 
         They then relay each other's headers, which only ranks that trust each other can do.
         """
-        return self.parts if self.algorithm == "sketched" and self.integrity == "none" else 1
+        if self.algorithm != "sketched" or self.integrity != "none":
+            return 1
+        return self.parts * _C.count_subgroups(self._core(), ranks)
 
     def _core(self) -> _C.CommunicatorOptions:
         """Returns the options as the core takes them. Raises InvalidArgument for unknown names."""

@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <byzccl/rules/select.hpp>
+#include <byzccl/subgroups.hpp>
 #include <utility>
 
 namespace byzccl::collective {
@@ -20,7 +21,9 @@ Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot, std::shared
                              bool is_weighted) {
   // The parts of a vector have equal weights, so their sums keep the ratios.
   const int members = everybody_.path().ranks_per_vector();
-  Votes votes = plain_votes(everybody_.size() / members);
+  const SubgroupLayout layout{everybody_.path().voters, everybody_.path().subgroups};
+  const int subgroup = layout.subgroup_of(everybody_.rank() / members);
+  Votes votes = plain_votes(layout.size_of(subgroup));
   votes.lowers_f = ballot.lowers_f;
   for (const int voter : ballot.ignored) std::erase(votes.voters, voter);
   const int most = static_cast<int>(votes.voters.size());
@@ -36,6 +39,15 @@ Votes DeviceVoting::exchange(const Rule& rule, const Ballot& ballot, std::shared
     planned_.cast_vote(weight_of(ballot.vote), all);
     everybody_.transport().await_device();
     everybody_.sum({all, all, everybody_.size(), DType::kFloat64});
+  }
+  if (layout.subgroups > 1) {
+    votes.subgroups = {device_.allocate(sizeof(double) * layout.subgroups), layout.subgroups,
+                       subgroup};
+    votes.on_device = {&planned_,
+                       planned_.count_subgroup_votes(all, layout.voters, members, ballot.weight_cap,
+                                                     votes.subgroups),
+                       of_rule, of_mean};
+    return votes;
   }
   // Weights of 0 and 1 for the voters themselves need no launch to be added up and capped.
   const bool is_counted = !is_weighted && most == everybody_.size();

@@ -16,6 +16,7 @@
 //
 // A separable rule decides per bucket, so 4 and 5 follow 3 immediately. If the rule is not
 // enforced, 5 does. The plain mean needs no summary, unless it is checked.
+// With Path::subgroups, 2 to 4 stay within a subgroup, and each weight is scaled before 5.
 // A history filter runs 3 and 4 for itself first, over all buckets, and adds up the same sketches.
 //
 // On the host, the next bucket's summaries are exchanged during this bucket's sum, and the sum's
@@ -24,6 +25,7 @@
 
 #include <algorithm>
 #include <byzccl/rules/sketch.hpp>
+#include <byzccl/rules/subgroup_share.hpp>
 #include <cstring>
 #include <deque>
 #include <utility>
@@ -59,7 +61,7 @@ class Sketched final : public Reduction {
         of_voters_(byzccl::plan(Rule(), plan.ranks)),
         sum_(tools.vectors, tools.device),
         sum_checks_(*this, sum_) {
-    if (tools.parts.size() == 1) sum_.use_nodes(ranks_per_node(tools.headers));
+    if (compares_all_ranks()) sum_.use_nodes(ranks_per_node(tools.headers));
   }
 
   bool defers_results() const override { return call_.enforces && Reduction::defers_results(); }
@@ -70,7 +72,7 @@ class Sketched final : public Reduction {
   }
 
   bool takes_summaries(const Bucket& bucket) const override {
-    return keeps_vectors() && tools_.parts.size() == 1 && can_send_summary_early(bucket);
+    return keeps_vectors() && compares_all_ranks() && can_send_summary_early(bucket);
   }
 
   /// On a device, the usual rules take a shorter way than the general pipeline.
@@ -85,7 +87,7 @@ class Sketched final : public Reduction {
     const int index = static_cast<int>(adds_.size());
     Add& add =
         adds_.emplace_back(Add{index, bucket,
-                               sketched_view(bucket, index, tools_.headers, tools_.parts.rank(),
+                               sketched_view(bucket, index, tools_.seeding, tools_.parts.rank(),
                                              step_of_seed(call_, plan_.step), tools_.device_step)});
     add.summaries = std::exchange(given_, {});
     if (!add.summaries.memory) {
@@ -165,6 +167,8 @@ class Sketched final : public Reduction {
     int returned_values = 0;
   };
 
+  bool compares_all_ranks() const { return tools_.compared.size() == tools_.everybody.size(); }
+
   bool has_previous(const Add& add) const {
     return add.bucket.previous != nullptr && !forgets_previous();
   }
@@ -184,7 +188,8 @@ class Sketched final : public Reduction {
   /// A small table is kept whole, which saves a device a copy for each bucket.
   std::shared_ptr<void> keep_own_row(const std::shared_ptr<void>& table, std::size_t row_bytes) {
     constexpr int kMostKeptRows = 16;
-    std::byte* const row = static_cast<std::byte*>(table.get()) + row_bytes * tools_.vectors.rank();
+    std::byte* const row =
+        static_cast<std::byte*>(table.get()) + row_bytes * tools_.compared.rank();
     if (votes_.ranks <= kMostKeptRows) return {table, row};
     std::shared_ptr<void> copy = tools_.device.allocate(row_bytes);
     tools_.device.copy(copy.get(), row, row_bytes);
@@ -344,7 +349,7 @@ class Sketched final : public Reduction {
     Bucket& bucket = add.bucket;
     if (call_.operation != Operation::kReduceScatter || !call_.enforces || checks_.on() ||
         bucket.dtype == DType::kFloat16 || bucket.d == 0 || tools_.vectors.size() == 1 ||
-        !tools_.vectors.has_sum() || !transport::sums_take_factors) {
+        !tools_.vectors.has_sum() || !transport::sums_take_factors || votes_.subgroups.totals) {
       return {};
     }
     const std::size_t bytes = static_cast<std::size_t>(bucket.d) * size_of(bucket.dtype);
@@ -384,7 +389,7 @@ class Sketched final : public Reduction {
          .decision = selection.decision(),
          .totals = static_cast<double*>(total_.get()),
          .is_first = is_first,
-         .own = votes_.place_of(tools_.vectors.rank()),
+         .own = votes_.place_of(tools_.compared.rank()),
          .share = static_cast<rules::Share*>(add.share.get()),
          .premultiplied = premultiply(add)},
         tools_.budget.next(plan_, votes_, selection.budget_record).value_or(list_voters(votes_)));
@@ -407,13 +412,21 @@ class Sketched final : public Reduction {
     return selection;
   }
 
+  void scale_for_subgroup(rules::Share* share) const {
+    const SubgroupWeights& all = votes_.subgroups;
+    if (votes_.on_device) return votes_.on_device->device->scale_share(all, share);
+    rules::scale_share(all.data(), all.count, all.own, *share);
+  }
+
   void sum(Add& add) {
     tools_.echoes.settle();
     const Timed timed(tools_.phases.exchange, add.index);
     const int rank = tools_.vectors.rank();
     const Selection weights{applied().plan, votes_, applied().memory};
-    sum_.use_weight(weights, votes_.place_of(rank), call_.enforces ? add.share : nullptr);
+    sum_.use_weight(weights, votes_.place_of(tools_.compared.rank()),
+                    call_.enforces ? add.share : nullptr);
     add.share = sum_.applied_share();
+    if (votes_.subgroups.totals) scale_for_subgroup(static_cast<rules::Share*>(add.share.get()));
     Bucket bucket = add.bucket;
     if (!has_previous(add)) bucket.previous = nullptr;
     const SumChecks::Sum checked{bucket, add.view.seed, add.summaries, weights};

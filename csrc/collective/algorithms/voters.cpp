@@ -45,7 +45,7 @@ class Voters final : public Reduction {
         claims_(members_),
         spreading_(members_, checks_of_parts_, reader_),
         participates_(participates),
-        norms_(allocate_zeros(tools.device, sizeof(double) * tools.everybody.size())) {
+        norms_(allocate_zeros(tools.device, sizeof(double) * votes.ranks * members_.size())) {
     inside_.use_weight(
         decide_mean(members.voters.empty() ? plain_votes(members_.size()) : members, tools.device),
         members.place_of(members_.rank()));
@@ -162,7 +162,10 @@ class Voters final : public Reduction {
     tools_.device.summarize(view, summaries.row_of(1));
   }
 
-  double* norm_of(int rank) const { return static_cast<double*>(norms_.get()) + rank; }
+  double* norm_of(int member) const {
+    const int index = tools_.compared.rank() * members_.size() + member;
+    return static_cast<double*>(norms_.get()) + index;
+  }
 
   void add_norm(const Bucket& bucket) {
     if (!participates_ || bucket.d == 0) return;
@@ -170,8 +173,7 @@ class Voters final : public Reduction {
     const std::shared_ptr<void> square = device.allocate(sizeof(double));
     device.norms(plan(Rule(), 1), {std::span(&bucket.x, 1), bucket.d, bucket.dtype},
                  rules::grid(bucket.d, 1).tile, static_cast<double*>(square.get()));
-    device.add_shards(static_cast<const double*>(square.get()), 1, 1,
-                      norm_of(tools_.everybody.rank()));
+    device.add_shards(static_cast<const double*>(square.get()), 1, 1, norm_of(members_.rank()));
   }
 
   bool slices(const Bucket& bucket) const {
@@ -234,11 +236,10 @@ class Voters final : public Reduction {
   void gather_norms() {
     const Timed timed(tools_.phases.gather);
     if (!participates_) {
-      tools_.device.fill(norm_of(tools_.everybody.rank()), PendingReport::kAbsent, sizeof(double));
+      tools_.device.fill(norm_of(members_.rank()), PendingReport::kAbsent, sizeof(double));
     }
-    gather(members_, checks_of_parts_, {Content::kSums}, norm_of(members_.rank_of(0)),
-           sizeof(double));
-    gather(tools_.vectors, across_->checks(), {Content::kSums}, norm_of(0),
+    gather(members_, checks_of_parts_, {Content::kSums}, norm_of(0), sizeof(double));
+    gather(tools_.compared, across_->checks(), {Content::kSums}, norms_.get(),
            sizeof(double) * members_.size());
   }
 
@@ -278,7 +279,7 @@ class Voters final : public Reduction {
   std::vector<Input> inputs_;           // They are kept for Call::checks_result.
   std::size_t spread_ = 0;              // the number of buckets whose results have been spread
   std::vector<std::int32_t> repaired_;  // [members] whether its part has been repaired
-  const std::shared_ptr<void> norms_;   // [all ranks] float64, squared
+  const std::shared_ptr<void> norms_;   // [voters, members] float64, squared
   std::shared_ptr<void> share_;         // rules::Share of this rank in its voter's mean
   std::shared_ptr<void> nan_counts_;    // [members, nan_counts_of_part_] int64
   std::size_t nan_counts_of_part_ = 0;

@@ -2,6 +2,7 @@
 #include "csrc/collective/checks/result_checker.hpp"
 
 #include <algorithm>
+#include <byzccl/subgroups.hpp>
 #include <cstring>
 #include <functional>
 #include <string>
@@ -106,6 +107,8 @@ std::shared_ptr<void> ResultChecker::finish(const Reduction& reduction, std::int
     check.rank = group.rank();
     check.ranks = group.size();
     check.parts = group.path().parts;
+    check.subgroups = group.path().subgroups;
+    check.ranks_per_vector = group.path().ranks_per_vector();
     add_decision(report);
   }
   const std::size_t record_bytes = check.record_values() * sizeof(double);
@@ -117,6 +120,7 @@ std::shared_ptr<void> ResultChecker::finish(const Reduction& reduction, std::int
     finish_on_host(check, step);
     return nullptr;
   }
+  if (check.subgroups > 1) report.digests = {{report.verdict, check.digests()}, &device};
   for (std::size_t i = 0; i < results_.size(); ++i) take_term(reduction, i);
   std::shared_ptr<void> completion = scratch_.emplace_back(device.write_record(check, blocks_));
   if (check.ranks > 1) {
@@ -135,9 +139,14 @@ void ResultChecker::finish_on_host(const ResultCheck& check, std::int64_t step) 
   const double token = rules::check_token(static_cast<std::uint64_t>(step));
   rules::complete_record(rules::Solo{}, check, token, digests_.data(),
                          static_cast<int>(digests_.size()));
-  if (check.ranks > 1) {  // With voters, a rank is connected only to the ranks of these two groups.
-    add_up_on_host(tools_.parts, check);
-    add_up_on_host(tools_.vectors, check);
+  if (check.ranks > 1) {  // A rank may be connected only to the ranks of these three groups.
+    const SubgroupLayout layout{tools_.vectors.size(), check.subgroups};
+    const double of_vector = token * tools_.parts.size();
+    std::vector<double> of_subgroups(check.subgroups);
+    for (int i = 0; i < check.subgroups; ++i) of_subgroups[i] = of_vector * layout.size_of(i);
+    add_up_on_host(tools_.parts, check, std::vector(tools_.parts.size(), token));
+    add_up_on_host(tools_.compared, check, std::vector(tools_.compared.size(), of_vector));
+    add_up_on_host(tools_.row, check, of_subgroups);
   }
   rules::LaneMaxima maxima{};
   const bool has_verdict = rules::judge_records(rules::Solo{}, check, token * check.ranks, maxima);
@@ -155,22 +164,23 @@ void ResultChecker::finish_on_host(const ResultCheck& check, std::int64_t step) 
 }
 
 /// Replaces the copies of the record by their sum over the group, in the same order on all ranks.
-void ResultChecker::add_up_on_host(Subgroup& group, const ResultCheck& check) {
+/// @param tokens  what each record must begin with. Those of any further ranks are not added
+void ResultChecker::add_up_on_host(Subgroup& group, const ResultCheck& check,
+                                   std::span<const double> tokens) {
   if (group.size() == 1) return;
   const auto values = static_cast<std::size_t>(check.record_values());
   const std::span total(check.records, ResultCheck::kCopies * values);
   auto* const table = static_cast<double*>(allocate(total.size_bytes() * group.size()));
-  const double token = total.front();
   std::ranges::copy(total, table + total.size() * group.rank());
   group.exchange_uncut(Channel::kAccounts, group.gathering(table, total.size_bytes()));
   group.clear();
   std::ranges::fill(total, 0);
-  for (int rank = 0; rank < group.size(); ++rank) {
+  for (int rank = 0; rank < std::ssize(tokens); ++rank) {
     const std::span<const double> row(table + total.size() * rank, total.size());
     std::ranges::transform(total, row, total.begin(), std::plus());
     const std::span<const std::byte> later = std::as_bytes(row.subspan(values));
     const bool is_intact =
-        row.front() == token && std::memcmp(row.data(), later.data(), later.size()) == 0;
+        row.front() == tokens[rank] && std::memcmp(row.data(), later.data(), later.size()) == 0;
     if (!is_intact && damaged_from_ < 0) damaged_from_ = group.rank_of(rank);
   }
 }

@@ -38,7 +38,8 @@ class ResultChecker {
   void add_decision(const PendingReport& report);
   void read_on_host(const Reduction& reduction, std::size_t end);
   void finish_on_host(const rules::ResultCheck& check, std::int64_t step);
-  void add_up_on_host(Subgroup& group, const rules::ResultCheck& check);
+  void add_up_on_host(Subgroup& group, const rules::ResultCheck& check,
+                      std::span<const double> tokens);
   void* allocate(std::size_t bytes);
 
   const Tools tools_;

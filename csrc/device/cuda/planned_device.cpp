@@ -215,6 +215,20 @@ class CudaPlannedDevice final : public PlannedDevice {
                          streams_->compute());
     return counted;
   }
+  std::shared_ptr<void> count_subgroup_votes(const double* weights, int voters, int members,
+                                             double weight_cap,
+                                             const SubgroupWeights& subgroups) override {
+    std::shared_ptr<void> counted =
+        streams_->allocate(sizeof(double) * (voters / subgroups.count + 1));
+    kernels::count_subgroup_votes(
+        {weights, voters, members, subgroups.count, subgroups.own, weight_cap},
+        static_cast<double*>(counted.get()), subgroups.data(), streams_->compute());
+    return counted;
+  }
+  void scale_share(const SubgroupWeights& subgroups, rules::Share* share) override {
+    kernels::scale_share(subgroups.data(), subgroups.count, subgroups.own, share,
+                         streams_->compute());
+  }
   void scale(const VotesOnDevice& votes, const Plan& plan, double* norms,
              const rules::Decision& decision) override {
     kernels::scale_voters(votes_of(votes), plan, norms, decision, streams_->compute());

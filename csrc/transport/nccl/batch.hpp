@@ -24,6 +24,8 @@ struct Link {
   std::unique_ptr<GraphStaging> graph_staging;  ///< outlives the communicator
   std::unique_ptr<Comm> comm;
   ChannelLimits channels;
+  /// A split with this stride is a subgroup's. It carries only summaries, so it gets one channel.
+  int subgroup_stride = 0;
   /// The number in `comm` of the communicator for device memory among all ranks. It is 0 unless
   /// headers travel over NCCL too.
   int of_all = 0;

@@ -8,6 +8,7 @@
 #include <byzccl/cuda_device.hpp>
 #include <byzccl/meeting_failure.hpp>
 #include <byzccl/nccl.hpp>
+#include <byzccl/subgroups.hpp>
 #include <cstring>
 #include <functional>
 #include <vector>
@@ -159,8 +160,12 @@ struct CollectiveUse {
   int ranks_per_vector = 1;
   bool across_vectors = false;  ///< The ranks that hold the same part use collectives.
   bool large_sums = false;
+  int subgroups = 1;
 
-  int key() const { return 4 * ranks_per_vector + (across_vectors ? 2 : 0) + (large_sums ? 1 : 0); }
+  int key() const {
+    return 8 * ranks_per_vector * subgroups + (subgroups > 1 ? 4 : 0) + (across_vectors ? 2 : 0) +
+           (large_sums ? 1 : 0);
+  }
 };
 
 /// All ranks get the same answer, also if their hosts are not all connected: the keys are equal
@@ -186,7 +191,8 @@ bool is_same_on_all_ranks(Link& link, int ranks, double key) {
 /// all-gather or a reduce-scatter, a tree for a small sum, and the switches for a large one.
 /// With one GPU per node the all-gather may take PAT, whose connections the ring then shares.
 void connect_collectives(Transport& transport, Link& link, const CollectiveUse& use) {
-  constexpr std::size_t kRowBytes = 8192;  // about one summary
+  // A row has about one summary, or only a plan check if the ranks are too many for a rule.
+  const auto row_bytes = [](int ranks) -> std::size_t { return ranks <= kMaxVectors ? 8192 : 32; };
   const int rank = transport.rank();
   const int size = transport.size();
   const auto sum = [&](Collectives& group, std::size_t bytes) {
@@ -199,15 +205,20 @@ void connect_collectives(Transport& transport, Link& link, const CollectiveUse& 
     if (ranks == 1) return;
     const auto part = ranks < size ? transport.split(first, stride, ranks) : nullptr;
     Collectives& group = part ? *part : transport;
-    run_with_memory(link, ranks * kRowBytes,
-                    [&](std::byte* table) { group.all_gather(table, kRowBytes); });
+    run_with_memory(link, ranks * row_bytes(ranks),
+                    [&](std::byte* table) { group.all_gather(table, row_bytes(ranks)); });
     if (has_large_sums) sum(group, nccl::warm_up_bytes());
   };
   const int members = use.ranks_per_vector;
   connect_subgroup(rank - rank % members, 1, members, false);
   if (!use.across_vectors) return;
   connect_subgroup(rank % members, members, size / members, use.large_sums);
-  if (members == 1) sum(transport, size * kRowBytes);
+  if (members == 1) sum(transport, size * row_bytes(size));
+  if (use.subgroups == 1) return;
+  const SubgroupLayout layout{size / members, use.subgroups};
+  const int stride = link.subgroup_stride = members * use.subgroups;
+  connect_subgroup(rank % stride, stride, layout.size_of(layout.subgroup_of(rank / members)),
+                   false);
 }
 
 void warn_if_blocking(const Path& path) {
@@ -254,7 +265,8 @@ void warm_up(Transport& transport, Link& link, const CommunicatorOptions& option
     if (!peers.empty()) connect(link, peers);
     const bool sums = nccl::has_large_sums(path, options);
     const CollectiveUse use{path.ranks_per_vector(),
-                            path.splits_transport || path.relays_agreed_buckets, sums};
+                            path.splits_transport || path.relays_agreed_buckets, sums,
+                            path.subgroups};
     if (size > 1 && is_same_on_all_ranks(link, size, use.key())) {
       connect_collectives(transport, link, use);
     }

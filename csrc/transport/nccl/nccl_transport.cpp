@@ -123,8 +123,8 @@ class NcclTransport final : public Transport {
     std::shared_ptr<Collectives>& known = splits_[{stride, size}];
     if (known) return known;
     const cuda::DeviceScope scope(link_->streams->device());
-    const int channels =
-        stride == 1 ? link_->channels.within_vector : link_->channels.across_vectors;
+    int channels = stride == 1 ? link_->channels.within_vector : link_->channels.across_vectors;
+    if (stride == link_->subgroup_stride) channels = 1;
     const int number = link_->comm->split(first, rank(), channels, Clock::now() + link_->timeout);
     known = std::make_shared<NcclCollectives>(link_, number, (rank() - first) / stride, size);
     return known;

@@ -67,6 +67,10 @@ struct ResultCheck {
   double* records = nullptr;
   ResultVerdict* verdict = nullptr;  ///< verdict_bytes(), which the report reads
   BudgetState* budget = nullptr;     ///< may be null
+  /// Only the ranks of one subgroup make the same decision. Rank r is in the subgroup
+  /// r / ranks_per_vector % subgroups.
+  int subgroups = 1;
+  int ranks_per_vector = 1;
 
   // A record has a token, each rank's digest of its results, the same of its decision, and the
   // evidence.
@@ -210,7 +214,8 @@ BYZCCL_HD bool judge_records(Team team, const ResultCheck& check, double token,
           return check.sum_verdicts()[sum].finding;
         }
         check.digests()[i] = results[i];
-        if (decisions[i] != decisions[0]) return Finding::kDecisionsDiffer;
+        const int first = i / check.ranks_per_vector % check.subgroups * check.ranks_per_vector;
+        if (decisions[i] != decisions[first]) return Finding::kDecisionsDiffer;
         if (results[i] != results[i % check.parts]) return Finding::kResultsDiffer;
         return check.sums > 0 ? Finding::kCorrect : Finding::kIdentical;
       }));

@@ -34,7 +34,9 @@ TEST_CASE("Large jobs vote by node") {
         "clipped_mean(f=64,centered=1)");
   CHECK(setting_against(Threat::kAttackers, {.ranks = 512, .ranks_per_node = 8})
             .options.ranks_per_voter == 8);
-  CHECK_THROWS_AS(size_of_voters(257, 1), InvalidArgument);
+  CHECK(size_of_voters(257 * 8, 8) == 1);
+  CHECK(setting_against(Threat::kFaults, {.ranks = 16'384, .ranks_per_voter = 1}).rule.f == 16);
+  CHECK_THROWS_AS(setting_against(Threat::kAttackers, {.ranks = 257}), InvalidArgument);
 }
 
 TEST_CASE("A threat that cannot be met is refused") {

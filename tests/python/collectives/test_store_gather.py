@@ -157,7 +157,9 @@ def test_the_start_of_verify_costs_the_same_for_each_rank_in_any_job():
         assert store.most_keys <= 64
 
 
-@pytest.mark.parametrize("rows", [{}, {"ranks_per_voter": 3}, {"row_length": 6}], ids=str)
+@pytest.mark.parametrize(
+    "rows", [{}, {"ranks_per_voter": 3}, {"row_length": 6}, {"row_length": 4}], ids=str
+)
 @in_a_new_process
 def test_a_large_group_connects_and_learns_its_machines_in_each_attempt(rows):
     store = dist.HashStore()

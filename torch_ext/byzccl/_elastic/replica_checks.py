@@ -123,6 +123,7 @@ def per_rank_communicator(communicator: Communicator, group: dist.ProcessGroup) 
 
     Raises InvalidArgument if there are more ranks than a rule takes, or if voters survive losses.
     """
+    _C.check_training(has_subgroups=communicator._subgroups > 1, checks_ranks=True)
     if communicator.ranks_per_voter == communicator._options.parts == 1:
         return communicator
     _C.check_training(survives=communicator.survives, checks_ranks_of_voters=True)

@@ -38,7 +38,7 @@ class LostUpdates(Inspection):
         if self._first is None and (run := self.own_run()) >= MOST_LOST:
             steps = run * (monitor.optimizers.reductions_per_update() or 1)
             self._first = max(0, step.number + 1 - steps)
-        is_non_finite = any(each.failed for each in step.reports)
+        is_non_finite = step.has_failed(monitor.ranks)
         if not is_non_finite and not any(each.check.discarded for each in step.reports):
             self._lost, self._non_finite, self._has_learned, self._long_run = 0, 0, True, LONG_RUN
             return

@@ -18,14 +18,15 @@ from byzccl import _C
 from byzccl.errors import Error
 
 _CAPACITY = 64
-"""Further texts are dropped while so many are unread."""
+"""Further texts are dropped while so many for each subgroup are unread."""
 _TIMEOUT_MS = 2000
 
 
 class Mailbox:
     """A short-lived thread makes the requests, so that a slow store delays no reduction."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, subgroups: int = 1) -> None:
+        self._capacity = _CAPACITY * subgroups
         self._store = _C.TimedStore(PrefixStore("mailbox", store), _TIMEOUT_MS, may_connect=False)
         self._next: int | None = None
         self._tasks: deque[Callable[[], None]] = deque(maxlen=_CAPACITY)
@@ -45,7 +46,7 @@ class Mailbox:
     def _send(self, topic: str, text: str) -> None:
         first = self._first_unread()
         if first is not None and self._store.put_first(f"topic/{topic}", text) == text:
-            for slot in range(first, first + _CAPACITY):
+            for slot in range(first, first + self._capacity):
                 if self._store.put_first(str(slot), text) == text:
                     return
 
@@ -64,7 +65,7 @@ class Mailbox:
         before, self._is_read_due = self._next, False
         if self._next is None:
             self._next = self._first_unread() or 0
-        for _ in range(_CAPACITY):
+        for _ in range(self._capacity):
             if (text := self._store.get(str(self._next))) is None:
                 break
             self._next += 1

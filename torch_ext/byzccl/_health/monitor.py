@@ -56,7 +56,7 @@ from byzccl._health.save_warning import before_save
 from byzccl._health.saved import Saved, clean_fields
 from byzccl._health.settings import Settings
 from byzccl._health.verdict import NO_RANK, Diagnosis, Verdict
-from byzccl._health.warning_entries import WarningEntries
+from byzccl._health.warning_entries import SUBGROUP_EVENTS, WarningEntries
 from byzccl._inputs.user_input import error_line, user_path
 from byzccl._messages import (
     MESSAGES,
@@ -105,12 +105,20 @@ class Step:
     def reports(self) -> list[_C.Report]:
         return [each.report for each in self.reductions]
 
+    def has_failed(self, ranks: Ranks) -> bool:
+        """Returns whether a reduction has failed closed. Other subgroups see only its sum."""
+        if ranks.subgroups > 1:
+            return any(each.check.finding == "not_finite" for each in self.reports)
+        return any(each.failed for each in self.reports)
+
 
 class Source:
     """A source of findings. It overrides what it needs, and must not keep the monitor alive."""
 
     name: str
     """A source replaces an earlier one of the same name."""
+    is_of_subgroup = False
+    """Whether its findings differ between subgroups. They must then be notices or entries."""
 
     def before_step(self, monitor: Monitor) -> Iterable[Finding]:
         """Runs before each forward pass of a robustified model."""
@@ -302,7 +310,8 @@ class Monitor:
 
     def connect(self, store: Store, reads: bool = False) -> None:
         """Lets the ranks forward their warnings. `reads` if this one is about to open the log."""
-        self._warnings.mailbox = Mailbox(store)
+        self._warnings.mailbox = Mailbox(store, self.ranks.subgroups)
+        self._warnings.has_subgroups = self.ranks.subgroups > 1
         self.store = _C.TimedStore(PrefixStore("monitor", store), 5000, may_connect=False)
         if reads:
             self._warnings.mailbox.open()
@@ -368,6 +377,8 @@ class Monitor:
             match finding:
                 case Entry(event, fields):
                     self.write(event, **fields)
+                case Notice() if self._tells_for_subgroup(source):
+                    self.tell(replace(finding, is_local=True))
                 case Notice():
                     self.tell(finding)
                 case Passed():
@@ -412,6 +423,10 @@ class Monitor:
                     self.conclude(step, devices)
                 case Missed(step, reason, cause):
                     self.missed(step, reason, cause)
+
+    def _tells_for_subgroup(self, name: str) -> bool:
+        source = self._sources.get(name)
+        return source is not None and source.is_of_subgroup and self.ranks.speaks_for_subgroup()
 
     def _take_damage(self, source: str, damage: Damaged) -> None:
         step, notice = damage.step, damage.notice
@@ -465,7 +480,8 @@ class Monitor:
         self._warnings.note(code)
         if is_due and level and (notice.is_local or self.ranks.speaks()):
             emit(code, notice.step, said, level)
-            if level >= logging.WARNING and not (message.event and self.ranks.speaks()):
+            has_entry = (message.event and self.ranks.speaks()) or message.event in SUBGROUP_EVENTS
+            if level >= logging.WARNING and not has_entry:
                 self._keep(Logged(code, notice.step, said, seen))
                 if self._has_steps or notice.is_local:
                     self._pass_on_warnings()
@@ -932,6 +948,8 @@ class Monitor:
         if self._log is not None:
             self.start_log()
             self._log.write(event, **content)
+        elif event in SUBGROUP_EVENTS and self.ranks.speaks_for_subgroup():
+            self._warnings.forward_entry(event, content)
 
     def _take_over_log(self, step: int) -> None:
         """Continues the lost rank's file, or starts one if this host does not share it."""

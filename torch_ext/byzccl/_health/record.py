@@ -36,10 +36,16 @@ class Ranks(NamedTuple):
     """Returns the lowest rank that is not lost."""
     per_row: int = 1
     """How many ranks share a vote, and thus a row of the run log."""
+    subgroups: int = 1
+    """Row r is in the subgroup r % subgroups, and only that one sees its outliers."""
 
     def speaks(self) -> bool:
         """Returns whether this process warns and writes files for all."""
         return self.own == self.lowest()
+
+    def speaks_for_subgroup(self) -> bool:
+        """Returns whether this is the first process of a subgroup in which none speaks()."""
+        return self.own % self.per_row == 0 and 0 < self.own // self.per_row < self.subgroups
 
     def name(self, ranks: Sequence[int]) -> str:
         if len(ranks) == len(self.machines) > 1:

@@ -17,6 +17,8 @@ from byzccl._health.log_file import LogFile
 from byzccl._health.mailbox import Mailbox
 from byzccl._messages import MESSAGES, Logged, Repeat
 
+SUBGROUP_EVENTS = ("suspect", "well")
+"""The entries that only one subgroup knows of, and that its first rank forwards whole."""
 _REPEAT_PAUSE = 60.0
 """A warning that recurs gets an entry the 10th, 100th, ... time, and after so many seconds."""
 _READ_PAUSE = 1.0
@@ -44,6 +46,8 @@ class WarningEntries:
 
     def __init__(self) -> None:
         self.mailbox: Mailbox | None = None
+        self.has_subgroups = False
+        """Only such a job accepts whole entries, because its ranks trust each other."""
         self.alarms: set[str] = set()
         """The codes of the alarms that this rank knows of."""
         self._waiting: deque[dict[str, Any]] = deque(maxlen=256)
@@ -90,9 +94,19 @@ class WarningEntries:
                     topic = fields["code"], kind, len(str(fields["count"]))
                     self.mailbox.send(f"{topic}/{time.time() // _REPEAT_PAUSE}", json.dumps(fields))
 
+    def forward_entry(self, event: str, fields: dict[str, Any]) -> None:
+        if self.mailbox is not None:
+            topic = f"{event}/{fields['rank']}/{time.time()}"
+            self.mailbox.send(topic, json.dumps({"event": event, **fields}))
+
     def _receive(self, log: LogFile, text: bytes) -> None:
         with suppress(ValueError, TypeError, LookupError, OverflowError, RecursionError):
             got: dict[str, Any] = {"step": None, **json.loads(text)}
+            if self.has_subgroups and got.get("event") in SUBGROUP_EVENTS:
+                if "code" in got:
+                    self.note(got["code"])
+                log.write(got.pop("event"), **got)
+                return
             names = "code", "step", "said", "seen", "job_ranks", "reported_by"
             fields = _fields(*(got[name] for name in names))
             count = int(got["count"])

@@ -260,6 +260,7 @@ class Prober:
         if is_in_backward() or capture.is_capturing(self.site.device):
             raise InvalidArgument("probe() cannot run in a backward pass or a CUDA graph's capture")
         _C.check_training(probes=True, survives=self._communicator.survives)
+        _C.check_training(probes=True, has_subgroups=self._communicator._subgroups > 1)
         if self._why_stopped:
             raise InvalidArgument(f"no more probes run, because {self._why_stopped}")
         self.prepare()

@@ -228,6 +228,7 @@ def _prober_of(robust: Any) -> Prober:
     if robust.communicator.size < 3:
         raise InvalidArgument(f"Replay needs at least 3 ranks, got {robust.communicator.size}")
     _C.check_training(probes=True, survives=robust.communicator.survives)
+    _C.check_training(probes=True, has_subgroups=robust.communicator._subgroups > 1)
     _C.check_training(replays=True, uses_replicate=isinstance(model.module, torch.nn.ParameterList))
     couples_ranks = any(isinstance(m, torch.nn.SyncBatchNorm) for m in model.modules()) or any(
         torch_ddp.sharding_of(p) or hasattr(p, "device_mesh") for p in torch_ddp.parameters(model)

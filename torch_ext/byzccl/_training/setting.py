@@ -70,6 +70,16 @@ def choose(
         if options.algorithm == "sketched" and options.sketch_seed is None:
             options = replace(options, sketch_seed=step.history_seed)
     step._check_ceiling(arguments["rule"])
+    if ranks is not None and _C.count_subgroups(options._core(), ranks) > 1:
+        _C.check_training(
+            has_subgroups=True,
+            lacks_recipe=step.against != "faults",
+            skips_result_check=not is_checked,
+            filters=step.history,
+            survives=step.survive,
+            probes=bool(arguments.get("probe_every")),
+            checks_ranks=bool(step.robust_buffers),
+        )
     return Setting(arguments["rule"], options, step)
 
 
@@ -118,6 +128,7 @@ def announce(setting: Setting, voters: Voters) -> None:
         return
     n = len(voters.machines)
     said = f'against="{step.against}" with {n} {voters.kind}{"s" * (n > 1)}'
+    said += f" in {voters.subgroups} subgroups" * (voters.subgroups > 1)
     if n < LEAST_MAJORITY and rule == "mean":
         say("too-few-voters", threat=said, least=LEAST_MAJORITY)
         return

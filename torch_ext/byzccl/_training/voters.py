@@ -46,12 +46,21 @@ class Voters(NamedTuple):
     """The machine of each rank of the communicator; empty if `machines` has those."""
     rank: int | None = None
     """This process's rank in the communicator; None if it is `own`."""
+    subgroups: int = 1
+    """With several, the rule decides within each, and a report has only the rows compared()."""
+
+    def compared(self) -> range:
+        """Returns the rows of this process's subgroup, in the order of its reports."""
+        return range(self.own % self.subgroups, len(self.machines), self.subgroups)
+
+    def _lowest(self) -> int:
+        return min(self.left()) if self.subgroups == 1 else 0
 
     def ranks(self) -> Ranks:
         """Returns the processes behind the rows."""
         devices, own = self.devices or self.machines, self.own if self.rank is None else self.rank
         width, job_ranks = len(self.ranks_of(0)), self.job_ranks or range(len(devices))
-        return Ranks(devices, job_ranks, own, lambda: width * min(self.left()), width)
+        return Ranks(devices, job_ranks, own, lambda: width * self._lowest(), width, self.subgroups)
 
     def ranks_of(self, row: int) -> range:
         """Returns the ranks of the communicator that share a row."""
@@ -70,7 +79,7 @@ class Voters(NamedTuple):
 
     def speaks(self) -> bool:
         """Returns whether this process is the one that logs for all voters."""
-        return self.first and self.own == min(self.left())
+        return self.first and self.own == self._lowest()
 
 
 class MeshCommunicator(Communicator):
@@ -101,6 +110,9 @@ def ranks(communicator: Communicator) -> Voters:
     if communicator.ranks_per_voter > 1:
         groups = _replicas(communicator, communicator.ranks_per_voter, in_job)
         voters = groups._replace(kind="voter", members=machines, member=rank)
+    if communicator._subgroups > 1:  # They survive no loss, so no step needs to list all ranks.
+        rows = range(len(voters.machines))
+        voters = voters._replace(left=lambda: rows, subgroups=communicator._subgroups)
     return voters._replace(job_ranks=in_job, devices=machines, rank=rank)
 
 

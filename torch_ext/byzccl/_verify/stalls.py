@@ -28,10 +28,12 @@ from byzccl.errors import Error
 _PERIOD, _DELAY = 4, 2
 
 
-def _is_stalled(step: Step) -> bool:
+def _is_stalled(monitor: Monitor, step: Step) -> bool:
     reports = step.reports
     zero = (x for x in reports if (zeros := x.zeros) and len(zeros) == len(x.participating))
-    return any(each.failed for each in reports) or 2 * len(list(zero)) > len(reports)
+    if monitor.ranks.subgroups > 1:  # Only the check of a sum is the same on all ranks.
+        zero = (x for x in reports if x.check.finding == "correct" and x.check.terms == 0)
+    return step.has_failed(monitor.ranks) or 2 * len(list(zero)) > len(reports)
 
 
 class Stalls(Source):
@@ -50,8 +52,8 @@ class Stalls(Source):
         self._looked_at: int | None = None
         self._own = ""
 
-    def _lasts(self, step: Step) -> bool:
-        return self._was_stalled and _is_stalled(step)
+    def _lasts(self, monitor: Monitor, step: Step) -> bool:
+        return self._was_stalled and _is_stalled(monitor, step)
 
     def _have_all_looked(self, monitor: Monitor, key: str) -> bool:
         return True
@@ -63,9 +65,9 @@ class Stalls(Source):
         if self._looked_at == step.number - _DELAY:
             yield from self._conclude(monitor, step.number)
         if step.number % _PERIOD == _PERIOD - 1:
-            self._was_stalled = _is_stalled(step)
+            self._was_stalled = _is_stalled(monitor, step)
         elif step.number % _PERIOD == 0:
-            self._periods = (self._periods + 1) * self._lasts(step)
+            self._periods = (self._periods + 1) * self._lasts(monitor, step)
             if self._periods.bit_count() == 1 and not monitor.record.damage:
                 self._looked_at = step.number
                 self._own = self._look(monitor)
@@ -130,7 +132,7 @@ class ObservedStalls(Stalls):
         if (own := self._look(monitor)) and (found := self._first(monitor, f"skips/{step}", own)):
             yield from self._warn(monitor, step, *found)
 
-    def _lasts(self, step: Step) -> bool:
+    def _lasts(self, monitor: Monitor, step: Step) -> bool:
         counts = self._gradients.counts()
         return bool(counts.is_non_finite or counts.is_zero)
 

@@ -23,6 +23,7 @@ _FIRST_STEPS = 5
 
 class CeilingBreaches(Source):
     name = "ceiling"
+    is_of_subgroup = True
 
     def __init__(self, ceiling: float | None) -> None:
         self._ceiling = ceiling

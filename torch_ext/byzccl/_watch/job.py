@@ -72,8 +72,10 @@ class Reductions(Protocol):
 class Exclusions:
     """The voters whose gradients the rule does not see, as faulty devices or by a policy."""
 
-    def __init__(self, owner: Callable[[], Any], reductions: Reductions, voters: int) -> None:
-        self._owner, self._reductions = owner, reductions
+    def __init__(
+        self, owner: Callable[[], Any], reductions: Reductions, voters: int, subgroups: int = 1
+    ) -> None:
+        self._owner, self._reductions, self._subgroups = owner, reductions, subgroups
         self.are_fixed = False
         """The replays of a CUDA graph would not follow a change."""
         self.clear(voters)
@@ -92,7 +94,8 @@ class Exclusions:
     def exclude(self, row: int) -> bool:
         if (owner := self._owner()) is None or self.are_fixed or not can_ignore(owner.rule):
             return False
-        if len(self.rows | {row}) > tolerated(owner.rule, self._voters):
+        in_subgroup = [each for each in self.rows | {row} if (each - row) % self._subgroups == 0]
+        if len(in_subgroup) > tolerated(owner.rule, self._voters):
             return False
         self.ignore(self.rows | {row})
         self._since.setdefault(row, self._reductions.counts().steps)
@@ -121,7 +124,7 @@ class Job:
     def __init__(self, owner: object, reductions: Reductions, voters: Voters) -> None:
         self.voters, self._reductions = voters, reductions
         self.owner: Callable[[], Any] = weakref.ref(owner)
-        self.exclusions = Exclusions(self.owner, reductions, len(voters.machines))
+        self.exclusions = Exclusions(self.owner, reductions, len(voters.machines), voters.subgroups)
         self.optimizers = ModelOptimizers(lambda: reductions.begun)
         self.monitor = Monitor(
             voters.ranks(), optimizers=self.optimizers, gradients=self.exclusions

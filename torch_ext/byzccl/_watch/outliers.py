@@ -107,17 +107,22 @@ def _bucket_names(reductions: Sequence[Reduction], reports: Sequence[Reported]) 
 
 
 class Outliers(Source):
-    """byzccl.watch() describes the options."""
+    """byzccl.watch() describes the options.
+
+    A rank is an index into the reports here. Records and entries number the voters of the job.
+    """
 
     name = "outliers"
+    is_of_subgroup = True
 
     def __init__(self, job: Job, limits: Limits, policy: str, on_exceed: str) -> None:
         self.limits, self.policy, self.on_exceed = limits, policy, on_exceed
         self.voters = voters = job.voters
+        self._rows, self._own = voters.compared(), voters.own // voters.subgroups
         self._owner, self._exclusions = job.owner, job.exclusions
         self._is_relative = getattr(job.owner(), "against", None) is not None
         """Under a recipe, what happens to all ranks is no evidence against one."""
-        self._alterations = Alterations(len(voters.machines))
+        self._alterations = Alterations(len(self._rows))
         self._filter_notices = FilterNotices()
         self._ceiling_notice = CeilingNotice()
         witness = voters.own if voters.member is None else voters.member
@@ -131,7 +136,7 @@ class Outliers(Source):
         self._alterations, self._filter_notices = old._alterations, old._filter_notices
 
     def forget_steps(self) -> None:
-        n, limits = len(self.voters.machines), self.limits
+        n, limits = len(self._rows), self.limits
         self.suspicion = Suspicion(n, limits, self.voters.kind, self._is_relative)
         later = limits.settled if self._is_relative else limits.k
         self._equal_gradients = EqualGradients(limits.k, later)
@@ -160,7 +165,7 @@ class Outliers(Source):
         return {(row, self.suspicion.since(row)) for row in rows}
 
     def _is_faulty(self, monitor: Monitor, row: int) -> bool:
-        return any(map(monitor.is_faulty, self.voters.ranks_of(row)))
+        return any(map(monitor.is_faulty, self.voters.ranks_of(self._rows[row])))
 
     def metrics(self) -> dict[str, float]:
         return {
@@ -174,8 +179,18 @@ class Outliers(Source):
         rule, enforced, voters = self.rule, self._is_enforced, self.voters
         if not rule and hasattr(owner := self._owner(), "enforce"):
             rule, enforced = owner.rule, owner.enforce
-        return start_fields(
-            rule, self.policy, self.limits, voters.machines, voters.kind, enforced, voters.devices
+        more = {"subgroups": voters.subgroups} if voters.subgroups > 1 else {}
+        return (
+            start_fields(
+                rule,
+                self.policy,
+                self.limits,
+                voters.machines,
+                voters.kind,
+                enforced,
+                voters.devices,
+            )
+            | more
         )
 
     def repeat_entries(self, since: int) -> Iterator[Entry]:
@@ -185,7 +200,8 @@ class Outliers(Source):
                 yield Entry("suspect", fields | asdict(record))
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
-        number, reports, ignored = step.number, step.reports, self._exclusions.rows
+        number, reports, rows = step.number, step.reports, self._rows
+        ignored = {rows.index(row) for row in self._exclusions.rows if row in rows}
         self.rule, self._is_enforced = reports[0].rule, reports[0].enforced
         buckets = partial(_bucket_names, step.reductions, reports)
         orders = self._order_test.observe(number, reports, buckets)
@@ -194,8 +210,8 @@ class Outliers(Source):
         sights = self.suspicion.observe(number, reports, ignored, may_join, orders, faulty)
         for rank in self.suspicion.firm_suspects():
             self._order_test.forget(rank)  # Its finding would outlast the fault.
-        self._publish_own(number, sights[self.voters.own], step.reductions)
-        if monitor.has_log():
+        self._publish_own(number, sights[self._own], step.reductions)
+        if monitor.has_log() and rows.start == 0:
             yield from self._entries(monitor, number, sights, reports)
         suspects, names = self.suspicion.suspects(), partial(self._names, monitor)
         yield from self._alterations.observe(number, sights, reports, buckets, suspects, names)
@@ -205,7 +221,7 @@ class Outliers(Source):
         yield from self.count_lasting(monitor)
         for ranks in self._equal_gradients.observe(reports):
             values = {"who": names(ranks), "times": self._equal_gradients.streak(ranks)}
-            yield Notice("equal-gradients", number, values, {"ranks": ranks})
+            yield Notice("equal-gradients", number, values, {"ranks": [rows[k] for k in ranks]})
 
     def _entries(
         self, monitor: Monitor, step: int, sights: Sights, reports: Sequence[Reported]
@@ -225,11 +241,9 @@ class Outliers(Source):
         # A GPU can locate the values only in steps that begin after it has read a bad one.
         if not own.finite and (found := [one.own for one in reductions if one.own]):
             self._self_reports.give(_NOT_FINITE, found[0])
-        if self.suspicion.since(self.voters.own) == step:
-            worst = reductions[
-                _C.worst_reduction([one.report for one in reductions], self.voters.own)
-            ]
-            is_known = not own.zero and self.voters.own in self.suspicion.firm_suspects()
+        if self.suspicion.since(self._own) == step:
+            worst = reductions[_C.worst_reduction([one.report for one in reductions], self._own)]
+            is_known = not own.zero and self._own in self.suspicion.firm_suspects()
             parameter = worst.deviating_parameter if is_known else ""
             self._self_reports.give(f"deviation/{step}", SelfReport(parameter))
 
@@ -238,7 +252,7 @@ class Outliers(Source):
         suspects = self.suspicion.suspects()
         for rank in sorted(self._reported.keys() - suspects):
             del self._reported[rank]
-            yield Entry("well", {"step": step, "rank": rank})
+            yield Entry("well", {"step": step, "rank": self._rows[rank]})
         for rank in suspects:
             told = self._reported.get(rank)
             if told and told.suspect_since == self.suspicion.since(rank):
@@ -258,7 +272,7 @@ class Outliers(Source):
         if record.only_warns:
             return {"case": "weak"}
         if not record.enforced:
-            sight = self.suspicion.sight(record.rank)
+            sight = self.suspicion.sight(self._rows.index(record.rank))
             done = "excluded" if sight.excluded else "limited" if sight.flagged else "accepted"
             return {"case": "unenforced", "done": done}
         if (count := len(self.suspicion.firm_suspects())) > self._tolerated():
@@ -274,7 +288,7 @@ class Outliers(Source):
         if self.policy != "warn" or self._excess:
             return
         bad = {rank: lasting_reason(spell) for rank, spell in self.suspicion.lasting().items()}
-        n = len(self.voters.machines)
+        n = len(self._rows)
         if not (bad and len(bad) > self._tolerated() and protects(self.rule, n)):
             self._warned.clear()
         elif not bad.keys() <= self._warned:
@@ -292,7 +306,8 @@ class Outliers(Source):
         else:
             self._warned.update(ranks)
         level = logging.NOTSET if self._excess else None
-        return Notice(code, step, values, {"ranks": ranks, "evidence": evidence}, level=level)
+        fields = {"ranks": [self._rows[rank] for rank in ranks], "evidence": evidence}
+        return Notice(code, step, values, fields, level=level)
 
     def act(self, monitor: Monitor) -> Iterator[Notice]:
         """Raises SuspectError. All ranks have seen the same steps, so they act alike."""
@@ -317,26 +332,29 @@ class Outliers(Source):
             self._exclusions.ignore(ignored | suspects)
 
     def _tolerated(self) -> int:
-        return tolerated(self.rule, len(self.voters.machines))
+        return tolerated(self.rule, len(self._rows))
 
     def _names(self, monitor: Monitor, ranks: Iterable[int]) -> str:
         return ", ".join(str(self.record(monitor, rank)) for rank in sorted(ranks))
 
     def record(self, monitor: Monitor, rank: int, seconds: float = 0.0) -> RankRecord:
+        row = self._rows[rank]
         record = self.suspicion.record(
-            rank, self.voters.machines[rank], rank in self._exclusions.rows
+            rank, self.voters.machines[row], row in self._exclusions.rows
         )
+        record = replace(record, rank=row)
         if rank in self._reported:
             record = replace(record, reason=self._reported[rank].reason)
-        if verdicts := list(filter(None, map(monitor.verdict, self.voters.ranks_of(rank)))):
+        if verdicts := list(filter(None, map(monitor.verdict, self.voters.ranks_of(row)))):
             worst = max(verdicts, key=lambda each: (each.outcome == "device", each.step))
             record = replace(record, verdict=worst.outcome)
-        witness = rank
+        witness = row
         if self.voters.members:
             if record.member is None:
                 return record
-            witness = record.member
-            record = replace(record, **self.voters.members[witness]._asdict())
+            width = len(self.voters.members) // len(self.voters.machines)
+            witness = row * width + record.member % width
+            record = replace(record, member=witness, **self.voters.members[witness]._asdict())
         if self.voters.kind != "replica":
             record = replace(record, job_rank=self.voters.job_rank(witness))
         if record.suspect_since is not None:

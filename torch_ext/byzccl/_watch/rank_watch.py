@@ -64,7 +64,8 @@ class Watch:
         self._monitor.open_log(log)
         self._outliers = Outliers(self._job, limits, policy, on_exceed)
         self._monitor.add(self._outliers)
-        self._job.suspects = partial(self._outliers.unconfirmed, self._monitor)
+        if voters.subgroups == 1:  # A suspect makes a check due, so all ranks must know it.
+            self._job.suspects = partial(self._outliers.unconfirmed, self._monitor)
         self._job.is_watched = True
         self._on_suspect = on_suspect
         self._closed = False
@@ -82,6 +83,7 @@ class Watch:
 
     @policy.setter
     def policy(self, policy: str) -> None:
+        _C.check_training(has_subgroups=self.voters.subgroups > 1, watch_acts=policy != "warn")
         self._outliers.policy = policy
 
     @property
@@ -114,7 +116,7 @@ class Watch:
 
     def _measure(self, every: int, rule: str) -> None:
         """Measures distances once in `every` steps, with the f of `rule`."""
-        f = tolerated(rule, len(self.voters.machines))
+        f = tolerated(rule, len(self.voters.machines) // self.voters.subgroups)
         finite = min(self.limits.threshold, sys.float_info.max)  # A rule takes no infinite one.
         self.source.measure(every, _C.Rule(f"guarded_mean(f={f}, threshold={finite})"))
         self._measure_every = every
@@ -164,7 +166,8 @@ class Watch:
 
         On a CUDA device reports are read one step late, so the newest step may be missing. After a
         capture it waits for all replays, so that the ranks agree. Issues a UserWarning if no
-        outlier can be identified because no distances are measured.
+        outlier can be identified because no distances are measured. In a job with subgroups, this
+        and ranks() cover the caller's subgroup (docs/guide/gpus.md).
         """
         with self._lock:
             self._take_in(all=self._job.is_replayed)
@@ -176,7 +179,7 @@ class Watch:
         """Returns the records of all ranks, whether they are suspects or not."""
         with self._lock:
             self._take_in(all=self._job.is_replayed)
-            return tuple(self._record(rank) for rank in range(len(self.voters.machines)))
+            return tuple(self._record(rank) for rank in range(len(self.voters.compared())))
 
     def release(self, rank: int) -> None:
         """Clears the rank's record. If it was ignored, it counts again from the next step on.
@@ -193,7 +196,8 @@ class Watch:
         with self._lock:
             self._take_in(all=self._job.is_replayed)
             self._job.exclusions.include(rank)
-            self._outliers.release(rank)
+            if rank in (compared := self.voters.compared()):
+                self._outliers.release(compared.index(rank))
             for member in self.voters.ranks_of(rank):
                 self._monitor.release(member)
             self._monitor.write("released", step=self._suspicion.next_step, rank=rank)

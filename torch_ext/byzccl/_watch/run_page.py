@@ -46,7 +46,7 @@ class Run:
             self._worst[: COLUMNS // 2] = np.fmax(self._worst[::2], self._worst[1::2])
             self._worst[COLUMNS // 2 :] = np.nan
             self._width *= 2
-        column = self._worst[self._steps // self._width]
+        column = self._worst[self._steps // self._width, :: self.view.subgroups]
         np.fmax(column, np.array(entry["times_farther"], np.float32), out=column)
         for rank in entry["not_finite"]:
             column[rank] = math.inf

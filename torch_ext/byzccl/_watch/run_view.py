@@ -191,6 +191,8 @@ class RunView:
     history: list[Event] = field(default_factory=list)
     is_whole: bool = True
     """False if the run began in a file that was rotated away."""
+    subgroups: int = 1
+    """The entries of steps cover the first subgroup, which is `ranks[::subgroups]`."""
 
     def worst_first(self) -> list[tuple[int, RankView]]:
         return sorted(enumerate(self.ranks), key=lambda pair: pair[1].badness(), reverse=True)
@@ -199,7 +201,8 @@ class RunView:
     def title(self) -> str:
         rule = self.rule if self.enforced else f"{self.rule} (not enforced)"
         n = len(self.ranks)
-        return f"{rule or 'verification only'}, {n} {self.kind}{'s' * (n != 1)}"
+        more = f" in {self.subgroups} subgroups" * (self.subgroups > 1)
+        return f"{rule or 'verification only'}, {n} {self.kind}{'s' * (n != 1)}{more}"
 
     @property
     def pace(self) -> float:
@@ -400,22 +403,23 @@ class RunView:
         self.steps += 1
         if entry["event"] == "bare step":
             return
-        if (count := len(entry["times_farther"])) != len(self.ranks):
+        rows = range(0, len(self.ranks), self.subgroups)
+        if (count := len(entry["times_farther"])) != len(rows):
             raise ValueError(
                 f"step {entry['step']} has {count} ranks, but its run started with "
-                f"{len(self.ranks)}: a start entry is lost, or two jobs write to this log"
+                f"{len(rows)}: a start entry is lost, or two jobs write to this log"
             )
         self.times.append(entry["time"])
         self._batch.append(entry)
         if len(self._batch) * count >= _BATCH:
             self.add_up()
-        self.not_finite = entry["not_finite"]
+        self.not_finite = [rows[k] for k in entry["not_finite"]]
         for k in self.not_finite:
             self.ranks[k].not_finite += 1
-        for k in self._left_out.union(entry["excluded"]):
+        for k in self._left_out.union(map(rows.__getitem__, entry["excluded"])):
             self.ranks[k].excluded += 1
         for k in entry.get("flagged", ()):
-            self.ranks[k].flagged += 1
+            self.ranks[rows[k]].flagged += 1
         for k in entry.get("lost", ()):
             if self.ranks[k].lost_at is None:
                 self.ranks[k].lost_at = self.step
@@ -427,7 +431,8 @@ class RunView:
         try:
             distances = zip(*(entry["times_farther"] for entry in batch), strict=True)
             waits = zip(*(entry["waited"] for entry in batch), strict=True)
-            for rank, times, waited in zip(self.ranks, distances, waits, strict=bool(batch)):
+            ranks = self.ranks[:: self.subgroups]
+            for rank, times, waited in zip(ranks, distances, waits, strict=bool(batch)):
                 rank.times_farther = times[-1]
                 rank.farthest = max(rank.farthest, max(filter(None, times), default=0.0))
                 rank.waited = sum(waited, rank.waited)
@@ -470,6 +475,7 @@ def _started(entry: Entry, before: RunView | None) -> RunView:
     view.kind, view.enforced = entry.get("kind", "rank"), entry.get("enforced", True)
     view.devices = machines if view.kind == "rank" else [*map(_machine, entry.get("devices", ()))]
     view.began, view.is_whole = entry.get("time"), not is_repeated
+    view.subgroups = max(1, int(entry.get("subgroups", 1)))
     view.life.writes_end = bool(entry.get("writes_end"))
     view.life.add(entry)
     places = range(len(view.devices))

@@ -96,9 +96,10 @@ def watch(
     if on_suspect is not None and not callable(on_suspect):
         raise WrongType(f"on_suspect must be callable, got {type_name(on_suspect)}")
     old = robust.watch
+    _C.check_training(has_subgroups=old.voters.subgroups > 1, watch_acts=on_exceed == "raise")
     if old._job.is_replayed:
         capture.check_watch(policy, on_exceed, every)
-    n = len(old.voters.machines)
+    n = len(old.voters.compared())
     if every == 0 and not measures_ranks(robust.rule, n):
         warn_in_python(blindness(robust.rule), UserWarning, stacklevel=2)
     log = old._job.monitor.settings.log if log is None else log

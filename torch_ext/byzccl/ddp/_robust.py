@@ -180,7 +180,7 @@ class Robust(_robust.Robust):
 
     def _use_rule(self, rule: _C.Rule) -> None:
         if self._split is not None:
-            _C.check_training(is_tensor_parallel=True, rule=rule, voters=self._voters)
+            _C.check_training(is_tensor_parallel=True, rule=rule, voters=len(self._compared()))
         is_new = rule.text != self.rule
         super()._use_rule(rule)
         # A step that failed may have taken a loaded history on only some of the survivors.
@@ -328,7 +328,7 @@ class Robust(_robust.Robust):
         """
         counts = self._counts()  # It waits for replays, which write the tensors below.
         outputs, momentum = self._hook.previous_outputs(), self._hook.momentum()
-        if self._rule.needs_previous(self._voters):
+        if self._rule.needs_previous(len(self._compared())):
             outputs = self._or_zeros(outputs)  # the rule starts from zero
         own = {}
         if self._has_momentum:
@@ -353,10 +353,10 @@ class Robust(_robust.Robust):
         return list(known.items())
 
     def _load(self, state: Mapping[str, Any]) -> None:
-        loaded = robust_state.read(state, self._voters)
+        loaded = self._read_state(state)
         counts, outputs, shown, *_ = loaded
         if error := robust_state.misfit(outputs, self._shapes):
-            if self._rule.needs_previous(self._voters):
+            if self._rule.needs_previous(len(self._compared())):
                 raise error
             outputs = []
         momentum = []

@@ -22,7 +22,7 @@ from byzccl.ddp._managed import managed_device
 from byzccl.ddp._robust import Robust
 from byzccl.ddp._survival import check_survival
 from byzccl.ddp._wrappers import ddp_of, modules_of
-from byzccl.options import DEFAULT_RULE, DdpKeywords, compressed_dtype, shows
+from byzccl.options import DEFAULT_RULE, DdpKeywords, compressed_dtype, is_default, shows
 from byzccl.rule import RuleLike, core_rule
 
 
@@ -94,13 +94,17 @@ def robustify(
     probes = prober.settings_of(arguments)
     ddp = ddp_of(model)
     device, group = managed_device(ddp), ddp.process_group
+    is_split = arguments["enforce"] and _tensor_parallel.meshes_of(ddp)
+    if is_split and is_default(arguments["ranks_per_voter"]):
+        arguments["ranks_per_voter"] = 1  # A replica is one voter, however many there are.
     rule, options, step = setting.choose(arguments, group.size(), device)
     core_rule(rule).check_ranks(group.size(), options._core())
     split = None
-    if step.enforce and _tensor_parallel.meshes_of(ddp):  # A shared vote overwrites gradients.
+    if is_split:  # A shared vote overwrites gradients.
         has_voters = options.ranks_per_voter != 1
         _C.check_training(is_tensor_parallel=True, survives=step.survive, has_voters=has_voters)
-        _C.check_training(is_tensor_parallel=True, rule=core_rule(rule), voters=group.size())
+        voters = group.size() // _C.count_subgroups(options._core(), group.size())
+        _C.check_training(is_tensor_parallel=True, rule=core_rule(rule), voters=voters)
         split = _tensor_parallel.TensorParallel(ddp)
     if step.robust_buffers:
         _buffers.check_buffers(ddp)

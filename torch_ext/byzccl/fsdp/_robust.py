@@ -68,6 +68,7 @@ class Robust(_robust.Robust):
 
     def _add_experts(self, communicator: Communicator, arguments: Mapping[str, Any]) -> Selections:
         """Returns the selections for the parameters that only the ranks of `communicator` hold."""
+        _C.check_training(has_subgroups=self.communicators[0]._subgroups > 1, has_experts=True)
         is_recipe = self.against is not None and is_default(arguments["rule"])
         experts = ExpertSelections(self._selections, self.communicators[0], communicator, is_recipe)
         self._experts.append(experts)
@@ -133,7 +134,7 @@ class Robust(_robust.Robust):
         return robust_state.write(self.rule, state) | self._health_state()
 
     def _load(self, state: Mapping[str, Any]) -> None:
-        loaded = robust_state.read(state, self._voters)
+        loaded = self._read_state(state)
         self._selections.tally.load(loaded.counts)
         robust_state.load_budgets(self._selections.budgets, loaded)
         self._selections.histories.clear()
@@ -159,6 +160,7 @@ def over_groups(
     voters = ranks(communicators[0])
     setting.announce(chosen, voters)
     members = {tuple(dist.get_process_group_ranks(group)) for group, _ in places}
+    _C.check_training(has_subgroups=voters.subgroups > 1, has_experts=len(members) > 1)
     return Robust(selections, communicators, voters if len(members) == 1 else None)._configure(
         arguments
     )

@@ -47,20 +47,22 @@ class Selections:
         self.name = ""
         """That of a selection over all parameters of these voters."""
         self._options = options
+        subgroups = _C.count_subgroups(options._core(), n * options.parts)
+        self._compared = range(voter % subgroups, n, subgroups)
         self._is_captured = False
         self.step = step
         self.rule = ""
         """The rule's canonical text."""
         self.use_rule(core_rule(rule))
         self._widened_rule = self.rule if step._widens(rule) else None
-        self.tally = _C.StepStatistics(n)
+        self.tally = _C.StepStatistics(len(self._compared))
         self.watched = WatchedSelections(self.tally)
         self.budgets = [_C.StepBudget()]
         """The step's budget for each communicator."""
         self.histories: dict[str, _C.HistoryFilter] = {}
         """The history filter of each selection that has one, by name."""
         self._series: defaultdict[int, Series] = defaultdict(Series)
-        self._voter = voter
+        self._voter = voter // subgroups
         self.passes = Passes()
         self._tamper = injection.current().tamper
         self._pending: dict[str, _C.Pending] = {}
@@ -74,7 +76,7 @@ class Selections:
     def use_rule(self, rule: _C.Rule) -> None:
         """Sets the rule for later selections. Raises InvalidArgument if it is unusable here."""
         rule.check_ranks(self.n * self._options.parts, self._options._core())
-        _C.check_training(is_sharded=True, rule=rule, voters=self.n)
+        _C.check_training(is_sharded=True, rule=rule, voters=len(self._compared))
         if self._is_captured and rule.text != self.rule:
             raise capture.unchangeable("the rule")
         self.rule = rule.text

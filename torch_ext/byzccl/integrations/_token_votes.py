@@ -47,6 +47,7 @@ class TokenVotes:
         self._robust = robust
         first = robust._communicators[0]
         self._is_planned = first._options.planned
+        self._has_subgroups = first._subgroups > 1
         self._speaks = first.rank == 0
         self._has_warned = False
         self.voter = first.rank * robust._voters // first.size
@@ -70,7 +71,7 @@ class TokenVotes:
             yield 1
             return
         own = weights[self.voter]
-        if core_rule(robust.rule).takes_weights(len(weights)):
+        if core_rule(robust.rule).takes_weights(min(len(weights), _C.most_vectors)):
             robust.weights = own
         elif not self._is_planned:  # With plans, a rank can stay out only by its weight.
             robust.participating = participating and own > 0
@@ -84,7 +85,9 @@ class TokenVotes:
     def _prepare(self, weights: Sequence[float]) -> bool:
         """Returns whether the weights can apply. It replaces a rule that needs more votes."""
         robust, voters = self._robust, sum(weight > 0 for weight in weights)
-        if robust.against == "faults" and alters_only_outliers(robust.rule):
+        if self._has_subgroups or (
+            robust.against == "faults" and alters_only_outliers(robust.rule)
+        ):
             return True  # The core lowers f.
         try:
             core_rule(robust.rule).plan(voters)

@@ -5,6 +5,7 @@
 
 #include <byzccl/limits.hpp>
 #include <byzccl/rule.hpp>
+#include <byzccl/subgroups.hpp>
 #include <byzccl/threat.hpp>
 #include <span>
 #include <string>
@@ -128,6 +129,12 @@ void bind_rule(py::module_& m) {
         return to_text(rule_against(parse_threat(threat), voters));
       },
       py::arg("threat"), py::arg("voters"));
+  m.def(
+      "count_subgroups",
+      [](const CommunicatorOptions& options, int ranks) {
+        return subgroups_of(options, ranks).subgroups;
+      },
+      py::arg("options"), py::arg("ranks"));
   m.def("keeps_history", &keeps_history, py::arg("options"), py::arg("momentum"));
   m.def("check_history", &check_history, py::arg("options"));
   m.def("check_training", &check_training, py::arg("rule") = nullptr, py::arg("voters") = 0,

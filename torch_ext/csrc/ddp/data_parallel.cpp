@@ -61,6 +61,7 @@ std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::Pr
     seeded.sketch_seed = options.history_seed;
   }
   const std::shared_ptr communicator = make_communicator(group, seeded, device);
+  resolve(communicator->options(), {communicator->size()}, {.declared = {"is_cpp_wrapper"}});
   if (options.survive) survive(communicator, group);
   return communicator;
 }

@@ -16,6 +16,7 @@
 #include <atomic>
 #include <byzccl/error.hpp>
 #include <byzccl/rule.hpp>
+#include <byzccl/subgroups.hpp>
 #include <byzccl/vote.hpp>
 #include <mutex>
 #include <string>
@@ -299,10 +300,10 @@ class ReducerHook::Impl {
         stream_(completion_stream(device_)),
         is_planned_(device_.is_cuda() && launches_from_caller(open()->options(), open()->size())),
         parts_(open()->options().parts),
-        voter_(open()->rank() / open()->options().ranks_per_voter / parts_),
+        voter_(subgroups().place_of(voter_in_job())),
         reads_late_(device_.is_cuda() && !survival_),
         watching_(tamper_ || options.momentum != 0),
-        statistics_(open()->size() / open()->options().ranks_per_voter / parts_,
+        statistics_(subgroups().size_of(subgroups().subgroup_of(voter_in_job())),
                     StepStatistics::Selections::kOnePerStep),
         thread_([this](ReducerStep step) { complete(std::move(step)); },
                 [this] { return std::make_shared<c10::OptionalStreamGuard>(stream_); }) {
@@ -353,6 +354,9 @@ class ReducerHook::Impl {
     if (!communicator) throw Error("the communicator is closed");
     return communicator;
   }
+
+  SubgroupLayout subgroups() const { return subgroups_of(open()->options(), open()->size()); }
+  int voter_in_job() const { return open()->rank() / open()->options().ranks_per_voter / parts_; }
 
   /// Returns whether a CUDA graph captures the step. @throws InvalidArgument if it cannot
   bool check_capture() {

@@ -73,7 +73,7 @@ int common_row_length(const std::vector<Arrival>& arrivals) {
   const int length = arrivals.front().row_length;
   const auto size = std::ssize(arrivals);
   const bool is_common = std::ranges::count(arrivals, length, &Arrival::row_length) == size;
-  return is_common && length > 1 && size % length == 0 ? length : 1;
+  return is_common && length > 1 && length <= size ? length : 1;
 }
 
 }  // namespace
@@ -136,7 +136,7 @@ std::optional<ArrivalSummary> ArrivalSummary::parse(const std::string& text, int
   const auto divides = [size](int length) { return length > 0 && size % length == 0; };
   if (!fields || number < 0 || number > static_cast<int>(Kind::kInvalid) ||
       !is_rank(summary.culprit) || (summary.store_host != -1 && !is_rank(summary.store_host)) ||
-      !divides(summary.ranks_per_voter) || !divides(summary.row_length) ||
+      !divides(summary.ranks_per_voter) || summary.row_length < 1 || summary.row_length > size ||
       summary.machine_bytes > kLongestMachine) {
     return std::nullopt;
   }

@@ -321,13 +321,20 @@ class Meeting {
         check_descriptors(options_.size);
       return connect(options_.rank, options_.size, "", gathered);
     }
-    check_descriptors(length + rows);
-    const int row = options_.rank / length;
+    const int rest = options_.size % length;
+    check_descriptors(length + rest + rows);
+    const int row = std::min(options_.rank / length, rows - 1);
     const int column = options_.rank % length;
-    auto of_row = connect(column, length, concat("row/", row, "/"), gathered);
-    auto of_column = connect(row, rows, concat("column/", column, "/"), gathered);
+    const std::size_t width = gathered.size();
+    auto of_row = connect(options_.rank - row * length, row < rows - 1 ? length : length + rest,
+                          concat("row/", row, "/"), gathered);
+    if (!options_.mock_gloo) gathered.resize(width * (length + rest));  // Gloo gathers equal sizes.
+    auto of_column = connect(options_.rank / length, column < rest ? rows + 1 : rows,
+                             concat("column/", column, "/"), gathered);
     if (options_.mock_gloo) return {};
-    return join_for_voters(std::move(of_row), std::move(of_column));
+    gathered.resize(width * (length + rest) * rows);
+    for (int k = 1; k < rows; ++k) gathered.erase(width * length * k, width * rest);
+    return join_for_voters(std::move(of_row), std::move(of_column), length, options_.size);
   }
 
   /// Also replaces `gathered` by the concatenation of those of the `size` ranks.

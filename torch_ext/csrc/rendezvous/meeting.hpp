@@ -38,7 +38,7 @@ struct MeetingOptions {
   int global_rank = -1;  ///< the rank in the whole job, to find its node; -1: `rank`
   int f = 1;             ///< as in MeetingFailure
   /// Without `ranks_per_voter`, the ranks connect in that way in rows of this length, provided that
-  /// all give the same divisor of `size`.
+  /// all give the same. The last row also takes any remainder.
   int row_length = 1;
   /// For benchmarks of more ranks than a machine can connect. The result then has no backend.
   MockGloo mock_gloo = nullptr;

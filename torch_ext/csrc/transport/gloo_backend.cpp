@@ -63,9 +63,11 @@ class PoliteThreads {
 
 class VoterBackend final : public c10d::Backend {
  public:
-  VoterBackend(c10::intrusive_ptr<Backend> members, c10::intrusive_ptr<Backend> counterparts)
-      : Backend(counterparts->getRank() * members->getSize() + members->getRank(),
-                counterparts->getSize() * members->getSize()),
+  VoterBackend(c10::intrusive_ptr<Backend> members, c10::intrusive_ptr<Backend> counterparts,
+               int row_length, int size)
+      : Backend(counterparts->getRank() * row_length + members->getRank() % row_length, size),
+        row_length_(row_length),
+        first_member_(getRank() - members->getRank()),
         members_(std::move(members)),
         counterparts_(std::move(counterparts)) {}
 
@@ -81,20 +83,24 @@ class VoterBackend final : public c10d::Backend {
   }
 
   bool reaches(int peer) const {
-    return is_member(peer) || peer % members_->getSize() == members_->getRank();
+    return is_member(peer) || peer % row_length_ == getRank() % row_length_;
   }
   Backend& members() { return *members_; }
 
  private:
-  bool is_member(int peer) const { return peer / members_->getSize() == counterparts_->getRank(); }
+  bool is_member(int peer) const {
+    return peer >= first_member_ && peer < first_member_ + members_->getSize();
+  }
 
   std::pair<Backend*, int> way_to(int peer) {
     BYZCCL_CHECK(reaches(peer), "with ranks_per_voter, rank ", getRank(),
                  " has no connection to rank ", peer);
-    if (is_member(peer)) return {members_.get(), peer % members_->getSize()};
-    return {counterparts_.get(), peer / members_->getSize()};
+    if (is_member(peer)) return {members_.get(), peer - first_member_};
+    return {counterparts_.get(), peer / row_length_};
   }
 
+  const int row_length_;
+  const int first_member_;
   const c10::intrusive_ptr<Backend> members_;
   const c10::intrusive_ptr<Backend> counterparts_;
 };
@@ -123,8 +129,10 @@ c10::intrusive_ptr<c10d::Backend> eager_gloo(const c10::intrusive_ptr<c10d::Stor
 }
 
 c10::intrusive_ptr<c10d::Backend> join_for_voters(c10::intrusive_ptr<c10d::Backend> members,
-                                                  c10::intrusive_ptr<c10d::Backend> counterparts) {
-  return c10::make_intrusive<VoterBackend>(std::move(members), std::move(counterparts));
+                                                  c10::intrusive_ptr<c10d::Backend> counterparts,
+                                                  int row_length, int size) {
+  return c10::make_intrusive<VoterBackend>(std::move(members), std::move(counterparts), row_length,
+                                           size);
 }
 
 bool is_gloo(const c10d::Backend& backend) {

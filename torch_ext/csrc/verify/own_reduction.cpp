@@ -47,7 +47,9 @@ void read_decision(byzccl::Pending& pending, std::uint64_t key, std::vector<Tran
     CollectiveRecord& record = transfers[i].record;
     record.kind = hash_of(record.kind, key, record.collective, record.dtype, record.elements);
     record.call = hash_of(record.call, report.step);
-    record.decision = static_cast<std::uint32_t>(decision);
+    const bool has_subgroups = report.n * report.ranks_per_voter < static_cast<int>(record.size);
+    record.decision =
+        has_subgroups ? 0 : static_cast<std::uint32_t>(decision);  // Each has its own.
     if (report.check.finding == ResultFinding::kNotFinite) {
       // Its terms then count as not finite, although no fingerprint has read them.
       record.roundings = kRoundingsOfWeight;
