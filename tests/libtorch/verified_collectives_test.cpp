@@ -78,7 +78,10 @@ TEST_CASE("no order of a healthy sum causes an alarm") {
         const CollectiveOutcome outcome = judge(inputs, add_in_turn(inputs), ++call);
         CAPTURE(inputs.dtype().name(), n, call);
         CHECK(!outcome.wrong);
-        CHECK(total(outcome.counts.verified) == n);
+        CHECK(!outcome.improbable);
+        // There, rounding alone loses half of the sum.
+        const bool is_uncovered = dtype == at::kBFloat16 && n == 256 && values.is_same(swamped);
+        CHECK((is_uncovered ? outcome.counts.in_part : total(outcome.counts.verified)) == n);
       }
     }
   }
@@ -97,6 +100,49 @@ TEST_CASE("errors above the documented limit are found, and those below it pass"
   }
 }
 
+TEST_CASE("a bfloat16 sum of zeros is improbable, or else not covered") {
+  at::manual_seed(0);
+  for (const int n : {32, 128, 1024}) {
+    const at::Tensor inputs = at::randn({n, 256}).to(at::kBFloat16);
+    const CollectiveOutcome outcome = judge(inputs, at::zeros_like(inputs[0]), 1);
+    CAPTURE(n);
+    CHECK(!outcome.wrong);
+    CHECK(outcome.improbable.has_value() == (n < 1024));
+    CHECK(outcome.counts.in_part == (n < 1024 ? 0 : n));
+  }
+}
+
+TEST_CASE("folded records suffice unless a call is wrong, and a large group needs no others") {
+  at::manual_seed(0);
+  for (const int n : {4, 300}) {
+    for (const int wrong_call : {-1, 5}) {
+      std::vector<CollectiveRecords> all(n);
+      for (int call = 0; call < 20; ++call) {
+        const at::Tensor inputs = at::randn({n, 64 + call}), sum = add_in_turn(inputs);
+        for (int rank = 0; rank < n; ++rank) {
+          const at::Tensor result = call == wrong_call && rank == 2 ? -sum : sum;
+          all[rank].records.push_back(record_of(inputs[rank], result, rank, n, call));
+        }
+      }
+      std::deque<std::string> texts, fetched;
+      std::map<int, std::string_view> by_rank;
+      for (int rank = 0; rank < n; ++rank)
+        by_rank[rank] = texts.emplace_back(all[rank].folded().text());
+      const CollectiveOutcome outcome = judge_collectives(
+          by_rank,
+          [&](int rank) -> std::string_view { return fetched.emplace_back(all[rank].text()); });
+      CAPTURE(n, wrong_call);
+      CHECK(texts.front().size() < 500);
+      CHECK(total(outcome.counts.verified) == std::int64_t{20} * n);
+      CHECK(std::ssize(fetched) == (wrong_call >= 0 && n == 4 ? n : 0));
+      REQUIRE(outcome.wrong.has_value() == (wrong_call >= 0));
+      if (wrong_call < 0) continue;
+      CHECK(outcome.wrong->job_ranks == std::vector{2});
+      CHECK(outcome.wrong->elements == (n == 4 ? 69 : 83));
+    }
+  }
+}
+
 TEST_CASE("an infinite result is wrong only if its terms cannot overflow") {
   const at::Tensor large = at::full({4, 16}, 30'000, at::kHalf), infinite = add_in_turn(large);
   const VerifiedCollectives counts = judge(large, infinite, 1).counts;
@@ -111,7 +157,7 @@ TEST_CASE("the records of a check have a cap, which leaves room for each kind of
   for (int call = 0; call < 3000; ++call) all.records.push_back(record_of(one, one, 0, 1, call));
   all.records.emplace_back(record_of(one, -one, 0, 1, 3000)).kind = 1;
   const std::string text = all.text();
-  CHECK(text.size() < 115'000);
+  CHECK(text.size() < 117'000);
   const CollectiveOutcome outcome = judge_collectives({{0, text}});
   CHECK(outcome.wrong);
   CHECK(total(outcome.counts.verified) == 256);
@@ -166,11 +212,20 @@ std::vector<std::size_t> bytes_read_by(int n) {
     verifier.collect(0);
     verifier.begin_step(1);
   }
+  // In a large job, the last rank merges in a thread, and a later step has its answer.
+  const bool is_large = n > VerifierOptions().most_waiting_ranks;
+  if (is_large) {
+    for (const int step : {1, 2}) {
+      for (Verifier& verifier : verifiers) REQUIRE(!verifier.collect(step).step);
+      verifiers.back().end_step(true);
+    }
+  }
   // The ranks of a synchronous job ask at the same time.
   std::vector<std::future<VerifierResults>> answers;
   answers.reserve(n);
   for (Verifier& verifier : verifiers) {
-    answers.push_back(std::async(std::launch::async, [&] { return verifier.collect(1); }));
+    answers.push_back(
+        std::async(std::launch::async, [&] { return verifier.collect(is_large ? 3 : 1); }));
   }
   std::vector<std::size_t> bytes;
   for (int rank = 0; rank < n; ++rank) {
@@ -283,7 +338,7 @@ TEST_CASE("a receive whose wait was not seen is wrong only if its link agreed in
   }
 }
 
-TEST_CASE("calls of many sizes beyond both caps leave room for the last sum") {
+TEST_CASE("calls of many sizes beyond the cap leave room for the last sum") {
   const auto group = UnrecordedWaits::make_group();
   const at::Tensor ones = at::ones({2000});
   Verifier verifier;
@@ -299,7 +354,10 @@ TEST_CASE("calls of many sizes beyond both caps leave room for the last sum") {
   verifier.end_step(true);
   verifier.collect(0);
   CHECK(verifier.collectives().verified.contains("all_reduce"));
-  CHECK(total(verifier.collectives().unverified) == 19'001 - 256);
+  CHECK(total(verifier.collectives().verified) > 16'384);
+  CHECK(total(verifier.collectives().unverified) > 0);
+  CHECK(total(verifier.collectives().verified) + total(verifier.collectives().unverified) ==
+        19'001);
 }
 
 TEST_CASE("a check keeps at most 256 MiB of results for a later wait") {

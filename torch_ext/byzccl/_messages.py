@@ -54,7 +54,9 @@ class Message(NamedTuple):
 
     def text(self, values: Mapping[str, Any]) -> str:
         parts = {"": self.seen, "Action taken: ": self.action, "What to do: ": self.advice}
-        chosen = {k: x if isinstance(x, str) else x[values["case"]] for k, x in parts.items()}
+        chosen = {
+            k: x if isinstance(x, str) else x[values.get("case", "")] for k, x in parts.items()
+        }
         return " ".join(f"{label}{x.format_map(values)}." for label, x in chosen.items() if x)
 
 
@@ -182,9 +184,17 @@ _COLLECTIVES = {
         alarm="Wrong sums",
     ),
     "wrong-collective": Message(
-        'a collective gave a wrong result (verdict "collective"). Evidence: {reason}',
-        "No device is blamed, and later checkpoints may be damaged",
-        SELFTEST + ". {restart}",
+        "a collective gave a wrong result. Evidence: {reason}",
+        {
+            "": 'The verdict is "collective". No device is blamed, and later checkpoints may be '
+            "damaged",
+            "improbable": "Only the statistical limit for rounding is exceeded, so there is no "
+            "verdict, and training continues. This check makes no step clean",
+        },
+        {
+            "": SELFTEST + ". {restart}",
+            "improbable": SELFTEST + ". Reduce in float32 to get a verdict",
+        },
         "collective",
         repeat=Repeat.ONCE,
         alarm="Wrong collective",

@@ -12,6 +12,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <string_view>
 #include <torch/csrc/distributed/c10d/Store.hpp>
 #include <utility>
 #include <vector>
@@ -32,6 +33,9 @@ struct VerifierOptions {
   double extra_seconds = 600;
   /// Gets each error for which a check is skipped, on the operator's thread. It must not throw.
   std::function<void(const std::exception&)> on_error = {};
+  /// Up to this many ranks wait for the merge of their results. A larger job merges them in a
+  /// thread, and gets them a few steps later. It must be the same on all ranks.
+  int most_waiting_ranks = 64;
 };
 
 /// What one rank has verified. The maps count calls by the name of the operator.
@@ -66,7 +70,8 @@ struct OperatorVerdict {
 struct VerifiedCollectives {
   VerifiedOperators::Calls verified;    ///< by name, such as "all_reduce"
   VerifiedOperators::Calls unverified;  ///< by name and reason, with a colon between them
-  /// This counts the unverified reductions other than sums. Only their results were compared.
+  /// This counts the unverified reductions of which at most the results were compared: those other
+  /// than sums, and sums that are smaller than their limit for rounding.
   std::int64_t in_part = 0;
   /// This counts the unverified sums whose values are not finite, or may have overflowed.
   std::int64_t not_finite = 0;
@@ -90,6 +95,13 @@ struct WrongCollective {
 using MergeAttachments =
     std::function<std::string(std::int64_t step, const std::map<int, std::string>& by_rank)>;
 
+/// Returns a rank's details, which stay valid during the merge. If they have not arrived, it asks
+/// the rank for them and returns nothing. The merge's result is then dropped, and it runs again.
+using FetchDetails = std::function<std::optional<std::string_view>(int rank)>;
+/// Like MergeAttachments, for attachments that have details.
+using MergeDetails = std::function<std::string(
+    std::int64_t step, const std::map<int, std::string>& by_rank, const FetchDetails& fetch)>;
+
 /// Gets a step's records of the sends and receives whose peers this verifier does not observe. The
 /// Python package compares those of several verifiers. Their format is private.
 using ShareMessages = std::function<void(std::int64_t step, const std::string& records)>;
@@ -104,6 +116,11 @@ struct VerifierResults {
   std::vector<WrongCollective> collectives = {};  ///< the first wrong one of each new check
   /// The results of MergeAttachments, with their steps.
   std::vector<std::pair<std::int64_t, std::string>> attachments = {};
+  /// The first 16-bit sum of each new check whose error exceeds only the statistical limit for
+  /// rounding. That is no proof, so it must not stop a job. The check has not passed.
+  std::vector<WrongCollective> improbable_sums = {};
+  /// With ShareMessages: this rank's details of what was shared, by step.
+  std::map<std::int64_t, std::string> own_messages = {};
 };
 
 /// One rank's verifier. It observes the thread that calls begin_step(), and its backward passes.
@@ -141,19 +158,25 @@ class Verifier {
   void verify_rest();
   /// Adds a text to this rank's results of the current step, which must be a verified one.
   void attach(std::string text);
-  /// Stops verifying until the next step. With `wait`, it waits for the device's results. Without
-  /// it, sends and receives are still recorded if the next step is due.
+  /// The same, with details that the merging rank reads only if it needs them.
+  void attach_with_details(std::string text, std::string details);
+  /// Stops verifying until the next step. With `wait`, it waits for the device's results, and for
+  /// this rank's merging thread. Without it, sends and receives are still recorded if the next step
+  /// is due.
   void end_step(bool wait = false);
   /// While it is paused the verifier ignores all operators, such as those that a compiler times.
   void pause(bool paused);
 
   /// Reads the results of all ranks but the `lost` ones. Call it for every step on every rank, best
-  /// after all have begun that step, and all get the same answer. The first rank to call it merges
-  /// the results, and the others wait only for that. It calls `merge` for each step with
-  /// attachments. That function must not use the verifier, and the check fails if it throws.
-  /// The same holds for `share`, which it calls first.
+  /// after all have begun that step, and all get the same answer. One rank merges the results (see
+  /// `most_waiting_ranks`). Within this call, it calls `merge` for each step with attachments. That
+  /// function must not use the verifier, and the check fails if it throws. The same holds for
+  /// `share`, which it calls first.
   VerifierResults collect(std::int64_t step, const std::vector<int>& lost = {},
                           const MergeAttachments& merge = {}, const ShareMessages& share = {});
+  /// The same, for attach_with_details().
+  VerifierResults collect_with_details(std::int64_t step, const std::vector<int>& lost,
+                                       const MergeDetails& merge, const ShareMessages& share = {});
   /// Verifies the next steps too, because a rank is a suspect. Call it on every rank.
   void follow_suspect();
   /// Forgets the errors of `rank`. Call it on every rank.

@@ -2,6 +2,8 @@
 """The comparison of replicas, among ranks that take turns in this process."""
 
 import json
+import zlib
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -194,3 +196,15 @@ def test_the_forms_of_a_declaration():
     for wrong in (True, [1], net.parameters()):
         with pytest.raises(byzccl.InvalidArgument, match="may_differ must be"):
             byzccl.verify(may_differ=wrong)
+
+
+@pytest.mark.parametrize("size", [5, 20])
+def test_one_report_is_read_of_the_ranks_that_are_alike(size, caplog):
+    job = Job(size)
+    with patch("zlib.decompress", wraps=zlib.decompress) as unpacked:
+        assert job.is_clean() and not unpacked.called
+        job.negate(3, 0, 4)
+        assert not job.is_clean() and unpacked.call_count == 2
+    assert job.damaged() == 2
+    for rank, said in zip((0, 4), caplog.messages, strict=True):
+        assert f"the replica of rank {rank}" in said and "SGD.0.3" in said

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """The verifier's check of collectives, over Gloo."""
 
+import json
 import logging
 from concurrent.futures import ThreadPoolExecutor
 
@@ -265,3 +266,39 @@ def test_a_kind_of_call_that_is_never_verified_is_listed_beside_verified_ones():
         return [line.partition("cover ")[2] for line in said if "calls of" in line]
 
     assert run(2, body, limit=LIMIT) == [["some calls of all_reduce."], []]
+
+
+def test_a_sum_below_its_limit_for_rounding_is_listed_without_a_warning():
+    def body(rank):
+        warnings, said, weight = listen(), listen(logging.INFO), nn.Parameter(torch.ones(4))
+        optimizer = torch.optim.SGD([weight])
+        with byzccl.verify(1):
+            for _ in range(8):
+                weight.sin().sum().backward()
+                dist.all_reduce(torch.full((64,), rank - 0.5).bfloat16())
+                optimizer.step()
+        return warnings, str(said).count("do not cover 16-bit sums")
+
+    assert run(2, body, limit=LIMIT) == [([], 1), ([], 0)]
+
+
+@pytest.mark.slow
+def test_a_sum_beyond_only_the_statistical_limit_warns_and_stops_nothing(tmp_path):
+    def body(rank):
+        torch.manual_seed(rank)
+        said, weight = listen(), nn.Parameter(torch.ones(4))
+        optimizer = torch.optim.SGD([weight])
+        with byzccl.verify(3, on_fault="raise", log=log) as verifier:
+            for step in range(11):
+                weight.sin().sum().backward()
+                with DefectiveCollectives(rank == BAD and step > 4, "all_reduce", kind="zeros"):
+                    dist.all_reduce(torch.randn(256).bfloat16())
+                optimizer.step()
+        assert not verifier.verdicts() and verifier.metrics()["byzccl/last_clean_step"] == 3
+        return said
+
+    log = tmp_path / "run.jsonl"
+    (said,), *_ = run(12, body, limit=LIMIT)
+    assert said.startswith("[wrong-collective] step 6") and "probably wrong" in said
+    entries = map(json.loads, log.read_text().splitlines())
+    assert [x["event"] for x in entries if x.get("code") == "wrong-collective"] == ["warning"]

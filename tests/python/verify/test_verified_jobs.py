@@ -3,6 +3,7 @@
 
 import os
 import time
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -121,7 +122,7 @@ def play(n, steps, defect, every=10, store=None, absent=(), **options):
             if core.begin_step(step):
                 verified.add(step)
                 kind, calls = defect(rank, step)
-                with Limited(calls, kind):
+                with Limited(calls, kind) if calls else nullcontext():
                     x.mm(x)
             core.end_step(False)
         results = (core.collect(step, []) for core in cores.values())

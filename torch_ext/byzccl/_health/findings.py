@@ -28,6 +28,8 @@ class Notice:
     """It replaces the table's. NOTSET keeps the message from the logger."""
     is_local: bool = False
     """Whether no other rank may know of it, so that this one logs it."""
+    is_only_warning: bool = False
+    """Whether its entry has the event "warning", and not the table's."""
 
 
 @dataclass(frozen=True)

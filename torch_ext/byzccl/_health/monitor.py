@@ -91,6 +91,10 @@ _LAG = 2
 KNOWN_FAULTS = "known faults"
 DEVICES = "devices"
 """Verification and probes both give their evidence under this name."""
+DETAILS = "details"
+"""Under this key, the report of an Inspection may have long texts, by hashes that the rest of the
+report contains. Only those that merge() looks up are fetched. It gets None for one that has not
+arrived, and then runs again later."""
 
 
 @dataclass
@@ -472,6 +476,8 @@ class Monitor:
     def tell(self, notice: Notice, **more: Any) -> bool:
         """Logs a message and writes its entry, with `more` fields. Returns whether it was due."""
         code, message = notice.code, MESSAGES[notice.code]
+        if notice.is_only_warning:
+            message = message._replace(event="")
         self._occurrences[code, notice.key] += 1
         is_due = message.repeat.is_due(self._occurrences[code, notice.key])
         said = self._text(notice) if is_due else ""

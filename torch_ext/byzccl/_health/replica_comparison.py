@@ -10,7 +10,7 @@ import os
 import zlib
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 
@@ -18,8 +18,8 @@ from byzccl._C import sketches
 from byzccl._health.checksums import checksums_of, digests, in_memory_order, values_of
 from byzccl._health.findings import Damaged, Failed, Finding, NotCovered, Notice, Passed
 from byzccl._health.may_differ import Declaration, matches
-from byzccl._health.monitor import Inspection, Monitor
-from byzccl._health.replica_vote import Outcome, Report, Row, Vote
+from byzccl._health.monitor import DETAILS, Inspection, Monitor
+from byzccl._health.replica_vote import Outcome, Report, Row, Vote, groups_of
 from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import saved_tensors
 from byzccl._torch.tensors import without_torch_function
@@ -27,9 +27,6 @@ from byzccl._torch.tensors import without_torch_function
 UNCOMPARED = (
     "damage to stored tensors that are compared with no replica, such as shards and buffers"
 )
-
-Packed: TypeAlias = tuple[str, str]
-"""A hash of a rank's checksums, and its Report."""
 
 _CODES = {"differs": "replica-changed", "tie": "replicas-split", "rounding": "replica-rounding"}
 
@@ -57,9 +54,44 @@ def renormed_ids(root: torch.nn.Module) -> set[int]:
     return {id(each) for module in renormed for each in module.parameters()}
 
 
-def unpack(text: str) -> Report:
-    rows, *rest = json.loads(zlib.decompress(base64.b64decode(text)))
-    return Report({key: Row(*row) for key, row in rows.items()}, *rest)
+def pack(value: object, details: dict[str, str]) -> str:
+    """Adds `value` to the details of a report, and returns its hash, which is its key there."""
+    text = base64.b64encode(zlib.compress(json.dumps(value).encode())).decode()
+    details[key := short_hash(text)] = text
+    return key
+
+
+def unpack(report: Mapping[str, Any], key: str) -> Any:
+    """Returns None if the report's details have not arrived."""
+    text = report[DETAILS][key]
+    return None if text is None else json.loads(zlib.decompress(base64.b64decode(text)))
+
+
+class Holders:
+    """The ranks that have reported one label. It reads only one of the Reports that are equal."""
+
+    def __init__(self, monitor: Monitor, label: str, reports: Mapping[int, Any]) -> None:
+        self._monitor, self._label, self._reports = monitor, label, reports
+        self.ranks = tuple(reports)
+        self.alike = groups_of({rank: x["labels"][label][0] for rank, x in reports.items()})
+        """The ranks whose parameters and states have the same bits."""
+        self._known: dict[int, Report] = {}
+
+    def read(self, ranks: Collection[int]) -> dict[int, Report]:
+        """Returns nothing unless the Reports of all these ranks have arrived."""
+        for rank in (rank for rank in ranks if rank not in self._known):
+            report = self._reports[rank]
+            if (fields := unpack(report, report["labels"][self._label][1])) is not None:
+                rows = {key: Row(*row) for key, row in fields[0].items()}
+                self._known[rank] = Report(rows, *fields[1:])
+        return {k: self._known[k] for k in ranks} if self._known.keys() >= set(ranks) else {}
+
+    def distinct(self, ranks: Sequence[int]) -> tuple[dict[int, Report], set[int]]:
+        """Like read(), with one Report for the ranks that vote alike. Returns the faulty too."""
+        faulty = set(filter(self._monitor.is_faulty, ranks))
+        votes = {k: (self._reports[k]["labels"][self._label][1], k in faulty) for k in ranks}
+        copies = {first: others for first, *others in sorted(groups_of(votes))}
+        return {k: x._replace(copies=copies[k]) for k, x in self.read(copies).items()}, faulty
 
 
 class ReplicaComparison(Inspection):
@@ -88,15 +120,13 @@ class ReplicaComparison(Inspection):
         """Returns the `position` and the `agreements` of a Report."""
         return 0, None
 
-    def _compare(
-        self, entries: Mapping[int, Packed], faulty: Collection[int], out: Outcome
-    ) -> set[tuple[int, ...]]:
+    def _compare(self, holders: Holders, out: Outcome) -> set[tuple[int, ...]]:
         """Judges the ranks of one label, unless all have the same bits. Returns their groups."""
-        if len(entries) == 1:
+        if len(holders.ranks) == 1:
             out.is_partial = True
             return set()
-        self._vote.judge({rank: unpack(text) for rank, (_, text) in entries.items()}, faulty, out)
-        return {tuple(entries)}
+        self._vote.judge(*holders.distinct(holders.ranks), out)
+        return {holders.ranks}
 
     def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
         """Gets each outcome before it becomes the vote's last one."""
@@ -120,7 +150,7 @@ class ReplicaComparison(Inspection):
         return declared
 
     def report(self, monitor: Monitor, step: int) -> dict[str, Any]:
-        """Has a hash and a Report for each label. Equal hashes spare unpacking the reports."""
+        """Each label has a hash of its bits, and the key of its Report among the details."""
         self._unmatched = {}
         every = self._held(monitor)
         held = {key: each for key, each in every.items() if each.label}
@@ -148,28 +178,29 @@ class ReplicaComparison(Inspection):
                 {each: next(of_state) for each in state}, writes if is_trained else None,
                 self._began_with.setdefault(key, checksum),
             )  # fmt: skip
-        packed = {}
+        hashes, details = {}, dict[str, str]()
         for each, rows in tables.items():
-            text = json.dumps(Report(rows, *self._progress()))
             bits = short_hash([(key, row.checksum, row.state) for key, row in rows.items()])
-            packed[each] = bits, base64.b64encode(zlib.compress(text.encode())).decode()
+            hashes[each] = bits, pack(Report(rows, *self._progress()), details)
         return {
-            "nonce": os.urandom(8).hex(),
-            "labels": packed,
+            # The reports of the other replicas stay equal, so that they are parsed only once.
+            "nonce": os.urandom(8).hex() if monitor.ranks.speaks() else "",
+            "labels": hashes,
             "partial": bool(every) and is_partial,
+            DETAILS: details,
         }
 
     def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> dict[str, Any]:
-        out, labels = Outcome(), defaultdict[str, dict[int, Packed]](dict)
+        out, labels = Outcome(os.urandom(8).hex()), defaultdict[str, dict[int, Any]](dict)
         for rank, report in reports.items():
-            out.nonce = report["nonce"]
+            out.nonce = report["nonce"] or out.nonce  # In a probe, every rank merges.
             out.is_partial |= report["partial"]
-            for label, entry in report["labels"].items():
-                labels[label][rank] = entry
-        faulty, groups = set(filter(monitor.is_faulty, reports)), set[tuple[int, ...]]()
-        for entries in labels.values():
-            is_equal = len(entries) > 1 and len({bits for bits, _ in entries.values()}) == 1
-            groups |= {tuple(entries)} if is_equal else self._compare(entries, faulty, out)
+            for label in report["labels"]:
+                labels[label][rank] = report
+        groups = set[tuple[int, ...]]()
+        for holders in (Holders(monitor, *each) for each in labels.items()):
+            is_equal = len(holders.ranks) > len(holders.alike) == 1
+            groups |= {holders.ranks} if is_equal else self._compare(holders, out)
         if any(out.unequal.values()):  # The warning of rounding says that the step is clean.
             out.findings = [each for each in out.findings if each[0] != "rounding"]
         out.groups, out.ranks = len(groups), len(set().union(*groups))

@@ -34,6 +34,8 @@ class Report(NamedTuple):
     """It is equal on ranks that have taken the same steps."""
     agreements: int | None
     """Under Join, the checks since the last restart in which this replica equalled most."""
+    copies: Sequence[int] = ()
+    """The higher ranks that have reported the same. Only the merging rank fills this in."""
 
 
 @dataclass

@@ -39,10 +39,11 @@ from byzccl._health.verdict import Diagnosis
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.custom_operators import observe_flash_attn
 from byzccl._torch.tensors import is_capturing
+from byzccl._verify.attachments import merge_attachments, texts_of
 from byzccl._verify.collective_coverage import CollectiveCoverage
 from byzccl._verify.launches import check_trust, follow_launches
-from byzccl._verify.shared_messages import SharedMessages, wrong_collective
-from byzccl._verify.unseen import BACKWARD, Unseen
+from byzccl._verify.shared_messages import SharedMessages, improbable_sum, wrong_collective
+from byzccl._verify.unseen import Unseen, ranks_in
 from byzccl._verify.verified import Verified
 
 _FILE_CLOCK_LAG = 0.02
@@ -59,7 +60,12 @@ class Checks(Source):
         check_trust()
         self._monitor: Monitor = weakref.proxy(monitor)
         self._every = monitor.settings.verify_every
-        self.core = _C.Verifier(self._every, max_bytes, monitor.settings.save_operands)
+        self.core = _C.Verifier(
+            self._every,
+            max_bytes,
+            monitor.settings.save_operands,
+            most_waiting_ranks=_C.MOST_WAITING_RANKS,
+        )
         self._period = -1
         """The period in which the model was last inspected."""
         self._wants_inspection = False
@@ -68,7 +74,7 @@ class Checks(Source):
         self.messages: SharedMessages | None = None
         """It takes the messages and collectives that involve ranks outside of the monitor's."""
         self._attached: dict[str, Any] = {}
-        """What _merge() gets from this rank about the step that has begun last."""
+        """What the merge gets from this rank about the step that has begun last."""
         self._unseen = Unseen()
         self._is_check = False
         """Whether that step is verified from its beginning."""
@@ -114,7 +120,7 @@ class Checks(Source):
 
     def _send(self) -> None:
         if self._attached:
-            self.core.attach(json.dumps(self._attached))
+            self.core.attach(*texts_of(self._attached))
 
     def is_checking(self) -> bool:
         return self._is_check and self._unfollow is not None
@@ -195,8 +201,10 @@ class Checks(Source):
     def _collect(self, monitor: Monitor, step: int) -> _C.VerifierResults:
         messages, lone_ends = self.messages, dict[int, bytes]()
 
-        def merge(checked: int, texts: Mapping[int, str]) -> str:
-            merged = _merge(monitor, texts)
+        def merge(
+            checked: int, texts: Mapping[int, str], fetch: Callable[[int], bytes | None]
+        ) -> str:
+            merged = merge_attachments(monitor, texts, fetch)
             is_periodic = "reports" in merged and not merged["extra"]  # All groups have those.
             if messages is not None and is_periodic and checked in lone_ends:
                 merged["messages"] = messages.share(checked, lone_ends[checked])
@@ -218,12 +226,13 @@ class Checks(Source):
             if "unseen" in merged:
                 yield from self._unseen.judge(attached, merged["unseen"], monitor.ranks)
             if frozen := merged.get("frozen"):
-                who = monitor.ranks.name(frozen)
+                who = monitor.ranks.name(ranks_in(frozen))
                 yield NotCovered(f"any training on {who}, where all is frozen", key="frozen")
             if inferring := merged.get("infers"):
-                who = monitor.ranks.name(inferring)
+                who = monitor.ranks.name(ranks_in(inferring))
                 yield NotCovered(f"any training on {who}, where none was seen", key="infers")
         yield from map(self.count, found.collectives)
+        yield from (improbable_sum(each.step, each.reason) for each in found.improbable_sums)
         diagnoses = {
             rank: Diagnosis(outcome, reason, operator=name)
             for rank, outcome, reason, name in found.verdicts
@@ -232,7 +241,8 @@ class Checks(Source):
             yield Diagnosed(checked, diagnoses)
         for attached, merged in topics:
             if "messages" in merged and self.messages is not None:
-                self.messages.shared.append((attached, merged["messages"]))
+                own = found.own_messages.get(attached, b"")
+                self.messages.add(attached, merged["messages"], own, monitor.ranks)
             moment = Moment(*merged["moment"]) if "moment" in merged else None
             yield Inspected(attached, moment, merged.get("reports"), merged.get("extra", False))
         if found.step is not None:
@@ -294,23 +304,3 @@ def _joined(first: Verified | None, rest: Verified) -> Verified:
     for name in "verified", "unknown", "skipped", "unseen":
         sums[name] = Counter(a[name]) + Counter(b[name])
     return replace(rest, **sums, skip_reason=rest.skip_reason or first.skip_reason)
-
-
-def _merge(monitor: Monitor, texts: Mapping[int, str]) -> dict[str, Any]:
-    """Runs on one rank, and returns what all learn about each topic."""
-    topics = {rank: json.loads(text or "{}") for rank, text in sorted(texts.items())}
-    merged: dict[str, Any] = {}
-    if any("reports" in each for each in topics.values()):
-        merged["reports"] = monitor.merge({k: each.get("reports") for k, each in topics.items()})
-        merged["extra"] = any(each.get("extra") for each in topics.values())
-    merged["frozen"] = [rank for rank, each in topics.items() if each.get("frozen")]
-    if moments := [each["moment"] for each in topics.values() if "moment" in each]:
-        merged["moment"] = moments[0]
-    if unseen := {rank: each["unseen"] for rank, each in topics.items() if "unseen" in each}:
-        # A rank that only generates samples has no backward pass. Some other rank must show one.
-        if any(BACKWARD not in keys for k, (keys, _) in unseen.items() if not topics[k]["frozen"]):
-            merged["infers"] = [rank for rank in unseen if topics[rank].get("infers")]
-            for rank in merged["infers"]:
-                unseen[rank][0].remove(BACKWARD)
-        merged["unseen"] = Unseen.merge(unseen)
-    return merged

@@ -10,6 +10,7 @@ from byzccl import _C
 from byzccl._health.findings import NotCovered, Notice
 from byzccl._verify.verified import Verified
 
+ROUNDED_SUMS = "16-bit sums that are smaller than their limit for rounding"
 _CHECKS = 3
 """So many checks in a row without a verified collective cause the warning."""
 
@@ -27,6 +28,8 @@ class CollectiveCoverage:
             Counter(in_part=core.collectives_in_part(), not_finite=core.collectives_not_finite()),
         )
         verified, unverified, excused = (a - b for a, b in zip(self._totals, before, strict=True))
+        if any(key.endswith(_C.WITHIN_ROUNDING) for key in unverified):
+            yield NotCovered(ROUNDED_SUMS)
         has_gaps = unverified.total() > excused.total()
         names = {key.partition(":")[0] for key in unverified}
         if not any(before):  # The first check also sees the calls that set a job up.

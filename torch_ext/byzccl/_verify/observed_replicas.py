@@ -9,7 +9,7 @@ which it has changed and stayed equal. docs/internals/replicas.md has the specia
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -23,17 +23,18 @@ from torch.optim import Optimizer
 
 from byzccl._health.checksums import checksums_of, values_of
 from byzccl._health.findings import Finding, NotCovered, Notice
-from byzccl._health.monitor import Monitor
+from byzccl._health.monitor import DETAILS, Monitor
 from byzccl._health.optimizers import parameters_of
 from byzccl._health.replica_comparison import (
     Held,
-    Packed,
+    Holders,
     ReplicaComparison,
+    pack,
     renormed_ids,
     short_hash,
     unpack,
 )
-from byzccl._health.replica_vote import Outcome, Report, by_parameter, groups_of
+from byzccl._health.replica_vote import Outcome, Report, by_parameter
 from byzccl._torch import ddp as torch_ddp
 from byzccl._torch.tensors import is_dtensor
 
@@ -85,6 +86,9 @@ class _Statements:
         self.keys = defaultdict[int, list[str]](list)
         self.complete: set[int] = set()
         """Those for which a statement covers all ranks of the job."""
+        self.labels: dict[str, str] = {}
+        """By key, where a mesh of the whole job has several sets of replicas. With a label for each
+        set, the hashes of a healthy job show that nothing differs."""
         self._size, self._seen = size, Counter[str]()
 
     def add(self, parameters: Sequence[torch.Tensor], holders: object, covered: int) -> None:
@@ -110,6 +114,8 @@ class _Statements:
         mesh = parameter.device_mesh.mesh
         ranks = mesh[_shard_of(parameter)].flatten().tolist()
         self.add([parameter], ranks if len(ranks) > 1 else None, mesh.numel())
+        if 1 < len(ranks) < mesh.numel() == self._size:
+            self.labels[self.keys[id(parameter)][-1]] = f"{len(ranks)} ranks from {ranks[:2]}"
 
 
 class ObservedReplicas(ReplicaComparison):
@@ -208,7 +214,12 @@ class ObservedReplicas(ReplicaComparison):
         held: dict[str, Held] = {}
         for k, (one, history) in own.items():
             keys = stated.keys[k] + [history.key] * bool(history.key and not history.is_alone)
-            held |= dict.fromkeys(keys, one) or {one.name: one._replace(label="")}
+            label = (
+                stated.labels.get(keys[0], one.label) if one.label and len(keys) == 1 else one.label
+            )
+            held |= dict.fromkeys(keys, one._replace(label=label)) or {
+                one.name: one._replace(label="")
+            }
         return held
 
     def _learn_keys(self, histories: Mapping[str, _History]) -> None:
@@ -235,23 +246,24 @@ class ObservedReplicas(ReplicaComparison):
             report = super().report(monitor, step)
         finally:
             self._unconfirmed[step], self._changed = self._changed, []
-        return report | {"update": self._update, "origins": self._origins}
+        return report | {"update": self._update, "origins": pack(self._origins, report[DETAILS])}
 
     def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> dict[str, Any]:
         if len({report["update"] for report in reports.values()}) > 1:
             return {}
-        keys = defaultdict[tuple[str, str], set[str]](set)
-        for name, origin, key in (x for report in reports.values() for x in report["origins"]):
-            keys[name, origin].add(key)
+        keys, distinct = defaultdict[tuple[str, str], set[str]](set), dict[str, Any]()
+        for report in reports.values():
+            distinct.setdefault(report["origins"], report)
+        for report in distinct.values() if len(distinct) > 1 else ():
+            for name, origin, key in unpack(report, report["origins"]) or ():
+                keys[name, origin].add(key)
         parted = dict.fromkeys(name for (name, _), several in keys.items() if len(several) > 1)
         return {"outcome": super().merge(monitor, reports), "parted": list(parted)}
 
-    def _compare(
-        self, entries: Mapping[int, Packed], faulty: Collection[int], out: Outcome
-    ) -> set[tuple[int, ...]]:
-        """Unless replicas differ, it unpacks only one report of the ranks with the same bits."""
-        alike = {x[0]: x for x in groups_of({k: bits for k, (bits, _) in entries.items()})}
-        reports = {first: unpack(entries[first][1]) for first in alike}
+    def _compare(self, holders: Holders, out: Outcome) -> set[tuple[int, ...]]:
+        """Ranks with different bits may still share some keys, so it reads one Report of each."""
+        alike = {each[0]: each for each in holders.alike}
+        reports = holders.read(alike)
         table, by_firsts = by_parameter(reports), defaultdict[tuple[int, ...], list[str]](list)
         for key, rows in table.items():
             by_firsts[tuple(rows)].append(key)
@@ -265,9 +277,9 @@ class ObservedReplicas(ReplicaComparison):
                     learnt[name] = learnt.get(name, False) or len(ranks) > 1
             groups |= {tuple(ranks)} if len(ranks) > 1 else set()
             if any(len({row.checksum for row in table[key].values()}) > 1 for key in keys):
-                reports |= {k: unpack(entries[k][1]) for k in ranks if k not in reports}
-                self._vote.judge(_restricted(reports, ranks, keys), faulty, out)
-        out.alone = [name for name, is_shared in learnt.items() if not is_shared]
+                distinct, faulty = holders.distinct(ranks)
+                self._vote.judge(_restricted(distinct, keys), faulty, out)
+        out.alone += [name for name, is_shared in learnt.items() if not is_shared]
         out.is_partial |= not lone <= shared
         return groups
 
@@ -295,13 +307,17 @@ class ObservedReplicas(ReplicaComparison):
         yield from super().judge(monitor, step, merged["outcome"])
 
 
-def _restricted(
-    reports: Mapping[int, Report], ranks: Sequence[int], keys: Sequence[str]
-) -> dict[int, Report]:
+def _restricted(reports: Mapping[int, Report], keys: Sequence[str]) -> dict[int, Report]:
     """A rank whose gradient differs from most has taken another step, and is not called damaged."""
-    rows = {rank: {key: reports[rank].rows[key] for key in keys} for rank in ranks}
+    rows = {rank: {key: reports[rank].rows[key] for key in keys} for rank in reports}
     last = {
-        k: next((x.gradient for x in reversed(rows[k].values()) if x.gradient), 0) for k in ranks
+        k: next((x.gradient for x in reversed(rows[k].values()) if x.gradient), 0) for k in rows
     }
-    has_majority = 2 * len(groups_of(last)[0]) > len(ranks)
-    return {k: Report(rows[k], reports[k].position ^ last[k] * has_majority, None) for k in ranks}
+    votes = Counter[int]()
+    for rank, gradient in last.items():
+        votes[gradient] += 1 + len(reports[rank].copies)
+    has_majority = 2 * max(votes.values(), default=0) > votes.total()
+    return {
+        k: Report(rows[k], x.position ^ last[k] * has_majority, None, x.copies)
+        for k, x in reports.items()
+    }

@@ -195,9 +195,9 @@ class OtherGroups(Source, Listener):
         texts = self._groups.search() if searches else self._groups.read(self._progress)
         posts = [_Post(*json.loads(text)) for text in texts.values()]
         compared = self._messages.compare([post.messages for post in posts])
-        reading = _Reading(posts, compared, self._job.monitor.record.own_clean)
+        clean = self._messages.compared_until(self._job.monitor.record.own_clean)
         self._written.append(self._reading(key))
-        self._written[-1].publish(json.dumps(reading))
+        self._written[-1].publish(json.dumps(_Reading(posts, compared, clean)))
         if len(self._written) > _KEPT_READINGS:
             self._written.popleft().remove_result()
 

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -47,6 +47,20 @@ def undeclared(package: str) -> str:
     return f"{_UNDECLARED} (of {package})"
 
 
+def as_runs(ranks: Iterable[int]) -> list[list[int]]:
+    """Returns the bounds of each range of ranks, because a list may have all ranks of a job."""
+    runs: list[list[int]] = []
+    for rank in ranks:
+        if not runs or runs[-1][1] != rank:
+            runs.append([rank, rank])
+        runs[-1][1] += 1
+    return runs
+
+
+def ranks_in(runs: Iterable[list[int]]) -> list[int]:
+    return [rank for first, end in runs for rank in range(first, end)]
+
+
 def _kind(key: str) -> str:
     return key.partition(" (")[0]
 
@@ -79,13 +93,13 @@ class Unseen:
         return keys, str(replace(check, unseen={})) if keys else ""
 
     @staticmethod
-    def merge(described: Mapping[int, Any]) -> dict[str, tuple[list[int], str]]:
-        """Gives each key its ranks, and the summary of the first of them."""
+    def merge(described: Mapping[int, Any]) -> dict[str, tuple[list[list[int]], str]]:
+        """Gives each key its ranks as runs, and the summary of the first of them."""
         merged: dict[str, tuple[list[int], str]] = {}
         for rank, (keys, summary) in described.items():
             for key in keys:
                 merged.setdefault(key, ([], summary))[0].append(rank)
-        return merged
+        return {key: (as_runs(ranks), summary) for key, (ranks, summary) in merged.items()}
 
     def judge(self, step: int, merged: Mapping[str, Any], ranks: Ranks) -> Iterator[NotCovered]:
         """Takes in what merge() has returned, and warns once of each kind."""
@@ -94,7 +108,7 @@ class Unseen:
         self._said |= dict.fromkeys(map(_kind, new))
         if not new:
             return
-        who = sorted({rank for key in new for rank in merged[key][0]})
+        who = sorted({rank for key in new for rank in ranks_in(merged[key][0])})
         share = "only a part" if self.has_seen_passes and _MOST not in merged else "little"
         values = {
             "share": share,

@@ -123,7 +123,8 @@ void bind_drift(py::module_& m) {
 replicas::Replica read_replica(py::handle report) {
   using Count = std::optional<std::int64_t>;
   replicas::Replica replica{.position = report.attr("position").cast<std::int64_t>(),
-                            .agreements = report.attr("agreements").cast<Count>()};
+                            .agreements = report.attr("agreements").cast<Count>(),
+                            .copies = report.attr("copies").cast<replicas::Ranks>()};
   for (const auto& [key, row] : py::dict(report.attr("rows"))) {
     replica.rows.push_back(
         {key.cast<std::string>(), row.attr("name").cast<std::string>(),

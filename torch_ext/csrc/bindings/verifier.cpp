@@ -33,29 +33,51 @@ void forward_interrupt(const std::exception& error) {
   Py_AddPendingCall(&raise_pending, value.release().ptr());
 }
 
+/// A FetchDetails for Python, where a traceback may keep it beyond the merge.
+struct BoundFetch {
+  py::object call(int rank) const {
+    const auto alive = fetch.lock();
+    BYZCCL_CHECK(alive, "the merge has ended");
+    std::optional<std::string_view> details;
+    {
+      const py::gil_scoped_release release;
+      details = (*alive)(rank);
+    }
+    return details ? py::object(py::bytes(*details)) : py::none();
+  }
+
+  std::weak_ptr<FetchDetails> fetch;
+};
+
 VerifierResults collect_results(Verifier& verifier, std::int64_t step, const std::vector<int>& lost,
                                 const py::object& merge, const py::object& share) {
-  const MergeAttachments with_gil = [&](std::int64_t checked, const auto& by_rank) {
+  const MergeDetails with_gil = [&](std::int64_t checked, const auto& by_rank,
+                                    const FetchDetails& fetch) {
     const py::gil_scoped_acquire gil;
     py::dict texts;
     for (const auto& [rank, text] : by_rank) texts[py::int_(rank)] = decoded(text);
-    return py::cast<std::string>(merge(checked, texts));
+    const auto alive = std::make_shared<FetchDetails>(fetch);
+    return py::cast<std::string>(merge(checked, texts, BoundFetch{alive}));
   };
   const ShareMessages share_with_gil = [&](std::int64_t checked, const std::string& records) {
     const py::gil_scoped_acquire gil;
     share(checked, py::bytes(records));
   };
   const py::gil_scoped_release release;
-  return verifier.collect(step, lost, merge.is_none() ? nullptr : with_gil,
-                          share.is_none() ? nullptr : share_with_gil);
+  return verifier.collect_with_details(step, lost, merge.is_none() ? nullptr : with_gil,
+                                       share.is_none() ? nullptr : share_with_gil);
 }
 
-py::tuple judged_messages(const std::string& records) {
+py::tuple judged_messages(const std::string& records, const py::function& read) {
   verify::CollectiveOutcome outcome;
-  const bool covers_all_links = verify::judge_shared_messages(records, outcome);
+  std::map<int, std::string> details;
+  const auto fetch = [&](int rank) -> std::string_view {
+    return details[rank] = read(rank).cast<std::string>();
+  };
+  const verify::JudgedLinks links = verify::judge_shared_messages(records, fetch, outcome);
   return py::make_tuple(outcome.counts.verified, outcome.counts.unverified,
-                        outcome.counts.in_part + outcome.counts.not_finite, covers_all_links,
-                        outcome.is_undecided, outcome.wrong);
+                        outcome.counts.in_part + outcome.counts.not_finite, links.are_covered,
+                        outcome.is_undecided, outcome.wrong, outcome.improbable, links.missing);
 }
 
 /// Covers the steps that this thread is verifying.
@@ -99,7 +121,14 @@ py::list listed_attachments(const VerifierResults& results) {
   return texts;
 }
 
+py::dict own_messages_of(const VerifierResults& results) {
+  py::dict by_step;
+  for (const auto& [step, text] : results.own_messages) by_step[py::int_(step)] = py::bytes(text);
+  return by_step;
+}
+
 void bind_results(py::module_& m) {
+  py::class_<BoundFetch>(m, "_Fetch").def("__call__", &BoundFetch::call, py::arg("rank"));
   py::class_<WrongCollective>(m, "WrongCollective")
       .def_readonly("step", &WrongCollective::step)
       .def_property_readonly("name", decoding(&WrongCollective::name))
@@ -116,6 +145,8 @@ void bind_results(py::module_& m) {
       .def_readonly("passed", &VerifierResults::passed)
       .def_property_readonly("problem", decoding(&VerifierResults::problem))
       .def_readonly("collectives", &VerifierResults::collectives)
+      .def_readonly("improbable_sums", &VerifierResults::improbable_sums)
+      .def_property_readonly("own_messages", &own_messages_of)
       .def_property_readonly("attachments", &listed_attachments);
 }
 
@@ -145,18 +176,19 @@ void bind_verifier(py::module_& m) {
   bind_results(m);
   py::class_<Verifier, Holder<Verifier>>(m, "Verifier")
       .def(py::init([](std::int64_t every, std::int64_t max_bytes, const std::string& folder,
-                       double extra_seconds) {
-             return Holder<Verifier>(
-                 new Verifier({every, max_bytes, folder, extra_seconds, &forward_interrupt}));
+                       double extra_seconds, int most_waiting_ranks) {
+             return Holder<Verifier>(new Verifier({every, max_bytes, folder, extra_seconds,
+                                                   &forward_interrupt, most_waiting_ranks}));
            }),
            py::arg("every"), py::arg("max_bytes"), py::arg("save_operands"),
-           py::arg("extra_seconds") = VerifierOptions().extra_seconds)
+           py::arg("extra_seconds") = VerifierOptions().extra_seconds,
+           py::arg("most_waiting_ranks") = VerifierOptions().most_waiting_ranks)
       .def("connect", &Verifier::connect, py::arg("store"), py::arg("rank"), py::arg("size"),
            py::arg("job_ranks") = std::vector<int>(), NoGil())
       .def("begin_step", &Verifier::begin_step, py::arg("step"), NoGil())
       .def("is_due", &Verifier::is_due, py::arg("step"), NoGil())
       .def("verify_rest", &Verifier::verify_rest, NoGil())
-      .def("attach", &Verifier::attach, py::arg("text"), NoGil())
+      .def("attach", &Verifier::attach_with_details, py::arg("text"), py::arg("details"), NoGil())
       .def("end_step", &Verifier::end_step, py::arg("wait"), NoGil())
       .def("pause", &Verifier::pause, py::arg("paused"), NoGil())
       .def("collect", &collect_results, py::arg("step"), py::arg("lost"),
@@ -169,6 +201,8 @@ void bind_verifier(py::module_& m) {
       .def("operators", &verified_operators<&Verifier::operators>)
       .def("current", &verified_operators<&Verifier::current>);
   m.attr("MAX_VERIFIED_BYTES") = VerifierOptions().max_bytes;
+  m.attr("MOST_WAITING_RANKS") = VerifierOptions().most_waiting_ranks;
+  m.attr("WITHIN_ROUNDING") = verify::kWithinRounding;
   m.def(
       "is_verifiable",
       [](const std::string& name, const std::string& overload) {
@@ -182,7 +216,7 @@ void bind_verifier(py::module_& m) {
          const std::vector<std::string>& arguments) { declare_pure(name, {results, arguments}); },
       py::arg("name"), py::arg("results") = std::vector<std::size_t>(),
       py::arg("arguments") = std::vector<std::string>());
-  m.def("judge_shared_messages", &judged_messages, py::arg("records"));
+  m.def("judge_shared_messages", &judged_messages, py::arg("records"), py::arg("read"));
   m.def("groups_that_summed", &groups_that_summed, py::arg("tensors"));
   m.def("is_observed", &verify::is_observed);
   m.def("note_unseen", &verify::note_unseen, py::arg("kind"));

@@ -288,7 +288,8 @@ void RobustDataParallel::inspect_model() {
   NamedTensors saved = tensors_.parameters;
   saved.insert(saved.end(), tensors_.buffers.begin(), tensors_.buffers.end());
   verifier_->pause(true);
-  verifier_->attach(model_check_->report(reducer_->replicated(), saved));
+  auto [text, details] = model_check_->report(reducer_->replicated(), saved);
+  verifier_->attach_with_details(std::move(text), std::move(details));
   verifier_->pause(false);
 }
 
@@ -339,9 +340,10 @@ void RobustDataParallel::next_verified_step() {
   const std::vector<int> gone = lost();
   const bool speaks = is_lowest_rank();
   const std::int64_t step = hook_->begun() - 1;
-  const VerifierResults results = verifier_->collect(
-      step, gone,
-      [this](std::int64_t, const auto& by_rank) { return model_check_->merge(by_rank); });
+  const VerifierResults results = verifier_->collect_with_details(
+      step, gone, [this](std::int64_t, const auto& by_rank, const FetchDetails& fetch) {
+        return model_check_->merge(by_rank, fetch);
+      });
   for (const std::string& text : model_check_->judge(results)) {
     if (speaks) warn(text);
   }

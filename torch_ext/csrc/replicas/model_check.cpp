@@ -59,9 +59,9 @@ void write_rows(const NamedTensors& parameters, FieldWriter& out) {
   }
 }
 
-Replica read_rows(FieldReader& in) {
+Replica read_rows(std::string_view text) {
   Replica replica;
-  while (in.has_more()) {
+  for (FieldReader in(text); in.has_more();) {
     Row& row = replica.rows.emplace_back();
     row.name = in.text();
     row.key = concat(replica.rows.size(), " ", row.name);  // A program may repeat a name.
@@ -115,18 +115,22 @@ std::string ModelCheck::find_non_finite(const NamedTensors& saved) {
   return found;
 }
 
-std::string ModelCheck::report(const NamedTensors& compared, const NamedTensors& saved) {
+std::pair<std::string, std::string> ModelCheck::report(const NamedTensors& compared,
+                                                       const NamedTensors& saved) {
   try {
-    FieldWriter out;
-    write_rows(compared, out << find_non_finite(saved));
-    return out.bytes;
+    FieldWriter out, rows;
+    write_rows(compared, rows);
+    out << find_non_finite(saved) << verify::hash_of_text(rows.bytes);
+    return {out.bytes, rows.bytes};
   } catch (const std::exception& error) {  // A lack of memory must not end a healthy job.
-    return (FieldWriter() << "could not be inspected: " + message_of(error)).bytes;
+    return {(FieldWriter() << "could not be inspected: " + message_of(error)).bytes, ""};
   }
 }
 
-std::string ModelCheck::merge(const std::map<int, std::string>& by_rank) const {
-  std::map<int, std::map<int, Replica>> by_part;
+std::string ModelCheck::merge(const std::map<int, std::string>& by_rank,
+                              const FetchDetails& fetch) const {
+  // The ranks of each part are grouped by the hash of their rows, and by whether they are faulty.
+  std::map<int, std::map<std::pair<std::int64_t, bool>, Ranks>> by_part;
   FieldWriter findings;  // Each has a text that stays the same while it lasts, and its message.
   bool has_failed = false;
   for (const auto& [rank, text] : by_rank) {
@@ -137,10 +141,20 @@ std::string ModelCheck::merge(const std::map<int, std::string>& by_rank) const {
           problem.starts_with(kNotFinite) ? "[non-finite-model] " : "[check-missed] ";
       findings << code << concat(code, "the model of rank ", rank, " ", problem);
     }
-    by_part[rank % parts_][rank] = read_rows(in);
+    by_part[rank % parts_][{in.number(), faulty_.contains(rank)}].push_back(rank);
   }
   Outcome out;
-  for (const auto& [part, those] : by_part) vote_.judge(those, faulty_, out);
+  for (const auto& [part, groups] : by_part) {
+    if (groups.begin()->first.first == groups.rbegin()->first.first) continue;
+    std::map<int, Replica> distinct;
+    for (const auto& [key, ranks] : groups) {
+      const std::string_view rows = fetch(ranks.front()).value_or("");
+      has_failed |= verify::hash_of_text(rows) != key.first;
+      Replica& replica = distinct[ranks.front()] = read_rows(rows);
+      replica.copies.assign(ranks.begin() + 1, ranks.end());
+    }
+    vote_.judge(distinct, faulty_, out);
+  }
   FieldWriter unequal;
   for (const auto& [key, is_far] : out.unequal) {
     unequal << key << std::int64_t{is_far} << std::int64_t{out.split.contains(key)};
@@ -158,6 +172,11 @@ std::vector<std::string> ModelCheck::judge(const VerifierResults& results) {
   for (const OperatorVerdict& verdict : results.verdicts) note_verdict(verdict);
   for (const WrongCollective& wrong : results.collectives) note_wrong_data(wrong.step);
   std::vector<std::string> warnings;
+  if (!results.improbable_sums.empty() && !std::exchange(had_improbable_sum_, true)) {
+    const WrongCollective& sum = results.improbable_sums.front();
+    warnings.push_back(concat("[wrong-collective] step ", sum.step, ": ", sum.reason,
+                              ". Training continues. Reduce in float32 to be sure"));
+  }
   for (const auto& [step, merged] : results.attachments) {
     FieldReader in(merged);
     const bool has_passed = in.number() != 0;

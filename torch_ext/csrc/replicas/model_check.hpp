@@ -8,6 +8,7 @@
 #include <optional>
 #include <set>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
@@ -22,12 +23,13 @@ class ModelCheck {
   /// @param parts  as in CommunicatorOptions; ranks with the same part are replicas
   explicit ModelCheck(int parts) : parts_(parts) {}
 
-  /// Returns this rank's attachment. It waits for the tensors' devices.
+  /// Returns this rank's attachment and its details. It waits for the tensors' devices.
   /// @param compared  the parameters that must be equal on all replicas
   /// @param saved     all tensors that a checkpoint would hold
-  std::string report(const NamedTensors& compared, const NamedTensors& saved);
-  /// Serves as MergeAttachments.
-  std::string merge(const std::map<int, std::string>& by_rank) const;
+  std::pair<std::string, std::string> report(const NamedTensors& compared,
+                                             const NamedTensors& saved);
+  /// Serves as MergeDetails.
+  std::string merge(const std::map<int, std::string>& by_rank, const FetchDetails& fetch) const;
   /// Takes what the verifier has collected. Returns a warning for each finding that is new.
   std::vector<std::string> judge(const VerifierResults& results);
   /// Lets no step after `step` be clean, because wrong data may have reached the model then.
@@ -50,7 +52,7 @@ class ModelCheck {
   std::set<int> faulty_;
   std::int64_t clean_ = -1;
   std::map<int, std::int64_t> clean_before_;  // This is `clean_` at each rank's first error.
-  bool has_wrong_data_ = false;
+  bool has_wrong_data_ = false, had_improbable_sum_ = false;
 };
 
 }  // namespace byzccl::torch::replicas

@@ -5,11 +5,13 @@
 #include <byzccl/error.hpp>
 #include <cmath>
 #include <cstddef>
+#include <functional>
 
 namespace byzccl::torch::replicas {
 namespace {
 
 using Values = std::map<int, std::int64_t>;
+using ReplicasByRank = std::map<int, Replica>;
 using RowsByRank = std::map<int, const Row*>;
 
 /// An outcome lists at most so many, so that it does not grow with the job.
@@ -27,16 +29,33 @@ Items those_of(Items items, const Predicate& is_kept) {
   return items;
 }
 
+std::size_t count_with_copies(const Ranks& ranks, const ReplicasByRank& by_rank) {
+  std::size_t count = ranks.size();
+  for (const int rank : ranks) count += by_rank.at(rank).copies.size();
+  return count;
+}
+
+/// Returns the lowest `most` among the ranks and their copies.
+Ranks with_copies(const Ranks& ranks, const ReplicasByRank& by_rank, std::size_t most) {
+  Ranks all = ranks;
+  for (const int rank : ranks) {
+    const Ranks& copies = by_rank.at(rank).copies;
+    all.insert(all.end(), copies.begin(), copies.end());
+  }
+  std::ranges::sort(all);
+  return first_of(std::move(all), most);
+}
+
 /// Returns the ranks with equal values, the largest group first.
-std::vector<Ranks> groups_of(const Values& values) {
+std::vector<Ranks> groups_of(const Values& values, const ReplicasByRank& by_rank) {
   std::vector<Ranks> groups;
   std::map<std::int64_t, std::size_t> places;
   for (const auto& [rank, value] : values) {
     const auto [place, is_new] = places.try_emplace(value, groups.size());
     (is_new ? groups.emplace_back() : groups[place->second]).push_back(rank);
   }
-  std::ranges::sort(groups, [](const Ranks& a, const Ranks& b) {
-    return a.size() != b.size() ? a.size() > b.size() : a.front() < b.front();
+  std::ranges::sort(groups, std::greater(), [&](const Ranks& group) {
+    return std::pair(count_with_copies(group, by_rank), -group.front());
   });
   return groups;
 }
@@ -52,7 +71,7 @@ Ranks voters_of(const std::map<int, Replica>& by_rank, const std::set<int>& faul
   Values all;
   for (const auto& [rank, replica] : by_rank) all[rank] = replica.position;
   const Values healthy = those_of(all, [&](const auto& x) { return !faulty.contains(x.first); });
-  return groups_of(healthy.empty() ? all : healthy).front();
+  return groups_of(healthy.empty() ? all : healthy, by_rank).front();
 }
 
 void note_own_state(const Row& one, const Row& other, Outcome& out) {
@@ -65,10 +84,10 @@ void note_own_state(const Row& one, const Row& other, Outcome& out) {
 
 /// Adds the ranks that differ from most in one parameter to `odd`. Returns whether there is a
 /// majority.
-bool compare_rows(const RowsByRank& rows, const Ranks& voters, std::map<int, Unequal>& odd,
-                  Outcome& out) {
+bool compare_rows(const RowsByRank& rows, const ReplicasByRank& by_rank, const Ranks& voters,
+                  std::map<int, Unequal>& odd, Outcome& out) {
   const Values all = checksums_of(rows);
-  if (groups_of(all).size() == 1) {
+  if (groups_of(all, by_rank).size() == 1) {
     for (const auto& [rank, row] : rows) {
       note_own_state(*row, *rows.begin()->second, out);
       note_own_state(*rows.begin()->second, *row, out);
@@ -78,7 +97,10 @@ bool compare_rows(const RowsByRank& rows, const Ranks& voters, std::map<int, Une
   Values votes =
       those_of(all, [&](const auto& x) { return std::ranges::binary_search(voters, x.first); });
   if (votes.empty()) votes = all;
-  const Ranks most = groups_of(votes).front();
+  const std::vector<Ranks> groups = groups_of(votes, by_rank);
+  const Ranks& most = groups.front();
+  std::size_t voting = 0;
+  for (const Ranks& group : groups) voting += count_with_copies(group, by_rank);
   const Row& usual = *rows.at(most.front());
   bool has_near = false, has_far = false;
   for (const auto& [rank, row] : rows) {
@@ -89,7 +111,7 @@ bool compare_rows(const RowsByRank& rows, const Ranks& voters, std::map<int, Une
     if (votes.contains(rank)) (is_far ? has_far : has_near) = true;
   }
   // A replica within rounding breaks a tie against one beyond it.
-  return 2 * most.size() + (has_near && has_far ? 1 : 0) > votes.size();
+  return 2 * count_with_copies(most, by_rank) + (has_near && has_far ? 1 : 0) > voting;
 }
 
 /// Whether a finite tensor differs from another in most of its cells, and not just in one place.
@@ -126,7 +148,7 @@ void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<in
   std::map<int, Unequal> odd;
   std::set<std::string> split, unequal;
   for (const auto& [key, rows] : table) {
-    if (!compare_rows(rows, voters, odd, out)) split.insert(key);
+    if (!compare_rows(rows, by_rank, voters, odd, out)) split.insert(key);
   }
   for (const auto& [rank, own] : odd) {
     for (const auto& [key, is_far] : own) unequal.insert(key);
@@ -140,9 +162,11 @@ void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<in
   const Ranks donors = those_of(voters, [&](int rank) { return outvoted(rank).empty(); });
   const Ranks near =
       those_of(voters, [&](int rank) { return !is_beyond_rounding(outvoted(rank)); });
+  const auto are_most = [&](const Ranks& ranks) {
+    return 2 * count_with_copies(ranks, by_rank) > count_with_copies(voters, by_rank);
+  };
   // Ranks may agree on a part by chance, such as an unused expert.
-  if (2 * split.size() > keys.size() || 2 * near.size() <= voters.size() || donors.empty())
-    split = unequal;
+  if (2 * split.size() > keys.size() || !are_most(near) || donors.empty()) split = unequal;
   out.split.insert(split.begin(), split.end());
 
   const auto find = [&](const char* kind, const std::vector<Ranks>& groups, const Keys& where) {
@@ -154,26 +178,34 @@ void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<in
     const Keys tied = those_of(
         keys, [&](const auto& key) { return split.contains(key) && out.unequal[key] == is_far; });
     if (tied.empty()) continue;
-    std::vector<Ranks> groups = first_of(groups_of(checksums_of(table.at(tied.front()))), kListed);
-    for (Ranks& group : groups) group = first_of(group, kListed);
+    std::vector<Ranks> groups =
+        first_of(groups_of(checksums_of(table.at(tied.front())), by_rank), kListed);
+    for (Ranks& group : groups) group = with_copies(group, by_rank, kListed);
     find(is_far ? "tie" : "rounding", groups, tied);
   }
   std::vector<std::pair<int, Keys>> repairs;
+  const Ranks listed = with_copies(donors, by_rank, kListed);
+  std::map<int, int> firsts;  // For each outvoted rank, it has the one whose report stands for it.
   for (const auto& [rank, replica] : by_rank) {
-    const Unequal own = outvoted(rank);
-    if (own.empty()) continue;
+    if (outvoted(rank).empty()) continue;
+    firsts[rank] = rank;
+    for (const int copy : replica.copies) firsts[copy] = rank;
+  }
+  for (const auto& [rank, first] : firsts) {
+    const Replica& replica = by_rank.at(first);
+    const Unequal own = outvoted(first);
     const auto is_far = [&](const std::string& key) { return own.contains(key) && own.at(key); };
     Keys taken = to_overwrite(replica, by_rank.at(donors.front()), own, faulty.contains(rank));
     const auto is_left = [&](const auto& key) { return std::ranges::count(taken, key) == 0; };
-    const std::vector<Ranks> groups{Ranks{rank}, first_of(donors, kListed)};
+    const std::vector<Ranks> groups{Ranks{rank}, listed};
     find("damaged", groups, those_of(taken, is_far));
     find("differs", groups, those_of(those_of(keys, is_far), is_left));
     if (!is_beyond_rounding(own))
       find("rounding", groups, those_of(keys, [&](const auto& key) { return own.contains(key); }));
-    if (2 * donors.size() <= voters.size()) taken = those_of(taken, is_far);
+    if (!are_most(donors)) taken = those_of(taken, is_far);
     if (!taken.empty()) repairs.emplace_back(rank, std::move(taken));
   }
-  if (!repairs.empty()) out.repairs.emplace_back(first_of(donors, kDonors), std::move(repairs));
+  if (!repairs.empty()) out.repairs.emplace_back(first_of(listed, kDonors), std::move(repairs));
 }
 
 /// Leaves out what the program may have caused. That is still a difference.

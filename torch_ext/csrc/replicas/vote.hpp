@@ -41,6 +41,8 @@ struct Replica {
   std::int64_t position = 0;  ///< equal on ranks that have taken the same steps
   /// Under Join, the checks since the last restart in which this replica equalled most.
   std::optional<std::int64_t> agreements = std::nullopt;
+  /// The higher ranks that have reported the same. They must be faulty if and only if this one is.
+  Ranks copies = {};
 };
 
 struct Outcome {

@@ -392,7 +392,10 @@ bool CollectiveChecks::report(CollectiveRecords& out, bool wait) {
     if (!all_[reported_]->report(records_, wait)) return false;
   }
   const auto [records, unverified] = std::exchange(records_, {});
-  out.records.insert(out.records.end(), records.begin(), records.end());
+  for (const CollectiveRecord& each : records) {
+    const auto position = static_cast<std::int32_t>(out.records.size());
+    out.records.emplace_back(each).position = position;
+  }
   for (const auto& [name, count] : unverified) out.unverified[name] += count;
   return true;
 }

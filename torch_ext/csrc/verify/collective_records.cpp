@@ -6,7 +6,6 @@
 #include <cmath>
 #include <cstddef>
 #include <cstring>
-#include <deque>
 #include <iomanip>
 #include <limits>
 #include <numeric>
@@ -18,13 +17,23 @@
 namespace byzccl::torch::verify {
 namespace {
 
-constexpr std::size_t kBytesWithoutSums = offsetof(CollectiveRecord, peak);
-static_assert(kBytesWithoutSums == 176 && sizeof(CollectiveRecord) == 440);
+constexpr std::size_t kCommonBytes = offsetof(CollectiveRecord, peak);
+constexpr std::size_t kBytesOfCopy = kCommonBytes + sizeof(CollectiveRecord::sent);
+constexpr std::size_t kBytesOfSum = offsetof(CollectiveRecord, sent);
+static_assert(kBytesOfCopy == 184 && kBytesOfSum == 448);
 
 /// Each cell's residual, divided by its bound, is sub-Gaussian with variance 1. The sum of their
 /// squares exceeds kCells + 2 sqrt(kCells t) + 2 t with a probability below exp(-t), here for t
 /// = 30.
 constexpr double kMostSquares = 120;
+/// The same sum under the statistical limit. Beyond the first number, folded calls are compared one
+/// by one. The second is 1.5 times the limit in each cell.
+constexpr double kUnusualSquares = 1, kImprobableSquares = 36;
+/// The records of single calls are fetched from so many ranks, unless only they can decide.
+constexpr std::size_t kMostUnfoldedRanks = 256;
+/// Among so few ranks, a 16-bit sum has a useful limit, which the rounding of a larger sum in its
+/// category could exceed. So such a job compares them one by one.
+constexpr std::size_t kFewRanks = 8;
 constexpr std::size_t kMostNamedRanks = 64, kMostShownRanges = 8;
 /// A group shares so many records with the other groups, which is less than 1 MiB.
 constexpr std::size_t kMostSharedRecords = 2048;
@@ -45,24 +54,57 @@ NumberFormat format_of(c10::ScalarType dtype) {
 
 std::optional<CollectiveRecord> parse_record(std::string_view bytes) {
   CollectiveRecord record;
-  if (bytes.size() != kBytesWithoutSums && bytes.size() != sizeof record) return std::nullopt;
-  std::memcpy(&record, bytes.data(), bytes.size());
+  if (bytes.size() != kBytesOfCopy && bytes.size() != kBytesOfSum) return std::nullopt;
+  const bool is_sum = bytes.size() == kBytesOfSum;
+  bytes.copy(reinterpret_cast<char*>(&record), is_sum ? kBytesOfSum : kCommonBytes);
+  if (!is_sum) std::memcpy(record.sent.data(), &bytes[kCommonBytes], sizeof record.sent);
   const bool is_valid = record.collective <= Collective::kScatter && record.dtype >= c10::kByte &&
-                        record.dtype < c10::ScalarType::Undefined && record.elements >= 0;
+                        record.dtype < c10::ScalarType::Undefined && record.elements >= 0 &&
+                        record.calls > 0;
   return is_valid ? std::optional(record) : std::nullopt;
 }
 
-/// The records of one call, and what they show.
+std::string bytes_of_record(const CollectiveRecord& record) {
+  std::string bytes(reinterpret_cast<const char*>(&record), sizeof record);
+  return record.roundings < 0 ? bytes.erase(kCommonBytes, kBytesOfSum - kCommonBytes)
+                              : bytes.erase(kBytesOfSum);
+}
+
+CollectiveRecords parse_records(std::string_view text) {
+  CollectiveRecords all;
+  FieldReader in(text);
+  in.add_to(all.unverified);
+  while (const auto record = parse_record(in.text())) all.records.push_back(*record);
+  return all;
+}
+
+/// The records of a rank that agree in this are folded into one.
+std::pair<std::uint64_t, std::int8_t> fold_of(const CollectiveRecord& record) {
+  return {record.category, record.roundings};
+}
+
+std::string name_outside_sample(const CollectiveRecord& record) {
+  return collective_name(record.collective, record.is_own != 0) + ": " + kNotInSample;
+}
+
+/// The records of one call, or of the same folded calls, by job rank.
+using CallRecords = std::map<int, CollectiveRecord>;
+using CallsByKey = std::map<std::pair<std::uint64_t, std::uint64_t>, CallRecords>;
+
+void match_record(int job_rank, const CollectiveRecord& record, CallsByKey& calls) {
+  const auto [known, is_new] = calls[{record.kind, record.call}].emplace(job_rank, record);
+  if (!is_new) known->second.rank = -1;  // Two calls with one number cannot be told apart.
+}
+
+/// What such records show.
 class MatchedCall {
  public:
-  /// The job ranks must ascend.
-  void add(int job_rank, const CollectiveRecord& record) {
-    job_ranks_.push_back(job_rank);
-    records_.push_back(record);
-  }
-
-  /// Counts the call, and returns it if it was wrong.
-  std::optional<WrongCollective> judge(VerifiedCollectives& counts) {
+  explicit MatchedCall(const CallRecords& by_job_rank) {
+    records_.reserve(by_job_rank.size());
+    for (const auto& [job_rank, record] : by_job_rank) {
+      job_ranks_.push_back(job_rank);
+      records_.push_back(record);
+    }
     const Collective collective = first().collective;
     if (!is_complete()) {
       unverified_ = "not all ranks of its group have reported it";
@@ -73,12 +115,46 @@ class MatchedCall {
     } else {
       compare_copies();
     }
-    const std::string name = collective_name(collective, first().is_own != 0);
-    const bool is_verified = unverified_.empty() || !error_.empty();
-    (is_verified ? counts.verified[name] : counts.unverified[name + ": " + unverified_]) +=
-        std::ssize(records_);
-    if (!is_verified && tally_ != nullptr) counts.*tally_ += std::ssize(records_);
-    return error_.empty() ? std::nullopt : std::optional(describe(name));
+  }
+
+  bool is_wrong() const { return !error_.empty(); }
+  bool is_improbable() const {
+    return !is_wrong() && unverified_.empty() && statistical_squares_ > kImprobableSquares;
+  }
+  /// Whether the single calls may show more than their folded records do.
+  bool is_unusual() const {
+    return is_wrong() || statistical_squares_ > kUnusualSquares || !is_complete() ||
+           tally_ == &VerifiedCollectives::not_finite;
+  }
+  /// Only these sums need the statistical limit. The other dtypes' worst case is small.
+  bool has_16_bits() const {
+    return first().dtype == c10::kBFloat16 || first().dtype == c10::kHalf;
+  }
+  std::int64_t calls() const { return first().calls; }
+  /// Sorts calls in the order in which the ranks have made them.
+  std::pair<int, int> order() const { return {job_ranks_.front(), first().position}; }
+
+  void count(VerifiedCollectives& counts) const {
+    const bool is_verified = unverified_.empty() || is_wrong();
+    const std::int64_t all = std::ssize(records_) * calls();
+    (is_verified ? counts.verified[name()] : counts.unverified[name() + ": " + unverified_]) += all;
+    if (!is_verified && tally_ != nullptr) counts.*tally_ += all;
+  }
+
+  WrongCollective describe() const {
+    WrongCollective wrong;
+    wrong.name = name();
+    wrong.group = describe_ranks(job_ranks_);
+    wrong.dtype = c10::getDtypeNames(first().dtype).first;
+    wrong.elements = first().elements;
+    wrong.job_ranks = named_;
+    wrong.job_ranks.resize(std::min(named_.size(), kMostNamedRanks));
+    wrong.reason = concat(
+        calls() == 1 ? concat("the ", name(), " of ")
+                     : concat("at least one of ", calls(), " calls of ", name(), " with up to "),
+        wrong.dtype, "[", wrong.elements, "] among ", wrong.group,
+        is_wrong() ? " was wrong: " + error_ : " was probably wrong: " + doubt_);
+    return wrong;
   }
 
   bool is_complete() const {
@@ -91,15 +167,11 @@ class MatchedCall {
     return true;
   }
 
-  void add_to(std::map<int, CollectiveRecords>& by_job_rank) const {
-    for (std::size_t i = 0; i < records_.size(); ++i)
-      by_job_rank[job_ranks_[i]].records.push_back(records_[i]);
-  }
-
  private:
   using Digests = std::array<std::uint32_t, kCells>;
 
   const CollectiveRecord& first() const { return records_.front(); }
+  std::string name() const { return collective_name(first().collective, first().is_own != 0); }
 
   Digests sum_of(Digests CollectiveRecord::*digests) const {
     Digests sum{};
@@ -177,10 +249,11 @@ class MatchedCall {
     }
     const auto [unit, underflow, largest] = format_of(first().dtype);
     const double n = first().size, roundings = first().roundings;
-    const double count = std::ceil(static_cast<double>(first().elements) / kCells);
-    // The first term holds for any order of the additions. The second is the sketches' own error.
-    const double relative = std::expm1(std::log1p((n - 1) * unit) + roundings * std::log1p(unit)) +
-                            (count + 4 * n) * 0x1p-52;
+    const double count = first().calls * std::ceil(static_cast<double>(first().elements) / kCells);
+    const double sketch_error = (count + 4 * n) * 0x1p-52;
+    // This holds for any order of the additions.
+    const double relative =
+        std::expm1(std::log1p((n - 1) * unit) + roundings * std::log1p(unit)) + sketch_error;
     const double absolute = n * (2 + roundings) * underflow * std::sqrt(count);
     const bool may_overflow = !(peak * (1 + relative) < largest);
 
@@ -200,32 +273,134 @@ class MatchedCall {
       error = std::hypot(error, residual);
       scale = std::hypot(scale, norm);
     }
-    if (squares <= kMostSquares) return;
+    if (squares <= kMostSquares) {
+      if (unverified_.empty()) apply_statistical_limit(unit, sketch_error, absolute);
+      return;
+    }
     if (!error_.empty()) error_ += ", and ";
     error_ += std::isfinite(error) ? concat(std::setprecision(2), "the sum is off by about ", error,
                                             ", where its terms have a norm of ", scale)
                                    : "the sum is not finite, although its terms are";
   }
 
-  WrongCollective describe(const std::string& name) const {
-    WrongCollective wrong;
-    wrong.name = name;
-    wrong.group = describe_ranks(job_ranks_);
-    wrong.dtype = c10::getDtypeNames(first().dtype).first;
-    wrong.elements = first().elements;
-    wrong.job_ranks = named_;
-    wrong.job_ranks.resize(std::min(named_.size(), kMostNamedRanks));
-    wrong.reason = concat("the ", name, " of ", wrong.dtype, "[", wrong.elements, "] among ",
-                          wrong.group, " was wrong: ", error_);
-    return wrong;
+  /// Noise rounds like a random walk. What the terms share may round in one direction, and so may
+  /// the terms that a much larger one absorbs.
+  void apply_statistical_limit(double unit, double sketch_error, double absolute) {
+    const double steps = first().size + 2.0;
+    double squares = 0, error = 0, sum = 0, limit = 0, cells = 0;
+    for (int c = 0; c < kCells; ++c) {
+      double residual = 0, norms = 0, of_terms = 0, of_result = 0, largest = 0;
+      for (const CollectiveRecord& each : records_) {
+        residual += each.residuals[c];
+        norms += each.norms[c];
+        of_terms += each.norms[c] * each.norms[c];
+        of_result += double{each.result_norms[c]} * each.result_norms[c];
+        largest = std::max(largest, each.norms[c]);
+      }
+      if (norms == 0) continue;
+      const double true_sum = std::sqrt(of_result) + std::abs(residual);  // at most about this
+      const double own =
+          unit * (2 * std::sqrt(steps * of_terms) + steps * (true_sum + 2 * largest) / 3);
+      squares += std::pow(residual / (own + sketch_error * norms + absolute), 2);
+      error = std::hypot(error, residual);
+      sum = std::hypot(sum, true_sum);
+      limit = std::hypot(limit, own);
+      ++cells;
+    }
+    limit *= std::sqrt(kImprobableSquares / std::max(1.0, cells));
+    if (has_16_bits() && limit > sum) {
+      unverified_ = kWithinRounding;
+      tally_ = &VerifiedCollectives::in_part;
+    }
+    statistical_squares_ = squares;
+    if (!is_improbable()) return;
+    doubt_ = concat(std::setprecision(2), "the sum is off by about ", error,
+                    ", where rounding usually explains less than ", limit);
   }
 
   std::vector<int> job_ranks_;
   std::vector<CollectiveRecord> records_;
   std::vector<int> named_;
-  std::string error_, unverified_;
+  std::string error_, doubt_, unverified_;
+  double statistical_squares_ = 0;
   std::int64_t VerifiedCollectives::*tally_ = nullptr;  ///< It counts the reason in `unverified_`.
 };
+
+/// The calls of one check that are wrong, or probably so.
+struct FoundCalls {
+  std::map<std::pair<int, int>, WrongCollective> wrong, improbable;  ///< by MatchedCall::order()
+
+  void add(const MatchedCall& call) {
+    if (call.is_wrong()) wrong.emplace(call.order(), call.describe());
+    if (call.is_improbable() && call.has_16_bits())
+      improbable.emplace(call.order(), call.describe());
+  }
+
+  /// Fills in what `outcome` lacks.
+  void report(CollectiveOutcome& outcome) const {
+    if (!outcome.wrong && !wrong.empty()) outcome.wrong = wrong.begin()->second;
+    if (!outcome.improbable && !improbable.empty()) outcome.improbable = improbable.begin()->second;
+  }
+};
+
+/// Replaces unusual folded records by those of the single calls. These are a sample, which may lack
+/// the wrong call, so it returns what the replaced records have shown.
+FoundCalls unfold_unusual(CallsByKey& calls, const FetchDetails& fetch, std::size_t job_size,
+                          bool shares, VerifiedCollectives& counts) {
+  // Groups of one size must share the same form of the calls between them.
+  const bool keeps_incomplete = shares && job_size > kMostUnfoldedRanks;
+  FoundCalls found;
+  std::map<int, std::vector<CollectiveRecord>> unfolded;  // by job rank
+  std::erase_if(calls, [&](const auto& each) {
+    const CallRecords& records = each.second;
+    if (records.begin()->second.calls == 1) return false;
+    const MatchedCall call(records);
+    const bool is_sum = records.begin()->second.roundings >= 0;
+    const bool is_due =
+        call.is_unusual() || (job_size <= kFewRanks && is_sum && call.has_16_bits());
+    if (!is_due || (keeps_incomplete && !call.is_complete())) return false;
+    std::size_t ranks = unfolded.size();
+    for (const auto& [job_rank, record] : records) ranks += unfolded.contains(job_rank) ? 0 : 1;
+    if (ranks > kMostUnfoldedRanks && !call.is_improbable()) return false;
+    for (const auto& [job_rank, record] : records) unfolded[job_rank].push_back(record);
+    found.add(call);
+    return true;
+  });
+  for (const auto& [job_rank, folds] : unfolded) {
+    const CollectiveRecords single = parse_records(fetch(job_rank).value_or(""));
+    for (const CollectiveRecord& folded : folds) {
+      std::int64_t left_out = folded.calls;
+      for (const CollectiveRecord& each : single.records) {
+        if (fold_of(each) != fold_of(folded)) continue;
+        match_record(job_rank, each, calls);
+        --left_out;
+      }
+      if (left_out > 0) counts.unverified[name_outside_sample(folded)] += left_out;
+    }
+  }
+  return found;
+}
+
+std::string text_of_wrong(const std::optional<WrongCollective>& wrong) {
+  if (!wrong) return "";
+  FieldWriter out;
+  out << wrong->name << wrong->group << wrong->dtype << wrong->reason << wrong->elements
+      << wrong->sender.value_or(-1);
+  for (const int rank : wrong->job_ranks) out << rank;
+  return std::move(out.bytes);
+}
+
+std::optional<WrongCollective> parse_wrong(std::string_view text) {
+  if (text.empty()) return std::nullopt;
+  FieldReader in(text);
+  WrongCollective call;
+  for (std::string* field : {&call.name, &call.group, &call.dtype, &call.reason})
+    *field = in.text();
+  call.elements = in.number();
+  if (const auto sender = static_cast<int>(in.number()); sender >= 0) call.sender = sender;
+  while (in.has_more()) call.job_ranks.push_back(static_cast<int>(in.number()));
+  return call;
+}
 
 }  // namespace
 
@@ -256,12 +431,40 @@ void CollectiveRecord::measure(const verification::Fingerprint& input, double we
     sent[c] = static_cast<std::uint32_t>(input.cells[c].digest);
     received[c] = static_cast<std::uint32_t>(result.cells[c].digest);
     residuals[c] = -result.cells[c].sum / copies;
+    result_norms[c] =
+        static_cast<float>(std::fmin(std::sqrt(result.cells[c].squares / copies), 0x1p127));
     if (is_own != 0 && weight == 0) continue;  // byzccl does not read that vector, even for NaN.
     const double norm = std::sqrt(input.cells[c].squares);
     residuals[c] += weight * input.cells[c].sum;
     norms[c] = scale * norm;
     peak = std::fmax(peak, std::max(1.0, scale) * norm);
   }
+}
+
+void CollectiveRecord::fold(const CollectiveRecord& other) {
+  kind += other.kind;
+  call += other.call;
+  calls += other.calls;
+  decision += other.decision;
+  elements = std::max(elements, other.elements);
+  peak = std::fmax(peak, other.peak);
+  for (int c = 0; c < kCells; ++c) {
+    sent[c] += other.sent[c];
+    received[c] += other.received[c];
+    residuals[c] += other.residuals[c];
+    norms[c] = std::hypot(norms[c], other.norms[c]);
+    result_norms[c] = std::hypot(result_norms[c], other.result_norms[c]);
+  }
+}
+
+CollectiveRecords CollectiveRecords::folded() const {
+  CollectiveRecords out{{}, unverified};
+  std::map<decltype(fold_of({})), std::size_t> places;
+  for (const CollectiveRecord& each : records) {
+    const auto [place, is_new] = places.emplace(fold_of(each), out.records.size());
+    is_new ? out.records.push_back(each) : out.records[place->second].fold(each);
+  }
+  return out;
 }
 
 std::string CollectiveRecords::text(std::size_t most) const {
@@ -279,46 +482,45 @@ std::string CollectiveRecords::text(std::size_t most) const {
   VerifiedOperators::Calls left_out = unverified;
   for (; order.size() > most; order.pop_back()) {
     const CollectiveRecord& record = records[order.back()];
-    ++left_out[collective_name(record.collective, record.is_own != 0) + ": " + kNotInSample];
+    left_out[name_outside_sample(record)] += record.calls;
   }
   std::ranges::sort(order);
 
   FieldWriter out;
   out << left_out;
-  for (const std::size_t i : order) {
-    const std::size_t bytes = records[i].roundings < 0 ? kBytesWithoutSums : sizeof records[i];
-    out << std::string_view(reinterpret_cast<const char*>(&records[i]), bytes);
-  }
+  for (const std::size_t i : order) out << bytes_of_record(records[i]);
   return std::move(out.bytes);
 }
 
 CollectiveOutcome judge_collectives(const std::map<int, std::string_view>& texts,
-                                    std::string* lone_calls) {
+                                    const FetchDetails& fetch, std::string* lone_calls) {
   CollectiveOutcome outcome;
-  std::deque<MatchedCall> calls;  // in the order in which the ranks have made them
-  std::map<std::pair<std::uint64_t, std::uint64_t>, MatchedCall*> by_key;
+  CallsByKey calls;
   for (const auto& [job_rank, text] : texts) {
-    FieldReader in(text);
-    in.add_to(outcome.counts.unverified);
-    while (const std::optional<CollectiveRecord> record = parse_record(in.text())) {
-      MatchedCall*& call = by_key[{record->kind, record->call}];
-      if (call == nullptr) call = &calls.emplace_back();
-      call->add(job_rank, *record);
-    }
+    const CollectiveRecords own = parse_records(text);
+    for (const auto& [name, count] : own.unverified) outcome.counts.unverified[name] += count;
+    for (const CollectiveRecord& each : own.records) match_record(job_rank, each, calls);
   }
-  int errors = 0;
+  FoundCalls found, in_folded;
+  if (fetch)
+    in_folded = unfold_unusual(calls, fetch, texts.size(), lone_calls != nullptr, outcome.counts);
+  std::int64_t all = 0;
   std::map<int, CollectiveRecords> lone;
-  for (MatchedCall& call : calls) {
+  for (const auto& [key, records] : calls) {
+    const MatchedCall call(records);
+    all += call.calls();
     if (lone_calls != nullptr && !call.is_complete()) {
-      call.add_to(lone);
+      for (const auto& [job_rank, record] : records) lone[job_rank].records.push_back(record);
       continue;
     }
-    std::optional<WrongCollective> wrong = call.judge(outcome.counts);
-    if (wrong && ++errors == 1) outcome.wrong = std::move(wrong);
+    call.count(outcome.counts);
+    found.add(call);
   }
-  if (errors > 1) {
-    outcome.wrong->reason += concat("; ", errors, " of ", calls.size(), " collectives were wrong");
-  }
+  found.report(outcome);
+  in_folded.report(outcome);
+  if (found.wrong.size() > 1)
+    outcome.wrong->reason +=
+        concat("; ", found.wrong.size(), " of ", all, " collectives were wrong");
   if (lone_calls == nullptr) return outcome;
   for (const auto& [job_rank, own] : lone) {
     const std::size_t most = std::max<std::size_t>(1, kMostSharedRecords / texts.size());
@@ -339,12 +541,7 @@ CollectiveOutcome judge_shared_collectives(std::string_view lone_calls) {
 std::string CollectiveOutcome::text() const {
   FieldWriter out;
   out << counts.verified << counts.unverified << counts.in_part << counts.not_finite
-      << (is_undecided ? 1 : 0);
-  if (wrong) {
-    out << wrong->name << wrong->group << wrong->dtype << wrong->reason << wrong->elements
-        << wrong->sender.value_or(-1);
-    for (const int rank : wrong->job_ranks) out << rank;
-  }
+      << (is_undecided ? 1 : 0) << text_of_wrong(wrong) << text_of_wrong(improbable);
   return std::move(out.bytes);
 }
 
@@ -356,13 +553,8 @@ CollectiveOutcome CollectiveOutcome::parse(std::string_view text) {
   outcome.counts.in_part = in.count();
   outcome.counts.not_finite = in.count();
   outcome.is_undecided = in.number() != 0;
-  if (!in.has_more()) return outcome;
-  WrongCollective& call = outcome.wrong.emplace();
-  for (std::string* field : {&call.name, &call.group, &call.dtype, &call.reason})
-    *field = in.text();
-  call.elements = in.number();
-  if (const auto sender = static_cast<int>(in.number()); sender >= 0) call.sender = sender;
-  while (in.has_more()) call.job_ranks.push_back(static_cast<int>(in.number()));
+  outcome.wrong = parse_wrong(in.text());
+  outcome.improbable = parse_wrong(in.text());
   return outcome;
 }
 

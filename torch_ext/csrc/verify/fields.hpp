@@ -13,6 +13,11 @@
 
 namespace byzccl::torch::verify {
 
+/// It is the same in all processes of a job.
+inline std::int64_t hash_of_text(std::string_view text) {
+  return static_cast<std::int64_t>(std::hash<std::string_view>()(text));
+}
+
 struct FieldWriter {
   FieldWriter& operator<<(std::int64_t number) {
     bytes.append(reinterpret_cast<const char*>(&number), sizeof number);

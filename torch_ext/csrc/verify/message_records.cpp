@@ -2,6 +2,7 @@
 #include "torch_ext/csrc/verify/message_records.hpp"
 
 #include <algorithm>
+#include <array>
 #include <byzccl/error.hpp>
 #include <cstring>
 #include <optional>
@@ -91,14 +92,106 @@ struct EndReport {
     std::erase_if(numbers, [](const auto& each) { return each.second < 0; });
     return numbers;
   }
+};
 
-  /// Returns MessageRecords::text() of this end alone.
-  std::string text(std::int64_t link, bool sends) const {
-    FieldWriter out;
-    out << (has_previous ? 1 : 0) << link << (sends ? 1 : 0);
-    out << bytes_of_messages(first) << bytes_of_messages(previous) << bytes_of_messages(current);
-    return std::move(out.bytes);
+/// Reads MessageRecords::text().
+std::map<LinkEnd, EndReport> parse_ends(int job_rank, std::string_view text) {
+  std::map<LinkEnd, EndReport> ends;
+  FieldReader in(text);
+  const bool has_previous = in.number() != 0;
+  while (in.has_more()) {
+    const LinkEnd end{static_cast<std::uint64_t>(in.number()), in.number() != 0};
+    ends[end] = {job_rank, has_previous, parse_messages(in.text()), parse_messages(in.text()),
+                 parse_messages(in.text())};
   }
+  return ends;
+}
+
+/// Returns a hash of the messages at the positions [begin, end) and of their numbers, or 0 if one
+/// is not known.
+std::int64_t hash_of_range(const EndReport& report, std::int64_t begin, std::int64_t end) {
+  const MessageRecord* const first = report.at(0);
+  if (first == nullptr || first->number == kNoNumber) return 0;
+  FieldWriter out;
+  out << first->number + begin << (report.has_previous ? 1 : 0);
+  for (std::int64_t i = begin; i < end; ++i) {
+    const MessageRecord* const each = report.at(i);
+    if (each == nullptr) return 0;
+    out << each->number << each->elements << each->digest << static_cast<std::int64_t>(each->dtype);
+  }
+  return hash_of_text(out.bytes);
+}
+
+/// What digests_of_messages() says of one end. It is sent as it lies in memory.
+struct EndHashes {
+  /// A stage receives its first input before its step begins, so it is ahead of the sender.
+  static constexpr std::int64_t kMostAhead = 3;
+
+  std::int32_t read = 0, has_previous = 0;
+  std::int64_t of_step = 0;
+  /// Entry i covers what both ends have recorded, if this one is i + 1 messages ahead or behind.
+  std::array<std::int64_t, kMostAhead> if_ahead{}, if_behind{};
+
+  static EndHashes of(const EndReport& report) {
+    FieldWriter step;
+    for (const MessageRecord& each : report.current) {
+      step << each.elements << each.digest << static_cast<std::int64_t>(each.dtype)
+           << (each.state == MessageRecord::kUnread ? 1 : 0);
+    }
+    EndHashes hashes{static_cast<std::int32_t>(report.count_read()), report.has_previous ? 1 : 0,
+                     hash_of_text(step.bytes)};
+    const std::int64_t count = std::ssize(report.current);
+    for (std::int64_t lead = 1; lead <= std::min(kMostAhead, count); ++lead) {
+      hashes.if_ahead[lead - 1] =
+          hash_of_range(report, report.has_previous ? -lead : 0, count - lead);
+      hashes.if_behind[lead - 1] = hash_of_range(report, report.has_previous ? 0 : lead, count);
+    }
+    return hashes;
+  }
+
+  /// Returns the number of verified calls if the hashes agree with those of an end that is not
+  /// ahead.
+  std::optional<std::int64_t> match(const EndHashes& other) const {
+    const std::int64_t both = std::int64_t{2} * std::min(read, other.read);
+    if (read > 0 && of_step == other.of_step) return both;
+    for (std::int64_t lead = 1; lead <= kMostAhead; ++lead) {
+      if (if_ahead[lead - 1] != 0 && if_ahead[lead - 1] == other.if_behind[lead - 1])
+        return std::max<std::int64_t>(0, both - (has_previous != 0 ? lead : 2 * lead));
+    }
+    return std::nullopt;
+  }
+
+  std::string_view bytes() const { return {reinterpret_cast<const char*>(this), sizeof *this}; }
+};
+static_assert(std::has_unique_object_representations_v<EndHashes>);
+
+struct EndDigest {
+  int job_rank = 0;
+  std::int64_t of_details = 0;  ///< It tells the rank's details from those of another check.
+  EndHashes hashes = {};
+};
+
+/// Fetches the details of each rank once.
+class FetchedEnds {
+ public:
+  explicit FetchedEnds(const FetchDetails& fetch) : fetch_(fetch) {}
+
+  /// Returns null, and notes the rank in `judged`, if they have not arrived.
+  const EndReport* find(const EndDigest& digest, const LinkEnd& end, JudgedLinks& judged) {
+    const auto [place, is_new] = by_rank_.try_emplace(digest.job_rank);
+    if (is_new) {
+      const std::string_view text = fetch_(digest.job_rank).value_or("");
+      if (hash_of_text(text) == digest.of_details)
+        place->second = parse_ends(digest.job_rank, text);
+    }
+    if (place->second.contains(end)) return &place->second.at(end);
+    judged.missing.insert(digest.job_rank);
+    return nullptr;
+  }
+
+ private:
+  const FetchDetails& fetch_;
+  std::map<int, std::map<LinkEnd, EndReport>> by_rank_;
 };
 
 /// The comparison of some sends with the receives that may belong to them.
@@ -241,60 +334,85 @@ void FirstMessages::add(const MessageRecords& check) {
   }
 }
 
-bool judge_messages(const std::multimap<int, std::string_view>& texts, CollectiveOutcome& outcome,
-                    std::string* lone_ends) {
+std::string digests_of_messages(std::string_view text) {
+  FieldWriter out;
+  out << hash_of_text(text);
+  for (const auto& [end, report] : parse_ends(0, text)) {
+    out << static_cast<std::int64_t>(end.link) << (end.sends ? 1 : 0)
+        << EndHashes::of(report).bytes();
+  }
+  return std::move(out.bytes);
+}
+
+JudgedLinks judge_messages(const std::map<int, std::string_view>& digests,
+                           const FetchDetails& fetch, CollectiveOutcome& outcome,
+                           std::string* lone_ends) {
   struct Link {
-    std::vector<EndReport> senders, receivers;
+    std::vector<EndDigest> senders, receivers;
   };
   std::map<std::int64_t, Link> links;
   std::int64_t read = 0, verified = 0;
-  for (const auto& [job_rank, text] : texts) {
+  for (const auto& [job_rank, text] : digests) {
     FieldReader in(text);
-    const bool has_previous = in.number() != 0;
+    const std::int64_t of_details = in.number();
     while (in.has_more()) {
       Link& link = links[in.number()];
-      std::vector<EndReport>& ends = in.number() != 0 ? link.senders : link.receivers;
-      ends.push_back({job_rank, has_previous, parse_messages(in.text()), parse_messages(in.text()),
-                      parse_messages(in.text())});
-      read += ends.back().count_read();
+      std::vector<EndDigest>& ends = in.number() != 0 ? link.senders : link.receivers;
+      ends.push_back({job_rank, of_details});
+      in.text().copy(reinterpret_cast<char*>(&ends.back().hashes), sizeof(EndHashes));
+      read += ends.back().hashes.read;
     }
   }
-  bool covers_all_links = true;
+  JudgedLinks judged;
+  FetchedEnds details(fetch);
+  const auto compare = [&](std::uint64_t link, const EndDigest& from, const EndDigest& to) {
+    if (const auto calls = to.hashes.match(from.hashes)) return *calls;
+    if (const auto calls = from.hashes.match(to.hashes)) return *calls;
+    const EndReport* const sender = details.find(from, {link, true}, judged);
+    const EndReport* const receiver = details.find(to, {link, false}, judged);
+    return sender != nullptr && receiver != nullptr ? judge_link(*sender, *receiver, outcome) : 0;
+  };
+  std::map<int, FieldWriter> lone;
   for (const auto& [key, link] : links) {
     std::int64_t calls = 0;
     if (link.senders.size() == 1 && link.receivers.size() == 1) {
-      calls = judge_link(link.senders.front(), link.receivers.front(), outcome);
+      calls = compare(key, link.senders.front(), link.receivers.front());
     } else if (lone_ends != nullptr && link.senders.size() + link.receivers.size() == 1) {
       const bool sends = link.receivers.empty();
-      const EndReport& end = (sends ? link.senders : link.receivers).front();
-      *lone_ends += (FieldWriter() << end.job_rank << end.text(key, sends)).bytes;
-      read -= end.count_read();
+      const EndDigest& end = (sends ? link.senders : link.receivers).front();
+      FieldWriter& out = lone[end.job_rank];
+      if (out.bytes.empty()) out << end.of_details;
+      out << key << (sends ? 1 : 0) << end.hashes.bytes();
+      read -= end.hashes.read;
     }
     verified += calls;
-    covers_all_links &= calls > 0;
+    judged.are_covered &= calls > 0;
   }
+  for (const auto& [job_rank, ends] : lone)
+    *lone_ends += (FieldWriter() << job_rank << ends.bytes).bytes;
   const std::string name = collective_name(Collective::kSend, false);
   if (verified > 0) outcome.counts.verified[name] += verified;
   if (read > verified) {
     outcome.counts.unverified[name + ": it could not be paired with a call of its peer"] +=
         read - verified;
   }
-  return covers_all_links;
+  return judged;
 }
 
-bool judge_shared_messages(std::string_view shared, CollectiveOutcome& outcome) {
+JudgedLinks judge_shared_messages(std::string_view shared, const FetchDetails& fetch,
+                                  CollectiveOutcome& outcome) {
   std::string lone_calls, lone_ends;
   for (FieldReader in(shared); in.has_more();) {
     lone_calls += in.text();
     lone_ends += in.text();
   }
   outcome = judge_shared_collectives(lone_calls);
-  std::multimap<int, std::string_view> texts;
+  std::map<int, std::string_view> texts;
   for (FieldReader in(lone_ends); in.has_more();) {
     const auto job_rank = static_cast<int>(in.count());
     texts.emplace(job_rank, in.text());
   }
-  return judge_messages(texts, outcome);
+  return judge_messages(texts, fetch, outcome);
 }
 
 }  // namespace byzccl::torch::verify

@@ -6,6 +6,7 @@
 
 #include <cstdint>
 #include <map>
+#include <set>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -54,6 +55,10 @@ struct MessageRecords {
   std::string text(const MessagesByEnd& first) const;
 };
 
+/// Returns 88 bytes for each end of a link in MessageRecords::text(). They suffice if both ends
+/// have had the same messages in the step, or one is a few messages ahead.
+std::string digests_of_messages(std::string_view text);
+
 /// The messages of a rank's first two checks. They show how the numbers of a link's ends relate.
 struct FirstMessages {
   MessagesByEnd by_end;
@@ -62,15 +67,23 @@ struct FirstMessages {
   void add(const MessageRecords& check);
 };
 
-/// Adds the messages of all ranks to `outcome`. Returns whether each link had verified ones.
-/// @param texts      MessageRecords::text() by job rank
+struct JudgedLinks {
+  bool are_covered = true;  ///< whether each link had verified messages
+  std::set<int> missing;    ///< the job ranks whose details were needed, and have not arrived
+};
+
+/// Adds the messages of all ranks to `outcome`.
+/// @param digests    digests_of_messages() by job rank
+/// @param fetch      It gives MessageRecords::text() of a job rank.
 /// @param lone_ends  If it is given, it gets the links with only one end, which are not counted.
-bool judge_messages(const std::multimap<int, std::string_view>& texts, CollectiveOutcome& outcome,
-                    std::string* lone_ends = nullptr);
+JudgedLinks judge_messages(const std::map<int, std::string_view>& digests,
+                           const FetchDetails& fetch, CollectiveOutcome& outcome,
+                           std::string* lone_ends = nullptr);
 
 /// Judges the collectives and the messages between several groups of ranks.
 /// @param shared  the concatenation of what their ShareMessages have got: for each group, a field
 ///                with its `lone_calls`, and one with its `lone_ends`
-bool judge_shared_messages(std::string_view shared, CollectiveOutcome& outcome);
+JudgedLinks judge_shared_messages(std::string_view shared, const FetchDetails& fetch,
+                                  CollectiveOutcome& outcome);
 
 }  // namespace byzccl::torch::verify

@@ -45,6 +45,8 @@ void read_decision(byzccl::Pending& pending, std::uint64_t key, std::vector<Tran
     decision = hash_of(decision, std::bit_cast<std::uint64_t>(each));
   for (std::size_t i = 0; i < transfers.size(); ++i) {
     CollectiveRecord& record = transfers[i].record;
+    record.category = hash_of(record.kind, key, record.collective, record.dtype,
+                              std::bit_width(static_cast<std::uint64_t>(record.elements)));
     record.kind = hash_of(record.kind, key, record.collective, record.dtype, record.elements);
     record.call = hash_of(record.call, report.step);
     const bool has_subgroups = report.n * report.ranks_per_voter < static_cast<int>(record.size);

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: MIT
 // Which steps are verified, and what the ranks conclude from the results.
 //
-// A rank publishes its Summary, followed by the details of its latest checks. One rank merges them
-// (summary_store.hpp). If a rank is late, they all see that, and collect again in the next step.
+// A rank posts its Summary and the digests of its latest checks, and one rank merges them
+// (merge.hpp). If a rank is late, they all see that, and collect again in the next step.
 
 #include <ATen/ops/ones.h>
 
@@ -10,15 +10,15 @@
 #include <byzccl/error.hpp>
 #include <chrono>
 #include <deque>
-#include <limits>
 #include <mutex>
+#include <set>
 #include <utility>
 
 #include "torch_ext/csrc/byzccl_verifier.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/verify/call_history.hpp"
 #include "torch_ext/csrc/verify/collective_records.hpp"
-#include "torch_ext/csrc/verify/fields.hpp"
+#include "torch_ext/csrc/verify/merge.hpp"
 #include "torch_ext/csrc/verify/message_numbers.hpp"
 #include "torch_ext/csrc/verify/observer.hpp"
 #include "torch_ext/csrc/verify/summary_store.hpp"
@@ -27,14 +27,17 @@
 namespace byzccl::torch {
 namespace {
 
-using verify::FieldReader;
-using verify::FieldWriter;
+using verify::MergedChecks;
 using verify::Summary;
+using verify::Topic;
 using Seconds = std::chrono::duration<double>;
 
 constexpr std::int64_t kStoreAttempts = 3;
 /// The steps for which a late summary is awaited. A host can be several steps ahead of its GPU.
+/// A post has at most as many checks.
 constexpr std::int64_t kLateSteps = 16;
+/// The steps for which a large job awaits a merge. Its ranks keep as many checks.
+constexpr std::int64_t kLongestMerge = 256;
 
 /// The steps that are verified after an error, and for a suspect. All ranks verify them: they would
 /// wait for the one anyway, and only their results can show that a kernel is flaky everywhere.
@@ -50,12 +53,24 @@ constexpr int kPercentForSuspects = 50;
 }  // namespace
 
 struct Verifier::State {
-  /// What a rank publishes of one check, until all ranks have reported that check.
+  /// What a rank keeps of one check, until that check is complete.
   struct CheckDetails {
     verify::CollectiveRecords collectives;
-    verify::MessageRecords messages;
-    std::string attachment;
+    std::string messages;  ///< MessageRecords::text()
+    std::string attachment, attached_details;
+    std::set<Topic> requested;
+
+    std::string digests_of(Topic topic) const {
+      if (topic == Topic::kCollectives) return collectives.folded().text();
+      return topic == Topic::kMessages ? verify::digests_of_messages(messages) : attachment;
+    }
+    std::string details_of(Topic topic) const {
+      if (topic == Topic::kCollectives) return collectives.text();
+      return topic == Topic::kMessages ? messages : attached_details;
+    }
   };
+
+  bool is_large() const { return size > options.most_waiting_ranks; }
 
   bool begins_period(std::optional<std::int64_t> previous, std::int64_t step) const {
     return !previous || *previous / options.every != step / options.every;
@@ -106,12 +121,14 @@ struct Verifier::State {
     if (!check.collectives.report(out.collectives, wait)) return false;
     if (check.is_rest) return true;
     const auto& previous = check.previous_messages;
-    out.messages.has_previous = previous != nullptr;
-    if (previous && !previous->report(out.messages.previous, wait)) return false;
-    if (!check.messages->report(out.messages.current, wait)) return false;
+    verify::MessageRecords records;
+    records.has_previous = previous != nullptr;
+    if (previous && !previous->report(records.previous, wait)) return false;
+    if (!check.messages->report(records.current, wait)) return false;
     for (const auto& [name, count] : check.messages->unverified())
       out.collectives.unverified[name] += count;
-    first_messages.add(out.messages);
+    first_messages.add(records);
+    out.messages = records.text(first_messages.by_end);
     return true;
   }
 
@@ -133,7 +150,8 @@ struct Verifier::State {
         --outdated;
         continue;
       }
-      while (std::ssize(details) > kLateSteps) details.erase(details.begin());
+      while (std::ssize(details) > (is_large() ? kLongestMerge : kLateSteps))
+        details.erase(details.begin());
       const bool has_failed = !results->failed.empty();
       const bool is_empty = !has_failed && verify::total(results->verified) == 0;
       // An optimizer may have an empty shard, or kernels of its own. That must fail no other check.
@@ -156,77 +174,61 @@ struct Verifier::State {
     return summary;
   }
 
+  /// A large job posts details only on request. A small one saves that second merge.
   void publish() {
     if (std::exchange(is_published, true)) return;
-    FieldWriter out;
-    out << own_summary().text() << last_wrong.first << last_wrong.second;
-    std::erase_if(details, [&](const auto& each) { return each.first <= complete; });
+    verify::Post post{own_summary(), last_wrong};
+    verify::PartTexts unasked;
+    details.erase(details.begin(), details.upper_bound(complete));
+    std::int64_t posted = 0;
     for (const auto& [step, each] : details) {
-      if (step > own.step) continue;
-      out << step << each.collectives.text() << each.messages.text(first_messages.by_end)
-          << each.attachment;
-    }
-    store.publish(std::move(out.bytes));
-  }
-
-  /// Returns the merged Summary, followed by the outcome of each check that is now complete.
-  std::string merge(const std::vector<int>& present, const std::vector<std::string>& texts,
-                    const MergeAttachments& merge_attachments, const ShareMessages& share) const {
-    Summary all;
-    all.step = std::numeric_limits<std::int64_t>::max();
-    std::map<std::int64_t, std::map<int, std::string_view>> records;
-    std::map<std::int64_t, std::multimap<int, std::string_view>> links;
-    std::map<std::int64_t, std::map<int, std::string>> attached;
-    std::pair<std::int64_t, std::string_view> wrong{-1, ""};
-    for (std::size_t i = 0; i < present.size(); ++i) {
-      FieldReader in(texts[i]);
-      Summary one = Summary::parse(in.text());
-      const int job_rank = job_ranks.empty() ? present[i] : job_ranks[present[i]];
-      one.slowest = job_rank;
-      all.merge(one);
-      const decltype(wrong) known{in.number(), in.text()};
-      if (!known.second.empty()) wrong = std::max(wrong, known);
-      while (in.has_more()) {
-        const std::int64_t step = in.number();
-        records[step][job_rank] = in.text();
-        links[step].emplace(job_rank, in.text());
-        if (const auto text = in.text(); !text.empty()) attached[step][present[i]] = text;
+      if (step > post.summary.step) break;
+      if (++posted == kLateSteps) post.summary.step = step;
+      for (const Topic topic : {Topic::kCollectives, Topic::kMessages, Topic::kAttachment}) {
+        post.digests[{step, topic}] = each.digests_of(topic);
+        if (each.requested.contains(topic)) post.details[{step, topic}] = each.details_of(topic);
+        if (!is_large()) unasked[{step, topic}] = each.details_of(topic);
       }
     }
-    FieldWriter outcomes;
-    if (wrong.first >= 0) outcomes << wrong.first << wrong.second << "";
-    for (const auto& [step, by_rank] : records) {
-      if (step <= std::max(complete, wrong.first) || step > all.step) continue;
-      std::string lone_calls, lone_ends;
-      verify::CollectiveOutcome outcome =
-          verify::judge_collectives(by_rank, share ? &lone_calls : nullptr);
-      verify::judge_messages(links[step], outcome, share ? &lone_ends : nullptr);
-      FieldWriter attachment;
-      try {
-        if (!lone_calls.empty() || !lone_ends.empty())
-          share(step, (FieldWriter() << lone_calls << lone_ends).bytes);
-        if (merge_attachments && attached.contains(step)) {
-          for (const int other : present) attached[step].try_emplace(other);
-          attachment << merge_attachments(step, attached[step]);
-        }
-      } catch (const std::exception& error) {
-        all.failed_step = std::max(all.failed_step, step);
-        if (options.on_error) options.on_error(error);
-      }
-      outcomes << step << outcome.text() << attachment.bytes;
-    }
-    return (FieldWriter() << all.text()).bytes + outcomes.bytes;
+    has_backlog = post.summary.step < own.step;
+    store.publish(post.text(), text_of_parts(unasked));
   }
 
-  /// Reads one check's part of what merge() has returned.
-  void take_outcome(FieldReader& in, VerifierResults& results) {
-    const std::int64_t step = in.number();
-    const std::string_view outcome = in.text(), attached = in.text();
+  /// Returns nothing while a large job's merge is under way.
+  std::optional<MergedChecks> merge(std::int64_t step, const std::vector<int>& lost,
+                                    const MergeDetails& attachments, const ShareMessages& share) {
+    const std::set<int> gone(lost.begin(), lost.end());
+    const auto scope = [&] {
+      verify::CheckMerge::Scope all{.step = step, .complete = complete, .shares = bool(share)};
+      for (int other = 0; other < size; ++other) {
+        if (gone.contains(other)) continue;
+        all.ranks.push_back(other);
+        all.job_ranks.push_back(job_ranks.empty() ? other : job_ranks[other]);
+      }
+      return all;
+    };
+    const auto finish = [&](verify::CheckMerge& begun_merge) {
+      return begun_merge.finish(attachments, share, options.on_error);
+    };
+    if (!is_large()) return store.merge_now(scope(), finish);
+
+    int merger = size - 1;  // Rank 0 writes the log, and often serves the store.
+    while (gone.contains(merger)) --merger;
+    const std::int64_t waited = step - awaited.front();
+    auto merged = waited > 1 ? store.poll(step, rank == merger, finish) : std::nullopt;
+    // While this rank's device lags behind, those of the others probably do too.
+    if (!merged && rank == merger && (own.step > complete || waited >= kLateSteps))
+      store.begin_merge(scope());
+    return merged;
+  }
+
+  void take_outcome(const MergedChecks::Check& check, bool shares, VerifierResults& results) {
+    const std::int64_t step = check.step;
     if (step <= complete) return;
-    auto [counts, wrong, is_undecided] = verify::CollectiveOutcome::parse(outcome);
-    if (FieldReader attachment(attached); attachment.has_more()) {
-      results.attachments.emplace_back(step, attachment.text());
-    }
+    auto [counts, wrong, improbable, is_undecided] =
+        verify::CollectiveOutcome::parse(check.outcome);
+    if (check.attachment) results.attachments.emplace_back(step, *check.attachment);
+    if (shares && details.contains(step)) results.own_messages[step] = details.at(step).messages;
     for (const auto& [name, count] : counts.verified) collectives.verified[name] += count;
     for (const auto& [name, count] : counts.unverified) collectives.unverified[name] += count;
     collectives.in_part += counts.in_part;
@@ -235,8 +237,12 @@ struct Verifier::State {
       results.passed = false;
       if (!std::exchange(was_undecided, true)) follow(collective_until, kStepsToDecide);
     }
+    if (improbable && !wrong) {
+      results.improbable_sums.emplace_back(std::move(*improbable)).step = step;
+      results.passed = false;
+    }
     if (!wrong) return;
-    last_wrong = {step, std::string(outcome)};
+    last_wrong = {step, check.outcome};
     is_published = false;
     wrong->step = step;
     wrong->recurs = std::exchange(had_wrong_collective, true);
@@ -246,53 +252,79 @@ struct Verifier::State {
     results.passed = false;
   }
 
-  VerifierResults exchange(std::int64_t step, const std::vector<int>& lost,
-                           const MergeAttachments& merge_attachments, const ShareMessages& share) {
-    std::vector<int> present;
-    for (int other = 0; other < size; ++other) {
-      if (std::ranges::count(lost, other) == 0) present.push_back(other);
+  void answer_requests(const MergedChecks& merged) {
+    for (const auto& [part, ranks] : merged.requests) {
+      if (!merged.asks(rank, part)) continue;
+      details[part.first].requested.insert(part.second);
+      is_published = false;
     }
+    if (has_backlog) is_published = false;
     publish();
-    const std::string merged = store.merged(step, present, [&](const auto& texts) {
-      return merge(present, texts, merge_attachments, share);
-    });
-    if (merged.empty()) throw Error("the rank that merges the results has not answered");
-    FieldReader in(merged);
-    Summary all = Summary::parse(in.text());
+  }
+
+  VerifierResults exchange(std::int64_t step, const std::vector<int>& lost,
+                           const MergeDetails& attachments, const ShareMessages& share) {
+    publish();
+    VerifierResults results;
+    if (std::optional<MergedChecks> merged = merge(step, lost, attachments, share)) {
+      if (!merged->failure.empty()) throw Error(merged->failure);
+      failures = 0;
+      take_merged(*merged, size - static_cast<int>(lost.size()), bool(share), results);
+      if (is_large()) answer_requests(*merged);
+    }
+    if (!awaited.empty() && step - awaited.front() >= kLongestMerge) {
+      results.problem = concat("its results have not been merged within ", kLongestMerge, " steps");
+      complete = awaited.back();  // A backlog would make all later checks late too.
+      is_published = false;
+      awaited.clear();
+    }
+    return results;
+  }
+
+  void take_merged(MergedChecks& merged, int ranks, bool shares, VerifierResults& results) {
+    Summary& all = merged.summary;
     std::erase_if(all.entries, [&](auto& each) { return each.rank < 0 || each.rank >= size; });
     history.read(all);
     // Until the others have reported that step, a faulty kernel would look like a faulty device.
+    const std::int64_t overdue = merged.began - kLateSteps;
     std::erase_if(all.entries,
-                  [&](auto& each) { return each.since > std::max(all.step, step - kLateSteps); });
-    VerifierResults results;
+                  [&](auto& each) { return each.since > std::max(all.step, overdue); });
+    const bool is_under_way = is_large() && (all.step > complete || !merged.requests.empty());
     if (all.step > complete) {
       results.step = all.step;
       results.passed = all.failed_step <= complete;
-      while (in.has_more()) take_outcome(in, results);
+      for (const MergedChecks::Check& check : merged.checks) take_outcome(check, shares, results);
       complete = all.step;
     }
     std::erase_if(awaited, [&](std::int64_t each) { return each <= complete; });
-    if (!awaited.empty() && step - awaited.front() >= kLateSteps) {
+    if (!awaited.empty() && awaited.front() <= overdue && !is_under_way) {
       results.problem = concat("rank ", all.slowest, " has not reported the results of its check");
       awaited.clear();
     }
-    judge(all, static_cast<int>(present.size()), results);
+    judge(all, ranks, results);
     // The clocks differ, so only the merged summary can end the extra checks on all ranks at once.
     spent_percent = all.spent_percent;
     if (spent_percent >= 100) error_until = collective_until = -1;
     if (spent_percent >= kPercentForSuspects) suspect_until = -1;
-    return results;
   }
 
   void judge(const Summary& all, int ranks, VerifierResults& results) {
     bool is_open = false;
     auto before = std::exchange(known_errors, {});
     for (const Summary::Entry& entry : all.entries) known_errors[entry.rank] += entry.errors;
-    for (const auto& [other, found] : verify::verdicts_of(all, ranks)) {
+    const auto has_new_errors = [&](int other) { return known_errors[other] > before[other]; };
+    const std::map<int, verify::RankVerdict> latest = verify::verdicts_of(all, ranks);
+    std::set<std::string> explained;  // A device that keeps failing has made these look flaky.
+    for (const auto& [other, found] : latest) {
+      if (found.verdict.outcome == "device" && has_new_errors(other))
+        explained.insert(found.verdict.name);
+    }
+    for (const auto& [other, found] : latest) {
       const OperatorVerdict &verdict = found.verdict, &known = verdicts[other].verdict;
       if (known.outcome == "device" && verdict.outcome != "software") continue;
+      const bool is_explained = verdict.outcome == "transient" && explained.contains(known.name);
       // That the errors of other ranks have expired is no new evidence against this one.
-      if (known.outcome == "software" && known_errors[other] <= before[other]) continue;
+      if (known.outcome == "software" && !has_new_errors(other) && !is_explained) continue;
       if (verdict.outcome != known.outcome) results.verdicts.push_back(verdict);
       if (verdict.outcome == "transient") {
         is_open = true;
@@ -324,6 +356,8 @@ struct Verifier::State {
   std::map<std::string, std::int64_t> since;     ///< as in Summary::Entry
   std::map<std::int64_t, CheckDetails> details;  ///< by step
   bool is_published = true;
+  bool has_backlog = false;   ///< whether its post has had no room for the latest checks
+  std::int64_t failures = 0;  ///< of the store, since the last answer
   verify::CallHistory history;
   const std::shared_ptr<verify::Resources> resources = std::make_shared<verify::Resources>();
   const Clock::time_point made = Clock::now();
@@ -338,8 +372,7 @@ struct Verifier::State {
   std::int64_t error_until = -1, suspect_until = -1, collective_until = -1, reserve = kReserve;
   VerifiedCollectives collectives;
   bool had_wrong_collective = false, was_undecided = false;
-  /// The step and the outcome. They are published again, for a rank whose store has failed then.
-  std::pair<std::int64_t, std::string> last_wrong{-1, ""};
+  std::pair<std::int64_t, std::string> last_wrong{-1, ""};  ///< as in Post
   std::map<int, verify::RankVerdict> verdicts;
   std::map<int, std::int64_t> known_errors;  ///< by rank, in the last merged summary
 };
@@ -350,6 +383,8 @@ Verifier::Verifier(VerifierOptions options) : state_(std::make_unique<State>()) 
                "max_bytes must be from 4 KiB to 1 GiB, got ", options.max_bytes);
   BYZCCL_CHECK(options.extra_seconds >= 0, "extra_seconds must be at least 0, got ",
                options.extra_seconds);
+  BYZCCL_CHECK(options.most_waiting_ranks > 0, "most_waiting_ranks must be positive, got ",
+               options.most_waiting_ranks);
   state_->options = std::move(options);
   // If several threads make MKL's first call, one may get a coarse kernel (PyTorch issue 188792).
   at::ones({1}, at::kFloat).sqrt_();
@@ -365,7 +400,7 @@ void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size
                " entries, got ", job_ranks.size());
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
-  s.store = size > 1 ? verify::SummaryStore(std::move(store), rank) : verify::SummaryStore();
+  s.store = size > 1 ? verify::SummaryStore(std::move(store), rank, size) : verify::SummaryStore();
   s.job_ranks = std::move(job_ranks);
   s.rank = rank;
   s.size = size;
@@ -413,10 +448,14 @@ void Verifier::verify_rest() {
   state_->checks.back()->is_rest = true;
 }
 
-void Verifier::attach(std::string text) {
+void Verifier::attach(std::string text) { attach_with_details(std::move(text), ""); }
+
+void Verifier::attach_with_details(std::string text, std::string details) {
   const std::lock_guard lock(state_->mutex);
   if (!state_->begun) return;
-  state_->details[*state_->begun].attachment = std::move(text);
+  State::CheckDetails& check = state_->details[*state_->begun];
+  check.attachment = std::move(text);
+  check.attached_details = std::move(details);
   state_->is_published = false;
 }
 
@@ -425,6 +464,7 @@ void Verifier::end_step(bool wait) {
   if (wait) {
     state_->take_results(true);
     state_->messages.reset();
+    state_->store.await_thread();
   } else if (state_->is_verifying()) {
     state_->end_step();
     state_->record_messages_for_next_step();
@@ -438,6 +478,15 @@ void Verifier::pause(bool paused) {
 
 VerifierResults Verifier::collect(std::int64_t step, const std::vector<int>& lost,
                                   const MergeAttachments& merge, const ShareMessages& share) {
+  const MergeDetails without_details = [&](std::int64_t checked, const auto& by_rank, const auto&) {
+    return merge(checked, by_rank);
+  };
+  return collect_with_details(step, lost, merge ? without_details : nullptr, share);
+}
+
+VerifierResults Verifier::collect_with_details(std::int64_t step, const std::vector<int>& lost,
+                                               const MergeDetails& merge,
+                                               const ShareMessages& share) {
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
   // Without other ranks, the results can be read as soon as they have arrived.
@@ -450,7 +499,9 @@ VerifierResults Verifier::collect(std::int64_t step, const std::vector<int>& los
   try {
     return s.exchange(step, lost, merge, share);
   } catch (const std::exception& error) {
-    std::erase_if(s.awaited, [&](std::int64_t each) { return each <= step - kStoreAttempts; });
+    // A large job's answer comes late anyway, so the age of a check does not count its attempts.
+    if (!s.is_large() || ++s.failures % kStoreAttempts == 0)
+      std::erase_if(s.awaited, [&](std::int64_t each) { return each <= step - kStoreAttempts; });
     VerifierResults results;
     results.problem = "the store has failed: " + message_of(error);
     return results;
@@ -471,6 +522,7 @@ void Verifier::release(int rank) {
   State& s = *state_;
   s.verdicts.erase(rank);
   s.awaited.clear();  // The store may still hold the rank's errors.
+  if (s.is_large()) s.store.drop_merge();
   if (rank != s.rank) return;
   s.take_results(true);
   s.messages.reset();
