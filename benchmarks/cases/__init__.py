@@ -142,6 +142,11 @@ CASES = {
         {"passes": [10, 100], "runs": 11},
         {"passes": 1, "runs": 1},
     ),
+    "large_jobs": Case(
+        "large_jobs", "the start-up and the checks of thousands of ranks, against a TCPStore",
+        {"ranks": [1024, 4096, 16384]},
+        {"ranks": 128},
+    ),
     "probe": Case(
         "probe", "the faults that probes find in a small GPT, and their verdicts on healthy ranks",
         {"ranks": 4, "runs": 20, "probes": 1000},

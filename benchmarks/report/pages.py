@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Puts the summary of a case between the markers that name it, in the README or docs/results."""
+"""Puts the summary of a case between the markers that name it, in the README or the manual."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ from pathlib import Path
 from benchmarks.harness.results import ROOT, STORED, read
 from benchmarks.report import summaries
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "results").glob("*.md"))]
+PAGES = [
+    ROOT / "README.md",
+    ROOT / "docs" / "guide" / "gpus.md",
+    *sorted((ROOT / "docs" / "results").glob("*.md")),
+]
 _MARKED = re.compile(r"(<!-- begin: (\w+) -->).*?(<!-- end: \2 -->)", re.DOTALL)
 _FACTS = {
     "processor": "{}", "num_cpus": "{} cores", "threads": "{} threads", "instructions": "{}",
