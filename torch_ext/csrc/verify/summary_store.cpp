@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/verify/summary_store.hpp"
 
+#include <unistd.h>
+
 #include <byzccl/error.hpp>
 #include <chrono>
 #include <thread>
@@ -123,11 +125,12 @@ void SummaryStore::begin_merge(const CheckMerge::Scope& scope) {
         return std::make_unique<CheckMerge>(scope, read_posts(posts, scope.ranks));
       });
   merging_ = task.get_future();
+  merging_process_ = getpid();
   std::thread(std::move(task)).detach();
 }
 
 void SummaryStore::await_thread() const {
-  if (merging_.valid()) merging_.wait();
+  if (merging_.valid() && merging_process_ == getpid()) merging_.wait();
 }
 
 /// Puts a finished merge under the first step that no rank has polled yet.

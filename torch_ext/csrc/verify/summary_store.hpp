@@ -43,6 +43,7 @@ class SummaryStore {
   /// Returns the answer that all ranks get in this step, if there is one. It waits for no merge.
   /// @param cleans  true on one rank, which removes the keys of earlier steps
   std::optional<MergedChecks> poll(std::int64_t step, bool cleans, const Finish& finish);
+  /// It returns at once in a forked child, which lacks the thread.
   void await_thread() const;
 
   /// Drops any merge that has begun. Call it on every rank.
@@ -71,6 +72,7 @@ class SummaryStore {
   std::deque<StoreGather> written_;
 
   std::future<std::unique_ptr<CheckMerge>> merging_;
+  int merging_process_ = 0;
   std::string answer_;  ///< This rank has merged it, and has not yet got it back from the store.
   std::int64_t offered_for_ = -1;    ///< the step under whose key it stands
   std::deque<std::int64_t> unread_;  ///< the steps whose polls have failed

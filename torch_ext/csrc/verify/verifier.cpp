@@ -390,7 +390,8 @@ Verifier::Verifier(VerifierOptions options) : state_(std::make_unique<State>()) 
   at::ones({1}, at::kFloat).sqrt_();
 }
 
-Verifier::~Verifier() = default;
+// A program must not exit while the merging thread uses the store.
+Verifier::~Verifier() { state_->store.await_thread(); }
 
 void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size,
                        std::vector<int> job_ranks) {
