@@ -342,7 +342,7 @@ _MODEL = {
         repeat=Repeat.ONCE,
     ),
     "replica-repaired": Message(
-        "check_replicas() has healed {place} on {who}",
+        "check_replicas() has repaired {place} on {who}",
         event="damaged",
         level=INFO,
         alarm="Damaged replica",
@@ -371,7 +371,7 @@ _GRADIENTS = {
         {
             "reported": "Training continues, and the rank is now a suspect. The rule clips or "
             "excludes its gradient in each step in which it is an outlier",
-            "ignored": "Its gradient is ignored until it is released",
+            "ignored": "Its gradient is excluded until it is released",
             "weak": "None, because either it is faulty, or its data differ",
             "excess": "None; {count} are suspects now, which is more than {rule} tolerates",
             "unenforced": "None; {rule} would have {done} its gradient, but is not enforced",
@@ -741,7 +741,7 @@ _PROTECTION = {
         "{who} sent an outlier as the gradient of the experts in {place} (such steps among their "
         "replicas so far: {steps})",
         {
-            "enforced": "The rule limited or excluded it. No rank becomes a suspect for this, "
+            "enforced": "The rule clipped or excluded it. No rank becomes a suspect for this, "
             "because the tokens may have come from another",
             "observed": "None, because enforce is False",
         },
@@ -916,7 +916,7 @@ _MEMBERS = {
     ),
     "state-missing-after-rejoin": Message(
         "replicas differ again at step {at}, after a rejoin",
-        "They are healed whenever they differ, which is slow",
+        "They are repaired whenever they differ, which is slow",
         MISSING_STATE,
         alarm="The replicas differ",
     ),

@@ -198,9 +198,9 @@ class Robust(ABC):
 
     @property
     def altered(self) -> tuple[int, ...]:
-        """For each voter, the number of selections in which it was flagged as an outlier.
+        """For each voter, the number of selections in which it was treated as an outlier.
 
-        guarded_mean has then left it out, and clipped_mean has limited it. While all counts are 0,
+        guarded_mean has then excluded it, and clipped_mean has clipped it. While all counts are 0,
         these rules have given the plain mean. It waits for a CUDA device like `excluded`.
         """
         return tuple(self._for_all_voters(self._reducer.counts().altered))

@@ -252,7 +252,7 @@ def test_a_rule_that_is_not_enforced_says_what_it_would_have_done(tmp_path):
 
     guarded, clipped = run(N, body)[0]
     assert f"; {RULE} would have excluded its gradient, but is not enforced" in guarded
-    assert "(f=1) would have limited its gradient, but is not enforced" in clipped
+    assert "(f=1) would have clipped its gradient, but is not enforced" in clipped
     entries = [json.loads(line) for line in path.read_text().splitlines()]
     assert [entry["enforced"] for entry in entries if entry["event"] == "start"] == [False] * 2
     last = [entry for entry in entries if entry["event"] == "step"][-1]

@@ -158,7 +158,7 @@ def test_outliers_in_turn_pass_without_a_warning_but_huge_ones_never(n, options)
     lines, warnings = run(n, body)[0]
     (widened,) = [line for line in lines if "has widened" in line]
     assert widened.startswith("[limit-widened] step 1: ") and "because several ranks" in widened
-    assert warnings[0].startswith(f"[outlier-gradient] step 12: {RULE} has limited")
+    assert warnings[0].startswith(f"[outlier-gradient] step 12: {RULE} has clipped")
 
 
 @pytest.mark.parametrize(
@@ -220,7 +220,7 @@ def test_the_first_nan_that_makes_no_suspect_is_logged(scale):
         f"[non-finite-gradient] step 2: {RULE} has excluded the gradient of rank 1"
     )
     assert outlier.startswith(
-        f"[outlier-gradient] step 5: {RULE} has limited the gradient of rank 2"
+        f"[outlier-gradient] step 5: {RULE} has clipped the gradient of rank 2"
     )
     assert warnings == ([nan] if scale == 1 else [])
 

@@ -85,7 +85,7 @@ class Alterations:
         self._ranks |= ranks
         self._buckets.update(where)
         if is_first:
-            done = "excluded" if rule.startswith("guarded") else "limited"
+            done = "excluded" if rule.startswith("guarded") else "clipped"
             place = f" in {where[0]}" if len(buckets) > 1 else ""
             case = "uncentered" if scales_toward_zero(rule) else "centered"
             values = {"rule": rule, "done": done, "who": names(ranks), "place": place, "case": case}

@@ -66,7 +66,7 @@ def reason_for(cause: Cause, record: RankRecord, limits: Limits) -> str:
         count = f"{_ordinal(record.zeros)} time in {limits.m} steps"
         return f"sent a gradient that is exactly zero, {count}"
     if cause == "altered":
-        return f"was flagged by the rule in {limits.lasting} of the last {limits.m} steps"
+        return f"had its gradient altered in {limits.lasting} of the last {limits.m} steps"
     if cause == "rare":
         count = f"{_ordinal(record.huge_outliers)} time in {limits.long:,} steps"
         said = f"is {_farther(record.times_farther)}, {count}"
@@ -273,7 +273,7 @@ class Outliers(Source):
             return {"case": "weak"}
         if not record.enforced:
             sight = self.suspicion.sight(self._rows.index(record.rank))
-            done = "excluded" if sight.excluded else "limited" if sight.flagged else "accepted"
+            done = "excluded" if sight.excluded else "clipped" if sight.flagged else "accepted"
             return {"case": "unenforced", "done": done}
         if (count := len(self.suspicion.firm_suspects())) > self._tolerated():
             return {"case": "excess", "count": count}

@@ -106,9 +106,9 @@ def rank_table(view: RunView) -> Table:
     return Table(
         title,
         [*head, "times farther, at most", "steps not finite",
-         "left out (%)", "flagged (%)", "ms waited"], rows,
-        "Left out: steps in which a rank had no weight while others did. Krum leaves out all ranks "
-        "but one, so this alone is no sign of a fault. Flagged: steps in which guarded_mean or "
+         "excluded (%)", "altered (%)", "ms waited"], rows,
+        "Excluded: steps in which a rank had no weight while others did. Krum excludes all ranks "
+        "but one, so this alone is no sign of a fault. Altered: steps in which guarded_mean or "
         "clipped_mean treated it as an outlier. Waited: by rank 0 for this rank, a step.",
     )  # fmt: skip
 

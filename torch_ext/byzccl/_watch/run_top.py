@@ -35,7 +35,7 @@ def table(view: RunView) -> Table:
     shown.add_column(plain(str(view.kind)), justify="right")
     shown.add_column("machine", overflow="fold")
     shown.add_column("state", no_wrap=True)
-    heads = ("times farther", "at most", "not finite", "left out", "flagged", "ms waited")
+    heads = ("times farther", "at most", "not finite", "excluded", "altered", "ms waited")
     for head in heads if view.steps else ():
         shown.add_column(head.replace(" ", "\n"), justify="right", no_wrap=True)
     for k, rank in view.worst_first():
