@@ -361,7 +361,7 @@ TEST_CASE("a check finds NaN in FP8, and holds one copy in float32 at a time") {
   };
   const at::CallbackHandle handle =
       at::addThreadLocalCallback(at::RecordFunctionCallback(nullptr, note_copy).needsOutputs(true));
-  const std::string report = replicas::ModelCheck(1).report({}, saved);
+  const std::string report = replicas::ModelCheck(1).report({}, saved).first;
   at::removeCallback(handle);
   check_contains(report, "has NaN or infinity in tensor 3");
   CHECK(most_alive == 1);
@@ -381,7 +381,8 @@ TEST_CASE("with only a rule, the later buckets of a repeated step have no header
       if (loop.rank == 0) sent.push_back(loop.replica->hook().report()->bytes_sent);
     }
   }));
-  constexpr int kBuckets = 5, kHeadersAndEchoes = (512 + kRanks) * (kRanks - 1);
+  constexpr std::int64_t kBuckets = 5, kHeader = 512;
+  constexpr std::int64_t kHeadersAndEchoes = (kHeader + kRanks) * (kRanks - 1);
   CHECK(sent.at(1) - sent.at(2) == (kBuckets - 1) * kHeadersAndEchoes);
 }
 

@@ -91,7 +91,7 @@ struct Job {
       CHECK(each.x == all.front().x);
       CHECK(each.report.check.finding == ResultFinding::kCorrect);
       CHECK_FALSE(each.report.failed);
-      CHECK(std::ssize(each.report.waits) == each.report.n * parts * ranks_per_voter);
+      CHECK(std::ssize(each.report.waits) == std::int64_t{each.report.n} * parts * ranks_per_voter);
     }
     for (int voter = 0; voter < voters; ++voter) {
       CHECK(std::abs(static_cast<double>(all.front().x[voter]) - weight_of(voter) / total) < 1e-7);

@@ -108,6 +108,7 @@ std::vector<std::string> gloo_interfaces() { return {}; }
 
 c10::intrusive_ptr<c10d::Backend> join_for_voters(
     c10::intrusive_ptr<c10d::Backend> /*members*/,
+    // NOLINTNEXTLINE(performance-unnecessary-value-param): The real function keeps it.
     c10::intrusive_ptr<c10d::Backend> /*counterparts*/, int /*row_length*/, int /*size*/) {
   throw Error("groups that survive losses have one rank in each voter");
 }
