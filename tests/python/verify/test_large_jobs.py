@@ -64,7 +64,7 @@ def test_no_value_exceeds_1_mib():
     assert job.run(8) == {6: ((0, "1" * (3 << 20)),)} and max(job.sizes()) <= 1 << 20
 
 
-@pytest.mark.parametrize("order", itertools.permutations(range(3)), ids=str)
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))), ids=str)
 def test_all_ranks_get_a_result_in_one_step_in_any_order(order):
     assert Job(3).run(5, order) == {2 if order[0] == 2 else 3: ((0, ""),)}
 

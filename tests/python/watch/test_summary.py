@@ -15,7 +15,7 @@ from torch.distributed import HashStore
 
 import byzccl
 from byzccl._health.exclude_file import ExcludeFile
-from byzccl._health.findings import Notice, WrongCollective
+from byzccl._health.findings import Notice, Withdrawn, WrongCollective
 from byzccl._health.mailbox import Mailbox
 from byzccl._health.monitor import VERDICT_CODES, Step
 from byzccl._health.verdict import Diagnosis
@@ -158,7 +158,7 @@ def test_an_alarm_ends_with_its_cause(job, log, cli):
     job.missed(1, "the store was slow")
     job.publish(1, {2: Diagnosis("transient", "why")})
     assert len(top(cli, log)["alarms"]) == 2
-    job.withdraw(2, 2)
+    job.take("other groups", [Withdrawn(2, 2)])
     job.passed(2)
     assert cli("report", log, "--fail-on-alarm")[0] == 0
 
