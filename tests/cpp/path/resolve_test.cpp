@@ -92,6 +92,8 @@ TEST_CASE("resolve: each excluded combination has its own reason") {
   const CommunicatorOptions voters{.ranks_per_voter = 2};
   const CommunicatorOptions parts{.parts = 2};
   const CommunicatorOptions sketched{.algorithm = Algorithm::kSketched};
+  const Rule krum = Rule::parse("krum(f=1)");
+  const Platform large{.ranks = 512};
   const Path plain = resolve({}, kDevice);
   const std::set<std::string> reasons{
       refusal(sketched, kHost, {.rule = &median}),
@@ -127,6 +129,18 @@ TEST_CASE("resolve: each excluded combination has its own reason") {
       refusal({}, kHost, {.survives = true, .declared = {"checks_ranks_of_voters"}}),
       refusal({}, kHost, {.declared = {"is_tensor_parallel", "has_mesh"}}),
       refusal(planned, kHost, {.has_history = true}),
+      refusal(sketched, large, {.keeps_f = true}),
+      refusal(sketched, large, {.rule = &krum}),
+      refusal({.algorithm = Algorithm::kSketched, .integrity = Integrity::kChecked}, large),
+      refusal(sketched, large, {.has_history = true}),
+      refusal(sketched, large, {.survives = true}),
+      refusal(sketched, {.ranks = 512, .on_device = true}),
+      refusal(sketched, large, {.declared = {"skips_result_check"}}),
+      refusal(sketched, large, {.declared = {"probes"}}),
+      refusal(sketched, large, {.declared = {"watch_acts"}}),
+      refusal(sketched, large, {.declared = {"has_experts"}}),
+      refusal(sketched, large, {.declared = {"checks_ranks"}}),
+      refusal(sketched, large, {.declared = {"is_cpp_wrapper"}}),
       why_not_fused(plain, {.has_history = true}),
       why_not_fused(plain, reduce),
       why_not_fused(plain, {.enforces = false}),
