@@ -119,7 +119,7 @@ class _Job:
         self._posts = ""
         """The key of a post without its rank."""
         self._played = {rank: self._start(rank) for rank in (0, ORDINARY, DAMAGED, size - 1)}
-        for _ in range(2):  # DDP arranges its buckets anew in the second step.
+        for _ in range(2):  # DDP rebuilds its buckets in the second step.
             self._train()
 
     def _start(self, rank: int) -> tuple[Monitor, Checks]:
