@@ -34,8 +34,8 @@ c10::intrusive_ptr<c10d::Backend> eager_gloo(const c10::intrusive_ptr<c10d::Stor
                                              bool beside_nccl = false);
 
 /// Returns a backend that supports only send and recv, built from two smaller ones: one among the
-/// ranks of this rank's voter, and one among its counterparts in all voters. Such a row
-/// of the `size` ranks has `row_length` members, and the last one also has any remainder.
+/// ranks of this rank's voter, and one among its counterparts in all voters. The `size` ranks form
+/// rows of `row_length` ranks, one for each voter. The last row also takes any remainder.
 c10::intrusive_ptr<c10d::Backend> join_for_voters(c10::intrusive_ptr<c10d::Backend> members,
                                                   c10::intrusive_ptr<c10d::Backend> counterparts,
                                                   int row_length, int size);
