@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // The library keeps working while a CUDA graph is captured elsewhere in the process, and does not
-// invalidate the capture.
+// invalidate the capture. NCCL's own threads, which the emulator lacks, can still invalidate it
+// when a communicator is made or closed.
 
 #include <barrier>
 #include <byzccl/byzccl.hpp>

@@ -20,6 +20,7 @@
 
 #include "benchmarks/gpu/graph.hpp"
 #include "csrc/device/cuda/owners.hpp"
+#include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 #include "support/sanitizers.hpp"
@@ -296,6 +297,18 @@ TEST_CASE("A threat chooses the setting, and a configuration of version 1 has no
     c.succeeds(c.average(x));
     expect(x == Floats(40, 1), "the outlier has reached the result");
   });
+}
+
+TEST_CASE("Against faults, the headers connect each pair of ranks on one channel") {
+  const int before = cuda_on_cpu::nccl_connected_channels();
+  run_program(3, [](Program& c) {
+    c.config.against = "faults";
+    c.init(nullptr);
+    Floats x(40, 1);
+    c.succeeds(c.average(x));
+  });
+  // benchmarks/scaling/memory.py prices these.
+  CHECK(cuda_on_cpu::nccl_connected_channels() - before == 3 * 2);
 }
 
 TEST_CASE("With ranksPerVoter a sum still counts all ranks") {

@@ -32,6 +32,7 @@ Cost cost_of(int buckets, bool is_sketched = false) {
   Setting setting = setting_against(Threat::kAttackers, {.ranks = kRanks});
   setting.options.audit_rate = 0;
   if (is_sketched) setting.options = {.algorithm = Algorithm::kSketched};
+  const test::FewLanes lanes;
   Cost cost;
   const test::Script count{[&](test::Message& m) {
     if (m.from == 0 && m.peer == 1) cost = {cost.rounds + 1, cuda_on_cpu::counts_of_thread()};
@@ -69,6 +70,7 @@ struct Step {
 std::vector<Step> steps_of(int ranks, const CommunicatorOptions& options, const char* rule,
                            const std::vector<BucketShape>& layout) {
   const test::Devices devices(options.fused == Fused::kNever ? 1 : ranks);
+  const test::FewLanes lanes;
   std::vector<Step> steps;
   const auto body = [&](test::NcclRank& end) {
     const int rank = end.transport->rank();

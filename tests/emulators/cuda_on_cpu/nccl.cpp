@@ -62,6 +62,11 @@ bool is_config(const ncclConfig_t& config) {
   return config.size == sizeof config && config.magic == 0xcafebeef;
 }
 
+/// NCCL 2.28.9 connects two H100s of one node on 32 channels, unless it is given a limit.
+int channels_of(const ncclConfig_t* config) {
+  return config != nullptr && config->maxCTAs > 0 ? config->maxCTAs : 32;
+}
+
 }  // namespace
 
 void cuda_on_cpu::hang_aborts(bool hang_now) { hang().set(hang_now); }
@@ -128,7 +133,7 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id,
     if (clique->complete()) ids().cliques.erase(found);
   }
   const bool blocking = config == nullptr || config->blocking != 0;
-  *comm = new ncclComm(std::move(clique), rank, blocking);
+  *comm = new ncclComm(std::move(clique), rank, blocking, channels_of(config));
   return blocking ? (*comm)->poll() : ncclInProgress;
 }
 
@@ -143,7 +148,8 @@ ncclResult_t ncclCommSplit(ncclComm_t comm, int color, int key, ncclComm_t* part
   if (const ncclResult_t state = comm->ready("ncclCommSplit"); state != ncclSuccess) return state;
   const bool inherits = config == nullptr || config->blocking == NCCL_CONFIG_UNDEF_INT;
   *part = nullptr;
-  return comm->split(color, key, part, inherits ? comm->blocking : config->blocking != 0);
+  return comm->split(color, key, part, inherits ? comm->blocking : config->blocking != 0,
+                     config == nullptr ? comm->channels : channels_of(config));
 }
 
 ncclResult_t ncclCommFinalize(ncclComm_t comm) {

@@ -71,4 +71,7 @@ int nccl_communicators();
 /// NCCL takes device memory for each.
 int nccl_connections();
 
+/// The channels of those connections, each of which has buffers of its own.
+int nccl_connected_channels();
+
 }  // namespace cuda_on_cpu

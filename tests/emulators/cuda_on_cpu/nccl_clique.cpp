@@ -12,10 +12,13 @@ namespace cuda_on_cpu {
 namespace {
 
 std::atomic<int> connections{0};
+std::atomic<int> connected_channels{0};
 
 }  // namespace
 
 int nccl_connections() { return connections; }
+
+int nccl_connected_channels() { return connected_channels; }
 
 NcclWorld& nccl_world() {
   static auto& world = *new NcclWorld;  // never destroyed: an abort may end after main
@@ -52,13 +55,15 @@ void Clique::wait_complete() {
 // -------------------------------------------------------------------------------------------------
 // connections
 
-void Clique::meet(int rank, const std::vector<Message>& messages) {
+void Clique::meet(int rank, const std::vector<Message>& messages, int channels) {
   const std::lock_guard lock(mutex_);
   End& end = ends_[rank];
   for (const Message& message : messages) {
     auto& peers = message.sends ? end.sends_to : end.takes_from;
     const bool is_new = peers.emplace(message.peer, message.is_collective).second;
-    if (is_new && message.sends && !message.is_collective) ++connections;
+    if (!is_new || !message.sends || message.is_collective) continue;
+    ++connections;
+    connected_channels += channels;
   }
   changed_.notify_all();
 }

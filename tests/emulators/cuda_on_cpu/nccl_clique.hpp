@@ -40,7 +40,7 @@ class Clique {
   void wait_complete();
 
   /// Establishes the rank's half of the connections that these messages need.
-  void meet(int rank, const std::vector<Message>& messages);
+  void meet(int rank, const std::vector<Message>& messages, int channels);
   /// Whether the peers of all these messages have established their halves too.
   bool connected(int rank, const std::vector<Message>& messages);
   void wait_connected(int rank, const std::vector<Message>& messages);

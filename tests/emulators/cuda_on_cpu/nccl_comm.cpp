@@ -29,8 +29,9 @@ int nccl_communicators() { return communicators; }
 
 }  // namespace cuda_on_cpu
 
-ncclComm::ncclComm(std::shared_ptr<cuda_on_cpu::Clique> ranks, int own_rank, bool waits)
-    : clique(std::move(ranks)), rank(own_rank), blocking(waits) {
+ncclComm::ncclComm(std::shared_ptr<cuda_on_cpu::Clique> ranks, int own_rank, bool waits,
+                   int max_channels)
+    : clique(std::move(ranks)), rank(own_rank), blocking(waits), channels(max_channels) {
   ++communicators;
   begin();
 }
@@ -78,7 +79,7 @@ ncclResult_t ncclComm::launch(cuda_on_cpu::Group group) {
   }
   stream_ = group.stream;
   ++cuda_on_cpu::counts_of_thread().nccl_groups;
-  clique->meet(rank, group.messages);
+  clique->meet(rank, group.messages, channels);
   begin();
   launching_ = std::move(group);
   if (!blocking) return ncclInProgress;
@@ -112,9 +113,10 @@ ncclResult_t ncclComm::enqueue(const cuda_on_cpu::Group& group) {
   return ncclUnhandledCudaError;
 }
 
-ncclResult_t ncclComm::split(int color, int key, ncclComm** part, bool part_waits) {
+ncclResult_t ncclComm::split(int color, int key, ncclComm** part, bool part_waits,
+                             int part_channels) {
   begin();
-  splitting_ = {clique->split(rank, color, key), part, part_waits};
+  splitting_ = {clique->split(rank, color, key), part, part_waits, part_channels};
   if (!blocking) return ncclInProgress;
   clique->wait_split(splitting_->round);
   return poll();
@@ -124,7 +126,7 @@ void ncclComm::finish_split(const Split& asked) {
   const auto part = clique->part(asked.round, rank);
   if (part.clique == nullptr) return;
   part.clique->join(part.rank, device);
-  *asked.part = new ncclComm(part.clique, part.rank, asked.part_waits);
+  *asked.part = new ncclComm(part.clique, part.rank, asked.part_waits, asked.part_channels);
   if (asked.part_waits) (*asked.part)->poll();
 }
 

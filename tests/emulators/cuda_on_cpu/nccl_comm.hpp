@@ -63,7 +63,7 @@ ncclResult_t refuse(ncclResult_t result, const char* why);
 
 struct ncclComm {
  public:
-  ncclComm(std::shared_ptr<cuda_on_cpu::Clique> ranks, int own_rank, bool waits);
+  ncclComm(std::shared_ptr<cuda_on_cpu::Clique> ranks, int own_rank, bool waits, int max_channels);
   ~ncclComm();
   ncclComm(const ncclComm&) = delete;
   ncclComm& operator=(const ncclComm&) = delete;
@@ -73,7 +73,7 @@ struct ncclComm {
   /// Polls the operation in progress. A non-blocking communicator makes progress only here.
   ncclResult_t poll();
   ncclResult_t launch(cuda_on_cpu::Group group);
-  ncclResult_t split(int color, int key, ncclComm** part, bool part_waits);
+  ncclResult_t split(int color, int key, ncclComm** part, bool part_waits, int part_channels);
   ncclResult_t finalize();
   void say(std::string message) { last_error = std::move(message); }
 
@@ -81,6 +81,7 @@ struct ncclComm {
   const int rank;
   const int device = cuda_on_cpu::current_device();
   const bool blocking;
+  const int channels;
   const std::shared_ptr<cuda_on_cpu::Outstanding> outstanding =
       std::make_shared<cuda_on_cpu::Outstanding>();
   /// Those of them that graphs hold.
@@ -94,6 +95,7 @@ struct ncclComm {
     std::size_t round;
     ncclComm** part;
     bool part_waits;
+    int part_channels;
   };
 
   void finish_split(const Split& asked);

@@ -129,10 +129,10 @@ cudaError_t allocate(void** memory, std::size_t bytes, bool is_shared) {
       is_shared ? map_file(bytes + kGuard, file)
                 : static_cast<std::byte*>(::operator new(bytes + kGuard, kAlignment, std::nothrow));
   if (block == nullptr) return answer(cudaErrorMemoryAllocation);
-  // Equal garbage on all devices would hide a checksum of memory that nothing has written.
+  // Equal garbage on all ranks would hide a checksum of memory that nothing has written.
   int device = 0;
   cudaGetDevice(&device);
-  std::memset(block, 0xcd + device % 16,
+  std::memset(block, 0xcd + (getpid() + 2 * device) % 16,
               is_shared ? std::min(bytes, machine().shared_garbage) : bytes);
   for (std::byte* at = block + bytes; at < block + bytes + kGuard; ++at) *at = guard_at(at);
   const std::lock_guard lock(ledger().mutex);
