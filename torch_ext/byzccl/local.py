@@ -4,7 +4,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeAlias, overload
@@ -24,6 +23,7 @@ from byzccl._inputs.vectors import (
     stacked,
 )
 from byzccl._inputs.votes import WEIGHT_CAP, Participating, Weights
+from byzccl._messages import warn_in_python
 from byzccl._torch.compiler import is_traced
 from byzccl.errors import InvalidArgument, called
 from byzccl.rule import RuleLike, StepsLike, core_rule, rule_text, steps_text
@@ -113,7 +113,7 @@ def _factors(floats: Vectors, present: Sequence[int], rule: str, rescale: object
         has_statistics = any(str(entry.key).endswith("running_var") for entry in entries)
         hidden = entries[0].key if has_statistics and scales.matter_to(core) else None
     if hidden is not None:
-        warnings.warn(
+        warn_in_python(
             f"{core.text} can miss a client that is wrong in entries such as "
             f"{shortened(repr(hidden))}, because others dominate the distances. Pass rescale=True "
             "to bring the entries to one scale, or rescale=False to keep them as they are",

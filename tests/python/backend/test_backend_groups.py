@@ -61,6 +61,7 @@ def test_the_default_group(tmp_path, backend):
         # Other groups inherit the backend, but not the rule.
         with pytest.warns(UserWarning, match="inherited the backend byzccl, but no rule"):
             group = dist.new_group()
+        assert "inherited the backend" in byzccl._messages.unrecorded[-1].said  # for the run log
         assert not is_robust(summed(rank, group))
         with warnings.catch_warnings():
             warnings.simplefilter("error")

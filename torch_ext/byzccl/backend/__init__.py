@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Collection, Iterable
 
 import torch
@@ -15,6 +14,7 @@ from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._distributed import launch_order
 from byzccl._inputs.arguments import integer_of, text_of, type_name
+from byzccl._messages import warn_in_python
 from byzccl._torch import c10d
 from byzccl.errors import InvalidArgument
 from byzccl.options import DEFAULT_RULE, BackendKeywords, CommunicatorOptions, complete, shows
@@ -135,9 +135,10 @@ def _unless_given(opts: c10d.BackendArguments) -> Options:
     is_default = not opts.global_ranks_in_group
     if is_default or NAME not in dist.get_backend_config():
         return Options()
-    warnings.warn(
+    warn_in_python(
         "this process group has inherited the backend byzccl, but no rule: its sums are plain. "
         "pg_options=byzccl.Options(rule) makes them robust",
+        UserWarning,
         stacklevel=2,
     )
     return Options(None)
