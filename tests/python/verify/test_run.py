@@ -130,6 +130,7 @@ def test_forked_ranks_are_verified_from_the_step_of_a_loaded_optimizer(python, t
 def test_spawned_ranks_end_the_job_with_the_exit_code_of_a_fault(python, tmp_path):
     done = python(RANKS, f"{RUN} spawn faulty")
     assert done.returncode == byzccl.FaultyDeviceError.exit_code, done.stderr
+    assert (tmp_path / "run.jsonl").read_text().count('"start"') == 1  # The launcher adds no run.
     assert checks_in(tmp_path)[:3] == [(0, True), (5, True), (10, False)]
 
 
@@ -190,6 +191,16 @@ print("the end", file=sys.stderr)
 (child := torch.multiprocessing.get_context("fork").Process(target=x.sum().backward)).start()
 child.join()
 """
+
+
+@pytest.mark.parametrize(
+    ("last", "state", "code"),
+    [("1 / 0", "failed", "step-failed"), ("x.backward()", "finished", "no-steps")],
+)
+def test_a_job_that_ends_before_its_first_step_is_logged(last, state, code, python, tmp_path, cli):
+    python(f"import torch; x = torch.ones(1, requires_grad=True); {last}", RUN)
+    found = json.loads(cli("top", tmp_path / "run.jsonl", "--json")[1])
+    assert (found["state"], [each["code"] for each in found["alarms"]]) == (state, [code])
 
 
 def test_a_job_without_checks_is_told_why(python):

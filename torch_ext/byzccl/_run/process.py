@@ -94,6 +94,10 @@ class _ScriptVerifier(Verifier):
             _exit_if_uncaught()
             raise
 
+    def _may_begin_run(self) -> bool:
+        """The job goes on if start() replaces this verifier."""
+        return _verifiers.get(self._process) is self and super()._may_begin_run()
+
     def _report_end(self, cause: str) -> None:
         """A launcher may build an optimizer and leave the training to its children."""
         if self._rank != 0 or _verifiers.get(self._process) is not self:
@@ -103,6 +107,8 @@ class _ScriptVerifier(Verifier):
                 return
             _write_status(self._status)
             cause = _ONLY_BEGINNING
+        elif self._may_begin_run():
+            super()._report_end(cause)
         said = self._source.summary()
         if not self.metrics()["byzccl/checks"]:
             cause = cause or self._cause or "the job ended before all ranks had reported one"

@@ -8,6 +8,7 @@ import os
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -143,6 +144,7 @@ class Verifier:
             self._monitor.recall_faults()
         if self._log and _job_rank() == 0:
             self._log.open("a").close()
+        self._first_log_size = _size_of(self._log)
         self._group: Callable[[], dist.ProcessGroup | None] = lambda: None
         self._size, self._are_ranks_due = 1, True
         self._store: _C.TimedStore | None = None
@@ -252,9 +254,12 @@ class Verifier:
         checks.end_step(wait=not is_capturing())
         if self.verified().failed and len(self._monitor.ranks.machines) == 1 and not self._store:
             self._collect(self._step)
+        error = ending_error()
+        if (error is not None or self.verified().failed) and self._may_begin_run():
+            self._open_log_early()  # The log would otherwise still show the previous run.
         self._monitor.finish()
         self._report_end("" if self._is_manual or updates is None else updates.cause())
-        self._monitor.close(ending_error())
+        self._monitor.close(error)
 
     def __enter__(self) -> Self:
         return self
@@ -307,6 +312,10 @@ class Verifier:
         if self._rank == 0 and not self._monitor.has_log():
             with suppress(OSError):
                 self._monitor.open_log(self._log)
+
+    def _may_begin_run(self) -> bool:
+        """At its end, a launcher must not hide the run that its children have logged."""
+        return self._log is not None and _size_of(self._log) == self._first_log_size
 
     def _report_end(self, cause: str) -> None:
         if cause:
@@ -442,6 +451,13 @@ class Verifier:
         self._replicas.connect(size)
         self._monitor.connect(store, reads=rank == 0 and self._log is not None)
         self._machines = Machines(shared, rank, size, _own_machine())
+
+
+def _size_of(path: Path | None) -> int:
+    try:
+        return 0 if path is None else path.stat().st_size
+    except OSError:
+        return 0
 
 
 def _job_rank() -> int:
