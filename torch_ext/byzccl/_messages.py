@@ -909,6 +909,12 @@ _MEMBERS = {
         "The remaining processes form a new group",
         "Restart any process that has ended",
     ),
+    "group-incomplete": Message(
+        "the new group lacks {who} of the job",
+        _CONTINUES,
+        "Inspect their hosts, and restart any process that has ended",
+        alarm="Lost ranks",
+    ),
     "step-differs": Message(
         "process {process} was at step {own}, but most of the job is at step {agreed}",
         "It continues with the others",
@@ -1099,15 +1105,23 @@ def _give_to_recorders(warning: Logged) -> list[Recorder]:
     return found
 
 
-def say(code: str, step: int | None = None, level: int = 0, /, **values: object) -> None:
+def say(
+    code: str,
+    step: int | None = None,
+    level: int = 0,
+    /,
+    *,
+    job_ranks: Sequence[Any] = (),
+    **values: object,
+) -> None:
     """Logs a message on this rank, and gives a warning to the monitors, for their run logs.
 
-    A source of the monitor yields a Notice instead.
+    Its entry blames the `job_ranks`. A source of the monitor yields a Notice instead.
     """
     message = MESSAGES[code]
     emit(code, step, said := message.text(values), level := level or message.level)
     if level >= WARNING:
-        _record(Logged(code, step, said, message.seen.format_map(values)))
+        _record(Logged(code, step, said, message.seen.format_map(values), job_ranks))
 
 
 def warn_in_python(text: str, category: type[Warning], stacklevel: int) -> None:

@@ -10,12 +10,15 @@ from contextlib import closing, suppress
 import pytest
 import torch
 import torch.distributed as dist
+from job_kinds import Ddp, Fsdp
+from torch.distributed.algorithms import Join
 
 import byzccl
 from bad_link import BAD, FAULTS, N, Trainer, net, wrapped
-from byzccl._messages import say
-from byzccl.attack import DefectiveCollectives, inject
-from ranks import on_ranks, run
+from byzccl._inputs.arguments import to_local
+from byzccl._messages import relay, say
+from byzccl.attack import DefectiveCollectives, DefectiveKernels, inject
+from ranks import die, listen, on_ranks, run
 from shards import batch
 
 
@@ -28,6 +31,10 @@ def shown(cli, log):
     """Returns the job's state, and the text of the summary's alarms."""
     found = json.loads(cli("top", log, "--json")[1])
     return found["state"], " ".join(str(each) for each in found["answer"] if each["bad"])
+
+
+def entries(log, event):
+    return [x for x in map(json.loads, log.read_text().splitlines()) if x["event"] == event]
 
 
 def train(log, incident, wrapper="ddp", steps=6, lost=(), deceit="none", **options):
@@ -181,6 +188,113 @@ def test_training_in_the_handler_of_an_exception_is_no_failure(log, cli):
 
     run(1, body, init=False)
     assert shown(cli, log)[0] == "finished"
+
+
+def test_a_new_watch_in_the_handler_of_an_exception_is_no_failure(log):
+    def body(_):
+        robust = byzccl.robustify((job := Ddp()).model, **FAULTS, log=log)
+        try:
+            torch.load(log.with_name("missing.pt"))
+        except FileNotFoundError:
+            byzccl.watch(robust)
+        job.train(2)
+        robust.watch.close()
+
+    run(3, body)
+    assert [each["outcome"] for each in entries(log, "end")] == ["finished"]
+
+
+def test_verify_logs_an_exception_before_the_ranks_know_each_other(log, cli):
+    def body(_):
+        with byzccl.verify(log=log):
+            Ddp().train(3)
+        with suppress(MemoryError), byzccl.verify(log=log):
+            Ddp().train()
+            raise MemoryError("nothing is left")
+
+    run(2, body)
+    state, alarms = shown(cli, log)
+    assert state == "failed" and "MemoryError: nothing is left" in alarms
+
+
+@pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])
+def test_a_job_that_is_killed_in_its_first_step_has_begun_a_run(wrapper, log):
+    def body(rank):
+        byzccl.robustify(model := wrapped(wrapper), **FAULTS, log=log)
+        model(batch(rank, 0))
+        relay("[late-rank] rank 1 is 30 s late", range(3))
+        with suppress(RuntimeError):
+            dist.barrier()
+        if rank == 0:
+            die()
+
+    run(3, body, lost={0})
+    assert len(entries(log, "start")) == 1 and not entries(log, "end")
+    assert ("late-rank", [1]) in [(x["code"], x["job_ranks"]) for x in entries(log, "warning")]
+
+
+@pytest.mark.parametrize("way", ["verify", "close", "new watch"])
+def test_errors_in_the_last_step_reach_the_log(way, log, cli):
+    def body(rank):
+        job = Ddp()
+        robust, close = job.monitored("verify" if way == "verify" else "robustify", 1, log=log)
+        if way == "new watch":
+            close = byzccl.watch(robust)._end  # This finalizer is the first to run at the exit.
+        with DefectiveKernels(rank == 0):
+            job.train()
+        close()
+
+    run(3, body)
+    alarms = shown(cli, log)[1]
+    assert "[unshared-errors]" in alarms and "Wrong result: rank 0" in alarms
+
+
+def test_a_last_update_that_is_not_finite_on_one_rank_reaches_the_log(log):
+    def body(rank):
+        robust = byzccl.robustify((job := Fsdp()).model, **FAULTS, log=log)
+        job.passes()
+        to_local(job.net[0].weight.grad)[0, 0] = torch.inf if rank == 2 else 1
+        job.update()
+        if rank:
+            robust.watch.close()
+        dist.barrier()
+        robust.watch.close()
+
+    run(3, body)
+    found = [x["job_ranks"] for x in entries(log, "warning") if x["code"] == "non-finite-update"]
+    assert found == [[2]]
+
+
+@pytest.mark.parametrize("sequel", ["training", "evaluation", "new watch"])
+def test_a_closed_watch_is_an_alarm_only_if_the_job_trains_on_without_one(sequel, log, cli):
+    def body(rank):
+        job, said = Ddp(), listen()
+        robust, close = job.monitored("robustify", 1, log=log)
+        job.train(3)
+        close()
+        if sequel == "new watch":
+            byzccl.watch(robust)
+        for _ in range(3):
+            job.model(torch.ones(16)) if sequel == "evaluation" else job.train()
+        robust.watch.close()
+        assert len(said) == (rank == 0 and sequel == "training"), said
+
+    run(3, body)
+    alarms = shown(cli, log)[1]
+    assert "the watch is closed" in alarms if sequel == "training" else not alarms
+    assert all(each["passed"] for each in entries(log, "check"))
+
+
+def test_rank_0_keeps_writing_after_it_has_joined(log, cli):
+    def body(rank):
+        robust = byzccl.robustify((job := Ddp()).model, **FAULTS, log=log)
+        with Join([job.model]):
+            job.train(8 if rank else 1)
+            assert rank == 0 or log.read_text().count('"event":"step"') >= 6
+        robust.watch.close()
+
+    run(N, body)
+    assert shown(cli, log) == ("finished", "")
 
 
 @on_ranks(1, fresh=True)

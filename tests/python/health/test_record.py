@@ -203,7 +203,7 @@ def test_writes_are_repeated_after_a_full_disk(tmp_path):
     assert run(1, body, init=False) == [2]
     assert hosts.read_text() == before + "node-17\n"
     events = [json.loads(line)["event"] for line in log.read_text().strip().splitlines()]
-    assert events == ["start", "verdict", "warning", "warning", "check"]
+    assert events == ["start", "warning", "verdict", "warning", "check"]
 
 
 def test_top_and_report_lead_with_the_device_also_after_a_restart(tmp_path, cli, monkeypatch):

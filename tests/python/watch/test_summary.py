@@ -8,6 +8,7 @@ from string import Formatter
 from types import SimpleNamespace
 
 import pytest
+import torch
 from monitors import Scripted
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
@@ -100,6 +101,34 @@ def test_a_warning_of_the_library_has_its_job_ranks_and_few_entries(warning, ran
         relay(warning, range(10, 14))
     found = [(x["count"], x["job_ranks"]) for x in warnings_in(log) if x["code"] in warning]
     assert found == [(1, ranks), (10, ranks), (100, ranks)]
+
+
+def test_warnings_about_different_ranks_stay_apart(job, log):
+    say("repair-failed", job_ranks=[1], error="why")
+    job.tell(Notice("repair-failed", 1, {"error": "why"}, job_ranks=[2]))
+    assert [x["job_ranks"] for x in warnings_in(log) if x["code"] == "repair-failed"] == [[1], [2]]
+
+
+def test_a_warning_of_aggregate_reaches_the_log(job, log):
+    states = [{"small": torch.randn(50), "large": 1e6 * torch.randn(50)} for _ in range(7)]
+    with pytest.warns(UserWarning, match="rescale=True"):
+        byzccl.aggregate(states, "krum(f=1)")
+    assert "'small'" in warnings_in(log)[-1]["said"]
+
+
+def test_a_run_that_is_replaced_does_not_look_killed(job, log):
+    job.open_log(log)
+    job.passed(1)
+    with RunFiles(log) as files:
+        view = files.view()
+    assert view.run == 2 and "killed" not in str(view.history)
+
+
+def test_a_closed_monitor_adds_nothing_to_a_newer_run(job, log):
+    job.close()
+    Scripted(MACHINES, log).close()
+    job.tell(Notice("watch-closed", 1))
+    assert "watch-closed" not in log.read_text()
 
 
 def test_many_ranks_forward_one_entry_and_healthy_ones_leave_the_store_alone(log):

@@ -184,6 +184,7 @@ def test_the_log_has_the_evidence_once_and_a_release_lets_training_go_on(tmp_pat
     assert (entry["step"], entry["ranks"], len(entry["evidence"])) == (19, [1, 3], 2)
     assert all(why in str(raised.value) for why in entry["evidence"])
     alarm = follow(entries).alarms["too-many-suspects", None]
+    assert alarm.job_ranks == [1, 3]
     assert str(raised.value) == f"[too-many-suspects] step {alarm.step}: {alarm.said}"
 
 

@@ -66,7 +66,7 @@ class Repair:
                 self._wait()
         except (Error, torch.OutOfMemoryError) as error:
             if self.is_over and job.rank in self._wanted:
-                say("repair-failed", error=error)
+                say("repair-failed", job_ranks=[job._job_ranks[job.rank]], error=error)
         if interrupts:
             raise interrupts[0]
 

@@ -30,6 +30,8 @@ class Notice:
     """Whether no other rank may know of it, so that this one logs it."""
     is_only_warning: bool = False
     """Whether its entry has the event "warning", and not the table's."""
+    job_ranks: Sequence[int] = ()
+    """The ranks that its entry blames."""
 
 
 @dataclass(frozen=True)

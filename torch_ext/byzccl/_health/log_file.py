@@ -37,6 +37,10 @@ def _plain(value: Any) -> Any:
     return value
 
 
+def _entry(event: str, content: dict[str, Any]) -> dict[str, Any]:
+    return {"event": event, "time": round(time.time(), 3), **content}
+
+
 def _line(entry: dict[str, Any]) -> bytes:
     try:  # _plain() would visit the numbers of all ranks in every step.
         text = json.dumps(entry, separators=(",", ":"), allow_nan=False)
@@ -99,7 +103,7 @@ class LogFile:
     def write(self, event: str, **content: Any) -> None:
         if self._file.closed:  # A callback may close the watch.
             return
-        entry = {"event": event, "time": round(time.time(), 3), **content}
+        entry = _entry(event, content)
         with self.lock:
             self.written_at = time.monotonic()
             if len(self._unwritten) < _MAX_UNWRITTEN * (1 if event in ("step", "check") else 2):
@@ -152,3 +156,10 @@ class LogFile:
         self.flush()
         with self.lock, self._tolerating():
             self._file.close()
+
+    def amend(self, event: str, **content: Any) -> None:
+        """Adds an entry after close(), unless the file has changed: it may have a newer run."""
+        with self.lock, self._tolerating():
+            if self.path.is_file() and self.path.stat().st_size == self._size:
+                with self.path.open("ab") as file:
+                    self._size += file.write(_line(_entry(event, content)))

@@ -132,6 +132,10 @@ class Source:
         """Gets each step once. After the capture of a CUDA graph, another thread may call it."""
         return ()
 
+    def before_close(self, monitor: Monitor) -> Iterable[Finding]:
+        """Yields what it has held back, when the watch closes. A new watch may follow later."""
+        return ()
+
     def finish(self, monitor: Monitor) -> Iterable[Finding]:
         """Runs when verification ends. It must wait for no other rank."""
         return ()
@@ -262,6 +266,8 @@ class Monitor:
         self.store: _C.TimedStore | None = None
         """The sources of these ranks share it."""
         self._log: LogFile | None = None
+        self.ended_log: LogFile | None = None
+        """The file to which close() has written the end of the run, until another run begins."""
         self._warnings, self._process = WarningEntries(), os.getpid()
         self._failed_at: int | None = None
         """The last step before an exception."""
@@ -335,6 +341,10 @@ class Monitor:
         self._pass_on_warnings()
         if self._log is not None and time.monotonic() > self._log.written_at + _HEARTBEAT:
             self.write("alive", step=step.number)
+
+    def before_close(self) -> None:
+        for source in list(self._sources.values()):
+            self.take(source.name, source.before_close(self))
 
     def finish(self) -> None:
         for source in list(self._sources.values()):
@@ -488,7 +498,7 @@ class Monitor:
             emit(code, notice.step, said, level)
             has_entry = (message.event and self.ranks.speaks()) or message.event in SUBGROUP_EVENTS
             if level >= logging.WARNING and not has_entry:
-                self._keep(Logged(code, notice.step, said, seen))
+                self._keep(Logged(code, notice.step, said, seen, notice.job_ranks))
                 if self._has_steps or notice.is_local:
                     self._pass_on_warnings()
         if message.event == "ended":
@@ -496,6 +506,8 @@ class Monitor:
             more["metrics"] = self.metrics()
         if message.event and (is_due or notice.fields):
             fields = {"step": notice.step, "code": code, "said": said, "seen": seen}
+            if notice.job_ranks:
+                more["job_ranks"] = list(notice.job_ranks)
             self.write(message.event, **{**fields, **more, **notice.fields})
         return is_due
 
@@ -511,7 +523,7 @@ class Monitor:
             if self._awaits_log and first == self.ranks.own:  # The log's writer may have died.
                 self._take_over_log(self._step + 1)
         # Until the first step, byzccl.watch() may still replace the log or its start entry.
-        if self._has_steps or MESSAGES[warning.code].alarm:
+        if self._has_steps or self._has_started or MESSAGES[warning.code].alarm:
             self._pass_on_warnings()
 
     def _keep(self, warning: Logged) -> None:
@@ -903,10 +915,9 @@ class Monitor:
 
     def open_log(self, path: str | os.PathLike[str] | None) -> None:
         """Begins a run in that file. After an OSError, each step tries to open it again."""
-        if self._log is not None:
-            self._log.close()
+        self._close_log()
         self.log_path = None if path is None else user_path(path).absolute()
-        self._log, self._opened_at = None, time.time()
+        self.ended_log, self._opened_at = None, time.time()
         self._awaits_log = path is not None
         """Whether this rank opens the file once all lower ranks are lost."""
         self._has_started = self._has_steps = self._has_failed_to_open = False
@@ -956,6 +967,8 @@ class Monitor:
             self._log.write(event, **content)
         elif event in SUBGROUP_EVENTS and self.ranks.speaks_for_subgroup():
             self._warnings.forward_entry(event, content)
+        elif event == "ended" and self.ended_log is not None:  # The job trains on without checks.
+            self.ended_log.amend(event, **content)
 
     def _take_over_log(self, step: int) -> None:
         """Continues the lost rank's file, or starts one if this host does not share it."""
@@ -1008,8 +1021,7 @@ class Monitor:
         """Ends the run, because of `error` if there is one. open_log() may begin another."""
         if identity_of(error) == self._handled:
             error = None
-        has_failed = self._failed_at is not None and 0 <= self._step - self._failed_at <= _LAG
-        if error is not None and not has_failed and not isinstance(error, FaultyDeviceError):
+        if error is not None and not (self._has_failed() or isinstance(error, FaultyDeviceError)):
             self._keep(failure(error))
             self._pass_on_warnings()
         self.flush()
@@ -1017,10 +1029,18 @@ class Monitor:
             self._pass_on_warnings(is_urgent=True)  # For other ranks, the store may have gone.
         self._warnings.end_run()
         recorders.pop(id(self), None)
+        self._close_log(has_error=error is not None)
+
+    def _has_failed(self) -> bool:
+        """Returns whether one of the last steps has raised an exception."""
+        return self._failed_at is not None and 0 <= self._step - self._failed_at <= _LAG
+
+    def _close_log(self, has_error: bool = False) -> None:
+        """A run that has a start must get an end, or else it looks as if it was killed."""
         if self._log is not None:
             if self._has_started:
-                has_failed = has_failed or self._has_stopped or error is not None
-                outcome = "failed" if has_failed else "finished"
-                self.write("end", outcome=outcome)
+                has_failed = has_error or self._has_stopped or self._has_failed()
+                self.write("end", outcome="failed" if has_failed else "finished")
+                self.ended_log = self._log
             self._log.close()
         self._log, self._awaits_log = None, False

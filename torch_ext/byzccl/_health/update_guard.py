@@ -94,6 +94,7 @@ class UpdateGuard(Source, Listener):
         """The reductions that had begun at the last call of apply()."""
         self._reported = self._before_load = 0
         self._waiting: list[tuple[int, Notice]] = []
+        self._last_step: Step | None = None
         self._has_warned = False
         listen(self, breaks_graphs=True)
 
@@ -130,6 +131,16 @@ class UpdateGuard(Source, Listener):
         return range(before + 1, self._reported + 1)
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
+        self._last_step = step
+        return self._notices(monitor, step, may_delay=True)
+
+    def before_close(self, monitor: Monitor) -> Iterator[Finding]:
+        """A failed reduction strikes all ranks, so the others leave it to the lowest one."""
+        ranks, step = monitor.ranks, self._last_step
+        if step is not None and (ranks.speaks() or not step.has_failed(ranks)):
+            yield from self._notices(monitor, step, may_delay=False)
+
+    def _notices(self, monitor: Monitor, step: Step, may_delay: bool) -> Iterator[Notice]:
         """Most such updates strike all ranks, so only the first to claim a count logs it."""
         ranks = monitor.ranks
         for count in self._news():
@@ -141,14 +152,17 @@ class UpdateGuard(Source, Listener):
                 self._waiting.append((0 if ranks.speaks() else _DELAY, notice))
             else:
                 yield replace(notice, level=logging.NOTSET)
-        waiting, self._waiting = self._waiting, [(k - 1, x) for k, x in self._waiting if k]
+        waiting = self._waiting if may_delay else [(0, x) for _, x in self._waiting]
+        self._waiting = [(k - 1, x) for k, x in waiting if k]
         for notice in (notice for steps, notice in waiting if not steps):
             first = own = str(ranks.own)
             if monitor.store is not None:
                 with suppress(Error):
                     first = monitor.store.put_first(f"guarded/{notice.key}", own)
-            if first == own or ranks.speaks():
+            if ranks.speaks():  # It blames no rank, because it cannot tell whether it is alone.
                 yield notice
+            elif first == own:
+                yield replace(notice, job_ranks=[ranks.job_ranks[ranks.own]])
 
     def metrics(self) -> Mapping[str, float]:
         return {"non_finite_updates": self._core.counts().non_finite}

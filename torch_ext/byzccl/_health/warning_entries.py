@@ -41,6 +41,11 @@ def _fields(code: str, step: Any, said: str, seen: str, ranks: Any, by: int) -> 
     }  # fmt: skip
 
 
+def amend(log: LogFile, warning: Logged, job_rank: int) -> None:
+    """Adds this rank's warning to a run that has ended."""
+    log.amend("warning", **_fields(*warning, job_rank), count=1)
+
+
 class WarningEntries:
     """Any thread may add a warning."""
 

@@ -267,12 +267,19 @@ class Checks(Source):
         return wrong_collective(wrong)
 
     def finish(self, monitor: Monitor) -> Iterator[Finding]:
-        """Waits for the last results, which the other ranks may no longer be there to read."""
         self._listener = None
+        yield from self._last_errors(monitor)
+        self._thread = None
+
+    def before_close(self, monitor: Monitor) -> Iterator[Finding]:
+        if not is_in_backward():  # No step can end there.
+            yield from self._last_errors(monitor)
+
+    def _last_errors(self, monitor: Monitor) -> Iterator[Notice]:
+        """Waits for the last results, which the other ranks may no longer be there to read."""
         if self._thread is None or self._thread[0] != os.getpid():
             return
         self.end_step(wait=not is_capturing())
-        self._thread = None
         if not monitor.is_faulty(monitor.ranks.own):
             yield from self._own_errors(monitor)
 
@@ -280,7 +287,8 @@ class Checks(Source):
         if failed := (verified := self.verified()).failed:
             who, evidence = monitor.ranks.name([monitor.ranks.own]), verified.evidence[min(failed)]
             values = {"who": who, "count": sum(failed.values()), "evidence": evidence}
-            yield Notice("unshared-errors", None, values, is_local=True)
+            own = monitor.ranks.job_ranks[monitor.ranks.own]
+            yield Notice("unshared-errors", None, values, is_local=True, job_ranks=[own])
 
 
 class _BeforeUpdate(Listener):

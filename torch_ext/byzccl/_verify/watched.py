@@ -100,7 +100,9 @@ class WatchedChecks(Checks):
             self.end_step()
             if not job.is_watched and not is_capturing():
                 self.core.end_step(True)  # No check follows, so it must not record messages.
-            if not job.is_watched and torch.is_grad_enabled():
+            # A final evaluation may record a graph too, but it reduces no gradients.
+            trains_on = self._step is None or step > self._step + 1
+            if not job.is_watched and torch.is_grad_enabled() and trains_on:
                 yield Notice("watch-closed", step)
             return
         self._follow_record()

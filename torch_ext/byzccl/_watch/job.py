@@ -95,7 +95,7 @@ class Exclusions:
         if (owner := self._owner()) is None or self.are_fixed or not can_ignore(owner.rule):
             return False
         in_subgroup = [each for each in self.rows | {row} if (each - row) % self._subgroups == 0]
-        if len(in_subgroup) > tolerated(owner.rule, self._voters):
+        if len(in_subgroup) > tolerated(owner.rule, self._voters // self._subgroups):
             return False
         self.ignore(self.rows | {row})
         self._since.setdefault(row, self._reductions.counts().steps)
@@ -140,6 +140,9 @@ class Job:
         """Whether a watch gives the steps to the monitor."""
         self.has_ended = False
         """Whether Robust is destroyed, or the process is exiting."""
+        self.starts_log_early = self.monitor.ranks.job_ranks[0] == 0
+        """Whether the run begins before its first step, in which it may hang or be killed. Other
+        groups of the job wait, so that rank 0 is the first to claim a file that they share."""
         self._earlier = 0
 
     @property

@@ -307,7 +307,9 @@ class Outliers(Source):
             self._warned.update(ranks)
         level = logging.NOTSET if self._excess else None
         fields = {"ranks": [self._rows[rank] for rank in ranks], "evidence": evidence}
-        return Notice(code, step, values, fields, level=level)
+        members = (each for rank in ranks for each in self.voters.ranks_of(self._rows[rank]))
+        blamed = list(map(self.voters.job_rank, members))
+        return Notice(code, step, values, fields, level=level, job_ranks=blamed)
 
     def act(self, monitor: Monitor) -> Iterator[Notice]:
         """Raises SuspectError. All ranks have seen the same steps, so they act alike."""

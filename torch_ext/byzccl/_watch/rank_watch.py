@@ -142,6 +142,8 @@ class Watch:
     def _look(self) -> None:
         self._take_in()
         is_training = torch.is_grad_enabled() or is_in_backward()  # One rank may evaluate alone.
+        if is_training and self._job.starts_log_early:
+            self._monitor.start_log()
         if is_training and not self.voters.may_join():
             self._monitor.act()
         try:
@@ -158,6 +160,8 @@ class Watch:
         if has_joined and self._monitor.settings.verify_every:
             self._take_in()
             self._monitor.before_step()
+        elif has_joined and self._monitor.has_log():  # The job would otherwise seem to be silent.
+            self._take_in()
         if not self._closed:
             self._monitor.act()
 
@@ -209,7 +213,11 @@ class Watch:
         """
         self._close(ending_error())
 
-    def _close(self, error: BaseException | None) -> None:
+    def _close_for_restart(self) -> None:
+        """The job goes on, so an exception that the caller is handling is no failure."""
+        self._close(None, restarts=True)
+
+    def _close(self, error: BaseException | None, restarts: bool = False) -> None:
         if self._closed or os.getpid() != self._maker:
             return
         self._job.last_error()
@@ -218,6 +226,8 @@ class Watch:
             self._closed, self._job.is_watched = True, False
         self._end.detach()
         self.source.watch(False)
+        if not restarts:
+            self._monitor.before_close()
         self._monitor.close(error)
 
     def _close_at_end(self) -> None:

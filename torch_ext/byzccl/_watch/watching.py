@@ -103,7 +103,7 @@ def watch(
     if every == 0 and not measures_ranks(robust.rule, n):
         warn_in_python(blindness(robust.rule), UserWarning, stacklevel=2)
     log = old._job.monitor.settings.log if log is None else log
-    old.close()
+    old._close_for_restart()
     new = Watch(
         robust, old.source, old.voters,
         limits=limits, policy=policy, on_exceed=on_exceed, log=log, on_suspect=on_suspect,

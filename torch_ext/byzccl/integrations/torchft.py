@@ -270,6 +270,7 @@ class Robust(_robust.Robust):
         """Runs the watch before each quorum, and gives it the selections of each committed step."""
         model = None if self._group._model is None else WeakModel(self._group._model)
         self._replicas: GroupReplicas | None = None
+        self._job.starts_log_early = False  # The voters are unknown until the first quorum.
         # A group that has recovered from another has not seen that one's optimizer steps.
         self._job.optimizers.resume(None)
         if model is None:
@@ -329,7 +330,7 @@ class Robust(_robust.Robust):
 
     def _restart_watch(self, voters: Voters, reopens: bool) -> None:
         """The user may hold the watch, so it keeps its identity."""
-        self.watch.close()
+        self.watch._close_for_restart()
         self._selections.ignored = ()
         self._job.exclusions.clear(len(voters.machines))
         if reopens:
