@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Rendezvous.train: each step counts once, and only communication failures are retried."""
 
+import json
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -79,6 +80,31 @@ def test_a_failure_neither_loses_a_step_nor_repeats_one(moment, port):
         optimizer.param_groups[0]["lr"] = 0.1 * 0.5**step
         descend(model, optimizer)
     assert run(SIZE, body, lost={0}, init=False, limit=60)[1:] == [model.weight.tolist()] * 3
+
+
+def test_the_log_shows_an_incomplete_group_and_a_failure_to_form_the_next(port, tmp_path, cli):
+    def refuse(*_):
+        raise byzccl.TransportError("no group was formed")
+
+    def body(rank):
+        rendezvous = rendezvous_at(port, rank)
+
+        def take_step(ddp, optimizer, step):
+            if (rank, step) == (2, 2):
+                die()
+            descend(ddp, optimizer)
+            if step == 4:
+                rendezvous._returned, rendezvous._join = lambda: [2], refuse
+
+        with pytest.raises(byzccl.TransportError, match="no group was formed"):
+            rendezvous.train(*replica(), take_step, STEPS, "median", log=log)
+        dist.barrier()
+
+    log = tmp_path / "run.jsonl"
+    run(SIZE, body, lost={2}, init=False, limit=90)
+    found = json.loads(cli("top", log, "--json")[1])
+    alarms = {each["code"]: each["job_ranks"] for each in found["alarms"]}
+    assert found["state"] == "failed" and alarms == {"group-incomplete": [2], "step-failed": []}
 
 
 def test_too_few_survivors_wait_for_the_restarted_processes(port):
@@ -301,7 +327,8 @@ def test_the_watch_gives_the_step_and_the_rank_of_the_job_after_a_rejoin(caplog,
         rendezvous_at(port, rank).train(*replica(), take_step, 9, against="faults")
         return [line for line in caplog.messages if "rejoining" not in line]
 
-    said = run(SIZE, body, lost={0}, init=False, limit=60)[1]
+    lost, *said = run(SIZE, body, lost={0}, init=False, limit=60)[1]
+    assert lost.startswith("[group-incomplete] step 3: the new group lacks rank 0 ")
     assert re.match(r"\[suspect-rank\] step 4: rank 3 .* not finite", said[0])
     assert re.match(
         r"\[equal-gradients\] step 5: rank 1 .*, rank 2 .* the same gradient 3 times", said[1]

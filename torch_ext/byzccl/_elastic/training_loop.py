@@ -16,8 +16,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from byzccl._health.advice import Moment
+from byzccl._health.findings import Notice
+from byzccl._health.log_file import LogFile
+from byzccl._health.record import listed
 from byzccl._health.saved import Saved
-from byzccl._messages import say
+from byzccl._health.warning_entries import amend
+from byzccl._messages import failure, say
 from byzccl._torch.ddp import remove_autograd_hooks
 from byzccl._torch.gloo import is_connection_error
 from byzccl.ddp import Robust
@@ -111,6 +115,9 @@ def _of_survivors(saved: Saved, has_survived: bool) -> Saved:
 class _Members(Protocol):
     """The processes of a job, as Rendezvous knows them."""
 
+    rank: int
+    size: int
+
     @property
     def ranks(self) -> tuple[int, ...]: ...
     def _returned(self) -> list[int]: ...
@@ -134,6 +141,8 @@ class Loop:
     after_step: Callable[[int], None] = lambda _: None
     """Gets the number of completed steps. It may communicate."""
     _health: Saved | None = None
+    _ended_log: LogFile | None = None
+    """The run log of the last group, if this process has written its end."""
 
     def run(self, join: Callable[[int, Sequence[int]], int], step: int, steps: int) -> None:
         """`join(step, expected)` forms a group, and returns its step."""
@@ -164,10 +173,12 @@ class Loop:
                 expected = [rank for rank in ranks if rank not in lost] if lost else []
             try:
                 began = join(self.progress.step, expected)
-            except TransportError:
-                if self.progress.step < steps:
-                    raise
-                return  # the others passed the last barrier, and have ended
+            except Exception as error:
+                if isinstance(error, TransportError) and self.progress.step >= steps:
+                    return  # the others passed the last barrier, and have ended
+                if self._ended_log is not None:  # No monitor is open between two groups.
+                    amend(self._ended_log, failure(error), self.rendezvous.rank)
+                raise
 
     def _train_in_group(self, steps: int) -> list[int]:
         """Returns the processes that want to join, or none after the last step."""
@@ -181,6 +192,9 @@ class Loop:
                 own = self._health or robust._job.monitor.saved()
                 saved = _of_survivors(own, has_survived=self._health is not None)
             robust._continue_at(self.progress.step, saved)
+            if absent := sorted({*range(self.rendezvous.size)} - {*self.rendezvous.ranks}):
+                step, values = self.progress.step, {"who": listed(absent)}
+                robust._job.monitor.tell(Notice("group-incomplete", step, values, job_ranks=absent))
             while self.progress.step < steps:
                 self._take_step(ddp, self.progress.step)
                 self.after_step(self.progress.step)
@@ -207,6 +221,7 @@ class Loop:
         finally:
             if robust is not None:
                 self._health = robust._job.monitor.saved()
+                self._ended_log = robust._job.monitor.ended_log
             if ddp is not None:  # the program may still refer to it
                 remove_autograd_hooks(ddp)
 
