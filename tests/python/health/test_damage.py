@@ -5,6 +5,7 @@ import copy
 import os
 import pickle
 from contextlib import nullcontext
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from torch import nan
 
 import byzccl
 from byzccl import DamagedModelError
+from byzccl._verify.checks import Checks
 from byzccl.attack import DefectiveKernels
 from ranks import listen, on_ranks
 
@@ -62,6 +64,40 @@ def test_a_replica_that_can_be_repaired_stops_nothing(rank):
     job.train(28)
     assert clean(robust) == 32 and "stop the job" not in str(said).lower()
     assert ("[non-finite-model]" in str(said)) == (rank == 0)
+    return job.checkpoint()
+
+
+@on_ranks(3, limit=120)
+def test_checks_from_before_a_late_repair_stop_nothing(rank):
+    collect, found = Checks._collect, []
+
+    def collect_late(*arguments):  # A large job's merge may take so many steps.
+        found.append(collect(*arguments))
+        return found[max(0, len(found) - 13)]
+
+    with patch.object(Checks, "_collect", collect_late):
+        robust, _ = (job := Ddp()).monitored("robustify", 1, **POLICY)
+        job.train(20)
+        if rank == 1:
+            damage(job.net[0].weight, is_nan=True)
+        job.train(40)
+    assert clean(robust) > 35
+    return job.checkpoint()
+
+
+@pytest.mark.parametrize("repairs", [True, False])
+@on_ranks(3, limit=120)
+def test_the_program_may_repair_a_replica_until_the_check_after_the_warning(rank, repairs):
+    robust, _ = (job := Ddp()).monitored("robustify", 1, enforce=False, **POLICY)
+    job.train(6)
+    job.net[0].weight.data[0, 0] += rank == 1
+    while not robust.metrics()["byzccl/damaged_replicas"]:
+        job.train(1)
+    if not repairs:
+        return steps_until(DamagedModelError, "replica-mismatch", job, 8)
+    assert robust.check_replicas(job.optimizer)
+    job.train(8)
+    assert clean(robust) > 8
     return job.checkpoint()
 
 

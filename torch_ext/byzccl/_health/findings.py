@@ -174,6 +174,8 @@ class Inspected:
     merged: dict[str, Any] | str | None
     """The result of Monitor.merge(), if the model was inspected."""
     is_extra: bool
+    delay: int
+    """The steps that the result has taken to arrive."""
 
 
 @dataclass(frozen=True)

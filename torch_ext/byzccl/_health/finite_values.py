@@ -26,7 +26,7 @@ _JUMP = 2.0**20
 _LARGEST_WEIGHT, _LARGEST_STATE = 2.0**40, 2.0**60
 """A flip of the top exponent bit multiplies an ordinary value by 2^128. State may hold squares."""
 _REPAIR_STEPS = 8
-"""A replica is repaired within so many steps of the check that finds it."""
+"""A replica is repaired within so many steps after the result of a check has arrived."""
 _PIECE = 2**23
 _FLOATS = torch.float16, torch.bfloat16, torch.float32, torch.float64
 _STATISTICS = "running_mean", "running_var"
@@ -297,7 +297,7 @@ def _prospect(monitor: Monitor, damage: Damage, ranks: list[int]) -> tuple[str, 
     is_minority = 2 * len({rank // width for rank in ranks}) < size // width
     if damage.place == _Place.TRAINED and is_minority and monitor.repairs():
         # Damaged state shows in its parameter, and so gets a repair, by the next check.
-        return "replica", monitor.settings.verify_every + _REPAIR_STEPS
+        return "replica", monitor.settings.verify_every + monitor.longest_delay + _REPAIR_STEPS
     return "lasting", 0
 
 

@@ -246,6 +246,8 @@ class Monitor:
             ("checks", "missed_checks", "damaged_replicas", "wrong_collectives", "checks_ended"), 0
         )
         self._step = 0
+        self.longest_delay = 0
+        """The most steps that a check's result has taken. No repair can begin before it arrives."""
         """The step of the findings that come without one."""
         self._checked: int | None = None
         self._outcome: type[Passed | Failed | NotCovered] = NotCovered
@@ -428,7 +430,8 @@ class Monitor:
                     self.publish(step, {rank: diagnosis}, among=among)
                 case Withdrawn(step, job_rank):
                     self._withdraw(step, job_rank)
-                case Inspected(step, moment, merged, is_extra):
+                case Inspected(step, moment, merged, is_extra, delay):
+                    self.longest_delay = max(self.longest_delay, delay)
                     if moment is not None:
                         self.note_moment(moment)
                     if merged is not None:

@@ -102,6 +102,8 @@ class ReplicaComparison(Inspection):
     def __init__(self) -> None:
         self._vote = Vote()
         self._rounded: set[int] = set()
+        self._damaged_since: dict[int, int] = {}
+        """By rank: the first of the checks in a row that have found its replica damaged."""
         self._reported: dict[int, dict[str, tuple[str, int]]] = {}
         """For each check whose outcome is due: the parameters' names and in-place operations."""
         self._agreed_versions: dict[str, int] = {}
@@ -218,9 +220,6 @@ class ReplicaComparison(Inspection):
         if step not in self._before_load:
             agreed = (k for k in reported if not out.unequal.get(k) and k not in out.own_state)
             self._began_with |= dict.fromkeys(agreed, 0)
-        self._damages += len(
-            {groups[0][0] for kind, groups, _ in out.findings if kind == "damaged"}
-        )
         yield from self._news(monitor, step, out)
         self._learn(monitor, step, out)
         self._vote.remember(out)
@@ -231,6 +230,9 @@ class ReplicaComparison(Inspection):
         ranks, heals = monitor.ranks, monitor.settings.enforces and self.can_repair()
         lasting = {(kind, groups[0][0]) for kind, groups, _ in self._vote.last.findings}
         known = lasting | {("rounding", rank) for rank in self._rounded}
+        damaged = (groups[0][0] for kind, groups, _ in out.findings if kind == "damaged")
+        since = self._damaged_since = {k: self._damaged_since.get(k, step) for k in damaged}
+        self._damages += len(since)
         for kind, groups, parameter in out.findings:
             rank = groups[0][0]
             is_new = not any(k == kind and (k == "tie" or other == rank) for k, other in known)
@@ -249,8 +251,9 @@ class ReplicaComparison(Inspection):
                 yield notice
             elif is_new:
                 yield Failed(step, notice, [rank] * (kind == "damaged"))
-            # The program has until the next check to repair a replica with check_replicas().
-            if kind == "tie" or (kind == "damaged" and not heals and (kind, rank) in lasting):
+            # The program may call check_replicas() until the first check after the warning.
+            is_ignored = kind == "damaged" and not 0 <= step - since[rank] <= monitor.longest_delay
+            if kind == "tie" or (is_ignored and not heals):
                 yield Damaged(step, notice, is_logged=True)
 
     def summary(self) -> str:

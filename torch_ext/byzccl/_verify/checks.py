@@ -244,7 +244,8 @@ class Checks(Source):
                 own = found.own_messages.get(attached, b"")
                 self.messages.add(attached, merged["messages"], own, monitor.ranks)
             moment = Moment(*merged["moment"]) if "moment" in merged else None
-            yield Inspected(attached, moment, merged.get("reports"), merged.get("extra", False))
+            reports, is_extra = merged.get("reports"), merged.get("extra", False)
+            yield Inspected(attached, moment, reports, is_extra, step.number - attached)
         if found.step is not None:
             yield Notice("check-summary", checked, {"summary": self.summary()})
             yield from self._collectives.after_check(checked, self.core)
