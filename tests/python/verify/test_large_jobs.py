@@ -13,6 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl import _C
+from byzccl._distributed.store_meeting import timed
+from byzccl._verify.shared_messages import SharedMessages
 from byzccl.attack import DefectiveCollectives
 from ranks import listen, on_ranks
 
@@ -112,6 +114,14 @@ def test_a_rank_reads_the_answer_that_it_has_missed_while_its_store_failed():
     job.step += 1
     assert job.run(1, [1]) == {5: ((0, ""),)}
     job.cores.clear()  # The class keeps them alive, and later tests would fork with a verifier.
+
+
+@pytest.mark.parametrize("every", [1, 2])
+def test_two_merges_of_16_checks_overwrite_no_digests_that_other_groups_still_read(every):
+    messages = SharedMessages(timed(dist.HashStore()), 0, every)
+    keys = [messages.share(every * check, b"digests") for check in range(200)]
+    live = messages.shared.maxlen + 2 * 16
+    assert len(set(keys[:live])) == live and set(keys[100:]) == set(keys[:100])
 
 
 def until(is_done, step):

@@ -21,8 +21,11 @@ from byzccl._health.record import Ranks
 from byzccl._verify.collective_coverage import ROUNDED_SUMS
 from byzccl.errors import Error
 
-_SLOTS = 8
-"""A group overwrites so many keys in turn, because removing one could block its reader."""
+_CHECKS = 4
+"""So many of a group's latest checks are compared."""
+_SLOTS, _EXTRA_STEPS = 2 * _CHECKS, 64
+"""A group overwrites its keys in turn, because removing one could block its reader. It has further
+keys for the checks of so many steps, which a large group may merge before it posts again."""
 _UNDECIDED = "messages between the groups differ, and some of their records are missing"
 
 Shared: TypeAlias = Sequence[tuple[int, str]]
@@ -78,7 +81,7 @@ class _Comparison(NamedTuple):
 class SharedMessages:
     def __init__(self, store: _C.TimedStore, first_rank: int, every: int) -> None:
         self._store, self._first_rank, self._every = store, first_rank, every
-        self.shared = deque[tuple[int, str]](maxlen=_SLOTS // 2)
+        self.shared = deque[tuple[int, str]](maxlen=_CHECKS)
         self.verified = Counter[str]()
         """The calls of all groups so far."""
         self.wrong_steps: set[int] = set()
@@ -88,13 +91,13 @@ class SharedMessages:
         self._job_ranks: Sequence[int] = ()
         self._job_rank = -1
         self._written: dict[str, _C.StoreGather] = {}
-        self._unposted = deque[tuple[int, bytes]](maxlen=_SLOTS // 2)
+        self._unposted = deque[tuple[int, bytes]](maxlen=_CHECKS)
         self._asked_in: set[int] = set()
         """The first steps whose details this rank was asked for."""
         self._cleans = deque[Moment](maxlen=_SLOTS)
 
     def _slot(self, step: int) -> int:
-        return step // self._every % _SLOTS
+        return step // self._every % (_SLOTS + _EXTRA_STEPS // self._every)
 
     def _write(self, key: str, value: bytes) -> None:
         if key not in self._written:
