@@ -11,6 +11,7 @@ from bad_link import FAULTS, net, trainer, wrapped
 from byzccl import _C
 from byzccl._training import setting
 from byzccl.attack import DefectiveKernels
+from byzccl.integrations.local_sgd import RobustModelAverager
 from byzccl.options import DEFAULT_RULE, DdpKeywords, FsdpKeywords
 from byzccl.rule import core_rule
 from ranks import run
@@ -106,6 +107,18 @@ def test_bfloat16_checkpoints_and_later_options(small, tmp_path):
             byzccl.watch(robust, on_exceed="warn", measure_every=1)
             job.backward()
             assert [each.rank for each in robust.watch.ranks()] == [*range(rank % 2, 7, 2)]
+
+    run(7, body, limit=LIMIT)
+
+
+def test_local_sgd_finds_one_center_for_all_subgroups(small):
+    def body(rank):
+        model = torch.nn.Linear(8, 8, bias=False)
+        model.weight.data, model.weight.grad = 5 + torch.eye(8).roll(rank, 0), torch.zeros(8, 8)
+        dist.all_reduce(total := model.weight.data.clone())
+        averager = RobustModelAverager(model, period=1, rule="clipped_mean(f=1)", **FAULTS)
+        averager.average_parameters(model.parameters())
+        torch.testing.assert_close(model.weight.data, total / 7)
 
     run(7, body, limit=LIMIT)
 

@@ -90,8 +90,8 @@ class RobustModelAverager(ModelAverager):
     def _reduce(self, values: torch.Tensor) -> bool:
         """Replaces `values` by their aggregate, and returns whether the model may get it."""
         communicator, center = self.robust.communicators[0], None
-        if finder := center_rule(self.robust.rule, communicator.size):
-            ballot = _C.Ballot()
+        if finder := center_rule(self.robust.rule, communicator.size // communicator._subgroups):
+            ballot = _C.Ballot(lowers_f=communicator._subgroups > 1)
             ballot.checks_result = self.robust._step._checks_result and self.robust.enforce
             found = communicator._all_reduce(center := values.clone(), finder, None, ballot)
             found.wait()
