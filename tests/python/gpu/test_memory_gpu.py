@@ -203,6 +203,15 @@ def test_a_recipe_opens_the_communicators_that_the_model_prices(setting, options
 
 
 @NEEDS_EMULATOR
+def test_a_check_of_replicas_takes_one_channel():
+    def body(rank):
+        assert byzccl.check_replicas(net().cuda()) == ()
+        assert [one.limit for one in opened()] == [1]
+
+    on_gpus(N, body)
+
+
+@NEEDS_EMULATOR
 def test_the_variable_limits_the_channels_and_the_lowest_limit_applies():
     def body(rank):
         connect = partial(byzccl.Communicator, algorithm="sketched", device="cuda")

@@ -74,7 +74,9 @@ def check_replicas(
         module = module.module
     first = next(chain(module.parameters(), split.values()), torch.empty(0, device="cpu"))
     # A shard's owner or an unchecked relay could forge the majority's values.
-    options = CommunicatorOptions(algorithm="ring", timeout=timeout, integrity="checked")
+    options = CommunicatorOptions(
+        algorithm="ring", timeout=timeout, integrity="checked", max_channels=1
+    )
     communicator = communicator_of(member, first.device, options)
     return _check(module, split, ignored, optimizer, heal, ReductionSequence(communicator))
 
