@@ -161,6 +161,15 @@ def test_a_new_run_drops_what_an_earlier_one_has_left_in_the_store():
     assert got == [b"new"]
 
 
+def test_the_first_step_has_an_hour_to_compile_the_model(log, cli, monkeypatch):
+    job, start = Scripted(MACHINES, log), time.time()
+    job.flush()
+    for minutes, state in (55, "running"), (65, "silent"):
+        monkeypatch.setattr(time, "time", lambda minutes=minutes: start + 60 * minutes)
+        assert top(cli, log)["state"] == state
+    job.close()
+
+
 def test_the_states_of_a_job(job, log, cli, monkeypatch):
     def state(*flags):
         return top(cli, log, *flags)["state"], cli("report", log, "--fail-on-alarm", *flags)[0]

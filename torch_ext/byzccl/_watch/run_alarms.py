@@ -11,7 +11,8 @@ from byzccl._messages import MESSAGES
 from byzccl._watch.run_log import Entry
 
 STATES = ("running", "finished", "failed", "silent", "unknown")
-_LEAST_SILENCE = 600.0
+_LEAST_SILENCE, _FIRST_STEP_SILENCE = 600.0, 3600.0
+"""These are seconds. The first step may have to compile the model."""
 _CODES_OF_EVENTS = {each.event: code for code, each in reversed(MESSAGES.items())}
 """Logs up to 0.5.0 have no codes, so the first message with an event stands for all."""
 
@@ -83,6 +84,7 @@ class Liveness:
     silent_after: float | None = None
     """The seconds without an entry after which the run is silent, if the user has chosen them."""
     _is_repeated: bool = False
+    _least_silence: float = _FIRST_STEP_SILENCE
 
     def add(self, entry: Entry) -> None:
         now, event = float(entry.get("time", self.last_time)), entry["event"]
@@ -92,6 +94,7 @@ class Liveness:
             self.last_time, self._is_repeated = now, "repeated" in entry
         if event in ("step", "bare step", "check", "alive", "continued", "released"):
             self.has_error, self.outcome = False, ""  # An earlier writer may have ended late.
+            self._least_silence = _LEAST_SILENCE
         elif event == "stopped" or entry.get("code") == "step-failed":
             self.has_error = True
         elif event == "end":
@@ -105,7 +108,7 @@ class Liveness:
         """Returns one of STATES. A job that has paused for an evaluation may do so again."""
         if self.has_error or self.outcome:
             return "failed" if self.has_error else self.outcome
-        if self.age() <= (self.silent_after or max(_LEAST_SILENCE, 2 * self.longest_pause)):
+        if self.age() <= (self.silent_after or max(self._least_silence, 2 * self.longest_pause)):
             return "running"
         return "silent" if self.writes_end else "unknown"
 
