@@ -121,7 +121,10 @@ class ExpertReports(Inspection):
             reason = f"{monitor.ranks.name(differing)} got a different result than the others"
         reason = f"among the experts' replicas on {monitor.ranks.name(self._ranks)}, {reason}"
         values = {"reason": reason, "case": "discarded" if check.discarded else "kept"}
-        self._notices.append(Notice("expert-sum", step, values, key=values["case"], is_local=True))
+        blamed = [monitor.ranks.job_ranks[k] for k in differing]
+        self._notices.append(
+            Notice("expert-sum", step, values, key=values["case"], is_local=True, job_ranks=blamed)
+        )
         if not check.wrong:
             return
         own.wrong_collectives += 1
