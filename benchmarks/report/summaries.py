@@ -65,7 +65,7 @@ def verification(rows: list[Row]) -> str:
         if "named" in row
     ]
     return "\n\n".join([
-        table(["", "other step", "verified step", "the whole line", "verification, %"], costs),
+        table(["", "other step", "verified step", "mean step", "verification, %"], costs),
         table(["fault", "runs", "median steps to a warning", 'to `"device"`', "at most"], delays),
     ])  # fmt: skip
 
