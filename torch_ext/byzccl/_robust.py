@@ -165,7 +165,7 @@ class Robust(ABC):
     def excluded(self) -> tuple[int, ...]:
         """For each voter, the number of selections in which it got no weight but others did.
 
-        That includes those in which it was left out as a faulty device. Otherwise the counts stay 0
+        That includes those in which it was excluded as a faulty device. Otherwise the counts stay 0
         for coordinate-wise rules. On a CUDA device, reading them waits for all selections so far.
         """
         return tuple(self._counts().excluded)

@@ -29,7 +29,7 @@ class Median(Rule):
     Optimal Statistical Rates", ICML 2018.
 
     Args:
-        f: values that may be anything; floor((n - 1) / 2) if left out.
+        f: values that may be anything; floor((n - 1) / 2) by default.
     """
 
     f: int | None = None
@@ -85,7 +85,7 @@ class SignMajority(Rule):
     Efficient and Fault Tolerant", ICLR 2019.
 
     Args:
-        f: values that may be anything; floor((n - 1) / 2) if left out.
+        f: values that may be anything; floor((n - 1) / 2) by default.
     """
 
     f: int | None = None

@@ -46,7 +46,7 @@ class Krum(Rule):
 
     Args:
         f: Byzantine vectors tolerated.
-        neighbors: distances in a score; n - f - 2 if left out.
+        neighbors: distances in a score; n - f - 2 by default.
     """
 
     f: int
@@ -61,8 +61,8 @@ class MultiKrum(Rule):
 
     Args:
         f: Byzantine vectors tolerated.
-        m: vectors averaged, 1 to n - f; n - f - 2 if left out.
-        neighbors: distances in a score; n - f - 2 if left out.
+        m: vectors averaged, 1 to n - f; n - f - 2 by default.
+        neighbors: distances in a score; n - f - 2 by default.
     """
 
     f: int
@@ -126,8 +126,8 @@ class GeometricMedian(Rule):
     IEEE Transactions on Signal Processing 2022.
 
     Args:
-        f: Byzantine vectors tolerated; floor((n - 1) / 2) if left out.
-        iterations: most steps; 32 if left out.
+        f: Byzantine vectors tolerated; floor((n - 1) / 2) by default.
+        iterations: most steps; 32 by default.
     """
 
     f: int | None = None
@@ -141,7 +141,7 @@ class Medoid(Rule):
     Needs n >= 2 f + 1. Kaufman, Rousseeuw, "Clustering by Means of Medoids", 1987.
 
     Args:
-        f: Byzantine vectors tolerated; floor((n - 1) / 2) if left out.
+        f: Byzantine vectors tolerated; floor((n - 1) / 2) by default.
     """
 
     f: int | None = None
@@ -155,8 +155,8 @@ class Aksel(Rule):
     SGD", OPODIS 2020.
 
     Args:
-        f: Byzantine vectors tolerated; floor((n - 1) / 2) if left out.
-        m: vectors averaged, 1 to n - f; ceil(n / 2) if left out.
+        f: Byzantine vectors tolerated; floor((n - 1) / 2) by default.
+        m: vectors averaged, 1 to n - f; ceil(n / 2) by default.
     """
 
     f: int | None = None
@@ -247,8 +247,8 @@ class CenteredClipping(Rule):
 
     Args:
         tau: how far one vector can pull, > 0.
-        f: Byzantine vectors tolerated; floor((n - 1) / 2) if left out.
-        iterations: times that all vectors pull; 1 if left out.
+        f: Byzantine vectors tolerated; floor((n - 1) / 2) by default.
+        iterations: times that all vectors pull; 1 by default.
     """
 
     tau: float
@@ -265,7 +265,7 @@ class GuardedMean(Rule):
 
     Args:
         f: Byzantine vectors tolerated; no more than f are ever left out.
-        threshold: at least 1; 9 if left out.
+        threshold: at least 1; 9 by default.
     """
 
     f: int
@@ -283,7 +283,7 @@ class ClippedMean(Rule):
 
     Args:
         f: Byzantine vectors tolerated; no more than f are ever scaled down or left out.
-        threshold: at least 1; 9 if left out.
+        threshold: at least 1; 9 by default.
         centered: 1 pulls an outlier toward the mean of the others instead of toward zero; 0 if left
             out.
     """

@@ -25,7 +25,7 @@ class Bucketing(Step):
 
     Args:
         s: vectors of a bucket, 1 to n.
-        seed: of the drawing, at least 0 and the same on every rank; 0 if left out.
+        seed: of the drawing, at least 0 and the same on every rank; 0 by default.
     """
 
     s: int
@@ -54,7 +54,7 @@ class Arc(Step):
     Robust Federated Learning", ICLR 2025.
 
     Args:
-        f: Byzantine vectors tolerated; the rule's f if left out.
+        f: Byzantine vectors tolerated; the rule's f by default.
     """
 
     f: int | None = None
@@ -69,7 +69,7 @@ class Nnm(Step):
     AISTATS 2023.
 
     Args:
-        f: Byzantine vectors tolerated; the rule's f if left out.
+        f: Byzantine vectors tolerated; the rule's f by default.
     """
 
     f: int | None = None

@@ -161,7 +161,7 @@ class Report:
     """The largest factor on that budget by which an outlier has passed in this step. It is 1 if
     none has needed one, and 0 unless `against="faults"` has chosen the rule."""
     filtered: tuple[int, ...] = ()
-    """The rows that the history filter has left out, ascending. They are also in `flagged`, as are
+    """The rows that the history filter has excluded, ascending. They are also in `flagged`, as are
     the rows that it has clipped."""
     filter_limit: float = 0.0
     """The filter's limit L on a reach, in typical ones (docs/rules.md, section 11). It is 0 without
