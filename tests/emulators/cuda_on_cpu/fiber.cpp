@@ -63,12 +63,7 @@ void go_on_in(void*) {}
 
 }  // namespace
 
-Fiber::~Fiber() {
-  if (history_ != nullptr) forget(history_);
-}
-
 void Fiber::start(const std::function<void()>* body) {
-  if (history_ == nullptr) history_ = new_history();
   body_ = body;
   done_ = false;
 }
@@ -129,11 +124,14 @@ Fiber& FiberPool::at(std::size_t i) {
       fibers_.emplace_back(stacks_.back() + k * stack_bytes_, stack_bytes_ - offset);
     }
   }
+  while (histories_.size() <= i / per_history_) histories_.push_back(new_history());
+  fibers_[i].history_ = histories_[i / per_history_];
   return fibers_[i];
 }
 
 FiberPool::~FiberPool() {
   fibers_.clear();
+  for (void* history : histories_) forget(history);
   for (std::byte* memory : stacks_) {
     clear_marks(memory, kGrowth * stack_bytes_);  // these addresses may be reused
     munmap(memory, kGrowth * stack_bytes_);

@@ -20,7 +20,6 @@ class Fiber {
   using Place = std::array<void*, 5>;
 
   Fiber(std::byte* stack, std::size_t stack_bytes) : stack_(stack), stack_bytes_(stack_bytes) {}
-  ~Fiber();
   Fiber(const Fiber&) = delete;
   Fiber& operator=(const Fiber&) = delete;
 
@@ -34,6 +33,8 @@ class Fiber {
   bool done() const { return done_; }
 
  private:
+  friend class FiberPool;
+
   void enter();
   void run();
 
@@ -57,7 +58,11 @@ class Fiber {
 /// memory.
 class FiberPool {
  public:
-  explicit FiberPool(std::size_t stack_bytes = Fiber::kStackBytes) : stack_bytes_(stack_bytes) {}
+  /// @param per_history  so many fibers are one thread to TSan, whose time for a switch grows with
+  ///                     its threads. Fibers take turns, so that hides no race, but a report
+  ///                     mixes their call stacks.
+  explicit FiberPool(std::size_t stack_bytes, std::size_t per_history = 1)
+      : stack_bytes_(stack_bytes), per_history_(per_history) {}
   ~FiberPool();
   FiberPool(const FiberPool&) = delete;
   FiberPool& operator=(const FiberPool&) = delete;
@@ -67,7 +72,9 @@ class FiberPool {
 
  private:
   const std::size_t stack_bytes_;
+  const std::size_t per_history_;
   std::deque<Fiber> fibers_;
+  std::vector<void*> histories_;
   std::vector<std::byte*> stacks_;  // memory for kGrowth stacks each
 };
 

@@ -248,7 +248,7 @@ class IdlePools {
  public:
   std::unique_ptr<FiberPool> take() {
     const std::lock_guard lock(mutex_);
-    if (pools_.empty()) return std::make_unique<FiberPool>();
+    if (pools_.empty()) return std::make_unique<FiberPool>(Fiber::kStackBytes, kWarp);
     std::unique_ptr<FiberPool> pool = std::move(pools_.back());
     pools_.pop_back();
     return pool;
