@@ -108,6 +108,17 @@ def test_an_inspection_of_no_tensor_does_not_pass(caplog):
     assert [each.code for each in caplog.records] == ["nothing-inspected"]
 
 
+def test_a_model_of_empty_parameters_has_time_for_its_first_update(caplog):
+    weight, net = torch.ones(4, 4, requires_grad=True), nn.ParameterList([torch.empty(0)])
+    with byzccl.verify(100, manual_steps=True, model=net) as verifier:
+        for steps, codes in (250, []), (60, ["nothing-inspected"]):
+            for _ in range(steps):
+                (weight @ weight).sum().backward()
+                verifier.step()
+            assert [each.code for each in caplog.records] == codes
+    assert verifier.state_dict()["last_clean_step"] is None
+
+
 def test_a_buffer_that_becomes_nan_before_the_second_check_is_no_mask():
     (net := nn.Linear(4, 4)).register_buffer("average", torch.zeros(2))
     optimizer = torch.optim.SGD(net.parameters())

@@ -27,6 +27,9 @@ _LARGEST_WEIGHT, _LARGEST_STATE = 2.0**40, 2.0**60
 """A flip of the top exponent bit multiplies an ordinary value by 2^128. State may hold squares."""
 _REPAIR_STEPS = 8
 """A replica is repaired within so many steps after the result of a check has arrived."""
+_FIRST_UPDATE_STEPS = 256
+"""ZeRO-3's parameters are empty, so nothing can be read until its optimizer has stepped. A job may
+accumulate so many gradients before that."""
 _PIECE = 2**23
 _FLOATS = torch.float16, torch.bfloat16, torch.float32, torch.float64
 _STATISTICS = "running_mean", "running_var"
@@ -188,6 +191,7 @@ class FiniteValues(Inspection):
         self._sizes: dict[_Key, _Size] = {}
         self._since: dict[int, int] = {}
         """By rank: the first of the checks in a row that have found damage there."""
+        self._first_check: int | None = None
 
     def search(self, monitor: Monitor) -> tuple[Damage | None, list[str], bool]:
         """Returns the damage, what is not covered, and whether any tensor was read."""
@@ -267,8 +271,12 @@ class FiniteValues(Inspection):
         ranks, worst, gaps, has_read = merged
         yield from map(NotCovered, gaps)
         is_new, self._since = not self._since, {k: self._since.get(k, step) for k in ranks}
+        if self._first_check is None:
+            self._first_check = step
         if not has_read:
-            yield NotCovered(notice=Notice("nothing-inspected", step), blocks=True)
+            is_early = monitor.modules() and step < self._first_check + _FIRST_UPDATE_STEPS
+            notice = None if is_early else Notice("nothing-inspected", step)
+            yield NotCovered(notice=notice, blocks=True)
         elif not ranks:
             yield Passed(step)
         else:
@@ -280,7 +288,7 @@ class FiniteValues(Inspection):
                 yield Failed(step, damage.notice(step, who, case) if is_new else None)
 
     def resume(self, counters: Mapping[str, int]) -> None:
-        self._since = {}
+        self._since, self._first_check = {}, None
 
     def after_load(self) -> None:
         """The checkpoint may bring masks of its own."""
