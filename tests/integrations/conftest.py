@@ -6,11 +6,21 @@ import os
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "torch_ext"))
 
 import torch  # noqa: E402
 
+import ranks  # noqa: E402
+
 torch.set_num_threads(1)  # the parent's threads would be missing in its forks
 with contextlib.suppress(OSError):  # tests/python/conftest.py says why
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
+@pytest.fixture(autouse=True)
+def no_inherited_warnings():
+    yield
+    ranks.forget_warnings()

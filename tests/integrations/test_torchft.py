@@ -317,10 +317,12 @@ def test_the_watch_ignores_a_suspect_and_begins_again_after_a_restart(tmp_path):
     groups(body)
     entries = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
     events = [(entry["event"], entry.get("step")) for entry in entries]
-    assert [event for event in events if event[0] not in ("step", "warning", "end")] == [
+    assert [event for event in events if event[0] != "step"] == [
         ("start", None),
         ("suspect", 2),
+        ("end", None),
         ("start", None),
+        ("end", None),
     ]
     assert [number for event, number in events if event == "step"] == list(range(6))
 
