@@ -44,8 +44,8 @@ def dataclass_of(row: tuple, base: str) -> str:
     if parameters:
         lines += ["", "    Args:"]
     for parameter, meaning, _, default, _ in parameters:
-        left_out = f"; {default} by default" if default else ""
-        lines.append(wrapped(f"{parameter}: {meaning}{left_out}.", 8, 4))
+        by_default = f"; {default} by default" if default else ""
+        lines.append(wrapped(f"{parameter}: {meaning}{by_default}.", 8, 4))
     lines.append('    """')
     if parameters:
         lines.append("")

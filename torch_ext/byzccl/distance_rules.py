@@ -284,8 +284,8 @@ class ClippedMean(Rule):
     Args:
         f: Byzantine vectors tolerated; no more than f are ever scaled down or left out.
         threshold: at least 1; 9 by default.
-        centered: 1 pulls an outlier toward the mean of the others instead of toward zero; 0 if left
-            out.
+        centered: 1 pulls an outlier toward the mean of the others instead of toward zero; 0 by
+            default.
     """
 
     f: int
