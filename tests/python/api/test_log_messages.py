@@ -49,6 +49,7 @@ def test_no_call_bypasses_the_table_or_lacks_a_value():
     assert said
     for call in said:
         given = {keyword.arg: keyword.value for keyword in call.keywords}
+        given.pop("job_ranks", None)  # say() takes it for the run log, and no text can use it.
         parts, texts, needed = MESSAGES[call.args[0].value][:3], [], set()
         for part in parts:
             if isinstance(part, str):
