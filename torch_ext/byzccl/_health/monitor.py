@@ -246,9 +246,9 @@ class Monitor:
             ("checks", "missed_checks", "damaged_replicas", "wrong_collectives", "checks_ended"), 0
         )
         self._step = 0
+        """The step of the findings that come without one."""
         self.longest_delay = 0
         """The most steps that a check's result has taken. No repair can begin before it arrives."""
-        """The step of the findings that come without one."""
         self._checked: int | None = None
         self._outcome: type[Passed | Failed | NotCovered] = NotCovered
         self._misses, self._why_missed = 0, ""
