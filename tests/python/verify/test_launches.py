@@ -119,10 +119,10 @@ def test_what_cannot_be_launched_again_is_counted_and_does_no_harm():
 @pytest.mark.nightly
 def test_the_kernels_of_a_cpp_wrapper_are_reported_as_unseen():
     def body():
-        said, x = listen(), torch.ones(4, requires_grad=True)
-        with byzccl.verify(1, manual_steps=True) as verifier:
-            y = torch.compile(lambda x: x + 1, options={"cpp_wrapper": True})(x.detach())
-            (x * y).sum().backward()
+        said, model = listen(), nn.Linear(4, 4)
+        with byzccl.verify(1, manual_steps=True, model=model) as verifier:
+            y = torch.compile(lambda x: x + 1, options={"cpp_wrapper": True})(torch.ones(4))
+            model(y).sum().backward()
             verifier.step()
         (warning,) = said
         assert "generated kernels" in warning and "cpp_wrapper" in warning
