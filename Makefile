@@ -93,7 +93,7 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
 help:
 	@echo 'make demo       train beside an attacker, and then name a faulty device; ARGS replaces its --tour'
 	@echo 'make test       the rules, the emulated kernels, the collectives, and each feature over real processes'
-	@echo 'make slow-test  the other tests that start processes; faults, integrity and the simulator; released C++ programs'
+	@echo 'make slow-test  the other tests that start processes; faults, integrity, attacks and the simulator; released C++ programs'
 	@echo 'make ci         make test, then lint, docs, slow-test, test-torch-cuda, nvcc, all instruction sets, benchmarks, examples, clang-tidy and the install test'
 	@echo 'make ctest-whole'
 	@echo '                the C++ tests with all cases of their sweeps, of which make test runs a sample'
@@ -379,7 +379,7 @@ test-aarch64: setup
 
 schedules: build
 	$(call stage,10000 schedules of nodes)
-	@BYZCCL_SCHEDULES=10000 build/tests/cpp_tests -# '[#node_schedules_test]'
+	@BYZCCL_SCHEDULES=10000 build/tests/slow_cpp_tests -# '[#node_schedules_test]'
 	$(call stage,2048 ranks as 256 voters)
 	@build/tests/cpp_tests '[2048]'
 	$(call stage,Message rounds of each system)

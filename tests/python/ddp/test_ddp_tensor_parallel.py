@@ -104,7 +104,6 @@ def test_replicas_have_weights(rank):
     torch.testing.assert_close(job.train(range(2)), plain.train(range(2), weighted))
 
 
-@pytest.mark.quick
 @on_ranks(4, limit=90)
 def test_a_step_with_the_mean_equals_torchs_own():
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("tp", "dp"))

@@ -48,7 +48,7 @@ def reduce(model, x):
     return shards.gradients(model)
 
 
-@pytest.mark.quick
+@pytest.mark.quick("False-{}", "True-{}")
 @pytest.mark.parametrize(
     ("is_sharded", "options"),
     [(False, {}), (False, {"algorithm": "ring"}), (True, {}), (False, SKETCHED), (True, SKETCHED)],

@@ -179,6 +179,7 @@ def test_the_partner_of_a_lost_process_waits_until_their_voter_is_whole(port):
     assert groups[2] == [everyone, everyone] and groups[6] == [everyone]
 
 
+@pytest.mark.slow
 def test_whole_voters_do_not_continue_from_an_older_step_than_one_that_waits():
     store = dist.HashStore()
 

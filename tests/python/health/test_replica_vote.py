@@ -58,6 +58,7 @@ class Job:
         return self.records[0].metrics()["byzccl/damaged_replicas"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replicas", [1, 3, None])
 def test_what_the_ranks_read_does_not_grow_with_a_healthy_job(replicas, caplog):
     def lengths(size):

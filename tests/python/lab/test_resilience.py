@@ -54,6 +54,7 @@ def test_the_bound_of_centered_clipped_mean_holds():
     assert cells and all(cell.holds and math.isfinite(cell.bound) for cell in cells)
 
 
+@pytest.mark.slow
 def test_caf_stays_far_within_its_bound():
     """The docs state this tighter limit. The proven bound is too loose to catch a regression."""
     cells = [cell for size in matrix.SIZES for cell in measured(*size) if cell.rule == "caf"]

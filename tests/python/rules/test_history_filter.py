@@ -143,7 +143,13 @@ OTHERS = ["healthy", "early bias", "bursts", "heavy tails", "skewed", "rare", "z
 
 @pytest.mark.parametrize("kind", BAD + OTHERS)
 @pytest.mark.parametrize(
-    ("name", "n", "f"), [(RECIPE, 4, 1), ("krum", 7, 2), ("brute", 5, 1), ("bulyan", 7, 1)]
+    ("name", "n", "f"),
+    [
+        (RECIPE, 4, 1),
+        pytest.param("krum", 7, 2, marks=pytest.mark.slow),
+        pytest.param("brute", 5, 1, marks=pytest.mark.slow),
+        pytest.param("bulyan", 7, 1, marks=pytest.mark.slow),
+    ],
 )
 def test_every_step_follows_the_definition(kind, name, n, f):
     history, reference = byzccl.HistoryFilter(), Reference(n, f)

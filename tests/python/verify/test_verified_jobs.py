@@ -193,6 +193,7 @@ def test_the_verdict_depends_on_how_many_ranks_fail(kind, bad, expected):
     assert last == (dict.fromkeys(bad, expected) if expected else {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begins", [0, 60], ids=["before the glitches", "after them"])
 def test_glitches_on_eight_ranks_do_not_acquit_a_device_that_always_fails(begins):
     def defect(rank, step):
@@ -206,6 +207,7 @@ def test_glitches_on_eight_ranks_do_not_acquit_a_device_that_always_fails(begins
     assert begins or "software" not in [outcome for *_, outcome in verdicts]
 
 
+@pytest.mark.slow
 def test_old_errors_expire():
     def outcomes_with(last):
         steps = 0, 1, last

@@ -7,6 +7,7 @@ import tracemalloc
 from bisect import bisect
 
 import numpy as np
+import pytest
 
 from byzccl._watch.peers import Events, Peers
 from byzccl._watch.run_files import RunFiles
@@ -26,6 +27,7 @@ def write(log, steps, n=64):
             print(json.dumps({"event": "step", "time": 1 + step, "step": step, **lists}), file=file)
 
 
+@pytest.mark.slow
 def test_a_longer_log_takes_no_more_memory_and_keeps_its_one_outlier(tmp_path):
     peaks = []
     for steps in 600, 2400:
