@@ -5,6 +5,7 @@ import json
 import multiprocessing
 import os
 import signal
+import time
 from contextlib import closing, suppress
 
 import pytest
@@ -155,6 +156,30 @@ def test_verify_forwards_the_warning_and_the_exception_of_another_rank(log, cli)
     state, alarms = shown(cli, log)
     assert state == "failed" and "[repair-failed]" in alarms
     assert "MemoryError: nothing is left" in alarms and "reported by rank 1" in alarms
+
+
+@pytest.mark.parametrize("steps", [0, 3])
+@pytest.mark.parametrize("kind", [Ddp, Fsdp])
+def test_an_exception_is_logged_although_rank_0_is_killed_while_it_waits(kind, steps, log, cli):
+    def body(rank):
+        robust = byzccl.robustify((job := kind()).model, **FAULTS, log=log)
+        dist.barrier()
+        time.sleep(0.05)  # A file's time is coarse, and must show that the run began after this.
+        job.train(steps)
+        job.model(torch.ones(16))
+        dist.barrier()
+        if rank == 2:
+            with suppress(MemoryError), closing(robust.watch):
+                raise MemoryError("nothing is left")
+        with suppress(RuntimeError):
+            dist.barrier()
+        if rank == 0:
+            die()
+
+    run(3, body, lost={0})
+    state, alarms = shown(cli, log)
+    assert state == "failed" and not entries(log, "end")
+    assert "MemoryError: nothing is left" in alarms and "reported by rank 2" in alarms
 
 
 @pytest.mark.parametrize("state", ["finished", "failed"])

@@ -18,7 +18,8 @@ import byzccl
 from byzccl._health.exclude_file import ExcludeFile
 from byzccl._health.findings import Notice, Withdrawn, WrongCollective
 from byzccl._health.mailbox import Mailbox
-from byzccl._health.monitor import VERDICT_CODES, Step
+from byzccl._health.monitor import VERDICT_CODES, Monitor, Step
+from byzccl._health.record import Ranks
 from byzccl._health.verdict import Diagnosis
 from byzccl._messages import MESSAGES, Logged, relay, say
 from byzccl._watch.run_files import RunFiles
@@ -148,6 +149,54 @@ def test_many_ranks_forward_one_entry_and_healthy_ones_leave_the_store_alone(log
     sender.wait()
     writer.close()
     assert 1 <= [each["code"] for each in warnings_in(log)].count("late-backward-pass") <= 2
+
+
+@pytest.fixture
+def stopped_clock(monkeypatch):
+    """No new minute begins, and each write to a file comes after this time."""
+    now = time.time() - 1
+    monkeypatch.setattr(time, "time", lambda: now)
+
+
+def connected(log, machines=MACHINES):
+    """Returns the monitors of all ranks, none of which has begun its run."""
+    store, size = HashStore(), len(machines)
+    jobs = [Monitor(Ranks(machines, range(size), own)) for own in range(size)]
+    for job in jobs:
+        job.connect(store)
+        job.open_log(log)
+    return jobs
+
+
+@pytest.mark.usefixtures("stopped_clock")
+def test_only_the_first_of_many_failing_ranks_writes_and_its_error_counts_once(log, cli):
+    writer, *others = connected(log, MACHINES * 50)
+    writer.start_log()
+    for job in reversed(others):
+        job.close(MemoryError("nothing is left"))
+    assert [each["reported_by"] for each in warnings_in(log)] == [199]
+    writer.close()
+    (alarm,) = top(cli, log)["alarms"]
+    assert (len(warnings_in(log)), alarm["count"]) == (2, 1)
+
+
+def test_a_failing_rank_adds_nothing_to_the_previous_run(log):
+    Scripted(MACHINES, log).close()
+    before = log.read_text()
+    for job in connected(log)[1:]:
+        job.close(MemoryError("nothing is left"))
+    assert log.read_text() == before
+
+
+@pytest.mark.usefixtures("stopped_clock")
+def test_a_closed_run_takes_an_entry_after_the_error_of_another_rank(log):
+    writer, other, *_ = connected(log)
+    writer.start_log()
+    writer.close()
+    other.close(MemoryError("nothing is left"))
+    writer.tell(Notice("watch-closed", 1))
+    codes = [json.loads(line).get("code") for line in log.read_text().splitlines()]
+    assert codes[-2:] == ["step-failed", "watch-closed"]
 
 
 def test_a_new_run_drops_what_an_earlier_one_has_left_in_the_store():

@@ -49,6 +49,13 @@ def _line(entry: dict[str, Any]) -> bytes:
     return text.encode() + b"\n"
 
 
+def append(path: Path, event: str, **content: Any) -> int:
+    """Adds one entry to the newest run of a file, and returns the file's size."""
+    with path.open("ab") as file:
+        file.write(_line(_entry(event, content)))
+        return file.tell()
+
+
 def rotated_parts(path: Path) -> list[Path]:
     """Returns the older parts as logrotate names them, by number or by date, oldest first."""
     ages = {}
@@ -158,8 +165,15 @@ class LogFile:
             self._file.close()
 
     def amend(self, event: str, **content: Any) -> None:
-        """Adds an entry after close(), unless the file has changed: it may have a newer run."""
+        """Adds an entry after close(), unless the file may have a newer run."""
         with self.lock, self._tolerating():
-            if self.path.is_file() and self.path.stat().st_size == self._size:
-                with self.path.open("ab") as file:
-                    self._size += file.write(_line(_entry(event, content)))
+            if self.path.is_file() and self._has_only_gained_warnings():
+                self._size = append(self.path, event, **content)
+
+    def _has_only_gained_warnings(self) -> bool:
+        """Another rank of the run may have added its last error."""
+        if (size := self.path.stat().st_size) <= self._size:
+            return size == self._size
+        with self.path.open("rb") as file:
+            file.seek(self._size)
+            return all(line.startswith(b'{"event":"warning"') for line in file)

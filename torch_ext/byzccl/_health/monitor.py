@@ -56,7 +56,7 @@ from byzccl._health.save_warning import before_save
 from byzccl._health.saved import Saved, clean_fields
 from byzccl._health.settings import Settings
 from byzccl._health.verdict import NO_RANK, Diagnosis, Verdict
-from byzccl._health.warning_entries import SUBGROUP_EVENTS, WarningEntries
+from byzccl._health.warning_entries import SUBGROUP_EVENTS, WarningEntries, append_last_error
 from byzccl._inputs.user_input import error_line, user_path
 from byzccl._messages import (
     MESSAGES,
@@ -530,9 +530,11 @@ class Monitor:
             self._pass_on_warnings()
 
     def _keep(self, warning: Logged) -> None:
-        if warning.step is None and self._has_steps:
-            warning = warning._replace(step=self._step + 1)
-        self._warnings.add(warning, self.ranks.job_ranks[self.ranks.own])
+        self._warnings.add(self._with_step(warning), self.ranks.job_ranks[self.ranks.own])
+
+    def _with_step(self, warning: Logged) -> Logged:
+        is_missing = warning.step is None and self._has_steps
+        return warning._replace(step=self._step + 1) if is_missing else warning
 
     def _pass_on_warnings(self, is_urgent: bool = False) -> None:
         if (log := self._log) is not None:
@@ -973,11 +975,19 @@ class Monitor:
         elif event == "ended" and self.ended_log is not None:  # The job trains on without checks.
             self.ended_log.amend(event, **content)
 
+    def _shares_log(self) -> bool:
+        """Returns whether this rank sees the file in which another one has begun this run."""
+        with suppress(OSError):
+            if self.log_path is not None and self.log_path.is_file():
+                status = self.log_path.stat()
+                return status.st_size > 0 and status.st_mtime > self._opened_at
+        return False
+
     def _take_over_log(self, step: int) -> None:
         """Continues the lost rank's file, or starts one if this host does not share it."""
         assert self.log_path is not None
+        is_shared = self._shares_log()
         try:
-            status = self.log_path.stat() if self.log_path.exists() else None
             self._log = LogFile(self.log_path)
         except OSError as error:  # It must not end the training.
             if is_interrupt(error):
@@ -986,7 +996,6 @@ class Monitor:
                 say("log-not-written", path=self.log_path, error=error)
             self._has_failed_to_open = True
             return
-        is_shared = status is not None and status.st_size > 0 and status.st_mtime > self._opened_at
         self._awaits_log, self._has_started = False, is_shared and self._has_steps
         if self._has_started:
             self._repeat_verdicts()
@@ -1025,14 +1034,21 @@ class Monitor:
         if identity_of(error) == self._handled:
             error = None
         if error is not None and not (self._has_failed() or isinstance(error, FaultyDeviceError)):
-            self._keep(failure(error))
-            self._pass_on_warnings()
+            self._log_last_error(self._with_step(failure(error)))
         self.flush()
         if self._has_started and self.ranks.job_ranks[self.ranks.own] == 0:
             self._pass_on_warnings(is_urgent=True)  # For other ranks, the store may have gone.
         self._warnings.end_run()
         recorders.pop(id(self), None)
         self._close_log(has_error=error is not None)
+
+    def _log_last_error(self, error: Logged) -> None:
+        self._keep(error)
+        if self._awaits_log and self.log_path and self.store is not None and self._shares_log():
+            append_last_error(
+                self.log_path, self.store, error, self.ranks.job_ranks[self.ranks.own]
+            )
+        self._pass_on_warnings()
 
     def _has_failed(self) -> bool:
         """Returns whether one of the last steps has raised an exception."""

@@ -11,11 +11,14 @@ import zlib
 from collections import deque
 from collections.abc import Hashable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
-from byzccl._health.log_file import LogFile
+from byzccl import _C
+from byzccl._health.log_file import LogFile, append
 from byzccl._health.mailbox import Mailbox
 from byzccl._messages import MESSAGES, Logged, Repeat
+from byzccl.errors import Error
 
 SUBGROUP_EVENTS = ("suspect", "well")
 """The entries that only one subgroup knows of, and that its first rank forwards whole."""
@@ -44,6 +47,19 @@ def _fields(code: str, step: Any, said: str, seen: str, ranks: Any, by: int) -> 
 def amend(log: LogFile, warning: Logged, job_rank: int) -> None:
     """Adds this rank's warning to a run that has ended."""
     log.amend("warning", **_fields(*warning, job_rank), count=1)
+
+
+def append_last_error(path: Path, store: _C.TimedStore, error: Logged, job_rank: int) -> None:
+    """Writes to another rank's log, unless a third rank has just done so.
+
+    That writer may never read the forwarded error: it waits in a collective for this rank, and the
+    launcher kills it as soon as this rank has exited. The first rank to fail is the nearest to the
+    cause, and thousands may follow it.
+    """
+    own = str(job_rank)
+    with suppress(Error, OSError):  # The program reports the error itself.
+        if store.put_first(f"last-error/{time.time() // _REPEAT_PAUSE}", own) == own:
+            append(path, "warning", **_fields(*error, job_rank), count=1)
 
 
 class WarningEntries:

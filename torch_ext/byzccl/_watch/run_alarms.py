@@ -52,9 +52,12 @@ class Alarms(dict[tuple[str, int | None], Alarm]):
         first = Alarm(code, event, row, entry.get("step"), float(entry["time"]))
         first.reported_by = int(entry["reported_by"]) if "reported_by" in entry else None
         alarm = self.setdefault((code, row), first)
+        # A rank that writes its last error also forwards it, so that entry may come twice.
+        known = alarm.reported_by, alarm.step, alarm.said, 1
+        is_copy = (first.reported_by, first.step, entry.get("said"), entry.get("count")) == known
         if entry.get("said") and not (alarm.said and event == "warning"):
             alarm.step, alarm.time, alarm.said = first.step, first.time, str(entry["said"])
-        alarm.count = max(alarm.count + 1, int(entry.get("count", 0)))
+        alarm.count = max(alarm.count + (not is_copy), int(entry.get("count", 0)))
         named = [entry.get("job_rank"), *entry.get("job_ranks", ())]
         ranks = {int(rank) for rank in named if rank is not None and rank >= 0}
         alarm.job_ranks = sorted(ranks.union(alarm.job_ranks))
