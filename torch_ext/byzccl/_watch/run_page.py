@@ -224,7 +224,7 @@ def report(
     sentences = [f"Run {view.run}: {view.title}, {span}.", state_of(view)]
     if view.steps:
         count = len(view.suspected)
-        sentences.append(f"Ranks that became suspects: {count}. The policy was {view.policy}.")
+        sentences.append(f"The number of suspects was {count}. The policy was {view.policy}.")
     if not view.is_whole:
         sentences.append("The log lacks the beginning of this run.")
     if damage.count:
