@@ -15,6 +15,8 @@ using collective::Stage;
 
 namespace {
 
+using Kind = collective::FaultReport::Kind;
+
 /// Extends `error` to say that the device did not release the vectors in time.
 std::exception_ptr with_unreleased_vectors(const std::exception_ptr& error) {
   const std::string more =
@@ -62,6 +64,25 @@ void CommunicatorFailure::give_up(std::string_view reason) noexcept {
   collective::announce(*transport_, std::string(reason));
   in_flights_.mark_aborted();
   transport_->abort();
+}
+
+void CommunicatorFailure::poll_for_blocked_thread() noexcept {
+  std::unique_lock lock(verdict_mutex_, std::try_to_lock);
+  if (!lock || verdict_) return;
+  try {
+    transport_->poll();
+  } catch (const collective::NetworkError& error) {
+    // The connections stay open until the verdict, or the peers would report this rank as lost.
+    verdict_ = agree_on_verdict({report_of(error)}, messenger_.waits().state().call);
+    lock.unlock();
+    in_flights_.mark_aborted();
+    transport_->abort();
+  } catch (const PeerError&) {  // It follows from a timeout or an abort, which a rank has reported.
+    return;
+  } catch (const std::exception& own) {
+    lock.unlock();
+    give_up(concat("it failed: ", own.what()));
+  }
 }
 
 std::exception_ptr CommunicatorFailure::given_up() {
@@ -112,7 +133,14 @@ void CommunicatorFailure::end(std::exception_ptr error) noexcept {
 
 std::exception_ptr CommunicatorFailure::judge(const PeerError& error, const std::string& context) {
   if (const std::exception_ptr reason = given_up()) return reason;
-  collective::Witness seen = witness(error);
+  const std::lock_guard lock(verdict_mutex_);
+  if (!verdict_) verdict_ = agree_on_verdict(witness(error), context);
+  return verdict_;
+}
+
+/// Any thread that holds `verdict_mutex_` may call it.
+std::exception_ptr CommunicatorFailure::agree_on_verdict(collective::Witness seen,
+                                                         const std::string& context) {
   seen.ranks_per_voter = messenger_.path().ranks_per_voter;
   seen.f = messenger_.f();
   seen.is_checked = messenger_.path().is_checked();
@@ -129,20 +157,19 @@ std::exception_ptr CommunicatorFailure::judge(const PeerError& error, const std:
       collective::judge(*transport_, seen, messenger_.path().timeout, context));
 }
 
-/// Describes the failure as this rank observed it, and the ranks that it is missing. Until all
-/// ranks have entered the call, a rank may be late for a good reason, and one that is alive will
-/// respond. After that, every live rank is expected to be present.
-collective::Witness CommunicatorFailure::witness(const PeerError& error) {
-  using Kind = collective::FaultReport::Kind;
+/// Describes the failure as this rank observed it. Until all ranks have entered the call, a rank
+/// may be late for a good reason, and one that is alive will respond. After that, every live rank
+/// is expected to be present. Any thread may call it.
+collective::FaultReport CommunicatorFailure::report_of(const PeerError& error) {
   collective::FaultReport seen{error.timed_out() ? Kind::kTimedOut : Kind::kGone, {}};
   if (error.peer() != PeerError::kAny) seen.peers.push_back(error.peer());
   if (dynamic_cast<const ProtocolError*>(&error) != nullptr) {
     seen.kind = Kind::kLied;
     seen.detail = error.what();
-    return {seen};
+    return seen;
   }
   if (const auto* contradiction = dynamic_cast<const collective::ContradictionError*>(&error)) {
-    return {{Kind::kContradicted, contradiction->suspects(), error.what()}};
+    return {Kind::kContradicted, contradiction->suspects(), error.what()};
   }
   collective::note_cause(error, seen);
   const collective::Waits::State state = messenger_.waits().state();
@@ -151,6 +178,13 @@ collective::Witness CommunicatorFailure::witness(const PeerError& error) {
   seen.is_behind = watch_.admits_being_behind();
   seen.was_stuck = seen.has_waited && !seen.peers.empty() && is_on_host(*transport_) &&
                    state.last_wait >= collective::time_to_be_stuck(messenger_.path().timeout);
+  return seen;
+}
+
+/// Adds the ranks that this rank is missing to its report.
+collective::Witness CommunicatorFailure::witness(const PeerError& error) {
+  collective::FaultReport seen = report_of(error);
+  if (!misses_ranks(seen)) return {seen};
   const bool late = seen.kind == Kind::kTimedOut;
   for (const int peer : late ? messenger_.missing() : messenger_.lost()) {
     if (peer != error.peer()) seen.peers.push_back(peer);

@@ -26,6 +26,10 @@ class CommunicatorFailure {
 
   /// Fails all current and future calls. Any thread may call it; repeated calls do nothing.
   void give_up(std::string_view reason) noexcept;
+  /// Polls the transport in place of the thread that runs the calls, while that thread is blocked.
+  /// After an error it informs the other ranks, and releases that thread by an abort. Another
+  /// thread calls it, and may block until the ranks have agreed on a verdict.
+  void poll_for_blocked_thread() noexcept;
 
   // Only the thread that runs the calls may use the functions below.
 
@@ -46,6 +50,8 @@ class CommunicatorFailure {
   std::exception_ptr given_up();
   std::exception_ptr judge(const PeerError& error, const std::string& context);
   collective::Witness witness(const PeerError& error);
+  collective::FaultReport report_of(const PeerError& error);
+  std::exception_ptr agree_on_verdict(collective::Witness seen, const std::string& context);
   void end(std::exception_ptr error) noexcept;
 
   const std::shared_ptr<Transport> transport_;
@@ -54,6 +60,10 @@ class CommunicatorFailure {
   collective::FailureWatch& watch_;
   std::exception_ptr error_;
   bool ended_ = false;  // end() has run, including its wait for the other ranks
+
+  // A rank writes only one fault report, so only one of its threads may take part in the agreement.
+  std::mutex verdict_mutex_;
+  std::exception_ptr verdict_;
 
   std::mutex mutex_;  // guards the members below
   bool gave_up_ = false;

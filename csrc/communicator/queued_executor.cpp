@@ -74,20 +74,28 @@ class QueuedExecutor final : public Executor {
     if (watchdog_.joinable()) watchdog_.join();
   }
 
-  /// Any call of CUDA can block on a stalled device, and loop() then enforces no timeout. This
-  /// thread aborts once a task or a poll has taken three timeouts. It counts intervals instead of
-  /// reading the clock, because the whole job may have been suspended.
+  /// loop() polls nothing while it waits for a peer's header, or while a call of CUDA blocks on a
+  /// stalled device. This thread then polls the transport, and aborts once a task or a poll has
+  /// taken three timeouts. It counts intervals instead of reading the clock, because the whole job
+  /// may have been suspended.
   void release_blocked_thread() {
-    constexpr int kIntervals = 6;
-    const auto interval = std::clamp<std::chrono::milliseconds>(
-        path().timeout / 2, std::chrono::seconds(1), std::chrono::hours(24));
+    using std::chrono::milliseconds;
+    const milliseconds interval = collective::poll_interval(path().timeout);
+    const milliseconds limit =
+        3 * std::clamp<milliseconds>(path().timeout, std::chrono::seconds(2), std::chrono::days(2));
     std::unique_lock lock(mutex_);
     std::uint64_t seen = 0;
-    for (int stalled = 0; stalled < kIntervals;) {
+    for (milliseconds stalled{0}; stalled < limit;) {
       if (ended_.wait_for(lock, interval, [&] { return finished_; })) return;
       const std::uint64_t progress = begun_ + in_flights_.polls();
-      stalled =
-          std::exchange(seen, progress) == progress && (busy_ || is_polling_) ? stalled + 1 : 0;
+      if (std::exchange(seen, progress) != progress || !(busy_ || is_polling_)) {
+        stalled = {};
+        continue;
+      }
+      stalled += interval;
+      lock.unlock();
+      failure_.poll_for_blocked_thread();
+      lock.lock();
     }
     lock.unlock();
     in_flights_.mark_aborted();

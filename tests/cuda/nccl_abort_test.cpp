@@ -21,6 +21,7 @@
 
 #include "benchmarks/gpu/graph.hpp"
 #include "csrc/device/cuda/owners.hpp"
+#include "csrc/faults/peer_errors.hpp"
 #include "csrc/transport/nccl/ending.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "cuda_on_cpu/runtime.hpp"
@@ -218,6 +219,32 @@ TEST_CASE("a communicator whose device does not let go raises in time and says s
     expect(Clock::now() - start < 4 * kStopTimeout + kBusy, "too late");
   });
   CHECK(comes([] { return nccl_communicators() == 0; }));
+}
+
+TEST_CASE("an error of NCCL ends the wait for a header, and the late rank is not blamed") {
+  const bool is_remote = GENERATE(false, true);
+  const test::Script failing{.poll = [&](Transport&) {
+    if (is_remote) throw collective::NetworkError("no route");
+    throw NcclError("out of memory");
+  }};
+  const CommunicatorOptions options{.timeout = kStopPatience};
+  std::atomic<bool> done{false};
+  run_two(Way::kControl, [&](NcclRank& rank) {
+    if (rank.transport->rank() == 1) {  // It is alive, but makes no call.
+      const Communicator communicator(rank.transport, options);
+      expect(comes([&] { return done.load(); }), "rank 0 has waited for its timeout");
+      return;
+    }
+    Communicator communicator(test::scripted(rank.transport, failing), options);
+    float x = 1.0F;
+    const std::string said = test::message_of<TransportError>(
+        [&] { communicator.all_reduce(&x, 1, DType::kFloat32, Rule::parse("mean")).report(); });
+    done = true;
+    expect(said.starts_with(is_remote ? "a connection between live ranks broke: on rank 0, no route"
+                                      : "gave up: it failed: out of memory"),
+           said);
+  });
+  CHECK(test::communicators_end());
 }
 
 TEST_CASE("a rank that replays a larger call late writes neither into nor beyond a failed output") {

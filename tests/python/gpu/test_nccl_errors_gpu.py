@@ -13,7 +13,7 @@ from lost_ranks import loss_of, model
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from gpu import NEEDS_EMULATOR, on_gpus
+from gpu import NEEDS_EMULATOR, held_stream, on_gpus
 from ranks import die, listen
 
 pytestmark = NEEDS_EMULATOR
@@ -56,6 +56,28 @@ def test_all_ranks_name_both_ends_of_a_broken_connection(against: str) -> None:
         with pytest.raises(RuntimeError, match="a connection between live ranks broke") as caught:
             train(cutting(3), against=against)
         assert "peer-1" in str(caught.value) and "peer-2" in str(caught.value)
+
+    on_gpus(N, body)
+
+
+@pytest.mark.parametrize("algorithm", ["sketched", "ring"])
+def test_ranks_that_wait_for_a_header_notice_a_broken_connection(algorithm: str) -> None:
+    """Both ends have begun the next call, for which rank 0 is late because its device waits."""
+
+    def body(rank: int) -> None:
+        EMULATOR.torch_on_cpu_report_lost_peers()
+        communicator = byzccl.Communicator(None, algorithm, HOUR, device="cuda", fused="never")
+        x, y = torch.ones(2, 8).cuda()
+        communicator.all_reduce(x, "mean").report()
+        cutting(0)(0)
+        with held_stream():
+            first = communicator.all_reduce(x, "mean")
+            if rank != 0:
+                communicator.all_reduce(y, "mean")
+            first.wait()  # Its messages are enqueued.
+        with pytest.raises(byzccl.TransportError, match="live ranks broke: .*peer-[12]") as caught:
+            first.report()
+        assert not caught.value.suspects
 
     on_gpus(N, body)
 
