@@ -41,7 +41,7 @@ constexpr std::size_t kMostPeers = 512;
 
 /// The ranks that have written no report, and that others are still waiting for. If a rank has
 /// answered, the claim of f other ranks that it disconnected or was late is not enough.
-std::set<int> still_missed(const Statements& words, int n) {
+std::set<int> still_missed(const Statements& words, int n, bool counts_lateness) {
   std::vector<bool> is_listed(n);
   bool everybody = false;
   for (const auto& [rank, report] : words.fault_reports) {
@@ -52,7 +52,7 @@ std::set<int> still_missed(const Statements& words, int n) {
     if (!words.present.contains(rank)) return everybody || is_listed[rank];
     if (!is_listed[rank] || words.answered(rank, Presence::kWaits)) return false;
     return lost_by(rank, words) >= enough_of(n, words) ||
-           std::ssize(kept_waiting_by(rank, words)) >= enough_of(n, words);
+           (counts_lateness && std::ssize(kept_waiting_by(rank, words)) >= enough_of(n, words));
   };
   std::set<int> missed;
   for (int rank = 0; rank < n; ++rank) {
@@ -126,6 +126,18 @@ bool have_lost_each_other(const Statements& words) {
       return peer != entry.first && has_lost(entry.first, peer) && has_lost(peer, entry.first);
     });
   });
+}
+
+/// Whether a connection broke before any rank's timeout had passed. The ranks that report a timeout
+/// were then only interrupted, and the peers that they list need not be late.
+bool began_with_broken_connection(const Statements& words) {
+  const bool has_timeout = words.any_report([](const FaultReport& report) {
+    return report.kind == Kind::kTimedOut && !report.was_interrupted && !report.after_verdict;
+  });
+  const bool has_network_error = words.any_report([](const FaultReport& report) {
+    return report.kind == Kind::kGone && !report.detail.empty() && !report.after_verdict;
+  });
+  return !has_timeout && (has_network_error || have_lost_each_other(words));
 }
 
 }  // namespace
@@ -238,7 +250,9 @@ std::vector<int> suspects_of(const Statements& words, int n) {
     if (ranks.size() == 1) suspects.insert(ranks.front());
   }
   if (suspects.empty() && !accusations.empty()) return accusations.front().suspects();
-  if (suspects.empty()) suspects = still_missed(words, n);
+  const bool counts_lateness = !began_with_broken_connection(words);
+  if (suspects.empty()) suspects = still_missed(words, n, counts_lateness);
+  if (!counts_lateness) return {suspects.begin(), suspects.end()};
   if (suspects.empty()) suspects = woken_late(words, n);
   if (suspects.empty()) {
     for (int rank = 0; rank < n; ++rank) {

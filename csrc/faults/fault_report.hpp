@@ -41,8 +41,8 @@ struct FaultReport {
   /// peers at once.
   bool was_stuck = false;
   bool is_behind = false;  ///< as Answer::is_behind
-  /// The rank stopped waiting before its timeout, because another rank had failed. This changes the
-  /// explanation, but not who is blamed.
+  /// The rank stopped waiting before its timeout, because another rank had failed. It still calls
+  /// `peers` late, unless that failure was a broken connection.
   bool was_interrupted = false;
 };
 
@@ -127,6 +127,9 @@ struct Statements {
 /// 6. A rank that has answered and that at most f others call late, together with one accuser
 ///    (missed_ranks.hpp). In cases 3 and 4, blaming a rank that is not silent takes f + 1 accusers.
 /// 7. Ranks that wait for each other in a cycle (circles.hpp).
+///
+/// If a connection broke before any rank's timeout had passed, no rank that has answered is blamed
+/// for being late, so cases 4 to 7 do not apply.
 std::vector<int> suspects_of(const Statements& words, int n);
 
 /// "rank 3 did not answer within 300 s", for the suspects, and the reasons that NCCL has given.

@@ -11,7 +11,7 @@
 namespace byzccl::collective {
 
 /// A wait has ended before its timeout, because another rank has reported a failure or a fused
-/// kernel has given up. The awaited ranks still count as late.
+/// kernel has given up. See FaultReport::was_interrupted.
 class InterruptedError : public PeerError {
  public:
   InterruptedError() : PeerError(kAny, true, "another rank has given up") {}

@@ -103,6 +103,26 @@ TEST_CASE("an explanation keeps the network's reason, and claims no timeout that
   CHECK(many.ends_with("on rank 4, no route; in all, 8 ranks have such errors"));
 }
 
+TEST_CASE("a rank that a broken connection has interrupted calls no live rank late") {
+  const auto report = [](const char* text) { return *parse_fault_report(text, 5); };
+  const bool is_of_nccl = GENERATE(false, true);
+  Statements words{{{1, report(is_of_nccl ? "g* no route" : "g2 ")},
+                    {2, report(is_of_nccl ? "g* no route" : "g1 ")},
+                    {3, report("t2,4*? ")}},
+                   {{0, Presence::kWaits}, {4, Presence::kHere}}};
+  CHECK(suspects_of(words, 5).empty());
+  CHECK(explain_suspects({}, words, std::chrono::seconds(1)).starts_with(kBrokenConnection));
+  words.present.erase(0);
+  words.fault_reports[0] = report("t2,4*? ");
+  CHECK(suspects_of(words, 5).empty());
+
+  SECTION("a silent rank is still blamed") { words.present.erase(4); }
+  SECTION("a late rank is still blamed after a timeout") {
+    words.fault_reports[0].was_interrupted = false;
+  }
+  CHECK(suspects_of(words, 5) == Ranks{4});
+}
+
 TEST_CASE("a rank that waits for one waits for every rank that is silent") {
   FaultReports fault_reports = {{0, {Kind::kTimedOut, {}, "", true}},
                                 {2, {Kind::kTimedOut, {}, "", true}}};
