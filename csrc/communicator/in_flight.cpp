@@ -23,15 +23,14 @@ void InFlights::watch(Transport& transport) {
   if (deadline_ && Clock::now() >= *deadline_) {
     throw PeerError(PeerError::kAny, true, "the device did not finish in time");
   }
-  const bool is_stalled = deadline_ && *deadline_ - Clock::now() < timeout_ / 2;
-  if (is_stalled) waits_.note_stall();
+  if (deadline_ && *deadline_ - Clock::now() < timeout_ / 2) waits_.note_stall();
   try {
     poller_.poll(transport);
   } catch (const PeerError&) {
-    // The kernels of all ranks end on the first timeout, but their hosts see that at different
-    // times. This rank's kernel gets until the next poll to confirm which rank was missing, because
-    // a single accuser would be blamed too.
-    if (!is_stalled || std::exchange(has_seen_failure_, true)) throw;
+    // Ranks see one failure at different times, so this rank's device gets until the next poll to
+    // give its own evidence. That is NCCL's reason at this end of a broken connection, or the rank
+    // that a kernel has missed, because a single accuser would be blamed too.
+    if (std::exchange(has_seen_failure_, true)) throw;
     poller_.pause();
   }
 }
