@@ -72,12 +72,17 @@ void CommunicatorFailure::poll_for_blocked_thread() noexcept {
   try {
     transport_->poll();
   } catch (const collective::NetworkError& error) {
+    // A rank that is blamed for hanging must stay silent, or later readers would contest that.
+    const auto blame = collective::somebody_failed(*transport_)
+                           ? collective::verdict_against(*transport_)
+                           : std::nullopt;
     // The connections stay open until the verdict, or the peers would report this rank as lost.
-    verdict_ = agree_on_verdict({report_of(error)}, messenger_.waits().state().call);
+    verdict_ = blame ? std::make_exception_ptr(*blame)
+                     : agree_on_verdict({report_of(error)}, messenger_.waits().state().call);
     lock.unlock();
     in_flights_.mark_aborted();
     transport_->abort();
-  } catch (const PeerError&) {  // It follows from a timeout or an abort, which a rank has reported.
+  } catch (const PeerError&) {  // It is only the consequence of a timeout or an abort.
     return;
   } catch (const std::exception& own) {
     lock.unlock();

@@ -62,6 +62,7 @@ class CommunicatorFailure {
   bool ended_ = false;  // end() has run, including its wait for the other ranks
 
   // A rank writes only one fault report, so only one of its threads may take part in the agreement.
+  // What the other thread finds later, even a protocol violation, only fails its call.
   std::mutex verdict_mutex_;
   std::exception_ptr verdict_;
 

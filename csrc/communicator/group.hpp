@@ -42,7 +42,8 @@ struct Group {
   const Path path;
   collective::Traffic traffic;
 
-  // Only the thread that runs the calls uses the members below, except for Messenger::waits().
+  // Only the thread that runs the calls uses the members below, except for Messenger::waits(), f()
+  // and path().
   collective::Messenger messenger;
   collective::Subgroup vectors;  ///< the ranks that hold the same part of each vector
   collective::Subgroup parts;    ///< the ranks that share this rank's vector or voter

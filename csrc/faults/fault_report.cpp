@@ -128,8 +128,8 @@ bool have_lost_each_other(const Statements& words) {
   });
 }
 
-/// Whether a connection broke before any rank's timeout had passed. The ranks that report a timeout
-/// were then only interrupted, and the peers that they list need not be late.
+/// Whether a connection broke, and no rank's timeout passed before the verdict. The ranks that
+/// report a timeout were then only interrupted, and the peers that they list need not be late.
 bool began_with_broken_connection(const Statements& words) {
   const bool has_timeout = words.any_report([](const FaultReport& report) {
     return report.kind == Kind::kTimedOut && !report.was_interrupted && !report.after_verdict;

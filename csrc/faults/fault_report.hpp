@@ -128,7 +128,7 @@ struct Statements {
 ///    (missed_ranks.hpp). In cases 3 and 4, blaming a rank that is not silent takes f + 1 accusers.
 /// 7. Ranks that wait for each other in a cycle (circles.hpp).
 ///
-/// If a connection broke before any rank's timeout had passed, no rank that has answered is blamed
+/// If a connection has broken and no rank's timeout has passed, no rank that has answered is blamed
 /// for being late, so cases 4 to 7 do not apply.
 std::vector<int> suspects_of(const Statements& words, int n);
 

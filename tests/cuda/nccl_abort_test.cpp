@@ -247,6 +247,30 @@ TEST_CASE("an error of NCCL ends the wait for a header, and the late rank is not
   CHECK(test::communicators_end());
 }
 
+TEST_CASE("a rank that hangs accepts the blame when NCCL reports the abort of its peer") {
+  std::atomic<bool> has_verdict{false};
+  test::Stop hang;
+  test::Script hanging = hang.before_batch(0);
+  hanging.poll = [&](Transport&) {
+    if (has_verdict) throw collective::NetworkError("closed by the peer");
+  };
+  hanging.after_abort = [&] { hang.released = true; };
+  run_two(Way::kControl, [&](NcclRank& rank) {
+    const bool hangs = rank.transport->rank() == 1;
+    Communicator communicator(hangs ? test::scripted(rank.transport, hanging) : rank.transport,
+                              {.timeout = kStopTimeout});
+    std::vector<float> x(300, 1.0F);
+    const auto error = test::thrown_by<TransportError>([&] {
+      communicator.all_reduce(x.data(), std::ssize(x), DType::kFloat32, Rule::parse(kStopRule))
+          .report();
+    });
+    has_verdict = true;
+    expect(error && error->suspects() == std::vector{1} && !error->contested(),
+           error ? error->what() : "no error");
+  });
+  CHECK(test::communicators_end());
+}
+
 TEST_CASE("a rank that replays a larger call late writes neither into nor beyond a failed output") {
   // The result arrives by ncclAllGather, ncclAllReduce and ncclRecv, respectively.
   const std::string path = test::kTsan ? "reduce" : GENERATE("sharded", "sketched", "reduce");
