@@ -55,7 +55,7 @@ class UnreachedEvent final : public DeviceEvent {
   void wait() const override {}
 };
 
-TEST_CASE("after another rank's failure, only a stalled device gets time to name a rank") {
+TEST_CASE("after another rank's failure, a device gets one more poll to give its evidence") {
   constexpr std::chrono::milliseconds kTimeout{2000};
   const bool is_stalled = GENERATE(false, true);
   const test::Simulation simulation(1);
@@ -66,7 +66,7 @@ TEST_CASE("after another rank's failure, only a stalled device gets time to name
   in_flights.watch(*ends[0]);
   pause_for(kTimeout * (is_stalled ? 6 : 4) / 10);
   collective::announce(*ends[1], "out of memory");
-  for (int half = 0; is_stalled && half < 2; ++half) {
+  for (int half = 0; half < 2; ++half) {
     CHECK_NOTHROW(in_flights.watch(*ends[0]));
     pause_for(collective::poll_interval(kTimeout) / 2);
   }
