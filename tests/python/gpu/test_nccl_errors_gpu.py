@@ -75,7 +75,7 @@ def test_ranks_that_wait_for_a_header_notice_a_broken_connection(algorithm: str)
             if rank != 0:
                 communicator.all_reduce(y, "mean")
             first.wait()  # Its messages are enqueued.
-        with pytest.raises(byzccl.TransportError, match="live ranks broke: .*peer-[12]") as caught:
+        with pytest.raises(byzccl.TransportError, match=r"live ranks broke: .*peer-[12]") as caught:
             first.report()
         assert not caught.value.suspects
 
