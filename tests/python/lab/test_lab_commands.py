@@ -26,7 +26,8 @@ Call = Callable[..., tuple[int, str, str]]
 
 
 def rows(out: Path, columns: str = "key, state, attempts") -> list[tuple]:
-    with sqlite3.connect(out / "results.sqlite") as base:
+    # Sweeps fork this process, and a child that inherits a connection can lose what it commits.
+    with contextlib.closing(sqlite3.connect(out / "results.sqlite")) as base:
         return base.execute(f"SELECT {columns} FROM runs").fetchall()
 
 
