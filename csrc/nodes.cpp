@@ -7,18 +7,18 @@
 #include <array>
 #include <byzccl/error.hpp>
 #include <charconv>
-#include <cstdlib>
 #include <optional>
 #include <set>
 #include <string_view>
+
+#include "csrc/environment.hpp"
 
 namespace byzccl {
 namespace {
 
 std::optional<int> number_in(const char* variable, int least) {
-  const char* const set = std::getenv(variable);
-  if (set == nullptr || *set == '\0') return std::nullopt;
-  const std::string_view text = set;
+  const std::string text = environment_variable(variable);
+  if (text.empty()) return std::nullopt;
   int number = 0;
   const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), number);
   BYZCCL_CHECK(error == std::errc() && end == text.data() + text.size() && number >= least,

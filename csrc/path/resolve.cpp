@@ -16,6 +16,7 @@
 #include <cstdlib>
 #include <fstream>
 #include <string_view>
+#include "csrc/environment.hpp"
 #include "csrc/path/fused_table.hpp"
 #include "csrc/rank_lists.hpp"
 
@@ -56,10 +57,7 @@ std::function<void(const std::string&)> guarded_warn(std::function<void(const st
 }
 
 /// It is 0, 1, or the path of a FusedTable file.
-std::string fused_variable() {
-  const char* const text = std::getenv("BYZCCL_FUSED");
-  return text == nullptr ? "" : text;
-}
+std::string fused_variable() { return environment_variable("BYZCCL_FUSED"); }
 
 /// The file's text without a byte order mark, and with "\n" for every line end.
 std::string table_in(const std::string& path) {

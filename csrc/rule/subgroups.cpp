@@ -4,18 +4,19 @@
 #include <byzccl/rule.hpp>
 #include <byzccl/subgroups.hpp>
 #include <charconv>
-#include <cstdlib>
-#include <cstring>
+#include <string>
+
+#include "csrc/environment.hpp"
 
 namespace byzccl {
 
 int count_subgroups(int voters) {
   constexpr int kLeast = 3;  // Fewer cannot outvote a bad one.
   int most = voters <= kMaxVectors ? kMaxVectors : 64;
-  if (const char* const text = std::getenv("BYZCCL_SUBGROUP_VOTERS"); text && *text != '\0') {
-    const char* const end = text + std::strlen(text);
+  if (const std::string text = environment_variable("BYZCCL_SUBGROUP_VOTERS"); !text.empty()) {
+    const char* const end = text.data() + text.size();
     most = 0;
-    const bool is_number = std::from_chars(text, end, most).ptr == end;
+    const bool is_number = std::from_chars(text.data(), end, most).ptr == end;
     BYZCCL_CHECK(is_number && most >= kLeast && most <= kMaxVectors,
                  "the environment variable BYZCCL_SUBGROUP_VOTERS must be from ", kLeast, " to ",
                  kMaxVectors, ", got \"", text, "\"");

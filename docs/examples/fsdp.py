@@ -20,9 +20,10 @@ def main() -> None:
     model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 1))
     answer = torch.randn(8, 1)
 
+    mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),))  # The default would be a GPU.
     for layer in model:
-        fully_shard(layer)
-    fully_shard(model)
+        fully_shard(layer, mesh=mesh)
+    fully_shard(model, mesh=mesh)
     robust = byzccl.robustify(model, against="faults", verify_every=100)  # once, on every rank
 
     torch.manual_seed(rank + 1)  # each rank has data of its own

@@ -5,8 +5,8 @@
     torchrun --nproc-per-node 8 docs/examples/train_gpu.py --out run --steps 2000
 
 The second command resumes from the checkpoint of the first, and enforces the rule. On several
-hosts, add torchrun's --nnodes and --rdzv-endpoint, and put --out on shared storage. With --cpu the
-same code runs without GPUs.
+hosts, add torchrun's --nnodes and --rdzv-endpoint, and put --out on shared storage. With --cpu, or
+without a GPU for each rank or a CUDA build of byzccl, the same code runs on the CPU.
 
 The enforcing job trains on while its model is intact or can be repaired. Otherwise it exits with
 the code 86, and its next run resumes from a clean checkpoint. torchrun can start that run itself:
@@ -102,13 +102,29 @@ def load(
     return state
 
 
+def choose_device(wants_cpu: bool) -> torch.device:
+    """Returns this rank's GPU if byzccl can use it, and otherwise the CPU. Rank 0 says which."""
+    device = torch.device("cpu")
+    if wants_cpu:
+        choice = "the CPU"
+    elif torch.cuda.device_count() < int(os.environ.get("LOCAL_WORLD_SIZE", "1")):
+        choice = "the CPU, because this host does not have a GPU for each rank"
+    elif not byzccl.supports_cuda():
+        choice = "the CPU, because this byzccl has no CUDA support (see `byzccl doctor`)"
+    else:
+        choice = "GPUs"
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
+        torch.cuda.set_device(device)
+    if os.environ.get("RANK", "0") == "0":
+        print(f"The job trains on {choice}.", file=sys.stderr)
+    return device
+
+
 def main() -> int:
     """Returns the exit code."""
     args = parse()
-    device = torch.device("cpu" if args.cpu else f"cuda:{os.environ['LOCAL_RANK']}")
-    if not args.cpu:
-        torch.cuda.set_device(device)
-    dist.init_process_group("gloo" if args.cpu else "nccl")
+    device = choose_device(args.cpu)
+    dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
     args.out.mkdir(parents=True, exist_ok=True)
 
     torch.manual_seed(0)

@@ -32,7 +32,7 @@ SECTIONS = {
     "Vectors in one process": "aggregate explain pre_aggregate Report report.CheckedResult",
     "Collectives": """
         all_reduce functional.all_reduce forget Communicator HistoryFilter Exchange Pending Node
-        Collected""",
+        Collected supports_cuda""",
     "Errors": " ".join(name for name in PACKAGE.members if re.search("Error$|^InvalidArg", name)),
     "Attacks": """
         attack.attacks attack.craft attack.inject attack.Adversary attack.canonical

@@ -22,8 +22,8 @@ try:
 except ImportError as error:
     raise ImportError(
         f"byzccl's extension does not load beside torch {torch.__version__}; it does beside the "
-        "minor version that it was built with. Rebuild it: pip install --no-build-isolation "
-        f"--force-reinstall --no-deps . ({error})"
+        "minor version that it was built with. Rebuild it: pip install --force-reinstall "
+        f"--no-deps --no-cache-dir . ({error})"
     ) from error
 
 from byzccl import (
@@ -73,6 +73,7 @@ from byzccl.errors import (
 )
 from byzccl.history import HistoryFilter
 from byzccl.local import aggregate, explain, pre_aggregate
+from byzccl.machine import supports_cuda
 from byzccl.models import robustify
 from byzccl.node import Collected, Node
 from byzccl.pending import Exchange, Pending
@@ -139,6 +140,7 @@ __all__ = [
     "robustify",
     "rules",
     "steps",
+    "supports_cuda",
     "verify",
     "watch",
 ]

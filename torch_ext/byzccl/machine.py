@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Identifies the host and the GPU on which a rank runs."""
+"""Identifies the host and the GPU on which a rank runs, and whether byzccl can use a GPU."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import socket
 from typing import NamedTuple
 
 import torch
+
+from byzccl import _C
 
 _SHORT = len("GPU-") + 8
 
@@ -51,6 +53,15 @@ def node_name() -> str:
 def is_unknown_node() -> bool:
     """Returns whether this is a pod of Kubernetes that was not told the name of its node."""
     return "KUBERNETES_SERVICE_HOST" in os.environ and not _given_name()
+
+
+def supports_cuda() -> bool:
+    """Returns whether this byzccl can reduce CUDA tensors among ranks.
+
+    It can if it was built with CUDA and NCCL, and their libraries load. The answer does not depend
+    on whether the machine has a GPU, and the call creates no CUDA context.
+    """
+    return bool(_C.build_info()["nccl"])
 
 
 def this_machine(device: torch.device) -> Machine:

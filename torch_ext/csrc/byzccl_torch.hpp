@@ -46,6 +46,10 @@ std::shared_ptr<Transport> c10d_transport(c10::intrusive_ptr<c10d::Backend> back
                                           const c10::intrusive_ptr<c10d::Store>& store,
                                           int store_host = -1);
 
+/// Whether this byzccl can reduce CUDA tensors among ranks: it was built with CUDA and NCCL, and
+/// their libraries load. The answer does not depend on whether the machine has a GPU.
+bool supports_cuda();
+
 /// Creates a transport for tensors on the CUDA device `device`, with its own NCCL communicator.
 /// `control` connects the same ranks and carries all messages in host memory. All ranks must call
 /// this together. A rank that keeps the others waiting for longer than `timeout` is blamed.

@@ -6,14 +6,14 @@
 #include <byzccl/cpu.hpp>
 #include <byzccl/error.hpp>
 #include <charconv>
-#include <cstdlib>
 #include <exception>
 #include <mutex>
-#include <string_view>
+#include <string>
 #include <thread>
 #include <vector>
 
 #include "csrc/device/cpu/float_mode.hpp"
+#include "csrc/environment.hpp"
 
 namespace byzccl {
 namespace {
@@ -22,13 +22,12 @@ namespace {
 constexpr std::int64_t kElementsPerThread = std::int64_t{1} << 18;
 
 int initial_threads() {
-  const char* text = std::getenv("BYZCCL_NUM_THREADS");
-  if (text == nullptr) return std::max(1, static_cast<int>(std::thread::hardware_concurrency()));
-  const std::string_view view(text);
+  const std::string text = environment_variable("BYZCCL_NUM_THREADS");
+  if (text.empty()) return std::max(1, static_cast<int>(std::thread::hardware_concurrency()));
   int count = 0;
-  const auto [end, error] = std::from_chars(view.data(), view.data() + view.size(), count);
-  BYZCCL_CHECK(error == std::errc{} && end == view.data() + view.size() && count >= 1,
-               "BYZCCL_NUM_THREADS must be an integer of at least 1, got \"", view, "\"");
+  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), count);
+  BYZCCL_CHECK(error == std::errc{} && end == text.data() + text.size() && count >= 1,
+               "BYZCCL_NUM_THREADS must be an integer of at least 1, got \"", text, "\"");
   return count;
 }
 

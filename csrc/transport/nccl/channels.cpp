@@ -13,6 +13,8 @@
 #include <string>
 #include <vector>
 
+#include "csrc/environment.hpp"
+
 namespace byzccl::nccl {
 namespace {
 
@@ -60,7 +62,7 @@ std::string nccl_setting(const std::string& name) {
 std::uint8_t given_limit(int max_channels) {
   BYZCCL_CHECK(max_channels >= 0 && max_channels <= kAllChannels,
                "max_channels must be from 1 to 64, got ", max_channels);
-  const std::string text = variable("BYZCCL_MAX_CHANNELS");
+  const std::string text = environment_variable("BYZCCL_MAX_CHANNELS");
   if (max_channels == 0 && !text.empty()) {
     const char* const end = text.data() + text.size();
     const bool is_number = std::from_chars(text.data(), end, max_channels).ptr == end;

@@ -29,6 +29,21 @@ std::string env(const std::string& name) {
   return value;
 }
 
+/// Returns "cuda" if each rank of this host has a GPU that byzccl can use, and otherwise "cpu".
+std::string default_device() {
+  std::string obstacle;
+  if (static_cast<int>(torch::cuda::device_count()) < std::stoi(env("LOCAL_WORLD_SIZE"))) {
+    obstacle = "this host does not have a GPU for each rank";
+  } else if (!byzccl::torch::supports_cuda()) {
+    obstacle = "this byzccl has no CUDA support";
+  }
+  if (env("RANK") == "0") {
+    const std::string choice = obstacle.empty() ? "GPUs" : "the CPU, because " + obstacle;
+    std::cerr << "The job trains on " << choice << ".\n";
+  }
+  return obstacle.empty() ? "cuda" : "cpu";
+}
+
 c10::intrusive_ptr<c10d::ProcessGroup> join_group() {
   const int rank = std::stoi(env("RANK"));
   c10d::TCPStoreOptions options;
@@ -110,10 +125,7 @@ void train(byzccl::Threat threat, torch::Device device, const std::string& check
 }  // namespace
 
 int main(int argc, char** argv) try {
-  const bool has_gpus =
-      static_cast<int>(torch::cuda::device_count()) >= std::stoi(env("LOCAL_WORLD_SIZE"));
-  std::string device = has_gpus ? "cuda" : "cpu";
-  if (argc > 2) device = argv[2];
+  std::string device = argc > 2 ? argv[2] : default_device();
   if (device == "cuda") device += ":" + env("LOCAL_RANK");
   train(byzccl::parse_threat(argc > 1 ? argv[1] : "faults"), device, argc > 3 ? argv[3] : "");
 } catch (const std::exception& error) {

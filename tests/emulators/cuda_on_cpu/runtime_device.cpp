@@ -45,7 +45,8 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
   return cudaSuccess;
 }
 
-cudaError_t cudaGetDeviceCount(int* count) {
+// The runtime under torch replaces it with one that obeys CUDA_VISIBLE_DEVICES.
+[[gnu::weak]] cudaError_t cudaGetDeviceCount(int* count) {
   *count = machine().devices;
   return cudaSuccess;
 }

@@ -6,6 +6,7 @@
 #include <dlfcn.h>
 
 #include <cstdio>
+#include <cstdlib>
 #include <mutex>
 #include <string>
 #include <utility>
@@ -53,6 +54,14 @@ const char* torch_on_cpu_end_trace() {
   cuda_on_cpu::set_observer(nullptr);
   const std::lock_guard lock(trace_mutex);
   return (ended = trace).c_str();
+}
+
+/// An empty CUDA_VISIBLE_DEVICES hides all devices, as it does from the driver.
+cudaError_t cudaGetDeviceCount(int* count) {
+  const char* const visible = std::getenv("CUDA_VISIBLE_DEVICES");
+  const bool are_hidden = visible != nullptr && *visible == '\0';
+  *count = are_hidden ? 0 : cuda_on_cpu::machine().devices;
+  return are_hidden ? cuda_on_cpu::answer(cudaErrorNoDevice) : cudaSuccess;
 }
 
 cudaError_t cudaPeekAtLastError() { return cuda_on_cpu::answer(cudaGetLastError()); }

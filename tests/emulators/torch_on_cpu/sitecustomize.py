@@ -17,9 +17,14 @@ def sleep(cycles: int) -> None:
     torch.cuda.check_error(process.cudaLaunchHostFunc(stream, process.usleep, microseconds))
 
 
+def count_devices() -> int:
+    are_hidden = os.environ.get("CUDA_VISIBLE_DEVICES") == ""
+    return 0 if are_hidden else int(os.environ["CUDA_ON_CPU_DEVICES"])
+
+
 torch.cuda._sleep = sleep
 # As with NVML, a process that has only counted its devices may still fork.
-torch.cuda._raw_device_count_nvml = lambda: int(os.environ["CUDA_ON_CPU_DEVICES"])
+torch.cuda._raw_device_count_nvml = count_devices
 # These libraries have no CPU kernels.
 torch.backends.cudnn.enabled = False
 torch.backends.cuda.enable_cudnn_sdp(False)

@@ -18,7 +18,10 @@ from byzccl._doctor.finding import Finding, tried
 from byzccl._doctor.paths import Ranks, time_mean
 from byzccl.local import aggregate
 
-BUILD_AGAIN = "build byzccl with nvcc (docs/guide/install.md): BYZCCL_CUDA=ON pip install ."
+BUILD_AGAIN = (
+    "get nvcc with `pip install torch numpy 'cuda-toolkit[nvcc,cccl,crt,nvvm]'`, and then run "
+    "`BYZCCL_CUDA=ON pip install .` in byzccl's clone (docs/guide/install.md)"
+)
 OLDEST = 75
 """The lowest compute capability that the kernels support."""
 

@@ -7,7 +7,6 @@
 #include <byzccl/error.hpp>
 #include <chrono>
 #include <cmath>
-#include <cstdlib>
 #include <limits>
 #include <list>
 #include <memory>
@@ -18,6 +17,7 @@
 #include <torch/csrc/distributed/c10d/GroupRegistry.hpp>
 #include <tuple>
 
+#include "csrc/environment.hpp"
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 
@@ -120,8 +120,8 @@ at::Tensor all_reduce_kernel(
   const GroupPointer group = group_named(group_name);
   CommunicatorOptions options{.timeout = operator_timeout(timeout, *group),
                               .planned = planned.value_or(false)};
-  const char* const preset = std::getenv("BYZCCL_ALGORITHM");
-  if (!algorithm && preset != nullptr) algorithm = preset;
+  const std::string preset = environment_variable("BYZCCL_ALGORITHM");
+  if (!algorithm && !preset.empty()) algorithm = preset;
   if (algorithm) options.algorithm = parse_algorithm(*algorithm);
   if (integrity) options.integrity = parse_integrity(*integrity);
   BYZCCL_CHECK(!audit_rate || options.integrity == Integrity::kAudited,

@@ -6,12 +6,11 @@
 #include <byzccl/error.hpp>
 #include <charconv>
 #include <cstddef>
-#include <cstdlib>
-#include <cstring>
 #include <optional>
 #include <string>
 #include <utility>
 
+#include "csrc/environment.hpp"
 #include "torch_ext/csrc/byzccl_data_parallel.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/ddp/backward_passes.hpp"
@@ -105,9 +104,8 @@ Cluster cluster_of(const NamedTensors& parameters,
                    const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
   Cluster cluster{.ranks = group->getSize(),
                   .has_gpus = trained(parameters).front().second.is_cuda()};
-  if (const char* const size = std::getenv("LOCAL_WORLD_SIZE")) {
-    std::from_chars(size, size + std::strlen(size), cluster.ranks_per_node);
-  }
+  const std::string size = environment_variable("LOCAL_WORLD_SIZE");
+  std::from_chars(size.data(), size.data() + size.size(), cluster.ranks_per_node);
   return cluster;
 }
 

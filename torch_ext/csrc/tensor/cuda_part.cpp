@@ -28,9 +28,9 @@ Found load() {
   if (void* const make = dlsym(RTLD_DEFAULT, kSymbol)) return {reinterpret_cast<Make>(make)(), ""};
   if (!has_cuda_part()) {
     return {nullptr,
-            "this byzccl was built without CUDA. With nvcc and a torch that has CUDA: pip install "
-            "--no-build-isolation --config-settings=cmake.define.BYZCCL_CUDA=ON . "
-            "(docs/guide/install.md)",
+            "this byzccl was built without CUDA. In its clone, run `pip install torch numpy "
+            "'cuda-toolkit[nvcc,cccl,crt,nvvm]'` to get nvcc, and then `BYZCCL_CUDA=ON pip "
+            "install .` or `make build` (docs/guide/install.md)",
             false};
   }
   Dl_info self{};
@@ -70,6 +70,8 @@ std::shared_ptr<Transport> cuda_transport(std::shared_ptr<Transport> control, at
     throw;
   }
 }
+
+bool supports_cuda() { return cuda_build().compiled_nccl != 0; }
 
 CudaBuild cuda_build() {
   const auto& [part, reason, was_built] = found();

@@ -10,14 +10,14 @@
 #include <array>
 #include <atomic>
 #include <byzccl/error.hpp>
-#include <cstdlib>
 #include <cstring>
 #include <filesystem>
 #include <random>
 #include <string>
-#include <string_view>
 #include <system_error>
 #include <utility>
+
+#include "csrc/environment.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -32,8 +32,7 @@ constexpr int kSealFutureWrite = 0x0010;
 constexpr int kSeals = F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL | kSealFutureWrite;
 
 bool is_shared_memory_enabled() {
-  const char* const set = std::getenv("BYZCCL_SHM");
-  const std::string_view text = set == nullptr ? "" : set;
+  const std::string text = environment_variable("BYZCCL_SHM");
   BYZCCL_CHECK(text.empty() || text == "0" || text == "1",
                "the environment variable BYZCCL_SHM must be 0 or 1, got \"", text.substr(0, 40),
                "\"");
