@@ -14,6 +14,7 @@ set(BYZCCL_TORCH AUTO CACHE STRING "Build the LibTorch extension: AUTO, ON or OF
 set(BYZCCL_TESTS AUTO CACHE STRING "Build the tests: AUTO (at the top level, where Catch2 is), ON or OFF")
 set(BYZCCL_BENCHMARKS AUTO CACHE STRING "Build the benchmarks: AUTO (with the tests), ON or OFF")
 set(BYZCCL_SANITIZE "" CACHE STRING "Sanitizers, such as address,undefined or thread")
+option(BYZCCL_PYTHON "Build the Python module, and put the libraries into torch_ext/byzccl/" OFF)
 option(BYZCCL_EXTRA_TESTS "With the tests, build the examples and the test that includes torch" ON)
 option(BYZCCL_ONLY_AVX2 "Build the CPU kernels only for AVX2, if this machine has it" OFF)
 option(BYZCCL_UNITY "Compile several source files as one, which is much faster" ON)
@@ -53,10 +54,23 @@ if(BYZCCL_SANITIZE)
   target_link_options(byzccl_flags INTERFACE -fsanitize=${BYZCCL_SANITIZE})
 endif()
 
-# A wheel is built against the torch that its metadata names, which pip may have hidden from Python.
-if(DEFINED SKBUILD AND NOT BYZCCL_TORCH_ROOT)
-  execute_process(COMMAND ${Python_EXECUTABLE} ${PROJECT_SOURCE_DIR}/cmake/wheel_metadata.py
-    OUTPUT_VARIABLE BYZCCL_TORCH_ROOT OUTPUT_STRIP_TRAILING_WHITESPACE)
+# The search for nvcc depends on torch's CUDA version, so torch is found first.
+if(NOT BYZCCL_TORCH STREQUAL "OFF")
+  include(cmake/TorchWheel.cmake)
+  if(NOT Python_EXECUTABLE AND EXISTS ${PROJECT_SOURCE_DIR}/.venv/bin/python3)
+    set(Python_EXECUTABLE ${PROJECT_SOURCE_DIR}/.venv/bin/python3 CACHE FILEPATH "Python with torch")
+  endif()
+  # A wheel is built against the torch that its metadata names, which pip may have hidden from Python.
+  if(DEFINED SKBUILD AND NOT BYZCCL_TORCH_ROOT)
+    execute_process(COMMAND ${Python_EXECUTABLE} ${PROJECT_SOURCE_DIR}/cmake/wheel_metadata.py
+      OUTPUT_VARIABLE BYZCCL_TORCH_ROOT OUTPUT_STRIP_TRAILING_WHITESPACE)
+  endif()
+  if(BYZCCL_PYTHON)
+    find_package(Python 3.10 COMPONENTS Interpreter Development.Module)
+    byzccl_find_torch_wheel(FOR_PYTHON)
+  else()
+    byzccl_find_torch_wheel()
+  endif()
 endif()
 
 include(cmake/Highway.cmake)
@@ -80,7 +94,7 @@ if(DEFINED SKBUILD AND BYZCCL_CUDA STREQUAL "ON" AND BYZCCL_NCCL STREQUAL "AUTO"
   set(BYZCCL_NCCL ON)
 endif()
 if(BYZCCL_NCCL STREQUAL "ON" AND NOT TARGET NCCL::NCCL)
-  message(FATAL_ERROR "NCCL 2.18 or later, with its header, was not found beside a CUDA compiler. "
+  message(FATAL_ERROR "NCCL 2.18 or later, with its header, was not found for the CUDA version of nvcc. "
     "Set NCCL_ROOT, or build without it by BYZCCL_NCCL=OFF")
 endif()
 if(NOT BYZCCL_TORCH STREQUAL "OFF")

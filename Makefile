@@ -30,6 +30,7 @@ GPU := $(wildcard /dev/nvidia[0-9]* /dev/dxg)
 CONFIGURE_DEFAULT = $(CONFIGURE) --preset default -DBYZCCL_CUDA=$(or $(BYZCCL_CUDA),AUTO)
 CONFIGURE_TEST = $(CONFIGURE) --preset test -DBYZCCL_CUDA=$(or $(BYZCCL_CUDA),$(if $(GPU),AUTO,OFF))
 BUILD := $(BIN)/cmake --build build --target
+EMULATE_GPUS := build/tests/emulators/torch_on_cpu/run
 TORCH_CUDA_TARGET := $(if $(GPU),byzccl_python cpp_loop,torch_on_cpu)
 # $(call while_building,BUILD,COMMAND) gives BUILD the time in which COMMAND leaves a core idle. The
 # build has a process group of its own, so that a failure of COMMAND ends all of it.
@@ -40,14 +41,17 @@ while_building = set -m; nice $(1) </dev/null >build/background-$@.log 2>&1 & bu
 # Tests wait a lot, for timeouts and for each other's ranks, so there is one more job than cores.
 JOBS := $(shell expr $(CORES) + 1)
 CTEST := $(BIN)/ctest --output-on-failure --no-tests=error -j $(JOBS) --test-dir
-PYTEST := $(BIN)/python -m pytest -q --durations=5
+# Tests for the CPU fork their ranks, which torch does not allow in a process that has used a GPU.
+HIDE_GPUS := env CUDA_VISIBLE_DEVICES=
+PYTEST_ON_GPUS := $(BIN)/python -m pytest -q --durations=5
+PYTEST := $(HIDE_GPUS) $(PYTEST_ON_GPUS)
 PYTHON_TESTS := $(PYTEST) -n $(JOBS) --maxprocesses 8 --dist loadfile tests/python
 # A check that the machine cannot run is left out with a message, but CI must not pass without it.
 left_out = { echo 'left out: that takes $(1)'; exit $(if $(filter true,$(CI)),1,0); }
 NEED_PTX := ls build/tests/emulators/ptx_on_cpu/libcudart.so* >/dev/null 2>&1 || \
 	$(call left_out,CUDA 13 and libzstd-dev)
 SUBMAKE = $(MAKE) --no-print-directory -o setup
-RELEASED = PATH="$(BIN):$$PATH" $(BIN)/python tests/released/check.py
+RELEASED = $(HIDE_GPUS) PATH="$(BIN):$$PATH" $(BIN)/python tests/released/check.py
 CXX_FILES = git ls-files --cached --others --exclude-standard '*.h' '*.c' '*.hpp' '*.cpp' '*.cu' '*.cuh'
 TIDY = $(BIN)/clang-tidy --quiet --extra-arg=-fbracket-depth=1024 \
        --extra-arg=-fconstexpr-steps=100000000 --extra-arg=-Wno-deprecated-declarations \
@@ -181,11 +185,11 @@ ci: test tidy-setup
 
 test-torch:
 	$(call stage,Python tests beside torch $(VERSION))
-	@.ci/test-torch $(VERSION) $(TESTS)
+	@$(HIDE_GPUS) .ci/test-torch $(VERSION) $(TESTS)
 
 test-torch-quick:
 	$(call stage,Some Python tests beside torch $(VERSION))
-	@.ci/test-torch $(VERSION) $(QUICK_TESTS)
+	@$(HIDE_GPUS) .ci/test-torch $(VERSION) $(QUICK_TESTS)
 	$(call stage,make test-torch-quick passed)
 	@$(STAGE_TABLE)
 
@@ -195,17 +199,17 @@ test-torch-cuda: setup
 	@$(CONFIGURE_TEST)
 	@$(BUILD) $(TORCH_CUDA_TARGET)
 	$(call stage,Python tests with CUDA tensors)
-	@BYZCCL_REQUIRE_GPU=1 $(if $(GPU),$(PYTEST),build/tests/emulators/torch_on_cpu/run $(PYTEST) -n $(CORES) --maxprocesses 8) \
-	  tests/python/gpu $(ARGS)
+	@BYZCCL_REQUIRE_GPU=1 $(if $(GPU),,$(EMULATE_GPUS)) $(PYTEST_ON_GPUS) \
+	  $(if $(GPU),,-n $(CORES) --maxprocesses 8) tests/python/gpu $(ARGS)
 
 # PyTorch's own tests of torch.distributed, on the backend "byzccl".
 torch-suite: test-package
 	$(call stage,PyTorch's tests of torch.distributed)
-	@cd tests/python/support && $(BIN)/python torch_backend.py >/dev/null
+	@cd tests/python/support && $(HIDE_GPUS) $(BIN)/python torch_backend.py >/dev/null
 
 test-integrations: test-package
 	$(call stage,Frameworks)
-	@.ci/test-integrations $(TESTS)
+	@$(HIDE_GPUS) .ci/test-integrations $(TESTS)
 
 # Other seeds every night. Each part has a make of its own, because parts need different presets.
 nightly: SEEDS = $(shell day=$$(($$(date +%s) / 86400)); echo $${day}000000:$${day}200000)
@@ -383,7 +387,7 @@ schedules: build
 	$(call stage,2048 ranks as 256 voters)
 	@build/tests/cpp_tests '[2048]'
 	$(call stage,Message rounds of each system)
-	@$(BIN)/python -m benchmarks systems
+	@$(HIDE_GPUS) $(BIN)/python -m benchmarks systems
 	$(call stage,20 schedules of the fused kernels)
 	@$(NEED_PTX); \
 	BYZCCL_ALL_CASES=1 LD_LIBRARY_PATH=build/tests/emulators/ptx_on_cpu \
@@ -408,13 +412,13 @@ battery: test-package models
 	@$(BUILD) simulator_tests
 	@BYZCCL_ALL_CASES=1 BYZCCL_STRIKES=1000000 build/tests/simulator_tests -# '[#fault_matrix_test]'
 	$(call stage,Processes that crash)
-	@$(BIN)/python tests/python/support/crashes.py
+	@$(HIDE_GPUS) $(BIN)/python tests/python/support/crashes.py
 
 soak: test-package
 	$(call stage,Small steps with faults)
-	@$(BIN)/python tests/python/support/soak.py $(ARGS)
+	@$(HIDE_GPUS) $(BIN)/python tests/python/support/soak.py $(ARGS)
 	$(call stage,Random kills of the recovery example)
-	@$(BIN)/python tests/python/support/soak.py --kills 200
+	@$(HIDE_GPUS) $(BIN)/python tests/python/support/soak.py --kills 200
 
 stalls: test-build
 	$(call stage,Tests with stalled threads)
@@ -438,7 +442,7 @@ bench: package
 	$(call stage,Benchmarks)
 	@.ci/setup iproute2
 	@$(BUILD) byzccl_kernels_bench
-	@$(BIN)/python -m benchmarks $(ARGS)
+	@$(HIDE_GPUS) $(BIN)/python -m benchmarks $(ARGS)
 
 PYTHON3 = $(shell test -x $(BIN)/python && echo $(BIN)/python || echo python3)
 models:

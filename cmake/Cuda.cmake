@@ -2,7 +2,7 @@
 # Enables CUDA where there is a suitable compiler. The target byzccl_kernel_flags exists only then.
 include(CheckLanguage)
 include(${CMAKE_CURRENT_LIST_DIR}/CudaArchitectures.cmake)
-include(${CMAKE_CURRENT_LIST_DIR}/TorchWheel.cmake)
+include(${CMAKE_CURRENT_LIST_DIR}/Nvcc.cmake)
 
 set(BYZCCL_CUDA_ARCHITECTURES "" CACHE STRING
   "GPU architectures; by default TORCH_CUDA_ARCH_LIST, else the GPUs present, else 80;90;100")
@@ -16,44 +16,21 @@ macro(byzccl_without_cuda reason)
   return()
 endmacro()
 
-# A wheel's kernels must run on torch's CUDA runtime. So use the first nvcc with the same major CUDA
-# version as torch, starting with the one that pip installs next to torch.
-if(DEFINED SKBUILD)
-  byzccl_find_torch_wheel()
-  set(major ${BYZCCL_TORCH_CUDA_MAJOR})
-  if(NOT major)
-    byzccl_without_cuda("torch ${BYZCCL_TORCH_VERSION} was built without CUDA")
-  endif()
-  if(CMAKE_CUDA_COMPILER)
-    set(candidates ${CMAKE_CUDA_COMPILER})
-  elseif(DEFINED ENV{CUDACXX})
-    set(candidates $ENV{CUDACXX})
-  else()
-    cmake_path(REPLACE_FILENAME BYZCCL_TORCH_ROOT nvidia/cu${major}/bin/nvcc OUTPUT_VARIABLE beside)
-    set(candidates ${beside} $ENV{CUDA_HOME}/bin/nvcc nvcc /usr/local/cuda/bin/nvcc)
-  endif()
-  set(nvcc "")
-  set(others "")
-  foreach(candidate IN LISTS candidates)
-    execute_process(COMMAND ${candidate} --version OUTPUT_VARIABLE output ERROR_QUIET)
-    if(NOT output MATCHES "release (([0-9]+)\\.[0-9]+)")
-      continue()
-    elseif(CMAKE_MATCH_2 EQUAL major)
-      set(nvcc ${candidate})
-      break()
-    endif()
-    string(APPEND others ", and ${candidate} is CUDA ${CMAKE_MATCH_1}")
-  endforeach()
-  if(NOT nvcc)
-    byzccl_without_cuda("torch has CUDA ${major}${others}. No nvcc of CUDA ${major} was found. \
-From CUDA 13 on, pip installs one: pip install 'cuda-toolkit[nvcc,cccl,crt,nvvm]'")
-  endif()
+# A wheel's kernels must run on torch's CUDA runtime. Other builds can use them without torch.
+if(DEFINED SKBUILD AND NOT BYZCCL_TORCH_CUDA_MAJOR)
+  byzccl_without_cuda("torch ${BYZCCL_TORCH_VERSION} was built without CUDA")
+endif()
+byzccl_find_nvcc("${SKBUILD}" nvcc reason)
+if(NOT nvcc)
+  byzccl_without_cuda("${reason}")
+endif()
+if("$ENV{CUDACXX}" STREQUAL "")
   set(ENV{CUDACXX} ${nvcc})
 endif()
 
 # The toolkit from PyPI has its libraries in lib, where its nvcc does not look, and the runtime only
 # under its soname, where -lcudart does not find it.
-find_program(nvcc_path NAMES ${CMAKE_CUDA_COMPILER} $ENV{CUDACXX} nvcc NO_CACHE)
+find_program(nvcc_path NAMES ${nvcc} NO_CACHE)
 if(nvcc_path)
   cmake_path(SET libraries NORMALIZE ${nvcc_path}/../../lib)
   file(GLOB runtime ${libraries}/libcudart.so.[0-9][0-9])
@@ -73,10 +50,18 @@ if(nvcc_path)
   endif()
 endif()
 
+# check_language() would remember a failure, and never try another compiler.
+if(NOT CMAKE_CUDA_COMPILER)
+  unset(CMAKE_CUDA_COMPILER CACHE)
+  unset(CMAKE_CUDA_COMPILER)
+endif()
 check_language(CUDA)
 if(NOT CMAKE_CUDA_COMPILER)
-  byzccl_without_cuda("no working CUDA compiler was found. Put an nvcc that supports \
-${CMAKE_CXX_COMPILER_ID} ${CMAKE_CXX_COMPILER_VERSION} on the PATH, or set CMAKE_CUDA_COMPILER")
+  foreach(name CMAKE_CUDA_COMPILER CUDA_CUDART CUDA_cudart_LIBRARY)
+    unset(${name} CACHE)
+  endforeach()
+  byzccl_without_cuda("${nvcc} cannot build a program with ${CMAKE_CXX_COMPILER_ID} \
+${CMAKE_CXX_COMPILER_VERSION}. Name another nvcc in CUDACXX, or a host compiler in CUDAHOSTCXX")
 endif()
 
 byzccl_cuda_architectures("${BYZCCL_CUDA_ARCHITECTURES}" ${CMAKE_CUDA_COMPILER}

@@ -39,7 +39,9 @@ if(TARGET byzccl_torch)
     torch_ext/csrc/byzccl_verifier.hpp TYPE INCLUDE)
   install(EXPORT byzcclTorchTargets NAMESPACE byzccl:: DESTINATION ${package_dir})
   install(FILES cmake/TorchWheel.cmake DESTINATION ${package_dir})
+endif()
 
+if(TARGET byzccl_python)
   # Bundle Highway if it is a shared library, because the machine that installs the wheel may lack
   # it.
   set(python_libraries byzccl byzccl_attack byzccl_torch byzccl_python)

@@ -43,6 +43,7 @@ set_target_properties(byzccl_cuda PROPERTIES EXPORT_NAME cuda SOVERSION ${BYZCCL
 # where there is torch.
 if(NOT BYZCCL_NCCL STREQUAL "OFF")
   list(APPEND CMAKE_MODULE_PATH ${PROJECT_SOURCE_DIR}/cmake)
+  set(NCCL_CUDA_MAJOR ${CUDAToolkit_VERSION_MAJOR})
   find_package(NCCL 2.18)
 endif()
 if(TARGET NCCL::NCCL)

@@ -193,7 +193,7 @@ if(TARGET byzccl_torch)
   target_compile_options(libtorch_tests PRIVATE -O0)
   add_file_tests(libtorch_tests FILES ${libtorch_files} LABELS slow)
 endif()
-if(TARGET byzccl_torch AND TARGET wheel::c10_cuda AND NOT BYZCCL_SANITIZE)
+if(TARGET byzccl_python AND TARGET wheel::c10_cuda AND NOT BYZCCL_SANITIZE)
   add_subdirectory(emulators/torch_on_cpu EXCLUDE_FROM_ALL)
 endif()
 

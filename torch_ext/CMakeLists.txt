@@ -1,35 +1,29 @@
 # SPDX-License-Identifier: MIT
-# The LibTorch extension: libbyzccl_torch (no Python symbols) and the Python module _C, both placed
-# next to the Python files, so that PYTHONPATH=torch_ext imports the package in place.
+# The LibTorch extension libbyzccl_torch, which has no Python symbols. BYZCCL_PYTHON adds the module _C,
+# and places both next to the Python files, so that PYTHONPATH=torch_ext imports the package in place.
 
-if(NOT Python_EXECUTABLE AND EXISTS ${PROJECT_SOURCE_DIR}/.venv/bin/python3)
-  set(Python_EXECUTABLE ${PROJECT_SOURCE_DIR}/.venv/bin/python3 CACHE FILEPATH "Python with torch")
+set(lack "")
+if(BYZCCL_PYTHON AND NOT Python_FOUND)
+  set(lack "BYZCCL_PYTHON needs Python 3.10 or later with its headers (python3-dev)")
+elseif(NOT BYZCCL_TORCH_ROOT)
+  set(lack "no torch was found. Add a LibTorch to CMAKE_PREFIX_PATH, or set Python_EXECUTABLE")
+elseif(NOT BYZCCL_TORCH_VERSION)
+  set(lack "${BYZCCL_TORCH_ROOT} does not have torch's headers in include/")
+elseif(BYZCCL_TORCH_VERSION VERSION_LESS 2.11)
+  set(lack "it needs torch 2.11 or later, but ${BYZCCL_TORCH_ROOT} has torch ${BYZCCL_TORCH_VERSION}")
 endif()
-find_package(Python 3.10 COMPONENTS Interpreter Development.Module)
-if(Python_FOUND)
-  include(${PROJECT_SOURCE_DIR}/cmake/TorchWheel.cmake)
-  byzccl_find_torch_wheel()
-endif()
-if(NOT BYZCCL_TORCH_ROOT OR BYZCCL_TORCH_VERSION VERSION_LESS 2.11)
-  set(found "no Python >= 3.10 with headers and such a torch was found")
-  if(BYZCCL_TORCH_ROOT)
-    set(found "${BYZCCL_TORCH_ROOT} has torch ${BYZCCL_TORCH_VERSION}")
-  endif()
-  if(BYZCCL_TORCH STREQUAL "ON")
-    message(FATAL_ERROR "The LibTorch extension needs torch 2.11 or later, but ${found}")
-  endif()
-  message(STATUS "The LibTorch extension is not built: it needs torch 2.11 or later, but ${found}")
+if(lack AND BYZCCL_TORCH STREQUAL "ON")
+  message(FATAL_ERROR "The LibTorch extension cannot be built: ${lack}")
+elseif(lack)
+  message(STATUS "The LibTorch extension is not built: ${lack}")
   return()
 endif()
 message(STATUS "LibTorch extension for torch ${BYZCCL_TORCH_VERSION} in ${BYZCCL_TORCH_ROOT}")
-foreach(name VERSION ROOT CUDA_MAJOR)
-  set(BYZCCL_TORCH_${name} ${BYZCCL_TORCH_${name}} PARENT_SCOPE)
-endforeach()
 
 # A sanitized build, or that of a wheel, must not replace the one that the package uses in place.
-set(package_dir ${CMAKE_CURRENT_SOURCE_DIR}/byzccl)
-if(BYZCCL_SANITIZE OR DEFINED SKBUILD)
-  set(package_dir ${CMAKE_CURRENT_BINARY_DIR}/byzccl)
+set(package_dir ${CMAKE_CURRENT_BINARY_DIR}/byzccl)
+if(BYZCCL_PYTHON AND NOT BYZCCL_SANITIZE AND NOT DEFINED SKBUILD)
+  set(package_dir ${CMAKE_CURRENT_SOURCE_DIR}/byzccl)
 endif()
 
 # No Python symbols: C++ programs link it too.
@@ -94,24 +88,28 @@ if(BYZCCL_TORCH_WITH_CUDA)
 endif()
 set(BYZCCL_TORCH_WITH_CUDA ${BYZCCL_TORCH_WITH_CUDA} PARENT_SCOPE)
 
-file(GLOB bindings CONFIGURE_DEPENDS csrc/bindings/*.cpp)
-Python_add_library(byzccl_python MODULE ${bindings})
-target_include_directories(byzccl_python PRIVATE ${PROJECT_SOURCE_DIR})
-set_target_properties(byzccl_python PROPERTIES OUTPUT_NAME _C PREFIX "" SUFFIX .so)
-byzccl_unity_build(64 byzccl_torch byzccl_verify byzccl_python)
+byzccl_unity_build(64 byzccl_torch byzccl_verify)
 set_source_files_properties(csrc/tensor/has_cuda_part.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
-# The bindings only convert arguments, and pybind11's templates are slow to optimize.
-target_compile_options(byzccl_python PRIVATE $<$<CONFIG:Release>:-O1>)
-target_link_libraries(byzccl_python PRIVATE byzccl_torch wheel::torch_python
-  byzccl_flags)
-if(BYZCCL_TORCH_WITH_CUDA)
-  add_dependencies(byzccl_python byzccl_torch_cuda)  # whoever builds the module has both
+
+if(BYZCCL_PYTHON)
+  file(GLOB bindings CONFIGURE_DEPENDS csrc/bindings/*.cpp)
+  Python_add_library(byzccl_python MODULE ${bindings})
+  target_include_directories(byzccl_python PRIVATE ${PROJECT_SOURCE_DIR})
+  set_target_properties(byzccl_python PROPERTIES OUTPUT_NAME _C PREFIX "" SUFFIX .so)
+  byzccl_unity_build(64 byzccl_python)
+  # The bindings only convert arguments, and pybind11's templates are slow to optimize.
+  target_compile_options(byzccl_python PRIVATE $<$<CONFIG:Release>:-O1>)
+  target_link_libraries(byzccl_python PRIVATE byzccl_torch wheel::torch_python byzccl_flags)
+  if(BYZCCL_TORCH_WITH_CUDA)
+    add_dependencies(byzccl_python byzccl_torch_cuda)  # whoever builds the module has both
+  endif()
+  list(APPEND libraries byzccl_python)
 endif()
 
 # The core lies beside them, in place (the copies below) and installed; a wheel lies
 # beside torch.
 set_target_properties(byzccl_torch PROPERTIES EXPORT_NAME torch)
-set_target_properties(${libraries} byzccl_python PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${package_dir}
+set_target_properties(${libraries} PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${package_dir}
   BUILD_RPATH $ORIGIN INSTALL_RPATH "$ORIGIN;$ORIGIN/../torch/lib")
 
 # Removed first: a process that runs on the old file keeps it. Builds of 0.1.0 and 0.2.0 have left

@@ -15,3 +15,8 @@ set(torch_cuda ${BYZCCL_TORCH_ROOT}/lib/libtorch_cuda.so)
 if(EXISTS ${torch_cuda})
   target_link_libraries(cpp_loop PRIVATE -Wl,--push-state,--no-as-needed,${torch_cuda},--pop-state)
 endif()
+
+# In byzccl's own build, the library loads its CUDA part by name.
+if(TARGET byzccl_torch_cuda)
+  add_dependencies(cpp_loop byzccl_torch_cuda)
+endif()
