@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, NamedTuple
 
@@ -15,16 +16,17 @@ from byzccl._health.checksums import in_memory_order, values_of
 from byzccl._health.findings import Damaged, Failed, Finding, NotCovered, Notice, Passed
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Inspection, Monitor
+from byzccl._health.shard_masks import JUMP, Extreme, parts_of_masks
 from byzccl._torch import pytree
 from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import saved_tensors
 from byzccl._torch.optim import is_zero_redundancy
-from byzccl._torch.tensors import local_part, without_torch_function
+from byzccl._torch.tensors import is_dtensor, local_part, without_torch_function
 
-_JUMP = 2.0**20
-"""A tensor is damaged if its largest value grows by this factor, and exceeds the next limits."""
 _LARGEST_WEIGHT, _LARGEST_STATE = 2.0**40, 2.0**60
-"""A flip of the top exponent bit multiplies an ordinary value by 2^128. State may hold squares."""
+"""Only a jump beyond these is damage. State may hold squares."""
+_FLIPPED = 2.0**105, 2.0**127
+"""A flip of the top exponent bit multiplies an ordinary value by 2^128, into this range."""
 _REPAIR_STEPS = 8
 """A replica is repaired within so many steps after the result of a check has arrived."""
 _FIRST_UPDATE_STEPS = 256
@@ -32,6 +34,7 @@ _FIRST_UPDATE_STEPS = 256
 accumulate so many gradients before that."""
 _PIECE = 2**23
 _FLOATS = torch.float16, torch.bfloat16, torch.float32, torch.float64
+_HUGE_CONSTANTS = "huge values that the program may have set, as in masks"
 _STATISTICS = "running_mean", "running_var"
 
 
@@ -121,13 +124,32 @@ def _may_be_constant(saved: _Saved, values: torch.Tensor, limit: float) -> bool:
     return is_repeated or abs(value) == torch.finfo(values.dtype).max
 
 
+def _is_round(size: float, dtype: torch.dtype) -> bool:
+    return math.isclose(size, 10.0 ** round(math.log10(size)), rel_tol=torch.finfo(dtype).eps)
+
+
 def _is_lone_spike(values: torch.Tensor, size: float, limit: float) -> bool:
     """A damaged checkpoint has no earlier size to compare with, but one arbitrary huge value."""
-    rounding = torch.finfo(values.dtype).eps
     pieces = values.reshape(-1).split(_PIECE)
     count = sum(int((each.nan_to_num(0, 0, 0).abs() > limit).count_nonzero()) for each in pieces)
-    is_round = math.isclose(size, 10.0 ** round(math.log10(size)), rel_tol=rounding)
-    return count == 1 and not is_round and size < torch.finfo(values.dtype).max
+    is_arbitrary = not _is_round(size, values.dtype) and size < torch.finfo(values.dtype).max
+    return count == 1 and is_arbitrary
+
+
+def _extreme_of(saved: _Saved, values: torch.Tensor, value: float) -> Extreme | None:
+    """Returns None unless `values` are a part of the tensor."""
+    tensor: Any = saved.tensor
+    with without_torch_function():
+        shape = tuple(tensor.shape)
+    if values.numel() >= math.prod(shape):
+        return None
+    if not is_dtensor(tensor):
+        return Extreme(saved.name, "", value)
+    mesh = tensor.device_mesh
+    places = zip(mesh.get_coordinate(), tensor.placements, strict=True)
+    shard = [place for place, how in places if not how.is_replicate()]
+    # The stages of a pipeline may use the same names.
+    return Extreme(f"{saved.name} {shape} {int(mesh.mesh.min())}", str(shard), value)
 
 
 class _Place(IntEnum):
@@ -179,6 +201,63 @@ class _Size(NamedTuple):
 _Key = tuple[int, str, torch.Size]
 
 
+class _Doubt(NamedTuple):
+    """Damage in a shard, unless the other shards show that it is a part of a mask."""
+
+    damage: Damage
+    extreme: Extreme
+    is_likely: bool = False
+    """Whether the value looks like a flipped bit, and like no number that a program chooses."""
+
+
+@dataclass
+class _Search:
+    """What one rank has found."""
+
+    damages: list[Damage] = field(default_factory=list)
+    doubts: list[_Doubt] = field(default_factory=list)
+    extremes: list[Extreme] = field(default_factory=list)
+    gaps: list[str] = field(default_factory=list)
+    """What is not covered."""
+    has_read: bool = False
+
+    def report(self) -> dict[str, Any]:
+        return {
+            "worst": max(self.damages, key=_gravity, default=None), "count": len(self.damages),
+            "doubts": [each[:2] for each in self.doubts], "extremes": self.extremes,
+            "gaps": sorted(set(self.gaps)), "has_read": self.has_read,
+        }  # fmt: skip
+
+    def alone(self) -> Damage | None:
+        """Returns the damage that needs no look at other shards."""
+        damages = self.damages + [each.damage for each in self.doubts if each.is_likely]
+        return _worst(damages, len(damages))
+
+
+def _gravity(damage: Damage) -> int:
+    return damage.place
+
+
+def _worst(damages: list[Damage], count: int) -> Damage | None:
+    """`count` tensors are damaged in all."""
+    worst = max(damages, key=_gravity, default=None)
+    if worst is not None and count > 1:
+        return worst._replace(tensors=f"{worst.tensors} and {count - 1} more tensors")
+    return worst
+
+
+def _damage_in(report: Mapping[str, Any], masks: set[Extreme]) -> Damage | None:
+    damages = []
+    for fields, extreme in report["doubts"]:
+        damage = Damage(*fields)
+        if Extreme(*extreme) not in masks:
+            damages.append(damage)
+        elif not damage.size:
+            damages.append(damage._replace(place=_Place.MASK))
+    certain = [Damage(*report["worst"])] if report["worst"] else []
+    return _worst(certain + damages, report["count"] + len(damages))
+
+
 class FiniteValues(Inspection):
     """A shard has no replica, and replicas that are all NaN are equal, so only this finds them."""
 
@@ -189,12 +268,17 @@ class FiniteValues(Inspection):
         self._at_first: dict[_Key, int] = {}
         """The values that were not finite when a tensor was first seen."""
         self._sizes: dict[_Key, _Size] = {}
+        self._doubted: dict[tuple[str, str, float], tuple[_Key, _Size]] = {}
+        """The sizes that count once the other shards have explained these extremes."""
         self._since: dict[int, int] = {}
         """By rank: the first of the checks in a row that have found damage there."""
         self._first_check: int | None = None
 
-    def search(self, monitor: Monitor) -> tuple[Damage | None, list[str], bool]:
-        """Returns the damage, what is not covered, and whether any tensor was read."""
+    def search(self, monitor: Monitor) -> Damage | None:
+        """Returns the damage that this rank can tell without the others."""
+        return self._search(monitor).alone()
+
+    def _search(self, monitor: Monitor) -> _Search:
         gaps = [] if monitor.modules() else ["NaN in tensors that no optimizer holds"]
         dense: list[tuple[_Saved, torch.Tensor]] = []
         for saved in _saved_by(monitor):
@@ -204,7 +288,15 @@ class FiniteValues(Inspection):
                 dense += [(saved, in_memory_order(values))] * (values.numel() > 0)
             elif _is_unreadable(saved.tensor):
                 gaps.append("NaN in sparse, 8-bit or subclassed tensors")
-        bad, allowed, sizes = list[Damage](), {}, _C.largest_magnitudes([x for _, x in dense])
+        found = _Search(gaps=gaps, has_read=bool(dense))
+        self._allowed = self._read(monitor, dense, found)
+        return found
+
+    def _read(
+        self, monitor: Monitor, dense: list[tuple[_Saved, torch.Tensor]], found: _Search
+    ) -> dict[_Key, _Counts]:
+        """Adds to `found`, and returns the values that these tensors are allowed."""
+        gaps, allowed, sizes = found.gaps, {}, _C.largest_magnitudes([x for _, x in dense])
         for (saved, values), size in zip(dense, sizes, strict=True):
             if saved.parameter is not None and size <= _LARGEST_STATE:  # Most tensors end here.
                 self._sizes[saved.parameter.root, saved.name, values.shape] = _Size(size, 0)
@@ -218,6 +310,9 @@ class FiniteValues(Inspection):
                     gaps.append("values that were NaN or +inf from the start")
                 if saved.is_trained and min(limit.below, now.below):
                     gaps.append("weights that were -inf from the start")
+            extreme = _extreme_of(saved, values, -math.inf) if now.below else None
+            if extreme is not None:
+                found.extremes.append(extreme)
             # The recipe clears the padding of gradients, so that of weights stays as it began.
             is_fixed = monitor.settings.enforces and saved is owner
             has_grown = is_fixed and sum(now) > self._at_first.setdefault(key, sum(now))
@@ -226,49 +321,68 @@ class FiniteValues(Inspection):
             elif _may_be_bound(saved, now):
                 gaps.append("single numbers that are infinite, which may be bounds")
             elif _exceeds(saved, now, allowed.get(key, _Counts())):
-                bad.append(Damage(saved.name, _place_of(monitor, saved, now)))
+                damage = Damage(saved.name, _place_of(monitor, saved, now))
+                if extreme is not None and now == _Counts(below=1):
+                    found.doubts.append(_Doubt(damage, extreme))
+                else:
+                    found.damages.append(damage)
             elif owner is not saved and _may_be_padding(owner, _Counts(1)):
                 gaps += ["huge values in the state of master weights"] * (size > _LARGEST_STATE)
             elif saved.is_trained or isinstance(saved.tensor, torch.nn.Parameter):
                 size = max(map(abs, _finite_extremes(values))) if any(now) else size
-                if self._has_jumped(saved, values, size, gaps):
-                    bad.append(Damage(saved.name, _place_of(monitor, saved, _Counts()), size))
-        self._allowed = allowed
-        worst = max(bad, key=lambda each: each.place, default=None)
-        if worst is not None and len(bad) > 1:
-            worst = worst._replace(tensors=f"{worst.tensors} and {len(bad) - 1} more tensors")
-        return worst, sorted(set(gaps)), bool(dense)
+                self._follow_size(monitor, saved, values, size, found)
+        return allowed
 
-    def _has_jumped(
-        self, saved: _Saved, values: torch.Tensor, size: float, gaps: list[str]
-    ) -> bool:
-        """Remembers `size` unless it is damage, and adds to `gaps` if it accepts a huge one."""
+    def _follow_size(
+        self, monitor: Monitor, saved: _Saved, values: torch.Tensor, size: float, found: _Search
+    ) -> None:
+        """Remembers `size` unless it has jumped, and adds to `found` if it is huge."""
         owner, is_state = saved.parameter or saved, saved.parameter is not None
         key = owner.root, saved.name, values.shape
         now = _Size(size, 0 if saved.is_trained else _version(saved.tensor))
-        if size > (least := _LARGEST_STATE if is_state else _LARGEST_WEIGHT):
-            # An optimizer creates its state after the first check. One number may be a bound.
-            is_odd = is_state or (saved.is_trained and _is_lone_spike(values, size, least))
-            before = self._sizes.get(key, _Size(0, 0) if is_odd and values.numel() > 1 else now)
-            limit = max(least, _JUMP * before.largest)
-            is_unexplained = size > limit and before.version == now.version
-            if is_unexplained and not _may_be_constant(saved, values, limit):
-                return True
-            gaps.append("huge values that the program may have set, as in masks")
-        self._sizes[key] = now
-        return False
+        if size <= (least := _LARGEST_STATE if is_state else _LARGEST_WEIGHT):
+            self._sizes[key] = now
+            return
+        # An optimizer creates its state after the first check. One number may be a bound.
+        is_odd = is_state or (saved.is_trained and _is_lone_spike(values, size, least))
+        before = self._sizes.get(key, _Size(0, 0) if is_odd and values.numel() > 1 else now)
+        limit = max(least, JUMP * before.largest)
+        is_unexplained = size > limit and before.version == now.version
+        low, high = _finite_extremes(values)
+        extreme = _extreme_of(saved, values, high if high > limit or high > -low else low)
+        if not is_unexplained or _may_be_constant(saved, values, limit):
+            self._sizes[key] = now
+            found.gaps.append(_HUGE_CONSTANTS)
+            if extreme is not None:
+                found.extremes.append(extreme._replace(is_accepted=True))
+            return
+        damage = Damage(saved.name, _place_of(monitor, saved, _Counts()), size)
+        if extreme is None:
+            found.damages.append(damage)
+            return
+        may_repeat, is_first = is_state or high <= limit, not is_state and key not in self._sizes
+        extreme = extreme._replace(may_repeat=may_repeat, is_first=is_first)
+        is_flipped = _FLIPPED[0] < size < _FLIPPED[1] and not _is_round(size, values.dtype)
+        found.doubts.append(_Doubt(damage, extreme, is_flipped or not may_repeat))
+        found.extremes.append(extreme)
+        self._doubted[extreme[:3]] = key, now
 
-    def report(self, monitor: Monitor, step: int) -> tuple[Damage | None, list[str], bool]:
-        return self.search(monitor)
+    def report(self, monitor: Monitor, step: int) -> dict[str, Any]:
+        return self._search(monitor).report()
 
     def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
-        found = {rank: Damage(*damage) for rank, (damage, _, _) in reports.items() if damage}
+        masks = parts_of_masks(Extreme(*x) for each in reports.values() for x in each["extremes"])
+        found = {k: damage for k, each in reports.items() if (damage := _damage_in(each, masks))}
         ranks = sorted(found, key=lambda rank: -found[rank].place)
-        gaps = sorted({gap for _, several, _ in reports.values() for gap in several})
-        return ranks, found[ranks[0]] if ranks else None, gaps, any(x[2] for x in reports.values())
+        gaps = {gap for each in reports.values() for gap in each["gaps"]}
+        if huge := sorted(each[:3] for each in masks if math.isfinite(each.value)):
+            gaps.add(_HUGE_CONSTANTS)
+        has_read = any(each["has_read"] for each in reports.values())
+        return ranks, found[ranks[0]] if ranks else None, sorted(gaps), has_read, huge
 
     def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
-        ranks, worst, gaps, has_read = merged
+        ranks, worst, gaps, has_read, masks = merged
+        self._sizes.update(self._doubted.pop(x) for x in map(tuple, masks) if x in self._doubted)
         yield from map(NotCovered, gaps)
         is_new, self._since = not self._since, {k: self._since.get(k, step) for k in ranks}
         if self._first_check is None:
@@ -292,7 +406,7 @@ class FiniteValues(Inspection):
 
     def after_load(self) -> None:
         """The checkpoint may bring masks of its own."""
-        self._allowed, self._at_first, self._sizes = {}, {}, {}
+        self._allowed, self._at_first, self._sizes, self._doubted = {}, {}, {}, {}
 
 
 def _prospect(monitor: Monitor, damage: Damage, ranks: list[int]) -> tuple[str, float]:

@@ -78,7 +78,7 @@ class Stalls(Source):
         """Returns this rank and its Damage as JSON, or "". The next check reports any error."""
         if self._may_wait() and not is_in_backward() and not is_capturing():
             with tolerating_errors():
-                if (damage := self._values.search(monitor)[0]) and damage.is_grave():
+                if (damage := self._values.search(monitor)) and damage.is_grave():
                     return json.dumps([monitor.ranks.own, damage])
         return ""
 
