@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -24,6 +25,8 @@ from byzccl._messages import say
 from byzccl._probe.prober import NEEDS, Prober
 from byzccl._training import robust_state
 from byzccl._training.voters import Voters
+from byzccl._verify.confirmation import Confirmation
+from byzccl._verify.meetings import Meetings
 from byzccl._verify.other_groups import OtherGroups
 from byzccl._verify.stalls import Stalls
 from byzccl._verify.verified import Verified
@@ -97,6 +100,9 @@ class Robust(ABC):
         for source in WrongSums(), values, self._lost_updates, self._stalls, KnownFaults():
             self._job.monitor.add(source)
         self._job.monitor.add(CeilingBreaches(self._step.ceiling))
+        job = weakref.proxy(self._job)
+        self._meetings = Meetings(lambda: job.voters.lost_ranks())
+        self._job.monitor.add(Confirmation(self._job, self._meetings))
 
     @property
     def rule(self) -> str:
@@ -286,6 +292,7 @@ class Robust(ABC):
             if settings.verify_every:
                 self._verification = WatchedChecks(self._job)
                 self._stalls.check_now = self._verification.follow_suspect
+                self._meetings.pause = self._verification.core.pause
                 self._job.monitor.add(self._verification)
                 for each in self._communicators[:1]:
                     if each.size < dist.get_world_size():

@@ -605,18 +605,20 @@ class Monitor:
         """Takes the moment() of the lowest rank, which may still be saving while others go on."""
         self.record.note_moment(moment)
 
-    def report(self, step: int) -> dict[str, Any] | str:
+    def report(self, step: int, only: Sequence[Inspection] = ()) -> dict[str, Any] | str:
         """Returns this rank's reports, or why it has none. Call it while nothing is verified."""
         try:
-            return {each.name: each.report(self, step) for each in self.inspections()}
+            return {each.name: each.report(self, step) for each in only or self.inspections()}
         except Exception as error:  # A lack of memory, say, must not end the training.
             if is_interrupt(error):
                 raise
             return error_line(error)
 
-    def merge(self, reports: Mapping[int, dict[str, Any] | str | None]) -> dict[str, Any] | str:
+    def merge(
+        self, reports: Mapping[int, dict[str, Any] | str | None], only: Sequence[Inspection] = ()
+    ) -> dict[str, Any] | str:
         """Returns what all ranks learn from their report(), or why they learn nothing."""
-        inspections, whole = self.inspections(), {}
+        inspections, whole = only or self.inspections(), {}
         for rank, report in sorted(reports.items()):
             if not isinstance(report, dict) or any(x.name not in report for x in inspections):
                 why = report if isinstance(report, str) else "no report has arrived"

@@ -127,6 +127,10 @@ class Record:
     def not_covered_without(self, source: str) -> tuple[str, ...]:
         return tuple({what: 0 for (name, _), what in self._gaps.items() if what and name != source})
 
+    def evidence_of(self, source: str) -> Passed | Failed | NotCovered | None:
+        """Returns the last finding of a source."""
+        return self._evidence.get(source)
+
     def failing(self) -> list[str]:
         return [source for source, last in self._evidence.items() if isinstance(last, Failed)]
 

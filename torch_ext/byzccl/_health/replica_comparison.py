@@ -113,6 +113,12 @@ class ReplicaComparison(Inspection):
         """The checks whose outcomes are due, and say nothing about the values loaded since."""
         self._compared = self._total = self._damages = 0
         self._unmatched: dict[str, str] = {}
+        self.step_in_pass: int | None = None
+        """A report of this step is made in a forward pass, and an update can confirm it."""
+        self.unconfirmed: tuple[int, Outcome] | None = None
+        """The step and the outcome of a check whose differences no update has confirmed yet."""
+        self._is_perturbed = False
+        """Whether differences have ever been gone after an update."""
 
     def _held(self, monitor: Monitor) -> dict[str, Held]:
         """Returns the parameters, under keys that are the same on their replicas."""
@@ -135,6 +141,7 @@ class ReplicaComparison(Inspection):
 
     def after_load(self) -> None:
         self._began_with, self._before_load = {}, set(self._reported)
+        self.unconfirmed = None
 
     def metrics(self) -> dict[str, float]:
         return {"damaged_replicas": self._damages}
@@ -189,6 +196,7 @@ class ReplicaComparison(Inspection):
             "nonce": os.urandom(8).hex() if monitor.ranks.speaks() else "",
             "labels": hashes,
             "partial": bool(every) and is_partial,
+            "in pass": step == self.step_in_pass,
             DETAILS: details,
         }
 
@@ -197,6 +205,7 @@ class ReplicaComparison(Inspection):
         for rank, report in reports.items():
             out.nonce = report["nonce"] or out.nonce  # In a probe, every rank merges.
             out.is_partial |= report["partial"]
+            out.is_in_pass |= report["in pass"]
             for label in report["labels"]:
                 labels[label][rank] = report
         groups = set[tuple[int, ...]]()
@@ -209,7 +218,38 @@ class ReplicaComparison(Inspection):
         return {name: value for name, value in vars(out).items() if value}
 
     def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
-        out, reported = Outcome(**merged), self._reported.get(step, {})
+        out, self.unconfirmed = Outcome(**merged), None
+        if not (out.is_in_pass and self._needs_proof(step, out)):
+            yield from self._accept(monitor, step, out)
+            return
+        self.unconfirmed = step, out
+        self._reported = {k: each for k, each in self._reported.items() if k >= step}
+        yield Failed(step) if any(self._vote.last.unequal.values()) else NotCovered(blocks=True)
+
+    def _needs_proof(self, step: int, out: Outcome) -> bool:
+        if self._is_perturbed:
+            return bool(out.unequal)
+        return out.may_be_perturbation(len(self._reported.get(step, ())))
+
+    def confirm(self, monitor: Monitor, merged: Any) -> Iterator[Finding]:
+        """Judges the unconfirmed check by a merge() after an update, or with None by itself."""
+        assert self.unconfirmed is not None
+        (step, out), self.unconfirmed = self.unconfirmed, None
+        if merged is not None:
+            later = Outcome(**merged)
+            self._is_perturbed |= not any(later.unequal.values())
+            # A program may distribute the result of an update after the optimizer has returned.
+            if out.has("tie") or not later.has("tie"):
+                out = later
+        return self._accept(monitor, step, out)
+
+    def before_close(self, monitor: Monitor) -> Iterator[Finding]:
+        """No update follows, so the differences get their warning, but stop nothing."""
+        if self.unconfirmed is not None and not self._is_perturbed:
+            yield from (x for x in self.confirm(monitor, None) if not isinstance(x, Damaged))
+
+    def _accept(self, monitor: Monitor, step: int, out: Outcome) -> Iterator[Finding]:
+        reported = self._reported.get(step, {})
         self._reported = {k: each for k, each in self._reported.items() if k > step}
         if self._unmatched and self._vote.last.nonce:  # Some optimizer may begin a little later.
             yield Notice("unmatched-declaration", step, self._unmatched)

@@ -61,6 +61,20 @@ class Outcome:
     """The names of the parameters that have changed, and have stayed equal on no two ranks."""
     is_partial: bool = False
     """Whether some rank holds tensors that are compared with no replica."""
+    is_in_pass: bool = False
+    """Whether the parameters were read in a forward pass, and can be read after an update."""
+
+    def has(self, *kinds: str) -> bool:
+        return any(kind in kinds for kind, _, _ in self.findings)
+
+    def may_be_perturbation(self, parameters: int) -> bool:
+        """Returns whether the differences in so many `parameters` may last for only one pass.
+
+        Programs perturb several ranks or many parameters, whereas a fault strikes in one place.
+        """
+        most = max((len(keys) for _, wanted in self.repairs for _, keys in wanted), default=0)
+        is_broad = self.has("damaged") and most > 1 and 2 * most >= parameters
+        return is_broad or self.has("tie", "differs")
 
 
 def groups_of(values: Mapping[int, Hashable]) -> list[list[int]]:

@@ -4,11 +4,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from byzccl._health.monitor import DETAILS, Monitor
+from byzccl._health.monitor import DETAILS, Inspection, Monitor
 from byzccl._verify.unseen import BACKWARD, Unseen, as_runs
 
 
@@ -53,6 +53,16 @@ def _parse(texts: Mapping[int, str], fetch: Callable[[int], bytes | None]) -> di
                 report[DETAILS] = _RemoteDetails(read, rank, name)
         topics[rank] = known[rest]
     return topics
+
+
+def merge_reports(
+    monitor: Monitor,
+    inspections: Sequence[Inspection],
+    texts: Mapping[int, str],
+    fetch: Callable[[int], bytes | None],
+) -> dict[str, Any] | str:
+    """Merges attachments that have only the reports of these inspections."""
+    return monitor.merge({k: x["reports"] for k, x in _parse(texts, fetch).items()}, inspections)
 
 
 def merge_attachments(

@@ -1,0 +1,107 @@
+# SPDX-License-Identifier: MIT
+"""Inspects the model on all ranks at once, outside of the periodic checks. The ranks wait."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from byzccl import _C
+from byzccl._distributed.store_meeting import wait_until
+from byzccl._health.interrupts import is_interrupt
+from byzccl._health.monitor import Inspection, Monitor
+from byzccl._health.record import listed
+from byzccl._verify.attachments import merge_reports, texts_of
+from byzccl.errors import Error
+
+
+class Meetings:
+    """All ranks that arrive get the same result, also if it is that some have not arrived."""
+
+    def __init__(self, lost: Callable[[], Collection[int]]) -> None:
+        self._lost = lost
+        self.pause: Callable[[bool], None] = lambda is_paused: None
+        """Suspends the verification of operators, if there is any."""
+        self._last: _C.StoreGather | None = None
+
+    @contextmanager
+    def unverified(self) -> Iterator[None]:
+        self.pause(True)
+        try:
+            yield
+        finally:
+            self.pause(False)
+
+    def inspect(
+        self,
+        monitor: Monitor,
+        topic: str,
+        step: int,
+        inspections: Sequence[Inspection],
+        seconds: float,
+    ) -> dict[str, Any] | str:
+        """Returns the result of Monitor.merge(). No earlier meeting may have had the `topic`."""
+        own, details = texts_of({"reports": monitor.report(step, inspections)})
+        texts: Mapping[int, str] = {}
+
+        def merge_hashes(posts: Mapping[int, str]) -> Any:
+            nonlocal texts
+            texts, wanted = posts, list[int]()
+            merged = merge_reports(monitor, inspections, texts, wanted.append)
+            return None if wanted else merged
+
+        def merge_details(posts: Mapping[int, str]) -> Any:
+            return merge_reports(monitor, inspections, texts, lambda rank: posts[rank].encode())
+
+        try:
+            merged = self.gather(monitor, f"{topic}/hashes", own, merge_hashes, seconds)
+            if merged is None:
+                merged = self.gather(monitor, f"{topic}/details", details, merge_details, seconds)
+        except Error as error:
+            if is_interrupt(error):
+                raise
+            return str(error)
+        return merged if isinstance(merged, str) else dict(merged)
+
+    def gather(
+        self,
+        monitor: Monitor,
+        topic: str,
+        own: str,
+        merge: Callable[[Mapping[int, str]], Any],
+        seconds: float,
+    ) -> Any:
+        """Returns the lowest rank's `merge` of the texts of all. Raises Error after `seconds`."""
+        lost = set(self._lost())
+        ranks = [rank for rank in range(len(monitor.ranks.machines)) if rank not in lost]
+        if len(ranks) == 1 or monitor.store is None:
+            return json.loads(json.dumps(merge({monitor.ranks.own: own})))
+        place = ranks.index(monitor.ranks.own)
+        posts = _C.StoreGather(monitor.store, f"meeting/{topic}", place, len(ranks))
+
+        def is_decided() -> bool:
+            if place == 0 and posts.is_complete():
+                texts = dict(zip(ranks, posts.read(range(len(ranks))), strict=True))
+                if all(texts.values()):  # A rank that has given up removes its post.
+                    merged = merge({rank: text or "" for rank, text in texts.items()})
+                    posts.publish(json.dumps({"merged": merged}))
+                    self._forget_last(posts)
+            return posts.result() is not None
+
+        posts.post(own, confirm=False)
+        has_result = wait_until(is_decided, seconds, len(ranks) if place else 1)
+        late = [] if has_result else posts.missing(range(len(ranks)))
+        result = json.loads(posts.publish(json.dumps({"late": late or [0]})))
+        posts.remove([place])
+        if "late" in result:
+            who = listed([monitor.ranks.job_ranks[ranks[each]] for each in result["late"]])
+            raise Error(f"{who} did not join the inspection of the model within {seconds:g} s")
+        return result["merged"]
+
+    def _forget_last(self, posts: _C.StoreGather) -> None:
+        """All ranks have come to this meeting, so they have read the result of the last one."""
+        if self._last is not None:
+            self._last.remove_result()
+        self._last = posts
