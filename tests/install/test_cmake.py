@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Builds an external CMake project against the installed library, and each header by itself."""
 
+import importlib.util
 import os
 import shutil
 import subprocess
@@ -118,6 +119,37 @@ def test_another_torch_is_refused(prefix: Path, tmp_path: Path) -> None:
         "-DSTRANGER_EXPECTS_NO_TORCH=ON",
     )
     assert "is torch 1.13" in said
+
+
+@pytest.mark.parametrize("is_found_first", [True, False])
+def test_a_program_never_gets_two_copies_of_torch(prefix, tmp_path, is_found_first):
+    """The project's find_package(Torch) gives another copy than Python has."""
+    ours = Path(importlib.util.find_spec("torch").origin).parent
+    theirs = tmp_path / "libtorch"
+    (theirs / "lib").mkdir(parents=True)
+    (theirs / "include").symlink_to(ours / "include")
+    (theirs / "lib" / "libc10_cuda.so").symlink_to(ours / "lib" / "libc10_cuda.so")
+    for name in ("libc10.so", "libtorch_cpu.so"):
+        (theirs / "lib" / name).touch()
+    calls = [
+        "add_library(torch_cpu SHARED IMPORTED)\n"
+        f"set_property(TARGET torch_cpu PROPERTY IMPORTED_LOCATION {theirs}/lib/libtorch_cpu.so)",
+        "find_package(byzccl REQUIRED COMPONENTS torch)",
+    ]
+    project = tmp_path / "project"
+    shutil.copytree(STRANGER, project)
+    lines = ["cmake_minimum_required(VERSION 3.28)", "project(user CXX)"]
+    lines += calls if is_found_first else calls[::-1]
+    lines += ["add_executable(tensors tensors.cpp)"]
+    lines += ["target_link_libraries(tensors byzccl::torch torch_cpu)"]
+    (project / "CMakeLists.txt").write_text("\n".join(lines))
+    if is_found_first:
+        configure(prefix, tmp_path, project=project)
+        ninja = (tmp_path / "build" / "build.ninja").read_text()
+        assert f"{theirs}/lib/libc10.so" in ninja and f"{ours}/" not in ninja
+    else:
+        with pytest.raises(AssertionError, match=r"must\s+have\s+only\s+one"):
+            configure(prefix, tmp_path, project=project)
 
 
 def test_a_library_without_cuda_says_so(prefix: Path, tmp_path: Path) -> None:

@@ -14,6 +14,14 @@ if os.environ.get("BYZCCL_TESTED") != "installed":
     sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "torch_ext"))
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # for the package `benchmarks`
 
+# Ranks are forked, which torch does not allow once a backward pass has run beside a GPU. So only a
+# run of the tests in gpu/ sees the GPUs. The workers of xdist inherit that decision.
+if "PYTEST_XDIST_WORKER" not in os.environ and not any(
+    Path(os.path.abspath(each)).is_relative_to(Path(__file__).with_name("gpu"))
+    for each in (".", *sys.argv[1:])
+):
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""
+
 import pytest
 import selection
 import torch

@@ -10,9 +10,12 @@ import shutil
 import sys
 import textwrap
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, NoReturn
 
 from byzccl import _C, catalog
+from byzccl._health.exclude_file import hosts_in, is_host_name
+from byzccl._inputs.arguments import shortened
 from byzccl._inputs.parser import Parser
 from byzccl._inputs.user_input import error_line, user_path
 from byzccl._run import command as run_command
@@ -70,6 +73,23 @@ def list_rules(width: int) -> int:
     return 0
 
 
+def print_excluded_hosts(file: Path, as_json: bool) -> int:
+    """Prints the valid hosts even if other entries are not, so that a script still avoids those."""
+    try:
+        hosts, invalid = hosts_in(file.read_bytes())
+    except FileNotFoundError:  # A job creates the file with its first faulty device.
+        hosts, invalid = hosts_in(b"")
+    except OSError as error:
+        print(f"excluded-hosts: {error_line(error)}", file=sys.stderr)
+        return 2
+    valid = sorted(filter(is_host_name, hosts))
+    print(json.dumps({"hosts": valid, "invalid": invalid}) if as_json else ",".join(valid))
+    if invalid:
+        entry = shortened(repr(invalid[0]))
+        print(f"excluded-hosts: {file} has {entry}, which is no list of hosts", file=sys.stderr)
+    return 2 if invalid else 0
+
+
 def main(prog: str = "python -m byzccl") -> int:
     parser = Parser(prog=prog, description=_DESCRIPTION)
     parser.add_argument("--version", action="version", version=f"byzccl {_C.version}")
@@ -119,11 +139,18 @@ def main(prog: str = "python -m byzccl") -> int:
         )
     )
     add_log_commands(commands)
+    excluded = commands.add_parser(
+        "excluded-hosts", help="print the hosts of an exclude file, as sbatch --exclude takes them"
+    )
+    excluded.add_argument("file", type=user_path, help="the file given as exclude_file=")
+    excluded.add_argument("--json", action="store_true", help="print JSON and nothing else")
     args = parser.parse_args()
     if args.command == "run":
         return run_command.main(args)
     if args.command in ("top", "report"):
         return show_log(args)
+    if args.command == "excluded-hosts":
+        return print_excluded_hosts(args.file, args.json)
     if args.command == "rules" and args.json:
         return print_rules_as_json()
     if args.command == "rules":

@@ -680,6 +680,11 @@ _FILES = {
         "The entry is ignored",
         "Write it as Slurm does, such as `node-[1-3,7]`",
     ),
+    "variable-differs": Message(
+        "the environment variable {name} is {here}, but {there}",
+        "Each rank follows its own value, so checks may not complete, and ranks may stall or fail",
+        "Set it to the same value on all ranks. With mpirun, pass it by -x",
+    ),
     "node-name-unknown": Message(
         "{path} would get the names of pods, which no scheduler can exclude",
         _CONTINUES,

@@ -25,6 +25,7 @@ from byzccl._health.settings import OnFault
 from byzccl._inputs import defaults
 from byzccl._inputs.arguments import count_of, integer_of, shortened, text_of
 from byzccl._inputs.timeouts import Timeout, in_milliseconds, resolve
+from byzccl._inputs.variables import variable
 from byzccl._inputs.votes import WEIGHT_CAP, flag_of, number_of
 from byzccl.errors import InvalidArgument
 
@@ -72,7 +73,7 @@ def compressed_dtype(compress: str | None) -> torch.dtype | None:
 
 def default_algorithm() -> str:
     """Returns the algorithm of a call that names none: BYZCCL_ALGORITHM, or "sharded"."""
-    return os.environ.get("BYZCCL_ALGORITHM", str(CommunicatorOptions.algorithm))
+    return variable("BYZCCL_ALGORITHM") or str(CommunicatorOptions.algorithm)
 
 
 def core_ranks_per_voter(value: object) -> int:

@@ -24,7 +24,7 @@ EMULATED = "TORCH_ON_CPU_OPERATORS" in os.environ
 
 # Device_count() uses NVML. A parent that initialized CUDA could not fork.
 if torch.cuda.device_count() == 0:
-    MISSING = "needs a GPU, or the emulator of `make test-torch-cuda`"
+    MISSING = "needs `make test-torch-cuda`, or a GPU and a run that names tests/python/gpu"
 elif _C.build_info()["cuda"] == 0:
     MISSING = "needs a byzccl built with CUDA"
 else:

@@ -58,7 +58,7 @@ def test_a_script_sees_what_it_sees_under_python(python, tmp_path, script):
         ("missing.py", "there is no file missing.py"),
         ("-m missing.train", "there is no module missing.train"),
         ("--every 0 code/train.py", "every must be positive"),
-        ("--log missing/run.jsonl code/train.py", "No such file"),
+        ("--log code/train.py/run.jsonl code/train.py", "File exists"),
         ("--on-fault stop code/train.py", "invalid choice"),
     ],
 )

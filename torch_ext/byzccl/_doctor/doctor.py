@@ -26,6 +26,7 @@ from byzccl._doctor.finding import Finding, tried
 from byzccl._doctor.operands import examine as examine_operands
 from byzccl._doctor.paths import Ranks, time_mean
 from byzccl._inputs.user_input import error_line
+from byzccl._inputs.variables import variable
 from byzccl.errors import InvalidArgument
 from byzccl.options import ALGORITHMS, default_algorithm
 
@@ -151,7 +152,7 @@ def _work() -> Iterator[Finding]:
         "work", "a rule", partial(cuda.check_rule, "cpu"), "build byzccl again on this machine"
     )
     algorithm = default_algorithm()
-    why = "BYZCCL_ALGORITHM" if "BYZCCL_ALGORITHM" in os.environ else "the default"
+    why = "BYZCCL_ALGORITHM" if variable("BYZCCL_ALGORITHM") else "the default"
     known = algorithm in ALGORITHMS
     yield Finding(
         "work",

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from datetime import timedelta
 from typing import NamedTuple
@@ -12,6 +11,7 @@ import torch
 from torch.distributed import PrefixStore, Store
 
 from byzccl import _C
+from byzccl._inputs.variables import variable
 from byzccl.options import ALGORITHMS, CommunicatorOptions
 
 
@@ -61,7 +61,7 @@ class Path(NamedTuple):
 
 
 def may_fuse(device: torch.device) -> bool:
-    return device.type == "cuda" and os.environ.get("BYZCCL_FUSED") != "0"
+    return device.type == "cuda" and variable("BYZCCL_FUSED") != "0"
 
 
 def time_mean(ranks: Ranks, algorithm: str) -> float:

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 from pathlib import Path
@@ -12,6 +13,12 @@ from byzccl._inputs.arguments import shortened
 from byzccl._messages import say
 
 _MOST_HOSTS = 1 << 18
+_ENTRY = re.compile(r"""(?:\[[^][\n]*\]|[^\s,;"'\u2018\u2019\u201c\u201d\ufeff])+""")
+"""White space, commas, semicolons and quotes separate the entries, except within brackets."""
+
+
+def is_host_name(text: str) -> bool:
+    return re.fullmatch(r"\w[\w.:@+-]*", text) is not None
 
 
 def _expanded(entry: str) -> list[str]:
@@ -31,15 +38,38 @@ def _expanded(entry: str) -> list[str]:
     return hosts
 
 
-def _hosts_in(content: bytes) -> tuple[set[str], list[str]]:
-    """Returns the hosts, and the entries that are no valid host lists."""
-    hosts, invalid = set[str](), []
-    text = re.sub("#.*", " ", content.decode("utf-8-sig", "replace"))
-    for entry in re.findall(r"(?:\[[^][\n]*\]|[^\s,])+", text):
+def _decoded(content: bytes) -> tuple[str, str]:
+    """Returns the text with "\\n" for every line end, and the encoding in which to append to it."""
+    encoding = "utf-8"
+    if content.startswith(codecs.BOM_UTF16_LE) or content[1:2] == b"\0":
+        encoding = "utf-16-le"
+    elif content.startswith((codecs.BOM_UTF16_BE, b"\0")):
+        encoding = "utf-16-be"
+    # A shell's >> and releases before 0.8.0 append ASCII lines to a file of any encoding.
+    appended = None if encoding == "utf-8" else re.search(rb"[!-~]{2}[^\0]*\n\Z", content)
+    if appended is None:
+        text = content.decode(encoding, "replace")
+    else:
+        wide = content[: appended.start() // 2 * 2].decode(encoding, "replace")
+        text = f"{wide}\n{appended[0].decode('utf-8', 'replace')}"
+        encoding = "utf-8"
+    return re.sub("\r\n?", "\n", text), encoding
+
+
+def hosts_in(content: bytes) -> tuple[set[str], list[str]]:
+    """Returns the hosts of an exclude file, and its entries that are no valid host lists.
+
+    Such an entry is among the hosts too, as BYZCCL_NODE_NAME can give a node any name.
+    """
+    hosts = set[str]()
+    invalid = []
+    for entry in _ENTRY.findall(re.sub("#.*", " ", _decoded(content)[0])):
         try:
-            hosts.update(_expanded(entry))
+            expanded = _expanded(entry)
         except ValueError:
-            hosts.add(entry)
+            expanded = [entry]
+        hosts.update(expanded)
+        if not is_host_name(expanded[0]):
             invalid.append(entry)
     return hosts, invalid
 
@@ -59,7 +89,7 @@ class ExcludeFile:
             nearest = next(path for path in (self.path, *self.path.parents) if path.exists())
             if not os.access(nearest, os.W_OK) or nearest.is_dir() == (nearest == self.path):
                 say("exclude-file-unusable", path=self.path, problem="written")
-            hosts, invalid = _hosts_in(self.path.read_bytes() if self.path.is_file() else b"")
+            hosts, invalid = hosts_in(self.path.read_bytes() if self.path.is_file() else b"")
             if invalid:
                 say("host-list-invalid", path=self.path, entry=shortened(repr(invalid[0])))
             return hosts
@@ -87,8 +117,9 @@ class ExcludeFile:
         with self.path.open("a+b", buffering=0) as file:
             size = file.seek(0, os.SEEK_END)
             content = os.pread(file.fileno(), size, 0)
-            new = "".join(f"{host}\n" for host in sorted(self.pending - _hosts_in(content)[0]))
-            lines = (f"\n{new}" if new and content[-1:] not in (b"", b"\n") else new).encode()
+            text, encoding = _decoded(content)
+            new = "".join(f"{host}\n" for host in sorted(self.pending - hosts_in(content)[0]))
+            lines = (f"\n{new}" if new and text[-1:] not in ("", "\n") else new).encode(encoding)
             if lines and file.write(lines) != len(lines):
                 file.truncate(size)  # A part of "node-17" may be the name of a healthy node.
                 raise OSError("the disk is full")

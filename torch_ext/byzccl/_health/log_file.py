@@ -49,6 +49,12 @@ def _line(entry: dict[str, Any]) -> bytes:
     return text.encode() + b"\n"
 
 
+def create(path: Path) -> None:
+    """Creates an empty log and its folder, unless they exist. Raises OSError."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.open("ab").close()
+
+
 def append(path: Path, event: str, **content: Any) -> int:
     """Adds one entry to the newest run of a file, and returns the file's size."""
     with path.open("ab") as file:
@@ -72,6 +78,7 @@ class LogFile:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = user_path(path).absolute()
+        self.path.parent.mkdir(parents=True, exist_ok=True)
         self._file = self.path.open("ab", buffering=0)
         self.lock = threading.RLock()
         """Other threads write warnings."""

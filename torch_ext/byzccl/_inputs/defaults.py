@@ -3,9 +3,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from typing import Any
+
+from byzccl._inputs.variables import variable
 
 
 class _Default:
@@ -43,17 +44,17 @@ def is_default(value: object) -> bool:
 def from_environment(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the environment's values for the arguments that were left out. Raises ValueError."""
     found: dict[str, Any] = {}
-    if arguments.get("log") is None and (text := os.environ.get("BYZCCL_LOG")):
+    if arguments.get("log") is None and (text := variable("BYZCCL_LOG")):
         found["log"] = text
     every = arguments.get("verify_every", NEVER)
-    if is_default(every) and (text := os.environ.get("BYZCCL_VERIFY_EVERY", "").strip()):
+    if is_default(every) and (text := variable("BYZCCL_VERIFY_EVERY")):
         least = min(every, 1)  # Only robustify works without verification.
         if not (text.isdecimal() and len(text) < 19 and int(text) >= least):
             raise ValueError(
                 f"BYZCCL_VERIFY_EVERY must be a number of steps of at least {least}, got {text!r}"
             )
         found["verify_every"] = int(text)
-    text = os.environ.get("BYZCCL_ON_FAULT", "").strip()
+    text = variable("BYZCCL_ON_FAULT")
     if is_default(arguments.get("on_fault", WARN)) and text:
         if text not in ON_FAULT:
             raise ValueError(f"BYZCCL_ON_FAULT must be one of {', '.join(ON_FAULT)}, got {text!r}")

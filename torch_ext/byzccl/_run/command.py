@@ -20,6 +20,7 @@ from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
 
+from byzccl._health import log_file
 from byzccl._inputs.defaults import EVERY, ON_FAULT, WARN, from_environment
 from byzccl._inputs.parser import Parser
 from byzccl._inputs.user_input import error_line, user_path
@@ -135,7 +136,7 @@ def _environment_of(args: argparse.Namespace) -> dict[str, str]:
     if settings["log"]:
         settings["log"] = _path(settings["log"])
         if os.environ.get("RANK", "0") == "0":
-            Path(settings["log"]).open("a").close()
+            log_file.create(Path(settings["log"]))
     status = os.path.join(tempfile.gettempdir(), f"byzccl-run-{os.urandom(12).hex()}")
     # sitecustomize reads the first three fields, and should import no module before the script.
     job = f"{os.getpid()}\t{status}\t{settings['on_fault']}\t{json.dumps(settings)}"

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -13,6 +12,7 @@ import torch
 from byzccl import _C
 from byzccl._health.settings import settings_of
 from byzccl._inputs.arguments import text_of
+from byzccl._inputs.variables import variable
 from byzccl._inputs.votes import number_of
 from byzccl._messages import say
 from byzccl._training.voters import Voters
@@ -91,7 +91,7 @@ def _chosen(
     if ranks is not None and "ranks_per_voter" in given:
         # The size of a node is known only after the rendezvous, when the caller chooses again.
         ranks_per_voter = max(0, core_ranks_per_voter(given["ranks_per_voter"]))
-    per_node = os.environ.get("LOCAL_WORLD_SIZE", "")
+    per_node = variable("LOCAL_WORLD_SIZE")
     chosen = _C.setting_against(
         text_of(arguments["against"], "against"),
         LEAST_MAJORITY if ranks is None else ranks,

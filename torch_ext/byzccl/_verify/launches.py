@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import functools
 import importlib.util
-import os
 import sys
 import threading
 from collections.abc import Callable, Sequence
@@ -24,6 +23,7 @@ import torch
 from byzccl import _C
 from byzccl._health.interrupts import is_interrupt
 from byzccl._inputs.arguments import text_of
+from byzccl._inputs.variables import variable
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import follow_compilations, use_dispatcher
 from byzccl._torch.launch_hooks import Kernel, LaunchHooks, without_modes
@@ -53,7 +53,7 @@ def declare_pure_kernels(package: str) -> None:
 
 def check_trust() -> None:
     """Raises InvalidArgument if the variable that lets CUDA launches name a device is invalid."""
-    if (value := os.environ.get(_TRUST, "")) not in ("", "0", "1"):
+    if (value := variable(_TRUST)) not in ("", "0", "1"):
         raise InvalidArgument(f"{_TRUST} must be 0 or 1, got {value!r}")
 
 
@@ -173,7 +173,7 @@ class _Launch:
         elif not tensors:
             tensors = [torch.empty(0, device="cpu")]  # The verifier counts only calls with one.
         written, read = [each.operand() for each in self._written], [x.detach() for x in tensors]
-        is_tentative = any(x.is_cuda for x in written) and os.environ.get(_TRUST) != "1"
+        is_tentative = any(x.is_cuda for x in written) and variable(_TRUST) != "1"
         with _LOCK:
             packet = _operator("byzccl_tentative" if is_tentative else "byzccl_launch", kernel.name)
         (packet.exact if repeats else packet.unknown)(written, read)

@@ -18,7 +18,9 @@ from typing_extensions import Self
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
+from byzccl._distributed.equal_variables import compare_variables
 from byzccl._distributed.store_meeting import store_of_attempt, timed
+from byzccl._health import log_file
 from byzccl._health.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._health.findings import NotCovered, Notice
 from byzccl._health.finite_values import FiniteValues
@@ -143,7 +145,7 @@ class Verifier:
         if _job_rank() == 0:
             self._monitor.recall_faults()
         if self._log and _job_rank() == 0:
-            self._log.open("a").close()
+            log_file.create(self._log)
         self._first_log_size = _size_of(self._log)
         self._group: Callable[[], dist.ProcessGroup | None] = lambda: None
         self._size, self._are_ranks_due = 1, True
@@ -450,6 +452,7 @@ class Verifier:
             checks.begin_step(self._step)
         self._replicas.connect(size)
         self._monitor.connect(store, reads=rank == 0 and self._log is not None)
+        compare_variables(store, rank)
         self._machines = Machines(shared, rank, size, _own_machine())
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from byzccl import _C
+from byzccl._distributed.equal_variables import compare_variables
 from byzccl._health.findings import Notice
 from byzccl._health.model import WeakModel
 from byzccl._health.monitor import Monitor
@@ -130,6 +131,7 @@ class Job:
             voters.ranks(), optimizers=self.optimizers, gradients=self.exclusions
         )
         self.monitor.connect(voters.store)
+        compare_variables(voters.store, self.monitor.ranks.job_ranks[self.monitor.ranks.own])
         self.read_error: Callable[[], BaseException | None] = lambda: None
         """Returns the last step's exception, if the reducer raises it outside of Python."""
         self._failed_at: int | None = None

@@ -1,0 +1,84 @@
+# SPDX-License-Identifier: MIT
+"""What `make demo` and `make test` leave must work although torch sees GPUs."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from gpu import LIMIT, NEEDS_EMULATOR
+from ranks import free_port
+
+ROOT = Path(__file__).resolve().parents[3]
+NO_CUDA = "The job trains on the CPU, because this byzccl has no CUDA support"
+
+pytestmark = NEEDS_EMULATOR
+
+
+def output_of(*command, **variables):
+    environment = {k: x for k, x in os.environ.items() if not k.startswith("PYTEST_")}
+    done = subprocess.run(
+        [sys.executable, *map(str, command)],
+        cwd=ROOT,
+        env=environment | variables,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=3 * LIMIT,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def torchrun():
+    """Starts ranks that lack the emulator's CUDA part of byzccl."""
+    variables = {"TORCH_ON_CPU_CUDA_PART": os.environ["TORCH_ON_CPU_OPERATORS"]}
+    program = "import byzccl, torch; print(torch.cuda.is_available(), byzccl.supports_cuda())"
+    has_gpus, has_cuda = output_of("-c", program, **variables).split()[-2:]
+    assert has_gpus == "True"
+    if has_cuda == "True":
+        pytest.skip("needs a byzccl built without CUDA")
+
+    def start(n, *command):
+        launcher = ["-m", "torch.distributed.run", f"--nproc-per-node={n}"]
+        launcher += ["--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+        return output_of(*launcher, *command, **variables)
+
+    return start
+
+
+def test_the_tests_for_the_cpu_hide_the_gpus():
+    """Beside a GPU, a backward pass in the first file breaks the forks of the tests after it."""
+    tests = [
+        "health/test_finite_values.py",
+        "ddp/test_ddp.py::test_state_dict",
+        "api/test_options.py::"
+        "test_without_enforce_the_result_is_the_mean_and_the_report_names_the_outlier[ring]",
+    ]
+    arguments = ["-q", "-p", "no:cacheprovider", "-m", "not slow and not nightly"]
+    said = output_of("-m", "pytest", *arguments, *(f"tests/python/{each}" for each in tests))
+    assert " passed" in said and "skipped" not in said
+
+
+def test_train_gpt_chooses_the_cpu(torchrun):
+    said = torchrun(3, "docs/examples/train_gpt.py", "--fault=spike", "--steps=12", "--batch=4")
+    assert NO_CUDA in said and "suspects: rank 1 " in said
+
+
+def test_train_gpu_chooses_the_cpu(torchrun, tmp_path):
+    said = torchrun(3, "docs/examples/train_gpu.py", "--fsdp", "--steps=4", f"--out={tmp_path}")
+    assert NO_CUDA in said and "step 4: loss" in said
+
+
+def test_the_cpp_loop_chooses_the_cpu(torchrun):
+    libraries = f"{os.environ['LD_PRELOAD']}:{os.environ['TORCH_ON_CPU_WITHOUT_PYTHON']}"
+    said = torchrun(3, "--no-python", "env", f"LD_PRELOAD={libraries}", "build/cpp_loop/cpp_loop")
+    assert NO_CUDA in said and "on cpu" in said
+
+
+def test_the_example_for_fsdp_stays_on_the_cpu(torchrun):
+    assert "faulty: rank 4" in torchrun(5, "docs/examples/fsdp.py")

@@ -1,0 +1,113 @@
+# SPDX-License-Identifier: MIT
+"""Exclude files as people save them, and environment variables as launchers pass them on."""
+
+import codecs
+import json
+import os
+from contextlib import closing
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import byzccl
+from bad_link import FAULTS, wrapped
+from byzccl._health.exclude_file import ExcludeFile
+from ranks import listen, on_ranks, run
+
+TEXT = "# uzel č. 1, 节点\nnode-01\nnode-[02-03]\n"
+SAVED = {
+    "UTF-8": TEXT.encode(),
+    "byte order mark": TEXT.encode("utf-8-sig"),
+    "CR": TEXT.replace("\n", "\r").encode(),
+    "Notepad's UTF-16": TEXT.replace("\n", "\r\n").encode("utf-16"),
+    "big-endian UTF-16": codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
+    "UTF-16 without a mark or a last line end": TEXT.rstrip().encode("utf-16-le"),
+    "UTF-16 after >>": "node-01\r\n".encode("utf-16") + b"node-02\nnode-03\n",
+    "UTF-16 after release 0.7.0": "node-01\n".encode("utf-16") + b"\nnode-02\nnode-03\n",
+    "Latin-1": "node-[01-03]  # défaut\n".encode("latin-1"),
+    "quotes": "\"node-01\", 'node-02' \u201cnode-03\u201d".encode(),
+    "semicolons": b"  node-01;node-02; node-03;\n",
+}
+
+
+@pytest.mark.parametrize("content", SAVED.values(), ids=SAVED)
+def test_an_exclude_file_is_read_and_extended_as_it_was_saved(tmp_path, caplog, content):
+    file = ExcludeFile(tmp_path / "bad_hosts")
+    file.path.write_bytes(content)
+    assert file.hosts() == {"node-01", "node-02", "node-03"}
+    file.pending = {"node-02", "node-17"}
+    file.flush()
+    assert file.hosts() == {"node-01", "node-02", "node-03", "node-17"}
+    assert file.path.read_bytes().startswith(content) and not caplog.records
+
+
+def test_a_host_is_added_in_the_encoding_of_the_file(tmp_path):
+    file = ExcludeFile(tmp_path / "bad_hosts")
+    file.path.write_text("node-01", "utf-16")
+    file.pending = {"node-17"}
+    file.flush()
+    assert file.path.read_text("utf-16") == "node-01\nnode-17\n"
+
+
+@pytest.mark.parametrize("entry", ["node-{02..03}", "node-*", "hosts=node-02", "node-[3-2]"])
+def test_an_entry_that_is_no_host_list_is_named(tmp_path, caplog, entry):
+    path = tmp_path / "bad_hosts"
+    path.write_text(f"node-01\n{entry}\n")
+    assert "node-01" in ExcludeFile(path).hosts()
+    assert "[host-list-invalid]" in caplog.text and entry in caplog.text
+
+
+def test_the_command_prints_the_hosts_for_slurm(tmp_path, cli):
+    path = tmp_path / "bad_hosts"
+    assert cli("excluded-hosts", path) == (0, "\n", "")
+    path.write_text("  node-[01-02], node-07 node-09  # and not node-10\n", "utf-16")
+    assert cli("excluded-hosts", path) == (0, "node-01,node-02,node-07,node-09\n", "")
+    path.write_text("node-01 node-{2..3}\n")
+    code, hosts, said = cli("excluded-hosts", path, "--json")
+    assert code == 2 and "node-{2..3}" in said
+    assert json.loads(hosts) == {"hosts": ["node-01"], "invalid": ["node-{2..3}"]}
+    code, hosts, said = cli("excluded-hosts", tmp_path)
+    assert code == 2 and not hosts and "Is a directory" in said
+
+
+def train(entry):
+    model = wrapped("ddp")
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    torch.manual_seed(dist.get_rank())
+    watcher = byzccl.verify() if entry == "verify" else byzccl.robustify(model, **FAULTS).watch
+    with closing(watcher):
+        for _ in range(3):
+            model(torch.randn(8, model.module[0].in_features)).square().mean().backward()
+            optimizer.step()
+        dist.barrier()
+
+
+@pytest.mark.parametrize("entry", ["robustify", "verify"])
+@on_ranks(3, fresh=True)
+def test_white_space_is_ignored_and_the_folder_of_the_log_is_created(tmp_path, entry):
+    log = tmp_path / "new" / "folder" / "run.jsonl"
+    end = "\r" if dist.get_rank() == 0 else " "
+    values = {"LOG": log, "VERIFY_EVERY": 7, "ON_FAULT": "raise", "ALGORITHM": "ring", "FUSED": 0}
+    values |= {"SHM": 0, "TRUST_CUDA_LAUNCHES": 1, "SUBGROUP_VOTERS": 64}
+    os.environ.update({f"BYZCCL_{name}": f" {value}{end}" for name, value in values.items()})
+    said = listen()
+    train(entry)
+    assert not said
+    dist.barrier()
+    assert json.loads(log.read_text().splitlines()[0])["event"] == "start"
+    assert byzccl.Communicator().algorithm == "ring"
+
+
+@pytest.mark.parametrize("entry", ["robustify", "verify"])
+@pytest.mark.parametrize(("name", "value"), [("VERIFY_EVERY", "50"), ("ON_FAULT", "raise")])
+def test_a_variable_that_differs_between_the_ranks_is_named_once(entry, name, value):
+    def body(rank):
+        if rank == 1:
+            os.environ[f"BYZCCL_{name}"] = value
+        said = listen()
+        train(entry)
+        return [line for line in said if line.startswith("[variable-differs]")]
+
+    [line] = (line for lines in run(3, body, fresh=True) for line in lines)
+    assert f"BYZCCL_{name} is" in line and f"'{value}' on rank 1" in line and "not set on" in line

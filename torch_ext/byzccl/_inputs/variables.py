@@ -1,0 +1,14 @@
+# SPDX-License-Identifier: MIT
+"""Reads environment variables."""
+
+from __future__ import annotations
+
+import os
+
+
+def variable(name: str) -> str:
+    """Returns the value without surrounding white space, or "" if the variable is not set.
+
+    A file of variables with Windows line ends leaves a CR at the end of each value.
+    """
+    return os.environ.get(name, "").strip()
