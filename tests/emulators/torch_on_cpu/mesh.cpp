@@ -10,7 +10,9 @@
 #include <cerrno>
 #include <chrono>
 #include <cstdint>
+#include <cstdlib>
 #include <deque>
+#include <functional>
 #include <map>
 #include <span>
 #include <stdexcept>
@@ -34,10 +36,19 @@ int checked(int result, const char* call) {
 
 int new_socket() { return checked(socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0), "socket"); }
 
-/// The address is abstract, so a killed rank leaves no file behind.
+/// The address is abstract, so a killed rank leaves no file behind. Ranks in different network
+/// namespaces cannot reach such an address, and need a folder in TORCH_ON_CPU_SOCKETS.
 sockaddr_un address_of(const std::string& mesh, int rank) {
   sockaddr_un address{.sun_family = AF_UNIX, .sun_path = {}};
-  (mesh + "/" + std::to_string(rank)).copy(address.sun_path + 1, sizeof address.sun_path - 1);
+  const std::string name = mesh + "/" + std::to_string(rank);
+  const char* const folder = std::getenv("TORCH_ON_CPU_SOCKETS");
+  if (folder == nullptr) {
+    name.copy(address.sun_path + 1, sizeof address.sun_path - 1);
+    return address;
+  }
+  const std::string path = folder + ("/" + std::to_string(std::hash<std::string>()(name)));
+  if (path.size() >= sizeof address.sun_path) throw std::length_error(path + " is too long");
+  path.copy(address.sun_path, path.size());
   return address;
 }
 
