@@ -1,49 +1,67 @@
 // SPDX-License-Identifier: MIT
-// Rendezvous for the ranks of a benchmark, which are threads or processes on one machine.
+// Starts the ranks of this process, and lets them exchange values with all ranks of the job.
 
 #pragma once
 
-#include <array>
-#include <byzccl/nccl.hpp>
+#include <cstddef>
 #include <functional>
-#include <memory>
+#include <type_traits>
+#include <vector>
+
+#include "benchmarks/all_reduce_perf/options.hpp"
+#include "benchmarks/all_reduce_perf/processes.hpp"
+#include "benchmarks/all_reduce_perf/watchdog.hpp"
 
 namespace byzccl::bench {
 
-inline constexpr int kMaxRanks = 256;
-
-/// A barrier and per-rank results, in memory that forked processes share.
+/// One rank's connection to all others. It uses neither CUDA nor NCCL.
 class Meeting {
  public:
-  /// A rank's results, for the others; read it after arrive().
-  struct Note {
-    double seconds = 0;
-    double sum_seconds = 0;
-    long long wrong = 0;
-  };
+  /// What the ranks of one launched process share.
+  class Page;
+  static constexpr std::size_t kMaxBytes = 512;
 
-  explicit Meeting(int ranks);
-  ~Meeting();
-  Meeting(const Meeting&) = delete;
-  Meeting& operator=(const Meeting&) = delete;
+  /// @param processes  is null if no other process was launched
+  Meeting(const Options& options, Page& page, Processes* processes, int local_rank);
 
-  /// Returns when every rank has arrived.
-  void arrive();
-  /// The ID of communicator 0 or 1. Rank 0 sets it.
-  UniqueId& id(int communicator);
-  Note& note(int rank);
+  /// The rank among those of all groups.
+  int job_rank() const { return job_rank_; }
+  /// The rank among those that the same launched process has started.
+  int local_rank() const { return local_rank_; }
+  /// "MPI", "TCP", or "" if no other process was launched.
+  const char* medium() const { return processes_ != nullptr ? processes_->name() : ""; }
+  Watchdog& watchdog() { return watchdog_; }
+
+  /// Returns the value of each rank of the job, once all have called it.
+  template <class T>
+  std::vector<T> gather(const T& own) {
+    static_assert(std::is_trivially_copyable_v<T> && sizeof(T) <= kMaxBytes);
+    std::vector<T> all(static_cast<std::size_t>(options_.job_ranks()));
+    gather_bytes(&own, sizeof(T), all.data());
+    return all;
+  }
+  void barrier() { gather('\0'); }
+
+  /// Prints the error, and ends the job without unwinding, which could wait for other ranks.
+  [[noreturn]] void fail(const std::string& message) const;
 
  private:
-  struct Page;
-  Page* page_;
+  void gather_bytes(const void* own, std::size_t bytes, void* all);
+
+  const Options& options_;
+  Page& page_;
+  Processes* const processes_;
+  const int local_rank_;
+  const int job_rank_;
+  Watchdog watchdog_;
 };
 
-/// The work of one rank; returns 0 if all went well.
-using RankFunction = std::function<int(Meeting&, int rank)>;
+/// The work of one rank. It returns the job's exit status, which must be the same on all ranks.
+using RankFunction = std::function<int(Meeting&)>;
 
-/// Calls fn for each rank in its own process or thread. Returns 0 if all ranks return 0. Otherwise
-/// it kills the remaining ranks and returns the first nonzero result, or 1 for an exception, which
-/// is printed to stderr. Call it before this process first uses CUDA.
-int run_ranks(int ranks, bool as_threads, const RankFunction& fn);
+/// Meets the other launched processes, and calls fn for each rank of this one, in a child process
+/// or a thread. Returns the status of the ranks. If one throws, the whole job ends with 1. Call it
+/// before this process first uses CUDA.
+int run_ranks(const Options& options, const RankFunction& fn);
 
 }  // namespace byzccl::bench

@@ -6,88 +6,23 @@
 
 #include <algorithm>
 #include <byzccl/byzccl.hpp>
+#include <byzccl/nccl.hpp>
 #include <chrono>
-#include <cstdio>
-#include <cstdlib>
-#include <cstring>
-#include <fstream>
 #include <functional>
-#include <iterator>
 #include <memory>
 #include <optional>
+#include <string>
 #include <vector>
 
-#include "benchmarks/all_reduce_perf/table.hpp"
-#include "benchmarks/all_reduce_perf/tuning.hpp"
+#include "benchmarks/all_reduce_perf/plain_sum.hpp"
 #include "benchmarks/all_reduce_perf/vectors.hpp"
-#include "benchmarks/gpu/device.hpp"
 #include "benchmarks/gpu/graph.hpp"
 #include "csrc/device/cuda/owners.hpp"
-#include "kernels/fused/peer_control.hpp"
 
 namespace byzccl::bench {
 namespace {
 
 using cuda::check;
-
-void check_nccl(ncclResult_t result, const char* call) {
-  if (result != ncclSuccess) throw Error(concat(call, " failed: ", ncclGetErrorString(result)));
-}
-
-/// Must be called before this process first uses NCCL.
-void choose_device(const Options& options, int rank) {
-  int devices = 0;
-  check(cudaGetDeviceCount(&devices), "cudaGetDeviceCount");
-  check(cudaSetDevice(rank % devices), "cudaSetDevice");
-  if (options.ranks() <= devices || options.as_threads) return;
-  setenv("NCCL_HOSTID", concat("byzccl-rank-", rank).c_str(), 0);
-  setenv("NCCL_SOCKET_IFNAME", "lo", 0);
-  setenv("NCCL_IB_DISABLE", "1", 0);
-}
-
-/// NCCL's own sums for the same ranks.
-class PlainSum {
- public:
-  PlainSum(const UniqueId& id, int rank, int size) {
-    ncclUniqueId theirs;
-    static_assert(sizeof(theirs) == sizeof(id));
-    std::memcpy(&theirs, id.data(), sizeof(theirs));
-    check_nccl(ncclCommInitRank(&comm_, size, theirs, rank), "ncclCommInitRank");
-  }
-  ~PlainSum() { ncclCommDestroy(comm_); }
-  PlainSum(const PlainSum&) = delete;
-  PlainSum& operator=(const PlainSum&) = delete;
-
-  void all_reduce(void* x, std::int64_t d, DType dtype, cudaStream_t stream) const {
-    check_nccl(
-        ncclAllReduce(x, x, static_cast<std::size_t>(d), type_of(dtype), ncclSum, comm_, stream),
-        "ncclAllReduce");
-  }
-
-  /// Sums x [ranks, part] into out [part].
-  void reduce_scatter(const void* x, void* out, std::size_t part, DType dtype,
-                      cudaStream_t stream) const {
-    check_nccl(ncclReduceScatter(x, out, part, type_of(dtype), ncclSum, comm_, stream),
-               "ncclReduceScatter");
-  }
-
- private:
-  static ncclDataType_t type_of(DType dtype) {
-    switch (dtype) {
-      case DType::kFloat16:
-        return ncclFloat16;
-      case DType::kBFloat16:
-        return ncclBfloat16;
-      case DType::kFloat64:
-        return ncclFloat64;
-      case DType::kFloat32:
-        break;
-    }
-    return ncclFloat32;
-  }
-
-  ncclComm_t comm_ = nullptr;
-};
 
 CommunicatorOptions communicator_options(const Options& options) {
   CommunicatorOptions chosen = options.setting().options;
@@ -102,208 +37,296 @@ CommunicatorOptions communicator_options(const Options& options) {
 }
 
 /// What a new training job would pass with its gradients.
-Ballot new_ballot(const Setting& setting) {
+Ballot new_ballot(const Options& options) {
+  const Setting setting = options.setting();
   Ballot ballot = setting.make_ballot();
   if (setting.widens) ballot.budget = std::make_shared<StepBudget>();
-  ballot.checks_result = setting.widens;  // Only the recipe against faults widens.
+  ballot.checks_result = setting.widens;     // Only the recipe against faults widens.
+  ballot.discards_input = options.scatters;  // as under FSDP2
   return ballot;
 }
 
-/// One rank: its communicators, and the measurement of one size.
-class Rank {
+double seconds_since(std::chrono::steady_clock::time_point begin) {
+  return std::chrono::duration<double>(std::chrono::steady_clock::now() - begin).count();
+}
+
+double combine_times(const std::vector<Figures>& ranks, double Figures::*time, Average average) {
+  double sum = 0;
+  double least = ranks.front().*time;
+  double most = least;
+  for (const Figures& figures : ranks) {
+    sum += figures.*time;
+    least = std::min(least, figures.*time);
+    most = std::max(most, figures.*time);
+  }
+  if (average == Average::kFirstRank) return ranks.front().*time;
+  if (average == Average::kMean) return sum / static_cast<double>(ranks.size());
+  return average == Average::kFastest ? least : most;
+}
+
+/// The device memory of one size and placement.
+struct Buffers {
+  DType dtype = DType::kFloat32;
+  std::int64_t d = 0;
+  std::byte* input = nullptr;   ///< [d]
+  std::byte* output = nullptr;  ///< [columns], which are the result's from `first` on
+  std::int64_t columns = 0;
+  std::int64_t first = 0;
+  std::vector<std::shared_ptr<void>> owners = {};
+
+  std::size_t bytes(std::int64_t elements) const {
+    return static_cast<std::size_t>(elements) * size_of(dtype);
+  }
+};
+
+}  // namespace
+
+class Rank::Impl {
  public:
-  Rank(const Options& options, Meeting& meeting, int rank)
+  Impl(const Options& options, Meeting& meeting)
       : options_(options),
         meeting_(meeting),
-        rank_(rank),
+        rank_(options.rank_in_group(meeting.job_rank())),
         rule_(Rule::parse(options.rule)),
+        stream_(options.null_stream ? nullptr : own_stream_.get()),
         communicator_(connect(), communicator_options(options)),
-        sum_(id(1), rank, options.ranks()) {
-    communicator_.use_stream(stream_.get());
-    if (options.registered) {
-      registered_ = communicator_.allocate(static_cast<std::size_t>(options.max_bytes));
+        sum_(shared_id(), rank_, options.ranks(), options.baseline_averages ? ncclAvg : ncclSum),
+        word_(cuda::allocate(sizeof(float), stream_)) {
+    communicator_.use_stream(stream_);
+    check(cudaMemsetAsync(word_.get(), 0, sizeof(float), stream_), "cudaMemsetAsync");
+    if (options.registration > 0) {
+      registered_ = communicator_.allocate(static_cast<std::size_t>(options.max_bytes) +
+                                           options.misalignment * sizeof(double));
     }
+    start_together();  // NCCL connects in its first call.
   }
+  ~Impl() { expect("the closing of the communicators", connect_seconds()); }
+  Impl(const Impl&) = delete;
+  Impl& operator=(const Impl&) = delete;
 
-  /// Measures one size and stores the result in this rank's Meeting::Note.
-  void measure(std::int64_t bytes) {
-    const std::int64_t d = options_.elements(bytes);
-    const DType dtype = options_.dtype;
-    const std::vector<Vector> x = make_vectors(options_, d);
-    const Vector& own = x[static_cast<std::size_t>(rank_)];
-    const std::shared_ptr<void> device =
-        registered_ ? registered_ : cuda::allocate(own.size(), stream_.get());
-    Meeting::Note& note = meeting_.note(rank_);
-    const bool scatters = options_.scatters;
-    const auto part = static_cast<std::size_t>(scatters ? d / options_.ranks() : d);
-    const std::shared_ptr<void> out =
-        scatters ? cuda::allocate(part * size_of(dtype), stream_.get()) : device;
-    Ballot ballot = new_ballot(options_.setting());
-    ballot.discards_input = scatters;  // as under FSDP2
-    const auto robust = [&] {
-      if (ballot.budget) ballot.budget->begin_step();
-      Pending call =
-          scatters ? communicator_.reduce_scatter(device.get(), out.get(), d, dtype, rule_, ballot)
-                   : communicator_.all_reduce(device.get(), d, dtype, rule_, nullptr, ballot);
-      call.wait();
-      return call;
-    };
-    note.wrong = -1;
-    if (options_.check) {
-      upload(own, device.get());
-      const Report report = robust().report();
-      Vector got(part * size_of(dtype));
-      download(out.get(), got);
-      note.wrong = count_wrong(options_, x, report, got, scatters ? rank_ * part : 0);
+  Measurement measure(std::int64_t bytes, DType dtype) {
+    Measurement result;
+    const std::int64_t d = options_.elements(bytes, dtype);
+    period_ = make_period(options_, dtype, d, rank_);
+    for (const bool in_place : {false, true}) {
+      const bool is_usual = in_place != options_.scatters;
+      if (!is_usual && !options_.has_both_placements()) continue;
+      const Buffers buffers = allocate(d, dtype, in_place);
+      const auto begin = std::chrono::steady_clock::now();
+      (in_place ? result.in_place : result.out_of_place) = combine(measure_rule(buffers));
+      if (is_usual) result.sum = combine(measure_sum(buffers, seconds_since(begin)));
     }
-    upload(own, device.get());
-    note.seconds = time(robust);
-    upload(own, device.get());
-    note.sum_seconds = time([&] {
-      if (scatters) {
-        sum_.reduce_scatter(device.get(), out.get(), part, dtype, stream_.get());
-      } else {
-        sum_.all_reduce(device.get(), d, dtype, stream_.get());
-      }
-    });
-    meeting_.arrive();
+    return result;
   }
 
  private:
-  UniqueId& id(int communicator) {
-    if (rank_ == 0) meeting_.id(communicator) = unique_id();
-    meeting_.arrive();
-    return meeting_.id(communicator);
+  double connect_seconds() const {
+    return std::chrono::duration<double>(kNcclTimeout).count() + options_.timeout_seconds;
+  }
+
+  void expect(const std::string& work, double seconds) {
+    meeting_.watchdog().expect(work, seconds);
+  }
+
+  /// Limits the calls of one measurement to the time of -T, or else to `seconds`.
+  void expect_calls(const char* work, const Buffers& buffers, double seconds) {
+    expect(concat(work, " of ", buffers.bytes(buffers.d), " bytes"),
+           options_.test_seconds > 0 ? options_.test_seconds : seconds);
+  }
+
+  /// Returns a new ID from the first rank of this rank's group.
+  UniqueId shared_id() {
+    expect("the set-up of NCCL", connect_seconds());
+    const std::vector<UniqueId> ids = meeting_.gather(rank_ == 0 ? unique_id() : UniqueId{});
+    int first = 0;
+    while (options_.group_of(first) != options_.group_of(meeting_.job_rank())) ++first;
+    return ids[first];
   }
 
   std::shared_ptr<Transport> connect() {
-    return nccl_transport(id(0), rank_, options_.ranks(), kNcclTimeout,
+    return nccl_transport(shared_id(), rank_, options_.ranks(), kNcclTimeout,
                           communicator_options(options_));
   }
 
-  void upload(const Vector& from, void* to) const {
-    if (from.empty()) return;
-    check(cudaMemcpyAsync(to, from.data(), from.size(), cudaMemcpyHostToDevice, stream_.get()),
-          "cudaMemcpyAsync");
-    check(cudaStreamSynchronize(stream_.get()), "cudaStreamSynchronize");
+  /// The registered memory goes to the vector that the communicator reads.
+  Buffers allocate(std::int64_t d, DType dtype, bool in_place) const {
+    Buffers buffers{.dtype = dtype, .d = d};
+    buffers.columns = options_.scatters ? d / options_.ranks() : d;
+    buffers.first = options_.scatters ? rank_ * buffers.columns : 0;
+    const auto take = [&](std::int64_t elements, bool is_read) {
+      const std::size_t bytes = buffers.bytes(elements + options_.misalignment);
+      buffers.owners.push_back(is_read && registered_ ? registered_
+                                                      : cuda::allocate(bytes, stream_));
+      return static_cast<std::byte*>(buffers.owners.back().get()) +
+             buffers.bytes(options_.misalignment);
+    };
+    buffers.input = take(d, in_place || options_.scatters);
+    buffers.output = in_place ? buffers.input + buffers.bytes(buffers.first)
+                              : take(buffers.columns, !options_.scatters);
+    return buffers;
   }
 
-  void download(const void* from, Vector& to) const {
-    if (to.empty()) return;
-    check(cudaMemcpyAsync(to.data(), from, to.size(), cudaMemcpyDeviceToHost, stream_.get()),
-          "cudaMemcpyAsync");
-    check(cudaStreamSynchronize(stream_.get()), "cudaStreamSynchronize");
+  void copy(void* to, const void* from, std::size_t bytes, cudaMemcpyKind kind) const {
+    if (bytes > 0) check(cudaMemcpyAsync(to, from, bytes, kind, stream_), "cudaMemcpyAsync");
   }
 
-  /// Returns the seconds per call. All ranks start together and enqueue the calls back to back.
-  double time(const std::function<void()>& call) const {
+  void synchronize() const { check(cudaStreamSynchronize(stream_), "cudaStreamSynchronize"); }
+
+  /// Repeats the period over the input, and sets the output to NaN so that no old result passes.
+  void fill(const Buffers& buffers) const {
+    if (buffers.d == 0) return;
+    check(cudaMemsetAsync(buffers.output, 0xff, buffers.bytes(buffers.columns), stream_),
+          "cudaMemsetAsync");
+    copy(buffers.input, period_.data(), period_.size(), cudaMemcpyHostToDevice);
+    const std::size_t bytes = buffers.bytes(buffers.d);
+    for (std::size_t filled = period_.size(); filled < bytes; filled *= 2) {
+      copy(buffers.input + filled, buffers.input, std::min(filled, bytes - filled),
+           cudaMemcpyDeviceToDevice);
+    }
+    synchronize();
+  }
+
+  long long count_wrong(const Buffers& buffers, const Report& report) const {
+    constexpr std::int64_t kChunk = 256 * kPeriod;
+    const Expected expected(options_, buffers.dtype, buffers.d, report);
+    Vector got;
+    long long wrong = 0;
+    for (std::int64_t column = 0; column < buffers.columns; column += kChunk) {
+      got.resize(buffers.bytes(std::min(kChunk, buffers.columns - column)));
+      copy(got.data(), buffers.output + buffers.bytes(column), got.size(), cudaMemcpyDeviceToHost);
+      synchronize();
+      wrong += expected.count_wrong(got, buffers.first + column);
+    }
+    return wrong;
+  }
+
+  /// An all-reduce works only in place, so one that is out of place copies its input first.
+  Pending reduce(const Buffers& buffers, const Ballot& ballot) {
+    if (ballot.budget) ballot.budget->begin_step();
+    if (!options_.scatters && buffers.output != buffers.input)
+      copy(buffers.output, buffers.input, buffers.bytes(buffers.d), cudaMemcpyDeviceToDevice);
+    Pending call = options_.scatters
+                       ? communicator_.reduce_scatter(buffers.input, buffers.output, buffers.d,
+                                                      buffers.dtype, rule_, ballot)
+                       : communicator_.all_reduce(buffers.output, buffers.d, buffers.dtype, rule_,
+                                                  nullptr, ballot);
+    call.wait();
+    return call;
+  }
+
+  Figures measure_rule(const Buffers& buffers) {
+    Figures figures;
+    for (; figures.checks < options_.checks; ++figures.checks) {
+      expect("a check", 3.0 * options_.timeout_seconds);
+      fill(buffers);
+      // The CPU's history filter is new in each check, so this one must be too.
+      figures.wrong += count_wrong(buffers, reduce(buffers, new_ballot(options_)).report());
+    }
+    // Each call has the communicator's timeout, whose error names the rank that is late.
+    const double calls = 1.0 * options_.iterations * options_.calls_per_iteration *
+                             std::max(1, options_.graph_launches) +
+                         options_.warmup;
+    expect_calls("the robust reductions", buffers, (calls + 3) * options_.timeout_seconds);
+    fill(buffers);
+    const Ballot ballot = new_ballot(options_);
+    time([&] { reduce(buffers, ballot); }, false, figures);
+    return figures;
+  }
+
+  /// @param rule_seconds  the duration of measure_rule(), from which the timeout follows
+  Figures measure_sum(const Buffers& buffers, double rule_seconds) {
+    expect_calls("NCCL's reductions", buffers, 2.0 * options_.timeout_seconds + 10 * rule_seconds);
+    fill(buffers);
+    const auto call = [&] {
+      if (options_.scatters) {
+        sum_.reduce_scatter(buffers.input, buffers.output, buffers.columns, buffers.dtype, stream_);
+      } else {
+        sum_.all_reduce(buffers.input, buffers.d, buffers.dtype, stream_);
+      }
+    };
+    Figures figures;
+    time(call, true, figures);
+    return figures;
+  }
+
+  /// Across hosts, the ranks leave a sum closer together than they leave the meeting's barrier.
+  void start_together() {
+    meeting_.barrier();
+    sum_.all_reduce(word_.get(), 1, DType::kFloat32, stream_);
+    synchronize();
+  }
+
+  /// Makes the calls of one iteration.
+  void iterate(const std::function<void()>& call, bool may_group) {
+    const Blocking blocking = options_.blocking;
+    const bool waits = blocking == Blocking::kCall || blocking == Blocking::kCallAndBarrier;
+    const bool groups = may_group && !waits && options_.calls_per_iteration > 1;
+    if (groups) check_nccl(ncclGroupStart(), "ncclGroupStart");
+    for (int i = 0; i < options_.calls_per_iteration; ++i) {
+      call();
+      if (waits) synchronize();
+      if (blocking == Blocking::kCallAndBarrier) meeting_.barrier();
+    }
+    if (groups) check_nccl(ncclGroupEnd(), "ncclGroupEnd");
+  }
+
+  /// Sets the times per call. All ranks start together, and by default enqueue back to back.
+  /// @param may_group  whether the calls of an iteration may form an NCCL group
+  void time(const std::function<void()>& call, bool may_group, Figures& figures) {
     for (int i = 0; i < options_.warmup; ++i) call();
-    check(cudaStreamSynchronize(stream_.get()), "cudaStreamSynchronize");
-    const auto calls = [&] {
-      for (int i = 0; i < options_.iterations; ++i) call();
+    synchronize();
+    double untimed = 0;
+    const auto iterations = [&] {
+      for (int i = 0; i < options_.iterations; ++i) {
+        iterate(call, may_group);
+        if (options_.blocking != Blocking::kIteration) continue;
+        synchronize();
+        const auto arrival = std::chrono::steady_clock::now();
+        meeting_.barrier();
+        untimed += seconds_since(arrival);
+      }
     };
     std::optional<Graph> graph;
-    if (options_.graph_launches > 0) graph.emplace(stream_.get(), calls);
-    meeting_.arrive();
+    if (options_.graph_launches > 0) graph.emplace(stream_, iterations);
+    start_together();
     const auto begin = std::chrono::steady_clock::now();
-    if (!graph) calls();
-    for (int i = 0; i < options_.graph_launches; ++i) graph->launch(stream_.get());
-    check(cudaStreamSynchronize(stream_.get()), "cudaStreamSynchronize");
-    const std::chrono::duration<double> took = std::chrono::steady_clock::now() - begin;
+    if (!graph) iterations();
+    for (int i = 0; i < options_.graph_launches; ++i) graph->launch(stream_);
+    const double calls = 1.0 * options_.iterations * options_.calls_per_iteration *
+                         std::max(1, options_.graph_launches);
+    figures.cpu_seconds = (seconds_since(begin) - untimed) / calls;
+    synchronize();
+    figures.seconds = (seconds_since(begin) - untimed) / calls;
     communicator_.poll();
-    return took.count() / options_.iterations / std::max(1, options_.graph_launches);
+  }
+
+  Figures combine(const Figures& own) {
+    const std::vector<Figures> ranks = meeting_.gather(own);
+    Figures all{.seconds = combine_times(ranks, &Figures::seconds, options_.average),
+                .cpu_seconds = combine_times(ranks, &Figures::cpu_seconds, options_.average),
+                .checks = own.checks};
+    for (const Figures& figures : ranks) all.wrong += figures.wrong;
+    return all;
   }
 
   const Options& options_;
   Meeting& meeting_;
-  const int rank_;
+  const int rank_;  // in its group
   const Rule rule_;
-  const cuda::Stream stream_;
+  const cuda::Stream own_stream_;
+  cudaStream_t stream_;
   Communicator communicator_;
   const PlainSum sum_;
+  const std::shared_ptr<void> word_;  // what start_together() sums
   std::shared_ptr<void> registered_;  // one buffer for all sizes; null: each size uses plain memory
+  Vector period_;                     // of this rank's vector, for the current size
 };
 
-/// Combines the results of all ranks, taking the times of the slowest.
-Meeting::Note worst(Meeting& meeting, int ranks) {
-  Meeting::Note all = meeting.note(0);
-  for (int rank = 1; rank < ranks; ++rank) {
-    const Meeting::Note& note = meeting.note(rank);
-    all.seconds = std::max(all.seconds, note.seconds);
-    all.sum_seconds = std::max(all.sum_seconds, note.sum_seconds);
-    all.wrong += note.wrong;
-  }
-  return all;
-}
+Rank::Rank(const Options& options, Meeting& meeting)
+    : impl_(std::make_unique<Impl>(options, meeting)) {}
 
-std::vector<Meeting::Note> measure_sizes(const Options& options, Meeting& meeting, int rank) {
-  Rank measured(options, meeting, rank);
-  std::vector<Meeting::Note> notes;
-  std::unique_ptr<Table> table;
-  if (rank == 0) table = std::make_unique<Table>(options);
-  long long wrong = 0;
-  for (const std::int64_t bytes : options.sizes()) {
-    measured.measure(bytes);
-    const Meeting::Note note = worst(meeting, options.ranks());
-    if (options.check) wrong += note.wrong;
-    if (table) table->add(bytes, note);
-    notes.push_back(note);
-    meeting.arrive();
-  }
-  if (wrong > 0) throw Error(concat(wrong, " elements were wrong"));
-  return notes;
-}
+Rank::~Rank() = default;
 
-/// Returns an empty table if the file does not exist.
-FusedTable read_table(const std::string& name) {
-  std::ifstream file(name);
-  return FusedTable::parse(std::string(std::istreambuf_iterator<char>(file), {}), name);
-}
-
-void tune(const Options& options, Meeting& meeting, int rank) {
-  FusedTable table = read_table(options.tune);
-  std::vector<TimedPaths> sizes;
-  for (const std::int64_t bytes : options.sizes()) sizes.push_back({bytes, {}});
-  for (const FusedPath path : {FusedPath::kMessages, FusedPath::kOneShot, FusedPath::kKernel}) {
-    const bool one_shot = path == FusedPath::kOneShot;
-    if (one_shot && options.algorithm == Algorithm::kRing) continue;
-    Options way = options;
-    way.fused = path == FusedPath::kMessages ? Fused::kNever : Fused::kRequire;
-    way.fused_table =
-        concat(options.ranks(), " ", to_text(options.algorithm), " 0 ", to_text(path));
-    const auto most = static_cast<std::int64_t>(kernels::kOneShotBytes);
-    if (one_shot) way.max_bytes = std::min(options.max_bytes, most);
-    if (rank == 0) std::printf("# path: %s\n", std::string(to_text(path)).c_str());
-    try {
-      const std::vector<Meeting::Note> notes = measure_sizes(way, meeting, rank);
-      for (std::size_t k = 0; k < notes.size(); ++k) sizes[k].seconds[path] = notes[k].seconds;
-    } catch (const InvalidArgument& error) {  // thrown on every rank
-      if (rank == 0) std::printf("# %s\n", error.what());
-    }
-  }
-  if (rank != 0) return;
-  table.replace(fastest_paths(options.ranks(), options.algorithm, sizes));
-  std::ofstream file(options.tune);
-  file << "# by byzccl_all_reduce_perf --tune, with " << options.rule << "\n" << table.text();
-  if (!file.flush()) throw Error(concat("cannot write ", options.tune));
-  std::printf("# %s:\n%s", options.tune.c_str(), table.text().c_str());
-}
-
-}  // namespace
-
-int measure_as_rank(const Options& options, Meeting& meeting, int rank) {
-  if (!has_device()) {
-    if (rank == 0) std::printf("No GPU: nothing was measured.\n");
-    meeting.arrive();
-    return kNothingRun;
-  }
-  choose_device(options, rank);
-  if (options.tune.empty()) {
-    measure_sizes(options, meeting, rank);
-  } else {
-    tune(options, meeting, rank);
-  }
-  return 0;
-}
+Measurement Rank::measure(std::int64_t bytes, DType dtype) { return impl_->measure(bytes, dtype); }
 
 }  // namespace byzccl::bench

@@ -1,18 +1,50 @@
 // SPDX-License-Identifier: MIT
-// The work of one rank: it measures each size and checks the results.
+// The work of one rank on its GPU: it measures a size and checks the results.
 
 #pragma once
+
+#include <cstdint>
+#include <memory>
 
 #include "benchmarks/all_reduce_perf/meeting.hpp"
 #include "benchmarks/all_reduce_perf/options.hpp"
 
 namespace byzccl::bench {
 
-inline constexpr int kNothingRun = 77;
+/// The figures of one kind of call.
+struct Figures {
+  double seconds = 0;      ///< for one call
+  double cpu_seconds = 0;  ///< the part of that in which the host enqueued it
+  int checks = 0;          ///< results that each rank has compared
+  long long wrong = 0;     ///< elements, over all checks
+};
 
-/// Runs on GPU `rank` mod the number of GPUs. NCCL before 2.30 rejects ranks that share a GPU, so
-/// such ranks pose as separate hosts and communicate over sockets. Rank 0 prints a row for each
-/// size and writes the JSON. Returns 0, or kNothingRun if there is no GPU.
-int measure_as_rank(const Options& options, Meeting& meeting, int rank);
+/// The figures of one size. Without Options::has_both_placements(), only one placement is measured.
+struct Measurement {
+  Figures in_place;
+  Figures out_of_place;
+  Figures sum;
+
+  /// The placement of NCCL's sum, which is that of DDP or of FSDP2.
+  const Figures& usual(const Options& options) const {
+    return options.scatters ? out_of_place : in_place;
+  }
+};
+
+/// A rank's communicators on the current device. All ranks must make the same calls.
+class Rank {
+ public:
+  Rank(const Options& options, Meeting& meeting);
+  ~Rank();
+  Rank(const Rank&) = delete;
+  Rank& operator=(const Rank&) = delete;
+
+  /// Returns the times as Options::average combines them, and the wrong elements of all ranks.
+  Measurement measure(std::int64_t bytes, DType dtype);
+
+ private:
+  class Impl;
+  std::unique_ptr<Impl> impl_;
+};
 
 }  // namespace byzccl::bench
