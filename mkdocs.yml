@@ -83,6 +83,7 @@ nav:
       - reference/cpp_api.md
       - reference/training.md
       - reference/gpu.md
+      - reference/benchmark.md
       - reference/outliers.md
       - reference/verification.md
       - reference/probe.md

@@ -303,4 +303,7 @@ def test_a_least_bandwidth_decides_the_status(start, least, verdict, status):
 
 def test_sizes_are_lowered_to_what_the_gpus_hold(start):
     process = start(PROGRAM, "-g", 2, "-b", "8G", "-e", "16G")
-    assert process.stdout.readline() == f"# Reducing maxBytes to {384 << 20} due to memory limitation\n"
+    assert (
+        process.stdout.readline()
+        == f"# Reducing maxBytes to {384 << 20} due to memory limitation\n"
+    )
