@@ -4,7 +4,9 @@
 import copy
 import os
 import pickle
+import re
 from contextlib import nullcontext
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -260,3 +262,60 @@ def test_a_job_that_fails_twice_alike_does_not_train_a_third_time(rank, entry, t
     for _ in range(2):
         assert attempt(0, "repeated-failure") == 2 * (entry == "verify")
     attempt(3, start=0.1)
+
+
+def failing_attempt(rank, entry, log, options=None, prepare=None, strikes=True, **settings):
+    """Returns the code for which the job has stopped, or None."""
+    job = Fsdp()
+    job.optimizer.param_groups[1].update(options or {})
+    owner, close = job.monitored(entry, 4, log=log, **POLICY, **settings)
+    try:
+        if prepare:
+            prepare(owner)
+        job.train(3)
+        if rank == 1 and strikes:
+            damage(job.net[0].weight, is_nan=True)
+        job.train(6)
+    except byzccl.FaultyDeviceError as error:
+        return str(error)[1:].partition("]")[0]
+    finally:
+        close()
+        dist.barrier()
+
+
+@pytest.mark.parametrize("entry", ["robustify", "verify"])
+@on_ranks(3, limit=120)
+def test_other_options_of_the_optimizer_end_the_refusal(rank, entry, tmp_path):
+    attempt = partial(failing_attempt, rank, entry, tmp_path / "run.jsonl")
+    assert [attempt() for _ in range(3)] == ["non-finite-model"] * 2 + ["repeated-failure"]
+    for options in {"lr": 0.001}, {"betas": (0.8, 0.9)}, {"eps": torch.tensor(1e-6)}:
+        assert attempt(options, strikes=False) is None
+    assert attempt() == "repeated-failure"
+
+
+@on_ranks(3, limit=120)
+def test_a_release_ends_the_refusal_of_a_log_without_options_for_good(rank, tmp_path):
+    attempt = partial(failing_attempt, rank, "robustify", log := tmp_path / "run.jsonl")
+    assert attempt() == attempt() == "non-finite-model"
+    if rank == 0:
+        log.write_text(re.sub(r'"options":"\w+",', "", log.read_text()))
+    assert attempt() == "repeated-failure"
+    assert attempt(prepare=lambda robust: robust.watch.release(1), strikes=False) is None
+    assert attempt(strikes=False) is None
+
+
+@on_ranks(3, limit=120)
+def test_stops_for_a_listed_host_are_no_repeated_failure(rank, tmp_path):
+    os.environ["BYZCCL_NODE_NAME"], hosts = f"node-{rank}", tmp_path / "hosts"
+    attempt = partial(
+        failing_attempt,
+        rank,
+        "robustify",
+        tmp_path / "run.jsonl",
+        strikes=False,
+        exclude_file=hosts,
+    )
+    for text, code in *[("node-1", "distrusted-device")] * 3, ("", None):
+        if rank == 0:
+            hosts.write_text(text)
+        assert attempt() == code

@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from numbers import Number
 from typing import Any
 
 import torch
@@ -23,6 +24,7 @@ from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import KNOWN_FAULTS, Inspection, Monitor
 from byzccl._health.optimizers import parameters_of
 from byzccl._health.replica_comparison import short_hash
+from byzccl._torch.modules import instances_of
 from byzccl._torch.tensors import is_capturing
 from byzccl.errors import Error
 from byzccl.machine import Machine
@@ -36,6 +38,40 @@ def _checksum(parameters: list[torch.Tensor]) -> str:
         values = [x for x in map(values_of, parameters) if x is not None and x.numel()]
         return short_hash(digests([*map(in_memory_order, values)]))
     return ""
+
+
+def _optimizers_of(monitor: Monitor) -> list[Optimizer]:
+    """Before the first update, only a search can find them. They may step master weights."""
+    if (stepped := monitor.optimizers.all()) or (root := monitor.root()) is None:
+        return stepped
+    own = set(map(id, root.parameters()))
+
+    def is_own(parameter: torch.Tensor) -> bool:
+        return id(parameter) in own or not isinstance(parameter, torch.nn.Parameter)
+
+    built = (each for each in instances_of(Optimizer) if "param_groups" in vars(each))
+    return [each for each in built if any(map(is_own, parameters_of(each)))]
+
+
+def _text_of(option: object) -> str:
+    """The text must be equal in another process, so it has no address of an object."""
+    if isinstance(option, torch.Tensor) and option.numel() == 1:
+        return repr(option.item())
+    if isinstance(option, (list, tuple)):
+        return str([_text_of(each) for each in option])
+    if isinstance(option, Mapping):
+        return str(sorted((str(key), _text_of(each)) for key, each in option.items()))
+    return repr(option) if isinstance(option, (Number, str)) else type(option).__name__
+
+
+def _options(monitor: Monitor) -> str:
+    """Returns a hash of the classes and the options of the model's optimizers."""
+    texts = []
+    with tolerating_errors():
+        for each in _optimizers_of(monitor):
+            groups = [{**group, "params": len(group["params"])} for group in each.param_groups]
+            texts.append(_text_of([type(each).__name__, vars(each).get("defaults"), groups]))
+    return short_hash(sorted(texts))
 
 
 class KnownFaults(Inspection):
@@ -74,7 +110,8 @@ class KnownFaults(Inspection):
 class RepeatedFailures(Inspection):
     """Refuses a third attempt after two have stopped at the same step from the same start.
 
-    A start is known by its hosts and its weights, because a program need not load our state.
+    A start is known by its hosts, its weights and its optimizers, because a program need not load
+    our state.
     """
 
     name = "repeated failures"
@@ -83,6 +120,7 @@ class RepeatedFailures(Inspection):
         self.is_ready = is_ready
         """Whether the monitor knows its ranks and its log."""
         self._weights: str | None = None
+        self._options = ""
         self._has_asked = self._is_refused = False
 
     def applies(self, monitor: Monitor) -> bool:
@@ -101,24 +139,33 @@ class RepeatedFailures(Inspection):
         last = monitor.last_attempt
         if not last or not self._weights or last.get("start") != self._start(monitor):
             return None, False
+        # Logs of 0.7.0 lack the options.
+        if monitor.record.releases or last.get("options", self._options) != self._options:
+            return None, False
         return last.get("failed_at"), bool(last.get("recurs"))
 
     def before_action(self, monitor: Monitor) -> Iterator[Finding]:
+        if self._is_refused and monitor.record.releases:
+            self._is_refused = False
+            yield Passed(0)
         if self._has_asked or not self.is_ready or is_capturing():
             return
         self._has_asked = True
         if self._weights is None and monitor.has_log() and (root := monitor.root()) is not None:
             self._weights = _checksum(list(root.parameters()))
+        if monitor.has_log():
+            self._options = _options(monitor)
         step, self._is_refused = json.loads(_of_lowest(monitor, json.dumps(self._earlier(monitor))))
         if self._is_refused:
             yield Damaged(0, Notice("repeated-failure", None, {"at": step, "case": "third"}))
 
     def before_stop(self, monitor: Monitor, step: int) -> Iterator[Finding]:
-        if not self._is_refused and monitor.has_log():
+        """A stop for a distrusted host has a known cause, and says nothing about this start."""
+        if not self._is_refused and monitor.has_log() and KNOWN_FAULTS not in monitor.record.damage:
             if recurs := self._earlier(monitor)[0] == step:
                 yield Notice("repeated-failure", step, {"at": step, "case": "second"})
-            start = self._start(monitor)
-            yield Entry("attempt", {"start": start, "failed_at": step, "recurs": recurs})
+            start = {"start": self._start(monitor), "options": self._options}
+            yield Entry("attempt", {**start, "failed_at": step, "recurs": recurs})
 
 
 def _of_lowest(monitor: Monitor, own: str) -> str:

@@ -67,22 +67,23 @@ def saved_tensors(root: torch.nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
                 yield f"{path}.{name}".lstrip("."), tensor
 
 
-def _module_classes() -> list[type[torch.nn.Module]]:
-    kinds = [torch.nn.Module]
+def _classes_below(base: type[Any]) -> list[type[Any]]:
+    kinds = [base]
     for kind in kinds:
         kinds += type.__subclasses__(kind)
     return kinds
 
 
-def _all_modules() -> list[torch.nn.Module]:
-    """Another thread fails if the list of all objects holds a tuple that it is still building.
+def instances_of(base: type[Any]) -> list[Any]:
+    """Searches the process for the objects of a class and of its subclasses.
 
+    Another thread fails if the list of all objects holds a tuple that it is still building.
     These iterators run no Python, so that list is filled and emptied within one call.
     """
-    kinds, objects = set(map(id, _module_classes())), list[Any]()
+    kinds, objects = set(map(id, _classes_below(base))), list[Any]()
     fill = map(objects.extend, starmap(gc.get_objects, [()]))
-    modules = compress(objects, map(kinds.__contains__, map(id, map(type, objects))))
-    return list(chain[Any](fill, modules, map(list.clear, [objects])))[1:-1]
+    found = compress(objects, map(kinds.__contains__, map(id, map(type, objects))))
+    return list(chain[Any](fill, found, map(list.clear, [objects])))[1:-1]
 
 
 def outermost_holders(ids: Set[int]) -> list[torch.nn.Module]:
@@ -92,7 +93,7 @@ def outermost_holders(ids: Set[int]) -> list[torch.nn.Module]:
     Objects from before a gc.freeze() are not found.
     """
     found, parents = [], dict[int, list[torch.nn.Module]]()
-    for module in _all_modules():
+    for module in instances_of(torch.nn.Module):
         tables = vars(module)  # Another thread may still be building it.
         for child in list(tables.get("_modules", {}).values()):
             parents.setdefault(id(child), []).append(module)
@@ -114,7 +115,7 @@ def count_modules_of(package: str, model: torch.nn.Module | None) -> int:
     Without a model it searches the process, but only if the package is loaded. A hook on the
     modules' calls would make Dynamo compile again. Objects from before a gc.freeze() are not found.
     """
-    kinds = _module_classes()
+    kinds = _classes_below(torch.nn.Module)
     bases = {kind for kind in kinds if str(kind.__module__).partition(".")[0] == package}
     if not bases:
         return 0
