@@ -21,12 +21,15 @@ from byzccl._health.settings import settings_of
 from byzccl._health.update_guard import UpdateGuard
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.defaults import is_default
+from byzccl._inputs.timeouts import Timeout
 from byzccl._messages import say
 from byzccl._probe.prober import NEEDS, Prober
+from byzccl._torch.compiler import outside_compiler
 from byzccl._training import robust_state
 from byzccl._training.voters import Voters
 from byzccl._verify.confirmation import Confirmation
 from byzccl._verify.meetings import Meetings
+from byzccl._verify.model_check import TIMEOUT, ModelCheck
 from byzccl._verify.other_groups import OtherGroups
 from byzccl._verify.stalls import Stalls
 from byzccl._verify.verified import Verified
@@ -103,6 +106,9 @@ class Robust(ABC):
         job = weakref.proxy(self._job)
         self._meetings = Meetings(lambda: job.voters.lost_ranks())
         self._job.monitor.add(Confirmation(self._job, self._meetings))
+        self._model_check = ModelCheck(values, self._meetings)
+        self._model_check.has_ended = lambda: job.has_ended
+        self._job.monitor.add(self._model_check)
 
     @property
     def rule(self) -> str:
@@ -317,6 +323,22 @@ class Robust(ABC):
         if self._watch is None:
             return Saved(None, {}).write() | {"optimizer_steps": None}
         return self._job.monitor.state_dict() | {"optimizer_steps": self._job.optimizers.count()}
+
+    @outside_compiler
+    def check_model(self, timeout: Timeout = TIMEOUT) -> bool:
+        """Inspects the model now, and returns whether it is sound. Call it before a save.
+
+        It searches the model and its optimizers for NaN, infinity and absurd values, compares the
+        replicas, and repairs a damaged one where a periodic check would. It verifies no operator,
+        so it makes no step clean. Call it on every rank, between the same two steps. It waits for a
+        CUDA device, and for the other ranks for up to `timeout`, in seconds or as a timedelta.
+
+        If `on_fault` raises, so does this call on all ranks when only a checkpoint can help. Raises
+        Error if a rank is late or cannot read its model. Raises InvalidArgument in a backward pass,
+        and if parameters are sharded over different groups of ranks.
+        """
+        self.watch._take_in()
+        return self._model_check.run(self._job.monitor, self._job.next_step(), timeout)
 
     def probe(
         self, loss: Callable[[Any], object] | None = None, batch: object = None

@@ -4,6 +4,8 @@
 from __future__ import annotations
 
 import math
+import os
+import weakref
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -17,11 +19,12 @@ from byzccl._health.findings import Damaged, Failed, Finding, NotCovered, Notice
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Inspection, Monitor
 from byzccl._health.shard_masks import JUMP, Extreme, parts_of_masks
+from byzccl._health.weak_values import WeakValues
 from byzccl._torch import pytree
 from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import saved_tensors
 from byzccl._torch.optim import is_zero_redundancy
-from byzccl._torch.tensors import is_dtensor, local_part, without_torch_function
+from byzccl._torch.tensors import is_capturing, is_dtensor, local_part, without_torch_function
 
 _LARGEST_WEIGHT, _LARGEST_STATE = 2.0**40, 2.0**60
 """Only a jump beyond these is damage. State may hold squares."""
@@ -186,6 +189,10 @@ class Damage(NamedTuple):
     def is_grave(self) -> bool:
         return self.place >= _Place.TRAINED
 
+    def is_ruin(self, is_on_lowest: bool) -> bool:
+        """Returns whether it spoils a checkpoint, which has the buffers of the lowest rank."""
+        return self.is_grave() or (self.place == _Place.BUFFER and is_on_lowest)
+
     def notice(self, step: int, who: str, case: str = "lasting") -> Notice:
         values = {"who": who, "tensors": self.tensors, "size": self.size, "case": case}
         code = "parameter-jumped" if self.size else "non-finite-model"
@@ -258,6 +265,14 @@ def _damage_in(report: Mapping[str, Any], masks: set[Extreme]) -> Damage | None:
     return _worst(certain + damages, report["count"] + len(damages))
 
 
+class _Weight(NamedTuple):
+    """A trained parameter, without a reference that would keep it alive."""
+
+    name: str
+    shape: torch.Size
+    values: WeakValues
+
+
 class FiniteValues(Inspection):
     """A shard has no replica, and replicas that are all NaN are equal, so only this finds them."""
 
@@ -273,6 +288,56 @@ class FiniteValues(Inspection):
         self._since: dict[int, int] = {}
         """By rank: the first of the checks in a row that have found damage there."""
         self._first_check: int | None = None
+        self._weights: dict[int, list[_Weight]] = {}
+        """Those of the last search, by the id() of their model."""
+        self._endings: dict[int, weakref.finalize[Any, Any]] = {}
+        self._freed = _Search()
+        """What the models that were freed since the last search have held at that moment."""
+
+    def last_search(self, monitor: Monitor) -> Damage | None:
+        """Like search(), but a program may have freed its model before the job closes."""
+        living = set(map(id, monitor.modules()))
+        for root in self._weights.keys() - living:  # The collector has not called back yet.
+            self._read_freed(monitor, root)
+        return self._freed.alone() or self.search(monitor)
+
+    def _follow_models(self, monitor: Monitor, dense: list[tuple[_Saved, torch.Tensor]]) -> None:
+        roots = {id(each): each for each in monitor.modules()}
+        if not roots:
+            return
+        self._weights, self._freed = {root: [] for root in roots}, _Search()
+        for saved, values in dense:
+            if saved.is_trained and saved.parameter is None and saved.root in roots:
+                weight = _Weight(saved.name, saved.tensor.shape, WeakValues(values))
+                self._weights[saved.root].append(weight)
+        self._endings = {root: x for root, x in self._endings.items() if x.alive}
+        for root in roots.keys() - self._endings.keys():
+            arguments = weakref.ref(self), weakref.ref(monitor), root, os.getpid()
+            self._endings[root] = weakref.finalize(roots[root], self._model_ends, *arguments)
+            self._endings[root].atexit = False
+
+    @staticmethod
+    def _model_ends(
+        source: weakref.ref[FiniteValues], owner: weakref.ref[Monitor], root: int, process: int
+    ) -> None:
+        values, monitor = source(), owner()
+        if values is not None and monitor is not None and os.getpid() == process:
+            with tolerating_errors():
+                if not is_capturing():
+                    values._read_freed(monitor, root)
+
+    def forget_models(self) -> None:
+        """No last_search() follows, so nothing is read when a model is freed."""
+        self._weights = {}
+
+    def _read_freed(self, monitor: Monitor, root: int) -> None:
+        dense = []
+        for name, shape, weak in self._weights.pop(root, ()):
+            if (values := weak()) is not None:
+                parameter = torch.nn.Parameter(torch.empty(shape, device="meta"))
+                dense.append((_Saved(name, parameter, True, root=root), values))
+        if dense:
+            self._read(monitor, dense, self._freed)
 
     def search(self, monitor: Monitor) -> Damage | None:
         """Returns the damage that this rank can tell without the others."""
@@ -290,6 +355,7 @@ class FiniteValues(Inspection):
                 gaps.append("NaN in sparse, 8-bit or subclassed tensors")
         found = _Search(gaps=gaps, has_read=bool(dense))
         self._allowed = self._read(monitor, dense, found)
+        self._follow_models(monitor, dense)
         return found
 
     def _read(
@@ -401,12 +467,19 @@ class FiniteValues(Inspection):
             else:
                 yield Failed(step, damage.notice(step, who, case) if is_new else None)
 
+    def ruin(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Damaged]:
+        """Judges a merge() after which no repair or broadcast can save the model."""
+        ranks, worst, *_ = merged
+        if ranks and (damage := Damage(*worst)).is_ruin(monitor.ranks.lowest() in ranks):
+            yield Damaged(step, damage.notice(step, monitor.ranks.name(ranks)), source=self.name)
+
     def resume(self, counters: Mapping[str, int]) -> None:
         self._since, self._first_check = {}, None
 
     def after_load(self) -> None:
         """The checkpoint may bring masks of its own."""
         self._allowed, self._at_first, self._sizes, self._doubted = {}, {}, {}, {}
+        self._weights, self._freed = {}, _Search()
 
 
 def _prospect(monitor: Monitor, damage: Damage, ranks: list[int]) -> tuple[str, float]:

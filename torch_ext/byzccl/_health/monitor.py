@@ -264,7 +264,8 @@ class Monitor:
         self._listed_hosts: set[str] = set()
         """The hosts that the exclude file has listed from the start."""
         self.last_attempt: Mapping[str, Any] = {}
-        """The log's entry on the last earlier run that "raise_if_damaged" has stopped."""
+        """The log's entry on the last earlier run that "raise_if_damaged" has stopped, unless a
+        rank was released since."""
         self.store: _C.TimedStore | None = None
         """The sources of these ranks share it."""
         self._log: LogFile | None = None
@@ -365,20 +366,27 @@ class Monitor:
                 on_fault(verdict)
         for source in list(self._sources.values()):
             self.take(source.name, source.before_action(self))
-        error = self._error()
-        was_stopped, self._has_stopped = self._has_stopped, error is not None
-        if error is not None:
-            if not was_stopped:
-                last = max(error.verdicts, key=lambda each: each.step)
-                for source in list(self._sources.values()):
-                    self.take(source.name, source.before_stop(self, last.step))
-                self.write("stopped", step=last.step, outcome=last.outcome)
-            raise error
+        causes = self.record.causes(on_fault)
+        if causes and not any(each.delays_stop() for each in self._sources.values()):
+            raise self._stop(causes)
+        self._has_stopped = False
 
-    def _error(self) -> FaultyDeviceError | None:
-        causes = self.record.causes(self.settings.on_fault)
-        if not causes or any(each.delays_stop() for each in self._sources.values()):
-            return None
+    def stop_if_damaged(self) -> None:
+        """Applies `on_fault` to damage at once, as before a save. Raises FaultyDeviceError."""
+        if causes := [x for x in self.record.causes(self.settings.on_fault) if x.is_damage]:
+            raise self._stop(causes)
+
+    def _stop(self, causes: Sequence[Standing]) -> FaultyDeviceError:
+        error = self._error(causes)
+        was_stopped, self._has_stopped = self._has_stopped, True
+        if not was_stopped:
+            last = max(error.verdicts, key=lambda each: each.step)
+            for source in list(self._sources.values()):
+                self.take(source.name, source.before_stop(self, last.step))
+            self.write("stopped", step=last.step, outcome=last.outcome)
+        return error
+
+    def _error(self, causes: Sequence[Standing]) -> FaultyDeviceError:
         outcome = min((each.verdict.outcome for each in causes), key=list(_ERRORS).index)
         kind, causes = _ERRORS[outcome], [x for x in causes if x.verdict.outcome == outcome]
         lines = dict.fromkeys(line(each.code, each.verdict.step, each.said) for each in causes)
@@ -938,7 +946,8 @@ class Monitor:
                     self._logged_faults = Saved.read(self._log.last("check")).faulty
                 self._warn_of_present(self._logged_faults)
                 if self.settings.on_fault == "raise_if_damaged":
-                    self.last_attempt = self._log.last("attempt")
+                    attempt, release = self._log.last("attempt"), self._log.last("released")
+                    self.last_attempt = {} if _is_later(release, attempt) else attempt
 
     def has_log(self) -> bool:
         return self._log is not None
@@ -1031,10 +1040,23 @@ class Monitor:
         if self._log is not None:
             self._log.flush()
 
-    def close(self, error: BaseException | None = None) -> None:
-        """Ends the run, because of `error` if there is one. open_log() may begin another."""
-        if identity_of(error) == self._handled:
-            error = None
+    def is_failure(self, error: BaseException | None) -> bool:
+        """Returns False for an exception in whose handler the program has trained."""
+        return error is not None and identity_of(error) != self._handled
+
+    def close(self, error: BaseException | None = None, may_stop: bool = False) -> None:
+        """Ends the run, because of `error` if there is one. open_log() may begin another.
+
+        With `may_stop`, it calls stop_if_damaged() unless the job has failed or stopped already.
+        """
+        error = error if self.is_failure(error) else None
+        try:
+            if may_stop and error is None and not self._has_stopped:
+                self.stop_if_damaged()
+        finally:
+            self._end_run(error)
+
+    def _end_run(self, error: BaseException | None) -> None:
         if error is not None and not (self._has_failed() or isinstance(error, FaultyDeviceError)):
             self._log_last_error(self._with_step(failure(error)))
         self.flush()
@@ -1065,3 +1087,9 @@ class Monitor:
                 self.ended_log = self._log
             self._log.close()
         self._log, self._awaits_log = None, False
+
+
+def _is_later(entry: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    with suppress(KeyError, TypeError):  # An entry may be missing or damaged.
+        return bool(entry["time"] > other["time"])
+    return False

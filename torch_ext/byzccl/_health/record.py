@@ -150,6 +150,9 @@ class Record:
             self._gaps[source, finding.key or finding.what] = finding.what
             if not finding.blocks:
                 return
+        last = self._evidence.get(source)
+        if isinstance(finding, Passed) and isinstance(last, Failed) and finding.step < last.step:
+            return  # The result of a check may arrive after a later look at the model.
         self._evidence[source] = finding
         if isinstance(finding, Passed):
             self.damage.pop(source, None)
@@ -196,6 +199,7 @@ class Record:
 
     def rewind(self, step: int | None) -> None:
         """Lets no step after `step` be clean, or with None no step at all."""
+        self._evidence |= dict.fromkeys(self.failing(), Failed(0))  # Any later check counts.
         if step is None or (self._clean and self._clean[-1].step > step):
             self._go_to(None if step is None else self._moment_at(step))
 

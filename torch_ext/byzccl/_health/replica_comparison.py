@@ -10,6 +10,7 @@ import os
 import zlib
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -119,6 +120,19 @@ class ReplicaComparison(Inspection):
         """The step and the outcome of a check whose differences no update has confirmed yet."""
         self._is_perturbed = False
         """Whether differences have ever been gone after an update."""
+        self._is_final = False
+        """Whether a damaged replica has no further chance of a repair."""
+
+    @contextmanager
+    def out_of_turn(self, is_final: bool) -> Iterator[None]:
+        """Encloses a comparison between two steps, which leaves the checks under way alone."""
+        kept = self._reported, self.step_in_pass, self.unconfirmed
+        self._reported, self.step_in_pass, self._is_final = {}, None, is_final
+        try:
+            yield
+        finally:
+            self._reported, self.step_in_pass, self.unconfirmed = kept
+            self._is_final = False
 
     def _held(self, monitor: Monitor) -> dict[str, Held]:
         """Returns the parameters, under keys that are the same on their replicas."""
@@ -293,7 +307,11 @@ class ReplicaComparison(Inspection):
                 yield Failed(step, notice, [rank] * (kind == "damaged"))
             # The program may call check_replicas() until the first check after the warning.
             is_ignored = kind == "damaged" and not 0 <= step - since[rank] <= monitor.longest_delay
-            if kind == "tie" or (is_ignored and not heals):
+            if (
+                kind == "tie"
+                or (is_ignored and not heals)
+                or (kind == "damaged" and self._is_final)
+            ):
                 yield Damaged(step, notice, is_logged=True)
 
     def summary(self) -> str:

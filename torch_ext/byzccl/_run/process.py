@@ -49,7 +49,7 @@ class _ScriptVerifier(Verifier):
         super().__init__(settings_of(given), given["log"], _C.MAX_VERIFIED_BYTES, manual=False)
         self._resumption = Resumption()
         if multiprocessing.parent_process() is not None:  # If forked, it runs no exit handlers.
-            multiprocessing.util.Finalize(None, self.close, exitpriority=0)
+            multiprocessing.util.Finalize(None, self._close_at_end, exitpriority=0)
 
     def _begin(self, checks: Checks) -> None:
         """Dynamo reads variables when it is imported, and the script may still set them."""
@@ -64,14 +64,19 @@ class _ScriptVerifier(Verifier):
             self._checks.restart()
             super()._begin(self._checks)
             self._unfollow()
-            atexit.unregister(self.close)  # It must precede the handlers that end the job's groups.
-            atexit.register(self.close)
+            # It must precede the handlers that end the job's groups.
+            atexit.unregister(self._close_at_end)
+            atexit.register(self._close_at_end)
 
     def close(self) -> None:
         if os.getpid() == self._process and self._is_launcher():
             self._core.release(0)  # Its children may have written to its tensors, as in Hogwild.
         self._unfollow()
-        super().close()
+        try:
+            super().close()
+        except FaultyDeviceError as error:
+            _write_status(self._status, error.exit_code)
+            raise
 
     def _is_launcher(self) -> bool:
         return not self.has_trained and os.path.exists(self._status)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -155,6 +155,16 @@ class ObservedReplicas(ReplicaComparison):
             new = [x for x in histories if x.origin is None and not is_lazy(x.parameter)]
             for each, checksum in zip(new, checksums_of([x.parameter for x in new]), strict=True):
                 each.origin = checksum
+
+    @contextmanager
+    def out_of_turn(self, is_final: bool) -> Iterator[None]:
+        due, self._unconfirmed = self._unconfirmed, {}
+        try:
+            with super().out_of_turn(is_final):
+                yield
+        finally:
+            self._forget_unconfirmed()  # Any that are left have got no outcome.
+            self._unconfirmed = due
 
     def restart(self) -> None:
         """Loading a checkpoint is no change that shows replicas."""

@@ -29,12 +29,13 @@ from byzccl._health.lost_updates import LostUpdates
 from byzccl._health.may_differ import MayDiffer, MustMatch
 from byzccl._health.model import WeakModel
 from byzccl._health.monitor import Monitor, Step
-from byzccl._health.process_end import at_end_of_child, ending_error
+from byzccl._health.process_end import at_end_of_child, ending_error, fail_at_exit
 from byzccl._health.record import Ranks, listed
 from byzccl._health.settings import OnFault, Settings, settings_of, steps_of
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.defaults import EVERY, WARN
+from byzccl._inputs.timeouts import Timeout
 from byzccl._inputs.user_input import user_path
 from byzccl._messages import say
 from byzccl._torch.autograd import is_in_backward
@@ -44,6 +45,8 @@ from byzccl._torch.progress import around_join, check_progress
 from byzccl._torch.tensors import is_capturing
 from byzccl._verify.checks import Checks
 from byzccl._verify.machines import Machines
+from byzccl._verify.meetings import Meetings
+from byzccl._verify.model_check import TIMEOUT, ModelCheck
 from byzccl._verify.observed_replicas import ObservedReplicas
 from byzccl._verify.resumption import Resumption
 from byzccl._verify.skipped_updates import SkippedUpdates
@@ -51,7 +54,7 @@ from byzccl._verify.stalls import ObservedStalls
 from byzccl._verify.steps import StepEnd, Steps
 from byzccl._verify.updates import Updates
 from byzccl._verify.verified import Verified
-from byzccl.errors import Error, InvalidArgument
+from byzccl.errors import Error, FaultyDeviceError, InvalidArgument
 from byzccl.machine import Machine, this_machine, with_index
 
 _SKIPS_BEFORE_LOOK = 8
@@ -136,7 +139,10 @@ class Verifier:
         self._stalls = ObservedStalls(values)
         self._failures = RepeatedFailures(is_ready=False)
         inspections = KeptSums(), values, self._lost_updates, KnownFaults(), self._replicas
-        for source in *inspections, checks, self._stalls:
+        meetings = Meetings(lambda: checks.absent)
+        meetings.pause = checks.core.pause
+        self._model_check = ModelCheck(values, meetings)
+        for source in *inspections, checks, self._stalls, self._model_check:
             self._monitor.add(source)
         if settings.on_fault == "raise_if_damaged":
             self._monitor.add(self._failures)
@@ -165,9 +171,8 @@ class Verifier:
         self._ignore_joins: Callable[[], None] = lambda: None
         self._ignore_skips: Callable[[], None] = lambda: None
         self._begin(checks)
-        atexit.register(self.close)
-        if self._log is not None:
-            at_end_of_child(self.close)
+        atexit.register(self._close_at_end)
+        at_end_of_child(self._close_at_end)
 
     def _begin(self, checks: Checks) -> None:
         check_progress()
@@ -242,12 +247,28 @@ class Verifier:
         if self._checks is not None:
             self._checks.begin_step(step)
 
+    @outside_compiler
+    def check_model(self, timeout: Timeout = TIMEOUT) -> bool:
+        """Inspects the model now, and returns whether it is sound. Call it before a save.
+
+        It works like Robust.check_model(), but repairs nothing. Each rank checks only itself until
+        the second step of a process group. Raises InvalidArgument after close().
+        """
+        if self._checks is None:
+            raise InvalidArgument("check_model() cannot be called after close()")
+        return self._model_check.run(self._monitor, self._step, timeout)
+
     def close(self) -> None:
-        """Stops verifying. It waits for a CUDA device, and for no other rank."""
+        """Inspects the model, and stops verifying.
+
+        It waits for a CUDA device, and for up to 2 s for the other ranks to close, so that all
+        learn of damage on any. Raises FaultyDeviceError if the model is damaged, and `on_fault` has
+        not stopped the job before.
+        """
         checks, updates, self._checks, self._updates = self._checks, self._updates, None, None
         if checks is None or os.getpid() != self._process:
             return
-        atexit.unregister(self.close)
+        atexit.unregister(self._close_at_end)
         if updates is not None:
             updates.close()
         self._ignore_joins()
@@ -260,8 +281,16 @@ class Verifier:
         if (error is not None or self.verified().failed) and self._may_begin_run():
             self._open_log_early()  # The log would otherwise still show the previous run.
         self._monitor.finish()
+        self._monitor.take(self._model_check.name, self._model_check.before_close(self._monitor))
         self._report_end("" if self._is_manual or updates is None else updates.cause())
-        self._monitor.close(error)
+        self._monitor.close(error, may_stop=True)
+
+    def _close_at_end(self) -> None:
+        self._model_check.has_ended = lambda: True
+        try:
+            self.close()
+        except FaultyDeviceError as error:
+            fail_at_exit(error.exit_code)
 
     def __enter__(self) -> Self:
         return self

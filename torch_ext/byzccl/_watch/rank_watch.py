@@ -17,8 +17,9 @@ import torch
 
 from byzccl import _C
 from byzccl._health.monitor import Step
-from byzccl._health.process_end import at_end_of_child, ending_error
+from byzccl._health.process_end import at_end_of_child, ending_error, fail_at_exit
 from byzccl._health.verdict import NO_RANK
+from byzccl._inputs.defaults import RAISING
 from byzccl._messages import failure, say, warn_in_python
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
@@ -32,7 +33,7 @@ from byzccl._watch.suspicion import (
     RankRecord,
     Suspicion,
 )
-from byzccl.errors import InvalidArgument, SuspectError
+from byzccl.errors import FaultyDeviceError, InvalidArgument, SuspectError
 
 _REPLAY_PAUSE = 0.005
 """The seconds between two looks at the replays of a CUDA graph."""
@@ -207,8 +208,11 @@ class Watch:
             self._monitor.write("released", step=self._suspicion.next_step, rank=rank)
 
     def close(self) -> None:
-        """Processes the last steps, and stops watching. Waits for a CUDA device.
+        """Processes the last steps, inspects the model, and stops watching.
 
+        It waits for a CUDA device. With `verify_every`, or an `on_fault` that raises, it also waits
+        for up to 2 s for the other ranks to close, so that all learn of damage on any. Raises
+        FaultyDeviceError if the model is damaged, and `on_fault` has not stopped the job before.
         Ignored ranks stay ignored until they are released.
         """
         self._close(ending_error())
@@ -228,16 +232,19 @@ class Watch:
         self.source.watch(False)
         if not restarts:
             self._monitor.before_close()
-        self._monitor.close(error)
+        self._monitor.close(error, may_stop=not restarts)
 
-    def _close_at_end(self) -> None:
+    def _close_at_end(self, is_collected: bool = True) -> None:
         self._job.has_ended = True
-        self._close(ending_error(is_collected=True))
+        try:
+            self._close(ending_error(is_collected))
+        except FaultyDeviceError as error:
+            fail_at_exit(error.exit_code)
 
     def _close_in_child(self) -> None:
-        if self._monitor.log_path is not None:
-            self._job.has_ended = True
-            self.close()
+        settings = self._monitor.settings
+        if self._monitor.log_path or settings.verify_every or settings.on_fault in RAISING:
+            self._close_at_end(is_collected=False)
 
     def _follow_replays(self) -> None:
         """Starts a thread that processes the steps, because a CUDA graph's replays call no look().

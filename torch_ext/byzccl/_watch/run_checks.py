@@ -39,6 +39,8 @@ class RunChecks:
         """The run from whose checkpoint this one has resumed."""
         self.began_damaged = False
         self._has_passed = False
+        self._has_ended_damaged = False
+        """Another rank may have logged that before rank 0 has logged its last check."""
         self._failed_since: float | None = None
         """`clean_time`, if the newest check has failed."""
         self._failures: list[tuple[float, float]] = []
@@ -63,6 +65,7 @@ class RunChecks:
                 self._fail()
             case event if entry.get("failed", event in ("damaged", "collective")):
                 self._fail()
+                self._has_ended_damaged |= bool(entry.get("is_last"))
 
     def _begin(self, step: int) -> None:
         """Several runs may have saved this step, and the newest has replaced the others' files."""
@@ -93,7 +96,11 @@ class RunChecks:
                 entry.get("last_clean_time") or self._times.get(clean, -math.inf)
             )
         has_wrong_data = entry.get("wrong_collective_step") is not None
-        if has_wrong_data or not (has_passed or entry.get("inconclusive")):
+        if (
+            has_wrong_data
+            or self._has_ended_damaged
+            or not (has_passed or entry.get("inconclusive"))
+        ):
             self._fail()
         elif self._failed_since is not None and self.clean_step == step:
             self._failures.append((self._failed_since, self.clean_time))
