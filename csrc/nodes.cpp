@@ -12,6 +12,7 @@
 #include <string_view>
 
 #include "csrc/environment.hpp"
+#include "csrc/job_ranks.hpp"
 
 namespace byzccl {
 namespace {
@@ -44,16 +45,17 @@ std::string node_of(int global_rank) {
   return concat("node:", number_in("GROUP_RANK", 0).value_or(global_rank / *size));
 }
 
-int ranks_of_each_node(const std::vector<std::string>& nodes) {
+int ranks_of_each_node(const std::vector<std::string>& nodes, const std::vector<int>& job_ranks) {
+  const JobRanks in_job(job_ranks);
   constexpr std::string_view kAdvice = "; give ranks_per_voter as a number";
   std::set<std::string> seen;
   std::vector<std::pair<std::string, int>> sizes;
-  for (std::size_t rank = 0; rank < nodes.size(); ++rank) {
+  for (int rank = 0; rank < std::ssize(nodes); ++rank) {
     if (rank == 0 || nodes[rank] != nodes[rank - 1]) {
       BYZCCL_CHECK(seen.insert(nodes[rank]).second,
-                   "ranks_per_voter=\"node\" needs consecutive ranks on each node, but rank ", rank,
-                   " is on ", nodes[rank], " again, after rank ", rank - 1, " on ", nodes[rank - 1],
-                   "; launch the ranks node by node");
+                   "ranks_per_voter=\"node\" needs consecutive ranks on each node, but rank ",
+                   in_job.of(rank), " is on ", nodes[rank], " again, after rank ",
+                   in_job.of(rank - 1), " on ", nodes[rank - 1], "; launch the ranks node by node");
       sizes.emplace_back(nodes[rank], 0);
     }
     ++sizes.back().second;

@@ -67,6 +67,9 @@ class Subgroup {
 
   /// Converts a subgroup rank to its rank in the communicator.
   int rank_of(int peer) const { return first_ + stride_ * peer; }
+  /// The number by which errors and warnings call a subgroup rank, or this rank.
+  int job_rank_of(int peer) const { return path().job_ranks.of(rank_of(peer)); }
+  int job_rank() const { return job_rank_of(rank_); }
   int stride() const { return stride_; }
   /// Selects a subset as the constructor does, but by subgroup ranks.
   Subgroup subgroup(int first, int stride, int size) const {

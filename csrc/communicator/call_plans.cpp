@@ -62,12 +62,14 @@ std::string CallPlans::describe(unsigned number) const {
                 header.previous != 0 ? " with a previous output" : "", ", ", bucket, ")");
 }
 
-std::string CallPlans::describe_mismatch(std::span<const unsigned> numbers) const {
+std::string CallPlans::describe_mismatch(std::span<const unsigned> numbers,
+                                         const JobRanks& job_ranks) const {
   std::map<unsigned, std::vector<int>> ranks_of;
   for (int rank = 0; rank < std::ssize(numbers); ++rank) ranks_of[numbers[rank]].push_back(rank);
   std::string list;
   for (const auto& [number, ranks] : ranks_of) {
-    list += concat(list.empty() ? "" : "; ", describe(number), " from ", list_ranks(ranks));
+    list += concat(list.empty() ? "" : "; ", describe(number), " from ",
+                   list_ranks(job_ranks.of_each(ranks)));
   }
   return "ranks disagree on a planned call, which ends the communicator: " + list;
 }

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "csrc/collective/agreement/header.hpp"
+#include "csrc/job_ranks.hpp"
 
 namespace byzccl {
 
@@ -42,7 +43,7 @@ class CallPlans {
   Position add(Position position, const collective::Header& own, CallPlan plan);
 
   /// Says which ranks have launched which call. @param numbers  [ranks] untrusted
-  std::string describe_mismatch(std::span<const unsigned> numbers) const;
+  std::string describe_mismatch(std::span<const unsigned> numbers, const JobRanks& job_ranks) const;
 
  private:
   using Key = std::pair<unsigned, std::string>;

@@ -80,8 +80,9 @@ class CallSeries {
     for (int rank = 0; rank < group_.transport->size(); ++rank) {
       if (put_first(request.step, rank, "follows") == kDeparts) continue;
       if (mismatch_.empty()) {
-        mismatch_ = concat("it made another call than rank ", rank, ", on ", task.bucket.d, " ",
-                           to_text(task.bucket.dtype), " (", request.context(), ")");
+        mismatch_ =
+            concat("it made another call than rank ", group_.everybody.job_rank_of(rank), ", on ",
+                   task.bucket.d, " ", to_text(task.bucket.dtype), " (", request.context(), ")");
       }
       return mismatch_error();
     }
@@ -103,7 +104,7 @@ class CallSeries {
 
   std::exception_ptr mismatch_error() const {
     return std::make_exception_ptr(
-        MismatchError(concat("rank ", group_.transport->rank(), " refused: ", mismatch_)));
+        MismatchError(concat("rank ", group_.everybody.job_rank(), " refused: ", mismatch_)));
   }
 
   /// The first writer wins, so all ranks get the same answer. A healthy job may depart, so a busy

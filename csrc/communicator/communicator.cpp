@@ -35,6 +35,7 @@ std::shared_ptr<Executor> make_executor(std::shared_ptr<Transport> transport,
                                         const CommunicatorOptions& options) {
   std::shared_ptr<Device> device = device_of(*transport);
   Path path = resolve(options, {transport->size(), device->enqueues(), transport->has_sum()});
+  path.job_ranks.check_size(transport->size());
   switch (path.executor) {
     case ExecutorKind::kPlanned:
       return make_planned_executor(std::move(transport), std::move(device), std::move(path));

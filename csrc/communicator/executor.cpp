@@ -44,7 +44,8 @@ void Executor::poll() const {
 void Executor::stop() noexcept {
   bool pending = false;
   {
-    const std::lock_guard lock(mutex_);
+    std::unique_lock lock(mutex_);
+    if (std::uncaught_exceptions() == 0) idle_.wait(lock, [&] { return promised_ == 0; });
     pending = open_ || busy_ || unfinished_ > 0;
     stopping_ = true;
     changed_.notify_all();
@@ -61,6 +62,7 @@ bool Executor::accept(const Task& task) {
   if (task.last()) open_ = false;
   if (!finished_) {
     ++unfinished_;
+    if (task.last() && task.refusal.empty()) promised_ = unfinished_;
     return true;
   }
   fail(*task.request, std::make_exception_ptr(TransportError("the communicator was destroyed")));
@@ -74,7 +76,8 @@ void Executor::run_as_busy(std::unique_lock<std::mutex>& lock, Task task) {
   run(task);
   lock.lock();
   busy_ = false;
-  if (--unfinished_ == 0) idle_.notify_all();
+  const bool has_kept_promises = promised_ > 0 && --promised_ == 0;
+  if (--unfinished_ == 0 || has_kept_promises) idle_.notify_all();
   lock.unlock();
   // The outcome is set only after busy_ is cleared: the caller may then destroy the communicator,
   // which must find nothing pending.

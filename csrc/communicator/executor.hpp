@@ -55,7 +55,8 @@ class Executor {
   void poll() const;
 
   void abort(std::string_view reason) noexcept { failure_.give_up(reason); }
-  /// Aborts pending tasks and joins the thread. Later tasks fail. Repeated calls do nothing.
+  /// Lets the complete calls run unless an exception is in flight, aborts the remaining tasks, and
+  /// joins the thread. Later tasks fail. Repeated calls do nothing.
   void stop() noexcept;
 
  protected:
@@ -109,8 +110,9 @@ class Executor {
 
   std::mutex mutex_;
   Condition changed_;
-  Condition idle_;      // It is notified when all tasks have run.
+  Condition idle_;      // It is notified when either count below falls to 0.
   int unfinished_ = 0;  // the accepted tasks that have not finished running
+  int promised_ = 0;    // those of them up to the end of the last call that is no refusal
   bool busy_ = false;
   bool stopping_ = false;
   bool finished_ = false;  // The thread no longer accesses any request.

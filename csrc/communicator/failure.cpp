@@ -148,6 +148,7 @@ std::exception_ptr CommunicatorFailure::agree_on_verdict(collective::Witness see
                                                          const std::string& context) {
   seen.ranks_per_voter = messenger_.path().ranks_per_voter;
   seen.f = messenger_.f();
+  seen.job_ranks = messenger_.path().job_ranks;
   seen.is_checked = messenger_.path().is_checked();
   if (misses_ranks(seen.seen)) {  // A protocol violation must be reported in any case.
     if (const auto verdict = watch_.verdict_while_stopped())

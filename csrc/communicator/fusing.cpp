@@ -98,10 +98,11 @@ std::string Fusing::self_test(const collective::Tools& tools) {
   // The kernel must time out before the host, whose timeout does not identify the missing rank.
   reducer_->set_limit(path_.timeout * 7 / 8);
   // The transport has usually run the test already.
-  failed_test_ = reducer_->self_test([&](std::span<const std::byte> own) {
+  const auto when_idle = [&](std::span<const std::byte> own) {
     tools.drain();
     return gather(own);
-  });
+  };
+  failed_test_ = reducer_->self_test({when_idle, path_.job_ranks});
   // The kernels work over PCIe too, but unlike NCCL they ignore its topology.
   if (failed_test_.empty() && path_.fused == Fused::kAuto) {
     failed_test_ = reducer_->missing_nvlink();

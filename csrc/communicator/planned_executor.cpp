@@ -249,8 +249,8 @@ class PlannedExecutor final : public Executor {
     }
     const auto kept_until_aborted = in_flights_.take_reached();
     if (planned_.progress().stage == PlanProgress::Stage::kMismatch) {
-      error = std::make_exception_ptr(
-          MismatchError(agreement_.plans().describe_mismatch(planned_.numbers())));
+      error = std::make_exception_ptr(MismatchError(
+          agreement_.plans().describe_mismatch(planned_.numbers(), path().job_ranks)));
       pause_for(kMaxLaunchTime);  // The abort must not keep the other devices from finding it too.
     }
     failure_.fail(error, in_flights_.empty() ? context : in_flights_.front().context());

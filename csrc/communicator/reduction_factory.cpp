@@ -25,10 +25,14 @@ std::vector<double> weigh_by_ranks(const Votes& votes,
   return count_votes(counts, max).weights;
 }
 
-/// "rank 1 gave a weight, unlike the others", where the first header is that of number `first`.
-std::string describe_minority(const MixedWeights& weights, const char* kind, int first = 0) {
+/// "rank 1 gave a weight, unlike the others", where `group` has sent the headers.
+std::string describe_minority(const MixedWeights& weights, const collective::Subgroup& group,
+                              bool counts_voters) {
   std::vector<int> few = weights.minority();
-  for (int& number : few) number += first;
+  if (!counts_voters) {
+    for (int& number : few) number = group.job_rank_of(number);
+  }
+  const char* const kind = counts_voters ? "voter" : "rank";
   return concat(kind, few.size() == 1 ? " " : "s ", listed(few), " gave ",
                 weights.most_have_weights() ? "no" : "a", " weight, unlike the others");
 }
@@ -94,7 +98,9 @@ Votes ReductionFactory::count_declared_votes(const std::vector<int>& ignored) {
   if (std::ranges::none_of(headers, weighs)) return count_votes(collective::votes_of(headers), cap);
   const MixedWeights weights(headers, ignored);
   if (!weights.are_mixed()) return count_votes(collective::votes_of(headers), cap);
-  const std::string who = describe_minority(weights, group_.path.has_voters() ? "voter" : "rank");
+  const collective::Subgroup& senders =
+      group_.path.has_subgroups() ? group_.column : group_.everybody;
+  const std::string who = describe_minority(weights, senders, group_.path.has_voters());
   if (group_.path.is_checked() && weights.have_majority()) {
     if (group_.messenger.rank() == 0) {
       warn_of_weights(who + (weights.most_have_weights() ? ", so the median weight is used instead"
@@ -153,8 +159,7 @@ std::unique_ptr<collective::Reduction> ReductionFactory::make_for_voters(
   warn_if_unprotected(request.call, plan);
   if (group_.path.is_checked() && group_.parts.rank() == 0) {
     if (const MixedWeights weights(agreement_.member_headers()); weights.are_mixed()) {
-      warn_of_weights(describe_minority(weights, "rank", group_.messenger.rank()) +
-                      " in the same voter");
+      warn_of_weights(describe_minority(weights, group_.parts, false) + " in the same voter");
     }
   }
   // A false weight can only corrupt the rank's own voter, whose weight is capped like any other.

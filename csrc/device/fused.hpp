@@ -17,9 +17,11 @@
 #include <memory>
 #include <span>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "csrc/device/fused_path.hpp"
+#include "csrc/job_ranks.hpp"
 
 namespace byzccl {
 
@@ -30,7 +32,22 @@ struct PlanCheck;
 /// An all-gather: every rank contributes the same number of bytes and receives those of all ranks,
 /// in rank order. The result is valid until the next call. A rank's device finishes all its work
 /// before the rank contributes. All ranks make the same calls in the same order.
-using Gather = std::function<std::span<const std::byte>(std::span<const std::byte> own)>;
+class Gather {
+ public:
+  template <class Function>
+  // NOLINTNEXTLINE(google-explicit-constructor): it stands for a function.
+  Gather(Function run, JobRanks job_ranks = {})
+      : run_(std::move(run)), job_ranks_(std::move(job_ranks)) {}
+
+  std::span<const std::byte> operator()(std::span<const std::byte> own) const { return run_(own); }
+  const JobRanks& job_ranks() const { return job_ranks_; }
+  /// The number by which errors and warnings call the rank of a contribution.
+  int job_rank_of(std::size_t rank) const { return job_ranks_.of(static_cast<int>(rank)); }
+
+ private:
+  std::function<std::span<const std::byte>(std::span<const std::byte> own)> run_;
+  JobRanks job_ranks_;
+};
 
 /// One rank's vector x [d], which is overwritten with the result unless it has a `part`. All fields
 /// but the pointers are the same on all ranks.

@@ -66,11 +66,11 @@ std::vector<Accusation> accusations_in(const Statements& words) {
       same->is_confirmed = same->is_confirmed || are_enough(same->by, words);
       continue;
     }
-    accusations.push_back(
-        {peers,
-         {rank},
-         lied ? concat("rank ", peers.front(), " broke the protocol: ", fault_report.detail)
-              : fault_report.detail});
+    accusations.push_back({peers,
+                           {rank},
+                           lied ? concat("rank ", words.job_ranks.of(peers.front()),
+                                         " broke the protocol: ", fault_report.detail)
+                                : fault_report.detail});
   }
   for (const auto& [rank, by] : accusers_by_rank(words)) {
     if (!are_enough(by, words)) continue;
@@ -80,10 +80,11 @@ std::vector<Accusation> accusations_in(const Statements& words) {
       known->is_confirmed = true;
       continue;
     }
-    accusations.push_back({alone, by,
-                           concat(list_ranks(by), " contradict rank ", rank, ": ",
-                                  words.fault_reports.at(by.front()).detail),
-                           true});
+    accusations.push_back(
+        {alone, by,
+         concat(list_ranks(words.job_ranks.of_each(by)), " contradict rank ",
+                words.job_ranks.of(rank), ": ", words.fault_reports.at(by.front()).detail),
+         true});
   }
   std::ranges::stable_sort(accusations, {}, [](const Accusation& accusation) {
     return std::pair(accusation.suspects().size(), -std::ssize(accusation.by));

@@ -52,8 +52,8 @@ std::vector<Circle> circles_in(const Statements& words) {
   return circles;
 }
 
-std::string explain(const Circle& circle) {
-  const std::vector<int>& ranks = circle.ranks;
+std::string explain(const Circle& circle, const JobRanks& job_ranks) {
+  const std::vector<int> ranks = job_ranks.of_each(circle.ranks);
   std::string text = concat("rank ", ranks[0], " waits for rank ", ranks[1]);
   for (std::size_t i = 2; i < ranks.size(); ++i) {
     text += concat(", rank ", ranks[i - 1], " for rank ", ranks[i]);

@@ -26,6 +26,6 @@ struct Circle {
 std::vector<Circle> circles_in(const Statements& words);
 
 /// "rank 0 waits for rank 3, and rank 3 for rank 0: ..."
-std::string explain(const Circle& circle);
+std::string explain(const Circle& circle, const JobRanks& job_ranks);
 
 }  // namespace byzccl::collective

@@ -109,7 +109,8 @@ std::string network_reasons(const Statements& words) {
   int count = 0;
   for (const auto& [rank, report] : words.fault_reports) {
     if (report.kind != Kind::kGone || report.detail.empty() || ++count > kMostReasons) continue;
-    text += concat(text.empty() ? "" : "; ", "on rank ", rank, ", ", report.detail);
+    text +=
+        concat(text.empty() ? "" : "; ", "on rank ", words.job_ranks.of(rank), ", ", report.detail);
   }
   if (count > kMostReasons) text += concat("; in all, ", count, " ranks have such errors");
   return text;
@@ -272,7 +273,7 @@ std::string explain_suspects(const std::vector<int>& suspects, const Statements&
   for (const Accusation& accusation : accusations) {
     if (accusation.peers == suspects) return accusation.explanation;
     if (accusation.suspects() != suspects) continue;
-    return concat(accusation.explanation, "; or rank ", accusation.by.front(),
+    return concat(accusation.explanation, "; or rank ", words.job_ranks.of(accusation.by.front()),
                   accusation.by.size() == 1 ? ", which alone says so" : ", which too few confirm",
                   ", is wrong");
   }
@@ -281,7 +282,7 @@ std::string explain_suspects(const std::vector<int>& suspects, const Statements&
       if (dispute.suspects() == suspects) return explain(dispute, words, timeout);
     }
     for (const Circle& circle : circles_in(words)) {
-      if (circle.suspects() == suspects) return explain(circle);
+      if (circle.suspects() == suspects) return explain(circle, words.job_ranks);
     }
   }
   std::string text;
@@ -290,8 +291,8 @@ std::string explain_suspects(const std::vector<int>& suspects, const Statements&
       text += concat("; in all, ", suspects.size(), " ranks are to blame");
       break;
     }
-    text +=
-        concat(text.empty() ? "" : "; ", "rank ", suspect, " ", fault_of(suspect, words, timeout));
+    text += concat(text.empty() ? "" : "; ", "rank ", words.job_ranks.of(suspect), " ",
+                   fault_of(suspect, words, timeout));
   }
   if (const std::string reasons = network_reasons(words); !reasons.empty()) {
     return text.empty() ? concat(kBrokenConnection, reasons) : concat(text, "; ", reasons);
@@ -299,12 +300,14 @@ std::string explain_suspects(const std::vector<int>& suspects, const Statements&
   if (!text.empty()) return text;
   for (const auto& [rank, fault_report] : words.fault_reports) {
     const bool known = !fault_report.peers.empty();
-    text += concat(text.empty() ? "" : "; ", "rank ", rank, " lost ",
-                   known ? concat("rank ", fault_report.peers.front()) : "some rank");
+    text += concat(
+        text.empty() ? "" : "; ", "rank ", words.job_ranks.of(rank), " lost ",
+        known ? concat("rank ", words.job_ranks.of(fault_report.peers.front())) : "some rank");
   }
   // A rank that is repeatedly a little late never times out itself, but makes others time out.
   for (const auto& [rank, slowest] : words.slowest) {
-    text += concat("; rank ", rank, " has waited longest for rank ", slowest);
+    text += concat("; rank ", words.job_ranks.of(rank), " has waited longest for rank ",
+                   words.job_ranks.of(slowest));
   }
   return have_lost_each_other(words) ? concat(kBrokenConnection, text) : text;
 }

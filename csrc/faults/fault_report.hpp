@@ -13,6 +13,8 @@
 #include <string_view>
 #include <vector>
 
+#include "csrc/job_ranks.hpp"
+
 namespace byzccl::collective {
 
 /// The reason why one rank fails, which it writes to the store.
@@ -93,6 +95,7 @@ struct Statements {
   int f = 1;                         ///< how many ranks may lie together; see Tolerance
   /// If it is not empty, only these ranks and their witnesses were read, so no other can be judged.
   std::set<int> examined = {};
+  JobRanks job_ranks = {};  ///< for the explanations
 
   /// Records the answer of a rank that has not failed.
   void add(int rank, const Answer& answer);

@@ -145,6 +145,7 @@ class VerdictAgreement {
     seen.after_verdict = standing_.has_value();
     words_.ranks_per_voter = witness_.ranks_per_voter;
     words_.f = witness_.f;
+    words_.job_ranks = witness_.job_ranks;
     try {
       write(store_, me_, seen);
     } catch (const std::exception&) {
@@ -232,8 +233,9 @@ class VerdictAgreement {
     if (standing_ && agrees(*standing_, words_, me_, n_)) return *standing_;
     const Verdict own = verdict_on(words_, n_, timeout_, context_);
     if (!standing_) return contested({{}, "(unreadable)"}, own, me_);  // Others' may differ.
-    return is_alike(*standing_, own, witness_.seen, me_) ? *standing_
-                                                         : contested(*standing_, own, me_);
+    return is_alike(*standing_, own, witness_.seen, me_)
+               ? *standing_
+               : contested(*standing_, own, me_, witness_.job_ranks);
   }
 
   Transport& transport_;
@@ -248,13 +250,15 @@ class VerdictAgreement {
   std::optional<Verdict> standing_;  // the verdict in the store, once a readable one was found
 };
 
-Verdict verdict_without_store(Transport& transport, FaultReport seen, milliseconds timeout,
+Verdict verdict_without_store(Transport& transport, const Witness& witness, milliseconds timeout,
                               const std::string& context, const std::exception& cause) {
   const int n = transport.size();
   const int me = transport.rank();
+  FaultReport seen = witness.seen;
   seen.everybody = seen.peers.empty() && n == 2;
   const bool misses = misses_ranks(seen);
-  const Statements words{{{me, seen}}, {}};
+  const Statements words{
+      .fault_reports = {{me, seen}}, .present = {}, .job_ranks = witness.job_ranks};
   if (misses && n == 2) return verdict_on(words, n, timeout, context);
   if (!misses) {  // this rank observed the fault directly
     return {seen.peers, concat(explain_suspects(seen.peers, words, timeout), " (", context, ")")};
@@ -269,7 +273,8 @@ Verdict verdict_without_store(Transport& transport, FaultReport seen, millisecon
   const int host = transport.store().host();
   if (host >= 0 && host != me) {
     return {{host},
-            concat("rank ", host, ", which hosts the store, is out of reach: the ranks ",
+            concat("rank ", witness.job_ranks.of(host),
+                   ", which hosts the store, is out of reach: the ranks ",
                    "cannot agree any more whom to name; ", saw, " (", context, ")")};
   }
   return {{},
@@ -284,7 +289,7 @@ TransportError judge(Transport& transport, const Witness& witness, milliseconds 
   try {
     return error_of(VerdictAgreement(transport, witness, timeout, context).run());
   } catch (const std::exception& cause) {
-    return error_of(verdict_without_store(transport, witness.seen, timeout, context, cause));
+    return error_of(verdict_without_store(transport, witness, timeout, context, cause));
   }
 }
 

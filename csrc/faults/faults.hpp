@@ -40,6 +40,7 @@ struct Witness {
   int f = 1;                ///< as in Statements
   /// With integrity checks no rank relies on another to read for it, even in a large group.
   bool is_checked = false;
+  JobRanks job_ranks = {};  ///< as in Path
 };
 
 /// Turns this rank's observation into the error that all ranks of the group throw. It writes the

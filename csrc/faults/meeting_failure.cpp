@@ -30,7 +30,9 @@ TransportError agree_on_failure(Transport& transport, const MeetingFailure& seen
   if (seen.kind == MeetingFailure::Kind::kFoundFailing && !seen.missed.empty()) {
     collective::answer(transport, {collective::Presence::kWaits, seen.missed.front()});
   }
-  return collective::judge(transport, {.seen = fault_report, .f = seen.f}, timeout, context);
+  const collective::Witness witness{
+      .seen = fault_report, .f = seen.f, .job_ranks = JobRanks(seen.job_ranks)};
+  return collective::judge(transport, witness, timeout, context);
 }
 
 void announce_failure(Transport& transport, const std::string& reason) noexcept {

@@ -35,7 +35,7 @@ bool is_behind(int rank, const Statements& words) {
 std::string account_of(int rank, const Statements& words) {
   const FaultReport* const own = words.report_of(rank);
   if (own != nullptr && !own->peers.empty()) {
-    return concat("rank ", own->peers.front(), " closed the connection");
+    return concat("rank ", words.job_ranks.of(own->peers.front()), " closed the connection");
   }
   return "it is there";
 }
@@ -120,8 +120,9 @@ bool may_be_decided(const std::vector<int>& suspects, const Statements& words) {
 std::string explain(const LatenessDispute& dispute, const Statements& words,
                     std::chrono::milliseconds timeout) {
   const bool has_passed = !words.fault_reports.at(dispute.by).was_interrupted;
-  return concat("rank ", dispute.by, " says that rank ", dispute.late, " ",
-                describe_lateness(timeout, has_passed), "; rank ", dispute.late, " says that ",
+  const int late = words.job_ranks.of(dispute.late);
+  return concat("rank ", words.job_ranks.of(dispute.by), " says that rank ", late, " ",
+                describe_lateness(timeout, has_passed), "; rank ", late, " says that ",
                 account_of(dispute.late, words));
 }
 

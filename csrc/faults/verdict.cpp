@@ -136,13 +136,13 @@ bool agrees(const Verdict& verdict, const Statements& words, int me, int n) {
   });
 }
 
-Verdict contested(const Verdict& standing, Verdict own, int me) {
+Verdict contested(const Verdict& standing, Verdict own, int me, const JobRanks& job_ranks) {
   std::erase(own.suspects, me);
   own.contested = true;
-  own.message =
-      concat("contested: the store says ",
-             standing.suspects.empty() ? "nobody" : list_ranks(standing.suspects),
-             "; this rank saw: ", own.message, "; in the words of the store: ", standing.message);
+  own.message = concat(
+      "contested: the store says ",
+      standing.suspects.empty() ? "nobody" : list_ranks(job_ranks.of_each(standing.suspects)),
+      "; this rank saw: ", own.message, "; in the words of the store: ", standing.message);
   return own;
 }
 

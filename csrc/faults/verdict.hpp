@@ -36,6 +36,6 @@ std::optional<Verdict> parse_verdict(const std::string& text, int n);
 bool agrees(const Verdict& verdict, const Statements& words, int me, int n);
 
 /// The verdict of rank `me` when it rejects the stored one: `own`, with a message that shows both.
-Verdict contested(const Verdict& standing, Verdict own, int me);
+Verdict contested(const Verdict& standing, Verdict own, int me, const JobRanks& job_ranks = {});
 
 }  // namespace byzccl::collective

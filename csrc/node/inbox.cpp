@@ -169,10 +169,10 @@ std::int64_t Inbox::next_step(const Quorum& quorum) const {
   return std::max(reached, quorum.step + 1);
 }
 
-std::string Inbox::describe(int from, const Quorum& quorum) const {
+std::string Inbox::describe(int from, int job_rank, const Quorum& quorum) const {
   const PeerAccount& account = accounts_[from];
   const Lane& lane = this->lane(from, quorum.kind);
-  std::string text = concat("rank ", from, " (");
+  std::string text = concat("rank ", job_rank, " (");
   if (account.gone) text += account.why + ", ";
   text += lane.newest < 0 ? "nothing of the kind has come" : concat("newest step ", lane.newest);
   if (account.late > 0) text += concat(", ", account.late, " late");
@@ -180,7 +180,7 @@ std::string Inbox::describe(int from, const Quorum& quorum) const {
   return text + ")";
 }
 
-QuorumError Inbox::failure(const Quorum& quorum, bool timed_out) const {
+QuorumError Inbox::failure(const Quorum& quorum, bool timed_out, const JobRanks& job_ranks) const {
   QuorumError::Ranks ranks;
   int here = 0;
   for (const int from : sources(quorum)) {
@@ -193,7 +193,8 @@ QuorumError Inbox::failure(const Quorum& quorum, bool timed_out) const {
   const auto list = [&](const char* name, const std::vector<int>& all) {
     std::string text;
     for (const int from : all)
-      text += (text.empty() ? concat("; ", name, ": ") : ", ") + describe(from, quorum);
+      text += (text.empty() ? concat("; ", name, ": ") : ", ") +
+              describe(from, job_ranks.of(from), quorum);
     return text;
   };
   const std::int64_t step = next_step(quorum);

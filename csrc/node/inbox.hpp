@@ -13,6 +13,7 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/job_ranks.hpp"
 #include "csrc/node/frame.hpp"
 
 namespace byzccl::node {
@@ -53,7 +54,7 @@ class Inbox {
   bool has(const Quorum& quorum) const;
   /// Whether the quorum can still be reached, and the others have not moved on without this node.
   bool can_come(const Quorum& quorum) const;
-  QuorumError failure(const Quorum& quorum, bool timed_out) const;
+  QuorumError failure(const Quorum& quorum, bool timed_out, const JobRanks& job_ranks = {}) const;
 
   const std::vector<PeerAccount>& accounts() const { return accounts_; }
 
@@ -87,7 +88,7 @@ class Inbox {
   /// never arrive, and this node need not wait for a quorum that did not wait for it.
   bool has_gone_on(const Quorum& quorum) const;
   std::int64_t next_step(const Quorum& quorum) const;
-  std::string describe(int from, const Quorum& quorum) const;
+  std::string describe(int from, int job_rank, const Quorum& quorum) const;
   void raise_floor(int from, int kind, std::int64_t step);
 
   const int rank_;

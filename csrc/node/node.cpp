@@ -35,6 +35,7 @@ Shape checked(const Transport& transport, std::int64_t count, DType dtype,
   BYZCCL_CHECK(options.unsent >= 1 && options.unsent <= 1024, "unsent must be 1 to 1024, got ",
                options.unsent);
   BYZCCL_CHECK(transport.size() >= 1, "a transport of no rank");
+  JobRanks(options.job_ranks).check_size(transport.size());
   return {count, dtype, options.kinds, options.kept, options.unsent};
 }
 
@@ -132,6 +133,7 @@ class Node::Impl {
   Impl(std::shared_ptr<Transport> transport, std::int64_t count, DType dtype,
        const NodeOptions& options)
       : state_(transport->rank(), transport->size(), checked(*transport, count, dtype, options)),
+        job_ranks_(options.job_ranks),
         vector_bytes_(static_cast<std::size_t>(count) * size_of(dtype)),
         lines_(std::move(transport), vector_bytes_),
         outgoing_(std::make_unique<Condition[]>(static_cast<std::size_t>(state_.size()))) {
@@ -179,7 +181,7 @@ class Node::Impl {
     await(lock, quorum, deadline);
     std::optional<Collected> collected = state_.inbox().take(quorum);
     if (!collected) {
-      throw state_.inbox().failure(quorum, state_.inbox().can_come(quorum));
+      throw state_.inbox().failure(quorum, state_.inbox().can_come(quorum), job_ranks_);
     }
     notify_senders();
     return *std::move(collected);
@@ -304,6 +306,7 @@ class Node::Impl {
 
   mutable std::mutex mutex_;
   node::NodeState state_;
+  const JobRanks job_ranks_;
   const std::size_t vector_bytes_;
   node::Lines lines_;
   Condition incoming_;                     // wakes callers that wait for other ranks

@@ -12,6 +12,8 @@
 #include <optional>
 #include <string>
 
+#include "csrc/job_ranks.hpp"
+
 namespace byzccl {
 
 enum class ExecutorKind : std::uint8_t {
@@ -43,6 +45,7 @@ struct Path {
   std::optional<std::uint64_t> sketch_seed = std::nullopt;  ///< It is set only for `sketched`.
   /// Any thread may call it. It is never null, and it does not throw.
   std::function<void(const std::string&)> warn = [](const std::string&) {};
+  JobRanks job_ranks = {};
 
   // These follow from the options, the ranks and the device.
   int voters = 0;     ///< of all subgroups; 0 if the ranks are not known

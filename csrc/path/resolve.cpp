@@ -136,7 +136,8 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
             .timeout = options.timeout,
             .fused_table = options.fused_table,
             .sketch_seed = is_sketched ? options.sketch_seed : std::nullopt,
-            .warn = guarded_warn(options.warn)};
+            .warn = guarded_warn(options.warn),
+            .job_ranks = JobRanks(options.job_ranks)};
   resolve_fused(path, platform.on_device);
 
   const bool launches_plans = options.planned && platform.on_device;

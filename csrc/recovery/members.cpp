@@ -106,13 +106,7 @@ Report Members::for_callers(Report report) const {
 }
 
 TransportError Members::for_callers(const TransportError& error) const {
-  return TransportError(for_callers(std::string(error.what())), named(error.suspects()),
-                        error.contested());
-}
-
-std::string Members::for_callers(const std::string& text) const {
-  if (are_all()) return text;
-  return concat(text, " (these numbers count the ranks that were left: ", listed(ranks), ")");
+  return TransportError(error.what(), named(error.suspects()), error.contested());
 }
 
 }  // namespace byzccl::recovery

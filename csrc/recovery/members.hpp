@@ -34,9 +34,8 @@ struct Members {
   Ballot for_core(Ballot ballot) const;
   /// Translates the report to the original numbers. Lost ranks do not participate.
   Report for_callers(Report report) const;
+  /// Translates the suspects. The text has the job's ranks already.
   TransportError for_callers(const TransportError& error) const;
-  /// Appends to a message of the core a note on which ranks its numbers refer to.
-  std::string for_callers(const std::string& text) const;
 
  private:
   std::vector<int> named(std::vector<int> numbers) const;

@@ -19,12 +19,13 @@ namespace byzccl::recovery {
 namespace {
 
 /// "ranks 2, 5 are lost"
-std::string are_lost(const std::vector<int>& ranks) {
-  return concat(list_ranks(ranks), ranks.size() == 1 ? " is" : " are", " lost");
+std::string are_lost(const std::vector<int>& ranks, const Path& path) {
+  return concat(list_ranks(path.job_ranks.of_each(ranks)), ranks.size() == 1 ? " is" : " are",
+                " lost");
 }
 
 /// The error to throw if the rule needs more ranks than there are; otherwise null.
-std::exception_ptr too_few_for(const Rule& rule, const Members& members) {
+std::exception_ptr too_few_for(const Rule& rule, const Members& members, const Path& path) {
   try {
     plan(rule, static_cast<int>(members.voters().ranks.size()));
     return nullptr;
@@ -32,7 +33,7 @@ std::exception_ptr too_few_for(const Rule& rule, const Members& members) {
     if (members.are_all()) return std::current_exception();
     const std::vector<int> lost = members.lost();
     return std::make_exception_ptr(
-        QuorumLostError(concat(bound.what(), ": ", are_lost(lost)), lost));
+        QuorumLostError(concat(bound.what(), ": ", are_lost(lost, path)), lost));
   }
 }
 
@@ -142,7 +143,7 @@ void Survival::settle(const Rule& rule, int begun,
     try {
       exchange(again);
     } catch (const InvalidArgument&) {
-      too_few = too_few_for(rule, members_of(left()));
+      too_few = too_few_for(rule, members_of(left()), path_);
       if (!too_few) throw;
     }
   };
@@ -151,7 +152,7 @@ void Survival::settle(const Rule& rule, int begun,
   const Members left = members_of(this->left());
   if (left.ranks.size() == before || !rule.f || std::ssize(left.voters().lost()) <= *rule.f) return;
   // The verdict does not show whether the lost ranks crashed or were malicious.
-  path_.warn(concat("[too-many-lost] ", are_lost(left.lost()), ", more than ", to_text(rule),
+  path_.warn(concat("[too-many-lost] ", are_lost(left.lost(), path_), ", more than ", to_text(rule),
                     " tolerates at a time. If they lied, ",
                     "what they sent before may have got through: go back to a checkpoint"));
 }
@@ -228,7 +229,8 @@ bool Survival::meet(const std::vector<int>& left, const std::vector<int>& droppe
     const auto me = static_cast<int>(std::find(left.begin(), left.end(), rank_) - left.begin());
     const auto size = static_cast<int>(left.size());
     std::shared_ptr<Transport> transport =
-        survivors_->connect({meeting.prefix(), me, size, look, tolerance_.f(path_, size)});
+        survivors_->connect({meeting.prefix(), me, size, look, tolerance_.f(path_, size),
+                             path_.job_ranks.of_each(left)});
     std::vector<Progress> of_all = ends_after(*store, dropped, mine);
     std::ranges::copy(progress_of_all(*store, meeting, mine), std::back_inserter(of_all));
     const bool result_stands = stands(of_all, mine);
@@ -272,7 +274,8 @@ void Survival::warn_of_loss(const std::vector<int>& left, bool result_stands,
                              ")"));
   }
   const std::vector<int> gone = members_of(left).lost();
-  path_.warn(concat("[ranks-lost] ", are_lost(gone), ": ", list_ranks(left), " go on without ",
+  path_.warn(concat("[ranks-lost] ", are_lost(gone, path_), ": ",
+                    list_ranks(path_.job_ranks.of_each(left)), " go on without ",
                     gone.size() == 1 ? "it" : "them", result_stands ? "" : ", and repeat this step",
                     " (", loss.what(), ")"));
 }

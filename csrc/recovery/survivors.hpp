@@ -26,6 +26,7 @@ class Survivors {
     int size;
     std::function<void()> interrupt;  ///< called often; it throws to abort the rendezvous
     int f = 1;                        ///< as in MeetingFailure
+    std::vector<int> job_ranks = {};  ///< as in CommunicatorOptions
   };
 
   virtual ~Survivors() = default;

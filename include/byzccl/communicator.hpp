@@ -131,6 +131,9 @@ void check_algorithm(const Rule& rule, int n, Algorithm algorithm);
 class Communicator {
  public:
   explicit Communicator(std::shared_ptr<Transport> transport, CommunicatorOptions options = {});
+  /// Finishes the pending calls first, because other ranks may need their results. Each of them
+  /// ends as usual, at the latest with its timeout. After abort(), or while an exception unwinds
+  /// the stack, they fail at once. So does an exchange that finish() has not ended.
   ~Communicator();
   Communicator(const Communicator&) = delete;
   Communicator& operator=(const Communicator&) = delete;

@@ -27,6 +27,7 @@ struct MeetingFailure {
   std::string detail = {};
   std::vector<int> missed = {};  ///< the ranks that this rank waited for; empty if unknown
   int f = 1;  ///< a rank that answers is blamed alone only if more than f others accuse it
+  std::vector<int> job_ranks = {};  ///< as in CommunicatorOptions
 };
 
 /// Returns the error that all ranks of the group throw. It writes this rank's observation to the

@@ -26,6 +26,7 @@ struct NodeOptions {
   /// a new one replaces the oldest. With 2, ranks that need each other in every step never miss
   /// one, however slow the network is.
   int unsent = 2;
+  std::vector<int> job_ranks = {};  ///< as in CommunicatorOptions
 };
 
 /// The vectors that collect() waits for.

@@ -16,7 +16,9 @@ namespace byzccl {
 std::string node_of(int global_rank);
 
 /// Returns the number of ranks per node, given each rank's result of node_of().
+/// @param job_ranks  as in CommunicatorOptions
 /// @throws InvalidArgument if the nodes differ in size, or their ranks are not consecutive
-int ranks_of_each_node(const std::vector<std::string>& nodes);
+int ranks_of_each_node(const std::vector<std::string>& nodes,
+                       const std::vector<int>& job_ranks = {});
 
 }  // namespace byzccl

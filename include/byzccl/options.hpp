@@ -10,6 +10,7 @@
 #include <optional>
 #include <string>
 #include <string_view>
+#include <vector>
 
 namespace byzccl {
 
@@ -130,6 +131,10 @@ struct CommunicatorOptions {
   /// environment variable BYZCCL_MAX_CHANNELS or else the algorithm chooses. If the ranks differ,
   /// the lowest limit applies.
   int max_channels = 0;
+  /// For a group that is only a part of the job: the job's number for each of its ranks, the same
+  /// on all of them. The text of every error and warning then has these numbers, whereas arguments,
+  /// reports and TransportError::suspects() keep those of the group.
+  std::vector<int> job_ranks = {};
 };
 
 }  // namespace byzccl

@@ -248,6 +248,7 @@ def meet(
     global_rank: int = -1,
     row_length: int = 1,
     mock_gloo: Callable[[Store, int, int], None] | None = None,
+    job_ranks: Sequence[int] = ...,
 ) -> tuple[_Met, Store]: ...
 
 class TimedStore:
@@ -362,7 +363,15 @@ class Connections:
 
 class Node:
     def __init__(
-        self, met: _Met, store: Store, count: int, dtype: dtype, kinds: int, kept: int, unsent: int
+        self,
+        met: _Met,
+        store: Store,
+        count: int,
+        dtype: dtype,
+        kinds: int,
+        kept: int,
+        unsent: int,
+        job_ranks: Sequence[int],
     ) -> None: ...
     def publish(self, kind: int, step: int, tensor: Tensor, to: list[int], copy: bool) -> None: ...
     def collect(
@@ -431,7 +440,7 @@ class CommunicatorOptions:
     ) -> None: ...
     planned: Final[bool]
     expects_reduce_scatter: bool
-    def set_job_ranks(self, job_ranks: Sequence[int]) -> None: ...
+    job_ranks: Sequence[int]
     max_channels: int
 
 class Communicator:

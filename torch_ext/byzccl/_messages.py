@@ -1135,10 +1135,10 @@ def warn_in_python(text: str, category: type[Warning], stacklevel: int) -> None:
     warnings.warn(text, category, stacklevel=stacklevel + 1)
 
 
-def relay(warning: str, job_ranks: Sequence[int] = ()) -> None:
+def relay(warning: str) -> None:
     """Like say(), for a warning of the C++ library, which begins with its code in brackets.
 
-    It numbers the ranks within its communicator, whose `job_ranks` may be unknown.
+    Its text has the ranks of the job.
     """
     if threading.get_ident() in _muted:
         return
@@ -1149,7 +1149,7 @@ def relay(warning: str, job_ranks: Sequence[int] = ()) -> None:
         # The ranks that are at fault come first, and those that wait or repair come later.
         cause = next((x for x in re.split("[:;] ", seen) if re.search(r"ranks? \d", x)), "")
         named = re.findall(r"\d+", " ".join(re.findall(r"ranks? \d+(?:(?:,| and) \d+)*", cause)))
-        _record(Logged(code, None, said, seen, _in_job(list(map(int, named)), job_ranks)))
+        _record(Logged(code, None, said, seen, sorted(set(map(int, named)))))
 
 
 @contextmanager

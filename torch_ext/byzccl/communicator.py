@@ -104,6 +104,10 @@ class Communicator:
             launch_order.warn()
         self._timeout_ms = timeout // timedelta(milliseconds=1)
         self._store_host = members.index(host) if host in members else -1
+        of_group = dist.get_process_group_ranks(group)
+        self.global_ranks = [of_group[member] for member in members]
+        """The global rank of each rank of the communicator."""
+        self._job_ranks = jobs.ranks_in_job(self.global_ranks)
         met, store = _C.meet(
             store,
             rank,
@@ -115,13 +119,10 @@ class Communicator:
             ranks_per_voter=core_ranks_per_voter(options.ranks_per_voter),
             global_rank=dist.get_rank(),
             row_length=options._row_length(size),
+            job_ranks=self._job_ranks,
         )
         self.rank = rank
         self.size = size
-        of_group = dist.get_process_group_ranks(group)
-        self.global_ranks = [of_group[member] for member in members]
-        """The global rank of each rank of the communicator."""
-        self._job_ranks = jobs.ranks_in_job(self.global_ranks)
         self.algorithm = options.algorithm
         self.ranks_per_voter = met[3]
         """How many consecutive ranks vote as one. For "node" this is the detected number."""
@@ -133,7 +134,7 @@ class Communicator:
         """A store whose keys only the ranks of this communicator share."""
         core_options = self._options._core()
         self._subgroups = _C.count_subgroups(core_options, size)
-        core_options.set_job_ranks(self._job_ranks)
+        core_options.job_ranks = self._job_ranks
         core_options.expects_reduce_scatter = self._expects_reduce_scatter
         wire = _C.Wire(faults.delay_ms, faults.deceit, faults.before_message, faults.deceit_if)
         add_defect(wire, self.global_ranks)
@@ -166,6 +167,7 @@ class Communicator:
         met, store = _C.meet(
             keys, self.rank, self.size, self._timeout_ms, self.device, what, self._store_host,
             ranks_per_voter=self.ranks_per_voter, row_length=self._options.parts,
+            job_ranks=self._job_ranks,
         )  # fmt: skip
         return _C.Connections(met, store, self._timeout_ms)
 

@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from byzccl import _C
+from byzccl._distributed import jobs
 from byzccl._distributed.lifetime import check_process, close_at_exit
 from byzccl._inputs.arguments import contiguous, group_of, integer_of, tensor_of, type_name
 from byzccl._inputs.timeouts import LONGEST, Timeout, in_seconds, resolve
@@ -98,6 +99,7 @@ class Node:
         self.size = dist.get_world_size(group)
         self.count = count
         self.dtype = dtype
+        job_ranks = jobs.ranks_in_job(dist.get_process_group_ranks(group))
         met, store = _C.meet(
             store,
             self.rank,
@@ -106,8 +108,11 @@ class Node:
             torch.device("cpu"),
             "node",
             store_host_of(group),
+            job_ranks=job_ranks,
         )
-        self._core: _C.Node | None = _C.Node(met, store, count, dtype, kinds, kept, unsent)
+        self._core: _C.Node | None = _C.Node(
+            met, store, count, dtype, kinds, kept, unsent, job_ranks
+        )
         self._maker = os.getpid()
         close_at_exit(self)
 

@@ -28,13 +28,15 @@ Agreement outcome_of(const Subgroup& group, const std::vector<Header>& headers, 
     all_refused = all_refused && header.refused != 0;
     all_last = all_last && header.last != 0;
     if (header.refused != 0) {
-      refusals += concat("rank ", header.rank, " refused: ", header.reason, "\n");
+      refusals += concat("rank ", group.path().job_ranks.of(header.rank),
+                         " refused: ", header.reason, "\n");
     }
   }
   Agreement agreement{
       .next_step = std::min(step + 1, kMaxStep), .error = nullptr, .last = all_last};
   std::string differences =
-      differ ? find_differences(headers, group.rank_of(0), group.stride()) : "";
+      differ ? find_differences(headers, group.rank_of(0), group.stride(), group.path().job_ranks)
+             : "";
   if (differences.empty() && all_refused) {
     agreement.error = std::move(refusal);
   } else if (!differences.empty() || any_refused) {
@@ -106,7 +108,7 @@ void HeaderExchange::post_summary(const rules::SketchedView* summarized) {
 
 void HeaderExchange::check_arrivals() const {
   for (int r = 0; r < group_.size(); ++r) {
-    const std::string fault = find_fault(arriving_[r], group_.rank_of(r));
+    const std::string fault = find_fault(arriving_[r], group_.rank_of(r), group_.path().job_ranks);
     if (!fault.empty()) throw ProtocolError(group_.rank_of(r), fault);
     if (has_summary(arriving_[r]) && is_on_device(group_)) {
       throw ProtocolError(group_.rank_of(r), "a header with a summary, which no device sends");

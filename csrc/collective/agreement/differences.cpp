@@ -136,10 +136,11 @@ const Field kFields[] = {
 
 }  // namespace
 
-std::string find_differences(const std::vector<Header>& headers, int first_rank, int stride) {
+std::string find_differences(const std::vector<Header>& headers, int first_rank, int stride,
+                             const JobRanks& job_ranks) {
   Said said;
   for (std::size_t r = 0; r < headers.size(); ++r) {
-    said.emplace_back(first_rank + stride * static_cast<int>(r), &headers[r]);
+    said.emplace_back(job_ranks.of(first_rank + stride * static_cast<int>(r)), &headers[r]);
   }
   std::string lines;
   const auto compare = [&](const Field& field) {
@@ -164,9 +165,9 @@ std::string find_differences(const std::vector<Header>& headers, int first_rank,
   return lines;
 }
 
-std::string describe_claims(const std::map<int, Header>& claims) {
+std::string describe_claims(const std::map<int, Header>& claims, const JobRanks& job_ranks) {
   Said said;
-  for (const auto& [rank, header] : claims) said.emplace_back(rank, &header);
+  for (const auto& [rank, header] : claims) said.emplace_back(job_ranks.of(rank), &header);
   std::string text;
   const auto describe = [&](const Field& field) {
     const std::string list = field.compare(said, " to ");

@@ -99,7 +99,8 @@ void Echoes::check_account(int rank) const {
     throw ProtocolError(sender, "an account with another header than its own");
   }
   for (int about = 0; about < group_.size(); ++about) {
-    const std::string fault = find_fault(claim(rank, about), group_.rank_of(about));
+    const std::string fault =
+        find_fault(claim(rank, about), group_.rank_of(about), group_.path().job_ranks);
     if (!fault.empty()) throw ProtocolError(sender, concat("an account with ", fault));
   }
 }
@@ -121,18 +122,19 @@ void Echoes::check() const {
       if (!same(claims.at(witness), (*headers_)[about])) involved.push_back(witness);
     }
     if (involved.size() == 1) continue;
+    const JobRanks& job_ranks = group_.path().job_ranks;
     // Of more than f witnesses one is honest. Only with checks does f follow the rule.
     const bool is_proven = group_.path().is_checked() && std::ssize(involved) - 1 > group_.f();
     if (is_proven && about != group_.rank()) {
-      throw ProtocolError(group_.rank_of(about),
-                          concat("it told others something else: ", describe_claims(claims)));
+      throw ProtocolError(group_.rank_of(about), concat("it told others something else: ",
+                                                        describe_claims(claims, job_ranks)));
     }
     if (!suspects.empty() && suspects.size() <= involved.size()) continue;
     std::sort(involved.begin(), involved.end());
     suspects = std::move(involved);
-    what = concat("rank ", group_.rank_of(about), " told others something else, or ",
-                  list_ranks(suspects),
-                  " do not all say what it told them: ", describe_claims(claims));
+    what = concat("rank ", group_.job_rank_of(about), " told others something else, or ",
+                  list_ranks(job_ranks.of_each(suspects)),
+                  " do not all say what it told them: ", describe_claims(claims, job_ranks));
   }
   if (!suspects.empty()) throw ContradictionError(std::move(suspects), what);
 }

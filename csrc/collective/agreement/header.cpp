@@ -80,10 +80,11 @@ std::vector<int> ignored_by(const Header& header) {
   return ranks;
 }
 
-std::string find_fault(const Header& header, int peer) {
+std::string find_fault(const Header& header, int peer, const JobRanks& job_ranks) {
   if (header.magic != kMagic) return "a header without the magic number";
   if (header.version != kVersion) return "";
-  if (header.rank != peer) return concat("a header that claims to be from rank ", header.rank);
+  if (header.rank != peer)
+    return concat("a header that claims to be from rank ", job_ranks.of(header.rank));
   if (header.message > MessageKind::kFinish || header.algorithm > Algorithm::kSketched ||
       header.operation > Operation::kReduceScatter || header.dtype > DType::kFloat64 ||
       header.refused > 1 || header.last > 1 || header.fused > Fused::kRequire ||

@@ -13,6 +13,7 @@
 
 #include "csrc/collective/call.hpp"
 #include "csrc/device/fused_path.hpp"
+#include "csrc/job_ranks.hpp"
 
 namespace byzccl::collective {
 
@@ -109,6 +110,6 @@ std::vector<int> ignored_by(const Header& header);
 
 /// Returns what is wrong with a header from `peer`, or "" if it is valid. A header of another
 /// version is not validated further, and only its version may be read.
-std::string find_fault(const Header& header, int peer);
+std::string find_fault(const Header& header, int peer, const JobRanks& job_ranks = {});
 
 }  // namespace byzccl::collective

@@ -62,9 +62,9 @@ class HeaderRelay {
       if (i / each == group.rank() || entry.checksum == checksum_of(entry.header)) continue;
       const int from = group.rank_of(i / each);
       const int to = group.rank_of(group.rank());
-      throw ContradictionError(
-          {std::min(from, to), std::max(from, to)},
-          concat("a header was damaged on its way from rank ", from, " to rank ", to));
+      throw ContradictionError({std::min(from, to), std::max(from, to)},
+                               concat("a header was damaged on its way from rank ",
+                                      group.job_rank_of(i / each), " to rank ", group.job_rank()));
     }
   }
 

@@ -51,17 +51,19 @@ void VoterClaims::compare(std::span<const integrity::Sha256> claims, std::string
     if (row_of(member).back() == seal_of(member)) continue;
     throw ContradictionError(
         {members_.rank_of(std::min(me, member)), members_.rank_of(std::max(me, member))},
-        concat("the link from rank ", members_.rank_of(member), " to rank ", members_.rank_of(me),
-               " alters messages"));
+        concat("the link from rank ", members_.job_rank_of(member), " to rank ",
+               members_.job_rank_of(me), " alters messages"));
   }
   // All ranks compare with the first row, so that they blame the same two.
   for (int member = 1; member < members_.size(); ++member) {
     const auto differs = std::ranges::mismatch(row_of(0), row_of(member)).in1;
     if (differs == row_of(0).end()) continue;
     const int first = static_cast<int>(differs - row_of(0).begin()) * members_.size();
-    throw ContradictionError({first, first + member},
-                             concat("ranks ", first, " and ", first + member,
-                                    " vote as one, but have sent different ", what));
+    const JobRanks& job_ranks = members_.path().job_ranks;
+    throw ContradictionError(
+        {first, first + member},
+        concat("ranks ", job_ranks.of(first), " and ", job_ranks.of(first + member),
+               " vote as one, but have sent different ", what));
   }
 }
 

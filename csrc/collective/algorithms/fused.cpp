@@ -33,10 +33,11 @@ std::string FusedReduction::prepare(const Bucket& bucket, FusedPath path,
            .part = scatters ? bucket.d / plan_.ranks : 0,
            .out = bucket.out};
   if (tools_.vectors.path().fused != Fused::kRequire) next_.most_shared = kMaxSharedBytes;
-  return reducer_.prepare(next_, [&](std::span<const std::byte> own) {
+  const auto when_idle = [&](std::span<const std::byte> own) {
     tools_.drain();
     return gather(own);
-  });
+  };
+  return reducer_.prepare(next_, {when_idle, tools_.everybody.path().job_ranks});
 }
 
 void FusedReduction::add(const Bucket& bucket) {

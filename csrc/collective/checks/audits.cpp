@@ -99,15 +99,15 @@ std::optional<Audits::Fault> Audits::judge(const Ranks& owners, const Ranks& acc
     if (with == kNobody) continue;
     const int owner = owners[accuser];
     if (with < 0 || with >= group_.size()) {
-      throw ProtocolError(number(accuser), concat("it accuses rank ", number(with)));
+      throw ProtocolError(number(accuser), concat("it accuses rank ", group_.job_rank_of(with)));
     }
     Ranks all(owners.size(), owner);
     all[owner] = kNobody;
     std::optional<Fault> fault = audit(all);
     if (!fault) {
       fault = Fault{{owner, accuser},
-                    concat("rank ", number(accuser), " finds a fault in what rank ", number(owner),
-                           " combined, and others cannot confirm it"),
+                    concat("rank ", group_.job_rank_of(accuser), " finds a fault in what rank ",
+                           group_.job_rank_of(owner), " combined, and others cannot confirm it"),
                     false};
       if (with != owner && with != accuser) fault->suspects.push_back(with);
     }
@@ -263,8 +263,9 @@ std::optional<Audits::Fault> Audits::check_columns(int owner) const {
       const Digest sealed{{seal[1 + 2 * add], seal[2 + 2 * add]}};
       if (digests[add] == sealed) continue;
       return Fault{{owner, of},
-                   concat("rank ", number(owner), " combined other columns of rank ", number(of),
-                          " than rank ", number(of), " says that it sent")};
+                   concat("rank ", group_.job_rank_of(owner), " combined other columns of rank ",
+                          group_.job_rank_of(of), " than rank ", group_.job_rank_of(of),
+                          " says that it sent")};
     }
   }
   return std::nullopt;

@@ -290,9 +290,9 @@ void Checks::warn(const Delivery& delivery, const std::vector<bool>& arrived) co
   if (lost == arrived.end()) return;
   const int to = delivery.open.out[static_cast<std::size_t>(lost - arrived.begin())].peer;
   if (delivery.secret && group_.has_sum()) {
-    const int sender = group_.rank_of(group_.rank());
+    const int sender = group_.job_rank();
     return group_.path().warn(concat("[message-resent] a link on NCCL's path from rank ", sender,
-                                     " to rank ", group_.rank_of(to),
+                                     " to rank ", group_.job_rank_of(to),
                                      " has altered a message; rank ", sender, " sends it again"));
   }
   const int from = delivery.secret ? (to + group_.size() - 1) % group_.size() : group_.rank();
@@ -301,12 +301,13 @@ void Checks::warn(const Delivery& delivery, const std::vector<bool>& arrived) co
 
 void Checks::warn_of_link(int from, int to, int sender) const {
   group_.path().warn(concat("[message-resent] ", describe_link(from, to),
-                            " has altered a message; rank ", group_.rank_of(sender),
+                            " has altered a message; rank ", group_.job_rank_of(sender),
                             " sends it again"));
 }
 
 std::string Checks::describe_link(int from, int to) const {
-  return concat("the link from rank ", group_.rank_of(from), " to rank ", group_.rank_of(to));
+  return concat("the link from rank ", group_.job_rank_of(from), " to rank ",
+                group_.job_rank_of(to));
 }
 
 void Checks::throw_broken_link(int from, int to, const std::string& what) const {

@@ -78,7 +78,7 @@ void Comparison::check_doubts() const {
   if (answers_[doubter].sees_doubt == 0) {
     throw ProtocolError(group_.rank_of(doubter), "it denies its own doubt");
   }
-  Held doubt{concat("the doubt of rank ", group_.rank_of(doubter)), doubter, {}};
+  Held doubt{concat("the doubt of rank ", group_.job_rank_of(doubter)), doubter, {}};
   for (const Answer& answer : answers_) doubt.by_rank.push_back({{answer.sees_doubt != 0, 0}});
   if (const std::optional<Split> split = split_of({doubt})) fail(*split);
 }
@@ -196,7 +196,7 @@ std::vector<Held> Comparison::broadcasts_in(const std::vector<Digest>& table) co
   std::vector<Held> broadcasts;
   broadcasts.reserve(static_cast<std::size_t>(group_.size()));
   for (int rank = 0; rank < group_.size(); ++rank) {
-    broadcasts.push_back({concat("what rank ", group_.rank_of(rank), " tells all others"), rank,
+    broadcasts.push_back({concat("what rank ", group_.job_rank_of(rank), " tells all others"), rank,
                           column_of(table, group_.size(), rank)});
   }
   return broadcasts;
@@ -228,7 +228,7 @@ std::optional<Split> Comparison::split_before_results() const {
   const std::vector<Held> broadcasts = broadcasts_in(table_);
   std::vector<Held> vectors;
   for (int rank = 0; rank < std::ssize(checks_.hashes()); ++rank) {
-    const int number = group_.rank_of(rank);
+    const int number = group_.job_rank_of(rank);
     vectors.push_back(held(first_hash() + rank, rank, concat("the vector of rank ", number)));
   }
   std::vector<Held> of_other_parts = totals_received();
@@ -250,12 +250,13 @@ std::vector<Held> Comparison::results() const {
 
 std::string Comparison::describe(int owner) const {
   if (owner == Held::kNobody) return "the result";
-  const int number = group_.rank_of(owner);
-  return concat("shard ", number, ", which rank ", number, " combines,");
+  return concat("shard ", group_.rank_of(owner), ", which rank ", group_.job_rank_of(owner),
+                " combines,");
 }
 
 std::optional<Split> Comparison::split_of(const std::vector<Held>& all) const {
-  return find_split(all, group_.f(), [this](int rank) { return group_.rank_of(rank); });
+  return find_split(
+      all, group_.f(), [this](int rank) { return group_.rank_of(rank); }, group_.path().job_ranks);
 }
 
 /// Returns whether all ranks have the same table. Only then do they plan the same repairs.
@@ -308,8 +309,8 @@ void Comparison::note(int owner, int rank) {
 
 void Comparison::warn(int owner, int from) const {
   group_.path().warn(concat("[result-resent] ", describe(owner), " was not the same on rank ",
-                            group_.rank_of(group_.rank()), " as on others; rank ",
-                            group_.rank_of(from), " sends it again"));
+                            group_.job_rank(), " as on others; rank ", group_.job_rank_of(from),
+                            " sends it again"));
 }
 
 /// Without owners, ranks whose result differs from the majority's may have been denied the correct
@@ -325,8 +326,9 @@ void Comparison::add_helpers(Split& split, const std::vector<int>& satisfied) co
   for (const int suspect : split.suspects) helpers.erase(suspect);
   const auto others = group_.size() - std::ssize(split.suspects);
   if (helpers.empty() || 2 * std::ssize(helpers) > others) return;
-  split.text += concat(", but ", list_ranks({helpers.begin(), helpers.end()}),
-                       " may have kept it from the right one");
+  split.text += concat(
+      ", but ", list_ranks(group_.path().job_ranks.of_each({helpers.begin(), helpers.end()})),
+      " may have kept it from the right one");
   split.suspects.insert(split.suspects.end(), helpers.begin(), helpers.end());
   std::sort(split.suspects.begin(), split.suspects.end());
 }

@@ -152,8 +152,9 @@ void ResultChecker::finish_on_host(const ResultCheck& check, std::int64_t step) 
   const bool has_verdict = rules::judge_records(rules::Solo{}, check, token * check.ranks, maxima);
   if (damaged_from_ >= 0 || !has_verdict) {
     const int from = damaged_from_ >= 0 ? damaged_from_ : check.rank;
-    const std::string text = concat("the check of a result was damaged on its way from rank ", from,
-                                    " to rank ", check.rank);
+    const std::string text = concat("the check of a result was damaged on its way from rank ",
+                                    tools_.everybody.job_rank_of(from), " to rank ",
+                                    tools_.everybody.job_rank_of(check.rank));
     if (!has_verdict) {
       throw ContradictionError({std::min(from, check.rank), std::max(from, check.rank)}, text);
     }

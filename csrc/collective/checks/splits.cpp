@@ -72,11 +72,12 @@ std::vector<int> in_communicator(std::vector<int> ranks, const Number& number) {
   return ranks;
 }
 
-std::string describe(const std::vector<Camp>& camps, const Number& number) {
+std::string describe(const std::vector<Camp>& camps, const Number& number,
+                     const JobRanks& job_ranks) {
   std::string text;
   for (const Camp& camp : camps) {
     text += concat(text.empty() ? "" : ", ", std::hex, camp.digest.lanes[0], std::dec, " on ",
-                   list_ranks(in_communicator(camp.ranks, number)));
+                   list_ranks(job_ranks.of_each(in_communicator(camp.ranks, number))));
   }
   return text;
 }
@@ -94,7 +95,8 @@ std::vector<int> with_senders(const std::vector<int>& ranks, const Held& held,
 
 }  // namespace
 
-std::optional<Split> find_split(std::span<const Held> all, int f, const Number& number) {
+std::optional<Split> find_split(std::span<const Held> all, int f, const Number& number,
+                                const JobRanks& job_ranks) {
   std::optional<Split> split;
   for (const Held& held : all) {
     const std::vector<Camp> camps = camps_of(held.by_rank);
@@ -108,8 +110,9 @@ std::optional<Split> find_split(std::span<const Held> all, int f, const Number& 
     const char* const alone =
         is_refuted ? " has sent other data than it holds" : " is alone with it";
     std::string text =
-        concat(held.name, " is not the same on all ranks: digest ", describe(camps, number), "; ",
-               list_ranks(suspects), suspects.size() > 1 ? " contradict each other" : alone);
+        concat(held.name, " is not the same on all ranks: digest ",
+               describe(camps, number, job_ranks), "; ", list_ranks(job_ranks.of_each(suspects)),
+               suspects.size() > 1 ? " contradict each other" : alone);
     split = Split{std::move(suspects), std::move(text)};
   }
   return split;

@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "csrc/integrity/digest.hpp"
+#include "csrc/job_ranks.hpp"
 
 namespace byzccl::collective {
 
@@ -36,6 +37,7 @@ struct Split {
 /// @param f       a sender is the only suspect if more than f ranks hold other data than it does
 /// @param number  maps a rank to its rank in the communicator
 std::optional<Split> find_split(std::span<const Held> all, int f,
-                                const std::function<int(int rank)>& number);
+                                const std::function<int(int rank)>& number,
+                                const JobRanks& job_ranks = {});
 
 }  // namespace byzccl::collective

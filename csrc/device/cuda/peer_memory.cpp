@@ -157,20 +157,22 @@ Place find_place(const ThreadBarrier::Name& barrier = {}) {
 
 /// Why these ranks cannot share memory; empty if they may be able to. IPC handles work only within
 /// one machine.
-std::string why_not_shared(const std::vector<Place>& places) {
+std::string why_not_shared(const std::vector<Place>& places, const Gather& gather) {
   for (std::size_t rank = 0; rank < places.size(); ++rank) {
     const std::string failure = places[rank].failure.read();
-    if (!failure.empty()) return concat("rank ", rank, ": ", failure);
+    if (!failure.empty()) return concat("rank ", gather.job_rank_of(rank), ": ", failure);
     for (std::size_t other = 0; other < rank; ++other) {
       if (std::memcmp(&places[rank].device, &places[other].device, sizeof(cudaUUID_t)) == 0) {
-        return concat("ranks ", other, " and ", rank, " share a device");
+        return concat("ranks ", gather.job_rank_of(other), " and ", gather.job_rank_of(rank),
+                      " share a device");
       }
     }
   }
   const std::string first = places.front().machine.read();
   for (std::size_t rank = 1; rank < places.size(); ++rank) {
     if (first.empty() || places[rank].machine.read() != first) {
-      return concat("ranks 0 and ", rank, " are on different machines");
+      return concat("ranks ", gather.job_rank_of(0), " and ", gather.job_rank_of(rank),
+                    " are on different machines");
     }
   }
   return "";
@@ -216,7 +218,7 @@ std::string first_failure(const std::string& own, const Gather& gather) {
   const std::vector<Text<160>> all = gather_all(text, gather);
   for (std::size_t rank = 0; rank < all.size(); ++rank) {
     const std::string failure = all[rank].read();
-    if (!failure.empty()) return concat("rank ", rank, ": ", failure);
+    if (!failure.empty()) return concat("rank ", gather.job_rank_of(rank), ": ", failure);
   }
   return "";
 }
@@ -235,7 +237,7 @@ PeerMemory open_blocks(int rank, const std::shared_ptr<const SharedBlock>& own,
   const std::vector<Card> cards = gather_all(card, gather);
   for (std::size_t peer = 0; peer < cards.size(); ++peer) {
     const std::string text = cards[peer].failure.read();
-    if (!text.empty()) return {.reason = concat("rank ", peer, ": ", text)};
+    if (!text.empty()) return {.reason = concat("rank ", gather.job_rank_of(peer), ": ", text)};
   }
 
   PeerMemory shared{.bytes = own->bytes};
@@ -255,7 +257,7 @@ PeerMemory share_memory(int rank, std::size_t bytes, std::chrono::milliseconds r
   ThreadBarrier barrier;
   // This gather goes first, because its wait for the device is the only one with a deadline.
   const std::vector<Place> places = gather_all(find_place(barrier.name()), gather);
-  const std::string reason = why_not_shared(places);
+  const std::string reason = why_not_shared(places, gather);
   if (!reason.empty()) return {.reason = reason};
   std::shared_ptr<const SharedBlock> own;
   const std::string failure = failure_of([&] {
@@ -267,10 +269,11 @@ PeerMemory share_memory(int rank, std::size_t bytes, std::chrono::milliseconds r
   // A gather may be a kernel of NCCL, and each one below follows an allocation or a mapping.
   std::vector<ThreadBarrier::Name> ranks(places.size());
   std::ranges::transform(places, ranks.begin(), &Place::barrier);
-  return open_blocks(rank, own, failure, [&](std::span<const std::byte> part) {
+  const auto after_barrier = [&](std::span<const std::byte> part) {
     barrier.pass(ranks, rest);
     return gather(part);
-  });
+  };
+  return open_blocks(rank, own, failure, {after_barrier, gather.job_ranks()});
 }
 
 std::string find_missing_nvlink(int rank, const Gather& gather) {
@@ -278,7 +281,7 @@ std::string find_missing_nvlink(int rank, const Gather& gather) {
   const std::string failure = failure_of([&] {
     for (int peer = rank + 1; peer < std::ssize(places); ++peer) {
       if (!has_nvlink(places[rank].device, places[peer].device)) {
-        throw Error(concat("its GPU has no NVLink to that of rank ", peer));
+        throw Error(concat("its GPU has no NVLink to that of rank ", gather.job_rank_of(peer)));
       }
     }
   });

@@ -107,11 +107,12 @@ bool wants_self_test(const Transport& control, const Path& path) {
 /// The FusedReducer keeps the outcome, which is the same on all ranks.
 void run_self_test(Transport& control, Link& link, const Path& path) {
   std::vector<std::byte> gathered;
-  cuda::self_test(*link.fused, path.timeout, [&](std::span<const std::byte> own) {
+  const auto gather = [&](std::span<const std::byte> own) {
     gathered =
         nccl::all_gather(control, own, Clock::now() + link.timeout + cuda::self_test_limit());
     return std::span<const std::byte>(gathered);
-  });
+  };
+  cuda::self_test(*link.fused, path.timeout, {gather, path.job_ranks});
 }
 
 void await_streams(Link& link) {
@@ -312,12 +313,21 @@ std::shared_ptr<Transport> join_by_id(const std::shared_ptr<Transport>& control,
   return open_transport(link, control, options);
 }
 
+/// The text of a transport has the number of the peer in the group.
+std::string describe(const PeerError& error, const JobRanks& job_ranks) {
+  const int peer = job_ranks.of(error.peer());
+  if (peer == error.peer()) return error.what();
+  return concat("rank ", peer,
+                error.timed_out() ? " did not come in time" : " could not be reached");
+}
+
 using Join = std::function<std::shared_ptr<Transport>(const Comm::Patience&)>;
 
 /// Returns the transport that `join` creates. If that fails, the other ranks learn of it at once
 /// instead of timing out, and all blame the same ranks. They must agree through the store, because
 /// a rank that closes its connections here may itself be a victim.
-std::shared_ptr<Transport> join_over(Transport& control, milliseconds timeout, const Join& join) {
+std::shared_ptr<Transport> join_over(Transport& control, milliseconds timeout,
+                                     const CommunicatorOptions& options, const Join& join) {
   try {
     collective::FailurePoller poller(timeout);
     return join({Clock::now() + timeout, [&] { poller.poll(control); }});
@@ -326,9 +336,10 @@ std::shared_ptr<Transport> join_over(Transport& control, milliseconds timeout, c
     using Kind = collective::FaultReport::Kind;
     collective::FaultReport seen{error.timed_out() ? Kind::kTimedOut : Kind::kGone, {}, {}, true};
     collective::note_cause(error, seen);
-    const TransportError verdict =
-        collective::judge(control, {seen}, timeout,
-                          concat("no NCCL group of ", control.size(), " ranks: ", error.what()));
+    const JobRanks job_ranks(options.job_ranks);
+    const TransportError verdict = collective::judge(
+        control, {.seen = seen, .job_ranks = job_ranks}, timeout,
+        concat("no NCCL group of ", control.size(), " ranks: ", describe(error, job_ranks)));
     control.stay_for_others(verdict.suspects());
     throw TransportError(verdict);
   } catch (const std::exception& error) {
@@ -341,12 +352,12 @@ std::shared_ptr<Transport> join_over(Transport& control, milliseconds timeout, c
 
 /// The store over TCP ends with rank 0, which hosts it. No verdict can then be written, but each
 /// rank's copy of the store still has the reason why that rank gave up.
-void throw_if_host_gave_up(Transport& control) {
+void throw_if_host_gave_up(Transport& control, const JobRanks& job_ranks) {
   if (!collective::somebody_failed(control)) return;
   const auto report = collective::parse_fault_report(
       control.store().get(collective::fault_report_key(0)).value_or(""), control.size());
   if (report && report->kind == collective::FaultReport::Kind::kGaveUp) {
-    throw TransportError("rank 0 gave up: " + report->detail, {0});
+    throw TransportError(concat("rank ", job_ranks.of(0), " gave up: ", report->detail), {0});
   }
 }
 
@@ -381,7 +392,7 @@ UniqueId unique_id() {
 std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control, milliseconds timeout,
                                           const CommunicatorOptions& options) {
   BYZCCL_CHECK(control != nullptr, "an NCCL transport needs a transport for its headers");
-  return join_over(*control, timeout, [&](const Comm::Patience& patience) {
+  return join_over(*control, timeout, options, [&](const Comm::Patience& patience) {
     return join_by_id(control, timeout, options, patience);
   });
 }
@@ -391,7 +402,7 @@ std::shared_ptr<Transport> nccl_transport(ncclComm* comm, std::shared_ptr<Transp
                                           const CommunicatorOptions& options) {
   BYZCCL_CHECK(control != nullptr, "an NCCL transport needs a transport for its headers");
   BYZCCL_CHECK(comm != nullptr, "there is no communicator to split");
-  return join_over(*control, timeout, [&](const Comm::Patience& patience) {
+  return join_over(*control, timeout, options, [&](const Comm::Patience& patience) {
     const cuda::DeviceScope scope(device_of(comm, *control));
     // A split could share the abort flag of `comm`, and so be aborted without byzccl's knowledge.
     return join_by_id(control, timeout, options, patience);
@@ -419,9 +430,9 @@ std::shared_ptr<Transport> nccl_transport(const UniqueId& id, int rank, int size
     return open_transport(link, control, options);
   };
   try {
-    return join_over(*control, timeout, join);
+    return join_over(*control, timeout, options, join);
   } catch (const TransportError&) {
-    throw_if_host_gave_up(*control);
+    throw_if_host_gave_up(*control, JobRanks(options.job_ranks));
     throw;
   }
 }

@@ -3,6 +3,7 @@
 // rank.
 
 #include <atomic>
+#include <byzccl/pause.hpp>
 #include <chrono>
 #include <functional>
 #include <latch>
@@ -216,6 +217,68 @@ TEST_CASE("a rank that gave up stays for the others once; one that did not never
     }
     CHECK(stays == (gives_up ? 1 : 0));
   }
+}
+
+TEST_CASE("a destructor finishes the calls that a late rank still needs") {
+  auto ends = local_transports(3);
+  std::latch have_called(2);
+  std::vector<float> x{0, 1, 2};
+  test::run(3, [&](int rank) {
+    Communicator communicator(std::move(ends[rank]));
+    if (rank == 0) {
+      have_called.wait();
+      pause_for(milliseconds(50));
+    }
+    communicator.all_reduce(&x[rank], 1, Rule::parse("mean"));
+    if (rank != 0) have_called.count_down();
+  });
+  CHECK(x == std::vector<float>{1, 1, 1});
+}
+
+TEST_CASE("a destructor waits for nobody during an exception, or for a refusal") {
+  const bool throws = GENERATE(true, false);
+  auto ends = local_transports(2);
+  Communicator late(ends[1]);
+  float x = 1;
+  const auto fail = [&] {
+    Communicator communicator(ends[0]);
+    if (!throws) return communicator.begin(Rule::parse("mean")).refuse("a mistake");
+    communicator.all_reduce(&x, 1, Rule::parse("mean"));
+    throw Error("the loss is NaN");
+  };
+  if (throws) {
+    CHECK(test::message_of<Error>(fail) == "the loss is NaN");
+  } else {
+    fail();
+  }
+  const std::string message =
+      test::message_of<TransportError>([&] { late.all_reduce(&x, 1, Rule::parse("mean")).wait(); });
+  CHECK(message.starts_with("rank 0 gave up: its communicator was destroyed"));
+}
+
+TEST_CASE("messages have the ranks of the job, and suspects those of the group") {
+  auto ends = local_transports(2);
+  const CommunicatorOptions options{.job_ranks = {7, 5}};
+  Communicator first(ends[0], options);
+  Communicator second(ends[1], options);
+  std::vector<float> x(2);
+  Pending mean = first.all_reduce(x.data(), 1, Rule::parse("mean"));
+  Pending median = second.all_reduce(&x[1], 1, Rule::parse("median"));
+  for (Pending* pending : {&mean, &median}) {
+    CHECK(test::message_of<MismatchError>([&] { pending->wait(); }) ==
+          "ranks disagree on rule: mean from rank 7; median from rank 5");
+  }
+  second.abort("enough");
+  try {
+    first.all_reduce(x.data(), 1, Rule::parse("mean")).wait();
+    FAIL("the call has succeeded");
+  } catch (const TransportError& error) {
+    CHECK(std::string(error.what()).starts_with("rank 5 gave up: enough"));
+    CHECK(error.suspects() == std::vector{1});
+  }
+  CHECK(test::message_of<InvalidArgument>([&] {
+          const Communicator alone(local_transports(1)[0], options);
+        }) == "job_ranks must have 1 entries, got 2");
 }
 
 TEST_CASE("an exchange may outlive its communicator") {

@@ -92,14 +92,14 @@ def test_each_warning_reaches_the_log_and_each_alarm_the_summary(way, tmp_path, 
 @pytest.mark.parametrize(
     ("warning", "ranks"),
     [
-        ("[late-rank] rank 2 is 30 s late (step 1); rank 0 gives it 300 s", [12]),
-        ("[ranks-lost] ranks 1, 3 are lost: ranks 0, 2 go on without them", [11, 13]),
-        ("[message-resent] the link from rank 2 to rank 3 has altered it; rank 0 sends", [12, 13]),
+        ("[late-rank] rank 2 is 30 s late (step 1); rank 0 gives it 300 s", [2]),
+        ("[ranks-lost] ranks 1, 3 are lost: ranks 0, 2 go on without them", [1, 3]),
+        ("[message-resent] the link from rank 2 to rank 3 has altered it; rank 0 sends", [2, 3]),
     ],
 )
 def test_a_warning_of_the_library_has_its_job_ranks_and_few_entries(warning, ranks, job, log):
     for _ in range(150):
-        relay(warning, range(10, 14))
+        relay(warning)
     found = [(x["count"], x["job_ranks"]) for x in warnings_in(log) if x["code"] in warning]
     assert found == [(1, ranks), (10, ranks), (100, ranks)]
 

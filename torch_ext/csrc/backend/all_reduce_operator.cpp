@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // The kernel of byzccl::all_reduce, and the communicators that it keeps for each process group.
 
+#include <ATen/ops/view_as_real.h>
 #include <torch/library.h>
 
 #include <algorithm>
@@ -107,6 +108,11 @@ std::chrono::milliseconds operator_timeout(std::optional<double> seconds,
   }
 }
 
+/// A rule takes the real and the imaginary part of an element as two coordinates.
+at::Tensor as_real(const at::Tensor& tensor) {
+  return tensor.is_complex() ? at::view_as_real(tensor) : tensor;
+}
+
 at::Tensor all_reduce_kernel(
     const at::Tensor& tensor, std::string_view rule_text, std::string_view group_name,
     const std::optional<at::Tensor>& previous, std::optional<double> timeout,
@@ -144,13 +150,13 @@ at::Tensor all_reduce_kernel(
   try {
     rule = Rule::parse(rule_text);
     result = tensor.clone(at::MemoryFormat::Contiguous);
-    if (previous && previous->defined()) before = previous->contiguous();
+    if (previous && previous->defined()) before = as_real(previous->resolve_conj().contiguous());
   } catch (const std::exception& error) {
     communicator->refuse(message_of(error));
     throw;
   }
   const Ballot ballot{{participating.value_or(true), weights}, weight_cap.value_or(kWeightCap)};
-  communicator->all_reduce(result, rule, before, ballot).wait();
+  communicator->all_reduce(as_real(result), rule, before, ballot).wait();
   return result;
 }
 

@@ -115,7 +115,8 @@ ReductionQueue::ReductionQueue(const c10::intrusive_ptr<c10d::Store>& store, int
                              if (Clock::now() >= rendezvous_ends_.load()) throw IsOver();
                            },
                        .ranks_per_voter = options_.ranks_per_voter,
-                       .global_rank = global_rank},
+                       .global_rank = global_rank,
+                       .job_ranks = options_.job_ranks},
       thread_(std::make_unique<InOrder<Task>>(
           [this](Task task) { run_queued(std::move(task)); },
           [this] { return std::make_shared<c10::OptionalStreamGuard>(stream_); })) {}

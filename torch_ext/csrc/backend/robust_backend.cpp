@@ -107,6 +107,9 @@ WorkPtr RobustBackend::submit(Reduction reduction, OpType type, const char* titl
   if (!queue) {
     CommunicatorOptions options = options_->communicator;
     options.warn = host_.warn;
+    const auto& global_ranks = options_->global_ranks_in_group;
+    if (std::ssize(global_ranks) == getSize())
+      options.job_ranks.assign(global_ranks.begin(), global_ranks.end());
     const auto store =
         c10::make_intrusive<c10d::PrefixStore>(concat("sums", queues_.size()), store_);
     queue = std::make_shared<ReductionQueue>(store, getRank(), getSize(), host_.global_rank,

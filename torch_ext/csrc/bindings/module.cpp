@@ -59,16 +59,6 @@ CommunicatorOptions communicator_options_of(const std::string& algorithm,
   return options;
 }
 
-/// A warning numbers the ranks within its communicator, whereas the run log needs those of the job.
-void set_job_ranks(CommunicatorOptions& options, const std::vector<int>& job_ranks) {
-  const auto shared = std::make_shared<const std::vector<int>>(job_ranks);
-  options.warn = [shared](const std::string& text) {
-    if (Py_IsInitialized() == 0) return;
-    const py::gil_scoped_acquire acquire;
-    py::module_::import("byzccl._messages").attr("relay")(decoded(text), *shared);
-  };
-}
-
 std::unique_ptr<Communicator> communicator_of(const MeetingTuple& met,
                                               const c10::intrusive_ptr<c10d::Store>& store,
                                               const CommunicatorOptions& options, const Wire& wire,
@@ -99,12 +89,13 @@ std::optional<std::array<std::size_t, 3>> descriptors(int size) {
 std::pair<MeetingTuple, c10::intrusive_ptr<c10d::Store>> meet_for_python(
     const c10::intrusive_ptr<c10d::Store>& store, int rank, int size, std::int64_t timeout_ms,
     const at::Device& device, const std::string& what, int store_host, const std::string& machine,
-    int ranks_per_voter, int global_rank, int row_length, const MockGloo& mock_gloo) {
+    int ranks_per_voter, int global_rank, int row_length, const MockGloo& mock_gloo,
+    const std::vector<int>& job_ranks) {
   BYZCCL_CHECK(timeout_ms >= 1, "timeout must be at least 1 ms, got ", timeout_ms);
   const py::gil_scoped_release release;
   auto met = meet({store, rank, size, std::chrono::milliseconds(timeout_ms),
                    c10::DeviceTypeName(device.type(), true), see_signals, what, store_host, machine,
-                   ranks_per_voter, global_rank, /*f=*/1, row_length, mock_gloo});
+                   ranks_per_voter, global_rank, /*f=*/1, row_length, mock_gloo, job_ranks});
   return {{std::move(met.backend), met.store_host, std::move(met.machines), met.ranks_per_voter},
           store_of_attempt(store, met.attempt)};
 }
@@ -341,7 +332,7 @@ void bind_module(py::module_& m) {
            py::arg("integrity"), py::arg("audit_rate"), py::arg("sketch_seed"),
            py::arg("ranks_per_voter"), py::arg("chunk_bytes"), py::arg("fused"), py::arg("parts"),
            py::arg("planned"))
-      .def("set_job_ranks", &set_job_ranks, py::arg("job_ranks"))
+      .def_readwrite("job_ranks", &CommunicatorOptions::job_ranks)
       .def_readwrite("expects_reduce_scatter", &CommunicatorOptions::expects_reduce_scatter)
       .def_readwrite("max_channels", &CommunicatorOptions::max_channels)
       .def_readonly("planned", &CommunicatorOptions::planned);
@@ -355,7 +346,8 @@ void bind_module(py::module_& m) {
   m.def("meet", &meet_for_python, py::arg("store"), py::arg("rank"), py::arg("size"),
         py::arg("timeout_ms"), py::arg("device"), py::arg("what") = "communicator",
         py::arg("store_host") = -1, py::arg("machine") = "", py::arg("ranks_per_voter") = 1,
-        py::arg("global_rank") = -1, py::arg("row_length") = 1, py::arg("mock_gloo") = nullptr);
+        py::arg("global_rank") = -1, py::arg("row_length") = 1, py::arg("mock_gloo") = nullptr,
+        py::arg("job_ranks") = std::vector<int>());
   bind_store(m);
   bind_replicas(m);
   bind_connections(m);

@@ -35,11 +35,13 @@ at::ScalarType type_of(DType dtype) {
 }
 
 Holder<Node> node_over(const MeetingTuple& met, const c10::intrusive_ptr<c10d::Store>& store,
-                       std::int64_t count, at::ScalarType type, int kinds, int kept, int unsent) {
+                       std::int64_t count, at::ScalarType type, int kinds, int kept, int unsent,
+                       const std::vector<int>& job_ranks) {
   const DType dtype = dtype_of(type);
   const py::gil_scoped_release release;
-  return Holder<Node>(new Node(c10d_transport(std::get<0>(met), store, std::get<1>(met)), count,
-                               dtype, {.kinds = kinds, .kept = kept, .unsent = unsent}));
+  return Holder<Node>(
+      new Node(c10d_transport(std::get<0>(met), store, std::get<1>(met)), count, dtype,
+               {.kinds = kinds, .kept = kept, .unsent = unsent, .job_ranks = job_ranks}));
 }
 
 /// Returns the data of `tensor`.
@@ -122,7 +124,8 @@ py::list accounts(const Node& node) {
 void bind_node(py::module_& m) {
   py::class_<Node, Holder<Node>>(m, "Node")
       .def(py::init(&node_over), py::arg("met"), py::arg("store"), py::arg("count"),
-           py::arg("dtype"), py::arg("kinds"), py::arg("kept"), py::arg("unsent"))
+           py::arg("dtype"), py::arg("kinds"), py::arg("kept"), py::arg("unsent"),
+           py::arg("job_ranks"))
       .def("publish", &publish, py::arg("kind"), py::arg("step"), py::arg("tensor"), py::arg("to"),
            py::arg("copy"), NoGil())
       .def("collect", &collect, py::arg("kind"), py::arg("step"), py::arg("q"), py::arg("sources"),

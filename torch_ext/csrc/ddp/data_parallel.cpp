@@ -25,6 +25,10 @@
 namespace byzccl::torch {
 namespace {
 
+JobRanks job_ranks_of(const Communicator& communicator) {
+  return JobRanks(communicator.options().job_ranks);
+}
+
 constexpr const char* kBypassed =
     "the parameters were updated after a loss.backward() whose gradients were never reduced. Call "
     "replica.backward(loss) for the last pass before each optimizer.step(), or set may_differ if "
@@ -159,7 +163,8 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
   verifier_ = std::make_unique<Verifier>(*options.verify);
   verifier_->connect(next_store(group, group->getStore(), "byzccl/verify"), group->getRank(),
                      group->getSize());
-  model_check_ = std::make_unique<replicas::ModelCheck>(options.communicator.parts);
+  model_check_ = std::make_unique<replicas::ModelCheck>(options.communicator.parts,
+                                                        job_ranks_of(*communicator_));
   is_verified_ = verifier_->begin_step(0);
 }
 
@@ -213,7 +218,8 @@ std::int64_t RobustDataParallel::guard_update() {
   const std::int64_t count = update_guard_->counts().non_finite;
   if (count >= next_update_warning_) {
     next_update_warning_ = 10 * count;
-    warn(concat("[non-finite-update] a gradient on rank ", communicator_->rank(),
+    warn(concat("[non-finite-update] a gradient on rank ",
+                job_ranks_of(*communicator_).of(communicator_->rank()),
                 " was not finite just before the optimizer's step (such updates so far: ", count,
                 enforce_ ? "). It was replaced by zeros" : "). It was kept, as enforce is false"));
   }
@@ -313,8 +319,10 @@ void RobustDataParallel::report_failed_check() {
   // The counts also show a kept sum among several replays of a CUDA graph.
   if (model_check_ && (!check.discarded || counts.wrong_sums > counts.discarded_sums))
     model_check_->note_wrong_data(step);
+  CheckedResult in_job = check;
+  in_job.differing_ranks = job_ranks_of(*communicator_).of_each(check.differing_ranks);
   const std::string reason =
-      "the all-reduce of the gradients has failed its check: " + check.reason();
+      "the all-reduce of the gradients has failed its check: " + in_job.reason();
   if (check.is_wrong()) {
     wrong_collectives_.push_back({step, "byzccl.all_reduce",
                                   concat("ranks 0-", communicator_->size() - 1), dtype_, elements_,
@@ -351,9 +359,9 @@ void RobustDataParallel::next_verified_step() {
     verdicts_.push_back(verdict);
     const bool is_left_out = verdict.outcome == "device" && leave_out(verdict.rank);
     if (!speaks) continue;
-    warn(concat(code_of(verdict), "step ", step, ": the verdict on rank ", verdict.rank, " is \"",
-                verdict.outcome, "\": ", verdict.reason,
-                is_left_out ? "; its gradient no longer counts" : ""));
+    warn(concat(code_of(verdict), "step ", step, ": the verdict on rank ",
+                job_ranks_of(*communicator_).of(verdict.rank), " is \"", verdict.outcome,
+                "\": ", verdict.reason, is_left_out ? "; its gradient no longer counts" : ""));
   }
   for (const WrongCollective& wrong : results.collectives) {
     wrong_collectives_.push_back(wrong);
@@ -379,9 +387,11 @@ void RobustDataParallel::warn_if_altered() {
   const auto first = std::ranges::find_if(altered, [](std::int64_t steps) { return steps > 0; });
   if (first == altered.end()) return;
   warns_ = false;
-  const CommunicatorOptions& options = communicator_->options();
+  const auto voter = static_cast<int>(first - altered.begin());
   warn(concat("[outlier-gradient] the gradient of ",
-              options.ranks_per_voter > 1 ? "voter " : "rank ", first - altered.begin(),
+              communicator_->options().ranks_per_voter > 1
+                  ? concat("voter ", voter)
+                  : concat("rank ", job_ranks_of(*communicator_).of(voter)),
               " was altered as an outlier; hook().counts() has further cases"));
 }
 

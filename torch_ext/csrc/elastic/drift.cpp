@@ -6,7 +6,8 @@
 #include <algorithm>
 #include <cstddef>
 
-#include "csrc/recovery/members.hpp"
+#include "csrc/job_ranks.hpp"
+#include "csrc/rank_lists.hpp"
 #include "torch_ext/csrc/tensor/digests.hpp"
 
 namespace byzccl::torch {
@@ -48,13 +49,8 @@ DriftError::Camps camps_of(const ReductionSequence::Table& table) {
   return camps;
 }
 
-std::string ranks_text(const std::vector<int>& ranks) {
-  return concat(ranks.size() > 1 ? "ranks " : "rank ", recovery::listed(ranks));
-}
-
-std::string drift_text(const Drift& drift) {
-  return concat("rank ", drift.rank, " in ", drift.first,
-                drift.tensors > 1 ? concat(" and ", drift.tensors - 1, " more") : "");
+std::string ranks_text(const ReductionSequence& exchanges, const std::vector<int>& ranks) {
+  return list_ranks(JobRanks(exchanges.communicator().options().job_ranks).of_each(ranks));
 }
 
 /// Joins the texts of the items. Returns kNoNames if there are none.
@@ -63,6 +59,13 @@ std::string said_of(const Items& items, const char* between, const Text& text) {
   std::string all;
   for (const auto& item : items) all += concat(all.empty() ? "" : between, text(item));
   return all.empty() ? kNoNames : all;
+}
+
+std::string drifts_text(const ReductionSequence& exchanges, const std::vector<Drift>& drifts) {
+  return said_of(drifts, "; ", [&](const Drift& drift) {
+    return concat(ranks_text(exchanges, {drift.rank}), " in ", drift.first,
+                  drift.tensors > 1 ? concat(" and ", drift.tensors - 1, " more") : "");
+  });
 }
 
 MismatchError other_kinds(const std::string& held) {
@@ -76,14 +79,15 @@ void check_kinds(ReductionSequence& exchanges, const at::Tensor& kinds, std::int
   const DriftError::Camps camps = camps_of(table);
   if (camps.size() < 2) return;
   throw other_kinds(said_of(camps, "; ", [&](const std::vector<int>& camp) {
-    return concat(word_at(table, camp.front(), 1), " on ", ranks_text(camp));
+    return concat(word_at(table, camp.front(), 1), " on ", ranks_text(exchanges, camp));
   }));
 }
 
 DriftError no_majority(ReductionSequence& exchanges, const ReplicaPart& part) {
   const DriftError::Camps camps = camps_of(exchanges.gather(digests({part.tensor})));
+  const auto camp_text = [&](const std::vector<int>& camp) { return ranks_text(exchanges, camp); };
   return DriftError(concat("replicas differ in ", part.name, ", and no majority agrees: ",
-                           said_of(camps, " | ", ranks_text), ". Load a checkpoint on all of them"),
+                           said_of(camps, " | ", camp_text), ". Load a checkpoint on all of them"),
                     {}, camps);
 }
 
@@ -134,8 +138,8 @@ Differences compare_replicas(ReductionSequence& exchanges, const ReplicaParts& p
   if (!anywhere.any().item<bool>()) return {};
   const std::vector<Drift> drifts = drifts_of(exchanges, parts, wrong);
   if (heal) return {drifts, places_of(anywhere), right.masked_select(anywhere)};
-  throw DriftError(
-      "replicas differ from what most ranks hold: " + said_of(drifts, "; ", drift_text), drifts);
+  throw DriftError("replicas differ from what most ranks hold: " + drifts_text(exchanges, drifts),
+                   drifts);
 }
 
 /// Overwrites `part` with the bits that most ranks hold. The ranks vote on the bits themselves
@@ -169,13 +173,13 @@ void confirm_healed(ReductionSequence& exchanges, const ReplicaParts& parts,
   const at::Tensor wrong = exchanges.gather(as_words({is_wrong})).rows.select(1, 0) != 0;
   wrong[communicator.rank()].fill_(is_wrong);  // even if a malicious rank corrupted this row
   if (const std::vector<int> still = places_of(wrong); !still.empty()) {
-    throw DriftError(ranks_text(still) +
+    throw DriftError(ranks_text(exchanges, still) +
                      " did not keep the majority's values: memory there is at fault, or what the "
                      "values travel through");
   }
   if (const auto& warn = communicator.options().warn) {
     warn("[replicas-healed] replicas differed, and now have what most ranks hold: " +
-         said_of(found.drifts, "; ", drift_text));
+         drifts_text(exchanges, found.drifts));
   }
 }
 
@@ -198,7 +202,7 @@ CommonStep agree_on_step(ReductionSequence& exchanges, std::int64_t step,
   const ReductionSequence::Table table = exchanges.gather(as_words({step}));
   throw DriftError("no majority of the ranks is at the same step: " +
                    said_of(table.ranks, ", ", [&](int rank) {
-                     return concat("rank ", rank, " at ", word_at(table, rank, 0));
+                     return concat(ranks_text(exchanges, {rank}), " at ", word_at(table, rank, 0));
                    }));
 }
 

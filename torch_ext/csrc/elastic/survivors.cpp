@@ -56,7 +56,10 @@ class MetSurvivors final : public recovery::Survivors {
                            place.interrupt};
     meeting.ranks_per_voter = options_.ranks_per_voter;
     meeting.f = place.f;
-    return transport_of(meet(meeting), store, device_, options_);
+    meeting.job_ranks = place.job_ranks;
+    CommunicatorOptions options = options_;
+    options.job_ranks = place.job_ranks;
+    return transport_of(meet(meeting), store, device_, options);
   }
 
   void go_on(recovery::Members left, std::shared_ptr<Transport> transport,

@@ -10,6 +10,7 @@
 #include <sstream>
 #include <utility>
 
+#include "csrc/job_ranks.hpp"
 #include "csrc/recovery/members.hpp"
 
 namespace byzccl::torch {
@@ -36,7 +37,7 @@ std::string split_off(std::string& text, char separator) {
   return rest;
 }
 
-void check_same_device(const std::vector<Arrival>& arrivals) {
+void check_same_device(const std::vector<Arrival>& arrivals, const JobRanks& job_ranks) {
   std::map<std::string, std::vector<int>> ranks_by_device;
   for (int rank = 0; const Arrival& each : arrivals) ranks_by_device[each.device].push_back(rank++);
   if (ranks_by_device.size() == 1) return;
@@ -44,13 +45,14 @@ void check_same_device(const std::vector<Arrival>& arrivals) {
   for (auto& [device, ranks] : ranks_by_device) {
     const bool has_more = ranks.size() > kListedRanksOfDevice;
     if (has_more) ranks.resize(kListedRanksOfDevice);
-    said += concat(said.empty() ? "" : "; ", device, " on [", recovery::listed(ranks),
-                   has_more ? ", ...]" : "]");
+    said += concat(said.empty() ? "" : "; ", device, " on [",
+                   recovery::listed(job_ranks.of_each(ranks)), has_more ? ", ...]" : "]");
   }
   throw MismatchError("ranks reduce tensors of different devices: " + said);
 }
 
-int common_ranks_per_voter(const std::vector<Arrival>& arrivals, int option) {
+int common_ranks_per_voter(const std::vector<Arrival>& arrivals, int option,
+                           const std::vector<int>& job_ranks) {
   const auto option_in = [](const std::string& voter) {
     return voter.empty() ? "1" : voter.find(':') == std::string::npos ? voter : "node";
   };
@@ -58,12 +60,14 @@ int common_ranks_per_voter(const std::vector<Arrival>& arrivals, int option) {
   std::vector<std::string> voters;
   for (const Arrival& arrival : arrivals) {
     if (option_in(arrival.voter) != first) {
-      throw MismatchError(concat("ranks disagree on ranks_per_voter: ", first, " from rank 0; ",
-                                 option_in(arrival.voter), " from rank ", voters.size()));
+      const JobRanks in_job(job_ranks);
+      throw MismatchError(concat("ranks disagree on ranks_per_voter: ", first, " from rank ",
+                                 in_job.of(0), "; ", option_in(arrival.voter), " from rank ",
+                                 in_job.of(static_cast<int>(voters.size()))));
     }
     voters.push_back(arrival.voter);
   }
-  const int size = option == kRanksOfNode ? ranks_of_each_node(voters) : option;
+  const int size = option == kRanksOfNode ? ranks_of_each_node(voters, job_ranks) : option;
   check_ranks_per_voter(size, static_cast<int>(arrivals.size()));
   return size;
 }
@@ -99,7 +103,8 @@ std::optional<Arrival> Arrival::parse(const std::string& text) {
   return arrival;
 }
 
-ArrivalSummary ArrivalSummary::of(const std::vector<std::string>& arrivals, int ranks_per_voter) {
+ArrivalSummary ArrivalSummary::of(const std::vector<std::string>& arrivals, int ranks_per_voter,
+                                  const std::vector<int>& job_ranks) {
   ArrivalSummary summary;
   std::vector<Arrival> parsed;
   for (const std::string& post : arrivals) {
@@ -109,8 +114,8 @@ ArrivalSummary ArrivalSummary::of(const std::vector<std::string>& arrivals, int 
     parsed.push_back(*std::move(arrival));
   }
   try {
-    check_same_device(parsed);
-    summary.ranks_per_voter = common_ranks_per_voter(parsed, ranks_per_voter);
+    check_same_device(parsed, JobRanks(job_ranks));
+    summary.ranks_per_voter = common_ranks_per_voter(parsed, ranks_per_voter, job_ranks);
   } catch (const MismatchError& error) {
     return {Kind::kMismatch, error.what()};
   } catch (const InvalidArgument& error) {

@@ -38,7 +38,8 @@ struct ArrivalSummary {
   std::size_t machine_bytes = 0;  ///< the length of the longest Arrival::machine
 
   /// @param ranks_per_voter  the option of any of the ranks
-  static ArrivalSummary of(const std::vector<std::string>& arrivals, int ranks_per_voter);
+  static ArrivalSummary of(const std::vector<std::string>& arrivals, int ranks_per_voter,
+                           const std::vector<int>& job_ranks = {});
   std::string text() const;
   /// Returns nullopt unless the text is valid for `size` ranks.
   static std::optional<ArrivalSummary> parse(const std::string& text, int size);

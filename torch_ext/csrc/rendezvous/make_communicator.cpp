@@ -58,13 +58,16 @@ std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::S
   MeetingOptions meeting{store,  rank, size, options.timeout, device.is_cpu() ? "cpu" : "cuda",
                          nullptr};
   meeting.ranks_per_voter = options.ranks_per_voter;
+  meeting.job_ranks = options.job_ranks;
   return make_communicator(meet(meeting), store, std::move(options), device);
 }
 
 std::unique_ptr<Node> make_node(const NodeGroup& group, std::int64_t count, DType dtype,
                                 NodeOptions options) {
-  MeetingResult met =
-      meet({group.store, group.rank, group.size, group.timeout, "cpu", nullptr, "node"});
+  MeetingOptions meeting{group.store, group.rank, group.size, group.timeout,
+                         "cpu",       nullptr,    "node"};
+  meeting.job_ranks = options.job_ranks;
+  MeetingResult met = meet(meeting);
   auto transport = c10d_transport(std::move(met.backend),
                                   store_of_attempt(group.store, met.attempt), met.store_host);
   return std::make_unique<Node>(std::move(transport), count, dtype, std::move(options));

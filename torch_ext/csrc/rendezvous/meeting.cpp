@@ -24,6 +24,7 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/job_ranks.hpp"
 #include "csrc/recovery/members.hpp"
 #include "csrc/store/gather.hpp"
 #include "torch_ext/csrc/common/backoff.hpp"
@@ -110,6 +111,7 @@ class Meeting {
  public:
   explicit Meeting(const MeetingOptions& options)
       : options_(options),
+        job_ranks_(options.job_ranks),
         timed_(
             std::make_shared<TimedStore>(options.store, std::min(options.timeout, kLongestOfGloo))),
         store_transport_(timed_, options.rank, options.size),
@@ -149,8 +151,8 @@ class Meeting {
   /// store's host if it is known.
   [[noreturn]] void lose_store(const std::string& why) const {
     const bool known = host_ >= 0 && host_ != options_.rank;
-    const std::string whose =
-        known ? concat("rank ", host_, " hosts it") : "no other rank is known to host it";
+    const std::string whose = known ? concat("rank ", job_ranks_.of(host_), " hosts it")
+                                    : "no other rank is known to host it";
     throw TransportError(concat(headline(), ", because ", why, "; ", whose),
                          known ? std::vector<int>{host_} : std::vector<int>{});
   }
@@ -238,7 +240,7 @@ class Meeting {
   }
 
   std::string headline() const {
-    return concat("rank ", options_.rank, " did not meet all ", options_.size,
+    return concat("rank ", job_ranks_.of(options_.rank), " did not meet all ", options_.size,
                   " ranks of the group");
   }
 
@@ -246,9 +248,10 @@ class Meeting {
   std::string progress() {
     if (is_large()) return have_all_come_ ? "all have come" : "it is not known that all have come";
     const std::vector<int> absent = arrivals_.missing();
-    if (!absent.empty()) return "of these have not come: " + recovery::listed(absent);
+    if (!absent.empty())
+      return "of these have not come: " + recovery::listed(job_ranks_.of_each(absent));
     return "all have come, and of these it is not known that they have connected: " +
-           recovery::listed(connected_.missing());
+           recovery::listed(job_ranks_.of_each(connected_.missing()));
   }
 
   [[noreturn]] void did_not_meet(const MeetingFailure& seen, std::string_view remark) {
@@ -284,7 +287,8 @@ class Meeting {
     for (std::size_t rank = 0; rank < posts.size(); ++rank) {
       machines_[rank] = Arrival::parse(posts[rank]).value_or(Arrival{}).machine;
     }
-    ArrivalSummary summary = ArrivalSummary::of(posts, options_.ranks_per_voter);
+    ArrivalSummary summary =
+        ArrivalSummary::of(posts, options_.ranks_per_voter, options_.job_ranks);
     summary.store_host = host_ >= 0 && host_ < options_.size ? host_ : store_host();
     return summary.text();
   }
@@ -370,6 +374,7 @@ class Meeting {
 
   [[noreturn]] void fail(MeetingFailure seen, const std::string& context) {
     seen.f = options_.f;
+    seen.job_ranks = options_.job_ranks;
     // The request throws if the store is unreachable, as no agreement is possible then.
     if (timed_->has({kNextAttempt})) throw Outdated();
     const TransportError verdict = agree_on_failure(
@@ -451,6 +456,7 @@ class Meeting {
   static constexpr milliseconds kQuick{100};
 
   const MeetingOptions& options_;
+  const JobRanks job_ranks_;
   std::shared_ptr<TimedStore> timed_;
   StoreOnlyTransport store_transport_;
   StoreGather arrivals_;

@@ -42,6 +42,7 @@ struct MeetingOptions {
   int row_length = 1;
   /// For benchmarks of more ranks than a machine can connect. The result then has no backend.
   MockGloo mock_gloo = nullptr;
+  std::vector<int> job_ranks = {};  ///< as in CommunicatorOptions
 };
 
 struct MeetingResult {

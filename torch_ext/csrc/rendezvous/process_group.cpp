@@ -43,6 +43,18 @@ c10::intrusive_ptr<c10d::Store> unused_store(const c10::intrusive_ptr<c10d::Proc
   return next_store(group, store, "byzccl/group");
 }
 
+/// The value of CommunicatorOptions::job_ranks for `group`. It is empty if the group does not say.
+std::vector<int> job_ranks_of(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+  if (const std::shared_ptr<JobGroup> of_job = job_of(group)) return of_job->job.ranks;
+  try {
+    const auto options = group->getDefaultBackend()->getBackendOptions();
+    if (!options || std::ssize(options->global_ranks_in_group) != group->getSize()) return {};
+    return {options->global_ranks_in_group.begin(), options->global_ranks_in_group.end()};
+  } catch (const c10::Error&) {  // Not every backend has options.
+    return {};
+  }
+}
+
 }  // namespace
 
 void set_job(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
@@ -85,6 +97,8 @@ std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::P
                          device.is_cpu() ? "cpu" : "cuda",
                          nullptr};
   meeting.ranks_per_voter = options.ranks_per_voter;
+  if (options.job_ranks.empty()) options.job_ranks = job_ranks_of(group);
+  meeting.job_ranks = options.job_ranks;
   MeetingResult met = meet(meeting);
   record_of(group).record.attempt = met.attempt;
   auto communicator = make_communicator(std::move(met), meeting.store, std::move(options), device);

@@ -73,15 +73,15 @@ Replica read_rows(std::string_view text) {
 }
 
 std::string describe(const std::string& kind, const std::vector<Ranks>& groups,
-                     const std::string& place) {
+                     const std::string& place, const JobRanks& job_ranks) {
   if (kind == "rounding")
     return concat("[replica-rounding] the replicas differ within rounding in ", place);
   if (kind != "tie") {
-    return concat("[replica-mismatch] the replica of rank ", groups.front().front(),
+    return concat("[replica-mismatch] the replica of rank ", job_ranks.of(groups.front().front()),
                   " differs from the others in ", place);
   }
   return concat("[replicas-split] the replicas differ in ", place, ", for example between ranks ",
-                groups.front().front(), " and ", groups.back().front(),
+                job_ranks.of(groups.front().front()), " and ", job_ranks.of(groups.back().front()),
                 ", and no majority agrees; set may_differ if that is by design");
 }
 
@@ -139,7 +139,7 @@ std::string ModelCheck::merge(const std::map<int, std::string>& by_rank,
     if (!problem.empty() && !std::exchange(has_failed, true)) {
       const char* code =
           problem.starts_with(kNotFinite) ? "[non-finite-model] " : "[check-missed] ";
-      findings << code << concat(code, "the model of rank ", rank, " ", problem);
+      findings << code << concat(code, "the model of rank ", job_ranks_.of(rank), " ", problem);
     }
     by_part[rank % parts_][{in.number(), faulty_.contains(rank)}].push_back(rank);
   }
@@ -163,7 +163,7 @@ std::string ModelCheck::merge(const std::map<int, std::string>& by_rank,
   for (const auto& [kind, groups, place] : out.findings) {
     if (kind == "rounding" && has_failed) continue;
     findings << concat(kind, kind == "differs" ? groups.front().front() : 0)
-             << describe(kind, groups, place);
+             << describe(kind, groups, place, job_ranks_);
   }
   return (FieldWriter() << std::int64_t{!has_failed} << unequal.bytes << findings.bytes).bytes;
 }

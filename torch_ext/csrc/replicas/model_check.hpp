@@ -11,6 +11,7 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/job_ranks.hpp"
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/byzccl_verifier.hpp"
 #include "torch_ext/csrc/replicas/vote.hpp"
@@ -21,7 +22,8 @@ namespace byzccl::torch::replicas {
 class ModelCheck {
  public:
   /// @param parts  as in CommunicatorOptions; ranks with the same part are replicas
-  explicit ModelCheck(int parts) : parts_(parts) {}
+  explicit ModelCheck(int parts, JobRanks job_ranks = {})
+      : parts_(parts), job_ranks_(std::move(job_ranks)) {}
 
   /// Returns this rank's attachment and its details. It waits for the tensors' devices.
   /// @param compared  the parameters that must be equal on all replicas
@@ -44,6 +46,7 @@ class ModelCheck {
   void note_verdict(const OperatorVerdict& verdict);
 
   const int parts_;
+  const JobRanks job_ranks_;
   std::map<std::string, NonFinite> at_first_;  // This is what each tensor held in its first check.
 
   // These are equal on all ranks.

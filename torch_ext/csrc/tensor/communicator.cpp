@@ -13,6 +13,7 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/job_ranks.hpp"
 #include "csrc/recovery/members.hpp"
 #include "csrc/recovery/survival.hpp"
 #include "csrc/recovery/survivors.hpp"
@@ -85,7 +86,7 @@ struct Pending::InFlight {
   }
 
   /// Returns look(). After an error it releases the tensors unless they are still in use, and
-  /// translates the ranks in the error to the numbers that callers know.
+  /// translates the suspects to the numbers that callers know.
   template <class Look>
   auto end(const Look& look) -> decltype(look()) {
     try {
@@ -93,9 +94,6 @@ struct Pending::InFlight {
     } catch (const TransportError& error) {
       if (!pending->in_use()) take_tensors();
       throw members->for_callers(error);
-    } catch (const MismatchError& error) {
-      if (!pending->in_use()) take_tensors();
-      throw MismatchError(members->for_callers(std::string(error.what())));
     } catch (...) {
       if (!pending->in_use()) take_tensors();
       throw;
@@ -275,11 +273,7 @@ void Communicator::go_on(recovery::Members left, std::shared_ptr<Transport> tran
   const auto members = std::make_shared<const recovery::Members>(std::move(left));
   CommunicatorOptions options = options_;
   options.first_step = first_step;
-  if (options_.warn) {
-    options.warn = [warn = options_.warn, members](const std::string& text) {
-      warn(members->for_callers(text));
-    };
-  }
+  options.job_ranks = JobRanks(options_.job_ranks).of_each(members->ranks);
   auto core = std::make_shared<byzccl::Communicator>(transport, options);
   const std::scoped_lock lock(*turn_, core_mutex_);
   members_ = members;

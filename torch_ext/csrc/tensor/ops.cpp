@@ -156,7 +156,7 @@ at::Tensor all_reduce_meta(
     std::optional<bool> /*survive*/, std::optional<bool> /*planned*/) {
   return as_value_error([&] {
     Rule::parse(rule_text);
-    dtype_of(tensor.scalar_type());
+    dtype_of(c10::toRealValueType(tensor.scalar_type()));
     return at::empty_symint(tensor.sym_sizes(), tensor.options());
   });
 }

@@ -44,6 +44,7 @@ class Survivor::Others final : public recovery::Survivors {
         store_over(store), place.rank, place.size, self_.scenario_.group.options.timeout, "cpu",
         place.interrupt};
     meeting.f = place.f;
+    meeting.job_ranks = place.job_ranks;
     const torch::MeetingResult met = torch::meet(meeting);
     // Fault reports go to the rendezvous store, as with the extension's transports.
     return self_.with_faults(scripted(take_end(*met.backend), {.store = store}));
@@ -54,6 +55,7 @@ class Survivor::Others final : public recovery::Survivors {
     members_ = std::move(left);
     CommunicatorOptions options = self_.scenario_.group.options;
     options.first_step = first_step;
+    options.job_ranks = members_.ranks;
     communicator_ = std::make_unique<Communicator>(std::move(transport), options);
   }
 
