@@ -70,6 +70,7 @@ from byzccl.errors import (
     QuorumLostError,
     SuspectError,
     TransportError,
+    WaitTimeoutError,
 )
 from byzccl.history import HistoryFilter
 from byzccl.local import aggregate, explain, pre_aggregate
@@ -121,6 +122,7 @@ __all__ = [
     "Verdict",
     "Verified",
     "Verifier",
+    "WaitTimeoutError",
     "Watch",
     "__version__",
     "aggregate",

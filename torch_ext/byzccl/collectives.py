@@ -4,7 +4,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -15,12 +16,15 @@ from typing_extensions import Unpack
 from byzccl import _C
 from byzccl._distributed import jobs
 from byzccl._distributed.reduction_sequence import reduce_without_lost
-from byzccl._inputs.arguments import group_of, is_no_member, warn_of_no_member
+from byzccl._inputs.arguments import dense_of, group_of, is_no_member, warn_of_no_member
+from byzccl._inputs.operands import needs_operator, undistributed_of
 from byzccl._inputs.timeouts import in_seconds
 from byzccl._inputs.votes import flag_of
-from byzccl._torch.compiler import break_graph, outside_compiler
+from byzccl._torch.c10d import is_fake
+from byzccl._torch.compiler import break_graph, is_recorded, outside_compiler
+from byzccl._torch.tensors import is_transformed
 from byzccl.communicator import Communicator
-from byzccl.errors import TransportError
+from byzccl.errors import InvalidArgument, TransportError
 from byzccl.options import (
     AllReduceKeywords,
     CommunicatorOptions,
@@ -30,7 +34,7 @@ from byzccl.options import (
     core_ranks_per_voter,
     shows,
 )
-from byzccl.pending import Pending
+from byzccl.pending import Finished, Pending
 from byzccl.rule import RuleLike, core_rule, rule_text
 
 # There is one communicator for each combination of group, options, device and `survive`. A
@@ -45,6 +49,10 @@ _NOT_IN_GRAPH = (
     "byzccl.all_reduce cannot be part of a graph with async_op, enforce=False, a tensor that "
     "requires a gradient, or a keyword that is not a constant. Use byzccl.functional.all_reduce, "
     "or make the call outside of the compiled function."
+)
+_NOT_FOR_OPERATOR = (
+    "byzccl.all_reduce takes neither enforce=False nor a keyword that is not a constant if the "
+    "call is traced, exported or transformed, or if it has a wrapper tensor"
 )
 
 
@@ -62,11 +70,12 @@ def communicator_of(
         device = torch.device("cpu")
     options = (options or CommunicatorOptions())._for_group(group)
     key = (options, device, survive)
-    of_group = _cache.setdefault(group, {})
+    of_group = _cache.get(group, {})
     if key not in of_group:
         made = Communicator(group, device=device, **vars(options))
         if survive:
             jobs.survive(made, group)
+        of_group = _cache.setdefault(group, {})
         of_group[key] = made
     failure = of_group[key].failure
     if failure is not None:
@@ -88,7 +97,7 @@ def forget(group: dist.ProcessGroup | None = None) -> None:
     fail. It does nothing for a group on which all_reduce was never called.
     """
     for communicator in _cache.pop(group_of(group), {}).values():
-        communicator.close()
+        communicator._close(is_orderly=False)
 
 
 def device_of(tensor: object, group: dist.ProcessGroup) -> torch.device:
@@ -129,7 +138,12 @@ def all_reduce(
 
     It works like torch.distributed.all_reduce: in place, returning None, or with `async_op` a
     handle with wait(), is_completed() and get_future(). A rank outside the group gets a warning and
-    None. Inside torch.compile, a blocking call becomes byzccl.functional.all_reduce and a copy.
+    None. A rule takes the real and the imaginary part of a complex element as two coordinates.
+
+    The call becomes byzccl.functional.all_reduce and a copy if it is compiled, traced, exported or
+    transformed by torch.func, or if `tensor` is a wrapper subclass. It then blocks and has no
+    report; torch.compile ends its graph at a call with `async_op`. A DTensor is refused: pass its
+    to_local(). In a group with torch's backend "fake", the call leaves `tensor` unchanged.
 
     byzccl.options describes the keywords. Calls with the same CommunicatorOptions share a
     communicator. The first such call creates it, which is a collective operation. `survive` cannot
@@ -165,6 +179,71 @@ def all_reduce(
         warn_of_no_member("byzccl.all_reduce")
         return None
     member = group_of(group)
+    if needs_operator(tensor) or (previous is not None and needs_operator(previous)):
+        _reduce_by_operator(tensor, rule, member, previous, keywords)
+        return Finished(tensor) if async_op else None
+    return reduce_in_place(tensor, rule, member, async_op, previous, arguments)
+
+
+def _reduce_by_operator(
+    tensor: torch.Tensor,
+    rule: RuleLike,
+    group: dist.ProcessGroup,
+    previous: torch.Tensor | None,
+    keywords: Mapping[str, Any],
+) -> None:
+    """Makes the call where torch's dispatcher sees it."""
+    with reported_to_others(tensor, group, keywords):
+        text, given = rule_text(rule), _operator_keywords(keywords)
+        check_operands(tensor, previous)
+        if given is None:
+            raise InvalidArgument(_NOT_FOR_OPERATOR)
+    # As with torch's call, autograd does not see the write.
+    target = tensor.detach() if tensor.requires_grad or is_transformed(tensor) else tensor
+    before = None if previous is None else previous.detach()
+    target.copy_(torch.ops.byzccl.all_reduce(target, text, group.group_name, before, **given))
+
+
+def check_operands(tensor: object, previous: object) -> None:
+    """Raises InvalidArgument unless the operator can take these tensors."""
+    device = dense_of(undistributed_of(tensor, "tensor"), "tensor").device
+    if previous is not None:
+        other = dense_of(undistributed_of(previous, "previous"), "previous").device
+        if other != device:
+            raise InvalidArgument(f"previous must be on the tensor's device, {device}, got {other}")
+
+
+@contextmanager
+def reported_to_others(
+    tensor: object, group: dist.ProcessGroup, keywords: Mapping[str, Any]
+) -> Iterator[None]:
+    """Wraps the checks that precede the operator, and reports an InvalidArgument to the others.
+
+    While a graph is recorded, no other rank need be waiting for this call.
+    """
+    try:
+        yield
+    except InvalidArgument as error:
+        if not is_recorded() and not is_fake(group):
+            options = collect(CommunicatorOptions, keywords)
+            survive = flag_of(keywords.get("survive", False), "survive")
+            communicator_of(group, device_of(tensor, group), options, survive).refuse(str(error))
+        raise
+
+
+def reduce_in_place(
+    tensor: torch.Tensor,
+    rule: RuleLike,
+    member: dist.ProcessGroup,
+    async_op: bool,
+    previous: torch.Tensor | None,
+    arguments: Mapping[str, Any],
+) -> Pending | None:
+    """Implements all_reduce() below torch's dispatcher. `arguments` has all of its keywords."""
+    if member not in _cache and is_fake(member):
+        core_rule(rule)
+        check_operands(tensor, previous)
+        return Finished(tensor) if async_op else None
     options = collect(CommunicatorOptions, arguments)
     survive = flag_of(arguments["survive"], "survive")
     communicator = communicator_of(member, device_of(tensor, member), options, survive)

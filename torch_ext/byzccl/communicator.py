@@ -20,16 +20,10 @@ from byzccl import _C
 from byzccl._distributed import injection, jobs, launch_order
 from byzccl._distributed.defective_collectives import add_defect
 from byzccl._distributed.future_thread import FutureThread
-from byzccl._distributed.lifetime import Closable, check_process, close_at_exit
-from byzccl._inputs.arguments import (
-    contiguous,
-    group_of,
-    integer_of,
-    optional_tensor_of,
-    tensor_of,
-    type_name,
-    words_of,
-)
+from byzccl._distributed.lifetime import Closable, check_process, close_at_exit, is_failing
+from byzccl._distributed.pending_calls import PendingCalls
+from byzccl._inputs.arguments import group_of, integer_of, tensor_of, type_name, words_of
+from byzccl._inputs.operands import as_real, check_not_recorded, contiguous, operand_of
 from byzccl._inputs.timeouts import Timeout, resolve
 from byzccl._messages import record_failure
 from byzccl._torch.c10d import store_host_of, store_of
@@ -57,14 +51,21 @@ class Communicator:
     create their communicators in the same order. After a TransportError a communicator is unusable;
     create a new one.
 
-    Tensors must be dense, on `device`, in float32, float16, bfloat16 or float64. On a CUDA device a
-    call reads its tensors in the order of torch's current stream. wait() orders the current stream
-    after the result, and does not wait for the device, except with `integrity`.
+    Tensors must be dense, on `device`, in float32, float16, bfloat16 or float64, or complex. A rule
+    takes a real and an imaginary part as two coordinates. On a CUDA device a call reads its tensors
+    in the order of torch's current stream. wait() orders the current stream after the result, and
+    does not wait for the device, except with `integrity`.
+
+    The methods read memory directly. They raise InvalidArgument for a wrapper tensor, and while a
+    program is traced, exported or transformed by torch.func; use byzccl.all_reduce there. Under
+    torch.compile they end the graph.
 
     Threads may share a communicator, but must keep the calls in the same order on all ranks.
     """
 
     _expects_reduce_scatter = False
+    _is_connected = False
+    """It stays False if the constructor raises."""
 
     @shows(CommunicatorKeywords)
     def __init__(
@@ -154,6 +155,8 @@ class Communicator:
         """close() also closes these."""
         self._meetings = 0
         self._futures = FutureThread()
+        self._calls = PendingCalls()
+        self._is_connected = True
         close_at_exit(self)
 
     def _connect_again(self, what: str) -> _C.Connections:
@@ -201,21 +204,23 @@ class Communicator:
     ) -> Pending:
         with self._given():
             core = core_rule(rule)
-            target = tensor_of(tensor, "tensor").detach()
-            before = optional_tensor_of(previous, "previous")
+            target = operand_of(tensor, "tensor", is_written=True)
+            before = None if previous is None else operand_of(previous, "previous")
         with self._preparing():
             flat = contiguous(target)
-            before = None if before is None else contiguous(before.detach())
-        return Pending(self._open().all_reduce(flat, core, before, ballot), self, target, flat)
+            before = None if before is None else as_real(contiguous(before))
+        call = self._open().all_reduce(as_real(flat), core, before, ballot)
+        return Pending(call, self, [target], flat)
 
     def reduce(self, tensor: torch.Tensor, rule: RuleLike, dst: int) -> Pending:
         """Replaces `tensor` by the aggregate on group rank `dst`. Other ranks keep theirs."""
         with self._given():
+            check_not_recorded("Communicator.reduce")
             core, root = core_rule(rule), integer_of(dst, "dst", 32)
-            target = tensor_of(tensor, "tensor").detach()
+            target = operand_of(tensor, "tensor", is_written=True)
         with self._preparing():
             flat = contiguous(target)
-        return Pending(self._open().reduce(flat, core, root), self, target, flat)
+        return Pending(self._open().reduce(as_real(flat), core, root), self, [target], flat)
 
     @shows(VoteKeywords)
     def reduce_scatter(
@@ -240,11 +245,12 @@ class Communicator:
     ) -> Pending:
         with self._given():
             core = core_rule(rule)
-            target = tensor_of(output, "output").detach()
-            source = tensor_of(input, "input").detach()
+            target = operand_of(output, "output", is_written=True)
+            source = operand_of(input, "input")
         with self._preparing():
             flat, source = contiguous(target), contiguous(source)
-        return Pending(self._open().reduce_scatter(flat, source, core, ballot), self, target, flat)
+        call = self._open().reduce_scatter(as_real(flat), as_real(source), core, ballot)
+        return Pending(call, self, [target], flat)
 
     @shows(VoteKeywords)
     def begin(
@@ -273,7 +279,8 @@ class Communicator:
         copied in and out. Allocate these tensors once, in the same way on all ranks. Do not use
         them after a TransportError, because a straggler may still write to them.
         """
-        return self._open().empty_like(tensor_of(tensor, "tensor"))
+        made = self._open().empty_like(as_real(tensor_of(tensor, "tensor").resolve_conj()))
+        return torch.view_as_complex(made) if tensor.is_complex() else made
 
     @property
     def bytes_sent(self) -> int:
@@ -317,10 +324,38 @@ class Communicator:
         raise Error("a communicator cannot be copied or pickled: make one in each process")
 
     def close(self) -> None:
-        """Closes the communicator and its probes' connections. Closing it again does nothing."""
-        for dependent in list(self._dependents):
-            dependent.close()
-        self._core = None
+        """Closes the communicator and its probes' connections. Closing it again does nothing.
+
+        It first finishes the pending calls, because other ranks may need their results. So does the
+        end of the communicator's life, or of the process. The calls fail instead while an exception
+        passes through the program, or if a timeout or a signal has ended a wait for one of them.
+        """
+        self._close(is_orderly=not is_failing())
+
+    def __del__(self) -> None:
+        if self._is_connected and self._calls.has_any():
+            self._end_calls(is_orderly=not is_failing())
+
+    def _close(self, is_orderly: bool) -> None:
+        try:
+            self._end_calls(is_orderly)
+        finally:
+            for dependent in list(self._dependents):
+                dependent.close()
+            self._core = None
+
+    def _end_calls(self, is_orderly: bool) -> None:
+        """The core's destructor waits too, but it sees neither Python's exceptions nor signals."""
+        core = self._core
+        if core is None or os.getpid() != self._maker:
+            return
+        try:
+            if is_orderly and not self._calls.are_abandoned():
+                self._futures.join()  # A callback may make another call.
+                self._calls.finish()
+        finally:
+            if self._calls.are_running():
+                core.abort("its communicator was destroyed while an exchange was under way")
 
     def refuse(self, mistake: str) -> None:
         """Reports an error to the other ranks in place of a call that this rank cannot make."""
@@ -330,6 +365,7 @@ class Communicator:
         self, method: str, vote: VoteKeywords, history_filter: HistoryFilter | None
     ) -> _C.Ballot:
         with self._given():
+            check_not_recorded(f"Communicator.{method}")
             if not isinstance(history_filter, HistoryFilter | None):
                 got = type_name(history_filter)
                 raise InvalidArgument(

@@ -179,6 +179,13 @@ class TransportError(Error, RuntimeError):
         self.contested = contested
 
 
+class WaitTimeoutError(Error, RuntimeError):
+    """The time that was given to Pending.wait() has passed.
+
+    The reduction continues, and you may wait for it again. The communicator remains usable.
+    """
+
+
 class QuorumLostError(TransportError):
     """With `survive=True`: too few ranks survive to continue without the lost ones.
 

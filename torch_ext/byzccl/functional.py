@@ -10,17 +10,18 @@ import torch.distributed as dist
 
 from byzccl import _C, collectives
 from byzccl._compatibility import UnknownGroup
-from byzccl._inputs.arguments import dense_of, group_of, shortened, tensor_of
+from byzccl._inputs.arguments import group_of, shortened
 from byzccl._inputs.timeouts import Timeout, in_seconds
 from byzccl._inputs.votes import flag_of
 from byzccl._torch.c10d import resolve_group
-from byzccl._torch.compiler import keep_in_order
-from byzccl.errors import InvalidArgument
+from byzccl._torch.compiler import is_recorded, keep_in_order
 from byzccl.options import (
+    AllReduceKeywords,
     CommunicatorOptions,
     RanksPerVoter,
     StepOptions,
     collect,
+    complete,
     core_ranks_per_voter,
 )
 from byzccl.rule import RuleLike, rule_text
@@ -57,7 +58,8 @@ def all_reduce(
 
     It works inside torch.compile(fullgraph=True). A compiled graph makes its calls in program
     order, and neither drops nor merges any, because each is a separate exchange. All ranks must
-    compile the same calls. It has no gradient: a backward pass through it raises RuntimeError.
+    compile the same calls. Under torch.vmap, each element of the batch is a separate exchange. It
+    has no gradient: a backward pass through it raises RuntimeError.
 
     Raises InvalidArgument or MismatchError (ValueErrors) and TransportError, like
     byzccl.all_reduce. A rule that cannot be parsed is a ValueError while the graph is compiled.
@@ -76,23 +78,18 @@ def all_reduce(
         "survive": survive,
         "planned": planned,
     }
-    eager = not torch.compiler.is_compiling()  # in a graph, the operator's schema checks the types
-    if eager:
-        options = collect(CommunicatorOptions, _keywords(given))
-        flag_of(survive, "survive")
-    try:
+    # In a graph the operator's schema checks the types, and the group need not exist yet.
+    if torch.compiler.is_compiling() or is_recorded():
         text = rule_text(rule)
-        dense_of(tensor_of(tensor, "tensor"), "tensor")
-        if previous is not None:
-            dense_of(tensor_of(previous, "previous"), "previous")
-        if eager:
+        collectives.check_operands(tensor, previous)
+    else:
+        keywords = _keywords(given)
+        collect(CommunicatorOptions, keywords)
+        flag_of(survive, "survive")
+        with collectives.reported_to_others(tensor, _group_named(name), keywords):
+            text = rule_text(rule)
+            collectives.check_operands(tensor, previous)
             collect(StepOptions, given)
-    except InvalidArgument as error:
-        if eager:
-            member = _group_named(name)
-            device = collectives.device_of(tensor, member)
-            collectives.communicator_of(member, device, options, survive).refuse(str(error))
-        raise
     result: torch.Tensor = torch.ops.byzccl.all_reduce(tensor, text, name, previous, **given)
     return result
 
@@ -123,10 +120,36 @@ def _all_reduce(
 ) -> torch.Tensor:
     """Takes precedence over the C++ kernel, so that forget() and Ctrl-C apply to the operator."""
     result = tensor.clone(memory_format=torch.contiguous_format)
-    collectives.all_reduce(
-        result, rule, _group_named(group), previous=previous, timeout=timeout, **_keywords(given)
-    )
+    arguments = complete("all_reduce", AllReduceKeywords, _keywords(given) | {"timeout": timeout})
+    collectives.reduce_in_place(result, rule, _group_named(group), False, previous, arguments)
     return result
+
+
+@torch.library.register_vmap("byzccl::all_reduce")
+def _all_reduce_batch(
+    info: Any,
+    dims: tuple[int | None, ...],
+    tensor: torch.Tensor,
+    rule: str,
+    group: str,
+    previous: torch.Tensor | None = None,
+    timeout: float | None = None,
+    **given: Any,
+) -> tuple[torch.Tensor, int]:
+    """Each element of the batch is a separate exchange, for which the rule decides separately."""
+
+    def batch_of(values: torch.Tensor, dim: int | None) -> torch.Tensor:
+        if dim is None:
+            return values.expand(info.batch_size, *values.shape)
+        return values.movedim(dim, 0)
+
+    rows = batch_of(tensor, dims[0])
+    before = [None] * info.batch_size if previous is None else batch_of(previous, dims[3])
+    results = [
+        torch.ops.byzccl.all_reduce(rows[i], rule, group, before[i], timeout, **given)
+        for i in range(info.batch_size)
+    ]
+    return torch.stack(results) if results else torch.empty_like(rows), 0
 
 
 # Exchanges are numbered, so every rank must make all of them, in the same order.

@@ -51,29 +51,50 @@ class _Call(NamedTuple):
     """If only the participating vectors were taken: their original indices, and the original n."""
 
 
+def _stacked(stack: Any, by_client: bool | None) -> Vectors:
+    """Like stacked(), but warns of a dict that has two meanings."""
+    vectors = stacked(stack, by_client=by_client)
+    if by_client is None and vectors.entries and not is_traced() and vectors.may_be_by_client():
+        warn_in_python(
+            f"the {len(stack)} values of this dict are taken for stacks [n, ...], so the rule "
+            "combines the rows within each of them. Pass by_client=True if each value is the "
+            "vector of one client, or by_client=False if they are stacks",
+            UserWarning,
+            stacklevel=4,
+        )
+    return vectors
+
+
 def _call(
-    stack: Any, own: int | None, weights: Weights, participating: Participating, cap: float | None
+    stack: Any,
+    own: int | None,
+    weights: Weights,
+    participating: Participating,
+    cap: float | None,
+    by_client: bool | None,
 ) -> _Call:
+    if by_client is not None:
+        by_client = votes.flag_of(by_client, "by_client")
     index = -1 if own is None else integer_of(own, "own")
     if weights is None and participating is None:
-        vectors = stacked(stack)
+        vectors = _stacked(stack, by_client)
         is_default = isinstance(cap, float) and cap == WEIGHT_CAP
         # In a traced graph, a range would make a dynamic n constant.
         every = range(len(vectors.parts[0])) if vectors.entries and vectors.are_plain() else ()
         only_cap = () if is_default else votes.of_vectors(0, None, None, cap)
         return _Call(vectors, index, only_cap, every)
-    clients = client_names(stack)
+    clients = client_names(stack, by_client)
     is_list = clients is not None or isinstance(stack, (list, tuple))
     if is_list:
         n = len(stack)
     else:
-        vectors = stacked(stack)
+        vectors = _stacked(stack, by_client)
         rows = vectors.parts[0]
         n = 0 if isinstance(rows, torch.Tensor) and rows.dim() == 0 else len(rows)
     some, there, cap = votes.of_vectors(n, weights, participating, cap, clients)
     present = [i for i in (range(n) if there is None else there) if not some or some[i] != 0]
     if is_list:
-        vectors = stacked(stack, present=present)
+        vectors = stacked(stack, present=present, by_client=by_client)
     # Up to an all-reduce's limit all vectors stay, so that the result has its bits.
     if n <= _C.most_vectors or len(present) in (0, n):
         return _Call(vectors, index, (some, there, cap), present)
@@ -145,6 +166,7 @@ def aggregate(
     participating: Participating = None,
     weight_cap: float | None = WEIGHT_CAP,
     rescale: bool | None = None,
+    by_client: bool | None = None,
 ) -> torch.Tensor: ...
 @overload
 def aggregate(  # type: ignore[overload-overlap]  # only in a list of nothing but None
@@ -158,6 +180,7 @@ def aggregate(  # type: ignore[overload-overlap]  # only in a list of nothing bu
     participating: Participating = None,
     weight_cap: float | None = WEIGHT_CAP,
     rescale: bool | None = None,
+    by_client: bool | None = None,
 ) -> dict[str, torch.Tensor]: ...
 @overload
 def aggregate(
@@ -171,6 +194,7 @@ def aggregate(
     participating: Participating = None,
     weight_cap: float | None = WEIGHT_CAP,
     rescale: bool | None = None,
+    by_client: bool | None = None,
 ) -> list[torch.Tensor]: ...
 def aggregate(
     stack: _Tensors | _Dicts | _Lists,
@@ -183,6 +207,7 @@ def aggregate(
     participating: Participating = None,
     weight_cap: float | None = WEIGHT_CAP,
     rescale: bool | None = None,
+    by_client: bool | None = None,
 ) -> torch.Tensor | dict[str, torch.Tensor] | list[torch.Tensor]:
     """Combines n vectors into one by `rule`.
 
@@ -195,7 +220,8 @@ def aggregate(
     - a list of n dicts with the same keys, shapes and dtypes, such as state dicts, or one dict of
       stacks [n, ...], as torch.func.stack_module_state returns; the result is a dict
     - a list of n lists of tensors or arrays, such as the layers of a model; the result is a list
-    - a dict of n such dicts or lists by client name; indices follow its order
+    - a dict of n such dicts or lists by client name, or with `by_client=True` of n tensors or
+      arrays; indices follow its order
 
     All entries of a dict or list together are one vector, so there is one selection. If their
     dtypes differ, the rule runs in the widest (torch.promote_types), and each entry is rounded to
@@ -243,8 +269,13 @@ def aggregate(
             one more pass, copies the rescaled entries, waits for a CUDA device and cannot be
             compiled. With False or None the entries stay as they are. None warns if their scales
             differ, which on the CPU takes a pass over at most nine vectors.
+        by_client: for a dict only: whether its keys are the names of clients (True) or of entries
+            (False). With None, a dict of tensors or arrays is one of stacks, and there is a warning
+            if its values all have the same shape and dtype, because they could then be clients.
     """
-    vectors, index, counted, present, _ = _call(stack, own, weights, participating, weight_cap)
+    vectors, index, counted, present, _ = _call(
+        stack, own, weights, participating, weight_cap, by_client
+    )
     text, number, floats = rule_text(rule), integer_of(step, "step"), vectors.floats(present)
     parts, given, factors = vectors.previous(previous, floats), floats, []
     if floats.entries is not None or rescale is not None:
@@ -267,15 +298,30 @@ def aggregate(
 
 @overload
 def pre_aggregate(
-    stack: _Tensors, steps: StepsLike, *, step: int = 0, rescale: bool | None = None
+    stack: _Tensors,
+    steps: StepsLike,
+    *,
+    step: int = 0,
+    rescale: bool | None = None,
+    by_client: bool | None = None,
 ) -> torch.Tensor: ...
 @overload
 def pre_aggregate(  # type: ignore[overload-overlap]
-    stack: _Dicts, steps: StepsLike, *, step: int = 0, rescale: bool | None = None
+    stack: _Dicts,
+    steps: StepsLike,
+    *,
+    step: int = 0,
+    rescale: bool | None = None,
+    by_client: bool | None = None,
 ) -> dict[str, torch.Tensor]: ...
 @overload
 def pre_aggregate(
-    stack: _Lists, steps: StepsLike, *, step: int = 0, rescale: bool | None = None
+    stack: _Lists,
+    steps: StepsLike,
+    *,
+    step: int = 0,
+    rescale: bool | None = None,
+    by_client: bool | None = None,
 ) -> list[torch.Tensor]: ...
 def pre_aggregate(
     stack: _Tensors | _Dicts | _Lists,
@@ -283,6 +329,7 @@ def pre_aggregate(
     *,
     step: int = 0,
     rescale: bool | None = None,
+    by_client: bool | None = None,
 ) -> torch.Tensor | dict[str, torch.Tensor] | list[torch.Tensor]:
     """Applies pre-aggregations alone, such as "arc+nnm(f=2)", and returns their rows [m, ...].
 
@@ -293,7 +340,7 @@ def pre_aggregate(
     `steps` is text, a pre-aggregation such as Nnm(f=2), or several, such as Arc() + Nnm(f=2):
     bucketing, clip or arc, nnm, in this order, each at most once. If f is not given, it is floor((n
     - 1) / 2) of the n input rows. `step` is for bucketing: each step draws different buckets.
-    `rescale` is as in aggregate().
+    `rescale` and `by_client` are as in aggregate().
 
     `aggregate(pre_aggregate(stack, steps), rule)` equals `aggregate(stack, f"{steps}+{rule}")` bit
     for bit for coordinate-wise rules in float32 and float64, and up to rounding otherwise. A row
@@ -307,7 +354,7 @@ def pre_aggregate(
     Raises InvalidArgument (a ValueError) for an unknown name, a rule, an n that violates a bound, a
     CUDA tensor, and whatever aggregate() rejects in `stack`.
     """
-    vectors, _, _, present, _ = _call(stack, None, None, None, WEIGHT_CAP)
+    vectors, _, _, present, _ = _call(stack, None, None, None, WEIGHT_CAP, by_client)
     text, number, floats = steps_text(steps), integer_of(step, "step"), vectors.floats(present)
     factors = _factors(floats, present, f"{text}+mean", rescale)
     seen = floats.scaled(factors)
@@ -328,6 +375,7 @@ def explain(
     participating: Participating = None,
     weight_cap: float | None = WEIGHT_CAP,
     rescale: bool | None = None,
+    by_client: bool | None = None,
 ) -> report.Report:
     """Reports what the rule decides about the n vectors of `stack`, without combining them.
 
@@ -336,7 +384,9 @@ def explain(
     n is at most 4,096, including the vectors that do not participate. With `rescale=True`,
     distances and norms are those of the rescaled entries.
     """
-    vectors, index, counted, present, taken = _call(stack, own, weights, participating, weight_cap)
+    vectors, index, counted, present, taken = _call(
+        stack, own, weights, participating, weight_cap, by_client
+    )
     if taken is not None and taken[1] > _MAX_REPORTED:
         raise InvalidArgument(f"explain takes at most {_MAX_REPORTED} vectors, got {taken[1]}")
     core, number, floats = core_rule(rule), integer_of(step, "step"), vectors.floats(present)

@@ -17,7 +17,8 @@ import torch.distributed as dist
 from byzccl import _C
 from byzccl._distributed import jobs
 from byzccl._distributed.lifetime import check_process, close_at_exit
-from byzccl._inputs.arguments import contiguous, group_of, integer_of, tensor_of, type_name
+from byzccl._inputs.arguments import group_of, integer_of, tensor_of, type_name
+from byzccl._inputs.operands import contiguous
 from byzccl._inputs.timeouts import LONGEST, Timeout, in_seconds, resolve
 from byzccl._torch.c10d import store_host_of, store_of
 from byzccl.errors import Error, InvalidArgument

@@ -4,8 +4,9 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
-import threading
+import time
 from collections.abc import Sequence
 from typing import Protocol
 
@@ -14,14 +15,22 @@ import torch
 from byzccl import _C, report
 from byzccl._distributed.future_thread import FutureThread
 from byzccl._distributed.lifetime import check_process
-from byzccl._inputs.arguments import optional_tensor_of, tensor_of
-from byzccl.errors import Error, InvalidArgument, TransportError
+from byzccl._distributed.pending_calls import CopyBack, PendingCalls
+from byzccl._inputs.operands import as_real, check_not_recorded, operand_of
+from byzccl._inputs.timeouts import Timeout, in_milliseconds, in_seconds
+from byzccl.errors import Error, InvalidArgument, TransportError, WaitTimeoutError
+
+_SLICE = 0.05
+"""The seconds within which a wait notices a signal."""
+_DEVICE_PAUSE = 0.0001
+"""The seconds between two queries of a device."""
 
 
 class _Owner(Protocol):
     """The Communicator that has started a reduction."""
 
     _futures: FutureThread
+    _calls: PendingCalls
 
     def _fail(self, error: TransportError) -> None: ...
 
@@ -29,50 +38,74 @@ class _Owner(Protocol):
 class Pending:
     """A reduction that may still be in flight.
 
-    A tensor that is not contiguous gets its result when you call wait(), is_completed() or
-    report(), or when its future completes.
+    A communicator completes its calls in order. Once wait(), is_completed(), report() or a future
+    has shown that one call has ended, the tensors of all earlier calls have their results too.
     """
 
     def __init__(
         self,
         core: _C.Pending,
         owner: _Owner,
-        target: torch.Tensor | None = None,
-        flat: torch.Tensor | None = None,
-        buckets: Sequence[torch.Tensor] = (),
+        results: Sequence[torch.Tensor],
+        dense: torch.Tensor | None = None,
     ) -> None:
+        """`dense` is what the core writes. It may be a copy of the only one of the `results`."""
         self._core = core
         self._owner: _Owner | None = owner  # keeps a temporary communicator alive
-        self._target = target
-        self._flat = flat
-        self._results = list(buckets) if target is None else [target]
+        self._results = list(results)
+        self._copy = None if dense is None or dense is results[0] else CopyBack(results[0], dense)
         self._futures = owner._futures
+        self._calls = owner._calls
+        self._number = self._calls.add(core, self._copy)
         self._maker = os.getpid()
-        self._copy_lock = threading.Lock()
 
-    def wait(self) -> bool:
+    def wait(self, timeout: Timeout = None) -> bool:
         """Waits until the tensor holds the result, and returns True.
 
-        Raises the reduction's error if it failed.
+        Raises the reduction's error if it failed, and WaitTimeoutError (a RuntimeError) if
+        `timeout` passes first.
+
+        Args:
+            timeout: a timedelta or seconds. As in torch, None and 0 set no limit besides the
+                communicator's own, and with a limit the host also waits for a CUDA device.
         """
+        if timeout is not None and in_seconds(timeout) != 0:
+            self._await_end(in_milliseconds(timeout).total_seconds())
         return self._wait(records_stream=True)
+
+    def _await_end(self, seconds: float) -> None:
+        check_process(self._maker)
+        deadline = time.monotonic() + seconds
+        try:
+            while not self._core.done():
+                if (left := deadline - time.monotonic()) <= 0:
+                    raise WaitTimeoutError(
+                        f"the reduction has not ended within {seconds:g} s. It continues, so you "
+                        "can call wait() again"
+                    )
+                if self._core.wait_for(math.ceil(1000 * min(left, _SLICE))):
+                    time.sleep(_DEVICE_PAUSE)
+        except BaseException:
+            self._calls.note_abandoned(self._core)
+            raise
 
     def _wait(self, records_stream: bool) -> bool:
         """Without `records_stream`, the caller protects tensors that other streams allocated."""
         check_process(self._maker)
         try:
             self._core.wait(records_stream)
-        except TransportError as error:
-            if (owner := self._owner) is not None:
+        except Error as error:
+            if isinstance(error, TransportError) and (owner := self._owner) is not None:
                 owner._fail(error)
+            self._calls.note_end(self._number, self._core)
             raise
-        with self._copy_lock:  # another thread may wait, too
-            target, flat = self._target, self._flat
-            if target is not None and flat is not None and flat is not target:
-                with torch.inference_mode(target.is_inference()):  # Each thread has its own mode.
-                    target.copy_(flat.view(target.shape))
-            self._target = None
-            self._owner = None
+        except BaseException:  # It comes from a signal handler.
+            self._calls.note_abandoned(self._core)
+            raise
+        self._calls.note_end(self._number, self._core)
+        if self._copy is not None:
+            self._copy.run()
+        self._owner = None
         return True
 
     def is_completed(self) -> bool:
@@ -111,7 +144,7 @@ class Pending:
 
         # Unlike set_exception(), the error of a callback also reaches C++ code such as DDP's.
         future = start.then(finish)
-        if gpus and not self._results[0].is_contiguous():
+        if gpus and self._copy is not None:
             with contextlib.suppress(Error):
                 self.wait()
             start.set_result(self._results)  # This orders the future after the copy.
@@ -123,6 +156,30 @@ class Pending:
         """Waits for the reduction, and returns its report."""
         self.wait()
         return report.read(self._core.report())
+
+
+class Finished(Pending):
+    """The handle of an asynchronous call that the operator has made, or that a fake group skips."""
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        self._results = [tensor]
+
+    def wait(self, timeout: Timeout = None) -> bool:
+        return True
+
+    def is_completed(self) -> bool:
+        return True
+
+    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
+        future: torch.futures.Future[list[torch.Tensor]] = torch.futures.Future()
+        future.set_result(self._results)
+        return future
+
+    def report(self) -> report.Report:
+        raise Error(
+            "a call has no report if it is traced or transformed, has a wrapper tensor, or is made "
+            'in a group with the backend "fake"'
+        )
 
 
 class Exchange:
@@ -146,16 +203,17 @@ class Exchange:
         """
         check_process(self._maker)
         try:
-            tensor_of(tensor, "tensor")
-            optional_tensor_of(previous, "previous")
+            check_not_recorded("Exchange.add")
+            bucket = as_real(operand_of(tensor, "tensor"))
+            before = None if previous is None else as_real(operand_of(previous, "previous"))
         except InvalidArgument as error:
             self._core.refuse(str(error))
             raise
-        self._core.add(tensor, previous)
+        self._core.add(bucket, before)
         self._buckets.append(tensor)
 
     def finish(self) -> Pending:
         """Ends the exchange. Call it once. The results are ready when the handle's wait() ends."""
         check_process(self._maker)
         buckets, self._buckets = self._buckets, []
-        return Pending(self._core.finish(), self._owner, buckets=buckets)
+        return Pending(self._core.finish(), self._owner, buckets)

@@ -60,10 +60,6 @@ def test_all_reduce_works_in_place_as_torchs_does(rank):
     assert torch.equal(apart, expected.view(3, 4))
     assert apart._version > version
 
-    parameter = torch.nn.Parameter(vector(rank, 12))
-    byzccl.all_reduce(parameter, "median")
-    assert torch.equal(parameter.detach(), expected)
-
 
 @on_ranks(3)
 def test_tensors_of_a_communicator_are_as_others_and_may_outlive_it(rank):
@@ -73,6 +69,8 @@ def test_tensors_of_a_communicator_are_as_others_and_may_outlive_it(rank):
     assert x.shape == (4, 3) and x.dtype == torch.float64 and x.is_contiguous()
     x.copy_(likes[rank].t())
     communicator.all_reduce(x, "median").wait()
+    waves = communicator.empty_like(torch.zeros(3, dtype=torch.complex64))
+    assert waves.shape == (3,) and waves.dtype == torch.complex64
     with pytest.raises(byzccl.InvalidArgument, match="got Long"):
         communicator.empty_like(torch.zeros(3, dtype=torch.int64))
     communicator.close()

@@ -1,10 +1,14 @@
 # SPDX-License-Identifier: MIT
 """byzccl.functional, alone and inside torch.compile, among processes."""
 
+from functools import partial
+
 import pytest
 import torch
 import torch._inductor.config
 import torch.distributed as dist
+from torch.testing._internal.two_tensor import TwoTensor
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 import byzccl
 from byzccl import functional
@@ -141,6 +145,54 @@ def test_compiled_by_inductor(rank):
     assert torch.equal(local, byzccl.aggregate(stack, "krum(f=1)"))
 
 
+@pytest.mark.parametrize("is_selective", [False, True])
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(2, limit=120)
+def test_a_compiled_checkpoint_makes_each_exchange_once(rank, is_selective):
+    def block(weight):
+        functional.all_reduce(weight.detach(), "median")
+        return (weight * functional.all_reduce(weight.detach() * 2, "mean")).sin()
+
+    def loss(weight):
+        recompute_all = partial(create_selective_checkpoint_contexts, [])
+        options = {"context_fn": recompute_all} if is_selective else {}
+        return checkpoint(block, weight, use_reentrant=False, **options).sum()
+
+    weight = vector(rank).requires_grad_()
+    wanted = torch.autograd.grad(loss(weight), weight)
+    before = exchanges()
+    compiled = torch.compile(loss, fullgraph=True, backend="aot_eager")
+    torch.testing.assert_close(torch.autograd.grad(compiled(weight), weight), wanted)
+    assert exchanges() - before == 3
+
+
+@on_ranks(3)
+def test_vmap_decides_for_each_element_of_the_batch(rank):
+    def batch(rank):
+        return torch.stack([vector(rank), vector(2 - rank)], 1)
+
+    for rule, previous in ("krum(f=0)", None), ("centered_clipping(tau=0.5)", batch(0) / 2):
+        stacks = torch.stack([batch(r) for r in range(3)]).unbind(2)
+        before = [None] * 2 if previous is None else previous.unbind(1)
+        wanted = [byzccl.aggregate(stacks[k], rule, previous=before[k]) for k in range(2)]
+        reduce = torch.vmap(
+            lambda x, p, rule=rule: functional.all_reduce(x, rule, previous=p),
+            (1, None if previous is None else 1),
+        )
+        assert torch.equal(reduce(batch(rank), previous), torch.stack(wanted))
+
+
+@on_ranks(2)
+def test_what_the_operator_cannot_do_is_refused_on_all_ranks(rank):
+    x = vector(rank)
+    with pytest.raises(ValueError, match="neither enforce=False"):
+        byzccl.all_reduce(x if rank else TwoTensor(x, x), "mean", enforce=rank == 1)
+    with pytest.raises(ValueError, match="previous must be on the tensor's device"):
+        functional.all_reduce(x, "centered_clipping(tau=1)", previous=x.to("meta"))
+    with pytest.raises(byzccl.Error, match="has no report"):
+        byzccl.all_reduce(TwoTensor(x, -x), "mean", async_op=True).report()
+
+
 @pytest.mark.usefixtures("warm_compiler")
 @on_ranks(2, limit=60)
 def test_compiled_mistake_is_a_value_error(rank):
@@ -153,7 +205,7 @@ def test_compiled_mistake_is_a_value_error(rank):
 
 @pytest.mark.usefixtures("warm_compiler")
 @on_ranks(2, limit=120)
-def test_the_call_in_place_compiles(rank: int) -> None:
+def test_the_call_in_place_compiles_with_keywords(rank: int) -> None:
     def step(x: torch.Tensor, count: int) -> torch.Tensor:
         byzccl.all_reduce(x[::2], "mean", weights=count, timeout=20, enforce=True)
         byzccl.all_reduce(y := x * 2, byzccl.Median(), dist.group.WORLD)
@@ -164,12 +216,3 @@ def test_the_call_in_place_compiles(rank: int) -> None:
         x, wanted = vector(rank), vector(rank)
         assert torch.equal(compiled(x, count + rank), step(wanted, count + rank))
         assert torch.equal(x, wanted) and not torch.equal(x, vector(rank))
-
-    def overlapped(x: torch.Tensor) -> torch.Tensor:
-        byzccl.all_reduce(x, "mean", async_op=True).wait()
-        return x
-
-    with pytest.raises(RuntimeError, match=r"Use byzccl\.functional\.all_reduce"):
-        torch.compile(overlapped, fullgraph=True, backend="eager")(vector(rank))
-    with_break = torch.compile(overlapped, backend="eager")
-    assert torch.equal(with_break(vector(rank)), expected(2, "mean"))

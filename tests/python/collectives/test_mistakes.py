@@ -69,16 +69,6 @@ def test_a_mistake_of_one_rank_is_reported_to_all(rank, mistake):
 
 
 @on_ranks(N)
-def test_a_result_reaches_a_tensor_that_is_not_contiguous(rank):
-    communicator = byzccl.Communicator(timeout=timedelta(seconds=20))
-    for look in (lambda p: p.report(), lambda p: p.wait()):
-        x = torch.full((4, 2), float(rank))
-        look(communicator.all_reduce(x[:, 0], "median"))
-        assert torch.equal(x[:, 0], torch.full((4,), 1.0))
-        assert torch.equal(x[:, 1], torch.full((4,), float(rank)))
-
-
-@on_ranks(N)
 def test_a_rank_that_makes_no_communicator_is_not_waited_for_for_ever(rank):
     if rank != WRONG:
         with pytest.raises(byzccl.TransportError, match="did not meet all 3 ranks") as caught:

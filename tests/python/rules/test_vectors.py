@@ -4,6 +4,7 @@
 import dataclasses
 import math
 import re
+import warnings
 from collections import OrderedDict
 from pathlib import Path
 
@@ -488,3 +489,33 @@ def test_entries_on_different_scales_cause_a_warning_unless_the_user_has_chosen(
         byzccl.aggregate(states, "median", rescale="yes")
     with pytest.raises(byzccl.InvalidArgument, match="cannot be traced"):
         make_fx(lambda x: byzccl.aggregate({"a": x, "b": x}, "mda(f=1)", rescale=True))(STACK)
+
+
+def test_a_dict_of_arrays_holds_clients_or_stacks_as_the_caller_says():
+    clients = {"north": [1.0, 2, 3], "south": [2.0, 3, 4], "attacker": [50.0, 60, 70]}
+    clients = {name: np.array(values) for name, values in clients.items()}
+    within = {"north": 2, "south": 3, "attacker": 60}
+    with pytest.warns(UserWarning, match="Pass by_client=True") as warned:
+        assert byzccl.aggregate(clients, "median") == within
+    assert warned[0].filename == __file__
+    for call, rule in (byzccl.explain, "median"), (byzccl.pre_aggregate, "nnm(f=1)"):
+        with pytest.warns(UserWarning, match="Pass by_client=True"):
+            call(clients, rule, rescale=False)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert byzccl.aggregate(clients, "median", by_client=False) == within
+        assert byzccl.aggregate(clients, "median", by_client=True).tolist() == [2, 3, 4]
+        assert byzccl.explain(clients, "mda(f=1)", by_client=True).weights.tolist() == [0.5, 0.5, 0]
+        assert byzccl.pre_aggregate(clients, "nnm(f=1)", by_client=True).shape == (3, 3)
+        weights = {"attacker": 0, "north": 1, "south": 1}
+        mean = byzccl.aggregate(
+            clients | {"attacker": None}, "mean", weights=weights, by_client=True
+        )
+        assert mean.tolist() == [1.5, 2.5, 3.5]
+        byzccl.aggregate({"weight": torch.ones(3, 2), "bias": torch.ones(3)}, "median")
+
+    with pytest.raises(byzccl.InvalidArgument, match="pass by_client=True"):
+        byzccl.aggregate({"north": np.float32(1), "south": np.float32(2)}, "median")
+    with pytest.raises(byzccl.InvalidArgument, match="by_client must be"):
+        byzccl.aggregate(clients, "median", by_client="yes")

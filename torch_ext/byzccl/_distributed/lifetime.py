@@ -5,9 +5,11 @@ from __future__ import annotations
 
 import atexit
 import os
+import sys
 import weakref
 from typing import Protocol
 
+from byzccl._health.process_end import ending_error
 from byzccl.errors import Error
 
 
@@ -15,18 +17,27 @@ class Closable(Protocol):
     def close(self) -> None: ...
 
 
-_alive: weakref.WeakSet[Closable] = weakref.WeakSet()
+_alive: weakref.WeakKeyDictionary[Closable, None] = weakref.WeakKeyDictionary()
 
 
 def close_at_exit(owner: Closable) -> None:
-    """Closes `owner` at exit if it still exists, so that its threads end before the interpreter."""
-    _alive.add(owner)
+    """Closes `owner` at exit if it still exists, so that its threads end before the interpreter.
+
+    The newest is closed first, so an object is closed before the parts from which it was built.
+    """
+    _alive[owner] = None
 
 
 @atexit.register
 def _close_all() -> None:
-    for owner in list(_alive):
+    for owner in reversed(list(_alive)):
         owner.close()
+
+
+def is_failing() -> bool:
+    """Returns whether an error or Ctrl-C is passing through the caller, or ends the process."""
+    latest = sys.exc_info()[1] or getattr(sys, "last_value", None)
+    return isinstance(latest, KeyboardInterrupt) or ending_error() is not None
 
 
 def check_process(maker: int) -> None:

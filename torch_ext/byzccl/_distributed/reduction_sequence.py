@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import torch
 
 from byzccl import _C
-from byzccl._inputs.arguments import contiguous, tensor_of
+from byzccl._inputs.operands import as_real, contiguous, operand_of
 from byzccl.communicator import Communicator
 from byzccl.errors import QuorumLostError, TransportError
 from byzccl.rule import RuleLike, core_rule
@@ -32,10 +32,10 @@ def reduce_without_lost(
 ) -> None:
     """Replaces `tensor` by the aggregate over the ranks that survive the reduction."""
     with communicator._given():
-        core, target = core_rule(rule), tensor_of(tensor, "tensor").detach()
+        core, target = core_rule(rule), operand_of(tensor, "tensor", is_written=True)
     with communicator._preparing():
         flat = contiguous(target)
-    _run(_C.BlockingReduction(communicator._open(), core, [flat], ballot), communicator)
+    _run(_C.BlockingReduction(communicator._open(), core, [as_real(flat)], ballot), communicator)
     if flat is not target:
         target.copy_(flat)
 

@@ -46,11 +46,6 @@ def tensor_of(value: object, name: str) -> torch.Tensor:
     return value
 
 
-def optional_tensor_of(value: object, name: str) -> torch.Tensor | None:
-    """Returns `value` if it is a tensor or None, and raises InvalidArgument otherwise."""
-    return None if value is None else tensor_of(value, name)
-
-
 def dense_of(tensor: torch.Tensor, name: str) -> torch.Tensor:
     """Returns `tensor` if it is dense, and raises InvalidArgument otherwise.
 
@@ -65,13 +60,6 @@ def dense_of(tensor: torch.Tensor, name: str) -> torch.Tensor:
 def to_local(tensor: torch.Tensor) -> torch.Tensor:
     """Returns this rank's shard of a DTensor, and any other tensor unchanged."""
     return tensor.to_local() if hasattr(tensor, "to_local") else tensor
-
-
-def contiguous(tensor: torch.Tensor) -> torch.Tensor:
-    """Makes a strided tensor contiguous. Others are left for the core to reject on all ranks."""
-    if tensor.layout != torch.strided or tensor.is_contiguous():
-        return tensor
-    return tensor.contiguous()
 
 
 def text_of(value: object, name: str) -> str:

@@ -70,6 +70,13 @@ class Vectors(NamedTuple):
         pieces = [rows[i].reshape(-1) for i in range(n) for rows in self.parts]
         return torch.cat(pieces).to(dtype).view(n, -1)
 
+    def may_be_by_client(self) -> bool:
+        """Returns whether these are the stacks of a dict that could also be n clients' vectors."""
+        if self.entries is None or not isinstance(self.parts[0], torch.Tensor):
+            return False
+        kinds = {(entry.shape, entry.dtype) for entry in self.entries}
+        return len(self.entries) > 1 and len(kinds) == 1
+
     def widest(self) -> torch.dtype:
         """Returns the promoted dtype of the entries."""
         dtype = torch.bool
@@ -207,8 +214,13 @@ def _without_rule(rows: list[torch.Tensor]) -> torch.Tensor:
     return constant.detach().clone()
 
 
-def client_names(given: object) -> list[Any] | None:
-    """Returns the keys of a dict of vectors by client name; None for any other form."""
+def client_names(given: object, by_client: bool | None = None) -> list[Any] | None:
+    """Returns the keys of a dict of vectors by client name; None for any other form.
+
+    Without `by_client`, only a dict of dicts or lists is taken for one.
+    """
+    if isinstance(given, Mapping) and by_client is not None:
+        return list(given) if by_client else None
     if isinstance(given, Mapping):
         for value in given.values():
             if isinstance(value, (Mapping, list, tuple)):
@@ -217,7 +229,12 @@ def client_names(given: object) -> list[Any] | None:
 
 
 def stacked(
-    given: Any, name: str = "stack", *, dicts: bool = True, present: Sequence[int] = ()
+    given: Any,
+    name: str = "stack",
+    *,
+    dicts: bool = True,
+    present: Sequence[int] = (),
+    by_client: bool | None = None,
 ) -> Vectors:
     """Checks the caller's vectors. Without `dicts`, they cannot have entries.
 
@@ -228,7 +245,7 @@ def stacked(
     if isinstance(given, (list, tuple)):
         keys: Sequence[Any] = range(len(given))
     elif isinstance(given, Mapping) and dicts:
-        keys = client_names(given) or ()
+        keys = client_names(given, by_client) or ()
         if not keys:
             return _of_stacks(given, name)
     else:
@@ -387,7 +404,8 @@ def _of_stacks(given: Mapping[Any, object], name: str) -> Vectors:
         if stack.dim() < 1 or stack.shape[0] != stacks[0].shape[:1].numel():
             raise InvalidArgument(
                 f"{where} must be [n, ...] with the n of the first entry, "
-                f"got the shape {shortened(str(tuple(stack.shape)))}"
+                f"got the shape {shortened(str(tuple(stack.shape)))}. If the keys are the names of "
+                "clients, pass by_client=True"
             )
         if stack.device != stacks[0].device:
             raise _wrong_device(where, stack, stacks[0])

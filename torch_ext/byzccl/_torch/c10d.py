@@ -38,8 +38,22 @@ def restart_group_names() -> None:
         c10d._world.group_count = 0
 
 
+def is_fake(group: dist.ProcessGroup) -> bool:
+    """Returns whether the group's other ranks do not exist, as in the rehearsal of a large job."""
+    backends = str(c10d._world.pg_map.get(group, [""])[0])
+    return all(each.rpartition(":")[2] == "fake" for each in backends.split(","))
+
+
 def store_of(group: dist.ProcessGroup) -> dist.Store:
-    """Unlike group.get_group_store(), it also knows that of a group that is written in Python."""
+    """Unlike group.get_group_store(), it also knows that of a group that is written in Python.
+
+    Raises InvalidArgument for a fake group, in whose store no other rank would ever arrive.
+    """
+    if is_fake(group):
+        raise InvalidArgument(
+            'the process group has the backend "fake", so byzccl cannot reach its other ranks. '
+            "Only byzccl.all_reduce works there: leave other calls of byzccl out of a rehearsal"
+        )
     return c10d._get_process_group_store(group)
 
 

@@ -12,8 +12,11 @@ from importlib import import_module
 from typing import Any, TypeVar
 
 import torch
+import torch.fx.traceback as fx_traceback
 from torch._compile import _disable_dynamo
 from torch._library.effects import EffectType
+from torch._subclasses.functional_tensor import FunctionalTensorMode
+from torch.utils.checkpoint import CheckpointPolicy
 
 from byzccl._torch.requirements import require
 
@@ -21,6 +24,8 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 _WRAPPER = "compile_wrapper"
 """The name of the code that torch.compile puts around a function. torch has no public query."""
+
+_FAKE_MODE = torch._C._TorchDispatchModeKey.FAKE
 
 outside_compiler = _disable_dynamo
 """Like torch.compiler.disable. The import happens when the function is first called."""
@@ -99,15 +104,41 @@ def follow_compilations(call: Callable[[bool], None]) -> Callable[[], None]:
 
 def is_traced() -> bool:
     """Returns whether a graph is being traced, in which nothing may depend on the values."""
-    if torch.compiler.is_compiling() or torch._C._are_functorch_transforms_active():
+    return torch.compiler.is_compiling() or is_transforming() or is_recorded()
+
+
+def is_transforming() -> bool:
+    """Returns whether this thread is inside a transform of torch.func, such as vmap."""
+    return torch._C._are_functorch_transforms_active()
+
+
+def is_recorded() -> bool:
+    """Returns whether this thread's operators are recorded, or run on fake tensors.
+
+    That includes torch.jit.trace, make_fx and torch.export, but not the bytecode analysis of
+    torch.compile.
+    """
+    if torch.jit.is_tracing() or torch._C._get_dispatch_mode(_FAKE_MODE) is not None:
         return True
     fx = sys.modules.get("torch.fx.experimental.proxy_tensor")  # the module of make_fx
-    return torch.jit.is_tracing() or (fx is not None and fx.get_proxy_mode() is not None)
+    return fx is not None and fx.get_proxy_mode() is not None
 
 
 def keep_in_order(operator: str) -> None:
-    """Makes compiled graphs keep every call of an operator, in the order of the program."""
+    """Makes compiled graphs keep every call of an operator, in the order of the program.
+
+    A checkpointed block saves the call's result. If torch recomputed it, the backward graph would
+    need the token that orders the forward graph's calls, which torch cannot save.
+    """
     torch.library._register_effectful_op(operator, EffectType.ORDERED)
+
+    def save_result(mode: FunctionalTensorMode, *call: Any) -> Any:
+        # Selective checkpointing sets the policy of the next nodes in the same way.
+        if "recompute" in (meta := fx_traceback.get_current_meta()):
+            meta["recompute"] = CheckpointPolicy.MUST_SAVE
+        return mode.__torch_dispatch__(*call)
+
+    torch.library.register_torch_dispatch(operator, FunctionalTensorMode, save_result)
 
 
 def use_dispatcher(packet: Any) -> None:

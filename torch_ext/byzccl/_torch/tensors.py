@@ -18,10 +18,23 @@ def local_part(tensor: torch.Tensor) -> torch.Tensor:
 
     Unlike DTensor.to_local(), it never returns a view, so its `data` can be assigned.
     """
-    tensor = getattr(tensor, "_local_tensor", tensor)
-    if wait := getattr(tensor, "trigger_wait", None):  # the result of a functional collective
-        tensor = wait()
-    return tensor
+    return awaited(getattr(tensor, "_local_tensor", tensor))
+
+
+def is_awaitable(tensor: torch.Tensor) -> bool:
+    """Returns whether this is the wrapper that a functional collective returns."""
+    return hasattr(tensor, "trigger_wait")
+
+
+def awaited(tensor: Any) -> torch.Tensor:
+    """Returns the tensor inside the result of a functional collective, and any other unchanged."""
+    result: torch.Tensor = tensor.trigger_wait() if is_awaitable(tensor) else tensor
+    return result
+
+
+def is_wrapper(tensor: torch.Tensor) -> bool:
+    """Returns whether the tensor's class implements the operators. It may then have no memory."""
+    return type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
 
 
 def is_capturing() -> bool:

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: MIT
 // The kernel of byzccl::all_reduce, and the communicators that it keeps for each process group.
 
-#include <ATen/ops/view_as_real.h>
 #include <torch/library.h>
 
 #include <algorithm>
@@ -20,6 +19,7 @@
 
 #include "csrc/environment.hpp"
 #include "torch_ext/csrc/byzccl_reducer.hpp"
+#include "torch_ext/csrc/common/as_real.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 
 namespace byzccl::torch {
@@ -108,11 +108,6 @@ std::chrono::milliseconds operator_timeout(std::optional<double> seconds,
   }
 }
 
-/// A rule takes the real and the imaginary part of an element as two coordinates.
-at::Tensor as_real(const at::Tensor& tensor) {
-  return tensor.is_complex() ? at::view_as_real(tensor) : tensor;
-}
-
 at::Tensor all_reduce_kernel(
     const at::Tensor& tensor, std::string_view rule_text, std::string_view group_name,
     const std::optional<at::Tensor>& previous, std::optional<double> timeout,
@@ -150,7 +145,7 @@ at::Tensor all_reduce_kernel(
   try {
     rule = Rule::parse(rule_text);
     result = tensor.clone(at::MemoryFormat::Contiguous);
-    if (previous && previous->defined()) before = as_real(previous->resolve_conj().contiguous());
+    if (previous && previous->defined()) before = as_real(previous->contiguous());
   } catch (const std::exception& error) {
     communicator->refuse(message_of(error));
     throw;

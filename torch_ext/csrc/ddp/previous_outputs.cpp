@@ -9,6 +9,7 @@
 #include <cstddef>
 #include <utility>
 
+#include "torch_ext/csrc/ddp/bucket_gradients.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 
 namespace byzccl::torch {
@@ -16,7 +17,7 @@ namespace byzccl::torch {
 PreviousOutputs::PreviousOutputs(const NamedTensors& parameters) {
   for (const auto& [name, parameter] : parameters) {
     names_.emplace(parameter.unsafeGetTensorImpl(), name);
-    shapes_.emplace(name, parameter.sizes().vec());
+    shapes_.emplace(name, as_real(parameter.detach()).sizes().vec());
   }
 }
 
@@ -46,7 +47,7 @@ PreviousOutputs::Room PreviousOutputs::recall(const c10d::GradBucket& bucket,
                "a CUDA graph cannot capture the first step with momentum or a previous output, "
                "or the first after a state was loaded: run one more step before the capture");
   const std::vector<at::Tensor> parameters = bucket.getParameters();
-  const std::vector<at::Tensor> gradients = bucket.getGradients();
+  const std::vector<at::Tensor> gradients = gradients_of(bucket);
   Room room{.flat = at::zeros_like(buffer, buffer.options().dtype(type))};
   for (std::size_t i = 0; i < parameters.size(); ++i) {
     const auto name = names_.find(parameters[i].unsafeGetTensorImpl());

@@ -17,6 +17,7 @@
 #include <limits>
 #include <utility>
 
+#include "torch_ext/csrc/ddp/bucket_gradients.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 
 namespace byzccl::torch {
@@ -42,7 +43,7 @@ void OwnGradient::add(const c10d::GradBucket& bucket, BucketFuture done) {
   std::erase_if(entry.parameters, is_empty);
   if (entry.parameters.empty()) return;
   if (options_.late && !options_.expects_outlier) return buckets_.push_back(std::move(entry));
-  std::vector<at::Tensor> gradients = bucket.getGradients();
+  std::vector<at::Tensor> gradients = gradients_of(bucket);
   std::erase_if(gradients, is_empty);
   for (const at::Tensor& parameter : entry.parameters) {
     const at::Tensor& kept = parameter.grad();
@@ -104,11 +105,11 @@ at::Tensor OwnGradient::deviations(const Bucket& bucket) {
     const at::Tensor& part = bucket.parts[i];
     const at::Tensor& kept = bucket.parameters[i].grad();
     // The bucket has the parameter's memory order, which getGradients() does not show.
-    const at::Tensor& parameter = bucket.parameters[i];
+    const at::Tensor parameter = as_real(bucket.parameters[i]);
     const at::Tensor result = parameter.is_non_overlapping_and_dense()
                                   ? part.as_strided(parameter.sizes(), parameter.strides())
                                   : part;
-    own.push_back(kept.defined() ? kept : part.new_zeros({1}));
+    own.push_back(kept.defined() ? as_real(kept) : part.new_zeros({1}));
     distances.push_back(norms_of({own.back() - result})[0]);
   }
   return at::where(at::isfinite(aggregate), at::stack(distances), norms_of(own));

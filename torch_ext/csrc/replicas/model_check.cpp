@@ -10,6 +10,7 @@
 #include <string_view>
 #include <utility>
 
+#include "torch_ext/csrc/common/as_real.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/tensor/digests.hpp"
 #include "torch_ext/csrc/verify/fields.hpp"
@@ -27,7 +28,7 @@ at::Tensor stored_values(const at::Tensor& tensor) {
   at::Tensor values = tensor.detach();
   if (values.is_sparse()) values = values.coalesce();
   if (values.layout() != at::kStrided) values = values.values();
-  return values.is_complex() ? at::view_as_real(values.resolve_conj()) : values;
+  return as_real(values);
 }
 
 /// Like count_non_finite(), also for FP8. Only one such tensor has a copy in float32 at a time.
