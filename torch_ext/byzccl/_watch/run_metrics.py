@@ -57,7 +57,7 @@ def _of_ranks(view: RunView) -> Iterator[Gauge]:
     for row, rank in enumerate(view.ranks):
         labels, is_faulty = [str(row), *map(printable, rank.machine)], rank.verdict == "device"
         faulty.add_metric(labels, is_faulty)
-        if view.steps:
+        if view.steps and (is_faulty or view.is_measured(row)):
             times = math.nan if rank.times_farther is None else rank.times_farther
             is_bad = is_faulty or row in view.not_finite  # An alert must not clear.
             farther.add_metric(labels, math.inf if is_bad else times)
@@ -66,7 +66,7 @@ def _of_ranks(view: RunView) -> Iterator[Gauge]:
 
 def gauges(view: RunView) -> list[Gauge]:
     found = {each.name: each for each in (*_of_run(view), *_of_ranks(view))}
-    for key, value in view.metrics.items():
+    for key, value in view.job_metrics().items():
         name = key.replace("/", "_")
         if re.fullmatch(r"byzccl_[a-z0-9_]+", name) and isinstance(value, (int, float)):
             found.setdefault(name, Gauge(name, f"{key} of the job's metrics().", value))

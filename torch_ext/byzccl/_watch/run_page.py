@@ -60,7 +60,8 @@ class Run:
 def heat_map(run: Run) -> Picture:
     """Draws ranks against steps. A column that covers several steps shows their worst value."""
     view, steps, worst = run.view, (run.first, run.last), run.columns()
-    shown = dict(view.worst_first()[:ROWS])
+    measured = [(k, rank) for k, rank in view.worst_first() if view.is_measured(k)]
+    shown = dict(measured[:ROWS])
     n = len(shown)
     worst = worst[:, list(shown)].clip(1, 2 * FARTHEST)  # matplotlib would mask 0 and infinity.
     figure = Figure(figsize=(11, 1.9 + 0.2 * n), layout="constrained")
@@ -82,21 +83,32 @@ def heat_map(run: Run) -> Picture:
     bar = figure.colorbar(image, extend="max", label="times farther out than most")
     bar.set_ticks([1, 3, 10, 30, FARTHEST], labels=["1", "3", "10", "30", str(FARTHEST)])
     told = "; ".join(f"rank {k}: {far(rank.farthest)}" for k, rank in shown.items())
-    which = "each rank" if n == len(view.ranks) else f"the worst {n} of {len(view.ranks)} ranks"
+    which = "each rank" if n == len(measured) else f"the worst {n} of {len(measured)} ranks"
+    if view.subgroups > 1:
+        which += " of the first subgroup"
     return picture(
         figure, f"Outlier score of {which} in run {view.run}",
         f"Ranks by steps, darker where a rank was farther out than most. At most {told}.",
     )  # fmt: skip
 
 
+def _numbers(view: RunView, row: int) -> list[str]:
+    rank, steps = view.ranks[row], max(1, view.steps)
+    shares = (f"{100 * count / steps:.1f}" for count in (rank.excluded, rank.flagged))
+    numbers = [
+        far(rank.farthest),
+        str(rank.not_finite),
+        *shares,
+        f"{1e3 * rank.waited / steps:.1f}",
+    ]
+    return numbers if view.is_measured(row) else ["-"] * len(numbers)
+
+
 def rank_table(view: RunView) -> Table:
-    steps = max(1, view.steps)
     rows = [
         [
             Cell(str(k)), Cell(rank.machine.host), Cell(rank.machine.gpu or "-"),
-            Cell(rank.mark or "well", bad=bool(rank.mark)), Cell(far(rank.farthest)),
-            Cell(str(rank.not_finite)), Cell(f"{100 * rank.excluded / steps:.1f}"),
-            Cell(f"{100 * rank.flagged / steps:.1f}"), Cell(f"{1e3 * rank.waited / steps:.1f}"),
+            Cell(rank.mark or "well", bad=bool(rank.mark)), *map(Cell, _numbers(view, k)),
         ]
         for k, rank in view.worst_first()
     ]  # fmt: skip
@@ -229,6 +241,8 @@ def report(
         sentences.append("The log lacks the beginning of this run.")
     if damage.count:
         sentences.append(damage.sentence())
+    if view.unmeasured:
+        sentences.append(view.unmeasured)
     if not view.enforced:
         sentences.append("The result was the plain mean. This page says what the rule would do.")
     if view.steps and not any(run.view is view for run in measured):

@@ -23,6 +23,7 @@ from byzccl._watch.run_view import RunView, far
 REFRESH = 0.5
 """The refresh interval in seconds."""
 LINES = 5
+_MEASUREMENTS = "times_farther", "farthest", "not_finite", "excluded", "flagged", "waited"
 
 
 def plain(text: str, style: str = "") -> Text:
@@ -44,6 +45,8 @@ def table(view: RunView) -> Table:
             f"{100 * rank.excluded / view.steps:.0f} %", f"{100 * rank.flagged / view.steps:.0f} %",
             f"{1e3 * rank.waited / view.steps:.1f}",
         ] if view.steps else []  # fmt: skip
+        if not view.is_measured(k):
+            numbers = ["-"] * len(numbers)
         style = "bold red" if rank.mark else None
         shown.add_row(str(k), plain(str(rank.machine)), plain(rank.mark), *numbers, style=style)
     return shown
@@ -65,13 +68,15 @@ def screen(view: RunView | None, path: Path, damage: Damage) -> Group:
         plain(f"run {each.run}, " * (each.run != view.run) + f"step {each.step}: {each.said}")
         for each in view.history[-LINES:]
     ]
-    return Group(*lines, "", head, table(view), *events)
+    note = [plain(view.unmeasured)] if view.unmeasured else []
+    return Group(*lines, "", head, *note, table(view), *events)
 
 
 def content(view: RunView) -> dict[str, Any]:
     """Returns the view as data, for --json."""
     ranks = [
         {"rank": k, **vars(rank), "state": rank.state, "machine": rank.machine._asdict()}
+        | dict.fromkeys(() if view.is_measured(k) else _MEASUREMENTS)
         for k, rank in enumerate(view.ranks)
     ]
     return {
@@ -79,7 +84,7 @@ def content(view: RunView) -> dict[str, Any]:
         "said": view.said, "kind": view.kind, "enforced": view.enforced,
         "answer": list(map(asdict, answer(view))), "last_clean_step": view.last_clean_step,
         "faults": [vars(each) | {"machine": each.machine._asdict()} for each in view.faults],
-        "metrics": view.metrics, "last_clean_time": view.last_clean_time,
+        "metrics": view.job_metrics(), "last_clean_time": view.last_clean_time,
         "collectives": list(map(asdict, view.collectives)),
         "last_clean_optimizer_step": view.last_clean_optimizer_step,
         "alarms": list(map(asdict, view.alarms.values())), **view.life.content(),

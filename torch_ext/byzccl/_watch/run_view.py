@@ -197,6 +197,24 @@ class RunView:
     def worst_first(self) -> list[tuple[int, RankView]]:
         return sorted(enumerate(self.ranks), key=lambda pair: pair[1].badness(), reverse=True)
 
+    def is_measured(self, row: int) -> bool:
+        """Returns whether the entries of steps cover that row, so that its numbers hold."""
+        return row % self.subgroups == 0
+
+    @property
+    def unmeasured(self) -> str:
+        """A sentence for a table with numbers, if some rows have none."""
+        if self.subgroups == 1 or not self.steps:
+            return ""
+        return "The log has numbers only for the subgroup of rank 0, and the suspects of all."
+
+    def job_metrics(self) -> dict[str, float]:
+        """Returns `metrics` without what rank 0 knows only of its own subgroup."""
+        if self.subgroups == 1 or not self.metrics:
+            return self.metrics
+        shown = {name: x for name, x in self.metrics.items() if name != "byzccl/altered_gradients"}
+        return shown | {"byzccl/suspects": float(sum(bool(x.suspicion) for x in self.ranks))}
+
     @property
     def title(self) -> str:
         rule = self.rule if self.enforced else f"{self.rule} (not enforced)"
