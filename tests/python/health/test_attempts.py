@@ -2,11 +2,12 @@
 """A job that restarts on the same store reads no key of its earlier attempts."""
 
 import os
+from functools import partial
 
 import pytest
 import torch
 import torch.distributed as dist
-from probed import mlp, train
+from probed import batch, mlp, train
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
@@ -45,6 +46,42 @@ def test_a_second_attempt_does_not_depend_on_what_the_first_has_left(entry, port
     run(3, attempt, init=False, limit=120)
     (left,) = run(1, lambda _: dist.TCPStore("127.0.0.1", port).multi_get(kept), init=False)
     assert kept and set(left) == {b"spoilt"}
+
+
+@pytest.mark.parametrize(("failed", "manual"), [((2,), False), ((0, 1), False), ((0,), True)])
+def test_a_rank_that_had_failed_before_its_first_update_follows_the_others(failed, manual, port):
+    def attempt(rank, is_first):
+        store = dist.TCPStore("127.0.0.1", port)
+        dist.init_process_group("gloo", store=store, rank=rank, world_size=3)
+        said, ddp = listen(), DistributedDataParallel(mlp())
+        verifier = byzccl.verify(3, manual_steps=manual)
+        optimizer = torch.optim.SGD(ddp.parameters(), 0.1)
+        for step in range(1 if is_first else 12):
+            ddp(batch(step)).square().mean().backward()
+            if is_first and rank in failed:
+                break
+            if not is_first and step == 0 and rank not in failed:
+                store.wait([f"updated/{each}" for each in failed])
+            optimizer.step()
+            if manual:
+                verifier.step()
+            store.set(f"updated/{rank}", "")
+        dist.barrier()
+        return (
+            said,
+            verifier.metrics()["byzccl/last_clean_step"],
+            verifier.metrics()["byzccl/checks"],
+        )
+
+    def remove_keys_of_torch(_):
+        store = dist.TCPStore("127.0.0.1", port)
+        for key in store.list_keys():
+            if "byzccl" not in key:
+                store.delete_key(key)
+
+    run(3, partial(attempt, is_first=True), init=False, limit=120)
+    run(1, remove_keys_of_torch, init=False)
+    assert run(3, partial(attempt, is_first=False), init=False, limit=120) == [([], 9, 4)] * 3
 
 
 def test_ranks_find_their_attempt_in_any_order_and_with_any_size():

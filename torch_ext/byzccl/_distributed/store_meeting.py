@@ -29,21 +29,49 @@ def timed(store: Store, seconds: float = 5.0) -> _C.TimedStore:
     return _C.TimedStore(store, round(1000 * seconds), may_connect=False)
 
 
-def store_of_attempt(store: Store, rank: int, size: int) -> Store:
-    """Returns `store` under a prefix that no earlier attempt of the job has used on this rank.
+class Attempt:
+    """Finds a prefix of a store that no earlier attempt of the job has used on this rank.
 
-    Each rank calls it once, and waits for no other. A rank that finds its place taken begins the
-    next attempt for all. torchrun's count of restarts cannot serve, as it differs between hosts.
-    Ranks that create a communicator get such a store from its rendezvous instead.
+    Each rank makes one, and waits for no other. A rank that finds its place taken begins the next
+    attempt for all. torchrun's count of restarts cannot serve, as it differs between hosts. Ranks
+    that create a communicator get such a prefix from its rendezvous instead.
     """
-    places, own, attempt = timed(store, _ATTEMPT_SECONDS), os.urandom(8).hex(), 0
-    with suppress(Error):  # The next check reports a store that has failed.
-        for attempt in itertools.count():
-            if not places.has([ended := f"{size}/{attempt}/ended"]):
-                if places.put_first(f"{size}/{attempt}/place/{rank}", own) == own:
-                    break
-                places.put(ended, "yes")
-    return PrefixStore(f"{size}/{attempt}", store)
+
+    def __init__(self, store: Store, rank: int, size: int) -> None:
+        self._whole, self._rank, self._size = store, rank, size
+        self.number = 0
+        self._take_place()
+
+    def _key(self, name: str) -> str:
+        return f"{self._size}/{self.number}/{name}"
+
+    def _take_place(self) -> None:
+        places, own = timed(self._whole, _ATTEMPT_SECONDS), os.urandom(8).hex()
+        with suppress(Error):  # The next check reports a store that has failed.
+            while True:
+                if not places.has([self._key("ended")]):
+                    if places.put_first(self._key(f"place/{self._rank}"), own) == own:
+                        return
+                    places.put(self._key("ended"), "yes")
+                self.number += 1
+
+    def store(self) -> Store:
+        return PrefixStore(f"{self._size}/{self.number}", self._whole)
+
+    def follow(self) -> bool:
+        """Returns whether the others have since begun a later attempt, which it then joins.
+
+        A rank that had failed before it took its place finds that place free. Raises Error.
+        """
+        if not timed(self._whole).has([self._key("ended")]):
+            return False
+        self._take_place()
+        return True
+
+
+def store_of_attempt(store: Store, rank: int, size: int) -> Store:
+    """Returns the store of an Attempt, for ranks that all take their places at their start."""
+    return Attempt(store, rank, size).store()
 
 
 def wait_until(is_done: Callable[[], bool], seconds: float, size: int = 1) -> bool:

@@ -135,6 +135,18 @@ class Steps:
         self._forget_others()
         return drops
 
+    def move_to(self, store: _C.TimedStore) -> None:
+        """Repeats this rank's offers in another store of the same process group."""
+        posted = self._posted
+        self._store, self._topics, self._posted = store, {}, set()
+        for key in sorted(posted):  # The descriptions precede the offers.
+            self._post(key)
+
+    def have_all_offered(self) -> bool:
+        """Returns whether all ranks have offered a first series, if this one has."""
+        first = f"shared/{self._start}"
+        return first not in self._posted or self._all_have(first)
+
     def restart(self, count: int) -> None:
         """Continues from `count`. Call it on every rank."""
         self._start, self._counting = count, self._counting[-1:]

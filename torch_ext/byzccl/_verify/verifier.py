@@ -18,8 +18,7 @@ from typing_extensions import Self
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
-from byzccl._distributed.equal_variables import compare_variables
-from byzccl._distributed.store_meeting import store_of_attempt, timed
+from byzccl._distributed.store_meeting import Attempt, timed, wait_until
 from byzccl._health import log_file
 from byzccl._health.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._health.findings import NotCovered, Notice
@@ -61,6 +60,10 @@ _SKIPS_BEFORE_LOOK = 8
 """The model is searched for damage once a GradScaler has skipped so many updates in a row."""
 _MOST_UNENDED = 1024
 """With `manual_steps`, a warning follows this many updates before the first call of step()."""
+_ATTEMPT_LOOKS = 32
+"""Until its first check, a rank asks in so many updates whether the job is in a later attempt."""
+_FOLLOWING_SECONDS = 2.0
+"""In their second update after a restart, the ranks wait so long for those that have to follow."""
 
 
 def verify(
@@ -156,6 +159,9 @@ class Verifier:
         self._group: Callable[[], dist.ProcessGroup | None] = lambda: None
         self._size, self._are_ranks_due = 1, True
         self._store: _C.TimedStore | None = None
+        self._attempt: Attempt | None = None
+        """It is None once the ranks are known to be in the same one."""
+        self._attempt_looks = self._earlier_checks = 0
         self._machines: Machines | None = None
         self._resumption: Resumption | None = None
         """It is for a script that cannot call load_state_dict()."""
@@ -391,10 +397,26 @@ class Verifier:
     def _follow_group(self) -> bool:
         """Returns whether the default process group is new."""
         group = dist.group.WORLD if dist.is_initialized() else None
-        if group is None or group is self._group() or self._checks is None:
+        if group is None or self._checks is None:
+            return False
+        if group is self._group():
+            self._follow_attempt()
             return False
         self._join(self._checks, group)
         return True
+
+    def _follow_attempt(self) -> None:
+        attempt, self._attempt = self._attempt, None
+        if attempt is None or self._monitor.checks() > self._earlier_checks:
+            return
+        self._attempt_looks += 1
+        with suppress(Error):  # The next check reports a store that has failed.
+            if attempt.follow():
+                self._steps.move_to(self._connect(attempt.store()))
+            if attempt.number and self._attempt_looks == 1:
+                wait_until(self._steps.have_all_offered, _FOLLOWING_SECONDS, self._size)
+            if self._attempt_looks < _ATTEMPT_LOOKS:
+                self._attempt = attempt
 
     def _end_step(self, end: StepEnd, is_new_group: bool) -> None:
         if (checks := self._checks) is None:
@@ -469,20 +491,26 @@ class Verifier:
     def _join(self, checks: Checks, group: dist.ProcessGroup) -> None:
         """Publishes this rank's machine. The others read it after the next step's all-reduce."""
         rank, size = dist.get_rank(), dist.get_world_size()
-        store = store_of_attempt(_C.next_store(group, store_of(group), "byzccl/verify"), rank, size)
+        attempt = Attempt(_C.next_store(group, store_of(group), "byzccl/verify"), rank, size)
+        self._attempt = attempt if size > 1 else None
+        self._attempt_looks, self._earlier_checks = 0, self._monitor.checks()
         self._group = weakref.ref(group)
-        self._store = shared = timed(store)
-        self._rank, self._size, self._are_ranks_due = rank, size, True
-        if starts_again := self._steps.connect(shared, rank, size):
+        self._rank, self._size = rank, size
+        if starts_again := self._steps.connect(timed(attempt.store()), rank, size):
             self._monitor.rewind(None)
             self._restart(self._steps.count())
-        self._core.connect(store, rank, size)
+        self._connect(attempt.store())
         if starts_again:
             checks.begin_step(self._step)
         self._replicas.connect(size)
+
+    def _connect(self, store: dist.Store) -> _C.TimedStore:
+        rank, size = self._rank, self._size
+        self._store, self._are_ranks_due = timed(store), True
+        self._core.connect(store, rank, size)
         self._monitor.connect(store, reads=rank == 0 and self._log is not None)
-        compare_variables(store, rank)
-        self._machines = Machines(shared, rank, size, _own_machine())
+        self._machines = Machines(self._store, rank, size, _own_machine())
+        return self._store
 
 
 def _size_of(path: Path | None) -> int:
