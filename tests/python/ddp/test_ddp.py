@@ -264,10 +264,10 @@ def test_what_the_hook_cannot_see_is_refused():
         byzccl.ddp.robustify(model(), "kurm")
     with pytest.raises(byzccl.InvalidArgument, match=r"n >= 2 f \+ 3, got n = 2, f = 1"):
         byzccl.ddp.robustify(model(), "krum(f=1)")
-    waves = Net()
-    waves.unused.to(torch.complex64)
-    with pytest.raises(byzccl.InvalidArgument, match=r"float64, got torch\.complex64"):
-        byzccl.ddp.robustify(DistributedDataParallel(waves), "mean")
+    narrow = Net()
+    narrow.unused.to(torch.float8_e5m2)
+    with pytest.raises(byzccl.InvalidArgument, match=r"floats, got torch\.float8_e5m2"):
+        byzccl.ddp.robustify(DistributedDataParallel(narrow, init_sync=False), "mean")
     delayed = DistributedDataParallel(
         net := Net(),
         delay_all_reduce_named_params=[("unused.bias", net.unused.bias)],

@@ -21,6 +21,7 @@ from byzccl._health.findings import Damaged, Failed, Finding, NotCovered, Notice
 from byzccl._health.may_differ import Declaration, matches
 from byzccl._health.monitor import DETAILS, Inspection, Monitor
 from byzccl._health.replica_vote import Outcome, Report, Row, Vote, groups_of
+from byzccl._inputs.operands import as_real
 from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import saved_tensors
 from byzccl._torch.tensors import without_torch_function
@@ -178,7 +179,9 @@ class ReplicaComparison(Inspection):
         every = self._held(monitor)
         held = {key: each for key, each in every.items() if each.label}
         values = {key: values_of(x.parameter) for key, x in held.items()}
-        dense = {k: in_memory_order(x) for k, x in values.items() if x is not None and x.numel()}
+        dense = {
+            k: in_memory_order(as_real(x)) for k, x in values.items() if x is not None and x.numel()
+        }
         self._total = len({id(each.parameter) for each in every.values()})
         saved = {id(x) for root in monitor.modules() for _, x in saved_tensors(root)}
         read = {id(x.parameter): x.parameter for k, x in held.items() if values[k] is not None}

@@ -67,10 +67,10 @@ def managed_device(model: DistributedDataParallel) -> torch.device:
     if not is_copy(model):
         check_alone(model)
     managed = managed_parameters(model)
-    dtypes = sorted({str(p.dtype) for p in managed if p.dtype not in _DTYPES})
+    dtypes = sorted({str(p.dtype) for p in managed if p.dtype.to_real() not in _DTYPES})
     if dtypes:
         raise unsupported(
-            f"gradients must be float16, bfloat16, float32 or float64, got {', '.join(dtypes)}"
+            f"gradients must be complex, float64, float32 or 16-bit floats, got {', '.join(dtypes)}"
         )
     devices = sorted({str(p.device) for p in managed})
     if len(devices) != 1 or managed[0].device.type not in ("cpu", "cuda"):

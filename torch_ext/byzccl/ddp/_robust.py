@@ -20,6 +20,7 @@ from byzccl._elastic.replica_checks import Replicas
 from byzccl._elastic.replica_guard import ReplicaGuard
 from byzccl._health.model import WeakModel
 from byzccl._health.saved import Saved
+from byzccl._inputs.operands import as_real
 from byzccl._probe import prober
 from byzccl._probe.survey import Layout
 from byzccl._torch import ddp as torch_ddp
@@ -131,11 +132,14 @@ class Robust(_robust.Robust):
         self._history = step._new_history()
         self._global_rank = jobs.own_rank()
         parameters, managed = list(model.module.named_parameters()), managed_parameters(model)
-        self._shapes = {name: parameter.shape for name, parameter in parameters}
+        # DDP's buckets, and so the rule's state, hold a complex element as two real ones.
+        real = {name: as_real(p.detach()) if p.is_complex() else p for name, p in parameters}
+        self._shapes = {name: each.shape for name, each in real.items()}
         ids = set(map(id, managed))
-        self._dtypes = {name: p.dtype for name, p in parameters if id(p) in ids}
+        reduced = [(name, real[name]) for name, p in parameters if id(p) in ids]
+        self._dtypes = {name: each.dtype for name, each in reduced}
         """This holds only the parameters whose gradients are reduced."""
-        self._strides = robust_state.strides_of([(n, p) for n, p in parameters if id(p) in ids])
+        self._strides = robust_state.strides_of(reduced)
         on_cuda = communicator.device.type == "cuda"
         # Tensor parallelism launches collectives in the backward pass.
         order_matters = communicator._options.parts > 1 or launch_order.matters_for(model)

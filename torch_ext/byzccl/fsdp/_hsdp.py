@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
 
+from byzccl._inputs.operands import as_real
 from byzccl._messages import say
 from byzccl._torch.autograd import at_end_of_backward
 from byzccl._torch.fsdp_groups import ParameterGroup
@@ -114,7 +115,7 @@ class Replicas:
         if self._selections.watched.measuring() is not None:
             self._copies.append(gradient.clone())
         if _keeps_launch_order(gradient):
-            self._exchange._core.add_in_call_order(gradient)
+            self._exchange._core.add_in_call_order(as_real(gradient))
         else:
             self._exchange.add(gradient)
 

@@ -13,6 +13,7 @@ import torch
 
 from byzccl import _C
 from byzccl._distributed import injection
+from byzccl._inputs.operands import as_real
 from byzccl._training import capture
 from byzccl._watch.rank_watch import Watch
 from byzccl.communicator import Communicator
@@ -178,7 +179,7 @@ class Selections:
         def reduce(rule: str, ballot: _C.Ballot) -> Pending:
             may_share = in_series and not self._options.planned and gradient.is_cuda
             if may_share and self.watched.measuring() is None:
-                ballot.set_layout(self._series[index].add(gradient))
+                ballot.set_layout(self._series[index].add(as_real(gradient)))
             if shard is None:
                 return communicator._all_reduce(gradient, rule, None, ballot)
             ballot.discards_input = discards_input and self.watched.measuring() is None
