@@ -82,6 +82,9 @@ byzccl_benchmark_test(all_reduce_perf_on_cpu_registered ${run}
 set_tests_properties(all_reduce_perf_on_cpu_registered PROPERTIES ENVIRONMENT CUDA_ON_CPU_DEVICES=3)
 byzccl_benchmark_test(all_reduce_perf_on_cpu_checked ${run} -g 3 -b 4 -e 8K -f 2000 -n 1 --integrity audited)
 byzccl_benchmark_test(all_reduce_perf_on_cpu_graph ${run} -g 3 -b 1K -e 1K -n 2 -G 2)
+# The devices and the CPU round the distances to the attacker differently, and so the weights.
+byzccl_benchmark_test(all_reduce_perf_on_cpu_weights ${run}
+  -g 7 -b 100K -e 100K -n 1 --byzantine 1 --rule geometric_median)
 # Each path is taken, and the file says which one to take.
 byzccl_benchmark_test(all_reduce_perf_on_cpu_tune ${run}
   -g 3 -b 1K -e 512K -f 512 -n 1 --tune ${CMAKE_CURRENT_BINARY_DIR}/paths)

@@ -85,7 +85,7 @@ std::unique_ptr<Processes> meet_processes(const Options& options) {
   watchdog.expect(concat("the meeting of ", launch.size, " processes"),
                   options.timeout_seconds + 10.0);
   std::unique_ptr<Processes> processes;
-  if (launch.supports_mpi && options.may_use_mpi) processes = meet_over_mpi(launch);
+  if (launch.supports_mpi && !options.avoids_mpi) processes = meet_over_mpi(launch);
   if (!processes && launch.master_address.empty()) {
     throw Error(concat("cannot meet the other processes of a job of ", launch.size,
                        ": set MASTER_ADDR to the host of the first one",

@@ -11,6 +11,7 @@
 #include <cstdlib>
 #include <filesystem>
 #include <functional>
+#include <limits>
 #include <map>
 
 #include "benchmarks/all_reduce_perf/groups.hpp"
@@ -35,14 +36,14 @@ CLI::Validator as_bytes() {
     const std::size_t point = text.find('.');
     const std::size_t unit = std::min(text.find_first_not_of("0123456789. "), text.size());
     std::string whole = point == std::string::npos ? text : "1" + text.substr(unit);
-    const std::string error = CLI::AsSizeValue(false)(whole);
+    std::string error = CLI::AsSizeValue(false)(whole);
     if (!error.empty()) return error;
     double factor = 1;
     double bytes = 0;
     const bool is_number =
         CLI::detail::lexical_cast(whole, bytes) &&
         (point == std::string::npos || CLI::detail::lexical_cast(text.substr(0, unit), factor));
-    if (!is_number || bytes * factor > 0x1p50) return text + " is not a size of up to 1024T";
+    if (!is_number || bytes < 0 || bytes * factor > 0x1p50) return text + " is not a size from 0 to 1024T";
     text = std::to_string(static_cast<std::int64_t>(bytes * factor));
     return std::string();
   };
@@ -58,8 +59,8 @@ CLI::Validator as_count() {
 
 void add_flags_of_nccl_tests(CLI::App& app, Options& options, Words& words) {
   app.option_defaults()->group("As in nccl-tests");
-  const CLI::Range count(0, 1'000'000'000);
-  const CLI::Range positive(1, 1'000'000'000);
+  const auto count = CLI::Range(0, std::numeric_limits<int>::max()).description("");
+  const auto positive = CLI::Range(1, std::numeric_limits<int>::max()).description("");
   app.add_option("-t,--nthreads", options.threads, "ranks of each process: this number ..")
       ->check(CLI::Range(1, 256));
   app.add_option("-g,--ngpus", options.gpus, ".. times this one")->check(CLI::Range(1, 256));
@@ -161,7 +162,7 @@ void add_flags_of_byzccl(CLI::App& app, Options& options, Words& words) {
       ->check(CLI::NonNegativeNumber);
   app.add_option("--attack", options.attack, "what these send; docs/reference/attacks.md");
   app.add_flag("--as-threads", options.as_threads, "ranks are threads, each with a GPU of its own");
-  app.add_flag("!--no-mpi", options.may_use_mpi, "meet at MASTER_ADDR, even under mpirun");
+  app.add_flag("--no-mpi", options.avoids_mpi, "meet at MASTER_ADDR, even under mpirun");
   app.add_option("--port", options.port, "the port for that; default: from MASTER_PORT")
       ->check(CLI::Range(1, 65'535));
   app.add_option("--timeout", options.timeout_seconds,
@@ -247,6 +248,9 @@ void settle_measurement(const CLI::App& app, const Words& words, Options& option
                "there is no size to measure: -b,--minbytes (", options.min_bytes,
                ") is above -e,--maxbytes (", options.max_bytes, ")");
   BYZCCL_CHECK(options.step_bytes > 0, "-i,--stepbytes must be positive");
+  const std::int64_t steps = (options.max_bytes - options.min_bytes) / options.step_bytes;
+  BYZCCL_CHECK(options.factor > 1 || steps < 10'000'000, "-i,--stepbytes ", options.step_bytes,
+               " gives ", steps + 1, " sizes; use a larger step, or -f");
 }
 
 void settle_rule(const Words& words, Options& options) {

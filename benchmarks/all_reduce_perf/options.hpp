@@ -58,7 +58,7 @@ struct Options {
   std::optional<int> first_device;  ///< NCCL_TESTS_DEVICE
   /// The group of each launched process, from NCCL_TESTS_SPLIT. All groups have the same size.
   std::vector<int> groups = {0};
-  bool may_use_mpi = true;
+  bool avoids_mpi = false;
   int port = 0;              ///< where the first process listens if MPI is not used
   int timeout_seconds = 60;  ///< for one call, and for the meeting of the processes
   int test_seconds = 0;      ///< for all calls of one measurement; 0: no such limit

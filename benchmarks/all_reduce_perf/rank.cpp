@@ -95,7 +95,7 @@ class Rank::Impl {
     communicator_.use_stream(stream_);
     check(cudaMemsetAsync(word_.get(), 0, sizeof(float), stream_), "cudaMemsetAsync");
     if (options.registration > 0) {
-      registered_ = communicator_.allocate(static_cast<std::size_t>(options.max_bytes) +
+      registered_ = communicator_.allocate(static_cast<std::size_t>(options.sizes().back()) +
                                            options.misalignment * sizeof(double));
     }
     start_together();  // NCCL connects in its first call.
@@ -122,6 +122,11 @@ class Rank::Impl {
  private:
   double connect_seconds() const {
     return std::chrono::duration<double>(kNcclTimeout).count() + options_.timeout_seconds;
+  }
+
+  double timed_calls() const {
+    const double iterations = options_.iterations;
+    return iterations * options_.calls_per_iteration * std::max(1, options_.graph_launches);
   }
 
   void expect(const std::string& work, double seconds) {
@@ -217,15 +222,13 @@ class Rank::Impl {
   Figures measure_rule(const Buffers& buffers) {
     Figures figures;
     for (; figures.checks < options_.checks; ++figures.checks) {
-      expect("a check", 3.0 * options_.timeout_seconds);
+      expect_calls("a check", buffers, 3.0 * options_.timeout_seconds);
       fill(buffers);
       // The CPU's history filter is new in each check, so this one must be too.
       figures.wrong += count_wrong(buffers, reduce(buffers, new_ballot(options_)).report());
     }
     // Each call has the communicator's timeout, whose error names the rank that is late.
-    const double calls = 1.0 * options_.iterations * options_.calls_per_iteration *
-                             std::max(1, options_.graph_launches) +
-                         options_.warmup;
+    const double calls = timed_calls() + options_.warmup;
     expect_calls("the robust reductions", buffers, (calls + 3) * options_.timeout_seconds);
     fill(buffers);
     const Ballot ballot = new_ballot(options_);
@@ -292,11 +295,9 @@ class Rank::Impl {
     const auto begin = std::chrono::steady_clock::now();
     if (!graph) iterations();
     for (int i = 0; i < options_.graph_launches; ++i) graph->launch(stream_);
-    const double calls = 1.0 * options_.iterations * options_.calls_per_iteration *
-                         std::max(1, options_.graph_launches);
-    figures.cpu_seconds = (seconds_since(begin) - untimed) / calls;
+    figures.cpu_seconds = (seconds_since(begin) - untimed) / timed_calls();
     synchronize();
-    figures.seconds = (seconds_since(begin) - untimed) / calls;
+    figures.seconds = (seconds_since(begin) - untimed) / timed_calls();
     communicator_.poll();
   }
 

@@ -168,7 +168,7 @@ Expected::Expected(const Options& options, DType dtype, std::int64_t d, const Re
   values_ = decode(exact.result, dtype);
   if (options.algorithm != Algorithm::kSketched || (exact.report.failed && report.failed)) {
     bits_ = exact.result;
-    if (options.byzantine == 0 || !differ_by_rounding(report.weights, exact.report.weights)) return;
+    if (!differ_by_rounding(report.weights, exact.report.weights)) return;
     for (const double value : values_)
       allowed_.push_back((kWeightError + epsilon_of(dtype)) * (8 + std::abs(value)));
     return;

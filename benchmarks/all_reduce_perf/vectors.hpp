@@ -29,11 +29,11 @@ Vector make_period(const Options& options, DType dtype, std::int64_t d, int rank
 
 /// What a reduction of the vectors [ranks, d] must give.
 ///
-/// A result must equal the CPU's aggregate exactly, with two exceptions. `sketched` estimates
-/// its distances and lets NCCL sum, so its result must be the sum with the report's weights, up to
-/// rounding; all elements are wrong if that decision clearly differs from the CPU's. And the
-/// distances to an attacker are rounded. If that has changed a rule's weights slightly, the result
-/// may differ as slightly.
+/// A result must equal the CPU's aggregate exactly, with two exceptions. `sketched` estimates its
+/// distances and lets NCCL sum, so its result must be the sum with the report's weights, up to
+/// rounding; all elements are wrong if that decision clearly differs from the CPU's. And distances
+/// to an attacker or between clipped vectors are rounded. If that has changed a rule's weights
+/// slightly, the result may differ as slightly.
 class Expected {
  public:
   Expected(const Options& options, DType dtype, std::int64_t d, const Report& report);

@@ -3,6 +3,7 @@
 
 #include "benchmarks/all_reduce_perf/vectors.hpp"
 
+#include <algorithm>
 #include <byzccl/aggregate.hpp>
 #include <byzccl/rule.hpp>
 #include <cstring>
@@ -47,7 +48,7 @@ Whole aggregate_whole(const Options& options, DType dtype, std::int64_t d) {
 
 TEST_CASE("a short stand-in gives the result of the whole vectors") {
   const char* const rule =
-      GENERATE("krum(f=1)", "mda(f=1)", "bulyan(f=1)", "median(f=1)", "mean", "geometric_median",
+      GENERATE("krum(f=1)", "mda(f=1)", "bulyan(f=1)", "median(f=1)", "mean", "arc+nnm+geometric_median(f=1)", "geometric_median",
                "nnm+trimmed_mean(f=1)", "arc+median(f=1)", "clipped_mean(f=1,centered=1)",
                "centered_clipping(tau=900)", "bucketing(s=2)+median(f=1)");
   const std::string attack = GENERATE("", "sign_flip", "alie", "nan", "constant(value=30000)");

@@ -62,7 +62,7 @@ def start():
 
 
 def output(process, status=0):
-    said = process.communicate(timeout=240)[0]
+    said = process.communicate(timeout=120)[0]
     assert process.returncode == status, said
     return said
 
@@ -163,7 +163,7 @@ def test_processes_with_different_options_fail(start):
 )
 def test_a_lost_process_ends_the_job(start, lost, fate):
     port = free_port()
-    limit = 5 if fate == signal.SIGSTOP else 1000
+    limit = 10 if fate == signal.SIGSTOP else 1000
     command = [PROGRAM, *SMALL, "-N", 0, "-T", limit, "--timeout", 1000]
     processes = [start(*command, **by_hand(k, 3, port)) for k in range(3)]
     assert any(rows(line) for line in processes[0].stdout)
@@ -299,6 +299,22 @@ def test_a_refusal_names_its_flag(start, flags):
 def test_a_least_bandwidth_decides_the_status(start, least, verdict, status):
     said = output(start(PROGRAM, *SMALL, "-g", 2, NCCL_TESTS_MIN_BW=least), status)
     assert re.search(rf"^# Avg bus bandwidth +: \S+ {verdict}$", said, re.MULTILINE)
+
+
+def test_a_negative_size_is_refused(start):
+    assert "-1 is not a size" in output(start(PROGRAM, "-b", -1), 105)
+
+
+def test_memory_grows_with_the_ranks_and_not_with_their_square(start):
+    def peak(mebibytes):
+        size = ["-b", f"{mebibytes}M", "-e", f"{mebibytes}M"]
+        flags = ["--as-threads", "-g", 8, "--rule", "mean", "--byzantine", 1]
+        process = start(PROGRAM, *SMALL, *size, *flags)
+        assert_one_table(process.stdout.read(), 8)
+        return os.wait4(process.pid, 0)[2].ru_maxrss / 1024
+
+    # The emulator keeps the devices' memory on the host too, which is about three copies for each.
+    assert peak(3) - peak(1) < 8 * 6 * 2
 
 
 def test_sizes_are_lowered_to_what_the_gpus_hold(start):
