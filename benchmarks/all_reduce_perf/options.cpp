@@ -43,7 +43,8 @@ CLI::Validator as_bytes() {
     const bool is_number =
         CLI::detail::lexical_cast(whole, bytes) &&
         (point == std::string::npos || CLI::detail::lexical_cast(text.substr(0, unit), factor));
-    if (!is_number || bytes < 0 || bytes * factor > 0x1p50) return text + " is not a size from 0 to 1024T";
+    if (!is_number || bytes < 0 || bytes * factor > 0x1p50)
+      return text + " is not a size from 0 to 1024T";
     text = std::to_string(static_cast<std::int64_t>(bytes * factor));
     return std::string();
   };

@@ -48,9 +48,10 @@ Whole aggregate_whole(const Options& options, DType dtype, std::int64_t d) {
 
 TEST_CASE("a short stand-in gives the result of the whole vectors") {
   const char* const rule =
-      GENERATE("krum(f=1)", "mda(f=1)", "bulyan(f=1)", "median(f=1)", "mean", "arc+nnm+geometric_median(f=1)", "geometric_median",
-               "nnm+trimmed_mean(f=1)", "arc+median(f=1)", "clipped_mean(f=1,centered=1)",
-               "centered_clipping(tau=900)", "bucketing(s=2)+median(f=1)");
+      GENERATE("krum(f=1)", "mda(f=1)", "bulyan(f=1)", "median(f=1)", "mean",
+               "arc+nnm+geometric_median(f=1)", "geometric_median", "nnm+trimmed_mean(f=1)",
+               "arc+median(f=1)", "clipped_mean(f=1,centered=1)", "centered_clipping(tau=900)",
+               "bucketing(s=2)+median(f=1)");
   const std::string attack = GENERATE("", "sign_flip", "alie", "nan", "constant(value=30000)");
   const Options options = options_of(rule, attack, attack.empty() ? 0 : 1);
   for (const DType dtype : {DType::kFloat16, DType::kBFloat16, DType::kFloat32, DType::kFloat64}) {

@@ -306,15 +306,22 @@ def test_a_negative_size_is_refused(start):
 
 
 def test_memory_grows_with_the_ranks_and_not_with_their_square(start):
+    # A child's peak includes that of its parent, so the parent must be smaller than pytest.
+    measure = (
+        "import resource, subprocess, sys; subprocess.check_call(sys.argv[1:]);"
+        "print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss)"
+    )
+
     def peak(mebibytes):
         size = ["-b", f"{mebibytes}M", "-e", f"{mebibytes}M"]
         flags = ["--as-threads", "-g", 8, "--rule", "mean", "--byzantine", 1]
-        process = start(PROGRAM, *SMALL, *size, *flags)
-        assert_one_table(process.stdout.read(), 8)
-        return os.wait4(process.pid, 0)[2].ru_maxrss / 1024
+        said = output(start(sys.executable, "-c", measure, PROGRAM, *SMALL, *size, *flags))
+        assert_one_table(said, 8)
+        return int(said.split()[-1]) / 1024
 
-    # The emulator keeps the devices' memory on the host too, which is about three copies for each.
-    assert peak(3) - peak(1) < 8 * 6 * 2
+    # The emulator keeps the devices' memory on the host too, which is two or three copies for each.
+    copies_per_rank = (peak(3) - peak(1)) / 2 / 8
+    assert 0 < copies_per_rank < 6
 
 
 def test_sizes_are_lowered_to_what_the_gpus_hold(start):

@@ -16,6 +16,7 @@ namespace torch_on_cpu {
 namespace {
 
 constexpr int kAllRanks = -1;
+constexpr std::size_t kChunkElements = std::size_t{1} << 18;
 enum Operation { kSum, kProduct, kMax, kMin, kAverage };  // as in ncclRedOp_t
 
 /// Calls f(byzccl::Type<T>{}) with the element type that NCCL numbers `type`.
@@ -87,21 +88,28 @@ struct Reduction {
       }
     }
     const void* const sent = products.empty() ? from : products.data();
-    std::vector<T> rows(receives ? n * count : 0);
-    std::vector<Message> messages;
-    for (int peer = 0; peer < n; ++peer) {
-      if (root == kAllRanks || root == peer)
-        messages.push_back({true, peer, row_of(sent, scatters ? peer : 0, bytes), bytes});
-      if (receives) messages.push_back({false, peer, row_of(rows.data(), peer, bytes), bytes});
-    }
-    mesh.move(messages);
-    if (rows.empty()) return;
-    for (int peer = 1; peer < n; ++peer) {
-      const int divisor = op == kAverage && peer == n - 1 ? n : 1;
-      for (std::size_t i = 0; i < count; ++i)
-        rows[i] = combine(rows[i], rows[peer * count + i], op, divisor);
-    }
-    std::memcpy(to, rows.data(), bytes);
+    std::size_t first = 0;
+    do {  // A rank holds one chunk of each peer at a time, and not whole vectors.
+      const std::size_t chunk = std::min(count - first, kChunkElements);
+      const std::size_t offset = first * sizeof(T);
+      const std::size_t part = chunk * sizeof(T);
+      std::vector<T> rows(receives ? n * chunk : 0);
+      std::vector<Message> messages;
+      for (int peer = 0; peer < n; ++peer) {
+        if (root == kAllRanks || root == peer)
+          messages.push_back({true, peer, row_of(sent, scatters ? peer : 0, bytes) + offset, part});
+        if (receives) messages.push_back({false, peer, row_of(rows.data(), peer, part), part});
+      }
+      mesh.move(messages);
+      first += chunk;
+      if (rows.empty()) continue;
+      for (int peer = 1; peer < n; ++peer) {
+        const int divisor = op == kAverage && peer == n - 1 ? n : 1;
+        for (std::size_t i = 0; i < chunk; ++i)
+          rows[i] = combine(rows[i], rows[peer * chunk + i], op, divisor);
+      }
+      std::memcpy(static_cast<std::byte*>(to) + offset, rows.data(), part);
+    } while (first < count);
   }
 
   ncclResult_t launch(const char* call, int type, ncclComm_t comm, cudaStream_t stream) const {
