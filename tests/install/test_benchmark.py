@@ -16,7 +16,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from installed import BUILD, ROOT, cached
+from installed import BUILD, ROOT, cached, run
 
 PROGRAM = BUILD / "benchmarks" / "all_reduce_perf_on_cpu"
 SMALL = ["-b", "1K", "-e", "1K", "-n", "1", "-w", "0"]
@@ -299,6 +299,23 @@ def test_a_refusal_names_its_flag(start, flags):
 def test_a_least_bandwidth_decides_the_status(start, least, verdict, status):
     said = output(start(PROGRAM, *SMALL, "-g", 2, NCCL_TESTS_MIN_BW=least), status)
     assert re.search(rf"^# Avg bus bandwidth +: \S+ {verdict}$", said, re.MULTILINE)
+
+
+def test_each_check_finds_a_damaged_result(start, tmp_path):
+    # The emulator copies with memmove, and only the download of a result has this size.
+    (tmp_path / "damage.cpp").write_text("""
+        #include <dlfcn.h>
+        extern "C" void* memmove(void* to, const void* from, unsigned long bytes) {
+          static auto real = reinterpret_cast<decltype(&memmove)>(dlsym(RTLD_NEXT, "memmove"));
+          real(to, from, bytes);
+          if (bytes == 20004) static_cast<char*>(to)[20003] ^= 0x40;
+          return to;
+        }
+    """)
+    run(cached("CMAKE_CXX_COMPILER"), "-shared", "-fPIC", "damage.cpp", "-odamage.so", cwd=tmp_path)
+    flags = [*SMALL, "-b", 20004, "-e", 20004, "-g", 3, "-c", 50]
+    said = output(start(PROGRAM, *flags, LD_PRELOAD=tmp_path / "damage.so"), 1)
+    assert rows(said)[0][8] == "150" and "# Out of bounds values : 150 FAILED" in said
 
 
 def test_a_negative_size_is_refused(start):

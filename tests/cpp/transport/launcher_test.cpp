@@ -76,7 +76,7 @@ TEST_CASE("a process is alone in a shell and in a batch script") {
 }
 
 TEST_CASE("the innermost launcher counts") {
-  CHECK(place_of(kStep + kMpirun + kTorchrun) == "3/4 1/2 head:1234");
+  CHECK(place_of(concat(kStep, kMpirun, kTorchrun)) == "3/4 1/2 head:1234");
   CHECK(launch_of(kMpirun + kTorchrun).launcher == Launcher::kTorchrun);
   CHECK_FALSE(launch_of(kMpirun + kTorchrun).supports_mpi);
   // The step is that of mpirun's daemons, which leaves out the host of mpirun itself.
