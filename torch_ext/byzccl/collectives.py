@@ -6,7 +6,9 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
+from functools import lru_cache
 from typing import Any
 
 import torch
@@ -18,7 +20,7 @@ from byzccl._distributed import jobs
 from byzccl._distributed.reduction_sequence import reduce_without_lost
 from byzccl._inputs.arguments import dense_of, group_of, is_no_member, warn_of_no_member
 from byzccl._inputs.operands import needs_operator, undistributed_of
-from byzccl._inputs.timeouts import in_seconds
+from byzccl._inputs.timeouts import in_seconds, resolve
 from byzccl._inputs.votes import flag_of
 from byzccl._torch.c10d import is_fake
 from byzccl._torch.compiler import break_graph, is_recorded, outside_compiler
@@ -56,6 +58,12 @@ _NOT_FOR_OPERATOR = (
 )
 
 
+@lru_cache(maxsize=64)
+def _with_timeout(options: CommunicatorOptions, timeout: timedelta) -> CommunicatorOptions:
+    """It is cached because replace() validates all options again, which slows a small call."""
+    return replace(options, timeout=timeout)
+
+
 def communicator_of(
     group: dist.ProcessGroup,
     device: torch.device,
@@ -68,7 +76,8 @@ def communicator_of(
     """
     if device.type != "cuda":  # the CPU communicator reports an unsupported device to all ranks
         device = torch.device("cpu")
-    options = (options or CommunicatorOptions())._for_group(group)
+    options = options or CommunicatorOptions()
+    options = _with_timeout(options, resolve(options.timeout, group))
     key = (options, device, survive)
     of_group = _cache.get(group, {})
     if key not in of_group:

@@ -125,7 +125,6 @@ def _all_reduce(
     return result
 
 
-@torch.library.register_vmap("byzccl::all_reduce")
 def _all_reduce_batch(
     info: Any,
     dims: tuple[int | None, ...],
@@ -152,5 +151,6 @@ def _all_reduce_batch(
     return torch.stack(results) if results else torch.empty_like(rows), 0
 
 
+torch.library.register_vmap("byzccl::all_reduce", _all_reduce_batch)
 # Exchanges are numbered, so every rank must make all of them, in the same order.
 keep_in_order("byzccl::all_reduce")

@@ -465,7 +465,9 @@ def test_rescale_flags_a_client_that_would_be_flagged_in_one_group_alone(rule, h
     x[3, 6] *= 100 if has_decoy else 1
     stacks = {str(k): 100.0**k * part for k, part in enumerate(x)}
     assert byzccl.explain(x[0], rule).flagged == (1,)
-    assert byzccl.explain(stacks, rule, rescale=True).flagged == ((1, 6) if has_decoy else (1,))
+    assert byzccl.explain(stacks, rule, rescale=True, by_client=False).flagged == (
+        (1, 6) if has_decoy else (1,)
+    )
 
 
 def test_rescale_does_not_magnify_a_scalar_in_which_most_clients_happen_to_agree():
