@@ -162,7 +162,7 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
     most_left_out_ = options.rule.f.value_or(0);
   verifier_ = std::make_unique<Verifier>(*options.verify);
   verifier_->connect(next_store(group, group->getStore(), "byzccl/verify"), group->getRank(),
-                     group->getSize());
+                     group->getSize(), communicator_->options().job_ranks);
   model_check_ = std::make_unique<replicas::ModelCheck>(options.communicator.parts,
                                                         job_ranks_of(*communicator_));
   is_verified_ = verifier_->begin_step(0);

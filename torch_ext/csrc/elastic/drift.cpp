@@ -6,8 +6,8 @@
 #include <algorithm>
 #include <cstddef>
 
-#include "csrc/job_ranks.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/path/path.hpp"
+#include "csrc/recovery/members.hpp"
 #include "torch_ext/csrc/tensor/digests.hpp"
 
 namespace byzccl::torch {

@@ -10,7 +10,7 @@
 #include <sstream>
 #include <utility>
 
-#include "csrc/job_ranks.hpp"
+#include "csrc/path/path.hpp"
 #include "csrc/recovery/members.hpp"
 
 namespace byzccl::torch {

@@ -24,7 +24,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/job_ranks.hpp"
+#include "csrc/path/path.hpp"
 #include "csrc/recovery/members.hpp"
 #include "csrc/store/gather.hpp"
 #include "torch_ext/csrc/common/backoff.hpp"

@@ -11,7 +11,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/job_ranks.hpp"
+#include "csrc/path/path.hpp"
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/byzccl_verifier.hpp"
 #include "torch_ext/csrc/replicas/vote.hpp"

@@ -13,7 +13,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/job_ranks.hpp"
+#include "csrc/path/path.hpp"
 #include "csrc/recovery/members.hpp"
 #include "csrc/recovery/survival.hpp"
 #include "csrc/recovery/survivors.hpp"
