@@ -73,12 +73,16 @@ __global__ void __launch_bounds__(kGuardThreads)
   }
 }
 
+__device__ bool is_update_skipped(const float* found_inf) {
+  return found_inf != nullptr && *found_inf != 0;
+}
+
 template <class Bits>
 __global__ void __launch_bounds__(kGuardThreads)
     clear_non_finite_kernel(const __grid_constant__ VectorTable<void*> table,
-                            const std::uint64_t* largest) {
+                            const std::uint64_t* largest, const float* found_inf) {
   const auto share = table.share();
-  if (largest[share.vector.index] < kInfinityBits) return;
+  if (largest[share.vector.index] < kInfinityBits || is_update_skipped(found_inf)) return;
   for (std::int64_t i = std::int64_t{share.block} * kGuardThreads + threadIdx.x; i < share.vector.d;
        i += std::int64_t{share.blocks} * kGuardThreads) {
     static_cast<Bits*>(share.vector.x)[i] = 0;
@@ -98,14 +102,14 @@ struct AddKinds {
 /// It runs as one block. The host may read the counts meanwhile, but never writes them.
 __global__ void __launch_bounds__(kGuardThreads)
     count_update_kernel(const std::uint64_t* largest, unsigned vectors, bool begins_update,
-                        GuardCounts* counts) {
+                        const float* found_inf, GuardCounts* counts) {
   GradientKinds kinds;
   for (unsigned i = threadIdx.x; i < vectors; i += kGuardThreads) {
     kinds.non_finite += largest[i] >= kInfinityBits ? 1 : 0;
     kinds.zero += largest[i] == 0 ? 1 : 0;
   }
   kinds = reduce_block<kGuardThreads>(kinds, AddKinds());
-  if (threadIdx.x != 0) return;
+  if (threadIdx.x != 0 || is_update_skipped(found_inf)) return;
   GuardCounts next = *counts;
   next.add(begins_update, kinds.non_finite > 0, 2 * kinds.zero > vectors);
   SystemFlag(counts->non_finite).store(next.non_finite, ::cuda::memory_order_relaxed);
@@ -127,19 +131,19 @@ void find_largest(std::span<const VectorView> vectors, std::uint64_t* largest,
 }
 
 void clear_non_finite(std::span<const GradientView> gradients, const std::uint64_t* largest,
-                      cudaStream_t stream) {
+                      const float* found_inf, cudaStream_t stream) {
   const auto enqueue = [&]<class T>(Type<T>, const VectorTable<void*>& table) {
     launch("clear_non_finite", clear_non_finite_kernel<rules::MagnitudeBits<T>>,
-           {table.blocks(), kGuardThreads}, stream, table, largest);
+           {table.blocks(), kGuardThreads}, stream, table, largest, found_inf);
   };
   for_each_table(gradients, kGuardBlockBytes, kClearingBlocks, enqueue);
 }
 
-void count_update(std::span<const std::uint64_t> largest, bool begins_update, GuardCounts* counts,
-                  cudaStream_t stream) {
+void count_update(std::span<const std::uint64_t> largest, bool begins_update,
+                  const float* found_inf, GuardCounts* counts, cudaStream_t stream) {
   const LaunchShape grid{1, kGuardThreads, sizeof(ReduceShared<GradientKinds, kGuardThreads>)};
   launch("count_update", count_update_kernel, grid, stream, largest.data(),
-         static_cast<unsigned>(largest.size()), begins_update, counts);
+         static_cast<unsigned>(largest.size()), begins_update, found_inf, counts);
 }
 
 }  // namespace byzccl::kernels

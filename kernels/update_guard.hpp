@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // The kernels of byzccl/update_guard.hpp. `largest` is in device memory, and has the bits of a
-// float64 for each vector.
+// float64 for each vector. `found_inf` is as in GuardOptions.
 
 #pragma once
 
@@ -17,10 +17,10 @@ void find_largest(std::span<const VectorView> vectors, std::uint64_t* largest, c
 
 /// Fills those gradients with zeros whose `largest` is not finite.
 void clear_non_finite(std::span<const GradientView> gradients, const std::uint64_t* largest,
-                      cudaStream_t stream);
+                      const float* found_inf, cudaStream_t stream);
 
 /// Calls GuardCounts::add() on `counts`, which are in pinned host memory.
-void count_update(std::span<const std::uint64_t> largest, bool begins_update, GuardCounts* counts,
-                  cudaStream_t stream);
+void count_update(std::span<const std::uint64_t> largest, bool begins_update,
+                  const float* found_inf, GuardCounts* counts, cudaStream_t stream);
 
 }  // namespace byzccl::kernels

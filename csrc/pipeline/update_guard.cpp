@@ -56,6 +56,7 @@ std::vector<double> largest_magnitudes(std::span<const VectorView> vectors) {
 
 void guard_update(std::span<const GradientView> gradients, GuardCounts& counts,
                   GuardOptions options) {
+  if (options.found_inf != nullptr && *options.found_inf != 0) return;
   std::vector<VectorView> vectors;
   vectors.reserve(gradients.size());
   for (const auto& [x, d, dtype] : gradients) vectors.push_back({x, d, dtype});

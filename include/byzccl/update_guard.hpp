@@ -27,6 +27,9 @@ struct GradientView {
 struct GuardOptions {
   bool enforce = true;        ///< If it is false, the gradients are only counted.
   bool begins_update = true;  ///< It is false for the later calls of an update that takes several.
+  /// A loss scaler's flag, in the memory of the gradients' device. If it is not zero, the optimizer
+  /// skips this update by itself, so nothing is cleared or counted.
+  const float* found_inf = nullptr;
 };
 
 /// What the calls of guard_update() have found.

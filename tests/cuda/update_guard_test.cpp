@@ -115,5 +115,30 @@ TEST_CASE("an update counts once, however many calls it takes") {
   }
 }
 
+TEST_CASE("an update that a loss scaler skips is neither cleared nor counted") {
+  const cuda::Stream stream;
+  for (const float found_inf : {0.0F, 2.0F}) {
+    const Gradient gradient{3, DType::kFloat32, 0, 1, kInfinity};
+    const Row want = found_inf == 0 ? Row(3, DType::kFloat32) : gradient.row();
+    std::vector<Row> rows;
+    Row& row = rows.emplace_back(gradient.row());
+    const test::DeviceRows copies(rows, stream.get());
+    const auto flag = test::upload(std::vector{found_inf}, stream.get());
+    const GradientView host{row.data(), 3, DType::kFloat32};
+    const GradientView device{copies[0].data(), 3, DType::kFloat32};
+    GuardCounts on_host;
+    GuardCounts& on_device = cuda::make_guard_counts();
+    guard_update({&host, 1}, on_host, {.found_inf = &found_inf});
+    cuda::guard_update({&device, 1}, on_device, stream.get(),
+                       {.found_inf = static_cast<const float*>(flag.get())});
+    test::wait_for(stream.get());
+    CHECK(row.same_bits(want));
+    copies[0].download(row);
+    CHECK(row.same_bits(want));
+    for (const GuardCounts& got : {on_host, cuda::read_guard_counts(on_device)})
+      CHECK(got.non_finite == (found_inf == 0 ? 1U : 0U));
+  }
+}
+
 }  // namespace
 }  // namespace byzccl::update_guard_test

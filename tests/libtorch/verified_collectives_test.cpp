@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <atomic>
 #include <byzccl_data_parallel.hpp>
+#include <cmath>
 #include <deque>
 #include <future>
 #include <limits>
@@ -439,6 +440,41 @@ TEST_CASE("RobustDataParallel guards an update against damage after the reductio
     CHECK(bias.grad().item<float>() == 1);
     REQUIRE(warnings.size() == 1);
     CHECK(warnings[0].starts_with("[non-finite-update]"));
+  }
+}
+
+TEST_CASE("a gradient that stays non-finite costs no other under a recipe, and is named") {
+  const double nan = std::numeric_limits<double>::quiet_NaN();
+  for (const auto& [threat, is_recipe] :
+       {std::pair{Threat::kFaults, true}, {Threat::kAttackers, true}, {Threat::kFaults, false}}) {
+    const auto store = c10::make_intrusive<c10d::HashStore>();
+    std::vector<std::string> warnings;
+    DataParallelOptions shared = DataParallelOptions::against(threat, Cluster{.ranks = 3});
+    if (!is_recipe) shared.rule = Rule::parse("guarded_mean(f=1)");
+    const auto train = [&](int rank) {
+      const at::Tensor weight = at::ones({64}).requires_grad_();
+      const at::Tensor gate = at::ones({2}).requires_grad_();
+      DataParallelOptions options = shared;
+      options.communicator.warn = [&](const auto& text) {
+        if (rank == 0 && text.starts_with("[lasting-non-finite]")) warnings.push_back(text);
+      };
+      RobustDataParallel replica({{"weight", weight}, {"gate", gate}}, {},
+                                 make_process_group(store, rank, 3, std::chrono::minutes(5)),
+                                 options);
+      for (int step = 0; step < 6; ++step) {
+        for (const at::Tensor& each : {weight, gate}) each.mutable_grad().reset();
+        replica.backward(weight.sum() * (1 + rank) + gate.sum() * nan);
+        replica.guard_update();
+      }
+      return weight.grad().mean().item<double>();
+    };
+    std::array ranks{std::async(std::launch::async, train, 0),
+                     std::async(std::launch::async, train, 1),
+                     std::async(std::launch::async, train, 2)};
+    for (auto& rank : ranks) CHECK(std::abs(rank.get() - (is_recipe ? 2 : 0)) < 1e-5);
+    REQUIRE(warnings.size() == 1);
+    CHECK(warnings[0].find("of gate has") != std::string::npos);
+    CHECK((warnings[0].find("fails closed") == std::string::npos) == is_recipe);
   }
 }
 

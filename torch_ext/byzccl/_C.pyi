@@ -481,8 +481,37 @@ class GuardCounts:
 
 class UpdateGuard:
     def __init__(self) -> None: ...
-    def apply(self, gradients: list[Tensor], enforce: bool, begins_update: bool) -> int: ...
+    def apply(
+        self,
+        gradients: list[Tensor],
+        enforce: bool,
+        begins_update: bool,
+        found_inf: Tensor | None = None,
+    ) -> int: ...
     def counts(self) -> GuardCounts: ...
+
+class NonFiniteGradients:
+    def __init__(self) -> None: ...
+    is_on: Final[bool]
+    isolates: Final[bool]
+    def begin_step(
+        self,
+        statistics: StepStatistics,
+        communicator: Communicator,
+        rule: Rule,
+        ballot: Ballot,
+        may_isolate: bool,
+    ) -> None: ...
+    def look(self, parameters: list[Tensor], gradients: list[Tensor]) -> None: ...
+    def set_aside(
+        self,
+        communicator: Communicator,
+        ballot: Ballot,
+        parameters: list[Tensor],
+        gradients: list[Tensor],
+    ) -> Tensor: ...
+    def restore(self, aside: Tensor, results: list[Tensor]) -> None: ...
+    def end_update(self, was_applied: bool) -> list[Tensor]: ...
 
 def largest_magnitudes(tensors: list[Tensor]) -> list[float]: ...
 
@@ -549,8 +578,10 @@ class ReducerHook:
         checks_result: bool = False,
         discards_non_finite: bool = False,
         ceiling: float | None = None,
+        isolates_non_finite: bool = False,
     ) -> None: ...
     budget: Final[StepBudget]
+    non_finite_gradients: Final[NonFiniteGradients]
     begun: Final[int]
     unread: Final[int]
     def use_rule(self, rule: Rule) -> None: ...

@@ -250,6 +250,20 @@ _COLLECTIVES = {
         "discarded",
         alarm="Gradients that are not finite",
     ),
+    "lasting-non-finite": Message(
+        "the gradient of {parameters} has not been finite in several updates in a row",
+        {
+            "isolated": "The other gradients are reduced without it, so they keep their updates "
+            "and their protection. Their reduction is slower while this lasts",
+            "rule": "None. The rule that you chose fails closed, so the other gradients of the "
+            "same reduction are NaN too",
+            "observed": "None, because enforce is False. The rule sees nothing else in the same "
+            "reduction",
+        },
+        "If you do not train a parameter, set its requires_grad to False before you wrap the "
+        "model, because nothing else clears its gradient. Otherwise, find the operation that "
+        "gives NaN",
+    ),
     "not-learning": Message(
         "the job is not learning: {discarded} of the last {steps} steps had a discarded gradient",
         "Training continues, but the optimizer applies only its momentum and weight decay there",

@@ -15,9 +15,11 @@ from typing_extensions import Self
 from byzccl import _C
 from byzccl._health.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._health.finite_values import FiniteValues
+from byzccl._health.lasting_gradients import LastingGradients
 from byzccl._health.lost_updates import LostUpdates
 from byzccl._health.saved import Saved, optional_count
 from byzccl._health.settings import settings_of
+from byzccl._health.update_ends import UpdateEnds
 from byzccl._health.update_guard import UpdateGuard
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.defaults import is_default
@@ -91,6 +93,7 @@ class Robust(ABC):
         """Whether only some of the ranks hold some parameters, as under expert parallelism."""
         self._prober: Prober | None = None
         self._verification: WatchedChecks | None = None
+        self._lasting = LastingGradients(step.enforce)
 
     def _begin_job(self, reductions: Reductions, voters: Voters) -> None:
         """Starts the monitor, with the default watch and the sources that need no option."""
@@ -99,9 +102,12 @@ class Robust(ABC):
         values, exclusions = FiniteValues(), self._job.exclusions
         # The thread that follows the replays of a CUDA graph must not wait for the device.
         self._stalls = Stalls(values, may_wait=lambda: not exclusions.are_fixed)
-        self._lost_updates = LostUpdates()
+        self._stalls.has_non_finite = self._lasting.are_sought
+        ends = UpdateEnds(self._job.optimizers, self._job.next_step, self._lasting.after_update)
+        self._lost_updates = LostUpdates(ends, self._lasting.are_sought)
         for source in WrongSums(), values, self._lost_updates, self._stalls, KnownFaults():
             self._job.monitor.add(source)
+        self._job.monitor.add(self._lasting)
         self._job.monitor.add(CeilingBreaches(self._step.ceiling))
         job = weakref.proxy(self._job)
         self._meetings = Meetings(lambda: job.voters.lost_ranks())
@@ -290,7 +296,14 @@ class Robust(ABC):
             self._job.monitor.configure(settings)
             self._job.monitor.open_log(self._job.monitor.settings.log)
             if self._guards_updates(arguments):
-                guard = UpdateGuard(self._job.optimizers, self.enforce, has_monitor=True)
+                exclusions = self._job.exclusions
+                guard = UpdateGuard(
+                    self._job.optimizers,
+                    self.enforce,
+                    has_monitor=True,
+                    is_replayed=lambda: exclusions.are_fixed,
+                    lasting=self._lasting.ids,
+                )
                 self._job.monitor.add(guard)
                 self._lost_updates.own_run = guard.run
             if settings.on_fault == "raise_if_damaged":

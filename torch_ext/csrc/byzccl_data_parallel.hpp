@@ -71,6 +71,9 @@ struct DataParallelOptions {
   std::vector<std::string> may_differ = {};
   /// As Ballot::ceiling. It needs `history`, or `widens` with the rule against faults.
   std::optional<double> ceiling = std::nullopt;
+  /// As in ReducerHookOptions, if `rule` is that of a threat. Under any rule that fails closed,
+  /// the lowest rank warns of a gradient that stays non-finite.
+  bool isolates_non_finite = false;
 
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
@@ -93,7 +96,8 @@ struct DataParallelOptions {
             .momentum = setting.momentum,
             .lowers_f = setting.lowers_f,
             .widens = setting.widens,
-            .history = setting.history ? std::nullopt : std::optional(false)};
+            .history = setting.history ? std::nullopt : std::optional(false),
+            .isolates_non_finite = true};
   }
 };
 
@@ -214,6 +218,7 @@ class RobustDataParallel {
   void inspect_model();
   void warn_if_altered();
   void warn_if_above_ceiling();
+  void warn_of_lasting_non_finite();
   void report_failed_check();
   bool is_lowest_rank() const;
   void next_verified_step();
@@ -234,6 +239,7 @@ class RobustDataParallel {
   const bool enforce_;
   std::int64_t next_update_warning_ = 1;
   bool has_warned_of_unguarded_ = false;
+  bool was_guarded_ = false;       // since the last call of backward()
   bool has_local_update_ = false;  // before the last call of backward()
   bool replicas_differ_ = false;   // after local updates
   bool has_warned_of_bypass_ = false;

@@ -22,6 +22,8 @@
 
 namespace byzccl::torch {
 
+class NonFiniteGradients;
+
 using NamedTensors = std::vector<std::pair<std::string, at::Tensor>>;
 
 /// Converts the result of a module's named_parameters() or named_buffers().
@@ -64,6 +66,10 @@ struct ReducerHookOptions {
   bool checks_result = false;                        ///< as Ballot::checks_result
   bool discards_non_finite = false;                  ///< as Ballot::discards_non_finite
   std::optional<double> ceiling = std::nullopt;      ///< as Ballot::ceiling
+  /// If true, a gradient that stays non-finite on most ranks is kept out of the steps that use
+  /// `rule`, so that they do not fail closed for the other parameters. Its own result is NaN. It is
+  /// the same on all ranks.
+  bool isolates_non_finite = false;
 };
 
 /// Statistics over all steps of a hook.
@@ -175,6 +181,9 @@ class ReducerHook {
   /// @throws InvalidArgument if a name or shape does not match the model
   void load(StepCounts counts, const NamedTensors& previous_outputs,
             const NamedTensors& momentum = {});
+
+  /// For byzccl's own wrappers, which warn of the gradients that stay non-finite.
+  NonFiniteGradients& non_finite_gradients();
 
   // The next two are not part of the supported interface. They remain because release 0.2.0
   // declared them.

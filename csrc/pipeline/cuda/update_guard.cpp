@@ -42,8 +42,10 @@ void guard_update(std::span<const GradientView> gradients, GuardCounts& counts, 
   for (const auto& [x, d, dtype] : gradients) vectors.push_back({x, d, dtype});
   const std::unique_ptr<Device> device = make_device(stream);
   const auto largest = enqueue_largest(vectors, *device, stream);
-  if (options.enforce) kernels::clear_non_finite(gradients, largest.get(), stream);
-  kernels::count_update({largest.get(), vectors.size()}, options.begins_update, &counts, stream);
+  if (options.enforce)
+    kernels::clear_non_finite(gradients, largest.get(), options.found_inf, stream);
+  kernels::count_update({largest.get(), vectors.size()}, options.begins_update, options.found_inf,
+                        &counts, stream);
 }
 
 std::vector<double> largest_magnitudes(std::span<const VectorView> vectors, CUstream_st* stream) {

@@ -99,8 +99,8 @@ def test_in_the_launch_order_of_a_gpu_each_gradient_is_sent_before_fsdp_continue
     monkeypatch.setattr("byzccl.fsdp._hsdp._keeps_launch_order", lambda gradient: True)
     send, sent = Replicas._send, []
 
-    def counted(replicas):
-        send(replicas)
+    def counted(replicas, held):
+        send(replicas, held)
         sent.append(replicas._communicator.bytes_sent)
 
     monkeypatch.setattr(Replicas, "_send", counted)
@@ -196,7 +196,7 @@ def test_the_stream_is_recorded_that_reads_the_buffer():
     buffer = mock.Mock(is_cuda=True)
     buffer.record_stream.side_effect = lambda stream: selections.begin.assert_not_called()
     with mock.patch.object(torch.cuda, "current_stream") as current_stream:
-        replicas = Replicas(mock.Mock(), selections)
+        replicas = Replicas(mock.Mock(), selections, mock.Mock())
         replicas.reduce(mock.Mock(parameters=[]), buffer)
     buffer.record_stream.assert_called_once_with(current_stream.return_value)
     current_stream.assert_called_with(buffer.device)

@@ -139,3 +139,20 @@ def test_a_step_that_allows_no_graph_break_still_compiles_and_gets_a_warning():
     optimizer.step()
     torch.compile(lambda: optimizer.step(), backend="eager", fullgraph=True)()
     assert codes(said) == ["optimizer-unseen"]
+
+
+@pytest.mark.parametrize("kind", [Ddp, Fsdp])
+@on_ranks(3, limit=120)
+def test_a_fused_optimizer_is_guarded_against_nan_that_its_scaler_has_not_seen(kind):
+    job, scaler = kind(), torch.amp.GradScaler("cpu", 1.0)
+    robust = byzccl.robustify(job.model, against="faults")
+    scaler.scale(torch.ones(()))
+    for job.scale, late_factor, count in (1, 1, 0), (inf, nan, 0), (1, nan, 1), (1, 1, 1):
+        job.optimizer.zero_grad()
+        job.passes()
+        scaler.unscale_(job.optimizer)
+        job.net[0].weight.grad.mul_(late_factor)
+        scaler.step(job.optimizer)
+        scaler.update()
+        assert is_finite(job.net) and robust.metrics()["byzccl/non_finite_updates"] == count
+    assert scaler.get_scale() == 0.5

@@ -15,6 +15,7 @@ from byzccl._messages import say
 from byzccl._torch.compiler import constant_in_compiler, may_break_graph, outside_compiler
 from byzccl._torch.modules import outermost_holders
 from byzccl._torch.optim import StepHooks
+from byzccl._torch.tensors import local_part
 
 
 class Listener:
@@ -63,9 +64,10 @@ def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
     return [each for group in optimizer.param_groups for each in group["params"]]
 
 
-def skips_by_itself(optimizer: Optimizer) -> bool:
-    """During step(), returns whether a GradScaler has left the skipping to this optimizer."""
-    return getattr(optimizer, "found_inf", None) is not None
+def found_inf_of(optimizer: Optimizer) -> torch.Tensor | None:
+    """During step(), returns the flag with which a GradScaler lets a fused optimizer skip."""
+    found_inf = getattr(optimizer, "found_inf", None)
+    return local_part(found_inf) if isinstance(found_inf, torch.Tensor) else None
 
 
 @outside_compiler
@@ -101,8 +103,6 @@ class Optimizers:
     def __init__(self) -> None:
         self._stepped = weakref.WeakKeyDictionary[Optimizer, bool]()
         """For each, whether it is known to hold parameters of the model."""
-        self.has_scaler = False
-        """Whether an optimizer skips updates that are counted all the same."""
         self._searched: set[int] = set()
         self._modules: list[weakref.ref[torch.nn.Module]] = []
 
@@ -178,11 +178,14 @@ class ModelOptimizers(Optimizers, Listener):
 
     def note(self, optimizer: Optimizer) -> None:
         if optimizer not in self._stepped:
-            is_own = not self._ids().isdisjoint(map(id, parameters_of(optimizer)))
+            is_own = self.holds_parameters(optimizer)
             self._stepped[optimizer] = is_own
             if is_own and not self._has_own:
                 self._has_own, self._updates, self._updated_at = True, 0, self._resumed_at
                 self._gaps.clear()
+
+    def holds_parameters(self, optimizer: Optimizer) -> bool:
+        return not self._ids().isdisjoint(map(id, parameters_of(optimizer)))
 
     def updates_model(self, optimizer: Optimizer) -> bool:
         """Returns whether it holds the model's parameters, or master weights in their place.
@@ -197,7 +200,6 @@ class ModelOptimizers(Optimizers, Listener):
 
     def after_call(self, optimizer: Optimizer) -> None:
         self.note(optimizer)
-        self.has_scaler |= skips_by_itself(optimizer)
         if self._stepped[optimizer] == self._has_own and self.reductions() != self._updated_at:
             self._gaps[self.reductions() - self._updated_at] += 1
             self._updates, self._updated_at = self._updates + 1, self.reductions()

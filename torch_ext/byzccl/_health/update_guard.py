@@ -2,14 +2,14 @@
 """The source that keeps gradients that are not finite from a model's optimizers.
 
 It acts in the optimizer's last pre-hook. By then a GradScaler, or the program, has seen the NaN and
-has had its chance to skip the step.
+has had its chance to skip the step. A fused optimizer skips on the device, and so does the guard.
 """
 
 from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -21,10 +21,11 @@ from torch.optim import Optimizer
 from byzccl import _C
 from byzccl._health.findings import Finding, Notice
 from byzccl._health.monitor import Monitor, Source, Step
-from byzccl._health.optimizers import Listener, ModelOptimizers, listen, skips_by_itself
+from byzccl._health.optimizers import Listener, ModelOptimizers, found_inf_of, listen, parameters_of
 from byzccl._messages import Repeat, say
 from byzccl._torch.compiler import may_break_graph, outside_compiler
 from byzccl._torch.optim import local_gradients
+from byzccl._torch.tensors import local_part
 from byzccl.errors import Error
 
 _Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
@@ -49,7 +50,7 @@ def _hook(optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> _Arguments
 @outside_compiler
 def _guard_call(optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> _Arguments | None:
     guard = _guard_of(optimizer)
-    if guard is None or skips_by_itself(optimizer) or kwargs.get("grad_scaler") is not None:
+    if guard is None or kwargs.get("grad_scaler") is not None:
         return None
     closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
     if not callable(closure) or guard.has_new_gradients():
@@ -86,10 +87,23 @@ class UpdateGuard(Source, Listener):
 
     name = "update guard"
 
-    def __init__(self, optimizers: ModelOptimizers, enforces: bool, has_monitor: bool) -> None:
+    def __init__(
+        self,
+        optimizers: ModelOptimizers,
+        enforces: bool,
+        has_monitor: bool,
+        is_replayed: Callable[[], bool] = bool,
+        lasting: Collection[int] = (),
+    ) -> None:
+        """`lasting` gets the ids of the parameters whose gradients prove to stay non-finite."""
+        self._is_replayed, self._lasting = is_replayed, lasting
         self._optimizers, self._enforces, self._has_monitor = optimizers, enforces, has_monitor
         self._case = "enforced" if enforces else "observed"
         self._core = _C.UpdateGuard()
+        self._others: _C.UpdateGuard | None = None
+        """Once there are such parameters, it counts the updates that others have lost too."""
+        self._guarded: set[int] = set()
+        """The id of the first parameter of each call in the current update."""
         self._guarded_at: int | None = None
         """The reductions that had begun at the last call of apply()."""
         self._reported = self._before_load = 0
@@ -110,18 +124,42 @@ class UpdateGuard(Source, Listener):
 
     @outside_compiler
     def apply(self, optimizer: Optimizer) -> None:
-        begins_update, self._guarded_at = self.has_new_gradients(), self._optimizers.reductions()
-        unreadable = self._core.apply(local_gradients(optimizer), self._enforces, begins_update)
+        begins_update, found_inf = self._begins_update(optimizer), found_inf_of(optimizer)
+        if self._lasting:
+            self._others = self._others or _C.UpdateGuard()
+            self._others.apply(self._other_gradients(optimizer), False, begins_update, found_inf)
+        gradients = local_gradients(optimizer)
+        unreadable = self._core.apply(gradients, self._enforces, begins_update, found_inf)
         if unreadable and not self._has_warned:
             self._has_warned = True
             say("update-not-guarded", count=unreadable)
         for count in () if self._has_monitor else filter(Repeat.TENFOLD.is_due, self._news()):
             say("non-finite-update", who="this rank", count=count, case=self._case)
 
+    def _begins_update(self, optimizer: Optimizer) -> bool:
+        """Replays begin no reduction on the host, so a repeated call then shows a new update."""
+        groups = optimizer.param_groups
+        first = next((id(each) for group in groups for each in group["params"]), id(optimizer))
+        begins_update = self.has_new_gradients() or (self._is_replayed() and first in self._guarded)
+        if begins_update:
+            self._guarded.clear()
+        if self._is_replayed():
+            self._guarded.add(first)
+        self._guarded_at = self._optimizers.reductions()
+        return begins_update
+
+    def _other_gradients(self, optimizer: Optimizer) -> list[torch.Tensor]:
+        """Returns all gradients if most stay non-finite, because such a job is not learning."""
+        trained = [each for each in parameters_of(optimizer) if each.grad is not None]
+        others = [each for each in trained if id(each) not in self._lasting]
+        counted = others if 2 * len(others) >= len(trained) else trained
+        return [local_part(each.grad) for each in counted if each.grad is not None]
+
     def run(self) -> int:
         """Returns how many of the latest updates in a row had a gradient that was not finite."""
         counts = self._core.counts()
-        return min(counts.run, counts.non_finite - self._before_load)
+        run = counts.run if self._others is None else self._others.counts().run
+        return min(run, counts.non_finite - self._before_load)
 
     def resume(self, counters: Mapping[str, int]) -> None:
         self._before_load = self._core.counts().non_finite

@@ -46,6 +46,8 @@ class Stalls(Source):
         self._values, self._may_wait = values, may_wait
         self.check_now: Callable[[], None] | None = None
         """Makes the next step a check, if the job has checks."""
+        self.has_non_finite: Callable[[], bool] = bool
+        """Returns whether gradients may be NaN although their reductions do not fail."""
         self._periods = 0
         """The length of the stall. The looks become rare as it grows."""
         self._was_stalled = self._has_baseline = self._has_warned = False
@@ -53,7 +55,7 @@ class Stalls(Source):
         self._own = ""
 
     def _lasts(self, monitor: Monitor, step: Step) -> bool:
-        return self._was_stalled and _is_stalled(monitor, step)
+        return self._was_stalled and (_is_stalled(monitor, step) or self.has_non_finite())
 
     def _have_all_looked(self, monitor: Monitor, key: str) -> bool:
         return True
@@ -65,7 +67,7 @@ class Stalls(Source):
         if self._looked_at == step.number - _DELAY:
             yield from self._conclude(monitor, step.number)
         if step.number % _PERIOD == _PERIOD - 1:
-            self._was_stalled = _is_stalled(monitor, step)
+            self._was_stalled = _is_stalled(monitor, step) or self.has_non_finite()
         elif step.number % _PERIOD == 0:
             self._periods = (self._periods + 1) * self._lasts(monitor, step)
             if self._periods.bit_count() == 1 and not monitor.record.damage:

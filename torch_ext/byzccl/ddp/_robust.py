@@ -33,7 +33,7 @@ from byzccl.ddp._copies import Copied, connect
 from byzccl.ddp._managed import managed_parameters
 from byzccl.ddp._survival import FirstBuckets
 from byzccl.errors import Drift, Error, QuorumLostError, TransportError
-from byzccl.options import StepOptions, collect
+from byzccl.options import StepOptions, collect, is_default
 from byzccl.rule import RuleLike, core_rule
 
 
@@ -161,6 +161,7 @@ class Robust(_robust.Robust):
             checks_result=step._checks_result,
             discards_non_finite=step.discard_non_finite,
             ceiling=step.ceiling,
+            isolates_non_finite=step.against is not None and is_default(rule),
         )
         n = communicator.size // communicator.ranks_per_voter // communicator._options.parts
         super().__init__(self._hook, [communicator], rule, step, n)
@@ -176,6 +177,7 @@ class Robust(_robust.Robust):
         may_join = partial(_may_join, self._replicas.model)
         voters = ranks(communicator)._replace(momentum=step.momentum, may_join=may_join)
         self._begin_job(self._hook, voters)
+        self._lasting.cores.append(self._hook.non_finite_gradients)
         self._job.read_error = self._hook.error
         self._describe(model, [], prober.Settings())
         coverage.guard(model.reducer, managed, self._reductions)

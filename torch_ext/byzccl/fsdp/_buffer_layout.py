@@ -27,6 +27,16 @@ class BufferLayout:
                 self.offsets[index] = self._size
                 self._size += self._shapes[index].numel()
 
+    @classmethod
+    def of_next_reduction(cls, group: ParameterGroup) -> BufferLayout:
+        """FSDP's buffer leaves out frozen and unused parameters, which may change in every step."""
+        gradients = enumerate(group.unreduced_gradients())
+        return cls(group, [g is not None or group.reduces_if_unused(i) for i, g in gradients])
+
+    def sizes(self) -> list[int]:
+        """Returns the elements of each gradient with its padding, in the buffer's order."""
+        return [self._shapes[index].numel() for index in self.offsets]
+
     def view(self, buffer: torch.Tensor, index: int, shape: torch.Size) -> torch.Tensor:
         """Returns the gradient of a parameter whose shard has `shape`, without the padding."""
         padded = self._shapes[index]

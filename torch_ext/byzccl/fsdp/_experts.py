@@ -83,6 +83,7 @@ class ExpertSelections(Selections):
             step = replace(step, history=False, history_seed=None)
         super().__init__(dense.rule, n, voter, communicator._options, step)
         self._widened_rule = self.rule if dense._widened_rule else None
+        self._isolating_rule = self.rule if dense._isolating_rule else None
         self.passes = dense.passes
         self.before_capture = _refuse_capture
         self.ranks = [among.global_ranks.index(rank) for rank in communicator.global_ranks]

@@ -32,17 +32,25 @@ class HeldGradient:
             parameter.grad = None
         self._new: list[Any] = []
 
-    def complete(self) -> torch.Tensor:
-        """Returns the tensor to send, and orders the current stream after FSDP's work on it.
+    def complete(self) -> None:
+        """Orders the current stream after FSDP's work on it.
 
         Call this after FSDP has created the gradients.
         """
         if self._stream is not None:
             torch.cuda.current_stream(self.buffer.device).wait_stream(self._stream)
         self._new = [parameter.grad for parameter in self._parameters]
+
+    def vote(self) -> torch.Tensor:
+        """Returns the tensor to send, after complete()."""
         if self._packing is not None:
             self._sent = self._packing.pack(self.buffer)[0]
         return self._sent
+
+    def results(self) -> list[torch.Tensor]:
+        """Returns this rank's shard of each new gradient, in the order of the buffer."""
+        new = (self._new[index] for index in self._group.buffer_order)
+        return [each.to_local() for each in new if each is not None]
 
     def restore_earlier(self) -> None:
         """Gives the parameters their earlier gradients back, between complete() and land()."""

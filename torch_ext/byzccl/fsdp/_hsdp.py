@@ -21,6 +21,7 @@ from byzccl._torch.fsdp_groups import ParameterGroup
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
 from byzccl.fsdp._held_gradient import HeldGradient, why_not_hold
+from byzccl.fsdp._non_finite import GroupGradients, Isolation
 from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import TensorParallel
 from byzccl.pending import Exchange, Pending
@@ -55,11 +56,15 @@ class Replicas:
         self,
         communicator: Communicator,
         selections: Selections,
+        isolation: Isolation,
         split: TensorParallel | None = None,
     ) -> None:
         self._communicator = communicator
         self._split = split
         self._selections = selections
+        self._isolation = isolation
+        self._described: list[tuple[GroupGradients, torch.Tensor]] = []
+        """The buffers of `_reduced`, in a step that looks for gradients that are not finite."""
         self._exchange: Exchange | None = None
         self._reduced: list[HeldGradient] = []
         self._copies: list[torch.Tensor] = []
@@ -81,8 +86,11 @@ class Replicas:
         self._selections.begin(buffer)
         packing = None if self._split is None else self._split.packings[group]
         reason = why_not_hold(group)
+        gradients = self._isolation.take(group, buffer)
         if not reason:
-            self._send()
+            self._complete_last()
+            if gradients is not None:
+                self._described.append((gradients, buffer))
             self._reduced.append(HeldGradient(group, buffer, packing))
             at_end_of_backward(self._finish)
         else:
@@ -90,10 +98,13 @@ class Replicas:
                 self._reasons.add(reason)
                 say("separate-selections", group=group.name, reason=reason)
             self._finish()
+            aside = None if gradients is None else self._isolation.set_aside([(gradients, buffer)])
             sent = buffer if packing is None else packing.pack(buffer)[0]
             wait = self._selections.start(group.name, self._communicator, sent)
             if wait() and packing is not None:
                 packing.unpack(sent, buffer)
+            if gradients is not None:
+                self._isolation.restore(aside, gradients.split(buffer))
 
     def _warn_if_bypassed(self, group: ParameterGroup) -> None:
         """A custom all-reduce that ignores FSDP's process group leaves the rule only its mean."""
@@ -104,14 +115,30 @@ class Replicas:
             self._has_warned_of_bypass = True
             say("unguarded-all-reduce", module=group.name)
 
-    def _send(self) -> None:
-        """Adds the most recently reduced gradient to the exchange, which starts to send it."""
-        if not self._reduced:
-            return
+    def _complete_last(self) -> None:
+        """Sends the most recently reduced gradient, unless it must wait for the ranks' vote."""
+        if self._reduced:
+            self._reduced[-1].complete()
+            if not self._isolation.core.is_on:
+                self._send(self._reduced[-1])
+
+    def _send_rest(self) -> torch.Tensor | None:
+        """Returns the result of Isolation.set_aside(), which covers all groups."""
+        self._complete_last()
+        if not self._isolation.core.is_on:
+            return None
+        is_described = len(self._described) == len(self._reduced)
+        aside = self._isolation.set_aside(self._described) if is_described else None
+        for each in self._reduced:
+            self._send(each)
+        return aside
+
+    def _send(self, held: HeldGradient) -> None:
+        """Adds a gradient to the exchange, which starts to send it."""
         if self._exchange is None:
             selections = self._selections
             self._exchange = self._communicator._begin(selections.rule, selections.ballot())
-        gradient = self._reduced[-1].complete()
+        gradient = held.vote()
         if self._selections.watched.measuring() is not None:
             self._copies.append(gradient.clone())
         if _keeps_launch_order(gradient):
@@ -131,8 +158,9 @@ class Replicas:
         if not self._reduced:
             return
         try:
-            self._send()
+            aside = self._send_rest()
         finally:
+            self._described = []
             exchange, self._exchange = self._exchange, None
             reduced, self._reduced = self._reduced, []
             copies, self._copies = self._copies, []
@@ -142,12 +170,15 @@ class Replicas:
             return
         for each in reduced:
             each.land()
+        if aside is not None:
+            self._isolation.restore(aside, [x for each in reduced for x in each.results()])
         for each in reversed(reduced):  # a group may be reduced twice
             each.accumulate()
 
     def forget(self) -> None:
         """Drops the state that an unfinished backward pass has left. Called before each step."""
         self._exchange, self._reduced, self._copies = None, [], []
+        self._described = []
 
 
 def in_shard_order(ranks: torch.Tensor, like: ParameterGroup) -> torch.Tensor:

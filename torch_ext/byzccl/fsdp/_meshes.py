@@ -19,6 +19,7 @@ from byzccl._training.refusals import unsupported
 from byzccl._training.voters import MeshCommunicator
 from byzccl.communicator import Communicator
 from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
+from byzccl.fsdp._non_finite import Isolation
 from byzccl.fsdp._reduce_scatter import GroupReduceScatter, SplitReduceScatter
 from byzccl.fsdp._robust import Robust, over_groups, over_rows
 from byzccl.fsdp._selections import Selections
@@ -52,6 +53,8 @@ class Mesh:
         """The global ranks [voters, parts]."""
         self.split: TensorParallel | None = None
         self.replicas: Replicas | None = None
+        self.isolation: Isolation
+        """It exists after connect() or join()."""
         # Different experts may get different decisions, but copies of a parameter must not.
         is_one_vote = is_dense or not all(_is_shard(p, x) for x in groups for p in x.parameters)
         if is_one_vote and any(group.is_split_further for group in groups):
@@ -93,8 +96,9 @@ class Mesh:
         return selections
 
     def _replace_reductions(self, selections: Selections, among: Sequence[Communicator]) -> None:
+        isolation = self.isolation = Isolation(selections, among)
         if self._has_replicas:
-            self.replicas = Replicas(among[0], selections, self.split)
+            self.replicas = Replicas(among[0], selections, isolation, self.split)
         indices: dict[Hashable, int] = dict(zip(self._places, range(len(among)), strict=False))
         for group in self.groups:
             if self.replicas is not None:
@@ -102,10 +106,12 @@ class Mesh:
                     group.mesh.replicate_process_group = Unreduced(group.replicate_group)
                 group.all_reduce_with(partial(self.replicas.reduce, group))
             elif self.split is not None:
-                group.scatter_with(SplitReduceScatter(group, among[0], selections, self.split))
+                group.scatter_with(
+                    SplitReduceScatter(group, among[0], selections, isolation, self.split)
+                )
             else:
                 k = indices.get((group.shard_group, group.device), 0)
-                group.scatter_with(GroupReduceScatter(group, among[k], selections, k))
+                group.scatter_with(GroupReduceScatter(group, among[k], selections, isolation, k))
 
 
 def _is_trained(groups: Sequence[ParameterGroup]) -> bool:

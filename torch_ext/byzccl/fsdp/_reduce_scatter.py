@@ -17,6 +17,7 @@ from byzccl._torch.fsdp_groups import ParameterGroup, ReduceScatter
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
 from byzccl.fsdp._held_gradient import HeldGradient, why_not_hold
+from byzccl.fsdp._non_finite import Isolation
 from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import TensorParallel
 
@@ -71,6 +72,11 @@ class RobustReduceScatter(ReduceScatter):
         self, shard: torch.Tensor, whole: torch.Tensor, rank: int, op: _ReduceOp
     ) -> Callable[[], object]:
         """Returns the function that waits for the result."""
+        return self._reduce(shard, whole, rank, op)
+
+    def _reduce(
+        self, shard: torch.Tensor, whole: torch.Tensor, rank: int, op: _ReduceOp
+    ) -> Callable[[], object]:
         # FSDP frees the input behind an event on this stream, so that the next layer reuses it.
         # After record_stream() each layer that the host is ahead would take a new one.
         return self._selections.start(
@@ -96,15 +102,33 @@ class GroupReduceScatter(RobustReduceScatter):
         group: ParameterGroup,
         communicator: Communicator,
         selections: Selections,
+        isolation: Isolation,
         index: int = 0,
     ) -> None:
         super().__init__(group.name, communicator, selections, index)
         self._group = group
+        self._isolation = isolation
         self._held: HeldGradient | None = None
         if selections.waits_for_hosts:
             group.after_reduction(self._restore_earlier)
             if _runs_in_background(group.device):
                 group.before_gather(self._finish_before_gather)
+
+    def _start(
+        self, shard: torch.Tensor, whole: torch.Tensor, rank: int, op: _ReduceOp
+    ) -> Callable[[], object]:
+        shards = self._selections.n
+        gradients = self._isolation.take(self._group, whole, shards)
+        if gradients is None:
+            return self._reduce(shard, whole, rank, op)
+        aside = self._isolation.set_aside([(gradients, whole)], shards)
+        wait = self._reduce(shard, whole, rank, op)
+
+        def wait_and_restore() -> None:
+            wait()
+            self._isolation.restore(aside, gradients.split(shard))
+
+        return wait_and_restore
 
     def _finish_before_gather(self) -> None:
         """On the CPU, an all-gather blocks this thread too, and would not name a lost rank."""
@@ -166,12 +190,13 @@ class SplitReduceScatter(GroupReduceScatter):
         group: ParameterGroup,
         communicator: Communicator,
         selections: Selections,
+        isolation: Isolation,
         split: TensorParallel,
     ) -> None:
-        super().__init__(group, communicator, selections)
+        super().__init__(group, communicator, selections, isolation)
         self._split = split
 
-    def _start(
+    def _reduce(
         self, shard: torch.Tensor, whole: torch.Tensor, rank: int, op: _ReduceOp
     ) -> Callable[[], object]:
         factor = _factor(op, self._selections.n)

@@ -21,7 +21,7 @@ from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.fsdp._passes import Passes
 from byzccl.fsdp._series import Series
 from byzccl.fsdp._watch import WatchedSelections
-from byzccl.options import CommunicatorOptions, StepOptions
+from byzccl.options import CommunicatorOptions, StepOptions, is_default
 from byzccl.pending import Pending
 from byzccl.report import Report, read
 from byzccl.rule import RuleLike, core_rule
@@ -56,6 +56,9 @@ class Selections:
         """The rule's canonical text."""
         self.use_rule(core_rule(rule))
         self._widened_rule = self.rule if step._widens(rule) else None
+        is_recipe = step.against is not None and is_default(rule)
+        self._isolating_rule = self.rule if is_recipe else None
+        self.non_finite = _C.NonFiniteGradients()
         self.tally = _C.StepStatistics(len(self._compared))
         self.watched = WatchedSelections(self.tally)
         self.budgets = [_C.StepBudget()]
@@ -80,7 +83,12 @@ class Selections:
         _C.check_training(is_sharded=True, rule=rule, voters=len(self._compared))
         if self._is_captured and rule.text != self.rule:
             raise capture.unchangeable("the rule")
-        self.rule = rule.text
+        self.rule, self.parsed_rule = rule.text, rule
+
+    @property
+    def may_isolate(self) -> bool:
+        """Whether the rule is that of a recipe, and not one that the user has chosen."""
+        return self.rule == self._isolating_rule
 
     def use_vote(self, participates: bool, weight: float | None) -> None:
         """Sets this rank's vote in later selections. Raises InvalidArgument after a capture."""
@@ -178,7 +186,7 @@ class Selections:
 
         def reduce(rule: str, ballot: _C.Ballot) -> Pending:
             may_share = in_series and not self._options.planned and gradient.is_cuda
-            if may_share and self.watched.measuring() is None:
+            if may_share and self.watched.measuring() is None and not self.non_finite.isolates:
                 ballot.set_layout(self._series[index].add(as_real(gradient)))
             if shard is None:
                 return communicator._all_reduce(gradient, rule, None, ballot)
@@ -240,17 +248,21 @@ class Selections:
                 begins_step=self.watched.count_selection(),
                 is_late=self._device.type != "cpu",
             )
-        except TransportError as error:
-            self.passes.error = error
-            raise  # at once: FSDP's next all-gather might wait for a lost rank
         except Error as error:
-            self.passes.fail_later(error)
+            self.fail(error)
             return False
         if captures:
             self._captured.append((name, pending._core))
         else:
             self._pending[name] = self.of_step[name] = pending._core
         return True
+
+    def fail(self, error: Error) -> None:
+        """Raises the error of a reduction at the end of the backward pass, if that is safe."""
+        if isinstance(error, TransportError):
+            self.passes.error = error
+            raise error  # at once: FSDP's next all-gather might wait for a lost rank
+        self.passes.fail_later(error)
 
     def reports(self) -> dict[str, Report]:
         last = {name: pending.report() for name, pending in self._pending.items()}

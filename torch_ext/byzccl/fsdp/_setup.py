@@ -42,6 +42,8 @@ class _Steps:
     def __init__(self, model: torch.nn.Module, meshes: list[Mesh], robust: Robust) -> None:
         self._robust = robust
         self._replicas = [mesh.replicas for mesh in meshes if mesh.replicas is not None]
+        self._isolations = [mesh.isolation for mesh in meshes]
+        robust._lasting.cores += [each.core for each in self._isolations]
         self._selections = robust._selections
         self._passes = self._selections.passes
         self._coverage = coverage.Coverage([model])
@@ -65,6 +67,7 @@ class _Steps:
     def _before_reduction(self, mesh: Mesh, group: ParameterGroup, ours: object) -> None:
         self._passes.enter()
         self._passes.finish_deferred()
+        mesh.isolation.before_reduction(group)
         if mesh.split is not None:
             try:
                 mesh.split.prepare(group)
@@ -106,6 +109,8 @@ class _Steps:
         if self._robust._prober is not None:
             self._robust._prober.expect_forward()
         self._robust._begin_step()
+        for isolation in self._isolations:
+            isolation.begin_step()
 
 
 def _join(

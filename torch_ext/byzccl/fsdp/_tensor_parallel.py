@@ -141,10 +141,8 @@ class TensorParallel:
 
     def prepare(self, group: ParameterGroup) -> None:
         """Called before FSDP reduces `group`. Raises InvalidArgument if supposed copies differ."""
-        # FSDP's buffer leaves out frozen and unused parameters, which may change in every step.
         gradients = group.unreduced_gradients()
-        is_reduced = [g is not None or group.reduces_if_unused(i) for i, g in enumerate(gradients)]
-        expected = BufferLayout(group, is_reduced)
+        expected = BufferLayout.of_next_reduction(group)
         segments = [self._segments[group][index] for index in expected.offsets]
         self.packings[group] = Packing(segments, self.layout.peers)
         # An accumulated gradient has an earlier buffer's layout, and a hook may replace a new one.

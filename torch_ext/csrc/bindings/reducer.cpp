@@ -16,6 +16,7 @@
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/ddp/momentum.hpp"
+#include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
 #include "torch_ext/csrc/ddp/watch_schedule.hpp"
 #include "torch_ext/csrc/ddp/watched_step.hpp"
@@ -89,7 +90,8 @@ std::shared_ptr<ReducerHook> attach_to(
     NamedTensors parameters, bool buckets_may_be_skipped, py::object tamper,
     std::optional<at::ScalarType> compress, double weight_cap, double momentum, bool enforce,
     bool keeps_launch_order, bool lowers_f, bool widens, std::shared_ptr<HistoryFilter> history,
-    bool checks_result, bool discards_non_finite, std::optional<double> ceiling) {
+    bool checks_result, bool discards_non_finite, std::optional<double> ceiling,
+    bool isolates_non_finite) {
   ReducerHookOptions options{rule,
                              weight_cap,
                              momentum,
@@ -104,7 +106,8 @@ std::shared_ptr<ReducerHook> attach_to(
                              std::move(history),
                              checks_result,
                              discards_non_finite,
-                             ceiling};
+                             ceiling,
+                             isolates_non_finite};
   const py::gil_scoped_release release;
   std::shared_ptr<ReducerHook> hook(new ReducerHook(reducer, communicator, std::move(options)),
                                     WithoutGil<ReducerHook>());
@@ -124,15 +127,43 @@ void bind_update_guard(py::module_& m) {
       .def(
           "apply",
           [](UpdateGuard& guard, const std::vector<at::Tensor>& gradients, bool enforce,
-             bool begins_update) { return guard.apply(gradients, {enforce, begins_update}); },
-          py::arg("gradients"), py::arg("enforce"), py::arg("begins_update"), NoGil())
+             bool begins_update, const std::optional<at::Tensor>& found_inf) {
+            return guard.apply(gradients, {enforce, begins_update},
+                               found_inf.value_or(at::Tensor()));
+          },
+          py::arg("gradients"), py::arg("enforce"), py::arg("begins_update"),
+          py::arg("found_inf") = py::none(), NoGil())
       .def("counts", &UpdateGuard::counts, NoGil());
+}
+
+void bind_non_finite_gradients(py::module_& m) {
+  using Self = NonFiniteGradients;
+  py::class_<Self, std::shared_ptr<Self>>(m, "NonFiniteGradients")
+      .def(py::init<>())
+      .def(
+          "begin_step",
+          [](Self& self, StepStatistics& statistics, Communicator& communicator, const Rule& rule,
+             const Ballot& ballot, bool may_isolate) {
+            self.begin_step(statistics, communicator, rule, ballot, may_isolate);
+          },
+          py::arg("statistics"), py::arg("communicator"), py::arg("rule"), py::arg("ballot"),
+          py::arg("may_isolate"), NoGil())
+      .def_property_readonly("is_on",
+                             [](const Self& self) { return self.mode() != Self::Mode::kOff; })
+      .def_property_readonly("isolates",
+                             [](const Self& self) { return self.mode() == Self::Mode::kIsolate; })
+      .def("look", &Self::look, py::arg("parameters"), py::arg("gradients"), NoGil())
+      .def("set_aside", &Self::set_aside, py::arg("communicator"), py::arg("ballot"),
+           py::arg("parameters"), py::arg("gradients"), NoGil())
+      .def("restore", &Self::restore, py::arg("aside"), py::arg("results"), NoGil())
+      .def("end_update", &Self::end_update, py::arg("was_applied"), NoGil());
 }
 
 }  // namespace
 
 void bind_reducer(py::module_& m) {
   bind_update_guard(m);
+  bind_non_finite_gradients(m);
   m.def("advance_momentum", &advance_momentum, py::arg("last"), py::arg("gradient"),
         py::arg("beta"), py::arg("is_first"), NoGil());
   m.def("with_distances", &with_distances, py::arg("report"), py::arg("measured"));
@@ -172,7 +203,7 @@ void bind_reducer(py::module_& m) {
            py::arg("keeps_launch_order") = false, py::arg("lowers_f") = false,
            py::arg("widens") = false, py::arg("history") = py::none(),
            py::arg("checks_result") = false, py::arg("discards_non_finite") = false,
-           py::arg("ceiling") = py::none())
+           py::arg("ceiling") = py::none(), py::arg("isolates_non_finite") = false)
       .def("use_rule", &ReducerHook::use_rule, py::arg("rule"))
       .def(
           "use_vote",
@@ -187,6 +218,11 @@ void bind_reducer(py::module_& m) {
       .def_property_readonly("budget",
                              [](const std::shared_ptr<ReducerHook>& hook) {
                                return std::shared_ptr<StepBudget>(hook, &hook->budget());
+                             })
+      .def_property_readonly("non_finite_gradients",
+                             [](const std::shared_ptr<ReducerHook>& hook) {
+                               return std::shared_ptr<NonFiniteGradients>(
+                                   hook, &hook->non_finite_gradients());
                              })
       .def("watch", &ReducerHook::watch, py::arg("on"))
       .def("steps", &ReducerHook::steps, py::arg("first"), py::arg("all") = false, NoGil())

@@ -15,6 +15,7 @@
 #include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/ddp/backward_passes.hpp"
 #include "torch_ext/csrc/ddp/module_reducer.hpp"
+#include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
 #include "torch_ext/csrc/rendezvous/job_group.hpp"
 #include "torch_ext/csrc/replicas/model_check.hpp"
 #include "torch_ext/csrc/tensor/blocking_reduction.hpp"
@@ -49,6 +50,11 @@ const char* code_of(const OperatorVerdict& verdict) {
 bool widens(const DataParallelOptions& options, const Communicator& communicator) {
   const int voters = communicator.size() / communicator.options().ranks_per_voter;
   return options.widens && options.rule == rule_against(Threat::kFaults, voters);
+}
+
+bool isolates(const DataParallelOptions& options, const Communicator& communicator) {
+  return options.isolates_non_finite &&
+         (widens(options, communicator) || is_rule_against_attackers(options.rule));
 }
 
 std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
@@ -146,7 +152,8 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
                              .history = history_for(options),
                              .checks_result = options.checks_result,
                              .discards_non_finite = options.discards_non_finite,
-                             .ceiling = options.ceiling})),
+                             .ceiling = options.ceiling,
+                             .isolates_non_finite = isolates(options, *communicator_)})),
       device_(communicator_->device()),
       compress_(options.compress),
       passes_(std::make_unique<BackwardPasses>([this] { warn_of_bypass(); })),
@@ -200,6 +207,7 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
   follow_module();
   const bool captures = is_capturing(device_);
   if (is_verified_ && !captures) inspect_model();
+  if (!captures) warn_of_lasting_non_finite();
   reduce(loss);
   is_captured_ |= captures;
   if (warns_) warn_if_altered();
@@ -209,6 +217,7 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
 }
 
 std::int64_t RobustDataParallel::guard_update() {
+  was_guarded_ = true;
   std::vector<at::Tensor> gradients;
   gradients.reserve(tensors_.parameters.size());
   for (const auto& [name, parameter] : tensors_.parameters) gradients.push_back(parameter.grad());
@@ -405,6 +414,26 @@ void RobustDataParallel::warn_if_above_ceiling() {
               " have each sent a gradient above the ceiling for rare samples, which the rule does "
               "not accept. If your data have very rare samples with a large weight, restart with a "
               "higher one, as in options.ceiling = 1e6. Otherwise, look for corrupt batches"));
+}
+
+/// Each call of backward() ends an update, of which only guard_update() shows that it was applied.
+void RobustDataParallel::warn_of_lasting_non_finite() {
+  NonFiniteGradients& gradients = hook_->non_finite_gradients();
+  const std::vector<at::Tensor> found = gradients.end_update(std::exchange(was_guarded_, false));
+  if (found.empty() || !is_lowest_rank()) return;
+  std::string names;
+  for (const auto& [name, parameter] : tensors_.parameters) {
+    if (parameter.is_same(found.front())) names = name;
+  }
+  if (found.size() > 1) names += concat(" and ", found.size() - 1, " more parameters");
+  const char* action = "The rule fails closed, so the other gradients of its reduction are NaN too";
+  if (gradients.mode() == NonFiniteGradients::Mode::kIsolate)
+    action = "The other gradients are reduced without it";
+  if (!enforce_) action = "The other gradients get their plain mean, as enforce is false";
+  warn(concat("[lasting-non-finite] the gradient of ", names,
+              " has not been finite in several updates in a row. ", action,
+              ". If you do not train the parameter, freeze it, because nothing else clears its "
+              "gradient. Otherwise, find the operation that gives NaN"));
 }
 
 void RobustDataParallel::warn(const std::string& text) const {

@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: MIT
 // ReducerHook and its helpers: a step's settings and state, and worker momentum. The part
 // that the Reducer calls runs in the backward pass, so it must not throw, run Python other than
-// the `tamper` callback, or block unless it keeps the launch order or makes a plan. The hook's own
-// thread waits for the reductions. Planned steps on a device need no such wait: they end on the
-// calling thread, which then reads the report of the step before.
+// the `tamper` callback, or block unless it keeps the launch order, makes a plan or isolates a
+// gradient that is not finite. The hook's own thread waits for the reductions. Planned steps on a
+// device need no such wait: they end on the calling thread, which then reads the report of the step
+// before.
 
 #include <ATen/OpMathType.h>
 #include <ATen/core/grad_mode.h>
@@ -33,6 +34,7 @@
 #include "torch_ext/csrc/common/in_order.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/ddp/momentum.hpp"
+#include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
 #include "torch_ext/csrc/ddp/previous_outputs.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
 #include "torch_ext/csrc/ddp/watched_step.hpp"
@@ -119,6 +121,17 @@ struct ReducerStep {
     std::optional<PreviousOutputs::Room> room;  ///< set if the rule needs its previous output
     at::Tensor sent;   ///< the exchanged tensor: the buffer or its compressed copy
     at::Tensor given;  ///< a copy of `sent`, kept to retry after a rank is lost
+    std::vector<at::Tensor> parameters = {};  ///< only in a step that looks for NaN
+
+    /// Returns the part of each of the `parameters` in `buffer` or `sent`.
+    std::vector<at::Tensor> split(const at::Tensor& flat) const {
+      std::vector<std::int64_t> sizes;
+      sizes.reserve(parameters.size());
+      for (const at::Tensor& each :
+           parameters)  // A bucket holds a complex number as two real ones.
+        sizes.push_back(each.numel() * (each.is_complex() ? 2 : 1));
+      return flat.split_with_sizes(sizes);
+    }
 
     /// Sets `sent`: a copy of the buffer in `type` if that is narrower, or else the buffer itself.
     void compress(std::optional<at::ScalarType> type) {
@@ -134,6 +147,8 @@ struct ReducerStep {
   bool keeps_output = false;    ///< the rule needs its previous output
   bool participates = true;     ///< the rule sees this rank's gradient
   bool is_captured = false;     ///< a CUDA graph captures the step
+  NonFiniteGradients::Mode mode = NonFiniteGradients::Mode::kOff;
+  at::Tensor aside;  ///< the result of NonFiniteGradients::set_aside()
   std::optional<Exchange> exchange;
   std::optional<Pending> pending;
   WatchedStep watched;
@@ -151,6 +166,17 @@ struct ReducerStep {
     } catch (const std::exception&) {
       if (!failure) failure = std::current_exception();
     }
+  }
+  /// Whether the buckets wait for the ranks' vote on the gradients that are not finite.
+  bool isolates() const { return mode == NonFiniteGradients::Mode::kIsolate; }
+  /// Returns each parameter's part of that tensor of its bucket.
+  std::vector<at::Tensor> split(at::Tensor PendingBucket::*flat) const {
+    std::vector<at::Tensor> all;
+    for (const PendingBucket& bucket : buckets) {
+      const std::vector<at::Tensor> parts = bucket.split(bucket.*flat);
+      all.insert(all.end(), parts.begin(), parts.end());
+    }
+    return all;
   }
   /// Copies the bucket's input for reduce_again(), on the stream of the backward pass.
   void retain(PendingBucket& bucket) {
@@ -292,6 +318,7 @@ class ReducerHook::Impl {
         tamper_(std::move(options.tamper)),
         compress_(options.compress),
         beta_(options.momentum),
+        isolating_rule_(options.isolates_non_finite ? std::optional(options.rule) : std::nullopt),
         outputs_(options.parameters),
         momentum_(options.parameters),
         choices_(options, *open()),
@@ -389,7 +416,9 @@ class ReducerHook::Impl {
       step_.is_captured = check_capture();
       // The next replay would overwrite the parameters' norms before the host has read them.
       if (step_.is_captured) step_.watched.own.reset();
-      step_.exchange = open()->begin(step_.rule, step_.ballot);
+      step_.mode = non_finite_.begin_step(statistics_, *open(), step_.rule, step_.ballot,
+                                          step_.rule == isolating_rule_);
+      if (!step_.isolates()) step_.exchange = open()->begin(step_.rule, step_.ballot);
     } catch (const std::exception&) {
       step_.failure = std::current_exception();
       if (is_planned_) step_.watched = {};  // A refused capture must not measure either.
@@ -415,16 +444,37 @@ class ReducerHook::Impl {
       }
     }
     // Add the bucket even after a failure, because the other ranks wait for it.
-    if (!step_.exchange) return;
+    if (!step_.exchange && !step_.isolates()) return;
     const InCallOrder order(keeps_launch_order_);
     step_.attempt([&] {
       step_.watched.add(bucket, entry.done);
       entry.compress(compress_);
       if (step_.keeps_output) entry.room = outputs_.recall(bucket, entry.sent.scalar_type());
-      if (survival_) step_.retain(entry);  // last, so that a retry is ordered after all work so far
-      step_.exchange->add_with_callback(
-          entry.sent, entry.room ? entry.room->previous() : std::nullopt, early_completion(entry));
+      if (step_.mode != NonFiniteGradients::Mode::kOff) entry.parameters = bucket.getParameters();
+      if (step_.mode == NonFiniteGradients::Mode::kLook)
+        non_finite_.look(entry.parameters, entry.split(entry.sent));
+      if (!step_.isolates()) send(step_, entry, early_completion(entry));
     });
+  }
+
+  void send(ReducerStep& step, ReducerStep::PendingBucket& entry, OnResult on_result) const {
+    if (survival_) step.retain(entry);  // last, so that a retry is ordered after all work so far
+    step.exchange->add_with_callback(entry.sent, entry.room ? entry.room->previous() : std::nullopt,
+                                     std::move(on_result));
+  }
+
+  /// The vote covers all buckets, and no other call can run during an exchange.
+  void isolate_and_send(ReducerStep& step) {
+    std::vector<at::Tensor> parameters;
+    for (const ReducerStep::PendingBucket& entry : step.buckets) {
+      if (entry.parameters.empty()) return open()->refuse("a bucket could not be prepared");
+      parameters.insert(parameters.end(), entry.parameters.begin(), entry.parameters.end());
+    }
+    step.aside = non_finite_.set_aside(*open(), step.ballot, parameters,
+                                       step.split(&ReducerStep::PendingBucket::sent));
+    step.exchange = open()->begin(step.rule, step.ballot);
+    for (ReducerStep::PendingBucket& entry : step.buckets)
+      step.attempt([&] { send(step, entry, nullptr); });
   }
 
   /// Returns the function that completes a bucket before its step ends, so that the Reducer copies
@@ -450,6 +500,7 @@ class ReducerHook::Impl {
     if (step_.buckets.empty()) return;
     ReducerStep step = std::exchange(step_, {});
     const InCallOrder order(keeps_launch_order_);
+    if (step.isolates()) step.attempt([&] { isolate_and_send(step); });
     step.attempt([&] {
       if (step.exchange) step.pending = step.exchange->finish();
       if (!step.failure && !may_skip_) layout_.record(step);
@@ -491,6 +542,8 @@ class ReducerHook::Impl {
       step.wait();
       step.decompress();
     }
+    if (step.aside.defined())
+      non_finite_.restore(step.aside, step.split(&ReducerStep::PendingBucket::buffer));
     if (step.is_captured) {
       if (step.failure) return;
       choices_.mark_captured();
@@ -521,6 +574,8 @@ class ReducerHook::Impl {
   const std::function<void(const at::Tensor&)> tamper_;
   const std::optional<at::ScalarType> compress_;
   const double beta_;  // This is the momentum factor; 0 turns momentum off.
+  const std::optional<Rule> isolating_rule_;
+  NonFiniteGradients non_finite_;
   PreviousOutputs outputs_;
   PreviousOutputs momentum_;
   StepChoices choices_;
@@ -602,6 +657,8 @@ void ReducerHook::load(StepCounts counts, const NamedTensors& previous_outputs,
   impl_->outputs_.load(previous_outputs);
   if (impl_->beta_ > 0) impl_->momentum_.load(momentum);
 }
+
+NonFiniteGradients& ReducerHook::non_finite_gradients() { return impl_->non_finite_; }
 
 void ReducerHook::read_reports_late(bool late) { impl_->reads_late_ = late; }
 std::size_t ReducerHook::unread() const { return impl_->statistics_.unread(); }

@@ -22,6 +22,8 @@ constexpr std::size_t kMaxKeptReports = 65536;
 constexpr int kLeastMajority = 3;
 /// The limit on unread reports, in case a step never ends.
 constexpr std::size_t kMaxUnreadReports = 1024;
+/// A rank has read at most so many steps more than all ranks have.
+constexpr std::int64_t kMostStepsAhead = WatchSchedule::kUnreadSteps + 1;
 /// The interval between two polls for finished replays.
 constexpr std::chrono::milliseconds kReplayPause{1};
 
@@ -62,7 +64,15 @@ void StepStatistics::keep(StepReport step) {
     counts_.last_failed_check = report.check;
     counts_.last_failed_step = step.step;
   }
+  const bool report_may_have_failed =
+      report.failed || report.check.finding == ResultFinding::kNotFinite;
   last_ = std::make_shared<StepReport>(std::move(step));
+  if (report_may_have_failed) failures_.push_back(last_);
+  // One rank alone may have read further than the others.
+  while (!failures_.empty() && (failures_.front()->step < last_->step - kMostStepsAhead ||
+                                failures_.size() > kMaxUnreadReports)) {
+    failures_.pop_front();
+  }
   if (!watched_) return;
   kept_.push_back(last_);
   const std::int64_t oldest = kept_.front()->step;
@@ -233,6 +243,20 @@ StepCounts StepStatistics::counts_so_far() const {
   return counts_;
 }
 
+void StepStatistics::read_due() {
+  if (!is_next_due()) return;
+  const std::lock_guard reading(reading_);
+  while (is_next_due()) read_next();
+}
+
+bool StepStatistics::has_failed_closed(bool has_subgroups) {
+  read_due();
+  const std::lock_guard lock(mutex_);
+  return std::ranges::any_of(failures_, [&](const Step& each) {
+    return each->step == read_by_all_ - 1 && torch::has_failed_closed(each->report, has_subgroups);
+  });
+}
+
 void StepStatistics::watch(bool on) {
   const std::lock_guard lock(mutex_);
   watched_ = on;
@@ -241,10 +265,7 @@ void StepStatistics::watch(bool on) {
 
 std::vector<StepStatistics::Step> StepStatistics::steps(std::int64_t first, bool all) {
   if (all) read();
-  if (is_next_due()) {
-    const std::lock_guard reading(reading_);
-    while (is_next_due()) read_next();
-  }
+  read_due();
   const std::lock_guard lock(mutex_);
   // Among replays, only the first report of the next step shows that a step has no further ones.
   const std::int64_t end = all         ? counts_.passes
@@ -266,6 +287,7 @@ void StepStatistics::load(StepCounts counts) {
   const std::lock_guard lock(mutex_);
   unread_.clear();
   kept_.clear();
+  failures_.clear();
   counts_ = std::move(counts);
   // Counts that were saved by earlier releases lack these.
   counts_.altered.resize(counts_.excluded.size());

@@ -19,6 +19,11 @@
 
 namespace byzccl::torch {
 
+/// Whether the reduction has failed closed. Other subgroups see only that its sum is not finite.
+inline bool has_failed_closed(const Report& report, bool has_subgroups) {
+  return has_subgroups ? report.check.finding == ResultFinding::kNotFinite : report.failed;
+}
+
 /// The class is thread-safe.
 class StepStatistics {
  public:
@@ -50,6 +55,10 @@ class StepStatistics {
   /// The counts of the reports that have been read by now.
   StepCounts counts_so_far() const;
 
+  /// Whether a reduction has failed closed in the newest step that all ranks have read. Between the
+  /// same two steps they all get the same answer. It may wait and throw as steps() does.
+  bool has_failed_closed(bool has_subgroups);
+
   /// Whether steps are kept for steps() from now on.
   void watch(bool on);
   /// As ReducerHook::steps(). With kSeveralPerStep it may wait for the step before the newest.
@@ -61,6 +70,7 @@ class StepStatistics {
 
  private:
   void read();
+  void read_due();
   void wait_for_replays();
   void note_error();
   bool has_too_many_unread() const;
@@ -83,6 +93,7 @@ class StepStatistics {
   Step last_;
   bool watched_ = false;
   std::deque<Step> kept_;
+  std::deque<Step> failures_;           // those of the latest steps that may have failed closed
   std::int64_t read_by_all_ = 0;        // the number of steps that every rank has read by now
   std::optional<at::Device> followed_;  // set by follow_replays()
   std::exception_ptr late_error_;

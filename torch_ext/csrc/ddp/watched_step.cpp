@@ -115,7 +115,7 @@ at::Tensor OwnGradient::deviations(const Bucket& bucket) {
   return at::where(at::isfinite(aggregate), at::stack(distances), norms_of(own));
 }
 
-std::string OwnGradient::find_deviating(const PreviousOutputs& names) const {
+std::string OwnGradient::find_deviating(const PreviousOutputs& names, bool was_finite) const {
   const at::NoGradGuard no_grad;
   const at::Tensor* worst = nullptr;
   double most = 0;
@@ -127,7 +127,7 @@ std::string OwnGradient::find_deviating(const PreviousOutputs& names) const {
     for (std::size_t i = 0; i < bucket.parameters.size(); ++i) {
       const double value = each.const_data_ptr<double>()[i];
       const double deviation = std::isnan(value) ? kInfinity : value;
-      if (deviation <= most) continue;
+      if (deviation <= most || (std::isnan(value) && was_finite)) continue;
       most = deviation;
       worst = &bucket.parameters[i];
     }
@@ -204,7 +204,8 @@ StepReport WatchedStep::read(Report report, int row, const PreviousOutputs& name
   if (seen.buckets.size() > 1) step_report.bucket_names = own->name_buckets(names);
   if (!is_outlier(seen, row, threshold)) return step_report;
   if (contains(seen.broken, row)) step_report.own = own->find(names);
-  step_report.deviating_parameter = own->find_deviating(names);
+  const bool was_finite = std::ssize(seen.reach) == seen.n && std::isfinite(reach_of(seen, row));
+  step_report.deviating_parameter = own->find_deviating(names, was_finite);
   const bool is_huge = reach_of(seen, row) > kHuge * threshold * seen.typical_reach;
   *alert = std::max(alert->load(), is_huge ? kLongAlertSteps : kAlertSteps);
   return step_report;

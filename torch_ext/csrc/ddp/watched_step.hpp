@@ -46,8 +46,9 @@ class OwnGradient {
   std::optional<NotFinite> find(const PreviousOutputs& names) const;
   /// Returns the name of the parameter whose gradient is farthest from the aggregate, or an empty
   /// string if that is unknown. If only norms were kept, it compares them with the aggregate's;
-  /// with `late` it takes the largest norm.
-  std::string find_deviating(const PreviousOutputs& names) const;
+  /// with `late` it takes the largest norm. If the vector that was sent `was_finite`, a gradient
+  /// with NaN was kept out of the reduction, and does not count.
+  std::string find_deviating(const PreviousOutputs& names, bool was_finite) const;
   /// Describes each bucket by its largest parameter.
   std::vector<std::string> name_buckets(const PreviousOutputs& names) const;
 

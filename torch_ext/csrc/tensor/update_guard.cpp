@@ -24,7 +24,8 @@ bool has_plain_memory(const at::Tensor& tensor) {
 
 }  // namespace
 
-std::int64_t UpdateGuard::apply(const std::vector<at::Tensor>& gradients, GuardOptions options) {
+std::int64_t UpdateGuard::apply(const std::vector<at::Tensor>& gradients, GuardOptions options,
+                                const at::Tensor& found_inf) {
   const at::NoGradGuard no_grad;
   std::unordered_map<at::Device, std::vector<GradientView>> devices;
   std::vector<std::pair<at::Tensor, at::Tensor>> copies;  // These have gaps between their elements.
@@ -45,6 +46,8 @@ std::int64_t UpdateGuard::apply(const std::vector<at::Tensor>& gradients, GuardO
     devices[values.device()].push_back({values.mutable_data_ptr(), d, *dtype});
   }
   for (const auto& [device, views] : devices) {
+    const at::Tensor flag = found_inf.defined() ? found_inf.to(device, at::kFloat) : found_inf;
+    options.found_inf = flag.defined() ? flag.const_data_ptr<float>() : nullptr;
     const std::lock_guard lock(mutex_);
     if (device.is_cpu()) {
       follow_torch_threads();

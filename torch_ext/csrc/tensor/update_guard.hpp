@@ -13,12 +13,15 @@
 
 namespace byzccl::torch {
 
-/// The class is thread-safe, and never waits for a device.
+/// The class is thread-safe. It waits for a device only to bring `found_inf` to gradients on the
+/// CPU.
 class UpdateGuard {
  public:
   /// Guards dense and sparse gradients, real or complex, on the current streams of their devices.
   /// Returns the number of those that it cannot read, such as 8-bit tensors and subclasses.
-  std::int64_t apply(const std::vector<at::Tensor>& gradients, GuardOptions options);
+  /// @param found_inf  a scalar on any device, or undefined; it replaces GuardOptions::found_inf
+  std::int64_t apply(const std::vector<at::Tensor>& gradients, GuardOptions options,
+                     const at::Tensor& found_inf = {});
   /// Returns the largest counts of any device, as far as the devices have come.
   GuardCounts counts() const;
 

@@ -1,0 +1,185 @@
+# SPDX-License-Identifier: MIT
+"""A gradient that stays non-finite on all ranks costs its own parameter, and no other."""
+
+import os
+from unittest.mock import patch
+
+import pytest
+import torch
+from lasting_nan import Job, check_isolation, naming
+from torch import inf, nan
+
+import byzccl
+from byzccl._inputs.arguments import to_local
+from ranks import listen, on_ranks
+
+STOPS = {"against": "faults", "on_fault": "raise_if_damaged"}
+
+
+@pytest.mark.parametrize("against", ["faults", "attackers"])
+@pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+@on_ranks(4, limit=120)
+def test_the_other_gradients_keep_their_values_and_their_protection(kind, against):
+    check_isolation(kind, against)
+
+
+@pytest.mark.parametrize(
+    ("kind", "against", "options"),
+    [
+        ("HSDP", "faults", {}),
+        ("HSDP", "attackers", {}),
+        ("DDP", "faults", {"ranks_per_voter": 2}),
+        ("DDP", "faults", {"survive": True}),
+        ("DDP", "faults", {"planned": True, "compress": "fp16"}),
+        ("DDP", "faults", {"ddp": {"gradient_as_bucket_view": True, "bucket_cap_mb": 1e-4}}),
+        ("DDP", "faults", {"ddp": {"find_unused_parameters": True}, "verify_every": 2}),
+    ],
+)
+@on_ranks(6, limit=180)
+def test_that_holds_in_other_layouts(kind, against, options):
+    check_isolation(kind, against, **options)
+
+
+@pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+@on_ranks(6, limit=180, fresh=True)
+def test_that_holds_in_subgroups(kind):
+    with patch.dict(os.environ, BYZCCL_SUBGROUP_VOTERS="3"):
+        check_isolation(kind, "faults")
+
+
+@pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+@on_ranks(3, limit=180)
+def test_such_a_job_is_not_stopped_until_it_loses_the_other_gradients_too(kind):
+    job = Job(kind, **STOPS, verify_every=20)
+    job.train(85)
+    metrics = job.robust.metrics()
+    assert (metrics["byzccl/last_clean_step"], metrics["byzccl/non_finite_updates"]) == (80, 85)
+    job.scale = nan
+    with pytest.raises(byzccl.DamagedModelError, match="updates-lost"):
+        job.train(55)
+
+
+@pytest.mark.parametrize("against", ["faults", "attackers"])
+@on_ranks(4, limit=120)
+def test_a_minority_can_neither_start_nor_prolong_nor_prevent_it(rank, against):
+    job, said = Job(against=against), listen()
+    core, is_bad = job.robust._hook.non_finite_gradients, rank == 1
+
+    def are_finite():
+        return {name: bool(x.isfinite().all()) for name, x in job.gradients().items()}
+
+    job.net.factor = 0.0 if is_bad else 1.0
+    for _ in range(3):
+        assert all(are_finite().values()) and not core.is_on
+    job.scale = inf
+    assert not any(are_finite().values())
+    job.scale = 1
+    for is_on in True, False, False:
+        assert all(are_finite().values()) and core.is_on == is_on
+        assert job.robust.report().weights[1] == 0
+    job.net.factor = 1.0 if is_bad else 0.0
+    job.train(8)
+    job.scale = nan if is_bad else 1
+    assert [name for name, is_finite in are_finite().items() if not is_finite] == ["gate"]
+    assert len(naming(said)) == (rank == 0)
+
+
+@on_ranks(4, limit=120)
+def test_overflows_in_different_gradients_still_fail_closed(rank):
+    job = Job(against="faults")
+    job.train(3)
+    overflowing = [job.net.first.weight, job.net.last.weight, None, None][rank]
+    if overflowing is not None:
+        overflowing.register_hook(lambda gradient: gradient * inf)
+    assert all(each.isnan().all() for each in job.gradients().values())
+
+
+@pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+@pytest.mark.parametrize(
+    ("options", "action", "has_others"),
+    [
+        ({"rule": "krum(f=0)"}, "fails closed", False),
+        ({"rule": "clipped_mean(f=1,centered=1)", "against": "faults"}, "fails closed", False),
+        ({"against": "faults", "enforce": False}, "enforce is False", True),
+    ],
+)
+@on_ranks(3, limit=120)
+def test_other_rules_keep_their_definition_and_get_the_warning(
+    rank, kind, options, action, has_others
+):
+    job, said = Job(kind, **options), listen()
+    for _ in range(7):
+        assert job.gradients()["first.weight"].isfinite().all() == has_others
+        job.optimizer.zero_grad()
+        job.optimizer.step()
+    assert [" of gate has" in x and action in x for x in naming(said)] == [True] * (rank == 0)
+
+
+@on_ranks(3, limit=120)
+def test_a_scaler_that_skips_for_ever_gets_the_name(rank):
+    job, said = Job(rule="krum(f=0)"), listen()
+    scaler, plain = torch.amp.GradScaler("cpu"), torch.amp.GradScaler.step
+    scaler.scale(torch.ones(()))
+    for update in range(26):
+        job.net.factor = float(update >= 23)
+        job.gradients()
+        scaler.step(job.optimizer)
+        scaler.update()
+        assert len(naming(said)) == (rank == 0 and update > 21) or update == 21
+    assert torch.amp.GradScaler.step is plain
+
+
+@pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+@pytest.mark.parametrize("clears", ["before the forward pass", "after it"])
+@on_ranks(3, limit=120)
+def test_updates_that_the_loop_skips_are_lost_but_its_passes_are_not(kind, clears):
+    job = Job(kind, **STOPS)
+    job.net.factor, is_first_pass = 1.0, False
+
+    def clear(*_):
+        if is_first_pass:
+            job.optimizer.zero_grad()
+
+    if clears == "after it":
+        job.model.register_forward_hook(clear)
+
+    def update(scales):
+        nonlocal is_first_pass
+        for index, job.scale in enumerate(scales):
+            is_first_pass = index == 0
+            if clears != "after it":
+                clear()
+            job.backward()
+        if nan not in scales:
+            job.optimizer.step()
+
+    for scales in [1], [1], [nan] * 64, [1], [1], *[[nan]] * 45:
+        update(scales)
+    with pytest.raises(byzccl.DamagedModelError, match="updates-lost"):
+        list(map(update, [[nan]] * 10))
+
+
+@on_ranks(3, limit=120)
+def test_a_damaged_parameter_does_not_hide_behind_its_own_gradient():
+    job = Job("FSDP2", **STOPS)
+    job.net.factor = 1.0
+    job.net.register_forward_hook(lambda net, x, y: y.nan_to_num(), prepend=True)
+    job.train(5)
+    to_local(job.net.gate.data)[0] = nan
+    with pytest.raises(byzccl.DamagedModelError, match=r"non-finite-model.*gate"):
+        job.train(12)
+
+
+@on_ranks(3, limit=120)
+def test_complex_and_empty_parameters_keep_their_places():
+    net = torch.nn.Module()
+    net.all = torch.nn.ParameterList(torch.ones(size, dtype=torch.cfloat) for size in (3, 0, 2))
+    sound, empty, broken = net.all
+    net.forward = lambda: (sound.sum() + empty.sum() + broken.sum() * nan).real
+    model = torch.nn.parallel.DistributedDataParallel(net)
+    byzccl.robustify(model, against="faults")
+    for _ in range(3):
+        net.zero_grad()
+        model().backward()
+    torch.testing.assert_close(sound.grad, torch.ones_like(sound))
+    assert broken.grad.isnan().all()

@@ -1,0 +1,194 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
+
+#include <ATen/core/grad_mode.h>
+#include <ATen/ops/_foreach_norm.h>
+#include <ATen/ops/full.h>
+#include <ATen/ops/isfinite.h>
+#include <ATen/ops/stack.h>
+
+#include <algorithm>
+#include <byzccl/in_call_order.hpp>
+#include <byzccl/subgroups.hpp>
+#include <cstddef>
+#include <limits>
+#include <utility>
+
+#include "torch_ext/csrc/tensor/blocking_reduction.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+constexpr double kNotANumber = std::numeric_limits<double>::quiet_NaN();
+/// Each series of isolating steps is twice as long as the one before, up to this length. After as
+/// many ordinary steps, the next series has one step again.
+constexpr int kLongestSeries = 64;
+/// A gradient stays non-finite if an optimizer has stepped so often beside it.
+constexpr int kAppliedUpdates = 3;
+/// So it does after so many skipped updates, in which a loss scaler divides its scale by a million.
+constexpr int kSkippedUpdates = 20;
+/// Once such a gradient is known, the host reads the counts only after so many updates.
+constexpr int kUpdatesPerRead = 16;
+/// The ballot of a rank that does not participate.
+constexpr double kAbstention = 0.5;
+/// A tie must not become a majority by rounding.
+constexpr double kMajority = 0.501;
+
+/// Returns [gradients] bool.
+at::Tensor find_non_finite(std::vector<at::Tensor> gradients) {
+  for (at::Tensor& each : gradients) {
+    if (each.numel() == 0) each = each.new_zeros({1});  // An empty tensor has no maximum.
+  }
+  const double infinity = std::numeric_limits<double>::infinity();
+  return at::isfinite(at::stack(at::_foreach_norm(gradients, infinity))).logical_not();
+}
+
+/// The algorithm sketched has no median. It trusts the code of all ranks, so a mean counts votes.
+Rule rule_for_votes(const Communicator& communicator) {
+  return Rule::parse(communicator.algorithm() == Algorithm::kSketched ? "mean" : "median");
+}
+
+bool has_subgroups(const Communicator& communicator) {
+  return subgroups_of(communicator.options(), communicator.size()).subgroups > 1;
+}
+
+}  // namespace
+
+NonFiniteGradients::Mode NonFiniteGradients::begin_step(StepStatistics& statistics,
+                                                        Communicator& communicator,
+                                                        const Rule& rule, const Ballot& ballot,
+                                                        bool may_isolate) {
+  if (is_captured_) return mode_;
+  if (is_capturing(communicator.device())) {
+    // Replays repeat the vote for ever, so an overflow must not cause it. The ranks that hold
+    // different parts of a vector may know different parameters.
+    is_captured_ = true;
+    const std::lock_guard lock(mutex_);
+    if (mode_ == Mode::kLook || lasting_.empty() || communicator.options().parts > 1)
+      mode_ = Mode::kOff;
+    return mode_;
+  }
+  const bool has_failed = statistics.has_failed_closed(has_subgroups(communicator));
+  if (!may_isolate || !ballot.enforce) {
+    steps_left_ = 0;
+    return mode_ = has_failed ? Mode::kLook : Mode::kOff;
+  }
+  restores_ = !ballot.discards_non_finite;
+  if (steps_left_ == 0) {
+    const bool was_isolating = mode_.exchange(Mode::kOff) == Mode::kIsolate;
+    if (!has_failed && !(was_isolating && is_still_needed(communicator, rule, ballot))) {
+      quiet_steps_ = std::min(quiet_steps_ + 1, kLongestSeries);
+      if (quiet_steps_ == kLongestSeries) next_series_ = 1;
+      return Mode::kOff;
+    }
+    steps_left_ = next_series_;
+    next_series_ = std::min(2 * next_series_, kLongestSeries);
+    quiet_steps_ = 0;
+    has_set_aside_.reset();
+  }
+  --steps_left_;
+  return mode_ = Mode::kIsolate;
+}
+
+/// The ranks that have set a gradient aside send NaN to the step's own rule. Its failure is known
+/// to all ranks, also to those that hold other parts of the vector, and no minority can cause it.
+bool NonFiniteGradients::is_still_needed(Communicator& communicator, const Rule& rule,
+                                         const Ballot& ballot) {
+  const at::NoGradGuard no_grad;
+  const InCallOrder order;
+  const at::Tensor value = at::full({1}, 0, at::dtype(at::kFloat).device(communicator.device()));
+  if (has_set_aside_.defined()) value.masked_fill_(has_set_aside_, kNotANumber);
+  const Ballot own{.vote = ballot.vote,
+                   .weight_cap = ballot.weight_cap,
+                   .lowers_f = ballot.lowers_f,
+                   .checks_result = ballot.checks_result};
+  const Report report = reduce_whole(communicator, rule, {value}, own).report();
+  return has_failed_closed(report, has_subgroups(communicator));
+}
+
+void NonFiniteGradients::look(const Tensors& parameters, const Tensors& gradients) {
+  const at::NoGradGuard no_grad;
+  if (!gradients.empty()) count(parameters, find_non_finite(gradients));
+}
+
+at::Tensor NonFiniteGradients::set_aside(Communicator& communicator, const Ballot& ballot,
+                                         const Tensors& parameters, const Tensors& gradients) {
+  const at::NoGradGuard no_grad;
+  const InCallOrder order;
+  const at::Tensor votes = find_non_finite(gradients).to(at::kFloat);
+  if (!ballot.vote.counts()) votes.fill_(kAbstention);
+  reduce_whole(communicator, rule_for_votes(communicator), {votes},
+               {.lowers_f = ballot.lowers_f, .checks_result = ballot.checks_result});
+  const at::Tensor is_non_finite = votes.gt(kMajority);
+  // If nothing is left to protect, the rule must fail closed, and must not learn from zeros.
+  at::Tensor aside = is_non_finite.logical_and(is_non_finite.all().logical_not());
+  for (std::size_t i = 0; i < gradients.size(); ++i)
+    gradients[i].masked_fill_(aside[static_cast<std::int64_t>(i)], 0);
+  if (is_captured_) return aside;
+  count(parameters, is_non_finite);
+  has_set_aside_ = has_set_aside_.defined() ? has_set_aside_.logical_or(aside.any()) : aside.any();
+  return aside;
+}
+
+void NonFiniteGradients::restore(const at::Tensor& aside, const Tensors& results) const {
+  if (!restores_) return;
+  const at::NoGradGuard no_grad;
+  for (std::size_t i = 0; i < results.size(); ++i)
+    results[i].masked_fill_(aside[static_cast<std::int64_t>(i)], kNotANumber);
+  if (!aside.is_cpu()) cuda_part(aside.device()).record_current_stream(aside);
+}
+
+void NonFiniteGradients::count(const Tensors& parameters, const at::Tensor& is_non_finite) {
+  std::vector<Key> keys;
+  keys.reserve(parameters.size());
+  for (const at::Tensor& each : parameters) keys.push_back(each.unsafeGetTensorImpl());
+  const std::lock_guard lock(mutex_);
+  const auto [place, is_new] = counts_.try_emplace(std::move(keys));
+  if (is_new) {
+    place->second = {parameters, is_non_finite.to(at::kLong)};
+  } else {
+    place->second.steps.add_(is_non_finite);
+  }
+}
+
+/// Returns the parameters that were not finite in most steps, or none if all are alike. A result
+/// that has failed closed spreads NaN to all gradients that the later steps of an update add to.
+NonFiniteGradients::Tensors NonFiniteGradients::take_most_affected() {
+  std::map<Key, std::int64_t> steps;
+  Tensors all;
+  for (const auto& [keys, counts] : std::exchange(counts_, {})) {
+    const at::Tensor read = counts.steps.cpu();
+    for (std::size_t i = 0; i < keys.size(); ++i) {
+      if (!steps.contains(keys[i])) all.push_back(counts.parameters[i]);
+      steps[keys[i]] += read.const_data_ptr<std::int64_t>()[i];
+    }
+  }
+  std::int64_t most = 0;
+  for (const auto& [key, own] : steps) most = std::max(most, own);
+  const auto has_fewer = [&](const at::Tensor& each) {
+    return steps.at(each.unsafeGetTensorImpl()) < most;
+  };
+  return std::erase_if(all, has_fewer) > 0 ? all : Tensors();
+}
+
+NonFiniteGradients::Tensors NonFiniteGradients::end_update(bool was_applied) {
+  const std::lock_guard lock(mutex_);
+  if (!counts_.empty() && !lasting_.empty() && ++unread_updates_ < kUpdatesPerRead) return {};
+  unread_updates_ = 0;
+  std::map<Key, Run> earlier = std::exchange(runs_, {});
+  Tensors found;
+  for (const at::Tensor& parameter : take_most_affected()) {
+    const Key key = parameter.unsafeGetTensorImpl();
+    if (lasting_.contains(key)) continue;
+    Run& run = runs_[key] = earlier[key];
+    ++run.updates;
+    run.applied += was_applied ? 1 : 0;
+    if (run.applied < kAppliedUpdates && run.updates < kSkippedUpdates) continue;
+    lasting_.insert(key);
+    found.push_back(parameter);
+  }
+  return found;
+}
+
+}  // namespace byzccl::torch
