@@ -2,6 +2,7 @@
 """A recommended checkpoint equals that of a twin run without the fault.
 
 The exceptions are a fault that byzccl has contained, and one that the advice lists as not covered.
+A healthy job ends with the weights of a twin in plain PyTorch, whatever its habits are.
 """
 
 import json
@@ -13,6 +14,7 @@ from functools import cache, partial
 from itertools import product
 from typing import NamedTuple
 
+import healthy_practices
 import job_kinds
 import numpy as np
 import pytest
@@ -144,3 +146,21 @@ def single_cases():
 @pytest.mark.parametrize(("kind", "site", "is_nan"), list(single_cases()))
 def test_a_job_survives_one_fault_or_stops_at_a_checkpoint_of_the_twin(kind, site, is_nan):
     run(RANKS, lambda _: check_single_fault(kind, site, is_nan), limit=300)
+
+
+def compare_with_plain_twin(practice, wrapper, folder, rank):
+    expected, job = practice(wrapper).run(), practice(wrapper, folder)
+    job.earlier_attempts()
+    said = listen()
+    torch.testing.assert_close(job.run(), expected, rtol=0, atol=1e-4)
+    assert {line.split()[0][1:-1] for line in said} <= set(practice.warnings), said
+    metrics = job.robust.metrics()
+    is_clean = metrics["byzccl/last_clean_step"] >= practice.updates - healthy_practices.EVERY
+    assert bool(metrics["byzccl/alarms"]) == practice.has_alarm != is_clean
+    assert metrics["byzccl/non_finite_updates"] == 0
+
+
+@pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
+@pytest.mark.parametrize("practice", healthy_practices.PRACTICES)
+def test_a_healthy_job_ends_as_its_plain_twin_does(practice, wrapper, tmp_path):
+    run(practice.ranks, partial(compare_with_plain_twin, practice, wrapper, tmp_path), limit=300)
