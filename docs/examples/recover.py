@@ -57,9 +57,23 @@ def train(args: argparse.Namespace) -> None:
     if first >= args.steps:
         return
 
+    robust: byzccl.ddp.Robust
+    may_save = True
+
+    def on_join(joined: byzccl.ddp.Robust, step: int) -> None:
+        nonlocal robust
+        robust = joined
+
+    def is_sound() -> bool:
+        try:
+            return robust.check_model(args.timeout)
+        except byzccl.Error:  # a process has failed, which the next collective reports
+            return False
+
     def take_step(
         ddp: DistributedDataParallel, optimizer: torch.optim.Optimizer, step: int
     ) -> None:
+        nonlocal may_save
         data = torch.Generator().manual_seed(step * args.size + args.rank)
         x = torch.randn(32, 8, generator=data)
         loss = (ddp(x) - x @ answer).square().mean()
@@ -71,17 +85,20 @@ def train(args: argparse.Namespace) -> None:
             dist.all_reduce(total)
             if dist.get_rank() == 0:
                 print(f"step {step + 1}: loss {total / dist.get_world_size():.4f}", flush=True)
-        if (step + 1) % 10 == 0 and step + 1 < args.steps:
-            if dist.get_rank() == 0:
+        if (step + 1) % 10 == 0 or step + 1 == args.steps:
+            may_save = is_sound()
+            if may_save and dist.get_rank() == 0 and step + 1 < args.steps:
                 save(step + 1)
             dist.barrier()
 
     store = dist.TCPStore(args.host, args.port)
     rendezvous = byzccl.Rendezvous(store, args.rank, args.size, args.timeout)
     rendezvous.train(
-        model, optimizer, take_step, args.steps, step=first, scheduler=scheduler, against="faults"
-    )
-    save(args.steps)
+        model, optimizer, take_step, args.steps,
+        step=first, scheduler=scheduler, on_join=on_join, against="faults",
+    )  # fmt: skip
+    if may_save:
+        save(args.steps)
     dist.destroy_process_group()
 
 

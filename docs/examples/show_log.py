@@ -25,13 +25,16 @@ def entries(log: Path) -> Iterator[dict[str, Any]]:
 def to_tensorboard(log: Path, folder: Path) -> None:
     """A curve for each rank and metric, and a line of text for each suspect and verdict."""
     with SummaryWriter(folder) as writer:
+        subgroups = 1  # A step has the ranks of only the first.
         for entry in entries(log):
+            if entry["event"] == "start":
+                subgroups = entry.get("subgroups", 1)
             for name, value in entry.get("metrics", {}).items():
                 writer.add_scalar(name, value, entry["step"], entry["time"])
             if entry["event"] == "step":
-                for rank, times in enumerate(entry["times_farther"]):
+                for index, times in enumerate(entry["times_farther"]):
                     if times is not None:
-                        tag = f"times_farther/rank_{rank}"
+                        tag = f"times_farther/rank_{index * subgroups}"
                         writer.add_scalar(tag, times, entry["step"], entry["time"])
             elif entry["event"] in ("suspect", "verdict"):
                 writer.add_text(f"{entry['event']}s", entry["said"], entry["step"], entry["time"])

@@ -159,14 +159,16 @@ def main() -> int:
             loss.backward()
             optimizer.step()
             if (done := step + 1) % args.save_every == 0 or done == args.steps:
+                robust.check_model()  # If on_fault stops the job here, nothing is saved.
                 path = args.out / f"checkpoint-{done}{'' if args.fsdp else '.pt'}"
                 save(path, model, optimizer, {"byzccl": robust.state_dict(), "step": done})
                 if dist.get_rank() == 0:
                     print(f"step {done}: loss {loss:.3f}, altered {robust.altered}", flush=True)
+        robust.watch.close()  # It reads the last reports, and inspects the model once more.
     except byzccl.FaultyDeviceError as error:
         exit_code = error.exit_code
+        robust.watch.close()
 
-    robust.watch.close()  # On a GPU, this reads the reports of the last steps.
     dist.barrier()
     return exit_code
 
