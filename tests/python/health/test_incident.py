@@ -134,8 +134,11 @@ def test_a_job_names_rank_0_stops_and_recovers_without_it(flags, tmp_path, cli):
         r"All ranks last passed a check at optimizer step 30, .* UTC\..*", *now["lines"]
     )
     assert before["lines"][1:] == ["It is no longer in the job.", "The job resumed at step 10."]
-    # The faulty optimizer has also changed its replica, which a shard does not have.
-    assert [(x["title"], x["bad"]) for x in rest] == [("Alarms in run 1", False)] * (not flags)
+    # The faulty optimizer has also changed its replica, which a shard does not have. The check
+    # before the next save has repaired that, so the fault explains all alarms of that run.
+    entries = map(json.loads, (run / "run.jsonl").read_text().splitlines())
+    repairs = [(x["step"], x["rank"]) for x in entries if x["event"] == "damaged" and x["heals"]]
+    assert rest == [] and repairs[:1] == ([] if flags else [(15, 0)])
 
 
 def test_a_restart_on_a_faulty_host_keeps_the_clean_checkpoint(tmp_path):

@@ -31,6 +31,8 @@ UNCOMPARED = (
 )
 
 _CODES = {"differs": "replica-changed", "tie": "replicas-split", "rounding": "replica-rounding"}
+_PROOF_STEPS = 16
+"""A confirmed difference needs no new confirmation for so many steps, which may all be checks."""
 
 
 class Held(NamedTuple):
@@ -121,6 +123,8 @@ class ReplicaComparison(Inspection):
         """The step and the outcome of a check whose differences no update has confirmed yet."""
         self._is_perturbed = False
         """Whether differences have ever been gone after an update."""
+        self._proved_at: int | None = None
+        """The last check that a comparison after an update has decided."""
         self._is_final = False
         """Whether a damaged replica has no further chance of a repair."""
 
@@ -156,7 +160,7 @@ class ReplicaComparison(Inspection):
 
     def after_load(self) -> None:
         self._began_with, self._before_load = {}, set(self._reported)
-        self.unconfirmed = None
+        self.unconfirmed = self._proved_at = None
 
     def metrics(self) -> dict[str, float]:
         return {"damaged_replicas": self._damages}
@@ -246,6 +250,9 @@ class ReplicaComparison(Inspection):
     def _needs_proof(self, step: int, out: Outcome) -> bool:
         if self._is_perturbed:
             return bool(out.unequal)
+        is_recent = self._proved_at is not None and 0 <= step - self._proved_at < _PROOF_STEPS
+        if is_recent and out.unrepaired() <= self._vote.last.unequal.keys():
+            return False
         return out.may_be_perturbation(len(self._reported.get(step, ())))
 
     def confirm(self, monitor: Monitor, merged: Any) -> Iterator[Finding]:
@@ -255,6 +262,7 @@ class ReplicaComparison(Inspection):
         if merged is not None:
             later = Outcome(**merged)
             self._is_perturbed |= not any(later.unequal.values())
+            self._proved_at = step
             # A program may distribute the result of an update after the optimizer has returned.
             if out.has("tie") or not later.has("tie"):
                 out = later

@@ -67,6 +67,11 @@ class Outcome:
     def has(self, *kinds: str) -> bool:
         return any(kind in kinds for kind, _, _ in self.findings)
 
+    def unrepaired(self) -> set[str]:
+        """Returns the parameters that differ, and that no repair overwrites."""
+        repaired = (keys for _, wanted in self.repairs for _, keys in wanted)
+        return set(self.unequal).difference(*repaired)
+
     def may_be_perturbation(self, parameters: int) -> bool:
         """Returns whether the differences in so many `parameters` may last for only one pass.
 
