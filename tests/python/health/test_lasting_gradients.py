@@ -6,8 +6,12 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from lasting_nan import Job, check_isolation, naming
+from lasting_nan import Gated, Job, check_isolation, naming
 from torch import inf, nan
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Replicate
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 import byzccl
 from byzccl._inputs.arguments import to_local
@@ -183,3 +187,39 @@ def test_complex_and_empty_parameters_keep_their_places():
         model().backward()
     torch.testing.assert_close(sound.grad, torch.ones_like(sound))
     assert broken.grad.isnan().all()
+
+
+def are_others_finite(net, name):
+    """Returns whether this rank's part of every other gradient is finite."""
+    return all(to_local(x.grad).isfinite().all() for k, x in net.named_parameters() if k != name)
+
+
+@pytest.mark.parametrize("layout", ["FSDP2 with tensor parallelism", "experts"])
+@on_ranks(6, limit=180)
+def test_it_reaches_parameters_on_other_meshes(rank, layout):
+    said, net = listen(), Gated()
+    mesh = init_device_mesh("cpu", (3, 2), mesh_dim_names=("dp", "other"))
+    if layout == "experts":
+        model = torch.nn.Sequential(torch.nn.Linear(8, 8), fully_shard(net, mesh=mesh["dp"]))
+        fully_shard(model, mesh=init_device_mesh("cpu", (6,)))
+    else:
+        parallelize_module(net.last, mesh["other"], ColwiseParallel(output_layouts=Replicate()))
+        model = fully_shard(net, mesh=mesh["dp"])
+    byzccl.robustify(model, against="faults")
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, foreach=False)
+    torch.manual_seed(rank // 2)
+    for step in range(8):
+        optimizer.zero_grad()
+        model(torch.randn(64, 8)).square().mean().backward()
+        assert are_others_finite(net, "gate") == (step > 0)
+        optimizer.step()
+    assert ["gate has" in each for each in naming(said)] == [True] * (rank == 0)
+
+
+@on_ranks(4, limit=120)
+def test_ranks_that_have_joined_abstain(rank):
+    job = Job(against="faults")
+    with job.model.join():
+        job.train(3 if rank < 2 else 7)
+        job.robust.participating = rank >= 2
+        assert are_others_finite(job.net, "gate") and job.net.first.weight.grad.any()
