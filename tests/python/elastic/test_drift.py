@@ -228,7 +228,7 @@ def test_replicas_of_a_shard(rank):
     if rank % 2 == 0:
         assert byzccl.check_replicas(model, group=group) == ()
     else:
-        with pytest.raises(byzccl.DriftError, match=r"weight.*: rank 0 \| rank 1"):
+        with pytest.raises(byzccl.DriftError, match=r"weight.*: rank 1 \| rank 3"):
             byzccl.check_replicas(model, group=group)
 
 

@@ -349,3 +349,29 @@ def test_the_history_filter_decides_as_on_the_cpu(algorithm, integrity, rule):
         return on_cpu.report.filtered
 
     assert on_gpus(3, body) == [(1,)] * 3
+
+
+@pytest.mark.parametrize("planned", [False, True])
+def test_a_later_handle_completes_a_tensor_for_the_stream_that_waits(planned):
+    def body(rank):
+        group = byzccl.Communicator(device="cuda", timeout=SECONDS, planned=planned)
+        x, side = torch.zeros(20, 10, device="cuda").t(), torch.cuda.Stream()
+        later = torch.zeros(5, dtype=torch.complex64, device="cuda")
+
+        def reduce_both(value):
+            first = group.all_reduce(x.fill_(value * rank), "median")
+            return first, group.all_reduce(later.fill_(value * rank * 1j), "median")
+
+        for _ in range(2):  # This connects the ranks and loads the kernels.
+            assert reduce_both(1)[1].wait(SECONDS)
+            assert x.eq(1).all() and later.tolist() == [1j] * 5
+        with held_stream():
+            first, second = reduce_both(3)
+            second.wait()
+            with torch.cuda.stream(side):
+                first.wait()
+            assert not side.query()
+        with torch.cuda.stream(side):
+            assert x.eq(3).all()
+
+    on_gpus(3, body)
