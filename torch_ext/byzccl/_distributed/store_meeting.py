@@ -6,12 +6,13 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 
-from torch.distributed import PrefixStore, Store
+from torch.distributed import PrefixStore, Store, TCPStore
 
 from byzccl import _C
 from byzccl._health.interrupts import is_interrupt
@@ -27,6 +28,27 @@ _ATTEMPT_SECONDS = 30.0
 def timed(store: Store, seconds: float = 5.0) -> _C.TimedStore:
     """Returns the store as checks use it: with a timeout, and over torch's own connection."""
     return _C.TimedStore(store, round(1000 * seconds), may_connect=False)
+
+
+def served_by_rank(store: Store) -> TCPStore | None:
+    """Returns the underlying store if a rank may serve it, and not a file or torchrun's agent."""
+    while isinstance(store, PrefixStore):
+        store = store.underlying_store
+    is_agents = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    return store if isinstance(store, TCPStore) and not is_agents else None
+
+
+def has_gone(store: Store, seconds: float) -> bool:
+    """Returns whether its rank has ended. A request would make torch print a traceback."""
+    if (served := served_by_rank(store)) is None:
+        return False
+    try:
+        socket.create_connection((served.host, served.port), seconds).close()
+    except OSError as error:
+        if is_interrupt(error):
+            raise
+        return True
+    return False
 
 
 class Attempt:

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import torch.distributed as dist
 
-from byzccl._distributed.store_meeting import wait_until
+from byzccl._distributed.store_meeting import has_gone, wait_until
 from byzccl._health.findings import Damaged, Finding, Passed
 from byzccl._health.finite_values import FiniteValues
 from byzccl._health.interrupts import tolerating_errors
@@ -24,6 +24,7 @@ from byzccl._inputs.defaults import RAISING
 from byzccl._inputs.timeouts import Timeout, in_milliseconds
 from byzccl._messages import MESSAGES
 from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.c10d import store_of
 from byzccl._torch.tensors import is_capturing
 from byzccl._verify.meetings import Meetings
 from byzccl.errors import Error, InvalidArgument
@@ -120,11 +121,13 @@ class ModelCheck(Source):
     def _inspect_together(self, monitor: Monitor, step: int) -> object:
         """Lets all ranks stop alike. Returns None unless they all close at about this time."""
         settings, store, meetings = monitor.settings, monitor.store, self._meetings
-        if self.has_ended() or store is None or not dist.is_initialized():
+        if self.has_ended() or store is None or (world := dist.group.WORLD) is None:
             return None
         if not settings.verify_every and settings.on_fault not in RAISING:
             return None
         topic, merged = self._topic(monitor, "close"), None
+        if world.rank() and has_gone(store_of(world), _ARRIVAL_SECONDS):
+            return None
         with suppress(Error):
             count = meetings.gather(monitor, topic, "here", len, _ARRIVAL_SECONDS)
             found = meetings.inspect(monitor, topic, step, [self._values], _SEARCH_SECONDS)

@@ -3,16 +3,16 @@
 
 from __future__ import annotations
 
-import os
 import weakref
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
 import torch
-from torch.distributed import PrefixStore, Store, TCPStore, get_process_group_ranks, is_initialized
+from torch.distributed import PrefixStore, get_process_group_ranks, is_initialized
 from torch.optim import Optimizer
 
 from byzccl import _C
+from byzccl._distributed.store_meeting import served_by_rank
 from byzccl._health.findings import Finding, Missed, Notice, StepBegins
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Monitor, Step
@@ -29,13 +29,6 @@ _LATE_STEPS = 16
 """The verifier awaits the results of a check for so many steps."""
 _UNBEGUN_PASSES = 3
 """A check counts as missed after at least so many backward passes in which no step could begin."""
-
-
-def _ends_with_a_rank(store: Store) -> bool:
-    """Returns whether a rank may serve the store, rather than a file or torchrun's agent."""
-    while isinstance(store, PrefixStore):
-        store = store.underlying_store
-    return isinstance(store, TCPStore) and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
 
 
 class WatchedChecks(Checks):
@@ -162,7 +155,11 @@ class WatchedChecks(Checks):
             yield Notice("graph-not-verified", step.number)
             return
         has_ended = job.has_ended or (self._had_group and not is_initialized())
-        if has_ended and not monitor.ranks.speaks() and _ends_with_a_rank(job.voters.store):
+        if (
+            has_ended
+            and not monitor.ranks.speaks()
+            and served_by_rank(job.voters.store) is not None
+        ):
             return  # Rank 0 may have exited, and torch prints a traceback for each failed request.
         self._follow_record()
         if step.number in self._unbegun:
