@@ -223,3 +223,22 @@ def test_ranks_that_have_joined_abstain(rank):
         job.train(3 if rank < 2 else 7)
         job.robust.participating = rank >= 2
         assert are_others_finite(job.net, "gate") and job.net.first.weight.grad.any()
+
+
+@pytest.mark.parametrize(
+    "options", [{"against": "faults", "enforce": False}, {"against": "attackers"}]
+)
+@on_ranks(3, limit=180)
+def test_a_stale_overflow_stops_no_job_that_learns(rank, options):
+    job, said = Job(**options, on_fault="raise_if_damaged", verify_every=55), listen()
+    job.net.factor, scaler = 1.0, torch.amp.GradScaler("cpu", 4.0)
+    job.optimizer = torch.optim.AdamW(job.net.last.parameters(), fused=True)
+    for step in range(60):
+        job.scale = scaler.scale(torch.tensor(1.0 if step else inf))
+        job.optimizer.zero_grad()
+        job.backward()
+        scaler.step(job.optimizer)
+        scaler.update()
+    assert scaler.get_scale() == 2 and job.robust.metrics()["byzccl/last_clean_step"] == 55
+    assert said == naming(said) and len(said) == (rank == 0)
+    assert all("of gate, first.weight, first.bias has" in each for each in said)
