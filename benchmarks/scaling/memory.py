@@ -11,7 +11,9 @@ from dataclasses import dataclass
 
 DEFAULT_CHANNELS, NVLS_CHANNELS = 24, 16
 COSTLY_CHANNELS = 16  # kCostlyChannels in csrc/transport/nccl/channels.cpp
+CHANNELS_IF_FUSED = 12  # kChannelsIfFused in the same file
 FAR_CHANNELS = 2  # In a job on several nodes, NCCL gives each peer about so many.
+MOST_RANKS_WITHOUT_NVLS = 4  # Among so few, NCCL chose NVLS for no sum of up to 2 GiB.
 # These are MiB: for a communicator, for each of its channels, and for the buffers of a channel.
 BASE, CHANNEL, NVLS_CHANNEL = 6, 6, 2
 CONNECTION, NVLS_BUFFERS = 12, 16
@@ -34,16 +36,26 @@ class NcclCommunicator:
 
 
 def communicators(n: int, max_channels: int = 0) -> dict[str, list[NcclCommunicator]]:
-    """Returns what each setting opens among n ranks, in order."""
+    """Returns what each setting opens among n ranks, in order. HSDP has two shards."""
     costly = max_channels or COSTLY_CHANNELS
-    small, sums = NcclCommunicator(1), NcclCommunicator(max_channels, has_large_sums=True)
+    small = NcclCommunicator(1)
+    headers = NcclCommunicator(1, n - 1, has_collectives=False)
+
+    def sums_among(ranks: int) -> NcclCommunicator:
+        return NcclCommunicator(max_channels, has_large_sums=ranks > MOST_RANKS_WITHOUT_NVLS)
+
     return {
-        "faults, DDP": [sums],
+        "faults, DDP": [sums_among(n)],
         "faults, FSDP2": [NcclCommunicator(max_channels)],
-        "faults, HSDP": [small, small, sums],
-        "faults, C API": [NcclCommunicator(1, n - 1, has_collectives=False), sums],
+        "faults, HSDP": [small, small, sums_among(n // 2)],
+        "faults, C API": [headers, sums_among(n)],
         "attackers, or `sharded`": [NcclCommunicator(costly, n - 1)],
         "`ring`": [NcclCommunicator(max_channels)],
+        "fused": [NcclCommunicator(max_channels or CHANNELS_IF_FUSED)],
+        "fused, C API": [
+            headers,
+            NcclCommunicator(max_channels or CHANNELS_IF_FUSED, has_collectives=False),
+        ],
     }
 
 

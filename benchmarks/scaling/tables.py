@@ -102,10 +102,18 @@ def usual_jobs(cluster: Cluster) -> str:
                 f"{percent(jobs.faults_if_host_limits(cluster, job))}, {size(held)}"
             ),
         }
+
+        def setting_of(algorithm: str, unfused: str) -> str:
+            path = steps.path_of(
+                job.largest.job(cluster, job.ranks), job.largest, algorithm, "auto"
+            )
+            return unfused if path == algorithm else "fused"
+
+        ring = partial(krum, algorithm="ring")
         for name, model, setting in (
             ('`against="attackers"`', partial(steps.against_attackers), paired),
-            ('`"krum(f=1)"`', krum, paired),
-            ('`"krum(f=1)", algorithm="ring"`', partial(krum, algorithm="ring"), "`ring`"),
+            ('`"krum(f=1)"`', krum, setting_of("sharded", paired)),
+            ('`"krum(f=1)", algorithm="ring"`', ring, setting_of("ring", "`ring`")),
         ):
             added = jobs.added_on_gpu(cluster, job, model(cluster, job.ranks, job.step))
             held = jobs.all_memory(cluster, job, setting, model(cluster, job.ranks, job.largest))

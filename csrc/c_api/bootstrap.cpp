@@ -91,8 +91,9 @@ void await_stream(ncclComm_t parent, cudaStream_t stream, Deadline deadline) {
 }
 
 /// Returns the sum of `values` over all ranks. Each rank's last value must be 1.
-std::vector<float> sum_over(ncclComm_t parent, std::vector<float> values, cudaStream_t stream,
-                            Deadline deadline) {
+/// @param own  the index of this rank's configuration
+std::vector<float> sum_over(ncclComm_t parent, std::vector<float> values, std::size_t own,
+                            cudaStream_t stream, Deadline deadline) {
   const std::size_t count = values.size();
   const std::size_t bytes = count * sizeof(float);
   struct Buffers {
@@ -121,6 +122,10 @@ std::vector<float> sum_over(ncclComm_t parent, std::vector<float> values, cudaSt
               "cudaMemcpyAsync");
   cuda::synchronize(stream);
   if (buffers->host.back() == 0) {  // NCCL has deferred the collective.
+    // It runs when the group ends, and then tells the ranks that called outside a group.
+    cuda::check(
+        cudaMemcpyAsync(sent + own, &kNoSetup, sizeof kNoSetup, cudaMemcpyHostToDevice, stream),
+        "cudaMemcpyAsync");
     throw InvalidUsage("byzcclCommInit was called between ncclGroupStart and ncclGroupEnd");
   }
 
@@ -155,9 +160,11 @@ Setup bootstrap(ncclComm_t parent, const byzcclConfig_t* config, cudaStream_t st
   std::vector<float> values(kIdBytes + static_cast<std::size_t>(setup.size) + 1);
   std::ranges::transform(setup.id, values.begin(),
                          [](std::byte byte) { return static_cast<float>(byte); });
-  values[kIdBytes + setup.rank] = own;
+  const std::size_t own_index = kIdBytes + setup.rank;
+  values[own_index] = own;
   values.back() = 1;
-  values = sum_over(parent, std::move(values), stream, Clock::now() + setup.options.timeout);
+  values =
+      sum_over(parent, std::move(values), own_index, stream, Clock::now() + setup.options.timeout);
 
   if (error) std::rethrow_exception(error);
   for (int rank = 0; rank < setup.size; ++rank) {

@@ -102,11 +102,10 @@ std::string Fusing::self_test(const collective::Tools& tools) {
     tools.drain();
     return gather(own);
   };
-  failed_test_ = reducer_->self_test({when_idle, path_.job_ranks});
+  const Gather among_ranks(when_idle, path_.job_ranks);
   // The kernels work over PCIe too, but unlike NCCL they ignore its topology.
-  if (failed_test_.empty() && path_.fused == Fused::kAuto) {
-    failed_test_ = reducer_->missing_nvlink();
-  }
+  failed_test_ = path_.fused == Fused::kAuto ? reducer_->self_test_over_nvlink(among_ranks)
+                                             : reducer_->self_test(among_ranks);
   if (!failed_test_.empty()) log_fallback();
   return failed_test_;
 }

@@ -89,9 +89,9 @@ class FusedReducer {
   /// same on all ranks. Only the first call tests and calls `gather`. prepare() calls this too.
   /// @throws any exception of `gather`
   virtual std::string self_test(const Gather& gather) = 0;
-  /// After a self-test that has passed: which devices are not known to be connected by NVLink, or
-  /// "".
-  virtual std::string missing_nvlink() const = 0;
+  /// Like self_test(), but first requires NVLink between all pairs of devices. Without it, no
+  /// peer's memory is touched, because such an access can hang a machine with faulty PCIe routing.
+  virtual std::string self_test_over_nvlink(const Gather& gather) = 0;
 
   /// Sets up the memory for a fused reduction of these vectors. Returns why that is impossible, or
   /// "" on success; the result is the same on all ranks. Calls `gather` only if it needs memory

@@ -3,11 +3,14 @@
 // library byzccl_cuda if that was built with NCCL.
 //
 // Each rank must call from its own thread or process, and only one thread at a time may use a
-// communicator. No function may be called between ncclGroupStart() and ncclGroupEnd().
+// communicator. Every function but byzcclCommInit() may be called between ncclGroupStart() and
+// ncclGroupEnd(). It does not join that group: a reduction is enqueued at once, ahead of the
+// group's own calls.
 //
 // Results:
 // - ncclInvalidArgument: the call had no effect, and the communicator remains usable.
-// - ncclInvalidUsage: the ranks made different calls, or this call cannot be captured.
+// - ncclInvalidUsage: the ranks made different calls, this call cannot be captured, or
+//   byzcclCommInit() was called in an NCCL group.
 // - ncclRemoteError: a rank failed or did not answer within the timeout. byzcclGetLastError()
 //   names it.
 // - ncclUnhandledCudaError, ncclSystemError, ncclInternalError: CUDA, NCCL or byzccl failed.

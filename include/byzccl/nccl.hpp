@@ -28,10 +28,10 @@ inline constexpr std::chrono::milliseconds kNcclTimeout{300'000};
 /// through host memory, and belongs to the new transport afterwards. If a rank does not join, the
 /// error identifies it.
 ///
-/// The call also loads all kernels, connects the ranks, and runs the self-test of the fused
-/// kernels. Pass the `options` of the Communicator that will use the transport, so that connections
-/// and a self-test that it does not need are left out. What other options need happens on first
-/// use, but with the number of channels that `options` have chosen.
+/// The call also loads all kernels and runs the self-test of the fused kernels. Unless that passes,
+/// it connects the pairs. Pass the `options` of the Communicator that will use the transport, so
+/// that connections and a self-test that it does not need are left out. What else is needed happens
+/// on first use, but with the number of channels that `options` have chosen.
 /// @throws TransportError, NcclError, CudaError; `control` is then aborted
 std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control,
                                           std::chrono::milliseconds timeout = kNcclTimeout,

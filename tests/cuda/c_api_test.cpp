@@ -26,6 +26,7 @@
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/gate.hpp"
 #include "tests/cuda/support/machine.hpp"
+#include "tests/cuda/support/nccl_ranks.hpp"
 
 namespace byzccl::c_api_test {
 namespace {
@@ -231,6 +232,76 @@ TEST_CASE("All floating-point types work, from a non-blocking parent and with an
         cudaSetDevice(c.rank);
       },
       false);
+}
+
+TEST_CASE(
+    "Every call but byzcclCommInit works inside an NCCL group, beside the program's own calls") {
+  const auto [against, rule, algorithm, planned, fused] =
+      GENERATE(table<const char*, const char*, const char*, int, const char*>({
+          {"faults", nullptr, nullptr, 1, "1"},
+          {"attackers", nullptr, nullptr, 1, "1"},
+          {nullptr, "median", "sharded", 1, "1"},
+          {nullptr, "median", "sharded", 1, "0"},
+          {nullptr, "median", "sharded", 0, "0"},
+          {nullptr, "median", "ring", 1, "0"},
+      }));
+  CAPTURE(against == nullptr ? algorithm : against, planned, fused);
+  const test::Wish wish(fused);
+  run_program(3, [&](Program& c) {
+    c.config.against = against;
+    c.config.algorithm = algorithm;
+    c.config.planned = planned;
+    c.init(rule);
+    for (int step = 0; step < 2; ++step) {  // The second step has plans.
+      float one = 1;
+      ncclGroupStart();
+      ncclAllReduce(&one, &one, 1, ncclFloat32, ncclSum, c.parent, c.stream);
+      check_reductions<float>(c, ncclFloat32, ncclSum, step == 0);
+      expect(c.report().step == 3 * step + 2 && c.async_error() == ncclSuccess, "the report");
+      if (step == 1) {
+        c.succeeds(
+            (planned == 1 ? byzcclCommDestroy : byzcclCommAbort)(std::exchange(c.comm, nullptr)));
+      }
+      expect(one == 1, "the group has ended early");
+      c.succeeds(ncclGroupEnd());
+      expect(one == 3, "the group's own sum is wrong");
+    }
+  });
+  CHECK(test::communicators_end());
+}
+
+TEST_CASE("byzcclCommInit names an open NCCL group, and fails on the other ranks too") {
+  const int grouped = GENERATE(1, 2);
+  run_program(2, [&](Program& c) {
+    if (c.rank >= grouped) {
+      c.fails(c.try_init("mean"), ncclInvalidUsage, "failed on rank 0");
+    } else {
+      ncclGroupStart();
+      c.fails(c.try_init("mean"), ncclInvalidUsage, "between ncclGroupStart and ncclGroupEnd");
+      c.succeeds(ncclGroupEnd());
+    }
+    c.init("mean");
+  });
+}
+
+TEST_CASE("A graph captures a call that cannot be fused, also inside an NCCL group") {
+  const char* const algorithm = GENERATE(as<const char*>(), "sharded", "ring");
+  run_program(3, [&](Program& c) {
+    c.config.algorithm = algorithm;
+    c.init("clip(tau=1000)+median");
+    Floats x(4000, 1);
+    c.succeeds(c.average(x));  // Only this call may connect.
+    expect(c.report().fused == 0, "it was fused");
+    const bench::Graph graph(c.stream, [&] {
+      ncclGroupStart();
+      expect(c.average(x) == ncclSuccess, byzcclGetLastError(c.comm));
+      expect(ncclGroupEnd() == ncclSuccess, "ncclGroupEnd");
+    });
+    std::ranges::fill(x, static_cast<float>(c.rank + 2));
+    graph.launch(c.stream);
+    cuda::synchronize(c.stream);
+    expect(x == Floats(4000, 3), "the replay");
+  });
 }
 
 TEST_CASE("The report describes the last reduction") {

@@ -16,6 +16,7 @@
 
 #include "csrc/device/cuda/nvlink.hpp"
 #include "csrc/device/cuda/owners.hpp"
+#include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
 #include "tests/cuda/support/machine.hpp"
@@ -219,6 +220,43 @@ TEST_CASE("kernels run only on request unless every pair of devices has NVLink")
   CHECK(warnings_of({.planned = planned}, false) ==
         std::vector{"[not-fused] using NCCL messages instead of the fused kernels: " + pair});
   CHECK(warnings_of({.fused = Fused::kRequire, .planned = planned}, true).empty());
+}
+
+TEST_CASE("without NVLink, auto shares no memory and launches no kernel over it") {
+  const Devices devices(2);
+  cuda_on_cpu::machine().nvlink_island = 1;
+  for (const Fused fused : {Fused::kAuto, Fused::kRequire}) {
+    const std::size_t copied = cuda_on_cpu::copied_on_device();
+    const auto count_work = [&](NcclRank&) {
+      const int kernels = cuda_on_cpu::counts_of_thread().kernels;
+      expect((kernels > 0) == (fused == Fused::kRequire), concat(kernels, " kernels"));
+    };
+    test::run_nccl(2, count_work, test::Way::kControl, std::chrono::seconds(60), {.fused = fused});
+    CHECK((cuda_on_cpu::copied_on_device() > copied) == (fused == Fused::kRequire));
+  }
+}
+
+TEST_CASE("ranks that fuse connect pairs only for a call that cannot be fused") {
+  const bool planned = GENERATE(false, true);
+  const CommunicatorOptions options{.planned = planned};
+  const Devices devices(3);
+  const int before = cuda_on_cpu::nccl_connected_channels();
+  const auto reduce = [&](const char* rule, bool is_fused) {
+    const auto run = [&](NcclRank& rank) {
+      Communicator communicator(rank.transport, options);
+      for (const char* const text : {"mean", rule, "mean", rule}) {
+        std::vector<float> x(4000, static_cast<float>(communicator.rank()));
+        const Report report =
+            communicator.all_reduce(x.data(), 4000, kF32, Rule::parse(text)).report();
+        expect(x == std::vector<float>(4000, 1), "another result");
+        expect(report.fused == (is_fused || text != rule), "another path");
+      }
+    };
+    test::run_nccl(3, run, test::Way::kControl, std::chrono::seconds(60), options);
+    return cuda_on_cpu::nccl_connected_channels() - before;
+  };
+  CHECK(reduce("median", true) == 0);
+  CHECK(reduce("clip(tau=1000)+median", false) == 3 * 2 * 12);
 }
 
 TEST_CASE("kernels run only on request if NVML is missing") {

@@ -6,10 +6,12 @@
 #include <atomic>
 #include <byzccl/nccl.hpp>
 #include <cstring>
+#include <memory>
 #include <thread>
 #include <vector>
 
 #include "csrc/transport/nccl/channels.hpp"
+#include "csrc/transport/nccl/staged_control.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
@@ -53,7 +55,7 @@ TEST_CASE("a rank that is lost while NCCL connects is named by all others") {
   auto ends = local_transports(4);
   test::run(4, [&](int rank) {
     if (rank != 3) {
-      const auto suspects = suspects_of([&] { nccl_transport(ends[rank], milliseconds(1500)); });
+      const auto suspects = suspects_of([&] { nccl_transport(ends[rank], std::chrono::hours(1)); });
       return expect(suspects == std::vector<int>{3}, "another rank was named");
     }
     Bytes id(sizeof(UniqueId) + sizeof(nccl::ChannelLimits));  // It greets, and then disappears.
@@ -64,6 +66,33 @@ TEST_CASE("a rank that is lost while NCCL connects is named by all others") {
     ends[3]->abort();
   });
   CHECK(nccl_communicators() == 0);
+}
+
+/// Takes part until the ranks share a store, and then disappears without a word.
+void vanish_after_headers_connect(const UniqueId& id, int rank, int size) {
+  const auto link = std::make_shared<nccl::Link>();
+  link->timeout = std::chrono::minutes(1);
+  link->streams = std::make_shared<cuda::StreamPair>();
+  link->ending = std::make_shared<nccl::Ending>(link->streams, link->timeout);
+  link->graph_staging = std::make_unique<nccl::GraphStaging>(link->streams);
+  ncclUniqueId of_nccl;
+  std::memcpy(&of_nccl, id.data(), id.size());
+  link->comm = std::make_unique<nccl::Comm>(of_nccl, rank, size, 1, link->ending,
+                                            nccl::Comm::Patience{in(60'000)});
+  const auto control = nccl::staged_control(link, rank, size);
+  control->store().put_first("the last write", "");
+  control->abort();
+}
+
+TEST_CASE("ranks that know only the id name one that is lost once they share a store") {
+  const UniqueId id = unique_id();
+  const int lost = GENERATE(0, 2);
+  test::run(4, [&](int rank) {
+    if (rank == lost) return vanish_after_headers_connect(id, rank, 4);
+    const auto suspects = suspects_of([&] { nccl_transport(id, rank, 4, std::chrono::hours(1)); });
+    expect(suspects == std::vector{lost}, "another rank was named");
+  });
+  CHECK(test::communicators_end());
 }
 
 TEST_CASE("ranks that know only the id give up on one that never comes") {

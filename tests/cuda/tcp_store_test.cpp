@@ -11,6 +11,7 @@
 #include <byzccl/control_address.hpp>
 #include <chrono>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "csrc/transport/nccl/store_connection.hpp"
@@ -41,6 +42,27 @@ TEST_CASE("the first writer wins, and ranks can still read after the server has 
   CHECK_THROWS_AS(second->put("d", ""), Error);
   CHECK(second->get("b") == "new");
   CHECK(!second->get("d"));
+}
+
+TEST_CASE("a rank is lost only if its connection closes while it joins") {
+  const int leaving = GENERATE(0, 1);
+  const bool has_joined = GENERATE(false, true);
+  StoreAccess access{host_address(true)};
+  auto server = serve_store(access, 2);
+  auto store = connect_store(access, kPatience, leaving == 0 ? std::move(server) : nullptr);
+  const auto other = connect_store(access, kPatience);
+  begin_joining(*store, leaving);
+  if (has_joined) end_joining(*store, leaving);
+  store->put_first("a", "");
+  CHECK(!lost_while_joining(*other, 2));
+  store.reset();
+  try {  // It returns once the server has seen the other connection close, or has gone.
+    other->put_first("b", "");
+    other->put_first("c", "");
+  } catch (const Error&) {
+    CHECK(leaving == 0);
+  }
+  CHECK(lost_while_joining(*other, 2).value_or(-1) == (has_joined ? -1 : leaving));
 }
 
 TEST_CASE("neither a wrong token nor a silent connection takes the place of a rank") {

@@ -278,6 +278,7 @@ PeerMemory share_memory(int rank, std::size_t bytes, std::chrono::milliseconds r
 
 std::string find_missing_nvlink(int rank, const Gather& gather) {
   const std::vector<Place> places = gather_all(find_place(), gather);
+  if (std::string reason = why_not_shared(places, gather); !reason.empty()) return reason;
   const std::string failure = failure_of([&] {
     for (int peer = rank + 1; peer < std::ssize(places); ++peer) {
       if (!has_nvlink(places[rank].device, places[peer].device)) {

@@ -42,7 +42,8 @@ PeerMemory share_memory(int rank, std::size_t bytes, std::chrono::milliseconds r
                         cudaStream_t stream, const Gather& gather);
 
 /// Returns "" if NVLink connects every pair of the ranks' devices, and otherwise a pair for which
-/// it does not or that is unknown. This is a collective call, with the same result on all ranks.
+/// it does not or that is unknown, or why the ranks cannot share memory at all. This is a
+/// collective call, with the same result on all ranks. It touches no peer's memory.
 std::string find_missing_nvlink(int rank, const Gather& gather);
 
 /// All-gathers each rank's failure, which may be empty. Returns the first one with its rank, or "".

@@ -24,6 +24,7 @@
 namespace byzccl {
 class Device;
 class FusedReducer;
+class JobRanks;
 class PlannedDevice;
 }  // namespace byzccl
 
@@ -55,6 +56,13 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
   /// Whether a CUDA graph has captured work of these streams. Both are thread-safe.
   bool was_captured() const { return captured_; }
   void mark_captured() { captured_ = true; }
+
+  /// Sets a callback for the host's waits while the ranks connect, or null. It throws if another
+  /// rank has failed.
+  void interrupt_by(std::function<void()> check) { interrupt_ = std::move(check); }
+  void poll_interrupt() const {
+    if (interrupt_) interrupt_();
+  }
 
   /// Allocates memory in the order of `compute`. The memory keeps the streams alive.
   std::shared_ptr<void> allocate(std::size_t bytes) {
@@ -153,6 +161,7 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
   const std::shared_ptr<PeerKernels> peer_kernels_ = std::make_shared<PeerKernels>();
   std::weak_ptr<FusedReducer> fused_;  // It owns this object.
   PeerVectors peer_vectors_;
+  std::function<void()> interrupt_;
 };
 
 /// A Device that computes on streams->compute() while messages use streams->comm(). wait_event()
@@ -169,9 +178,11 @@ std::shared_ptr<PlannedDevice> make_planned(int rank, int ranks,
 std::shared_ptr<FusedReducer> make_fused(int rank, int ranks, std::chrono::milliseconds limit,
                                          std::shared_ptr<StreamPair> streams);
 
-/// Calls the reducer's set_limit() and self_test(), for transports.
-void self_test(FusedReducer& reducer, std::chrono::milliseconds limit,
-               const std::function<std::span<const std::byte>(std::span<const std::byte>)>& gather);
+/// Calls the reducer's set_limit(), and its self_test() or self_test_over_nvlink(), for transports.
+bool passes_self_test(
+    FusedReducer& reducer, std::chrono::milliseconds limit, bool needs_nvlink,
+    const std::function<std::span<const std::byte>(std::span<const std::byte>)>& gather,
+    const JobRanks& job_ranks);
 
 /// How long the kernels of the self-test may run: 2 seconds. Change it only while no test runs.
 std::chrono::milliseconds& self_test_limit();

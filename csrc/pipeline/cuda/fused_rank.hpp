@@ -31,7 +31,7 @@ class FusedRank final : public FusedReducer {
 
   void set_limit(std::chrono::milliseconds limit) override { limit_ = limit; }
   std::string self_test(const Gather& gather) override;
-  std::string missing_nvlink() const override { return missing_nvlink_; }
+  std::string self_test_over_nvlink(const Gather& gather) override;
   std::string prepare(const FusedVector& vector, const Gather& gather) override;
   void check_plan(const kernels::PlanCheck& check, bool is_deferred) override;
   FusedDecision all_reduce(const FusedVector& vector, const rules::BudgetCall* budget) override;
@@ -75,14 +75,14 @@ class FusedRank final : public FusedReducer {
   const std::shared_ptr<PeerKernels> signals_;
   OpenVectors vectors_;
   PeerMemory memory_;
-  std::vector<PeerMemory> outgrown_;   // earlier memory that CUDA graphs may still use
-  std::optional<std::string> tested_;  // the result of self_test()
-  std::string missing_nvlink_;
-  int most_blocks_ = kernels::kFusedBlocks;  // so many blocks fit on the device of every rank
-  std::size_t refused_ = 0;                  // the size that could not be shared; 0: none so far
-  std::string refusal_;                      // the reason for that failure
-  kernels::PlanCheck deferred_;              // the check for the next kernel; without memory: none
-  bool second_ = false;  // whether the latest output uses the second half of room()
+  std::vector<PeerMemory> outgrown_;           // earlier memory that CUDA graphs may still use
+  std::optional<std::string> tested_;          // the result of self_test()
+  std::optional<std::string> missing_nvlink_;  // the result of find_missing_nvlink()
+  int most_blocks_ = kernels::kFusedBlocks;    // so many blocks fit on the device of every rank
+  std::size_t refused_ = 0;                    // the size that could not be shared; 0: none so far
+  std::string refusal_;                        // the reason for that failure
+  kernels::PlanCheck deferred_;  // the check for the next kernel; without memory: none
+  bool second_ = false;          // whether the latest output uses the second half of room()
 };
 
 }  // namespace byzccl::cuda

@@ -40,11 +40,12 @@ std::vector<std::byte> read_bytes(const void* from, std::size_t bytes, cudaStrea
   return to;
 }
 
-bool ends_by(cudaStream_t stream, Deadline deadline) {
+bool ends_by(const StreamPair& streams, Deadline deadline) {
   Event end;
-  end.record(stream);
+  end.record(streams.compute());
   while (!end.reached()) {
     if (Clock::now() > deadline) return false;
+    streams.poll_interrupt();
     pause_for(std::chrono::microseconds(100));
   }
   return true;
@@ -66,14 +67,26 @@ std::chrono::milliseconds& self_test_limit() {
   return limit;
 }
 
-void self_test(FusedReducer& reducer, std::chrono::milliseconds limit, const Gather& gather) {
+bool passes_self_test(
+    FusedReducer& reducer, std::chrono::milliseconds limit, bool needs_nvlink,
+    const std::function<std::span<const std::byte>(std::span<const std::byte>)>& gather,
+    const JobRanks& job_ranks) {
   reducer.set_limit(limit);
-  reducer.self_test(gather);
+  const Gather among_ranks(gather, job_ranks);
+  return (needs_nvlink ? reducer.self_test_over_nvlink(among_ranks)
+                       : reducer.self_test(among_ranks))
+      .empty();
 }
 
 std::string FusedRank::self_test(const Gather& gather) {
   if (!tested_) tested_ = run_self_test(gather);
   return *tested_;
+}
+
+std::string FusedRank::self_test_over_nvlink(const Gather& gather) {
+  if (ranks_ > kernels::kFusedRanks) return self_test(gather);  // It refuses so many at once.
+  if (!missing_nvlink_) missing_nvlink_ = find_missing_nvlink(rank_, gather);
+  return missing_nvlink_->empty() ? self_test(gather) : *missing_nvlink_;
 }
 
 std::string FusedRank::run_self_test(const Gather& gather) {
@@ -89,7 +102,6 @@ std::string FusedRank::run_self_test(const Gather& gather) {
   if (!own.empty()) signals_->set_control(nullptr);
   reason = first_failure(own, gather);
   if (!reason.empty()) return "the self-test failed on " + reason;
-  missing_nvlink_ = find_missing_nvlink(rank_, gather);
   return "";
 }
 
@@ -126,7 +138,7 @@ std::string FusedRank::reduce_pattern(const Gather& gather) {
   try {
     decision = all_reduce(
         {.plan = plan(rule, n), .path = FusedPath::kKernel, .x = row(rank_), .d = d}, nullptr);
-    if (!ends_by(stream, deadline)) failure = late;
+    if (!ends_by(*streams_, deadline)) failure = late;
   } catch (const CudaError& error) {
     failure = error.what();
   }

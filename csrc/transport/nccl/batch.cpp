@@ -7,7 +7,7 @@ namespace byzccl::nccl {
 
 void Link::poll() const {
   comm->poll();
-  if (interrupt) interrupt();
+  streams->poll_interrupt();
   if (streams->is_incomplete()) {
     throw PeerError(PeerError::kAny, false, "a rank has aborted, and left messages incomplete");
   }

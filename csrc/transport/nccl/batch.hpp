@@ -5,7 +5,6 @@
 
 #include <chrono>
 #include <cstddef>
-#include <functional>
 #include <memory>
 #include <vector>
 
@@ -29,13 +28,11 @@ struct Link {
   /// The number in `comm` of the communicator for device memory among all ranks. It is 0 unless
   /// headers travel over NCCL too.
   int of_all = 0;
-  /// It is set while the ranks connect, and throws if another rank has failed.
-  std::function<void()> interrupt;
   /// Successive communicators share it, so that one rank can replace its communicator alone.
   std::shared_ptr<FusedReducer> fused;
 
-  /// @throws PeerError as Comm::poll() and `interrupt`, or if a kernel has found messages
-  /// incomplete
+  /// @throws PeerError as Comm::poll() and StreamPair::poll_interrupt(), or if a kernel has found
+  /// messages incomplete
   void poll() const;
 };
 

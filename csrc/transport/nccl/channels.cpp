@@ -21,6 +21,9 @@ namespace {
 /// The limit where channels cost the most: those of ncclSend have buffers for every peer. Plain
 /// sums keep NCCL's choice, because their order of additions, and so their bits, depend on it.
 constexpr std::uint8_t kCostlyChannels = 16;
+/// The limit beside fused kernels, which leave only small sums to NCCL. A call that cannot be fused
+/// still sends on 16 channels, because NCCL rounds those up (NCCL 2.28.9, src/graph/paths.cc).
+constexpr std::uint8_t kChannelsIfFused = 12;
 
 std::string variable(const char* name) {
   const char* const text = std::getenv(name);
@@ -79,6 +82,7 @@ void ChannelLimits::lower_to(const ChannelLimits& other) {
   of_all = std::clamp<std::uint8_t>(other.of_all, 1, of_all);
   across_vectors = std::clamp<std::uint8_t>(other.across_vectors, 1, across_vectors);
   within_vector = std::clamp<std::uint8_t>(other.within_vector, 1, within_vector);
+  if_fused = std::clamp<std::uint8_t>(other.if_fused, 1, if_fused);
 }
 
 /// Only checked messages are sent where NCCL has a collective, and a ring sends only repairs that
@@ -98,8 +102,9 @@ ChannelLimits channel_limits(const Path& path, const CommunicatorOptions& option
   const int members = path.ranks_per_vector();
   const bool connects_pairs = exchanges_payload(0, 1, path) || exchanges_payload(0, members, path);
   std::uint8_t most = given_limit(options.max_channels);
+  const std::uint8_t if_fused = most == 0 ? kChannelsIfFused : most;
   if (most == 0) most = connects_pairs ? kCostlyChannels : kAllChannels;
-  ChannelLimits limits{most, most, most};
+  ChannelLimits limits{most, most, most, if_fused};
   if (!connects_pairs && members > 1 && path.voters > 1) {  // The two splits carry all vectors.
     limits.of_all = std::min(most, channels_of_small_parent());
   }

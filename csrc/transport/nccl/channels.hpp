@@ -18,6 +18,7 @@ struct ChannelLimits {
   std::uint8_t of_all = kAllChannels;
   std::uint8_t across_vectors = kAllChannels;  ///< among the ranks that hold the same part
   std::uint8_t within_vector = kAllChannels;   ///< among the ranks of one vector or voter
+  std::uint8_t if_fused = kAllChannels;  ///< replaces `of_all` if the fused kernels pass their test
 
   /// Takes the lower of each pair of limits. `other` may come from an untrusted peer.
   void lower_to(const ChannelLimits& other);

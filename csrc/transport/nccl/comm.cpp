@@ -2,7 +2,8 @@
 #include "csrc/transport/nccl/comm.hpp"
 
 #include <algorithm>
-#include <deque>
+#include <atomic>
+#include <exception>
 #include <thread>
 
 #include "csrc/faults/peer_errors.hpp"
@@ -56,9 +57,11 @@ PeerError late(const char* call, int peer) {
 
 PeerError aborted() { return {PeerError::kAny, false, "the transport was aborted"}; }
 
-/// @throws PeerError if the error comes from another rank or the network; otherwise NcclError
+/// A peer that dies while NCCL connects causes any of these three errors (NCCL 2.28.9, proxy.cc and
+/// misc/ipcsocket.cc), so the ranks must find out together whose fault it is.
+/// @throws PeerError if the error may come from another rank or the network; otherwise NcclError
 void check_remote(ncclResult_t result, const char* call, ncclComm_t comm) {
-  if (result == ncclRemoteError || result == ncclSystemError) {
+  if (result == ncclRemoteError || result == ncclSystemError || result == ncclInternalError) {
     throw collective::NetworkError(describe(result, call, comm));
   }
   check(result, call, comm);
@@ -73,16 +76,59 @@ ncclConfig_t non_blocking(int channels) {
   return config;
 }
 
-/// Storage for the result of a split, which NCCL writes once all ranks have arrived. That may
-/// happen after this rank has given up, so the storage is never freed.
-ncclComm_t& lasting_place() {
-  static std::mutex mutex;
-  static auto& places = *new std::deque<ncclComm_t>;
-  const std::lock_guard lock(mutex);
-  return places.emplace_back(nullptr);
-}
-
 }  // namespace
+
+/// An NCCL group belongs to one thread (NCCL 2.28.9, group.cc), and NCCL has no call that tells
+/// whether one is open. This thread never has one.
+class Comm::LaunchThread {
+ public:
+  explicit LaunchThread(int device) : thread_([this, device] { serve(device); }) {}
+  ~LaunchThread() {
+    {
+      const std::lock_guard lock(mutex_);
+      is_stopping_ = true;
+      changed_.notify_all();
+    }
+    thread_.join();
+  }
+  LaunchThread(const LaunchThread&) = delete;
+  LaunchThread& operator=(const LaunchThread&) = delete;
+
+  /// Returns when `calls` has returned on the thread. @throws the exception of `calls`
+  void run(const std::function<void()>& calls) {
+    {
+      const std::lock_guard lock(mutex_);
+      calls_ = &calls;
+    }
+    changed_.notify_all();
+    for (SpinBackoff backoff; calls_ != nullptr;) backoff.pause();
+    if (error_) std::rethrow_exception(std::exchange(error_, nullptr));
+  }
+
+ private:
+  void serve(int device) {
+    const cuda::BesideCaptures beside;
+    cudaSetDevice(device);
+    std::unique_lock lock(mutex_);
+    while (true) {
+      changed_.wait(lock, [&] { return calls_ != nullptr || is_stopping_; });
+      if (is_stopping_) return;
+      try {
+        (*calls_)();
+      } catch (...) {
+        error_ = std::current_exception();
+      }
+      calls_ = nullptr;
+    }
+  }
+
+  std::mutex mutex_;
+  Condition changed_;
+  std::atomic<const std::function<void()>*> calls_ = nullptr;
+  std::exception_ptr error_;  // The thread owns it until it has reset `calls_`.
+  bool is_stopping_ = false;
+  Thread thread_;  // last, because it uses the other members
+};
 
 int only_peer(std::span<const Transfer> messages) {
   const int first = messages.front().peer;
@@ -96,10 +142,7 @@ void await(ncclComm_t comm, const char* call, const Comm::Patience& patience) {
   ncclResult_t state = ncclInProgress;
   while (true) {
     check(ncclCommGetAsyncError(comm, &state), "ncclCommGetAsyncError", comm);
-    if (state == ncclRemoteError) {
-      throw collective::NetworkError(describe(state, call, comm));
-    }
-    if (state != ncclInProgress) return check(state, call, comm);
+    if (state != ncclInProgress) return check_remote(state, call, comm);
     if (Clock::now() > patience.deadline) throw late(call, PeerError::kAny);
     if (patience.interrupt) patience.interrupt();
     backoff.pause();
@@ -107,14 +150,22 @@ void await(ncclComm_t comm, const char* call, const Comm::Patience& patience) {
 }
 
 Comm::Comm(const ncclUniqueId& id, int rank, int size, int channels, std::shared_ptr<Ending> ending,
-           const Patience& patience)
+           const Patience& patience, Groups groups)
     : ending_(std::move(ending)) {
   const cuda::BesideCaptures beside;
+  if (groups == Groups::kMayBeOpen) {
+    launch_thread_ = std::make_unique<LaunchThread>(cuda::current_device());
+  }
   ncclConfig_t config = non_blocking(channels);
   ncclComm_t& comm = comms_.emplace_back(nullptr);
   try {
-    check(ncclCommInitRankConfig(&comm, size, id, rank, &config), "ncclCommInitRankConfig");
-    await(comm, "ncclCommInitRankConfig", patience);
+    const char* const call = "ncclCommInitRankConfig";
+    outside_groups([&] {
+      const ncclResult_t result = ncclCommInitRankConfig(&comm, size, id, rank, &config);
+      // Without a communicator, NCCL has not contacted any peer.
+      comm == nullptr ? check(result, call) : check_remote(result, call, comm);
+    });
+    await(comm, call, patience);
   } catch (...) {
     if (comm == nullptr) comms_.clear();
     abort();
@@ -125,7 +176,7 @@ Comm::Comm(const ncclUniqueId& id, int rank, int size, int channels, std::shared
 Comm::~Comm() {
   if (comms_.empty()) return;
   const cuda::BesideCaptures beside;
-  if (finalize()) {
+  if (unfinished_split_ == nullptr && finalize()) {
     ending_->destroy(comms_);
   } else {
     abort();
@@ -135,7 +186,8 @@ Comm::~Comm() {
 bool Comm::finalize() noexcept {
   const Deadline deadline = Clock::now() + kPatience;
   return std::ranges::all_of(comms_, [&](ncclComm_t comm) {
-    ncclResult_t state = ncclCommFinalize(comm);
+    ncclResult_t state = ncclSuccess;
+    outside_groups([&] { state = ncclCommFinalize(comm); });
     SpinBackoff backoff;
     while (state == ncclInProgress && Clock::now() < deadline) {
       if (ncclCommGetAsyncError(comm, &state) != ncclSuccess) return false;
@@ -145,21 +197,28 @@ bool Comm::finalize() noexcept {
   });
 }
 
+void Comm::outside_groups(const std::function<void()>& calls) {
+  launch_thread_ ? launch_thread_->run(calls) : calls();
+}
+
 void Comm::launch(int number, std::span<const Transfer> messages, cudaStream_t stream,
                   Deadline deadline) {
   {
     const std::lock_guard lock(mutex_);
     if (comms_.empty()) throw aborted();
     const ncclComm_t comm = comms_[number];
-    check(ncclGroupStart(), "ncclGroupStart");
-    ncclResult_t posted = ncclSuccess;
-    for (const Transfer& message : messages) {
-      posted = post(message, comm, stream);
-      if (posted != ncclSuccess && posted != ncclInProgress) break;
-    }
-    const ncclResult_t ended = ncclGroupEnd();  // also after a failure, to close the group
-    check_remote(posted, "ncclSend or ncclRecv", comm);
-    check_remote(ended, "ncclGroupEnd", comm);
+    ncclResult_t ended = ncclSuccess;
+    outside_groups([&] {
+      check(ncclGroupStart(), "ncclGroupStart");
+      ncclResult_t posted = ncclSuccess;
+      for (const Transfer& message : messages) {
+        posted = post(message, comm, stream);
+        if (posted != ncclSuccess && posted != ncclInProgress) break;
+      }
+      ended = ncclGroupEnd();  // also after a failure, to close the group
+      check_remote(posted, "ncclSend or ncclRecv", comm);
+      check_remote(ended, "ncclGroupEnd", comm);
+    });
     if (ended == ncclSuccess) return;
   }
   settle("ncclGroupEnd", only_peer(messages), deadline);
@@ -169,18 +228,16 @@ void Comm::launch(int number, std::span<const Transfer> messages, cudaStream_t s
 int Comm::split(int color, int key, int channels, Deadline deadline) {
   const cuda::BesideCaptures beside;
   ncclConfig_t config = non_blocking(channels);
-  ncclComm_t& part = lasting_place();
   const auto enqueue = [&](ncclComm_t parent) {
-    return ncclCommSplit(parent, color, key, &part, &config);
+    unfinished_split_ = std::make_shared<ncclComm_t>(nullptr);
+    return ncclCommSplit(parent, color, key, unfinished_split_.get(), &config);
   };
   launch_collective("ncclCommSplit", 0, enqueue, deadline);
   std::unique_lock lock(mutex_);
-  if (comms_.empty()) {
-    ending_->abandon(part);
-    throw aborted();
-  }
+  if (comms_.empty()) throw aborted();
   const auto number = static_cast<int>(comms_.size());
-  comms_.push_back(part);
+  comms_.push_back(*unfinished_split_);
+  unfinished_split_ = nullptr;
   lock.unlock();
   settle("ncclCommSplit", PeerError::kAny, deadline);
   return number;
@@ -220,7 +277,7 @@ void Comm::launch_collective(const char* call, int number,
   {
     const std::lock_guard lock(mutex_);
     if (comms_.empty()) throw aborted();
-    check_remote(enqueue(comms_[number]), call, comms_[number]);
+    outside_groups([&] { check_remote(enqueue(comms_[number]), call, comms_[number]); });
   }
   // Always query the state: only ncclSuccess there shows that the kernel is on the stream.
   settle(call, PeerError::kAny, deadline);
@@ -258,7 +315,7 @@ void Comm::abort() noexcept {
   {
     const std::lock_guard lock(mutex_);
     // The lock ensures that no call is using the communicator, and later calls find none.
-    if (!comms_.empty()) ending_->begin(std::exchange(comms_, {}));
+    if (!comms_.empty()) ending_->begin(std::exchange(comms_, {}), unfinished_split_);
   }
   ending_->wait();
 }

@@ -6,6 +6,7 @@
 
 #include <byzccl/transport.hpp>
 #include <cstddef>
+#include <cstdint>
 #include <functional>
 #include <memory>
 #include <mutex>
@@ -39,12 +40,16 @@ class Comm {
     std::function<void()> interrupt = nullptr;  ///< called often; it throws to end the wait
   };
 
+  /// Whether a caller may be between ncclGroupStart() and ncclGroupEnd(). NCCL would defer the
+  /// launches until the group ends, so another thread then makes them while the caller waits.
+  enum class Groups : std::uint8_t { kClosed, kMayBeOpen };
+
   /// Ranks 0 to size - 1 join with the same id, each on its current device. `ending` tears the
   /// communicator down if it is aborted.
   /// @param channels  as in ChannelLimits
   /// @throws NcclError, or PeerError if not all have joined by the deadline
   Comm(const ncclUniqueId& id, int rank, int size, int channels, std::shared_ptr<Ending> ending,
-       const Patience& patience);
+       const Patience& patience, Groups groups = Groups::kClosed);
   /// Completes the enqueued work if the peers take part soon enough, and aborts it otherwise. It
   /// does not depend on the peers' destructors.
   ~Comm();
@@ -75,6 +80,9 @@ class Comm {
   bool let_go() const noexcept { return ending_->over(); }
 
  private:
+  class LaunchThread;
+
+  void outside_groups(const std::function<void()>& calls);
   void launch_collective(const char* call, int number,
                          const std::function<ncclResult_t(ncclComm_t)>& enqueue, Deadline deadline);
   ncclResult_t state();
@@ -83,8 +91,10 @@ class Comm {
 
   const std::shared_ptr<Ending> ending_;
   std::mutex mutex_;
-  std::vector<ncclComm_t> comms_;  // by number; empty: aborted
+  std::vector<ncclComm_t> comms_;                 // by number; empty: aborted
+  std::shared_ptr<ncclComm_t> unfinished_split_;  // as in Ending::begin()
   std::function<void()> interrupt_;
+  std::unique_ptr<LaunchThread> launch_thread_;  // null with Groups::kClosed
 };
 
 /// Waits until the operation on `comm` has completed. @throws NcclError, PeerError

@@ -50,7 +50,8 @@ bool await_endings(std::chrono::milliseconds limit) noexcept {
 /// ncclCommDestroy and ncclCommAbort can block until the node's other ranks have ended their
 /// communicators, or until the program has destroyed its graphs. Each call gets a thread, because
 /// the kernels of one communicator can hold up the abort of another.
-void Ending::release(const std::vector<ncclComm_t>& comms, ncclResult_t (*call)(ncclComm_t),
+void Ending::release(const std::vector<ncclComm_t>& comms,
+                     const std::function<void(ncclComm_t)>& call,
                      std::chrono::milliseconds limit) noexcept {
   const auto running = std::make_shared<Running>();
   const auto count = [running, is_awaited = !streams_->was_captured()](int threads) {
@@ -75,12 +76,10 @@ void Ending::release(const std::vector<ncclComm_t>& comms, ncclResult_t (*call)(
 }
 
 void Ending::destroy(const std::vector<ncclComm_t>& comms) noexcept {
-  release(comms, ncclCommDestroy, kLongestRelease);
+  release(comms, [](ncclComm_t comm) { ncclCommDestroy(comm); }, kLongestRelease);
 }
 
-void Ending::abandon(ncclComm_t comm) noexcept { release({comm}, ncclCommAbort, {}); }
-
-void Ending::begin(std::vector<ncclComm_t> comms) noexcept {
+void Ending::begin(std::vector<ncclComm_t> comms, std::shared_ptr<ncclComm_t> split) noexcept {
   // The flag is set first, because aborting NCCL unblocks the kernels that are queued after it.
   streams_->mark_aborted();
   {
@@ -88,18 +87,26 @@ void Ending::begin(std::vector<ncclComm_t> comms) noexcept {
     deadline_ = Clock::now() + patience_;
   }
   try {
-    Thread([self = shared_from_this(), comms] { self->end(comms); }).detach();
+    Thread([self = shared_from_this(), comms, split] { self->end(comms, split); }).detach();
   } catch (const std::exception&) {  // no thread is available, so block without a timeout
-    end(comms);
+    end(comms, split);
   }
 }
 
 /// NCCL stops its kernels at once, but may return only when a hung rank of the node has exited. The
 /// streams alone therefore tell whether the buffers are released.
-void Ending::end(const std::vector<ncclComm_t>& comms) noexcept {
+void Ending::end(const std::vector<ncclComm_t>& comms,
+                 const std::shared_ptr<ncclComm_t>& split) noexcept {
   const cuda::BesideCaptures beside;
   cudaSetDevice(streams_->device());
-  release(comms, ncclCommAbort, std::min(kLongestRelease, patience_ / 2));
+  // NCCL hands over the result of a split even if that fails, at the latest during the parent's
+  // abort. The parent goes first also because it writes the split's abort flag (2.28.9, init.cc).
+  const auto abort = [parent = comms.front(), split](ncclComm_t comm) {
+    const bool is_splitting = split != nullptr && comm == parent;
+    ncclCommAbort(comm);
+    if (is_splitting && *split != nullptr) ncclCommAbort(*split);
+  };
+  release(comms, abort, std::min(kLongestRelease, patience_ / 2));
   cudaStreamSynchronize(streams_->comm());
   // The work that follows the messages reads and writes the caller's vectors.
   cudaStreamSynchronize(streams_->compute());

@@ -5,6 +5,7 @@
 
 #include <byzccl/transport.hpp>
 #include <chrono>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <vector>
@@ -34,9 +35,9 @@ class Ending : public std::enable_shared_from_this<Ending> {
   void keep(std::shared_ptr<void> memory) { kept_.push_back(std::move(memory)); }
   /// Marks the streams as aborted and starts the teardown. Call it once. No call may be using
   /// `comms`, now or later.
-  void begin(std::vector<ncclComm_t> comms) noexcept;
-  /// Aborts a communicator that has come into being after begin(), without waiting.
-  void abandon(ncclComm_t comm) noexcept;
+  /// @param split  where NCCL writes the result of an unfinished split of comms[0], or null. That
+  ///               communicator is aborted too.
+  void begin(std::vector<ncclComm_t> comms, std::shared_ptr<ncclComm_t> split) noexcept;
   /// Destroys finalized communicators instead. It waits for 2 seconds at most.
   void destroy(const std::vector<ncclComm_t>& comms) noexcept;
   /// Returns when the teardown is over, or when `patience` has passed since begin(). Thread-safe.
@@ -45,8 +46,8 @@ class Ending : public std::enable_shared_from_this<Ending> {
   bool over() const noexcept;
 
  private:
-  void end(const std::vector<ncclComm_t>& comms) noexcept;
-  void release(const std::vector<ncclComm_t>& comms, ncclResult_t (*call)(ncclComm_t),
+  void end(const std::vector<ncclComm_t>& comms, const std::shared_ptr<ncclComm_t>& split) noexcept;
+  void release(const std::vector<ncclComm_t>& comms, const std::function<void(ncclComm_t)>& call,
                std::chrono::milliseconds limit) noexcept;
 
   const std::shared_ptr<cuda::StreamPair> streams_;

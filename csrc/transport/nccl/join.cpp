@@ -17,11 +17,12 @@
 #include <memory>
 #include <span>
 #include <string_view>
-#include "csrc/faults/failure_poller.hpp"
+#include "csrc/faults/faults.hpp"
 #include "csrc/faults/peer_errors.hpp"
 #include "csrc/faults/report_reader.hpp"
 #include "csrc/path/resolve.hpp"
 #include "csrc/transport/nccl/all_to_all.hpp"
+#include "csrc/transport/nccl/join_watch.hpp"
 #include "csrc/transport/nccl/nccl_transport.hpp"
 #include "csrc/transport/nccl/staged_control.hpp"
 
@@ -29,6 +30,7 @@ namespace byzccl {
 namespace {
 
 using nccl::Comm;
+using nccl::JoinWatch;
 using nccl::Link;
 using std::chrono::milliseconds;
 
@@ -83,6 +85,7 @@ std::shared_ptr<Link> make_link(milliseconds timeout) {
 // The bits of the byte that a rank sends to each peer.
 constexpr std::byte kWantsConnection{1};
 constexpr std::byte kWantsSelfTest{2};
+constexpr std::byte kFusesOverPcie{4};
 
 /// Invalid options get any path, because the communicator's constructor refuses them.
 Path path_of(const CommunicatorOptions& options, int ranks) {
@@ -97,22 +100,24 @@ nccl::ChannelLimits channels_for(const CommunicatorOptions& options, int ranks) 
   return nccl::channel_limits(path_of(options, ranks), options);
 }
 
-bool wants_self_test(const Transport& control, const Path& path) {
+/// The bits that tell the peers when this rank would fuse.
+std::byte wish_to_fuse(const Transport& control, const Path& path) {
   for (int peer = 0; peer < control.size(); ++peer) {
-    if (peer != control.rank() && !control.reaches(peer)) return false;
+    if (peer != control.rank() && !control.reaches(peer)) return {};
   }
-  return path.may_fuse;
+  if (!path.may_fuse) return {};
+  return path.fused == Fused::kRequire ? kWantsSelfTest | kFusesOverPcie : kWantsSelfTest;
 }
 
 /// The FusedReducer keeps the outcome, which is the same on all ranks.
-void run_self_test(Transport& control, Link& link, const Path& path) {
+bool passes_self_test(Transport& control, Link& link, const Path& path, bool needs_nvlink) {
   std::vector<std::byte> gathered;
   const auto gather = [&](std::span<const std::byte> own) {
     gathered =
         nccl::all_gather(control, own, Clock::now() + link.timeout + cuda::self_test_limit());
     return std::span<const std::byte>(gathered);
   };
-  cuda::self_test(*link.fused, path.timeout, {gather, path.job_ranks});
+  return cuda::passes_self_test(*link.fused, path.timeout, needs_nvlink, gather, path.job_ranks);
 }
 
 void await_streams(Link& link) {
@@ -230,87 +235,115 @@ void warn_if_blocking(const Path& path) {
       "not apply to them, and a lost rank can hang the others: unset it");
 }
 
-void announce_cannot_join(Transport& control, const std::exception& error) {
-  announce_failure(control, concat("it cannot join the NCCL group: ", error.what()));
-}
+/// What the ranks have found out before they create the communicator for their vectors.
+struct Needs {
+  std::vector<int> peers;  ///< those with which this rank exchanges messages
+  bool fuses = false;      ///< whether the fused kernels have passed their test
+};
 
-/// Runs the self-test of the fused kernels if the options of all ranks allow fusing, and connects
-/// the ranks for their messages and collectives. All ranks call it; the options may differ.
-/// @param transport  the transport over `link`; it is aborted if this throws
-/// @throws PeerError, NcclError, CudaError
-void warm_up(Transport& transport, Link& link, const CommunicatorOptions& options) {
-  const cuda::BesideCaptures beside;
-  Transport& control = transport.control();
+/// Loads the kernels, tests the fused ones if the options of all ranks allow fusing, and lowers the
+/// link's channels if they pass. All ranks call it; the options may differ.
+/// @throws PeerError, CudaError
+Needs find_needs(Transport& control, Link& link, const CommunicatorOptions& options) {
   const int rank = control.rank();
   const int size = control.size();
+  link.fused = cuda::make_fused(rank, size, link.timeout, link.streams);
+  link.streams->set_fused(link.fused);
+  cuda::load_kernels();
+  const cuda::BesideCaptures beside;
   const Path path = path_of(options, size);
   if (rank == 0) warn_if_blocking(path);
-  try {
-    std::vector<std::byte> own(static_cast<std::size_t>(size),
-                               wants_self_test(control, path) ? kWantsSelfTest : std::byte{});
-    for (int peer = 0; peer < size; ++peer) {
-      if (peer != rank && control.reaches(peer) && nccl::exchanges_payload(rank, peer, path)) {
-        own[peer] |= kWantsConnection;
-      }
+  std::vector<std::byte> own(static_cast<std::size_t>(size), wish_to_fuse(control, path));
+  for (int peer = 0; peer < size; ++peer) {
+    if (peer != rank && control.reaches(peer) && nccl::exchanges_payload(rank, peer, path)) {
+      own[peer] |= kWantsConnection;
     }
-    const std::vector<std::byte> theirs =
-        nccl::all_to_all(control, own, Clock::now() + link.timeout);
-    bool all_want_test = true;
-    std::vector<int> peers;
-    for (int peer = 0; peer < size; ++peer) {
-      const std::byte both = own[peer] & theirs[peer];
-      all_want_test = all_want_test && (both & kWantsSelfTest) != std::byte{};
-      if ((both & kWantsConnection) != std::byte{}) peers.push_back(peer);
-    }
-    if (all_want_test) run_self_test(control, link, path);
-    if (!peers.empty()) connect(link, peers);
-    const bool sums = nccl::has_large_sums(path, options);
-    const CollectiveUse use{path.ranks_per_vector(),
-                            path.splits_transport || path.relays_agreed_buckets, sums,
-                            path.subgroups};
-    if (size > 1 && is_same_on_all_ranks(link, size, use.key())) {
-      connect_collectives(transport, link, use);
-    }
-  } catch (const PeerError&) {
-    transport.abort();
-    throw;
-  } catch (const std::exception& error) {
-    announce_cannot_join(control, error);  // The abort may take longer than the others wait.
-    transport.abort();
-    throw;
+  }
+  const std::vector<std::byte> theirs = nccl::all_to_all(control, own, Clock::now() + link.timeout);
+  std::byte of_all = kWantsSelfTest | kFusesOverPcie;
+  Needs needs;
+  for (int peer = 0; peer < size; ++peer) {
+    const std::byte both = own[peer] & theirs[peer];
+    of_all &= both;
+    if ((both & kWantsConnection) != std::byte{}) needs.peers.push_back(peer);
+  }
+  const auto all_say = [&](std::byte bit) { return (of_all & bit) != std::byte{}; };
+  needs.fuses =
+      all_say(kWantsSelfTest) && passes_self_test(control, link, path, !all_say(kFusesOverPcie));
+  if (needs.fuses) link.channels.of_all = link.channels.if_fused;
+  return needs;
+}
+
+/// Connects the ranks for their messages and collectives. All ranks call it.
+/// @param transport  the transport over `link`
+/// @throws PeerError, NcclError, CudaError
+void warm_up(Transport& transport, Link& link, const CommunicatorOptions& options,
+             const Needs& needs) {
+  const cuda::BesideCaptures beside;
+  const int size = transport.size();
+  if (needs.fuses) {
+    // NCCL connects for a call that cannot be fused when that first runs, which is never in a CUDA
+    // graph. Fused calls need only the small sum that checks a model's results. The C API checks
+    // none, and has already spent memory on its headers.
+    const bool has_headers = link.of_all != 0;
+    if (size > 1 && !has_headers) is_same_on_all_ranks(link, size, 0);
+    return;
+  }
+  if (!needs.peers.empty()) connect(link, needs.peers);
+  const Path path = path_of(options, size);
+  const bool sums = nccl::has_large_sums(path, options);
+  const CollectiveUse use{path.ranks_per_vector(),
+                          path.splits_transport || path.relays_agreed_buckets, sums,
+                          path.subgroups};
+  if (size > 1 && is_same_on_all_ranks(link, size, use.key())) {
+    connect_collectives(transport, link, use);
   }
 }
 
 /// Makes all waits on the link call `interrupt`, which may be null.
 void interrupt_by(Link& link, const std::function<void()>& interrupt) {
-  link.interrupt = interrupt;
-  link.comm->interrupt_by(interrupt);
+  link.streams->interrupt_by(interrupt);
+  if (link.comm) link.comm->interrupt_by(interrupt);
 }
 
 /// Creates the transport over a link whose communicators have just been made, and warms it up.
 std::shared_ptr<Transport> open_transport(const std::shared_ptr<Link>& link,
                                           std::shared_ptr<Transport> control,
-                                          const CommunicatorOptions& options) {
+                                          const CommunicatorOptions& options, const Needs& needs) {
   auto transport = nccl::make_transport(link, std::move(control));
-  cuda::load_kernels();
-  warm_up(*transport, *link, options);
+  warm_up(*transport, *link, options, needs);
   interrupt_by(*link, nullptr);
   return transport;
 }
 
+/// One rank's attempt to join the others.
+struct Attempt {
+  std::shared_ptr<Link> link;  ///< null until it is made
+  JoinWatch watch;
+
+  std::function<void()> interrupt() {
+    return [this] { watch.poll(); };
+  }
+};
+
 /// Creates the communicator on the current device, from an id that rank 0 sends over `control`.
 std::shared_ptr<Transport> join_by_id(const std::shared_ptr<Transport>& control,
                                       milliseconds timeout, const CommunicatorOptions& options,
-                                      const Comm::Patience& patience) {
-  const std::shared_ptr<Link> link = make_link(timeout);
+                                      Attempt& attempt) {
+  const Deadline deadline = Clock::now() + timeout;
+  const std::shared_ptr<Link>& link = attempt.link = make_link(timeout);
   const Greeting own{control->rank() == 0 ? unique_id() : UniqueId{},
                      channels_for(options, control->size())};
-  const Greeting common = greet(*control, own, patience.deadline);
+  const Greeting common = greet(*control, own, deadline);
+  attempt.watch.watch_peers();
   link->channels = common.channels;
+  interrupt_by(*link, attempt.interrupt());
+  const Needs needs = find_needs(*control, *link, options);
   link->comm = std::make_unique<Comm>(to_nccl(common.id), control->rank(), control->size(),
-                                      common.channels.of_all, link->ending, patience);
-  interrupt_by(*link, patience.interrupt);
-  return open_transport(link, control, options);
+                                      link->channels.of_all, link->ending,
+                                      Comm::Patience{Clock::now() + timeout, attempt.interrupt()});
+  interrupt_by(*link, attempt.interrupt());
+  return open_transport(link, control, options, needs);
 }
 
 /// The text of a transport has the number of the peer in the group.
@@ -321,31 +354,62 @@ std::string describe(const PeerError& error, const JobRanks& job_ranks) {
                 error.timed_out() ? " did not come in time" : " could not be reached");
 }
 
-using Join = std::function<std::shared_ptr<Transport>(const Comm::Patience&)>;
+/// All ranks were required, so the report also accuses every rank that stays silent.
+collective::FaultReport report_of(const PeerError& error, const JoinWatch& watch) {
+  using Kind = collective::FaultReport::Kind;
+  collective::FaultReport seen{error.timed_out() ? Kind::kTimedOut : Kind::kGone, {}, {}, true};
+  collective::note_cause(error, seen);
+  // After the watch's own abort, every connection looks closed.
+  if (!error.timed_out() && error.peer() != PeerError::kAny && !watch.has_found_failure()) {
+    seen.peers = {error.peer()};
+  }
+  return seen;
+}
+
+/// Aborts what exists of the transport, and lets the other ranks read the store.
+void leave(Transport& control, const Attempt& attempt, const std::vector<int>& suspects) {
+  Link* const link = attempt.link.get();
+  if (link != nullptr) link->streams->peer_kernels()->abort();  // They may hold the streams.
+  control.abort();
+  if (link != nullptr && link->comm) link->comm->abort();
+  control.stay_for_others(suspects);
+}
+
+using Join = std::function<std::shared_ptr<Transport>(Attempt&)>;
 
 /// Returns the transport that `join` creates. If that fails, the other ranks learn of it at once
 /// instead of timing out, and all blame the same ranks. They must agree through the store, because
-/// a rank that closes its connections here may itself be a victim.
-std::shared_ptr<Transport> join_over(Transport& control, milliseconds timeout,
-                                     const CommunicatorOptions& options, const Join& join) {
-  try {
-    collective::FailurePoller poller(timeout);
-    return join({Clock::now() + timeout, [&] { poller.poll(control); }});
-  } catch (const PeerError& error) {
-    control.abort();
-    using Kind = collective::FaultReport::Kind;
-    collective::FaultReport seen{error.timed_out() ? Kind::kTimedOut : Kind::kGone, {}, {}, true};
-    collective::note_cause(error, seen);
+/// a rank that closes its connections here may itself be a victim. A rank writes there before it
+/// aborts NCCL, which may take longer than the others wait.
+std::shared_ptr<Transport> join_over(Transport& control, nccl::Carrier carrier,
+                                     milliseconds timeout, const CommunicatorOptions& options,
+                                     const Join& join) {
+  Attempt attempt{nullptr, {control, carrier, timeout}};
+  JoinWatch& watch = attempt.watch;
+  const auto agree_on = [&](const PeerError& error) {
+    watch.stop();
     const JobRanks job_ranks(options.job_ranks);
-    const TransportError verdict = collective::judge(
-        control, {.seen = seen, .job_ranks = job_ranks}, timeout,
+    TransportError verdict = collective::judge(
+        control, {.seen = report_of(error, watch), .job_ranks = job_ranks}, timeout,
         concat("no NCCL group of ", control.size(), " ranks: ", describe(error, job_ranks)));
-    control.stay_for_others(verdict.suspects());
-    throw TransportError(verdict);
+    leave(control, attempt, verdict.suspects());
+    return verdict;
+  };
+  try {
+    std::shared_ptr<Transport> transport = join(attempt);
+    watch.finish();
+    return transport;
+  } catch (const PeerError& error) {
+    throw agree_on(error);
   } catch (const std::exception& error) {
-    announce_cannot_join(control, error);
-    control.abort();
-    control.stay_for_others({control.rank()});
+    // NCCL also fails with an error of CUDA, if it maps the memory of a rank that has just died.
+    const bool is_of_nccl = dynamic_cast<const NcclError*>(&error) != nullptr;
+    if (is_of_nccl && (watch.has_found_failure() || watch.has_dead_peer())) {
+      throw agree_on(collective::NetworkError(error.what()));
+    }
+    watch.stop();
+    announce_failure(control, concat("it cannot join the NCCL group: ", error.what()));
+    leave(control, attempt, {control.rank()});
     throw;
   }
 }
@@ -392,8 +456,8 @@ UniqueId unique_id() {
 std::shared_ptr<Transport> nccl_transport(std::shared_ptr<Transport> control, milliseconds timeout,
                                           const CommunicatorOptions& options) {
   BYZCCL_CHECK(control != nullptr, "an NCCL transport needs a transport for its headers");
-  return join_over(*control, timeout, options, [&](const Comm::Patience& patience) {
-    return join_by_id(control, timeout, options, patience);
+  return join_over(*control, nccl::Carrier::kHost, timeout, options, [&](Attempt& attempt) {
+    return join_by_id(control, timeout, options, attempt);
   });
 }
 
@@ -402,10 +466,10 @@ std::shared_ptr<Transport> nccl_transport(ncclComm* comm, std::shared_ptr<Transp
                                           const CommunicatorOptions& options) {
   BYZCCL_CHECK(control != nullptr, "an NCCL transport needs a transport for its headers");
   BYZCCL_CHECK(comm != nullptr, "there is no communicator to split");
-  return join_over(*control, timeout, options, [&](const Comm::Patience& patience) {
+  return join_over(*control, nccl::Carrier::kHost, timeout, options, [&](Attempt& attempt) {
     const cuda::DeviceScope scope(device_of(comm, *control));
     // A split could share the abort flag of `comm`, and so be aborted without byzccl's knowledge.
-    return join_by_id(control, timeout, options, patience);
+    return join_by_id(control, timeout, options, attempt);
   });
 }
 
@@ -418,19 +482,23 @@ std::shared_ptr<Transport> nccl_transport(const UniqueId& id, int rank, int size
   try {
     // Headers connect all pairs of ranks, so they get a communicator with few channels.
     link->comm = std::make_unique<Comm>(to_nccl(id), rank, size, nccl::channels_of_small_parent(),
-                                        link->ending, Comm::Patience{Clock::now() + timeout});
+                                        link->ending, Comm::Patience{Clock::now() + timeout},
+                                        Comm::Groups::kMayBeOpen);
     control = nccl::staged_control(link, rank, size);
   } catch (const PeerError& error) {
     throw TransportError(concat("no NCCL group of ", size, " ranks: ", error.what()));
   }
-  const Join join = [&](const Comm::Patience& patience) {
-    interrupt_by(*link, patience.interrupt);
-    link->channels = greet(*control, {id, channels_for(options, size)}, patience.deadline).channels;
-    link->of_all = link->comm->split(0, rank, link->channels.of_all, patience.deadline);
-    return open_transport(link, control, options);
+  const Join join = [&](Attempt& attempt) {
+    attempt.link = link;
+    interrupt_by(*link, attempt.interrupt());
+    link->channels =
+        greet(*control, {id, channels_for(options, size)}, Clock::now() + timeout).channels;
+    const Needs needs = find_needs(*control, *link, options);
+    link->of_all = link->comm->split(0, rank, link->channels.of_all, Clock::now() + timeout);
+    return open_transport(link, control, options, needs);
   };
   try {
-    return join_over(*control, timeout, options, join);
+    return join_over(*control, nccl::Carrier::kNccl, timeout, options, join);
   } catch (const TransportError&) {
     throw_if_host_gave_up(*control, JobRanks(options.job_ranks));
     throw;

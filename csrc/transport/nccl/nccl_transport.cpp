@@ -98,10 +98,7 @@ class NcclTransport final : public Transport {
       : link_(std::move(link)),
         control_(std::move(control)),
         batches_(link_, link_->of_all),
-        of_all_(link_, link_->of_all, control_->rank(), control_->size()) {
-    link_->fused = cuda::make_fused(rank(), size(), link_->timeout, link_->streams);
-    link_->streams->set_fused(link_->fused);
-  }
+        of_all_(link_, link_->of_all, control_->rank(), control_->size()) {}
 
   int rank() const override { return control_->rank(); }
   int size() const override { return control_->size(); }

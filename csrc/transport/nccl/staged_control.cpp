@@ -79,8 +79,12 @@ std::unique_ptr<Store> set_up_store(Transport& control, milliseconds timeout) {
 
   const milliseconds patience = std::clamp(timeout / 3, milliseconds(2000), milliseconds(10'000));
   std::unique_ptr<Store> store;
-  if (access.address.any.sa_family != AF_UNSPEC)
-    attempt([&] { store = connect_store(access, patience, server); });
+  if (access.address.any.sa_family != AF_UNSPEC) {
+    attempt([&] {
+      store = connect_store(access, patience, server);
+      begin_joining(*store, control.rank());
+    });
+  }
   const auto failures = gather_values(control, failure, timeout + patience);
   for (int rank = 0; rank < control.size(); ++rank) {
     const char* const text = failures[rank].data();

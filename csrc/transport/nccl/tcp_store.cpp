@@ -10,14 +10,24 @@
 #include <list>
 #include <map>
 #include <mutex>
+#include <string>
+#include <string_view>
 #include <utility>
 #include <vector>
 
+#include "csrc/faults/ranks.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 #include "csrc/transport/nccl/store_connection.hpp"
 
 namespace byzccl::nccl {
 namespace {
+
+/// The server keeps a value of this key for each connection, and writes it to kLostKey when that
+/// connection closes, unless it is empty.
+const std::string kJoiningKey = "byzccl/joining";
+const std::string kLostKey = "byzccl/lost-while-joining";
+/// The server ends with rank 0, so the ranks notice that loss themselves.
+const std::string kHostJoinedKey = "byzccl/host-joined";
 
 /// A rank's first write has this key, which the server's answer repeats.
 std::string key_of_token(const StoreAccess& access) {
@@ -46,6 +56,7 @@ class StoreServer {
   struct Client {
     StoreConnection connection;
     bool is_rank = false;
+    std::string joining = {};  ///< the value of kJoiningKey
   };
 
   void run() noexcept {
@@ -74,6 +85,7 @@ class StoreServer {
       const auto write = polled->revents != 0 ? client->connection.receive() : std::nullopt;
       // The last writes of a rank that has exited still count.
       const bool stays = write ? handle(*client, *write) : client->connection.failure().empty();
+      if (!stays && !client->joining.empty()) publish({kLostKey, client->joining});
       client = stays ? std::next(client) : clients_.erase(client);
     }
     if (listener_) accept_client();
@@ -102,16 +114,24 @@ class StoreServer {
       for (const auto& [key, value] : entries_) client.connection.queue({key, value});
       return true;
     }
+    if (write.key == kJoiningKey) {
+      client.joining = write.value;
+      return true;
+    }
     if (const auto found = entries_.find(write.key); found != entries_.end()) {
       if (!write.replaces || found->second == write.value) return true;
     } else if (entries_.size() >= kMaxKeysPerRank * ranks_) {
       return false;
     }
+    publish(write);
+    return true;
+  }
+
+  void publish(const StoreWrite& write) {
     entries_[write.key] = write.value;
     for (Client& reader : clients_) {
       if (reader.is_rank) reader.connection.queue(write);
     }
-    return true;
   }
 
   const std::size_t ranks_;
@@ -142,6 +162,9 @@ class TcpStore final : public Store {
       std::optional<StoreWrite> write = connection_.receive();
       if (!write) break;
       entries_[write->key] = std::move(write->value);
+    }
+    if (!connection_.failure().empty() && !entries_.contains(kHostJoinedKey)) {
+      entries_.try_emplace(kLostKey, "0");
     }
     const auto found = entries_.find(key);
     return found != entries_.end() ? std::optional(found->second) : std::nullopt;
@@ -194,6 +217,19 @@ std::unique_ptr<Store> connect_store(const StoreAccess& access, std::chrono::mil
   auto store = std::make_unique<TcpStore>(access.address, patience, std::move(server));
   store->put_first(key_of_token(access), "");
   return store;
+}
+
+void begin_joining(Store& store, int rank) { store.put(kJoiningKey, concat(rank)); }
+
+void end_joining(Store& store, int rank) {
+  store.put(kJoiningKey, "");
+  if (rank == store.host()) store.put_first(kHostJoinedKey, "");  // It waits for the server.
+}
+
+std::optional<int> lost_while_joining(Store& store, int ranks) {
+  const std::string text = store.get(kLostKey).value_or("");
+  std::string_view rest = text;
+  return collective::take_rank(rest, ranks);
 }
 
 }  // namespace byzccl::nccl

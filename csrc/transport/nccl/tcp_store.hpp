@@ -12,6 +12,7 @@
 #include <chrono>
 #include <cstdint>
 #include <memory>
+#include <optional>
 
 #include "csrc/transport/nccl/host_address.hpp"
 
@@ -34,5 +35,14 @@ std::shared_ptr<void> serve_store(StoreAccess& access, int ranks);
 /// @throws Error
 std::unique_ptr<Store> connect_store(const StoreAccess& access, std::chrono::milliseconds patience,
                                      std::shared_ptr<void> server = nullptr);
+
+// While NCCL connects, only these connections show that a rank has died. The functions take a store
+// from connect_store(), and throw as its methods do.
+
+/// Until end_joining(), the other ranks learn of it if this rank's connection closes.
+void begin_joining(Store& store, int rank);
+void end_joining(Store& store, int rank);
+/// A rank among `ranks` whose connection has closed between those two calls, if there is one.
+std::optional<int> lost_while_joining(Store& store, int ranks);
 
 }  // namespace byzccl::nccl

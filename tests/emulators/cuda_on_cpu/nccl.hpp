@@ -5,6 +5,7 @@
 // - The messages of a group start and end together. Everything else on the stream waits.
 // - The first group between two ranks ends only when both have entered it, because connections are
 //   established then.
+// - A captured call that needs a new connection fails. NCCL would allocate during the capture.
 // - ncclCommDestroy() waits until every connected peer has finalized, destroyed or aborted its
 //   communicator, as it does among the processes of a node.
 // - ncclCommDestroy() and ncclCommAbort() return only once no graph holds a call, as in NCCL.

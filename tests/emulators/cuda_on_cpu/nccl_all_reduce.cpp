@@ -84,7 +84,7 @@ ncclResult_t sum(bool scatters, const void* from, void* to, std::size_t count, n
   group.after = [=] {
     byzccl::with_dtype(*dtype, [&]<class T>(byzccl::Type<T>) { add_up<T>(*received, count, to); });
   };
-  return comm->launch(std::move(group));
+  return cuda_on_cpu::launch_or_defer(comm, std::move(group));
 }
 
 }  // namespace

@@ -68,6 +68,15 @@ void Clique::meet(int rank, const std::vector<Message>& messages, int channels) 
   changed_.notify_all();
 }
 
+bool Clique::has_met(int rank, const std::vector<Message>& messages) {
+  const std::lock_guard lock(mutex_);
+  return std::ranges::all_of(messages, [&](const Message& message) {
+    const End& end = ends_[rank];
+    return (message.sends ? end.sends_to : end.takes_from)
+        .contains({message.peer, message.is_collective});
+  });
+}
+
 void Clique::close(int rank) {
   const std::lock_guard lock(mutex_);
   ends_[rank].closed = true;

@@ -41,6 +41,8 @@ class Clique {
 
   /// Establishes the rank's half of the connections that these messages need.
   void meet(int rank, const std::vector<Message>& messages, int channels);
+  /// Whether `rank` has called meet() for all peers of these messages.
+  bool has_met(int rank, const std::vector<Message>& messages);
   /// Whether the peers of all these messages have established their halves too.
   bool connected(int rank, const std::vector<Message>& messages);
   void wait_connected(int rank, const std::vector<Message>& messages);

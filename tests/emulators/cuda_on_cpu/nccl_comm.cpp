@@ -78,6 +78,9 @@ ncclResult_t ncclComm::launch(cuda_on_cpu::Group group) {
     return ncclInvalidUsage;
   }
   stream_ = group.stream;
+  if (cuda_on_cpu::is_captured(group.stream) && !clique->has_met(rank, group.messages)) {
+    return cuda_on_cpu::refuse(ncclInvalidUsage, "a captured call needs a new connection");
+  }
   ++cuda_on_cpu::counts_of_thread().nccl_groups;
   clique->meet(rank, group.messages, channels);
   begin();

@@ -56,6 +56,9 @@ struct Group {
   std::function<void()> after = nullptr;
 };
 
+/// Launches a sum now, or at the end of this thread's open group.
+ncclResult_t launch_or_defer(ncclComm_t comm, Group sum);
+
 /// Prints to stderr why a call is rejected.
 ncclResult_t refuse(ncclResult_t result, const char* why);
 

@@ -4,7 +4,9 @@
 #include <nccl.h>
 
 #include <cstdio>
+#include <thread>
 #include <utility>
+#include <vector>
 
 #include "cuda_on_cpu/nccl_comm.hpp"
 
@@ -29,6 +31,7 @@ struct Gathered {
   ncclResult_t error = ncclSuccess;
   ncclComm_t comm = nullptr;
   Group group;
+  std::vector<std::pair<ncclComm_t, Group>> sums;
 };
 thread_local Gathered gathered;
 
@@ -65,6 +68,12 @@ ncclResult_t add(ncclComm_t comm, const Message& message, cudaStream_t stream) {
 
 }  // namespace
 
+ncclResult_t cuda_on_cpu::launch_or_defer(ncclComm_t comm, Group sum) {
+  if (gathered.depth == 0) return comm->launch(std::move(sum));
+  gathered.sums.emplace_back(comm, std::move(sum));
+  return ncclSuccess;
+}
+
 ncclResult_t ncclGroupStart() {
   ++gathered.depth;
   return ncclSuccess;
@@ -75,6 +84,11 @@ ncclResult_t ncclGroupEnd() {
   if (--gathered.depth > 0) return ncclSuccess;
   Gathered all = std::exchange(gathered, {});
   if (all.error != ncclSuccess) return all.error;
+  for (auto& [comm, sum] : all.sums) {
+    ncclResult_t state = comm->launch(std::move(sum));
+    for (; state == ncclInProgress; state = comm->poll()) std::this_thread::yield();
+    if (state != ncclSuccess) return state;
+  }
   return all.comm == nullptr ? ncclSuccess : all.comm->launch(std::move(all.group));
 }
 

@@ -5,6 +5,8 @@
 #include "torch_on_cpu/communicator.hpp"
 
 #include <atomic>
+#include <chrono>
+#include <csignal>
 #include <cstdio>
 #include <cstdlib>
 #include <mutex>
@@ -38,11 +40,25 @@ struct NonBlocking {
   std::vector<ncclComm_t> open;
   std::atomic<bool> report_lost_peers = false;
   std::atomic<bool> lack_memory = false;
+  std::atomic<int> calls = 0;
+  /// See torch_on_cpu_break_call().
+  int broken_call = 0;
+  int broken_result = 0;
+  std::chrono::milliseconds broken_delay{};
 };
 
 NonBlocking& non_blocking() {
   static auto& all = *new NonBlocking;  // An abort may end after main().
   return all;
+}
+
+/// Counts a call, and breaks it if a test has asked for that.
+void count_call(ncclComm& comm) {
+  NonBlocking& all = non_blocking();
+  if (comm.blocking || ++all.calls != all.broken_call) return;
+  std::this_thread::sleep_for(all.broken_delay);
+  if (all.broken_result < 0) std::raise(SIGKILL);
+  comm.error = static_cast<ncclResult_t>(all.broken_result);
 }
 
 ncclComm_t create(std::shared_ptr<Mesh> mesh, const ncclConfig_t* config, bool blocks_by_default) {
@@ -61,6 +77,18 @@ extern "C" void torch_on_cpu_report_lost_peers() { non_blocking().report_lost_pe
 
 /// From now on, a communicator fails when it needs the buffers of a collective.
 extern "C" void torch_on_cpu_exhaust_memory() { non_blocking().lack_memory = true; }
+
+/// The number of initializations, splits and launches so far.
+extern "C" int torch_on_cpu_calls() { return non_blocking().calls; }
+
+/// The k-th such call from now first waits for `delay_ms`. It then gives its communicator the error
+/// `result`, which may be ncclSuccess, or kills the process if that is negative.
+extern "C" void torch_on_cpu_break_call(int k, int result, int delay_ms) {
+  NonBlocking& all = non_blocking();
+  all.broken_call = all.calls + k;
+  all.broken_result = result;
+  all.broken_delay = std::chrono::milliseconds(delay_ms);
+}
 
 /// Closes the connection to `peer` in the newest communicator.
 extern "C" void torch_on_cpu_cut_connection(int peer) {
@@ -87,6 +115,7 @@ ncclResult_t torch_on_cpu::refuse(const char* why) {
 }
 
 ncclResult_t ncclComm::state() const {
+  if (error != ncclSuccess) return error;
   if (!blocking) {
     if (non_blocking().lack_memory && has_collectives) return ncclUnhandledCudaError;
     if (non_blocking().report_lost_peers && mesh->lost_peer() >= 0) return ncclRemoteError;
@@ -98,6 +127,7 @@ ncclResult_t ncclComm::state() const {
 ncclResult_t ncclComm::launch(const char* call, cudaStream_t stream,
                               std::function<void(Mesh&)> work) {
   has_collectives = has_collectives || !std::string_view(call).starts_with("ncclSend");
+  count_call(*this);
   const ncclResult_t now = state();
   if (now == ncclInProgress) return torch_on_cpu::refuse("the communicator is still connecting");
   if (now != ncclSuccess) return now;
@@ -107,12 +137,12 @@ ncclResult_t ncclComm::launch(const char* call, cudaStream_t stream,
   const auto turn = std::make_shared<std::promise<void>>();
   // A graph's nodes run one at a time, and in the same order on all ranks.
   if (!cuda_on_cpu::is_captured(stream)) earlier = std::exchange(last_call, turn->get_future());
-  const cudaError_t error =
+  const cudaError_t enqueued =
       cuda_on_cpu::enqueue(stream, [ranks = mesh, body = std::move(work), earlier, turn] {
         if (earlier.valid()) earlier.wait();
         body(*ranks);
       });
-  return error == cudaSuccess ? ncclSuccess : ncclUnhandledCudaError;
+  return enqueued == cudaSuccess ? ncclSuccess : ncclUnhandledCudaError;
 }
 
 ncclResult_t ncclGetVersion(int* version) {
@@ -145,6 +175,7 @@ ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
 ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank,
                                     ncclConfig_t* config) {
   *comm = create(std::make_shared<Mesh>(id.internal), config, true);
+  count_call(**comm);
   return connect((*comm)->mesh, {.rank = rank}, size, (*comm)->blocking);
 }
 
@@ -156,6 +187,7 @@ ncclResult_t ncclCommSplit(ncclComm_t comm, int color, int key, ncclComm_t* part
                            ncclConfig_t* config) {
   if (comm->state() != ncclSuccess) return torch_on_cpu::refuse("the parent is still connecting");
   cuda_on_cpu::note("ncclCommSplit");
+  count_call(*comm);
   const Mesh& parent = *comm->mesh;
   const std::string name = parent.name() + "." + std::to_string(comm->splits++);
   comm->last_part = std::make_shared<Mesh>(name);

@@ -30,6 +30,7 @@ struct ncclComm {
   const int device = cuda_on_cpu::current_device();
   std::shared_ptr<torch_on_cpu::Mesh> last_part = nullptr;
   int splits = 0;
+  ncclResult_t error = ncclSuccess;
   std::shared_future<void> last_call = {};
   cuda_on_cpu::PreMulSums pre_mul_sums = {};
   std::deque<double> host_scalars = {};  ///< They outlive their operators, as the launches do.

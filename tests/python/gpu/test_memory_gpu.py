@@ -175,9 +175,12 @@ def opened() -> list[NcclCommunicator]:
         ("faults, DDP", {"against": "faults", "verify_every": 2}, 774),
         ("faults, DDP", {"against": "faults", "max_channels": 4}, 150),
         ("faults, FSDP2", {"against": "faults", "verify_every": 2}, 518),
-        ("faults, HSDP", {"against": "faults", "verify_every": 2}, 826),
+        ("faults, HSDP", {"against": "faults", "verify_every": 2}, 570),
         ("attackers, or `sharded`", {"against": "attackers"}, 1670),
         ("`ring`", {"rule": "median", "algorithm": "ring", "fused": "never"}, 518),
+        ("fused", {"rule": "krum(f=0)"}, 300),
+        ("fused", {"rule": "bulyan(f=0)", "planned": True}, 300),
+        ("fused", {"rule": "mda(f=1)", "algorithm": "ring"}, 300),
     ],
 )
 def test_a_recipe_opens_the_communicators_that_the_model_prices(setting, options, most):
@@ -200,6 +203,19 @@ def test_a_recipe_opens_the_communicators_that_the_model_prices(setting, options
     priced = [replace(one, has_large_sums=False) for one in communicators(n, limit)[setting]]
     assert on_gpus(n, body, nccl=True) == [priced] * n
     assert mebibytes(setting, 8, max_channels=limit) <= most
+
+
+@NEEDS_EMULATOR
+def test_fused_fsdp_connects_no_pairs():
+    def body(rank):
+        model = sharded()
+        robust = byzccl.robustify(model, "krum(f=0)")
+        for step in range(2):
+            model(batch(rank, step).cuda()).square().mean().backward()
+        assert robust.report().fused
+        return opened()
+
+    assert on_gpus(N, body, nccl=True) == [communicators(N)["fused"]] * N
 
 
 @NEEDS_EMULATOR
