@@ -18,6 +18,7 @@ from typing_extensions import Self
 
 from byzccl import _C
 from byzccl._compatibility import WrongType
+from byzccl._distributed.equal_variables import compare_variables
 from byzccl._distributed.store_meeting import Attempt, timed, wait_until
 from byzccl._health import log_file
 from byzccl._health.earlier_runs import KnownFaults, RepeatedFailures
@@ -509,6 +510,7 @@ class Verifier:
         self._store, self._are_ranks_due = timed(store), True
         self._core.connect(store, rank, size)
         self._monitor.connect(store, reads=rank == 0 and self._log is not None)
+        compare_variables(store, rank)
         self._machines = Machines(self._store, rank, size, _own_machine())
         return self._store
 
