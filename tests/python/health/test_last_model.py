@@ -4,7 +4,9 @@
 import gc
 import subprocess
 import sys
+import time
 import weakref
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -15,6 +17,7 @@ from torch import nan
 import byzccl
 from byzccl import DamagedModelError
 from byzccl._inputs.arguments import to_local
+from byzccl._verify import meetings
 from ranks import listen, on_ranks
 
 pytestmark = pytest.mark.fresh_ranks
@@ -117,6 +120,23 @@ def test_check_model_names_a_rank_that_does_not_call_it(rank):
         with pytest.raises(byzccl.Error, match=r"ranks 1, 2 did not join"):
             robust.check_model(timeout=0.1)
     dist.barrier()
+
+
+@on_ranks(3, limit=120)
+def test_rank_0_keeps_its_store_until_all_have_the_result_of_check_model(rank, tmp_path):
+    robust, _ = (job := Ddp()).monitored("robustify", 4)
+    job.train(2)
+    wait_until = meetings.wait_until
+
+    def wait_as_in_a_large_job(*arguments):
+        time.sleep(1)
+        has_result = wait_until(*arguments)
+        (tmp_path / str(rank)).touch()
+        return has_result
+
+    with patch.object(meetings, "wait_until", wait_as_in_a_large_job if rank else wait_until):
+        assert robust.check_model()
+    assert rank or ((tmp_path / "1").exists() and (tmp_path / "2").exists())
 
 
 @pytest.mark.parametrize("entry", ENTRIES)

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from byzccl import _C
@@ -15,6 +15,9 @@ from byzccl._health.monitor import Inspection, Monitor
 from byzccl._health.record import listed
 from byzccl._verify.attachments import merge_reports, texts_of
 from byzccl.errors import Error
+
+_READING_SECONDS = 10.0
+"""The time in which the ranks of a meeting read its result. In a large job they poll rarely."""
 
 
 class Meetings:
@@ -63,7 +66,25 @@ class Meetings:
             if is_interrupt(error):
                 raise
             return str(error)
+        self._leave(monitor, topic)
         return merged if isinstance(merged, str) else dict(merged)
+
+    def _present(self, monitor: Monitor) -> list[int]:
+        lost = set(self._lost())
+        return [rank for rank in range(len(monitor.ranks.machines)) if rank not in lost]
+
+    def _leave(self, monitor: Monitor, topic: str) -> None:
+        """The lowest rank leaves last, because the store may end with its process."""
+        store, key = monitor.store, f"meeting/{topic}/left"
+        lowest, *others = self._present(monitor)
+        if store is None or not others:
+            return
+        with suppress(Error):
+            if monitor.ranks.own == lowest:
+                wait_until(lambda: int(store.get(key) or 0) >= len(others), _READING_SECONDS)
+                store.remove([key])
+            else:
+                store.increment(key)
 
     def gather(
         self,
@@ -74,8 +95,7 @@ class Meetings:
         seconds: float,
     ) -> Any:
         """Returns the lowest rank's `merge` of the texts of all. Raises Error after `seconds`."""
-        lost = set(self._lost())
-        ranks = [rank for rank in range(len(monitor.ranks.machines)) if rank not in lost]
+        ranks = self._present(monitor)
         if len(ranks) == 1 or monitor.store is None:
             return json.loads(json.dumps(merge({monitor.ranks.own: own})))
         place = ranks.index(monitor.ranks.own)

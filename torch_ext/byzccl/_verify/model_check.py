@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import torch.distributed as dist
 
-from byzccl._distributed.store_meeting import has_gone, wait_until
+from byzccl._distributed.store_meeting import has_gone
 from byzccl._health.findings import Damaged, Finding, Passed
 from byzccl._health.finite_values import FiniteValues
 from byzccl._health.interrupts import tolerating_errors
@@ -129,12 +129,9 @@ class ModelCheck(Source):
         if world.rank() and has_gone(store_of(world), _ARRIVAL_SECONDS):
             return None
         with suppress(Error):
-            count = meetings.gather(monitor, topic, "here", len, _ARRIVAL_SECONDS)
+            meetings.gather(monitor, topic, "here", len, _ARRIVAL_SECONDS)
             found = meetings.inspect(monitor, topic, step, [self._values], _SEARCH_SECONDS)
             merged = None if isinstance(found, str) else found[self._values.name]
-            store.increment(left := f"{topic}/left")
-            if monitor.ranks.speaks():  # The store may end with this process.
-                wait_until(lambda: int(store.get(left) or 0) >= count, _ARRIVAL_SECONDS)
         return merged
 
     def _inspect_alone(self, monitor: Monitor, step: int) -> Iterator[Finding]:
