@@ -242,3 +242,27 @@ def test_a_stale_overflow_stops_no_job_that_learns(rank, options):
     assert scaler.get_scale() == 2 and job.robust.metrics()["byzccl/last_clean_step"] == 55
     assert said == naming(said) and len(said) == (rank == 0)
     assert all("of gate, first.weight, first.bias has" in each for each in said)
+
+
+@on_ranks(3, limit=120)
+def test_the_overflows_of_two_models_leave_the_scaler_as_it_was():
+    jobs, plain = [Job(against="faults") for _ in range(2)], torch.amp.GradScaler.step
+    for scale in inf, 1, 1, 1, 1, 1:
+        for job in jobs:
+            job.net.factor, job.scale = 1.0, scale
+            job.train(1)
+    assert torch.amp.GradScaler.step is plain
+
+
+@on_ranks(3, limit=180)
+def test_a_compiled_update_under_a_scaler_does_not_count_as_skipped():
+    job, scaler = Job(**STOPS, discard_non_finite=False), torch.amp.GradScaler("cpu")
+    others = [each for each in job.net.parameters() if each is not job.net.gate]
+    job.optimizer = torch.optim.SGD(others, 0.1)
+    job.optimizer.step = torch.compile(job.optimizer.step, backend="eager")
+    for _ in range(105):
+        job.scale = scaler.scale(torch.ones(()))
+        job.gradients()
+        scaler.step(job.optimizer)
+        scaler.update()
+    assert scaler.get_scale() == 2**15

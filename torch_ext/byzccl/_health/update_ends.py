@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from byzccl._health.optimizers import Listener, ModelOptimizers, found_inf_of, listen, parameters_of
 from byzccl._torch.compiler import outside_compiler
-from byzccl._torch.progress import around_scaled_step
+from byzccl._torch.progress import around_scaled_step, has_overflowed
 from byzccl._torch.tensors import is_capturing
 
 _UPDATES_PER_READ = 16
@@ -94,11 +94,12 @@ class UpdateEnds(Listener):
 
     @outside_compiler
     def _around_scaled_step(self, scaler: GradScaler, optimizer: object, has_ended: bool) -> None:
-        """If the scaler has called the optimizer, the update has ended already."""
+        """If the scaler has called the optimizer, the update has ended, unless it is compiled."""
         if not has_ended or not self._open_reductions() or not isinstance(optimizer, Optimizer):
             return
         if self._optimizers.holds_parameters(optimizer):
-            self._end(was_skipped=True, was_applied=False)
+            was_skipped = not is_capturing() and has_overflowed(scaler, optimizer)
+            self._end(was_skipped, was_applied=not was_skipped)
 
     def _notice_dropped_gradients(self) -> None:
         """A loop that skips an update by itself sets the gradients to None without a step().

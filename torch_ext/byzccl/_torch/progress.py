@@ -19,6 +19,9 @@ from torch.optim import Optimizer
 from byzccl._torch.c10d import all_groups
 from byzccl._torch.requirements import require
 
+_removed: dict[int, tuple[object, object]] = {}
+"""By id(): each removed wrapper that a later one still calls, and the function that it wraps."""
+
 
 def check_progress() -> None:
     """Raises InvalidArgument if this torch lacks what this module needs."""
@@ -144,8 +147,9 @@ def _install(owner: object, name: str, wrapper: object, calls: list[Any]) -> Cal
 
     def remove() -> None:
         calls.clear()
-        if getattr(owner, name) is wrapper:  # A later wrapper must stay.
-            setattr(owner, name, inner)
+        _removed[id(wrapper)] = wrapper, inner
+        while (outermost := id(getattr(owner, name))) in _removed:  # A later wrapper must stay.
+            setattr(owner, name, _removed.pop(outermost)[1])
 
     setattr(owner, name, wrapper)
     return remove
