@@ -266,3 +266,25 @@ def test_a_compiled_update_under_a_scaler_does_not_count_as_skipped():
         scaler.step(job.optimizer)
         scaler.update()
     assert scaler.get_scale() == 2**15
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+@on_ranks(3, limit=180)
+def test_such_a_gradient_may_have_an_optimizer_of_its_own(is_first):
+    job = Job(**STOPS, verify_every=10)
+    others = [each for each in job.net.parameters() if each is not job.net.gate]
+    optimizers = [torch.optim.SGD(others, 0.1), torch.optim.SGD([job.net.gate], 0.1)]
+
+    def train(steps):
+        for _ in range(steps):
+            job.backward()
+            for optimizer in reversed(optimizers) if is_first else optimizers:
+                optimizer.step()
+                optimizer.zero_grad()
+
+    train(75)
+    assert job.robust.metrics()["byzccl/last_clean_step"] == 70
+    others[0].register_hook(lambda gradient: gradient * nan)
+    others[1].register_hook(lambda gradient: gradient * nan)
+    with pytest.raises(byzccl.DamagedModelError, match="updates-lost"):
+        train(80)

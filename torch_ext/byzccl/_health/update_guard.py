@@ -102,6 +102,8 @@ class UpdateGuard(Source, Listener):
         self._core = _C.UpdateGuard()
         self._others: _C.UpdateGuard | None = None
         """Once there are such parameters, it counts the updates that others have lost too."""
+        self._is_new_to_others = False
+        """Whether an update has begun of which `_others` has seen no gradient yet."""
         self._guarded: set[int] = set()
         """The id of the first parameter of each call in the current update."""
         self._guarded_at: int | None = None
@@ -127,7 +129,10 @@ class UpdateGuard(Source, Listener):
         begins_update, found_inf = self._begins_update(optimizer), found_inf_of(optimizer)
         if self._lasting:
             self._others = self._others or _C.UpdateGuard()
-            self._others.apply(self._other_gradients(optimizer), False, begins_update, found_inf)
+            self._is_new_to_others |= begins_update
+            if others := self._other_gradients(optimizer):
+                self._others.apply(others, False, self._is_new_to_others, found_inf)
+                self._is_new_to_others = False
         gradients = local_gradients(optimizer)
         unreadable = self._core.apply(gradients, self._enforces, begins_update, found_inf)
         if unreadable and not self._has_warned:
@@ -152,7 +157,16 @@ class UpdateGuard(Source, Listener):
         """Returns all gradients if most stay non-finite, because such a job is not learning."""
         trained = [each for each in parameters_of(optimizer) if each.grad is not None]
         others = [each for each in trained if id(each) not in self._lasting]
-        counted = others if 2 * len(others) >= len(trained) else trained
+        # The program may have cleared the gradients of its other optimizers already.
+        rest = [
+            x
+            for each in self._optimizers.all()
+            if each is not optimizer
+            for x in parameters_of(each)
+        ]
+        every = trained + [each for each in rest if each.requires_grad]
+        lasting = sum(id(each) in self._lasting for each in every)
+        counted = others if 2 * lasting <= len(every) else trained
         return [local_part(each.grad) for each in counted if each.grad is not None]
 
     def run(self) -> int:
