@@ -210,7 +210,7 @@ class Communicator:
             flat = contiguous(target)
             before = None if before is None else as_real(contiguous(before))
         call = self._open().all_reduce(as_real(flat), core, before, ballot)
-        return Pending(call, self, [target], flat)
+        return Pending(call, self, target, flat)
 
     def reduce(self, tensor: torch.Tensor, rule: RuleLike, dst: int) -> Pending:
         """Replaces `tensor` by the aggregate on group rank `dst`. Other ranks keep theirs."""
@@ -220,7 +220,7 @@ class Communicator:
             target = operand_of(tensor, "tensor", is_written=True)
         with self._preparing():
             flat = contiguous(target)
-        return Pending(self._open().reduce(as_real(flat), core, root), self, [target], flat)
+        return Pending(self._open().reduce(as_real(flat), core, root), self, target, flat)
 
     @shows(VoteKeywords)
     def reduce_scatter(
@@ -250,7 +250,7 @@ class Communicator:
         with self._preparing():
             flat, source = contiguous(target), contiguous(source)
         call = self._open().reduce_scatter(as_real(flat), as_real(source), core, ballot)
-        return Pending(call, self, [target], flat)
+        return Pending(call, self, target, flat)
 
     @shows(VoteKeywords)
     def begin(

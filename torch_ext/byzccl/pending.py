@@ -46,14 +46,16 @@ class Pending:
         self,
         core: _C.Pending,
         owner: _Owner,
-        results: Sequence[torch.Tensor],
-        dense: torch.Tensor | None = None,
+        target: torch.Tensor | None = None,
+        flat: torch.Tensor | None = None,
+        buckets: Sequence[torch.Tensor] = (),
     ) -> None:
-        """`dense` is what the core writes. It may be a copy of the only one of the `results`."""
         self._core = core
         self._owner: _Owner | None = owner  # keeps a temporary communicator alive
-        self._results = list(results)
-        self._copy = None if dense is None or dense is results[0] else CopyBack(results[0], dense)
+        self._results = list(buckets) if target is None else [target]
+        self._copy = None
+        if target is not None and flat is not None and flat is not target:
+            self._copy = CopyBack(target, flat)
         self._futures = owner._futures
         self._calls = owner._calls
         self._number = self._calls.add(core, self._copy)
@@ -216,4 +218,4 @@ class Exchange:
         """Ends the exchange. Call it once. The results are ready when the handle's wait() ends."""
         check_process(self._maker)
         buckets, self._buckets = self._buckets, []
-        return Pending(self._core.finish(), self._owner, buckets)
+        return Pending(self._core.finish(), self._owner, buckets=buckets)
