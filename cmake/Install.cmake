@@ -36,7 +36,7 @@ if(TARGET byzccl_torch)
   install(FILES torch_ext/csrc/byzccl_data_parallel.hpp torch_ext/csrc/byzccl_drift.hpp
     torch_ext/csrc/byzccl_quorum.hpp torch_ext/csrc/byzccl_reducer.hpp
     torch_ext/csrc/byzccl_rendezvous.hpp torch_ext/csrc/byzccl_torch.hpp
-    torch_ext/csrc/byzccl_verifier.hpp TYPE INCLUDE)
+    torch_ext/csrc/byzccl_verifier.hpp torch_ext/csrc/byzccl_world.hpp TYPE INCLUDE)
   install(EXPORT byzcclTorchTargets NAMESPACE byzccl:: DESTINATION ${package_dir})
   install(FILES cmake/TorchWheel.cmake DESTINATION ${package_dir})
 endif()

@@ -41,7 +41,6 @@ Ballot new_ballot(const Options& options) {
   const Setting setting = options.setting();
   Ballot ballot = setting.make_ballot();
   if (setting.widens) ballot.budget = std::make_shared<StepBudget>();
-  ballot.checks_result = setting.widens;     // Only the recipe against faults widens.
   ballot.discards_input = options.scatters;  // as under FSDP2
   return ballot;
 }

@@ -51,6 +51,9 @@ void read_config(const byzcclConfig_t* config, Setup& setup) {
          .ranks_per_voter = config->ranksPerVoter == 1 ? 0 : config->ranksPerVoter});
     options = std::move(setting.options);
     setup.rule = setting.rule;
+    setup.ballot.checks_result = setting.checks_result;
+    setup.ballot.lowers_f = setting.lowers_f && config->rule == nullptr;
+    setup.ballot.widens = setting.widens && config->rule == nullptr;
   }
   if (config->timeoutMs > 0) options.timeout = std::chrono::milliseconds(config->timeoutMs);
   if (config->algorithm != nullptr) options.algorithm = parse_algorithm(config->algorithm);
@@ -69,7 +72,8 @@ std::string shared_settings(const Setup& setup) {
   return concat(to_text(setup.rule), ", ", to_text(setup.options.algorithm),
                 ", ranksPerVoter = ", setup.options.ranks_per_voter,
                 ", planned = ", setup.options.planned, ", integrity ",
-                to_text(setup.options.integrity));
+                to_text(setup.options.integrity), ", check of sums ", setup.ballot.checks_result,
+                ", rule of the recipe ", setup.ballot.widens);
 }
 
 /// A positive integer that a float holds exactly.

@@ -25,6 +25,7 @@ struct Setup {
   int size = 0;
   int device = 0;
   Rule rule;
+  Ballot ballot;  ///< It serves all tensors, so it holds no state.
   CommunicatorOptions options;
   Path path;
   UniqueId id = {};  ///< of the new NCCL communicator

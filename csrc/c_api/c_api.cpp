@@ -166,7 +166,9 @@ class Rank {
              .flagged = report.flagged.data(),
              .failure = report.failed ? report.failure.c_str() : nullptr,
              .nanCount = report.nan_columns,
-             .fused = report.fused ? 1 : 0};
+             .fused = report.fused ? 1 : 0,
+             .wrongSum = report.check.is_wrong() ? 1 : 0,
+             .discarded = report.check.discarded ? 1 : 0};
     return view_;
   }
 
@@ -225,7 +227,7 @@ class Rank {
     communicator_.use_stream(call.stream);
     if (call.operation == Operation::kReduceScatter) {
       return communicator_.reduce_scatter(call.sendbuff, call.recvbuff, count * setup_.size, dtype,
-                                          setup_.rule);
+                                          setup_.rule, setup_.ballot);
     }
     // The Communicator reduces in place, and only reads the vector of a rank that gets no result.
     void* const x = receives(call) ? call.recvbuff : const_cast<void*>(call.sendbuff);
@@ -236,7 +238,7 @@ class Rank {
     }
     return call.operation == Operation::kReduce
                ? communicator_.reduce(x, count, dtype, setup_.rule, call.root)
-               : communicator_.all_reduce(x, count, dtype, setup_.rule);
+               : communicator_.all_reduce(x, count, dtype, setup_.rule, nullptr, setup_.ballot);
   }
 
   Report await(Pending& pending) {

@@ -4,6 +4,7 @@
 // 2021.
 
 #include <algorithm>
+#include <bitset>
 #include <byzccl/error.hpp>
 #include <byzccl/threat.hpp>
 #include <cmath>
@@ -147,6 +148,9 @@ struct HistoryFilter::State {
   std::vector<double> loaded;
   int voters = 0;  ///< This and `left` are the arguments of renumber().
   std::vector<int> left;
+  std::int64_t columns = -1;     ///< those of the latest reduction
+  std::bitset<16> size_changes;  ///< whether each of the latest reductions has changed them
+  bool is_shared = false;
 
   void restart(int histories) {
     size = histories;
@@ -235,6 +239,15 @@ void HistoryStep::sketch(Device& device, const Rows& rows, int bucket, std::int6
   device.accumulate_sketches({rows.x.first(rows_.size()), rows.columns, rows.dtype},
                              rules::bucket_seed(state_.seed, 0, bucket), first,
                              static_cast<double*>(sketches_.get()));
+}
+
+/// A program may freeze or add layers now and then, which changes the size of one gradient too.
+bool HistoryStep::proves_shared(std::int64_t columns) {
+  constexpr std::size_t kMostChanges = 4;
+  const std::lock_guard lock(state_.mutex);
+  state_.size_changes <<= 1;
+  state_.size_changes[0] = std::exchange(state_.columns, columns) != columns;
+  return state_.size_changes.count() > kMostChanges && !std::exchange(state_.is_shared, true);
 }
 
 std::vector<double> HistoryStep::record(int shards) const {

@@ -50,6 +50,9 @@ class HistoryStep {
   /// Sketches some columns of one bucket, from `first` on. @param rows  those of the voters
   void sketch(Device& device, const Rows& rows, int bucket, std::int64_t first);
   void forget_sketches() { sketches_.reset(); }
+  /// Takes the size of the vectors. Returns true once, when it has changed so often that the filter
+  /// must be serving several tensors.
+  bool proves_shared(std::int64_t columns);
   /// Returns this rank's record. @param shards  among how many ranks the columns are divided
   std::vector<double> record(int shards) const;
 

@@ -63,7 +63,8 @@ Ballot Setting::make_ballot() const {
   const bool filters = history && keeps_history(options, momentum);
   return {.lowers_f = lowers_f,
           .widens = widens,
-          .history = filters ? std::make_shared<HistoryFilter>() : nullptr};
+          .history = filters ? std::make_shared<HistoryFilter>() : nullptr,
+          .checks_result = checks_result};
 }
 
 Setting setting_against(Threat threat, const Cluster& cluster) {
@@ -75,6 +76,7 @@ Setting setting_against(Threat threat, const Cluster& cluster) {
     options.sketch_seed = 0;  // No fault adapts to the sketches, and a seeded job must repeat.
     setting.lowers_f = true;
     setting.widens = true;
+    setting.checks_result = true;
   } else {
     options.algorithm = Algorithm::kSharded;
     options.integrity = Integrity::kAudited;

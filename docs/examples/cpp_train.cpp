@@ -71,6 +71,7 @@ double train(const c10::intrusive_ptr<c10d::ProcessGroup>& group, const Data& da
         torch::nn::functional::cross_entropy(output, data.train.y.index_select(0, batch));
     optimizer.zero_grad();
     replica.backward(loss);  // instead of loss.backward()
+    replica.guard_update();  // A gradient that is not finite becomes zero.
     optimizer.step();
   }
 

@@ -79,6 +79,9 @@ typedef struct {
   /// The number of elements that are NaN although `failure` is NULL; -1 if it is unknown.
   int64_t nanCount;
   int fused;  ///< 1 if the reduction ran as one fused kernel on each rank, else 0
+  /// 1 if the check against "faults" has found that the result is not the sum of the ranks' data.
+  int wrongSum;
+  int discarded;  ///< 1 if that result was harmful, so that all ranks got zeros instead
 } byzcclReport_t;
 
 /// Creates a communicator with the ranks and the device of `parent`. All ranks must call it with

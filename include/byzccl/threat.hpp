@@ -33,12 +33,13 @@ struct Cluster {
 struct Setting {
   Rule rule;
   CommunicatorOptions options;
-  double momentum = 0;    ///< the momentum of each rank's gradient; no threat needs one
-  bool lowers_f = false;  ///< as in Ballot
-  bool widens = false;    ///< as in Ballot
-  bool history = false;   ///< whether a training loop should pass a Ballot::history
+  double momentum = 0;         ///< the momentum of each rank's gradient; no threat needs one
+  bool lowers_f = false;       ///< as in Ballot
+  bool widens = false;         ///< as in Ballot
+  bool history = false;        ///< whether a training loop should pass a Ballot::history
+  bool checks_result = false;  ///< as in Ballot
 
-  /// Returns a Ballot with these three. Each has a new history filter, so a rank makes one for each
+  /// Returns a Ballot with these four. Each has a new history filter, so a rank makes one for each
   /// gradient that it reduces, and passes it in every step.
   Ballot make_ballot() const;
 };

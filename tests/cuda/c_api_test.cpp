@@ -12,6 +12,7 @@
 #include <exception>
 #include <functional>
 #include <latch>
+#include <mutex>
 #include <optional>
 #include <string>
 #include <thread>
@@ -367,6 +368,35 @@ TEST_CASE("A threat chooses the setting, and a configuration of version 1 has no
     Floats x(40, c.rank == 1 ? 1e6f : 1);
     c.succeeds(c.average(x));
     expect(x == Floats(40, 1), "the outlier has reached the result");
+  });
+}
+
+TEST_CASE("Against faults, two ranks get the finite one of their vectors") {
+  run_program(2, [](Program& c) {
+    c.config.against = "faults";
+    c.init(nullptr);
+    Floats x(40, c.rank == 1 ? NAN : 3);
+    c.succeeds(c.average(x));
+    expect(x == Floats(40, 3), "NaN has reached the result");
+    expect(c.report().wrongSum == 0 && c.report().discarded == 0, "a right sum is called wrong");
+  });
+}
+
+TEST_CASE("Against faults, a sum that is damaged on its way is discarded and reported") {
+  constexpr std::size_t kCount = 333;
+  std::vector<Floats> vectors(3, Floats(kCount, 1));
+  std::once_flag once;
+  const cuda_on_cpu::WorldScope world;
+  cuda_on_cpu::nccl_world().before_sum = [&](std::size_t count) {
+    if (count == kCount) std::call_once(once, [&] { vectors[1][7] = 1e9f; });
+  };
+  run_program(3, [&](Program& c) {
+    c.config.against = "faults";
+    c.init(nullptr);
+    Floats& x = vectors[c.rank];
+    c.succeeds(c.average(x));
+    expect(c.report().wrongSum == 1 && c.report().discarded == 1, "the report misses the damage");
+    expect(x == Floats(kCount, 0), "the result was kept");
   });
 }
 

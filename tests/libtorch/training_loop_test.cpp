@@ -68,7 +68,7 @@ struct Loop {
     options.communicator.warn = [this](const std::string& text) {
       if (text.find(" late (") == std::string::npos) warnings.push_back(text);
     };
-    replica.emplace(*model, group, std::move(options));
+    replica.emplace(model, group, std::move(options));
   }
   /// Without a replica, this is plain torch on the data of all ranks.
   void train(int steps) {
@@ -340,6 +340,50 @@ TEST_CASE("damaged replicas and values that are not finite end the clean steps")
     REQUIRE(loops[0].warnings.size() == 1);
     check_contains(loops[0].warnings.front(), fault.first);
     check_contains(loops[0].warnings.front(), "a checkpoint of step 2 or earlier");
+  }
+}
+
+TEST_CASE("a check that has seen no backward pass does not pass") {
+  const Loops loops = on_ranks([](Loop& loop) {
+    loop.start({.rule = Rule::parse("mean"), .verify = VerifierOptions{.every = 2}});
+    loop.train(3);
+    for (int step = 0; step < 6; ++step)
+      std::async(std::launch::async, [&] { loop.train(1); }).get();
+  });
+  for (const Loop& loop : loops) CHECK(loop.replica->last_clean_step() == 2);
+  CAPTURE(loops[0].warnings);
+  REQUIRE(!loops[0].warnings.empty());
+  check_contains(loops[0].warnings.front(), "without its backward pass");
+}
+
+TEST_CASE("a loop without guard_update() is warned of a result that is not finite") {
+  const bool guards = GENERATE(false, true);
+  const Loops loops = on_ranks([&](Loop& loop) {
+    loop.start(recipe());
+    for (int step = 0; step < 4; ++step) {
+      loop.optimizer.zero_grad();
+      loop.replica->backward(loop.loss() * (step == 1 && loop.rank > 0 ? NAN : 1));
+      if (guards) loop.replica->guard_update();
+    }
+  });
+  const auto is_advice = [](const std::string& text) { return text.starts_with("[update-not-g"); };
+  CAPTURE(loops[0].warnings);
+  CHECK(std::ranges::count_if(loops[0].warnings, is_advice) == (guards ? 0 : 1));
+}
+
+TEST_CASE("faulty voters and those that the program ignores stay out together") {
+  Loops loops = on_ranks([](Loop& loop) {
+    loop.start(recipe());
+    ReducerHook& hook = loop.replica->hook();
+    hook.ignore({2});
+    if (hook.exclude_faulty(1, 1)) throw Error("two voters are out, although f is 1");
+    if (!hook.exclude_faulty(2, 1)) throw Error("an ignored voter was not excluded");
+    hook.ignore({});
+    loop.train(1);
+  });
+  for (Loop& loop : loops) {
+    CHECK(loop.error.empty());
+    CHECK(loop.replica->hook().report()->participating == std::vector{0, 1});
   }
 }
 

@@ -1032,6 +1032,11 @@ _LIBRARY = {
         "That sum fails",
         "Let all ranks wait for their sums before they destroy the group",
     ),
+    "filter-shared": Message(
+        "one history filter gets vectors of changing sizes, so it cannot find a steady bias",
+        "The filter and the rule still exclude the outliers of each call",
+        "Give each tensor its own filter, or reduce all tensors in one exchange",
+    ),
     "mixed-weights": Message(
         "only some ranks have given a weight",
         "The majority decides whether weights are used",

@@ -6,6 +6,7 @@
 #include <byzccl/threat.hpp>
 #include <byzccl_reducer.hpp>
 #include <byzccl_verifier.hpp>
+#include <byzccl_world.hpp>
 #include <concepts>
 #include <cstdint>
 #include <functional>
@@ -29,6 +30,20 @@ class ModelCheck;
 /// @throws InvalidArgument if no parameter requires a gradient
 Cluster cluster_of(const NamedTensors& parameters,
                    const c10::intrusive_ptr<c10d::ProcessGroup>& group);
+
+namespace detail {
+
+/// Returns the module of a holder such as torch::nn::Linear or of a pointer, or else the argument.
+template <class Module>
+const auto& module_in(const Module& module) {
+  if constexpr (requires { module->named_parameters(); }) {
+    return *module;
+  } else {
+    return module;
+  }
+}
+
+}  // namespace detail
 
 struct DataParallelOptions {
   Rule rule = Rule::parse("guarded_mean(f=1)");
@@ -86,7 +101,8 @@ struct DataParallelOptions {
   template <class Module>
   static DataParallelOptions against(Threat threat, const Module& module,
                                      const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
-    return against(threat, cluster_of(named_tensors(module.named_parameters()), group));
+    return against(threat,
+                   cluster_of(named_tensors(detail::module_in(module).named_parameters()), group));
   }
   /// The same for a cluster that you describe, for example with `ranks_per_voter`.
   static DataParallelOptions against(Threat threat, const Cluster& cluster) {
@@ -115,12 +131,14 @@ struct DataParallelOptions {
 /// Between steps, the module may be loaded or cast, and its parameters frozen or unfrozen.
 class RobustDataParallel {
  public:
-  /// `module` is a torch::nn::Module or a torch::jit::Module, whose parameters are on one device.
+  /// `module` is a torch::nn::Module, its holder or a torch::jit::Module, whose parameters are on
+  /// one device. To reduce several modules together, put them into a torch::nn::ModuleList.
   /// @throws InvalidArgument, TransportError
   template <class Module>
   RobustDataParallel(const Module& module, const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                      DataParallelOptions options = {})
-      : RobustDataParallel(group, tensors_of(module), follow(module), std::move(options)) {}
+      : RobustDataParallel(group, tensors_of(detail::module_in(module)),
+                           follow(detail::module_in(module)), std::move(options)) {}
   /// Uses DataParallelOptions::against(). The threat's type is deduced so that an argument of `{}`
   /// means the default options.
   template <class Module>
@@ -216,6 +234,7 @@ class RobustDataParallel {
   void warn_of_bypass();
   void reduce(const at::Tensor& loss);
   void inspect_model();
+  void warn_if_not_guarded();
   void warn_if_altered();
   void warn_if_above_ceiling();
   void warn_of_lasting_non_finite();
@@ -237,6 +256,7 @@ class RobustDataParallel {
   const std::unique_ptr<BackwardPasses> passes_;
   const std::unique_ptr<UpdateGuard> update_guard_;
   const bool enforce_;
+  bool needs_guard_;  // Nothing keeps NaN from the optimizer, and no warning has said so.
   std::int64_t next_update_warning_ = 1;
   bool has_warned_of_unguarded_ = false;
   bool was_guarded_ = false;       // since the last call of backward()
@@ -249,7 +269,6 @@ class RobustDataParallel {
   bool is_verified_ = false;  ///< whether the current step is
   std::vector<OperatorVerdict> verdicts_;
   std::vector<WrongCollective> wrong_collectives_;
-  std::vector<int> left_out_;  ///< the voters with a confirmed device
   std::int64_t most_left_out_ = 0;
   std::optional<int> most_above_ceiling_;  ///< More voters cause a warning, which resets it.
   bool has_kept_wrong_sum_ = false;

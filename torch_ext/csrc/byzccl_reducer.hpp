@@ -144,6 +144,9 @@ class ReducerHook {
   /// Ignores ranks that are known to be Byzantine in steps that begin after this call. All ranks
   /// must pass the same list. See Ballot::ignored.
   void ignore(std::vector<int> ranks);
+  /// Also leaves out a voter with a faulty device, whatever later calls of ignore() list. Returns
+  /// false, and changes nothing, if more than `most` voters would then be left out.
+  bool exclude_faulty(int voter, std::int64_t most);
 
   /// The number of reductions that have begun so far.
   std::int64_t begun() const;

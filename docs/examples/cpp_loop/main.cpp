@@ -3,59 +3,21 @@
 // gradients over two batches. With a checkpoint file, each run continues where the last one ended.
 //
 //     torchrun --nproc-per-node 4 --no-python cpp_loop [faults|attackers] [cpu|cuda] [checkpoint]
+//     mpirun -np 4 cpp_loop ...
 
-#include <torch/cuda.h>
 #include <torch/nn/modules/linear.h>
 #include <torch/optim/sgd.h>
 #include <torch/serialize.h>
 #include <torch/utils.h>
 
 #include <byzccl_data_parallel.hpp>
-#include <chrono>
 #include <cstdint>
 #include <cstdlib>
 #include <filesystem>
 #include <iostream>
-#include <stdexcept>
 #include <string>
-#include <torch/csrc/distributed/c10d/PrefixStore.hpp>
-#include <torch/csrc/distributed/c10d/TCPStore.hpp>
 
 namespace {
-
-std::string env(const std::string& name) {
-  const char* const value = std::getenv(name.c_str());
-  if (value == nullptr) throw std::runtime_error(name + " is not set: use torchrun --no-python");
-  return value;
-}
-
-/// Returns "cuda" if each rank of this host has a GPU that byzccl can use, and otherwise "cpu".
-std::string default_device() {
-  std::string obstacle;
-  if (static_cast<int>(torch::cuda::device_count()) < std::stoi(env("LOCAL_WORLD_SIZE"))) {
-    obstacle = "this host does not have a GPU for each rank";
-  } else if (!byzccl::torch::supports_cuda()) {
-    obstacle = "this byzccl has no CUDA support";
-  }
-  if (env("RANK") == "0") {
-    const std::string choice = obstacle.empty() ? "GPUs" : "the CPU, because " + obstacle;
-    std::cerr << "The job trains on " << choice << ".\n";
-  }
-  return obstacle.empty() ? "cuda" : "cpu";
-}
-
-c10::intrusive_ptr<c10d::ProcessGroup> join_group() {
-  const int rank = std::stoi(env("RANK"));
-  c10d::TCPStoreOptions options;
-  options.port = static_cast<std::uint16_t>(std::stoi(env("MASTER_PORT")));
-  options.isServer = rank == 0 && env("TORCHELASTIC_USE_AGENT_STORE") != "True";
-  // torchrun's store keeps its keys when the ranks restart.
-  const auto store = c10::make_intrusive<c10d::PrefixStore>(
-      "attempt" + env("TORCHELASTIC_RESTART_COUNT"),
-      c10::make_intrusive<c10d::TCPStore>(env("MASTER_ADDR"), options));
-  return byzccl::torch::make_process_group(store, rank, std::stoi(env("WORLD_SIZE")),
-                                           std::chrono::minutes(5));
-}
 
 /// What a checkpoint holds. It is equal on all ranks, so one saves it and all load it.
 struct State {
@@ -86,19 +48,20 @@ struct State {
   }
 };
 
-void train(byzccl::Threat threat, torch::Device device, const std::string& checkpoint) {
-  const auto group = join_group();
-  const int rank = group->getRank();
-  const bool is_bad = rank >= 2 && rank == group->getSize() - 1;  // It takes two to outvote it.
+void train(byzccl::Threat threat, const byzccl::torch::World& world,
+           const std::string& checkpoint) {
+  const int rank = world.rank;
+  const torch::Device device = world.device;
+  const bool is_bad = rank >= 2 && rank == world.size - 1;  // It takes two to outvote it.
   torch::manual_seed(rank);
 
   torch::nn::Linear model(16, 1);
   model->to(device);
-  byzccl::torch::RobustDataParallel replica(*model, group, threat);
+  byzccl::torch::RobustDataParallel replica(model, world.group, threat);
   torch::optim::SGD optimizer(model->parameters(), 0.1);
   State state{*model, optimizer, replica.hook().history()};
   if (std::filesystem::exists(checkpoint)) state.load(checkpoint, device);
-  torch::manual_seed(state.step * group->getSize() + rank);  // A resumed run gets new batches.
+  torch::manual_seed(state.step * world.size + rank);  // A resumed run gets new batches.
 
   const auto next_loss = [&] {
     const auto x = torch::randn({32, 16}, device);
@@ -125,9 +88,15 @@ void train(byzccl::Threat threat, torch::Device device, const std::string& check
 }  // namespace
 
 int main(int argc, char** argv) try {
-  std::string device = argc > 2 ? argv[2] : default_device();
-  if (device == "cuda") device += ":" + env("LOCAL_RANK");
-  train(byzccl::parse_threat(argc > 1 ? argv[1] : "faults"), device, argc > 3 ? argv[3] : "");
+  const byzccl::Threat threat = byzccl::parse_threat(argc > 1 ? argv[1] : "faults");
+  byzccl::torch::WorldOptions options;
+  if (argc > 2) options.device = torch::Device(argv[2]).type();
+  const auto world = byzccl::torch::init_process_group(options);
+  if (world.rank == 0) {
+    std::cerr << "The job trains on " << (world.device.is_cuda() ? "GPUs" : "the CPU")
+              << (world.why_not_cuda.empty() ? "" : ", because ") << world.why_not_cuda << ".\n";
+  }
+  train(threat, world, argc > 3 ? argv[3] : "");
 } catch (const std::exception& error) {
   std::cerr << error.what() << '\n';
   return EXIT_FAILURE;

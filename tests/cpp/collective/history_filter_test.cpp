@@ -2,6 +2,7 @@
 // The history filter in collectives (docs/rules.md, section 11).
 
 #include <algorithm>
+#include <atomic>
 #include <byzccl/byzccl.hpp>
 #include <cmath>
 #include <cstring>
@@ -143,6 +144,25 @@ TEST_CASE("Outliers of all ranks are reported above the ceiling, and accepted be
            "different ceilings have passed");
   };
   CHECK_NOTHROW(test::run(4, setting.options, body));
+}
+
+TEST_CASE("One filter for tensors of several sizes causes one warning") {
+  const bool is_shared = GENERATE(false, true);
+  Setting setting = setting_against(Threat::kAttackers, {.ranks = 4});
+  std::atomic<int> warnings = 0;
+  setting.options.warn = [&](const std::string& text) {
+    if (text.starts_with("[filter-shared]")) ++warnings;
+  };
+  test::run(4, setting.options, [&](Communicator& communicator) {
+    const Ballot ballot = setting.make_ballot();
+    for (int call = 0; call < 24; ++call) {
+      Floats x = gradient_of(10 + communicator.rank(), call);
+      const int layers = is_shared ? call % 3 : call / 8;  // A program may unfreeze layers.
+      x.resize(kWidth / 2 + 8 * layers);
+      reduce(communicator, x, setting.rule, ballot);
+    }
+  });
+  CHECK(warnings == (is_shared ? 1 : 0));
 }
 
 TEST_CASE("The history filter works with parts, voters, weights, absent ranks and no enforcement") {

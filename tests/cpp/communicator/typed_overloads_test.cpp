@@ -54,7 +54,7 @@ TEST_CASE("Typed vectors are reduced in their own dtype") {
 
 TEST_CASE("A setting fills a ballot") {
   const Ballot faults = setting_against(Threat::kFaults, {.ranks = 4}).make_ballot();
-  CHECK((faults.lowers_f && faults.widens && !faults.history));
+  CHECK((faults.lowers_f && faults.widens && faults.checks_result && !faults.history));
   Setting attackers = setting_against(Threat::kAttackers, {.ranks = 4});
   CHECK(attackers.make_ballot().history);
   attackers.options.algorithm = Algorithm::kSketched;

@@ -77,7 +77,7 @@ def test_train_gpu_chooses_the_cpu(torchrun, tmp_path):
 def test_the_cpp_loop_chooses_the_cpu(torchrun):
     libraries = f"{os.environ['LD_PRELOAD']}:{os.environ['TORCH_ON_CPU_WITHOUT_PYTHON']}"
     said = torchrun(3, "--no-python", "env", f"LD_PRELOAD={libraries}", "build/cpp_loop/cpp_loop")
-    assert NO_CUDA in said and "on cpu" in said
+    assert NO_CUDA in said and "on cpu, altered" in said
 
 
 def test_the_example_for_fsdp_stays_on_the_cpu(torchrun):

@@ -158,7 +158,8 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
       compress_(options.compress),
       passes_(std::make_unique<BackwardPasses>([this] { warn_of_bypass(); })),
       update_guard_(std::make_unique<UpdateGuard>()),
-      enforce_(options.enforce) {
+      enforce_(options.enforce),
+      needs_guard_(!options.discards_non_finite) {
   BYZCCL_CHECK(!options.ceiling || hook_->history() || widens(options, *communicator_),
                "ceiling needs the history filter, or the recipe against faults with its own rule");
   const int voters = communicator_->size() / communicator_->options().ranks_per_voter;
@@ -206,9 +207,10 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
   check_local_update();
   follow_module();
   const bool captures = is_capturing(device_);
-  if (is_verified_ && !captures) inspect_model();
   if (!captures) warn_of_lasting_non_finite();
   reduce(loss);
+  if (is_verified_ && !captures) inspect_model();
+  warn_if_not_guarded();
   is_captured_ |= captures;
   if (warns_) warn_if_altered();
   if (most_above_ceiling_) warn_if_above_ceiling();
@@ -218,6 +220,7 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
 
 std::int64_t RobustDataParallel::guard_update() {
   was_guarded_ = true;
+  needs_guard_ = false;
   std::vector<at::Tensor> gradients;
   gradients.reserve(tensors_.parameters.size());
   for (const auto& [name, parameter] : tensors_.parameters) gradients.push_back(parameter.grad());
@@ -300,8 +303,9 @@ void RobustDataParallel::reduce(const at::Tensor& loss) {
 void RobustDataParallel::inspect_model() {
   NamedTensors saved = tensors_.parameters;
   saved.insert(saved.end(), tensors_.buffers.begin(), tensors_.buffers.end());
+  const bool has_seen_backward = verifier_->current().in_backward > 0;
   verifier_->pause(true);
-  auto [text, details] = model_check_->report(reducer_->replicated(), saved);
+  auto [text, details] = model_check_->report(reducer_->replicated(), saved, has_seen_backward);
   verifier_->attach_with_details(std::move(text), std::move(details));
   verifier_->pause(false);
 }
@@ -384,11 +388,7 @@ void RobustDataParallel::next_verified_step() {
 
 bool RobustDataParallel::leave_out(int rank) {
   const int voter = rank / communicator_->options().ranks_per_voter;
-  if (std::ranges::binary_search(left_out_, voter)) return true;
-  if (std::ssize(left_out_) >= most_left_out_) return false;
-  left_out_.insert(std::ranges::lower_bound(left_out_, voter), voter);
-  hook_->ignore(left_out_);
-  return true;
+  return hook_->exclude_faulty(voter, most_left_out_);
 }
 
 void RobustDataParallel::warn_if_altered() {
@@ -434,6 +434,16 @@ void RobustDataParallel::warn_of_lasting_non_finite() {
               " has not been finite in several updates in a row. ", action,
               ". If you do not train the parameter, freeze it, because nothing else clears its "
               "gradient. Otherwise, find the operation that gives NaN"));
+}
+
+/// The hook leaves its ordinary mode once all ranks know that a reduction has failed closed.
+void RobustDataParallel::warn_if_not_guarded() {
+  if (hook_->non_finite_gradients().mode() == NonFiniteGradients::Mode::kOff) return;
+  if (!std::exchange(needs_guard_, false) || !is_lowest_rank()) return;
+  warn(
+      "[update-not-guarded] the gradient of an earlier step was not finite, and the loop has not "
+      "called guard_update(). Unless it has skipped that update, the model is now not finite. Call "
+      "replica.guard_update() just before optimizer.step()");
 }
 
 void RobustDataParallel::warn(const std::string& text) const {

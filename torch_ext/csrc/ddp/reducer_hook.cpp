@@ -14,12 +14,14 @@
 #include <c10/core/impl/VirtualGuardImpl.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <atomic>
 #include <byzccl/error.hpp>
 #include <byzccl/rule.hpp>
 #include <byzccl/subgroups.hpp>
 #include <byzccl/vote.hpp>
 #include <mutex>
+#include <set>
 #include <string>
 #include <tuple>
 #include <utility>
@@ -84,8 +86,18 @@ class StepChoices {
   }
   void ignore(std::vector<int> ranks) {
     const std::lock_guard lock(mutex_);
-    if (ranks != ballot_.ignored) check_changeable("the ignored ranks");
-    ballot_.ignored = std::move(ranks);
+    leave_out(ranks, faulty_);
+    ignored_ = std::move(ranks);
+  }
+  bool exclude_faulty(int voter, std::int64_t most) {
+    const std::lock_guard lock(mutex_);
+    const bool is_out = std::ranges::count(ballot_.ignored, voter) > 0;
+    if (!is_out && std::ssize(ballot_.ignored) >= most) return false;
+    std::set<int> faulty = faulty_;
+    faulty.insert(voter);
+    leave_out(ignored_, faulty);
+    faulty_ = std::move(faulty);
+    return true;
   }
 
   void mark_captured() { is_captured_ = true; }
@@ -102,6 +114,15 @@ class StepChoices {
   }
 
  private:
+  void leave_out(std::vector<int> ignored, const std::set<int>& faulty) {
+    for (const int voter : faulty) {
+      if (std::ranges::count(ignored, voter) == 0) ignored.push_back(voter);
+    }
+    if (!faulty.empty()) std::ranges::sort(ignored);
+    if (ignored != ballot_.ignored) check_changeable("the ignored ranks");
+    ballot_.ignored = std::move(ignored);
+  }
+
   const bool survives_;
   const int ranks_;
   const CommunicatorOptions options_;
@@ -110,6 +131,8 @@ class StepChoices {
   mutable std::mutex mutex_;
   Rule rule_;
   Ballot ballot_;
+  std::vector<int> ignored_;  // by the program. The ballot has these and the faulty ones.
+  std::set<int> faulty_;
   std::atomic<bool> is_captured_ = false;
 };
 
@@ -606,6 +629,10 @@ ReducerHook::~ReducerHook() = default;
 void ReducerHook::use_rule(Rule rule) { impl_->choices_.use_rule(std::move(rule)); }
 void ReducerHook::use_vote(Vote vote) { impl_->choices_.use_vote(vote); }
 void ReducerHook::ignore(std::vector<int> ranks) { impl_->choices_.ignore(std::move(ranks)); }
+
+bool ReducerHook::exclude_faulty(int voter, std::int64_t most) {
+  return impl_->choices_.exclude_faulty(voter, most);
+}
 std::int64_t ReducerHook::begun() const { return impl_->begun_; }
 
 std::exception_ptr ReducerHook::error() const {

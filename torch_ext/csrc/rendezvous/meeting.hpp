@@ -14,6 +14,10 @@
 
 #include "torch_ext/csrc/byzccl_torch.hpp"
 
+namespace c10d {
+class ProcessGroup;
+}
+
 namespace byzccl::torch {
 
 /// Gets the store in which Gloo would exchange its addresses, and a rank and size for it.
@@ -71,6 +75,10 @@ c10::intrusive_ptr<c10d::Store> store_of_attempt(const c10::intrusive_ptr<c10d::
 /// @throws TransportError, MismatchError if the devices or `ranks_per_voter` differ,
 ///         InvalidArgument if the ranks cannot form such voters
 MeetingResult meet(const MeetingOptions& meeting);
+
+/// Returns the ranks that have met as a process group, whose store is `store`.
+c10::intrusive_ptr<c10d::ProcessGroup> process_group_of(
+    const MeetingResult& met, const c10::intrusive_ptr<c10d::Store>& store);
 
 /// Wraps the transport of a communicator, for example to inject faults.
 using TransportWrapper = std::function<std::shared_ptr<Transport>(std::shared_ptr<Transport>)>;

@@ -73,19 +73,23 @@ c10::intrusive_ptr<c10d::Store> next_store(const c10::intrusive_ptr<c10d::Proces
   return c10::make_intrusive<c10d::PrefixStore>(concat(prefix, "/", count), store);
 }
 
-c10::intrusive_ptr<c10d::ProcessGroup> make_process_group(
-    const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
-    std::chrono::milliseconds timeout) {
+c10::intrusive_ptr<c10d::ProcessGroup> process_group_of(
+    const MeetingResult& met, const c10::intrusive_ptr<c10d::Store>& store) {
   constexpr auto kGloo = c10d::ProcessGroup::BackendType::GLOO;
-  auto group = c10::make_intrusive<c10d::ProcessGroup>(store, rank, size);
-  const MeetingOptions meeting{store, rank, size, timeout, "cpu", nullptr};
-  const auto backend = meet(meeting).backend;
+  auto group = c10::make_intrusive<c10d::ProcessGroup>(store, met.backend->getRank(),
+                                                       met.backend->getSize());
   // As init_process_group("gloo") does: Gloo copies CUDA tensors to the host and back.
   for (const auto device : {c10::DeviceType::CPU, c10::DeviceType::CUDA}) {
-    group->setBackend(device, kGloo, backend);
+    group->setBackend(device, kGloo, met.backend);
   }
   group->setDefaultBackend(kGloo);
   return group;
+}
+
+c10::intrusive_ptr<c10d::ProcessGroup> make_process_group(
+    const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
+    std::chrono::milliseconds timeout) {
+  return process_group_of(meet({store, rank, size, timeout, "cpu", nullptr}), store);
 }
 
 std::unique_ptr<Communicator> make_communicator(const c10::intrusive_ptr<c10d::ProcessGroup>& group,

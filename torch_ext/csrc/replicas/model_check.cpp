@@ -22,6 +22,9 @@ using verify::FieldReader;
 using verify::FieldWriter;
 
 constexpr std::string_view kNotFinite = "has NaN or infinity in ";
+constexpr std::string_view kNoBackward =
+    "was checked without its backward pass, so the check has not passed. Run all steps on the "
+    "thread that has made the RobustDataParallel";
 
 /// Returns the numbers that a tensor stores as a dense, real tensor.
 at::Tensor stored_values(const at::Tensor& tensor) {
@@ -117,11 +120,14 @@ std::string ModelCheck::find_non_finite(const NamedTensors& saved) {
 }
 
 std::pair<std::string, std::string> ModelCheck::report(const NamedTensors& compared,
-                                                       const NamedTensors& saved) {
+                                                       const NamedTensors& saved,
+                                                       bool has_seen_backward) {
   try {
     FieldWriter out, rows;
     write_rows(compared, rows);
-    out << find_non_finite(saved) << verify::hash_of_text(rows.bytes);
+    std::string problem = find_non_finite(saved);
+    if (problem.empty() && !has_seen_backward) problem = kNoBackward;
+    out << problem << verify::hash_of_text(rows.bytes);
     return {out.bytes, rows.bytes};
   } catch (const std::exception& error) {  // A lack of memory must not end a healthy job.
     return {(FieldWriter() << "could not be inspected: " + message_of(error)).bytes, ""};

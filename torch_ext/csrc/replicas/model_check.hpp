@@ -28,8 +28,10 @@ class ModelCheck {
   /// Returns this rank's attachment and its details. It waits for the tensors' devices.
   /// @param compared  the parameters that must be equal on all replicas
   /// @param saved     all tensors that a checkpoint would hold
+  /// @param has_seen_backward  whether the step's backward pass was verified; else it cannot pass
   std::pair<std::string, std::string> report(const NamedTensors& compared,
-                                             const NamedTensors& saved);
+                                             const NamedTensors& saved,
+                                             bool has_seen_backward = true);
   /// Serves as MergeDetails.
   std::string merge(const std::map<int, std::string>& by_rank, const FetchDetails& fetch) const;
   /// Takes what the verifier has collected. Returns a warning for each finding that is new.
