@@ -22,6 +22,7 @@ if(DEFINED SKBUILD AND NOT BYZCCL_TORCH_CUDA_MAJOR)
 endif()
 byzccl_find_nvcc("${SKBUILD}" nvcc reason)
 if(NOT nvcc)
+  unset(CMAKE_CUDA_COMPILER CACHE)  # It may be too old or gone, and the next run must search again.
   byzccl_without_cuda("${reason}")
 endif()
 if("$ENV{CUDACXX}" STREQUAL "")

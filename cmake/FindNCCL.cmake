@@ -40,7 +40,8 @@ function(nccl_search)
     endif()
     unset(nccl_library)
     # The wheel has no unversioned libnccl.so symlink.
-    find_library(nccl_library NAMES libnccl.so.2 nccl ${where} PATH_SUFFIXES lib lib64 NO_CACHE)
+    find_library(nccl_library NAMES libnccl.so.2 nccl ${where}
+      PATH_SUFFIXES lib lib64 lib/${CMAKE_LIBRARY_ARCHITECTURE} NO_CACHE)
     if(NOT nccl_library)
       continue()
     endif()
@@ -67,7 +68,8 @@ else()
 endif()
 if(NCCL_LIBRARY)
   cmake_path(SET nccl_prefix NORMALIZE ${NCCL_LIBRARY}/../..)
-  find_path(NCCL_INCLUDE_DIR nccl.h HINTS ${nccl_prefix}/include NO_PACKAGE_ROOT_PATH)
+  find_path(NCCL_INCLUDE_DIR nccl.h HINTS ${nccl_prefix}/include ${nccl_prefix}/../include
+    ${NCCL_ROOT} $ENV{NCCL_ROOT} PATH_SUFFIXES include NO_PACKAGE_ROOT_PATH)
 endif()
 
 if(NCCL_INCLUDE_DIR)

@@ -155,6 +155,9 @@ class Reader {
     if (own && is_torchrun) return *own;
     std::optional<Launch> outer = of_mpirun();
     if (!outer) outer = of_srun();
+    // Task 0 of `srun --pty bash` is an interactive shell, whose programs no other task runs.
+    if (outer && outer->launcher == Launcher::kSlurm && outer->rank == 0 && has("SLURM_PTY_PORT"))
+      return own.value_or(Launch{});
     if (!own && !outer) refuse_incomplete_sets();
     if (!own) return outer.value_or(Launch{});
     if (!outer) return *own;

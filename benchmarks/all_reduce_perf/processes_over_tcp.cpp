@@ -107,7 +107,8 @@ std::string missing_text(const Connections& met, int size, std::chrono::seconds 
     if (!met.contains(rank) && ++count <= kMostListed) ranks += concat(" ", rank);
   }
   return concat(count, " of ", size, " processes did not connect within ", timeout.count(),
-                " s (--timeout):", ranks, count > kMostListed ? " ..." : "");
+                " s (--timeout):", ranks, count > kMostListed ? " ..." : "",
+                ". To run this process alone, set RANK=0 WORLD_SIZE=1");
 }
 
 void answer(StoreConnection& connection, const std::string& failure) {

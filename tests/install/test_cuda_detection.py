@@ -163,6 +163,9 @@ def test_an_old_nvcc_is_left_out_with_the_reason(tmp_path, asked):
 
 @pytest.mark.skipif(not has_cuda(), reason="the default build has no CUDA")
 def test_a_failed_search_for_nvcc_is_not_remembered(tmp_path):
+    old = fake_nvcc(tmp_path / "old", "12.4")
+    passed, said = configure(tmp_path, "-DBYZCCL_TORCH=OFF", f"-DCMAKE_CUDA_COMPILER={old}")
+    assert passed and f"{old} is CUDA 12.4" in said, said
     broken = str(fake_nvcc(tmp_path / "broken", "13.0"))
     passed, said = configure(tmp_path, "-DBYZCCL_TORCH=OFF", CUDACXX=broken)
     assert passed and f"{broken} cannot build a program" in said, said

@@ -63,6 +63,8 @@ TEST_CASE("each launcher gives the process its place") {
   CHECK(place_of("MV2_COMM_WORLD_RANK=1 MV2_COMM_WORLD_SIZE=2") == "1/2 -1/-1 :29500");
   CHECK(place_of(kStep) == "9/11 1/3 gpu07:15042");
   CHECK(place_of(kStep + "SLURM_NODEID=1 SLURM_STEP_ID=1") == "9/11 1/4 gpu07:15143");
+  CHECK(launch_of(kStep + "SLURM_PROCID=0 SLURM_PTY_PORT=41000").size == 1);
+  CHECK(launch_of(kStep + "SLURM_PTY_PORT=41000").size == 11);
   CHECK_FALSE(launch_of(kStep).supports_mpi);
   CHECK(launch_of(kStep + "PMIX_RANK=9").supports_mpi);
 }
