@@ -199,7 +199,8 @@ def test_code_below_a_path_reads_no_option() -> None:
 def test_the_extension_includes_only_public_headers_the_paths_the_store_and_recovery() -> None:
     assert len(sources("torch_ext")) > 10
     for file, header in direct("torch_ext"):
-        is_private = header.startswith(("csrc/", "kernels/"))
+        # One function reads byzccl's variables for both libraries.
+        is_private = header.startswith(("csrc/", "kernels/")) and header != "csrc/environment.hpp"
         assert not is_private or module_of(header) in ("path", "store", "recovery"), (file, header)
 
 

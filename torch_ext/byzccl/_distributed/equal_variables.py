@@ -28,11 +28,11 @@ def _shown(value: str) -> str:
     return repr(value) if value else "not set"
 
 
-def compare_variables(store: Store, job_rank: int) -> None:
+def compare_variables(store: Store, job_rank: int, size: int) -> None:
     """Compares this rank's variables with those of the first rank that has called it on `store`.
 
-    It waits for no other rank, and takes one request if the variables are equal. Of the ranks that
-    differ in a variable, only the first warns.
+    It waits for no other rank, and takes two requests if the variables are equal. Of the ranks that
+    differ in a variable, only the first warns. The last of the `size` ranks removes the keys.
     """
     keys = timed(store)
     own = {name: variable(name) for name in _EQUAL_ON_ALL_RANKS}
@@ -45,3 +45,5 @@ def compare_variables(store: Store, job_rank: int) -> None:
                 here = f"{_shown(value)} on rank {job_rank}"
                 there = f"{_shown(first[name])} on rank {first_rank}"
                 say("variable-differs", name=name, here=here, there=there)
+        if keys.increment("variables/count") == size:
+            keys.remove(["variables", "variables/count", *(f"variables/{name}" for name in own)])

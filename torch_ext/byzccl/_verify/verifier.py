@@ -510,7 +510,7 @@ class Verifier:
         self._store, self._are_ranks_due = timed(store), True
         self._core.connect(store, rank, size)
         self._monitor.connect(store, reads=rank == 0 and self._log is not None)
-        compare_variables(store, rank)
+        compare_variables(store, rank, self._size)
         self._machines = Machines(self._store, rank, size, _own_machine())
         return self._store
 

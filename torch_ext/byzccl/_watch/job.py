@@ -131,7 +131,8 @@ class Job:
             voters.ranks(), optimizers=self.optimizers, gradients=self.exclusions
         )
         self.monitor.connect(voters.store)
-        compare_variables(voters.store, self.monitor.ranks.job_ranks[self.monitor.ranks.own])
+        ranks = self.monitor.ranks
+        compare_variables(voters.store, ranks.job_ranks[ranks.own], len(ranks.job_ranks))
         self.read_error: Callable[[], BaseException | None] = lambda: None
         """Returns the last step's exception, if the reducer raises it outside of Python."""
         self._failed_at: int | None = None
