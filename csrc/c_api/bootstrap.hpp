@@ -8,6 +8,7 @@
 #include <byzccl/nccl.hpp>
 #include <byzccl/options.hpp>
 #include <byzccl/rule.hpp>
+#include <byzccl/vote.hpp>
 
 #include "csrc/path/path.hpp"
 
