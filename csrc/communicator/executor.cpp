@@ -76,7 +76,8 @@ void Executor::run_as_busy(std::unique_lock<std::mutex>& lock, Task task) {
   run(task);
   lock.lock();
   busy_ = false;
-  const bool has_kept_promises = promised_ > 0 && --promised_ == 0;
+  const bool has_kept_promises = promised_ == 1;
+  if (promised_ > 0) --promised_;
   if (--unfinished_ == 0 || has_kept_promises) idle_.notify_all();
   lock.unlock();
   // The outcome is set only after busy_ is cleared: the caller may then destroy the communicator,

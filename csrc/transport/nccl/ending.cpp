@@ -79,7 +79,8 @@ void Ending::destroy(const std::vector<ncclComm_t>& comms) noexcept {
   release(comms, [](ncclComm_t comm) { ncclCommDestroy(comm); }, kLongestRelease);
 }
 
-void Ending::begin(std::vector<ncclComm_t> comms, std::shared_ptr<ncclComm_t> split) noexcept {
+void Ending::begin(const std::vector<ncclComm_t>& comms,
+                   const std::shared_ptr<ncclComm_t>& split) noexcept {
   // The flag is set first, because aborting NCCL unblocks the kernels that are queued after it.
   streams_->mark_aborted();
   {

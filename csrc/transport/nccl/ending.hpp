@@ -37,7 +37,8 @@ class Ending : public std::enable_shared_from_this<Ending> {
   /// `comms`, now or later.
   /// @param split  where NCCL writes the result of an unfinished split of comms[0], or null. That
   ///               communicator is aborted too.
-  void begin(std::vector<ncclComm_t> comms, std::shared_ptr<ncclComm_t> split) noexcept;
+  void begin(const std::vector<ncclComm_t>& comms,
+             const std::shared_ptr<ncclComm_t>& split) noexcept;
   /// Destroys finalized communicators instead. It waits for 2 seconds at most.
   void destroy(const std::vector<ncclComm_t>& comms) noexcept;
   /// Returns when the teardown is over, or when `patience` has passed since begin(). Thread-safe.

@@ -76,7 +76,7 @@ enum class CudaObstacle : std::uint8_t { kNone, kNoGpu, kNoSupport };
 
 /// Gives `world` this rank's GPU, or else the reason why the ranks cannot all have one.
 void choose_gpu(const Launch& launch, World& world) {
-  const int gpus = ::torch::cuda::device_count();
+  const int gpus = static_cast<unsigned char>(::torch::cuda::device_count());
   const int index = own_gpu_index(launch, world, gpus);
   CudaObstacle own = CudaObstacle::kNone;
   if (index >= gpus) {
