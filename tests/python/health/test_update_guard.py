@@ -56,7 +56,10 @@ def test_the_recipes_guard_unless_told_otherwise(rank, kind):
             job.scale = 1
             job.train(4)
         robust.watch.close()
-        assert codes(said) == ["non-finite-update"] * (rank == 0 and count == 1)
+        expected = ["non-finite-update"] if rank == 0 and count == 1 else []
+        if not is_guarded:  # Closing finds the ruined model.
+            expected.append("non-finite-model")
+        assert codes(said) == expected
 
 
 @on_ranks(3)
