@@ -5,7 +5,9 @@ import io
 import json
 import os
 import re
+import shlex
 import subprocess
+import sys
 from itertools import pairwise
 
 import pytest
@@ -92,7 +94,8 @@ def submit(folder, nodes, flags, program=ON_A_CLUSTER, restarts=False):
 def arguments_of_sbatch(folder):
     guide = GUIDE.read_text()
     (lines,) = re.findall(r"^bad=.*\nsbatch .*", guide, re.M)
-    command = ["bash", "-euo", "pipefail", "-c", f'sbatch() {{ echo "$@"; }}\n{lines}']
+    functions = f'python() {{ {shlex.quote(sys.executable)} "$@"; }}\nsbatch() {{ echo "$@"; }}'
+    command = ["bash", "-euo", "pipefail", "-c", f"{functions}\n{lines}"]
     return subprocess.check_output(command, cwd=folder, text=True).split()
 
 
