@@ -74,6 +74,7 @@ if(NOT BYZCCL_TORCH STREQUAL "OFF")
 endif()
 
 include(cmake/Highway.cmake)
+include(cmake/Json.cmake)
 add_subdirectory(csrc)
 # pip passes an environment variable here, which users also set to 1 or 0.
 if(NOT BYZCCL_CUDA MATCHES "^(AUTO|auto)?$")

@@ -11,14 +11,21 @@ endif()
 file(GLOB_RECURSE sources CONFIGURE_DEPENDS *.cpp)
 # The CUDA files belong to byzccl_cuda, and to the CUDA emulator.
 list(FILTER sources EXCLUDE REGEX "/csrc/(c_api|device/cuda|pipeline/cuda|transport/nccl)/")
-add_library(byzccl SHARED ${sources})
+# The monitor has batches of its own, so that only those parse the JSON library.
+file(GLOB health_sources CONFIGURE_DEPENDS health/*.cpp health/*/*.cpp)
+list(REMOVE_ITEM sources ${health_sources})
+add_library(byzccl_health OBJECT ${health_sources})
+target_include_directories(byzccl_health PRIVATE ${PROJECT_SOURCE_DIR} ${PROJECT_SOURCE_DIR}/include)
+target_compile_options(byzccl_health PRIVATE $<$<CONFIG:Release>:-O1>)  # It computes little.
+target_link_libraries(byzccl_health PRIVATE byzccl_flags byzccl_json)
+add_library(byzccl SHARED ${sources} $<TARGET_OBJECTS:byzccl_health>)
 add_library(byzccl::byzccl ALIAS byzccl)
 target_include_directories(byzccl
   PUBLIC $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}/include> $<INSTALL_INTERFACE:include>
   PRIVATE ${PROJECT_SOURCE_DIR})
 target_include_directories(byzccl SYSTEM PRIVATE ${HWY_INCLUDE_DIR} ${CRYPTO_INCLUDE_DIR})
 target_link_libraries(byzccl
-  PRIVATE $<BUILD_INTERFACE:byzccl_flags> ${HWY_LIBRARY} ${CRYPTO_LIBRARY} Threads::Threads)
+  PRIVATE $<BUILD_INTERFACE:byzccl_flags> ${HWY_LIBRARY} ${CRYPTO_LIBRARY} Threads::Threads ${CMAKE_DL_LIBS})
 # Our copy stays hidden: it neither replaces another OpenSSL in the process nor is replaced by one.
 target_link_options(byzccl PRIVATE LINKER:--exclude-libs,libcrypto.a)
 target_compile_features(byzccl PUBLIC cxx_std_20)
@@ -36,7 +43,7 @@ set_target_properties(byzccl_attack PROPERTIES EXPORT_NAME attack SOVERSION ${BY
   BUILD_RPATH $ORIGIN INSTALL_RPATH $ORIGIN)
 
 # Highway includes these files once for each instruction set, so they are compiled separately.
-byzccl_unity_build(16 byzccl)
+byzccl_unity_build(16 byzccl byzccl_health)
 set(vector_code device/cpu/combine_columns.cpp device/cpu/convert.cpp device/cpu/pairwise_distances.cpp
   device/cpu/sketch.cpp device/cpu/weighted_sum.cpp integrity/digest.cpp integrity/projector.cpp)
 set_source_files_properties(${vector_code} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)

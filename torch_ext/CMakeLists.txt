@@ -28,7 +28,7 @@ endif()
 
 # No Python symbols: C++ programs link it too.
 file(GLOB sources CONFIGURE_DEPENDS csrc/*/*.cpp)
-list(FILTER sources EXCLUDE REGEX "/csrc/((bindings|verify)/[^/]+|tensor/on_cuda)\\.cpp$")
+list(FILTER sources EXCLUDE REGEX "/csrc/((bindings|loop|replicas|verify)/[^/]+|tensor/on_cuda)\\.cpp$")
 add_library(byzccl_torch SHARED ${sources})
 add_library(byzccl::torch ALIAS byzccl_torch)
 target_include_directories(byzccl_torch
@@ -38,15 +38,18 @@ target_include_directories(byzccl_torch SYSTEM PRIVATE ${CMAKE_CURRENT_SOURCE_DI
 target_link_libraries(byzccl_torch PUBLIC byzccl::byzccl wheel::torch_cpu
   PRIVATE byzccl_flags ${CMAKE_DL_LIBS})
 
+# Torch does the work of these folders, so they are optimized less.
+foreach(folder loop replicas verify)
+  file(GLOB folder_sources CONFIGURE_DEPENDS csrc/${folder}/*.cpp)
+  add_library(byzccl_${folder} OBJECT ${folder_sources})
+  target_compile_options(byzccl_${folder} PRIVATE $<$<CONFIG:Release>:-O1>)
+  target_include_directories(byzccl_${folder} PRIVATE ${PROJECT_SOURCE_DIR} csrc)
+  target_link_libraries(byzccl_${folder} PRIVATE byzccl::byzccl wheel::torch_cpu byzccl_flags byzccl_json)
+  byzccl_unity_build(64 byzccl_${folder})
+  target_sources(byzccl_torch PRIVATE $<TARGET_OBJECTS:byzccl_${folder}>)
+endforeach()
 # The layout of at::RecordFunction depends on NDEBUG, with which torch is built.
-file(GLOB verify_sources CONFIGURE_DEPENDS csrc/verify/*.cpp)
-add_library(byzccl_verify OBJECT ${verify_sources})
 target_compile_definitions(byzccl_verify PRIVATE NDEBUG)
-target_compile_options(byzccl_verify PRIVATE $<$<CONFIG:Release>:-O1>)  # Torch does its work.
-target_include_directories(byzccl_verify PRIVATE ${PROJECT_SOURCE_DIR} csrc)
-target_link_libraries(byzccl_verify PRIVATE byzccl::byzccl wheel::torch_cpu byzccl_flags)
-set_target_properties(byzccl_verify PROPERTIES POSITION_INDEPENDENT_CODE ON)
-target_sources(byzccl_torch PRIVATE $<TARGET_OBJECTS:byzccl_verify>)
 
 # CUDA tensors, where the kernels are built and torch has the same CUDA: its runtime serves both.
 if(TARGET byzccl_cuda)
@@ -88,7 +91,7 @@ if(BYZCCL_TORCH_WITH_CUDA)
 endif()
 set(BYZCCL_TORCH_WITH_CUDA ${BYZCCL_TORCH_WITH_CUDA} PARENT_SCOPE)
 
-byzccl_unity_build(64 byzccl_torch byzccl_verify)
+byzccl_unity_build(64 byzccl_torch)
 set_source_files_properties(csrc/tensor/has_cuda_part.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 
 if(BYZCCL_PYTHON)
@@ -97,9 +100,11 @@ if(BYZCCL_PYTHON)
   target_include_directories(byzccl_python PRIVATE ${PROJECT_SOURCE_DIR})
   set_target_properties(byzccl_python PROPERTIES OUTPUT_NAME _C PREFIX "" SUFFIX .so)
   byzccl_unity_build(64 byzccl_python)
+  file(GLOB health_bindings CONFIGURE_DEPENDS csrc/bindings/health_*.cpp)
+  set_source_files_properties(${health_bindings} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
   # The bindings only convert arguments, and pybind11's templates are slow to optimize.
   target_compile_options(byzccl_python PRIVATE $<$<CONFIG:Release>:-O1>)
-  target_link_libraries(byzccl_python PRIVATE byzccl_torch wheel::torch_python byzccl_flags)
+  target_link_libraries(byzccl_python PRIVATE byzccl_torch wheel::torch_python byzccl_flags byzccl_json)
   if(BYZCCL_TORCH_WITH_CUDA)
     add_dependencies(byzccl_python byzccl_torch_cuda)  # whoever builds the module has both
   endif()

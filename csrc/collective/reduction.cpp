@@ -180,8 +180,10 @@ void Reduction::filter_by_history(const SourceOfSums& sums) {
   if (!history_) return;
   if (history_->proves_shared(columns_) && tools_.everybody.rank() == 0) {
     tools_.everybody.path().warn(
-        "[filter-shared] one history filter gets vectors of changing sizes, which it takes for the "
-        "steps of one gradient. It can find a steady bias only if each tensor has its own filter");
+        {"filter-shared",
+         "one history filter gets vectors of changing sizes, which it takes for the "
+         "steps of one gradient. It can find a steady bias only if each tensor has its own "
+         "filter"});
   }
   std::vector<double> pairs =
       read_sums(sums(Squares::kUnfiltered, {}), sums_count(plan_, Squares::kUnfiltered));

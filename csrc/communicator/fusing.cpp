@@ -112,7 +112,7 @@ std::string Fusing::self_test(const collective::Tools& tools) {
 
 void Fusing::log_fallback() const {
   if (path_.fused != Fused::kAuto || everybody_.rank() != 0) return;
-  path_.warn("[not-fused] using NCCL messages instead of the fused kernels: " + failed_test_);
+  path_.warn({"not-fused", "using NCCL messages instead of the fused kernels: " + failed_test_});
 }
 
 std::span<const std::byte> Fusing::gather(std::span<const std::byte> own) {

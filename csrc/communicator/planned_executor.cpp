@@ -230,8 +230,10 @@ class PlannedExecutor final : public Executor {
     try {
       poll();
     } catch (const std::exception& error) {
-      path().warn(concat("[planned-call-failed] this result is NaN, and further replays may hang: ",
-                         error.what()));
+      const auto* const loss = dynamic_cast<const TransportError*>(&error);
+      path().warn({"planned-call-failed",
+                   concat("this result is NaN, and further replays may hang: ", error.what()),
+                   loss ? path().job_ranks.of_each(loss->suspects()) : std::vector<int>()});
     }
   }
 

@@ -26,15 +26,17 @@ std::vector<double> weigh_by_ranks(const Votes& votes,
 }
 
 /// "rank 1 gave a weight, unlike the others", where `group` has sent the headers.
-std::string describe_minority(const MixedWeights& weights, const collective::Subgroup& group,
-                              bool counts_voters) {
+Warning describe_minority(const MixedWeights& weights, const collective::Subgroup& group,
+                          bool counts_voters) {
   std::vector<int> few = weights.minority();
   if (!counts_voters) {
     for (int& number : few) number = group.job_rank_of(number);
   }
   const char* const kind = counts_voters ? "voter" : "rank";
-  return concat(kind, few.size() == 1 ? " " : "s ", listed(few), " gave ",
-                weights.most_have_weights() ? "no" : "a", " weight, unlike the others");
+  return {"mixed-weights",
+          concat(kind, few.size() == 1 ? " " : "s ", listed(few), " gave ",
+                 weights.most_have_weights() ? "no" : "a", " weight, unlike the others"),
+          counts_voters ? std::vector<int>() : few};
 }
 
 }  // namespace
@@ -100,18 +102,18 @@ Votes ReductionFactory::count_declared_votes(const std::vector<int>& ignored) {
   if (!weights.are_mixed()) return count_votes(collective::votes_of(headers), cap);
   const collective::Subgroup& senders =
       group_.path.has_subgroups() ? group_.column : group_.everybody;
-  const std::string who = describe_minority(weights, senders, group_.path.has_voters());
+  const Warning who = describe_minority(weights, senders, group_.path.has_voters());
   if (group_.path.is_checked() && weights.have_majority()) {
     if (group_.messenger.rank() == 0) {
-      warn_of_weights(who + (weights.most_have_weights() ? ", so the median weight is used instead"
-                                                         : ", so weights are ignored"));
+      warn_of_weights(who, (weights.most_have_weights() ? ", so the median weight is used instead"
+                                                        : ", so weights are ignored"));
     }
     return count_votes(collective::votes_of(weights.follow_majority(headers)), cap);
   }
   try {
     return count_votes(collective::votes_of(headers), cap);
   } catch (const InvalidArgument& error) {
-    throw InvalidArgument(concat(who, ": ", error.what()));
+    throw InvalidArgument(concat(who.seen, ": ", error.what()));
   }
 }
 
@@ -126,10 +128,12 @@ SubgroupWeights ReductionFactory::declared_subgroup_weights() const {
 }
 
 /// Each text is logged once, and ranks that take turns cannot flood the log.
-void ReductionFactory::warn_of_weights(const std::string& text) {
+void ReductionFactory::warn_of_weights(Warning warning, const char* ending) {
   constexpr std::size_t kMaxWarnings = 16;
-  if (warnings_of_weights_.size() < kMaxWarnings && warnings_of_weights_.insert(text).second) {
-    group_.path.warn("[mixed-weights] " + text);
+  warning.seen += ending;
+  if (warnings_of_weights_.size() < kMaxWarnings &&
+      warnings_of_weights_.insert(warning.seen).second) {
+    group_.path.warn(warning);
   }
 }
 
@@ -159,7 +163,7 @@ std::unique_ptr<collective::Reduction> ReductionFactory::make_for_voters(
   warn_if_unprotected(request.call, plan);
   if (group_.path.is_checked() && group_.parts.rank() == 0) {
     if (const MixedWeights weights(agreement_.member_headers()); weights.are_mixed()) {
-      warn_of_weights(describe_minority(weights, group_.parts, false) + " in the same voter");
+      warn_of_weights(describe_minority(weights, group_.parts, false), " in the same voter");
     }
   }
   // A false weight can only corrupt the rank's own voter, whose weight is capped like any other.
@@ -176,9 +180,9 @@ void ReductionFactory::warn_if_unprotected(const collective::Call& call, const P
   const bool is_mean = call.rule.kind == Rule().kind;
   if (call.rule.f || is_mean || plan.f > 0 || std::exchange(has_warned_, true)) return;
   if (group_.messenger.rank() != 0) return;
-  group_.path.warn(concat("[no-tolerance] ", call.rule_text,
-                          " tolerates no bad rank here: with ranks_per_voter = ",
-                          group_.path.ranks_per_voter, " it has only ", plan.ranks, " voters"));
+  group_.path.warn({"no-tolerance",
+                    concat(call.rule_text, " tolerates no bad rank here: with ranks_per_voter = ",
+                           group_.path.ranks_per_voter, " it has only ", plan.ranks, " voters")});
 }
 
 }  // namespace byzccl

@@ -35,7 +35,7 @@ class ReductionFactory {
   Votes count_votes_of(Request& request, const std::vector<int>& ignored);
   Votes count_declared_votes(const std::vector<int>& ignored);
   SubgroupWeights declared_subgroup_weights() const;
-  void warn_of_weights(const std::string& text);
+  void warn_of_weights(Warning warning, const char* ending);
   void prepare_budget(const Task& task, const Plan& plan, bool whole);
   std::unique_ptr<collective::Reduction> make_for_voters(const collective::Tools& tools,
                                                          const Request& request, const Plan& plan,

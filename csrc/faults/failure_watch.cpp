@@ -133,9 +133,11 @@ void FailureWatch::warn(const Waits::State& state, Deadline now) {
                               (path_.has_voters() || !transport_.control().reaches(beside_peer));
   const char* other = of_other_voter ? " or another rank of its voter" : "";
   if (path_.has_subgroups()) other = " or a rank that it waits for";
-  path_.warn(concat("[late-rank] rank ", path_.job_ranks.of(state.peer), other, " is ",
-                    in_words(late), " late (", state.call, "); rank ",
-                    path_.job_ranks.of(transport_.rank()), " gives it ", in_words(path_.timeout)));
+  path_.warn({"late-rank",
+              concat("rank ", path_.job_ranks.of(state.peer), other, " is ", in_words(late),
+                     " late (", state.call, "); rank ", path_.job_ranks.of(transport_.rank()),
+                     " gives it ", in_words(path_.timeout)),
+              {path_.job_ranks.of(state.peer)}});
 }
 
 void FailureWatch::respond(const Waits::State& state, Deadline now) {

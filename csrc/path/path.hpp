@@ -27,6 +27,12 @@ constexpr std::size_t worthwhile_bytes(bool on_device) {
   return std::size_t{on_device ? 32U : 4U} << 20;
 }
 
+/// Gives a warning to `on_warning`, or else its text to `warn`.
+inline void give_warning(const CommunicatorOptions& options, const Warning& warning) {
+  if (options.on_warning) return options.on_warning(warning);
+  if (options.warn) options.warn(warning.text());
+}
+
 struct Path {
   // These are the options of the same name, validated and with their defaults resolved. The ranks
   // compare them in their headers, except for those in the second block.
@@ -44,7 +50,7 @@ struct Path {
   std::string fused_table = {};
   std::optional<std::uint64_t> sketch_seed = std::nullopt;  ///< It is set only for `sketched`.
   /// Any thread may call it. It is never null, and it does not throw.
-  std::function<void(const std::string&)> warn = [](const std::string&) {};
+  std::function<void(const Warning&)> warn = [](const Warning&) {};
   JobRanks job_ranks = {};
 
   // These follow from the options, the ranks and the device.

@@ -46,11 +46,11 @@ void check_ranges(const CommunicatorOptions& options, int ranks) {
 }
 
 /// Several threads of a communicator warn, so the calls are serialized.
-std::function<void(const std::string&)> guarded_warn(std::function<void(const std::string&)> warn) {
-  return [warn = std::move(warn), mutex = std::make_shared<std::mutex>()](const std::string& text) {
+std::function<void(const Warning&)> guarded_warn(const CommunicatorOptions& options) {
+  return [options, mutex = std::make_shared<std::mutex>()](const Warning& warning) {
     const std::lock_guard lock(*mutex);
     try {
-      if (warn) warn(text);
+      give_warning(options, warning);
     } catch (const std::exception&) {  // CommunicatorOptions::warn says that they are ignored.
     }
   };
@@ -136,7 +136,7 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
             .timeout = options.timeout,
             .fused_table = options.fused_table,
             .sketch_seed = is_sketched ? options.sketch_seed : std::nullopt,
-            .warn = guarded_warn(options.warn),
+            .warn = guarded_warn(options),
             .job_ranks = JobRanks(options.job_ranks)};
   resolve_fused(path, platform.on_device);
 

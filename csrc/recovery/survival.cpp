@@ -152,9 +152,11 @@ void Survival::settle(const Rule& rule, int begun,
   const Members left = members_of(this->left());
   if (left.ranks.size() == before || !rule.f || std::ssize(left.voters().lost()) <= *rule.f) return;
   // The verdict does not show whether the lost ranks crashed or were malicious.
-  path_.warn(concat("[too-many-lost] ", are_lost(left.lost(), path_), ", more than ", to_text(rule),
-                    " tolerates at a time. If they lied, ",
-                    "what they sent before may have got through: go back to a checkpoint"));
+  path_.warn({"too-many-lost",
+              concat(are_lost(left.lost(), path_), ", more than ", to_text(rule),
+                     " tolerates at a time. If they lied, ",
+                     "what they sent before may have got through: go back to a checkpoint"),
+              path_.job_ranks.of_each(left.lost())});
 }
 
 /// Reconnects the surviving ranks.
@@ -269,15 +271,16 @@ void Survival::keep_result() {
 void Survival::warn_of_loss(const std::vector<int>& left, bool result_stands,
                             const TransportError& loss) const {
   if (loss.suspects().empty()) {
-    return path_.warn(concat("[reconnected] the ranks have reconnected",
-                             result_stands ? "" : ", and repeat this step", " (", loss.what(),
-                             ")"));
+    return path_.warn({"reconnected", concat("the ranks have reconnected",
+                                             result_stands ? "" : ", and repeat this step", " (",
+                                             loss.what(), ")")});
   }
   const std::vector<int> gone = members_of(left).lost();
-  path_.warn(concat("[ranks-lost] ", are_lost(gone, path_), ": ",
-                    list_ranks(path_.job_ranks.of_each(left)), " go on without ",
-                    gone.size() == 1 ? "it" : "them", result_stands ? "" : ", and repeat this step",
-                    " (", loss.what(), ")"));
+  path_.warn({"ranks-lost",
+              concat(are_lost(gone, path_), ": ", list_ranks(path_.job_ranks.of_each(left)),
+                     " go on without ", gone.size() == 1 ? "it" : "them",
+                     result_stands ? "" : ", and repeat this step", " (", loss.what(), ")"),
+              path_.job_ranks.of_each(gone)});
 }
 
 }  // namespace byzccl::recovery

@@ -3,6 +3,7 @@
 
 #pragma once
 
+#include <byzccl/warning.hpp>
 #include <chrono>
 #include <cstddef>
 #include <cstdint>
@@ -135,6 +136,8 @@ struct CommunicatorOptions {
   /// on all of them. The text of every error and warning then has these numbers, whereas arguments,
   /// reports and TransportError::suspects() keep those of the group.
   std::vector<int> job_ranks = {};
+  /// It replaces `warn`, and gets each warning as a value, with its code and the job's ranks.
+  std::function<void(const Warning&)> on_warning = {};
 };
 
 }  // namespace byzccl

@@ -8,7 +8,6 @@ it stays whole among the output of many ranks.
 from __future__ import annotations
 
 import logging
-import re
 import threading
 import warnings
 import weakref
@@ -1027,6 +1026,11 @@ _LIBRARY = {
         "Remove the cause, and resume from a checkpoint",
         alarm="A reduction has failed",
     ),
+    "replays-missed": Message(
+        "the host has fallen behind the replays of a CUDA graph",
+        "The rule has guarded all of them, but the counts and the watch may miss some",
+        "Wait for the device at least once in 100 replays",
+    ),
     "group-ended": Message(
         "a process group has ended before all its ranks had met for a robust sum",
         "That sum fails",
@@ -1154,21 +1158,13 @@ def warn_in_python(text: str, category: type[Warning], stacklevel: int) -> None:
     warnings.warn(text, category, stacklevel=stacklevel + 1)
 
 
-def relay(warning: str) -> None:
-    """Like say(), for a warning of the C++ library, which begins with its code in brackets.
-
-    Its text has the ranks of the job.
-    """
+def relay(code: str, seen: str, job_ranks: Sequence[int] = ()) -> None:
+    """Like say(), for a warning of a communicator, which says in its own words what it has seen."""
     if threading.get_ident() in _muted:
         return
-    code, _, seen = warning.removeprefix("[").partition("] ")
-    said = _LIBRARY[code]._replace(seen="{seen}").text({"seen": seen}) if code in _LIBRARY else seen
+    said = _LIBRARY[code]._replace(seen="{seen}").text({"seen": seen})
     emit(code, None, said, WARNING)
-    if code in MESSAGES:
-        # The ranks that are at fault come first, and those that wait or repair come later.
-        cause = next((x for x in re.split("[:;] ", seen) if re.search(r"ranks? \d", x)), "")
-        named = re.findall(r"\d+", " ".join(re.findall(r"ranks? \d+(?:(?:,| and) \d+)*", cause)))
-        _record(Logged(code, None, said, seen, sorted(set(map(int, named)))))
+    _record(Logged(code, None, said, seen, sorted(set(job_ranks))))
 
 
 @contextmanager

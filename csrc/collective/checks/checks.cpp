@@ -291,18 +291,21 @@ void Checks::warn(const Delivery& delivery, const std::vector<bool>& arrived) co
   const int to = delivery.open.out[static_cast<std::size_t>(lost - arrived.begin())].peer;
   if (delivery.secret && group_.has_sum()) {
     const int sender = group_.job_rank();
-    return group_.path().warn(concat("[message-resent] a link on NCCL's path from rank ", sender,
-                                     " to rank ", group_.job_rank_of(to),
-                                     " has altered a message; rank ", sender, " sends it again"));
+    return group_.path().warn(
+        {"message-resent",
+         concat("a link on NCCL's path from rank ", sender, " to rank ", group_.job_rank_of(to),
+                " has altered a message; rank ", sender, " sends it again"),
+         {sender, group_.job_rank_of(to)}});
   }
   const int from = delivery.secret ? (to + group_.size() - 1) % group_.size() : group_.rank();
   warn_of_link(from, to, group_.rank());
 }
 
 void Checks::warn_of_link(int from, int to, int sender) const {
-  group_.path().warn(concat("[message-resent] ", describe_link(from, to),
-                            " has altered a message; rank ", group_.job_rank_of(sender),
-                            " sends it again"));
+  group_.path().warn({"message-resent",
+                      concat(describe_link(from, to), " has altered a message; rank ",
+                             group_.job_rank_of(sender), " sends it again"),
+                      {group_.job_rank_of(from), group_.job_rank_of(to)}});
 }
 
 std::string Checks::describe_link(int from, int to) const {

@@ -308,9 +308,12 @@ void Comparison::note(int owner, int rank) {
 }
 
 void Comparison::warn(int owner, int from) const {
-  group_.path().warn(concat("[result-resent] ", describe(owner), " was not the same on rank ",
-                            group_.job_rank(), " as on others; rank ", group_.job_rank_of(from),
-                            " sends it again"));
+  std::vector<int> ranks{group_.job_rank()};
+  if (owner != Held::kNobody) ranks.push_back(group_.job_rank_of(owner));
+  group_.path().warn({"result-resent",
+                      concat(describe(owner), " was not the same on rank ", group_.job_rank(),
+                             " as on others; rank ", group_.job_rank_of(from), " sends it again"),
+                      std::move(ranks)});
 }
 
 /// Without owners, ranks whose result differs from the majority's may have been denied the correct

@@ -158,7 +158,10 @@ void ResultChecker::finish_on_host(const ResultCheck& check, std::int64_t step) 
     if (!has_verdict) {
       throw ContradictionError({std::min(from, check.rank), std::max(from, check.rank)}, text);
     }
-    tools_.everybody.path().warn("[check-damaged] " + text + "; its other copies were intact");
+    const Subgroup& all = tools_.everybody;
+    all.path().warn({"check-damaged",
+                     text + "; its other copies were intact",
+                     {all.job_rank_of(from), all.job_rank_of(check.rank)}});
   }
   if (check.verdict->discards == 0) return;
   for (const std::span<std::byte> result : results_) std::ranges::fill(result, std::byte{0});

@@ -106,8 +106,10 @@ std::size_t SumChecks::verified_by_any_rank() {
     most = std::max<std::size_t>(most, count.lanes[0]);
   }
   if (verified_ < most) {
-    group_.path().warn(concat("[check-damaged] a link to rank ", group_.job_rank(),
-                              " has altered the check of a sum, which other ranks have verified"));
+    group_.path().warn({"check-damaged",
+                        concat("a link to rank ", group_.job_rank(),
+                               " has altered the check of a sum, which other ranks have verified"),
+                        {group_.job_rank()}});
   }
   return most;
 }

@@ -230,9 +230,9 @@ void connect_collectives(Transport& transport, Link& link, const CollectiveUse& 
 void warn_if_blocking(const Path& path) {
   const char* const blocking = std::getenv("NCCL_COMM_BLOCKING");
   if (blocking == nullptr || std::string_view(blocking) != "1") return;
-  path.warn(
-      "[blocking-nccl] NCCL_COMM_BLOCKING=1 makes NCCL's calls block, so byzccl's timeout does "
-      "not apply to them, and a lost rank can hang the others: unset it");
+  path.warn({"blocking-nccl",
+             "NCCL_COMM_BLOCKING=1 makes NCCL's calls block, so byzccl's timeout does "
+             "not apply to them, and a lost rank can hang the others: unset it"});
 }
 
 /// What the ranks have found out before they create the communicator for their vectors.

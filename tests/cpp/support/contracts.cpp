@@ -355,8 +355,10 @@ void check_missing_rank(const Testbed& testbed, CommunicatorOptions path,
   const bool is_launched = testbed.is_device && path.planned;
   std::atomic<int> warnings = 0;
   path.timeout = timeout;
-  path.warn = [&](const std::string& text) {
-    warnings += text.starts_with(concat("[late-rank] rank ", culprit, " is")) ? 1 : 0;
+  path.warn = [&](const Warning& warning) {
+    const bool names_it = warning.seen.starts_with(concat("rank ", culprit, " is")) &&
+                          warning.job_ranks == std::vector{culprit};
+    warnings += warning.code == "late-rank" && names_it ? 1 : 0;
   };
   std::mutex mutex;
   Condition changed;

@@ -72,6 +72,6 @@ def test_a_thread_of_the_library_never_destroys_a_monitor():
 
     owners, destroyers = [Dropped()], queue.SimpleQueue()
     recorders[id(owners[0])] = owners[0]
-    (thread := threading.Thread(target=relay, args=["[not-fused] no peer access"])).start()
+    (thread := threading.Thread(target=relay, args=["not-fused", "no peer access"])).start()
     assert destroyers.get(timeout=30) is not thread
     thread.join()

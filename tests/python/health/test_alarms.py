@@ -247,7 +247,7 @@ def test_a_job_that_is_killed_in_its_first_step_has_begun_a_run(wrapper, log):
     def body(rank):
         byzccl.robustify(model := wrapped(wrapper), **FAULTS, log=log)
         model(batch(rank, 0))
-        relay("[late-rank] rank 1 is 30 s late")
+        relay("late-rank", "rank 1 is 30 s late", [1])
         with suppress(RuntimeError):
             dist.barrier()
         if rank == 0:

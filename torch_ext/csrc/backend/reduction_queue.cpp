@@ -3,6 +3,8 @@
 
 #include "torch_ext/csrc/backend/reduction_queue.hpp"
 
+#include "csrc/path/path.hpp"
+
 #include <ATen/core/LegacyTypeDispatch.h>
 #include <ATen/core/jit_type.h>
 #include <c10/core/StreamGuard.h>
@@ -230,10 +232,11 @@ Communicator& ReductionQueue::communicator(std::chrono::milliseconds timeout) {
   if (failure_) std::rethrow_exception(failure_);
   if (communicator_ && timeout == options_.timeout) return *communicator_;
   if (uses_plans_) {  // The other ranks and CUDA graphs rely on its plans.
-    if (options_.warn && !std::exchange(has_warned_, true)) {
-      options_.warn(concat(
-          "[timeout-kept] with planned=True, robust sums keep the timeout of the first one, ",
-          options_.timeout.count(), " ms"));
+    if (!std::exchange(has_warned_, true)) {
+      give_warning(options_,
+                   {"timeout-kept",
+                    concat("with planned=True, robust sums keep the timeout of the first one, ",
+                           options_.timeout.count(), " ms")});
     }
     return *communicator_;
   }
@@ -246,7 +249,7 @@ Communicator& ReductionQueue::communicator(std::chrono::milliseconds timeout) {
     const Error error("the process group ended before all its ranks had met for a robust sum");
     failure_ = std::make_exception_ptr(error);
     // Nobody may be left to wait for the sum.
-    if (options_.warn) options_.warn(concat("[group-ended] ", error.what()));
+    give_warning(options_, {"group-ended", error.what()});
   } catch (const std::exception&) {
     failure_ = std::current_exception();
   }

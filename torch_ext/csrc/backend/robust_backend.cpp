@@ -106,7 +106,7 @@ WorkPtr RobustBackend::submit(Reduction reduction, OpType type, const char* titl
   auto& queue = queues_[device];
   if (!queue) {
     CommunicatorOptions options = options_->communicator;
-    options.warn = host_.warn;
+    options.on_warning = host_.warn;
     const auto& global_ranks = options_->global_ranks_in_group;
     if (std::ssize(global_ranks) == getSize())
       options.job_ranks.assign(global_ranks.begin(), global_ranks.end());

@@ -46,8 +46,8 @@ struct SumCall {
 
 /// What a backend needs from the host program: callbacks into its language, and its global rank.
 struct Host {
-  /// As CommunicatorOptions::warn.
-  std::function<void(const std::string&)> warn = {};
+  /// As CommunicatorOptions::on_warning.
+  std::function<void(const Warning&)> warn = {};
   /// Called before threads are joined. Releases a lock that they may need to end, such as Python's
   /// GIL; destroying the result takes the lock again.
   std::function<std::shared_ptr<void>()> release_lock = {};

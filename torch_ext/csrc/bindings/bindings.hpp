@@ -91,7 +91,7 @@ void see_signals();
 
 /// Logs a warning to the logger "byzccl". Any thread may call it without holding the GIL. It does
 /// nothing once the interpreter has shut down.
-void log_warning(const std::string& text);
+void log_warning(const Warning& warning);
 
 /// Faults in a rank's messages, for tests and experiments.
 struct Wire {
@@ -116,6 +116,13 @@ void bind_attack(py::module_& m);
 void bind_backend(py::module_& m);
 
 void bind_connections(py::module_& m);
+
+/// These add the classes of csrc/health/, and those of the extension that use them.
+void bind_health_monitor(py::module_& m);
+void bind_health_suspects(py::module_& m);
+void bind_health_inspections(py::module_& m);
+void bind_health_loop(py::module_& m);
+void bind_health_views(py::module_& m);
 
 /// Adds Node.
 void bind_node(py::module_& m);

@@ -66,10 +66,11 @@ void see_signals() {
   if (PyErr_CheckSignals() != 0) throw py::error_already_set();
 }
 
-void log_warning(const std::string& text) {
+void log_warning(const Warning& warning) {
   if (Py_IsInitialized() == 0) return;
   const py::gil_scoped_acquire acquire;
-  py::module_::import("byzccl._messages").attr("relay")(decoded(text));
+  py::module_::import("byzccl._messages")
+      .attr("relay")(warning.code, decoded(warning.seen), warning.job_ranks);
 }
 
 }  // namespace byzccl::torch

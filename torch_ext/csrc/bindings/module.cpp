@@ -55,7 +55,7 @@ CommunicatorOptions communicator_options_of(const std::string& algorithm,
   options.fused = parse_fused(fused);
   options.parts = parts;
   options.planned = planned;
-  options.warn = log_warning;
+  options.on_warning = log_warning;
   return options;
 }
 
@@ -353,6 +353,11 @@ void bind_module(py::module_& m) {
   bind_connections(m);
   bind_verifier(m);
   bind_node(m);
+  bind_health_monitor(m);
+  bind_health_suspects(m);
+  bind_health_inspections(m);
+  bind_health_loop(m);
+  bind_health_views(m);
   bind_reducer(m);
   bind_backend(m);
   m.def("descriptors", &descriptors, py::arg("size"));

@@ -8,6 +8,7 @@
 #include <string_view>
 #include <utility>
 
+#include "csrc/path/path.hpp"
 #include "torch_ext/csrc/ddp/watch_schedule.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 
@@ -193,8 +194,8 @@ void StepStatistics::follow_replays(const std::shared_ptr<Communicator>& communi
   const std::lock_guard lock(mutex_);
   if (std::exchange(followed_, communicator->device())) return;
   thread_ = std::jthread([this, device = communicator->device(), open = std::weak_ptr(communicator),
-                          warn =
-                              communicator->options().warn](const std::stop_token& stop) mutable {
+                          options = communicator->options(),
+                          has_warned = false](const std::stop_token& stop) mutable {
     while (!stop.stop_requested() && !late_error()) {
       std::this_thread::sleep_for(kReplayPause);
       if (open.expired()) return;  // At exit, communicators are closed before CUDA shuts down.
@@ -206,11 +207,12 @@ void StepStatistics::follow_replays(const std::shared_ptr<Communicator>& communi
       } catch (const std::exception&) {
         note_error();
       }
-      if (!has_fallen_behind_ || !warn) continue;
+      if (!has_fallen_behind_ || std::exchange(has_warned, true)) continue;
       try {
-        std::exchange(warn, nullptr)(
-            "the host has fallen behind the replays of a CUDA graph, so the counts and "
-            "the watch may miss some steps; the rule has guarded all of them");
+        give_warning(options,
+                     {"replays-missed",
+                      "the host has fallen behind the replays of a CUDA graph, so the counts and "
+                      "the watch may miss some steps; the rule has guarded all of them"});
       } catch (const std::exception&) {  // CommunicatorOptions::warn says that these are ignored.
       }
     }

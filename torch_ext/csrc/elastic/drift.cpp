@@ -177,10 +177,11 @@ void confirm_healed(ReductionSequence& exchanges, const ReplicaParts& parts,
                      " did not keep the majority's values: memory there is at fault, or what the "
                      "values travel through");
   }
-  if (const auto& warn = communicator.options().warn) {
-    warn("[replicas-healed] replicas differed, and now have what most ranks hold: " +
-         drifts_text(exchanges, found.drifts));
-  }
+  const JobRanks job_ranks(communicator.options().job_ranks);
+  Warning warning{"replicas-healed", "replicas differed, and now have what most ranks hold: " +
+                                         drifts_text(exchanges, found.drifts)};
+  for (const Drift& drift : found.drifts) warning.job_ranks.push_back(job_ranks.of(drift.rank));
+  give_warning(communicator.options(), warning);
 }
 
 /// The training progress of the majority of ranks.

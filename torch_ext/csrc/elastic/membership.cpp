@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/elastic/membership.hpp"
 
+#include "csrc/path/path.hpp"
+
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <byzccl/pause.hpp>
@@ -144,8 +146,12 @@ std::int64_t Membership::join(const std::vector<int>& left, const std::vector<in
       const bool is_blamed = std::ranges::count(loss.suspects(), place) > 0;
       if (losses == size_ || (is_blamed && was_blamed)) throw;
       was_blamed = is_blamed;
+      std::vector<int> processes;
+      processes.reserve(formation.names.size());
+      for (const auto& each : formation.names) processes.push_back(each.first);
       if (process.warn)
-        process.warn(concat("[meeting-repeated] the ranks of the job meet again: ", loss.what()));
+        process.warn({"meeting-repeated", concat("the ranks of the job meet again: ", loss.what()),
+                      JobRanks(processes).of_each(loss.suspects())});
       wanted.insert(all.begin(), all.end());
     }
   }

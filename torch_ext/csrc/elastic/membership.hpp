@@ -44,8 +44,8 @@ class Membership {
     /// Connects, adopts the state that most voting ranks hold, and returns their step.
     /// @throws TransportError if a rank is lost meanwhile
     std::function<std::int64_t(const Group&)> enter;
-    std::function<void(const std::string&)> warn;  ///< may be null
-    std::function<void()> interrupt;               ///< as MeetingOptions::interrupt
+    std::function<void(const Warning&)> warn;  ///< may be null
+    std::function<void()> interrupt;           ///< as MeetingOptions::interrupt
   };
 
   /// The arguments are those of Rendezvous.

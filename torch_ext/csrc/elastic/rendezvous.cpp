@@ -205,8 +205,11 @@ std::int64_t Rendezvous::join(const NamedTensors& parameters, const NamedTensors
   };
   const std::vector<int> left =
       of_communicators(state_->link, [](const Communicator& each) { return each.left(); });
+  const auto warn = [&](const Warning& warning) {
+    if (options.warn) options.warn(warning.text());
+  };
   return state_->membership.join(left, waiting(), step,
-                                 {[this] { state_->leave(); }, enter, options.warn, nullptr});
+                                 {[this] { state_->leave(); }, enter, warn, nullptr});
 }
 
 c10::intrusive_ptr<c10d::ProcessGroup> Rendezvous::group() const {

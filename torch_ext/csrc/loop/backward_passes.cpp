@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-#include "torch_ext/csrc/ddp/backward_passes.hpp"
+#include "torch_ext/csrc/loop/backward_passes.hpp"
 
 #include <ATen/ATen.h>
 #include <c10/util/ScopeExit.h>

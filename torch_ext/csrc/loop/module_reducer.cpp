@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-#include "torch_ext/csrc/ddp/module_reducer.hpp"
+#include "torch_ext/csrc/loop/module_reducer.hpp"
 
 #include <fnmatch.h>
 

@@ -1,0 +1,74 @@
+// SPDX-License-Identifier: MIT
+// Converts the values of csrc/health/ to and from Python, for the files that bind that folder.
+
+#pragma once
+
+#include <pybind11/pybind11.h>
+#include <pybind11/stl.h>
+
+#include <deque>
+#include <vector>
+
+#include "csrc/health/findings.hpp"
+#include "csrc/health/json.hpp"
+#include "csrc/health/ranks.hpp"
+#include "csrc/health/step.hpp"
+
+namespace byzccl::torch {
+
+namespace py = pybind11;
+
+/// As json.dumps() would, but it keeps NaN, takes a dataclass for an object, and str() of the rest.
+health::Json json_of(py::handle value);
+py::object python_of(const health::Json& json);
+/// Calls a class of Python with the members of `fields` as keywords. Arrays become tuples.
+py::object construct(const char* module, const char* name, const health::Json& fields);
+
+/// These convert the classes of byzccl._health.findings.
+health::Finding finding_of(py::handle finding);
+py::object python_of(const health::Finding& finding);
+/// Converts a byzccl._health.ranks.Ranks. Its functions take the GIL.
+health::Ranks ranks_of(py::handle ranks);
+
+/// The reports of a step. Of a byzccl.Report, it copies the fields that the sources read.
+class CoreReports {
+ public:
+  explicit CoreReports(const py::handle& reports);
+
+  std::vector<const Report*> all;
+
+ private:
+  std::deque<Report> copies_;
+};
+
+}  // namespace byzccl::torch
+
+namespace pybind11::detail {
+
+template <>
+struct type_caster<byzccl::health::Json> {
+  PYBIND11_TYPE_CASTER(byzccl::health::Json, const_name("Any"));
+
+  bool load(handle source, bool /*convert*/) {
+    value = byzccl::torch::json_of(source);
+    return true;
+  }
+  static handle cast(const byzccl::health::Json& json, return_value_policy, handle) {
+    return byzccl::torch::python_of(json).release();
+  }
+};
+
+template <>
+struct type_caster<byzccl::health::Finding> {
+  PYBIND11_TYPE_CASTER(byzccl::health::Finding, const_name("Finding"));
+
+  bool load(handle source, bool /*convert*/) {
+    value = byzccl::torch::finding_of(source);
+    return true;
+  }
+  static handle cast(const byzccl::health::Finding& finding, return_value_policy, handle) {
+    return byzccl::torch::python_of(finding).release();
+  }
+};
+
+}  // namespace pybind11::detail
