@@ -45,7 +45,7 @@ from byzccl._verify.declared_operators import declare_pure
 from byzccl._verify.launches import declare_pure_kernels
 from byzccl._verify.verified import Verified
 from byzccl._verify.verifier import Verifier, verify
-from byzccl._watch.clean_checkpoints import newest_clean_checkpoint
+from byzccl._views.checkpoints import newest_clean_checkpoint
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl._watch.watching import watch

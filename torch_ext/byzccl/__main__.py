@@ -225,14 +225,14 @@ def show_log(args: argparse.Namespace) -> int:
         if args.command == "top" and args.serve is not None:
             if args.once or args.json:
                 raise ValueError("--serve cannot be combined with --once or --json")
-            from byzccl._watch.run_metrics import serve
+            from byzccl._views.metrics import serve
 
             return serve(args.log, args.serve, args.silent_after)
         if args.command == "top":
-            from byzccl._watch.run_top import show
+            from byzccl._views.top import show
 
             return show(args.log, args.once, args.json, args.silent_after)
-        from byzccl._watch.run_page import report
+        from byzccl._views.page import report
 
         return report(
             args.log,

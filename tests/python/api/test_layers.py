@@ -20,6 +20,7 @@ LAYERS = [  # from the bottom up
     "catalog column_rules distance_rules pre_aggregations local history",
     "_distributed communicator pending",
     "attack backend collectives functional node _doctor _training",
+    "_views",
     "_watch",
     "_probe _verify",
     "_robust _run",

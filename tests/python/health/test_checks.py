@@ -23,7 +23,7 @@ import byzccl
 from byzccl._distributed import store_meeting
 from byzccl._elastic import drift
 from byzccl._inputs.arguments import to_local
-from byzccl._watch.run_view import follow
+from byzccl._views.run_view import follow
 from ranks import await_events, die, listen, mark, on_ranks
 
 each_check = pytest.mark.parametrize("check", ["probe_every", "verify_every"])

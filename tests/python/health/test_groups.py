@@ -12,7 +12,7 @@ from probed import mlp, train
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._watch.run_view import follow
+from byzccl._views.run_view import follow
 from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from ranks import listen, on_ranks
 

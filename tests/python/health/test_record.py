@@ -19,8 +19,8 @@ from byzccl._health.interrupts import is_interrupt
 from byzccl._health.monitor import Source, Step
 from byzccl._health.replica_comparison import ReplicaComparison
 from byzccl._health.verdict import Diagnosis
-from byzccl._watch.run_files import RunFiles
-from byzccl._watch.run_view import follow
+from byzccl._views.files import RunFiles
+from byzccl._views.run_view import follow
 from byzccl.machine import Machine, node_name
 from ranks import listen, run
 

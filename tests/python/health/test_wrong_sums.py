@@ -8,8 +8,8 @@ import torch
 
 import byzccl
 from bad_link import BAD, FAULTS, N, check_that_only_the_damaged_step_is_lost, net, trainer
-from byzccl._watch.run_answer import answer
-from byzccl._watch.run_view import follow
+from byzccl._views.answer import answer
+from byzccl._views.run_view import follow
 from ranks import listen, on_ranks
 from shards import unreduced
 

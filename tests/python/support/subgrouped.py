@@ -8,8 +8,8 @@ import torch.distributed as dist
 
 import byzccl
 from bad_link import BAD, FAULTS, net, trainer
-from byzccl._watch.run_log import entries
-from byzccl._watch.run_view import follow
+from byzccl._views.entries import entries
+from byzccl._views.run_view import follow
 from ranks import await_events, die, mark
 from shards import unreduced
 

@@ -9,10 +9,10 @@ from bisect import bisect
 import numpy as np
 import pytest
 
+from byzccl._views.files import RunFiles
+from byzccl._views.page import read
+from byzccl._views.run_view import follow
 from byzccl._watch.peers import Events, Peers
-from byzccl._watch.run_files import RunFiles
-from byzccl._watch.run_page import read
-from byzccl._watch.run_view import follow
 
 WINDOW = 1000
 

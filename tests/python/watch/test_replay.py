@@ -19,7 +19,7 @@ from torch.distributed._composable.replicate import replicate
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._watch.run_view import follow
+from byzccl._views.run_view import follow
 from ranks import on_ranks, same_on_all
 
 N, BAD = 4, 2

@@ -15,8 +15,9 @@ from torch.distributed import HashStore
 import byzccl
 from byzccl._health.log_file import LogFile
 from byzccl._training.voters import Voters
+from byzccl._views.entries import Damage, entries
 from byzccl._watch.rank_watch import Watch
-from byzccl._watch.run_log import Damage, entries, start_fields, step_fields
+from byzccl._watch.run_log import start_fields, step_fields
 from byzccl._watch.suspicion import Limits, Suspicion
 from byzccl.machine import Machine
 from byzccl.report import Healed

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from byzccl._watch.run_files import RunFiles
-from byzccl._watch.run_metrics import gauges
+from byzccl._views.files import RunFiles
+from byzccl._views.metrics import gauges
 
 
 @pytest.fixture

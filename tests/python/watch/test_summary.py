@@ -22,8 +22,8 @@ from byzccl._health.monitor import VERDICT_CODES, Monitor, Step
 from byzccl._health.record import Ranks
 from byzccl._health.verdict import Diagnosis
 from byzccl._messages import MESSAGES, Logged, relay, say
-from byzccl._watch.run_files import RunFiles
-from byzccl._watch.run_metrics import gauges
+from byzccl._views.files import RunFiles
+from byzccl._views.metrics import gauges
 from byzccl.machine import Machine
 
 MACHINES = [Machine(f"node-{rank}", "") for rank in range(4)]

@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""Monitoring: which rank is a suspect, the run log, and the commands that show it."""
+"""Monitoring: which rank is a suspect."""

@@ -14,6 +14,7 @@ from byzccl import _C
 from byzccl._health.findings import Entry, Finding, Notice
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._messages import MESSAGES, line
+from byzccl._views.run_view import far
 from byzccl._watch.alterations import Alterations
 from byzccl._watch.ceiling_notice import CeilingNotice
 from byzccl._watch.equal_gradients import EqualGradients
@@ -22,7 +23,6 @@ from byzccl._watch.job import Job, Reduction, Suspects
 from byzccl._watch.order_test import OrderTest
 from byzccl._watch.rule_traits import protects, tolerated
 from byzccl._watch.run_log import start_fields, step_fields
-from byzccl._watch.run_view import far
 from byzccl._watch.self_report import SelfReport, SelfReports
 from byzccl._watch.sights import Reported, Sight, Sights
 from byzccl._watch.suspicion import Cause, Limits, RankRecord, Spell, Suspicion

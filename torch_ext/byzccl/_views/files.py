@@ -10,8 +10,8 @@ from pathlib import Path
 
 from byzccl._health.log_file import rotated_parts
 from byzccl._inputs.user_input import open_lines
-from byzccl._watch.run_log import Damage, Entry, entries
-from byzccl._watch.run_view import RunView, follow
+from byzccl._views.entries import Damage, Entry, entries
+from byzccl._views.run_view import RunView, follow
 
 
 class RunFiles(ExitStack):
@@ -40,7 +40,7 @@ class RunFiles(ExitStack):
         return view
 
     def entries(self, has_ranks: bool = True) -> Iterator[Entry]:
-        """Yields the entries that no earlier call has yielded, as run_log.entries() does."""
+        """Yields the entries that no earlier call has yielded, as the function entries() does."""
         while self._older:
             with open_lines(self._older.pop(0)) as file:
                 yield from entries(file, self.damage, has_ranks)

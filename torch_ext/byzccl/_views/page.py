@@ -17,11 +17,11 @@ from numpy.typing import NDArray
 from byzccl._health.advice import date
 from byzccl._inputs.user_input import printable
 from byzccl._page import Cell, Notice, Picture, Section, Table, html, literal, picture
-from byzccl._watch.clean_checkpoints import Checkpoint, checkpoints_in
-from byzccl._watch.run_answer import answer, state_of
-from byzccl._watch.run_files import RunFiles
-from byzccl._watch.run_log import Entry
-from byzccl._watch.run_view import RunView, far, follow
+from byzccl._views.answer import answer, state_of
+from byzccl._views.checkpoints import Checkpoint, checkpoints_in
+from byzccl._views.entries import Entry
+from byzccl._views.files import RunFiles
+from byzccl._views.run_view import RunView, far, follow
 
 COLUMNS = 400
 """The maximum number of columns in the heat map. In a longer run several steps share one."""

@@ -15,10 +15,10 @@ from rich.table import Table
 from rich.text import Text
 
 from byzccl._inputs.user_input import printable
-from byzccl._watch.run_answer import answer, state_of
-from byzccl._watch.run_files import RunFiles
-from byzccl._watch.run_log import Damage
-from byzccl._watch.run_view import RunView, far
+from byzccl._views.answer import answer, state_of
+from byzccl._views.entries import Damage
+from byzccl._views.files import RunFiles
+from byzccl._views.run_view import RunView, far
 
 REFRESH = 0.5
 """The refresh interval in seconds."""

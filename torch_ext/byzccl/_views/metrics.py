@@ -18,10 +18,10 @@ from prometheus_client.registry import Collector
 
 from byzccl._inputs.user_input import printable
 from byzccl._messages import MESSAGES
-from byzccl._watch.run_alarms import STATES
-from byzccl._watch.run_answer import answer
-from byzccl._watch.run_files import RunFiles
-from byzccl._watch.run_view import RunView
+from byzccl._views.alarms import STATES
+from byzccl._views.answer import answer
+from byzccl._views.files import RunFiles
+from byzccl._views.run_view import RunView
 
 _REFRESH = 1.0
 

@@ -8,8 +8,8 @@ from datetime import timedelta
 from byzccl._health.advice import Moment, advice, caveat, date
 from byzccl._messages import SELFTEST
 from byzccl._page import Notice
-from byzccl._watch.run_alarms import Alarm
-from byzccl._watch.run_view import ELSEWHERE, Fault, RunView, WrongCollectives
+from byzccl._views.alarms import Alarm
+from byzccl._views.run_view import ELSEWHERE, Fault, RunView, WrongCollectives
 
 _MAX_NAMED = 4
 _ADVICE = {

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Literal, TypeAlias
 
-from byzccl._watch.run_log import Entry
+from byzccl._views.entries import Entry
 from byzccl.machine import Machine
 
 Status: TypeAlias = Literal["clean", "unchecked", "may be damaged"]

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 from byzccl._health.monitor import VERDICT_CODES
 from byzccl._messages import MESSAGES
-from byzccl._watch.run_log import Entry
+from byzccl._views.entries import Entry
 
 STATES = ("running", "finished", "failed", "silent", "unknown")
 _LEAST_SILENCE, _FIRST_STEP_SILENCE = 600.0, 3600.0

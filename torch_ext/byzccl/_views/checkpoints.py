@@ -14,9 +14,9 @@ from byzccl._health.advice import caveat
 from byzccl._inputs.arguments import text_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._messages import say
-from byzccl._watch.run_checks import Status
-from byzccl._watch.run_files import RunFiles
-from byzccl._watch.run_view import RunView, follow
+from byzccl._views.checks import Status
+from byzccl._views.files import RunFiles
+from byzccl._views.run_view import RunView, follow
 from byzccl.errors import InvalidArgument
 
 _FILE = re.compile(r"[^.].*\.(pt|pth|pth\.tar|ckpt|safetensors)")

@@ -12,9 +12,9 @@ from typing import NamedTuple
 from byzccl._health.advice import Moment, RareFault, rarity, unit
 from byzccl._health.saved import clean_fields
 from byzccl._messages import MESSAGES
-from byzccl._watch.run_alarms import Alarm, Alarms, Liveness
-from byzccl._watch.run_checks import RunChecks
-from byzccl._watch.run_log import Entry
+from byzccl._views.alarms import Alarm, Alarms, Liveness
+from byzccl._views.checks import RunChecks
+from byzccl._views.entries import Entry
 from byzccl.machine import Machine
 
 ELSEWHERE = -1

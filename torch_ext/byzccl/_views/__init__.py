@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: MIT
+"""The run log's readers, and the commands that show it."""
