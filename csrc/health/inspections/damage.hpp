@@ -1,0 +1,92 @@
+// SPDX-License-Identifier: MIT
+// What a search for NaN, infinity and absurd values finds, and what follows from the searches of
+// all ranks. torch_ext/csrc/replicas/finite_values.hpp reads the tensors.
+
+#pragma once
+
+#include <compare>
+#include <cstdint>
+#include <functional>
+#include <map>
+#include <optional>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "csrc/health/findings.hpp"
+#include "csrc/health/inspections/reports.hpp"
+#include "csrc/health/inspections/shard_masks.hpp"
+
+namespace byzccl::health {
+
+inline constexpr const char* kFiniteValues = "finite values";
+inline constexpr const char* kHugeConstants =
+    "huge values that the program may have set, as in masks";
+
+/// What one rank has found in its tensors.
+struct Damage {
+  /// Where it is, in the order of its gravity.
+  enum class Place : std::uint8_t {
+    kMask,     ///< There is only -inf, which the program may have written.
+    kBuffer,   ///< The next broadcast of the buffers may overwrite it.
+    kTrained,  ///< A repair of the replica would overwrite it.
+    /// No replica has it, or none is compared, as with ZeRO's state and frozen parameters.
+    kUncompared,
+  };
+
+  std::string tensors;
+  Place place = Place::kTrained;
+  double size = 0;  ///< the largest value of the first tensor, if that is finite and has jumped
+
+  bool is_grave() const { return place >= Place::kTrained; }
+  /// Whether it spoils a checkpoint, which has the buffers of the lowest rank.
+  bool is_ruin(bool is_on_lowest) const {
+    return is_grave() || (place == Place::kBuffer && is_on_lowest);
+  }
+  /// @param prospect  the case of the message
+  Notice notice(std::int64_t step, const std::string& who,
+                const std::string& prospect = "lasting") const;
+};
+BYZCCL_JSON_FIELDS(Damage, tensors, place, size)
+
+/// The result of one rank's search.
+struct ValueSearch {
+  /// Damage in a shard, unless the other shards show that it is a part of a mask.
+  struct Doubt {
+    Damage damage;
+    Extreme extreme;
+    /// Whether the value looks like a flipped bit, and like no number that a program chooses.
+    bool is_likely = false;
+  };
+
+  std::vector<Damage> damages = {};
+  std::vector<Doubt> doubts = {};
+  std::vector<Extreme> extremes = {};
+  std::set<std::string> gaps = {};  ///< what is not covered
+  bool has_read = false;
+
+  Json report() const;
+  /// Returns the damage that needs no look at other shards.
+  std::optional<Damage> alone() const;
+};
+
+/// Judges the reports of ValueSearch. It is the same on all ranks.
+class DamageJudge {
+ public:
+  static Json merge(const ReportsByRank& reports);
+  /// Returns the huge values that other shards have shown to be parts of masks.
+  static std::vector<Extreme> masks_in(const Json& merged);
+  /// Judges a merge() after which no repair or broadcast can save the model.
+  static Findings ruin(const Monitor& monitor, std::int64_t step, const Json& merged);
+
+  /// @param repairs        whether a replica that differs from the majority is repaired
+  /// @param knows_modules  returns whether the model is known; by default it is
+  Findings judge(const Monitor& monitor, std::int64_t step, const Json& merged, bool repairs,
+                 const std::function<bool()>& knows_modules = {});
+
+ private:
+  std::map<int, std::int64_t> since_;  // the first of the checks in a row with damage on a rank
+  std::optional<std::int64_t> first_check_;
+};
+
+}  // namespace byzccl::health

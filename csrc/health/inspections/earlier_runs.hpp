@@ -1,0 +1,51 @@
+// SPDX-License-Identifier: MIT
+// The sources that apply what a job's earlier runs have shown: faulty devices, and failures.
+// Only the lowest rank reads the run log and the exclude file, because hosts need not share a disk.
+
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <string>
+
+#include "csrc/health/findings.hpp"
+#include "csrc/health/inspections/reports.hpp"
+
+namespace byzccl::health {
+
+/// A confirmed device may pass its checks by chance, also after a restart.
+struct KnownFaults {
+  static constexpr const char* kName = kKnownFaults;
+
+  static Json report(const Monitor& monitor);
+  static Json merge(const Monitor& monitor, const ReportsByRank& reports);
+  static Findings judge(const Monitor& monitor, std::int64_t step, const Json& merged);
+};
+
+/// Refuses a third attempt after two have stopped at the same step from the same start. It has no
+/// part in a check.
+class RepeatedFailures {
+ public:
+  static constexpr const char* kName = "repeated failures";
+
+  /// A start is known by its hosts, its weights and its optimizers, because a program need not load
+  /// our state. The texts must be equal in another process. Only the log's writer needs them.
+  struct Start {
+    std::string weights = {};  ///< a hash of those before the first update; empty if unknown
+    std::string options = {};  ///< a hash of the optimizers' classes and options
+    /// Returns the hash of the weights and the machines, if the run log has another than ours.
+    std::function<std::string()> hash = {};
+  };
+
+  /// Call it once on all ranks, before the first step. It waits for the lowest rank's answer.
+  Findings ask(Monitor& monitor, const Start& start);
+  /// Call it before each Monitor::act().
+  Findings before_action(const Monitor& monitor);
+  /// Call it from Host::before_stop().
+  Findings before_stop(Monitor& monitor, std::int64_t step, const Start& start) const;
+
+ private:
+  bool is_refused_ = false;
+};
+
+}  // namespace byzccl::health

@@ -1,0 +1,51 @@
+// SPDX-License-Identifier: MIT
+// Turns the outcomes of the vote on replicas (torch_ext/csrc/replicas/vote.hpp) into findings.
+
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <set>
+#include <string>
+#include <tuple>
+#include <utility>
+#include <vector>
+
+#include "csrc/health/findings.hpp"
+#include "csrc/health/inspections/reports.hpp"
+
+namespace byzccl::health {
+
+inline constexpr const char* kReplicas = "replicas";
+inline constexpr const char* kUncomparedTensors =
+    "damage to stored tensors that are compared with no replica, such as shards and buffers";
+
+/// Reports each difference once while it lasts. It is the same on all ranks.
+class ReplicaFindings {
+ public:
+  /// A kind ("damaged", "differs", "tie" or "rounding"), groups of ranks, and a place.
+  using Difference = std::tuple<std::string, std::vector<std::vector<int>>, std::string>;
+
+  struct Check {
+    std::int64_t step = 0;
+    std::vector<Difference> differences = {};
+    /// For each parameter that differs, whether it does so beyond rounding.
+    std::map<std::string, bool> unequal = {};
+    bool is_partial = false;  ///< whether some rank holds tensors that are compared with no replica
+    bool can_repair = false;
+    bool is_final = false;  ///< whether a damaged replica has no further chance of a repair
+  };
+
+  /// The last finding is Passed or Failed.
+  Findings accept(const Monitor& monitor, const Check& check);
+  /// The number of replicas that the last check has found damaged.
+  std::int64_t damaged_replicas() const { return std::ssize(damaged_since_); }
+
+ private:
+  std::set<std::pair<std::string, int>> lasting_;  // the kinds and first ranks of the last check
+  std::set<int> rounded_;
+  // By rank: the first of the checks in a row that have found its replica damaged.
+  std::map<int, std::int64_t> damaged_since_;
+};
+
+}  // namespace byzccl::health
