@@ -1,0 +1,48 @@
+# SPDX-License-Identifier: MIT
+"""Python and C++ play the table of scenarios, and must judge each of them alike."""
+
+import pytest
+import scenario_player
+import torch
+from scenario import RANKS
+from scenario_results import LIMIT, check_outcomes, runs_of
+from scenario_table import HEALTHY, TABLE
+
+import ranks
+
+pytestmark = pytest.mark.slow
+
+
+def play_in_python(scenarios, folder, is_plain=False):
+    def play(_):
+        scenario_player.play(scenarios, folder, "cpu", is_plain)
+
+    ranks.run(RANKS, play, limit=LIMIT, fresh=True)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    return play_in_python(HEALTHY, tmp_path_factory.mktemp("plain"), is_plain=True)
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory):
+    return play_in_python(TABLE.values(), tmp_path_factory.mktemp("python"))
+
+
+@pytest.fixture(params=["python"])
+def folder(request):
+    return request.getfixturevalue(request.param)
+
+
+@pytest.mark.parametrize("name", TABLE)
+def test_a_scenario_has_its_outcome(folder, name):
+    check_outcomes(TABLE[name], folder)
+
+
+@pytest.mark.parametrize("scenario", HEALTHY, ids=lambda each: each.name)
+def test_a_healthy_job_trains_the_model_of_the_plain_mean(folder, plain, scenario):
+    tolerance = 2**-5 if scenario.program.dtype == "bfloat16" else 1e-4
+    for found, wanted in zip(runs_of(scenario, folder), runs_of(scenario, plain), strict=True):
+        torch.testing.assert_close(found.weights(), wanted.weights(), rtol=0, atol=tolerance)

@@ -1,0 +1,354 @@
+# SPDX-License-Identifier: MIT
+"""Healthy practices and faults, with what byzccl must make of them in Python and in C++."""
+
+from scenario import Event, Outcome, Program, Run, Scenario
+
+LOG = {"log": "run.jsonl"}
+CHECKS = LOG | {"verify_every": 5}
+UNCHECKED = LOG | {"against": "faults"}
+FAULTS = CHECKS | {"against": "faults"}
+ATTACKERS = CHECKS | {"against": "attackers", "history_seed": 0}
+RING = LOG | {"rule": "brute(f=1)", "algorithm": "ring"}
+IF_DAMAGED = {"on_fault": "raise_if_damaged"}
+RAISE = {"on_fault": "raise"}
+EXCLUDES = {"exclude_file": "bad_hosts"}
+
+ADAM = Program(optimizers=("adam",))
+BATCH_NORM = Program(has_batch_norm=True)
+
+
+def run(end, *events, first=0, **outcome):
+    return Run(end, events, Outcome(**outcome), first)
+
+
+def row(name, options, *runs, **others):
+    return Scenario(name, options, runs, **others)
+
+
+def healthy(name, *events, options=FAULTS | RAISE, program=None, clean=10):
+    return row(name, options, run(13, *events, clean=clean), program=program or Program())
+
+
+HEALTHY = [
+    healthy("against-faults"),
+    healthy("against-attackers", options=ATTACKERS | RAISE),
+    healthy("not-enforced", options=FAULTS | RAISE | {"enforce": False}),
+    healthy("accumulation", program=Program(passes=3)),
+    healthy(
+        "frozen-layer", Event("freeze", 3), Event("unfreeze", 8), program=Program(finds_unused=True)
+    ),
+    healthy("mask", program=Program(has_mask=True)),
+    healthy("clipping", program=Program(max_norm=0.3)),
+    healthy("bfloat16", program=Program(dtype="bfloat16")),
+    healthy("batch-norm", program=BATCH_NORM),
+    healthy("batch-norm-against-attackers", options=ATTACKERS | RAISE, program=BATCH_NORM),
+    healthy("two-optimizers", program=Program(optimizers=("sgd", "adam"))),
+    healthy("checked-save", Event("check_model", 7), Event("save", 7), program=ADAM),
+    healthy("load-in-mid-run", Event("save", 3), Event("load", 7), program=ADAM, clean=5),
+    row(
+        "resumed",
+        FAULTS | IF_DAMAGED,
+        run(13, Event("save", 12), clean=10),
+        run(18, Event("load", 12), first=12, clean=15),
+        program=ADAM,
+    ),
+]
+
+ATTACKER = Event("scale_loss", 6, (3,), until=99, value=-10)
+HIDDEN_BIAS = Event("bias", 0, (3,), until=99, value=0.015)
+ODD_BATCH_AND_FAULT = (
+    Event("scale_loss", 5, (1,), value=100),
+    Event("scale_loss", 15, (3,), until=99, value=-20),
+)
+NAN_SAMPLE = Event("nan_sample", 7, (0,))
+NO_UPDATE = {"non-finite-update": ()}
+OUTLIER = {"outlier-gradient": ()}
+
+
+def suspect(rank, others=None):
+    return {"warnings": {"suspect-rank": (rank,)} | (others or {}), "suspects": (rank,)}
+
+
+def damaged(step):
+    return "DamagedModelError", step
+
+
+BAD_GRADIENTS = [
+    row(
+        "nan-batch-on-two-ranks",
+        FAULTS | IF_DAMAGED,
+        run(13, Event("nan_batch", 7, (1, 2)), warnings=NO_UPDATE, clean=10),
+    ),
+    row(
+        "nan-after-the-reduction",
+        FAULTS,
+        run(13, Event("nan_gradient", 7), warnings=NO_UPDATE, clean=10),
+    ),
+    row(
+        "oversized-batch-in-batch-norm",
+        ATTACKERS,
+        run(13, Event("scale_batch", 7, (0,), value=1e4), clean=10),
+        program=BATCH_NORM,
+    ),
+    row(
+        "nan-sample-in-batch-norm",
+        ATTACKERS,
+        run(18, NAN_SAMPLE, **suspect(0), excluded={0: 1}, clean=15),
+        program=BATCH_NORM,
+    ),
+    row(
+        "nan-sample-with-robust-buffers",
+        FAULTS | {"robust_buffers": True},
+        run(18, NAN_SAMPLE, **suspect(0), excluded={0: 1}, clean=15),
+        program=BATCH_NORM,
+    ),
+    row(
+        "nan-sample-with-own-buffers",
+        FAULTS,
+        run(
+            13,
+            NAN_SAMPLE,
+            **suspect(0, {"non-finite-model": ()}),
+            excluded={0: 1},
+            clean=5,
+            learns=False,
+        ),
+        program=BATCH_NORM,
+    ),
+    row(
+        "odd-batch-and-lasting-fault",
+        LOG | {"rule": "clipped_mean(f=1)"},
+        run(25, *ODD_BATCH_AND_FAULT, **suspect(3, OUTLIER)),
+    ),
+    # After the odd batch, the recipe takes the fault's first gradients for rare samples.
+    row(
+        "odd-batch-widens-the-limit",
+        UNCHECKED,
+        run(25, *ODD_BATCH_AND_FAULT, **suspect(3, OUTLIER | {"limit-widened": ()}), learns=False),
+    ),
+    row(
+        "attacker-in-the-ring",
+        RING,
+        run(13, ATTACKER, **suspect(3), excluded={0: 1, 1: 3, 2: 1, 3: 8}),
+    ),
+    row(
+        "attacker-is-only-reported",
+        UNCHECKED | {"enforce": False},
+        run(13, ATTACKER, **suspect(3), learns=False),
+    ),
+    row(
+        "attacker-has-a-sound-device",
+        FAULTS | RAISE,
+        run(18, ATTACKER, **suspect(3, OUTLIER), clean=15),
+    ),
+    row(
+        "hidden-bias-after-a-restart",
+        LOG | {"against": "attackers", "history_seed": 0},
+        run(21, HIDDEN_BIAS, Event("save", 20), **suspect(3), excluded={3: 13}),
+        run(26, HIDDEN_BIAS, Event("load", 20), first=20, excluded={3: 6}),
+    ),
+    row(
+        "unwrapped-backbone",
+        FAULTS,
+        run(13, warnings={"parameters-outside-model": ()}, clean=10, are_equal=False),
+        program=Program(wraps_only_head=True),
+    ),
+    row(
+        "lost-updates",
+        UNCHECKED | IF_DAMAGED,
+        run(
+            70,
+            Event("nan_batch", 12, until=99),
+            warnings=NO_UPDATE | {"non-finite-steps": (), "updates-lost": ()},
+            stop=damaged(63),
+        ),
+    ),
+]
+
+
+def repaired(kind, rank):
+    warnings = {"parameter-jumped": (), "replica-mismatch": (rank,)}
+    return run(18, Event(kind, 7, (rank,)), **suspect(rank, warnings), excluded={rank: 3}, clean=15)
+
+
+def ruined(kind, *events, at=7, end=18, warnings=None, **outcome):
+    """All ranks get the same damage, so no replica can repair it."""
+    code = "parameter-jumped" if kind == "flip_weight" else "non-finite-model"
+    warnings = NO_UPDATE | {code: ()} | (warnings or {})
+    return run(end, Event(kind, at), *events, warnings=warnings, learns=False, **outcome)
+
+
+REPEATED = {"repeated-failure": ()}
+
+DAMAGED_MODELS = [
+    row("flipped-weight", FAULTS | IF_DAMAGED, repaired("flip_weight", 0)),
+    row(
+        "flipped-weight-without-step",
+        FAULTS,
+        repaired("flip_weight", 0),
+        program=Program(steps_directly=True),
+    ),
+    row("flipped-state", FAULTS | IF_DAMAGED, repaired("flip_state", 1), program=ADAM),
+    row(
+        "flipped-weight-before-a-save",
+        UNCHECKED | IF_DAMAGED,
+        run(
+            13,
+            Event("flip_weight", 7, (0,)),
+            Event("check_model", 7),
+            warnings={"parameter-jumped": (), "replica-mismatch": (0,)},
+        ),
+    ),
+    row(
+        "an-own-rule-repairs-nothing",
+        CHECKS | IF_DAMAGED | {"rule": "guarded_mean(f=1)"},
+        run(
+            23,
+            Event("shift_weight", 7, (1,), value=0.01),
+            warnings={"replica-mismatch": (1,)},
+            clean=5,
+            stop=damaged(17),
+            are_equal=False,
+        ),
+    ),
+    row(
+        "split-replicas",
+        FAULTS | IF_DAMAGED,
+        run(
+            23,
+            Event("shift_weight", 7, value=0.01),
+            warnings={"replicas-split": ()},
+            clean=5,
+            stop=damaged(13),
+            are_equal=False,
+        ),
+    ),
+    row("huge-weight", FAULTS, ruined("flip_weight", clean=5)),
+    row("nan-weight", FAULTS | RAISE, ruined("nan_weight", clean=5, stop=damaged(12))),
+    row(
+        "huge-weight-without-checks",
+        UNCHECKED | IF_DAMAGED,
+        ruined("flip_weight", stop=damaged(11)),
+    ),
+    row(
+        "nan-weight-without-checks", UNCHECKED | IF_DAMAGED, ruined("nan_weight", stop=damaged(11))
+    ),
+    row(
+        "huge-weight-in-the-last-step",
+        FAULTS | IF_DAMAGED,
+        ruined("flip_weight", at=12, end=13, clean=10, stop=damaged(13)),
+    ),
+    row(
+        "ruined-before-a-save",
+        FAULTS | IF_DAMAGED,
+        run(
+            13,
+            Event("nan_weight", 7),
+            Event("check_model", 7),
+            warnings={"non-finite-model": ()},
+            clean=5,
+            stop=damaged(7),
+            learns=False,
+        ),
+    ),
+    row(
+        "ruined-and-resumed",
+        FAULTS | IF_DAMAGED,
+        ruined("flip_weight", Event("save", 5), clean=5, stop=damaged(12)),
+        run(13, Event("load", 5), first=5, clean=10),
+    ),
+    row(
+        "ruined-in-every-attempt",
+        FAULTS | IF_DAMAGED,
+        ruined("nan_weight", clean=5, stop=damaged(12)),
+        ruined("nan_weight", warnings=REPEATED, clean=5, stop=damaged(12)),
+        run(18, warnings=REPEATED, stop=damaged(0), learns=False),
+    ),
+    row(
+        "environment",
+        {"against": "faults"},
+        ruined("nan_weight", clean=4, stop=damaged(10)),
+        environment={
+            "BYZCCL_LOG": "run.jsonl",
+            "BYZCCL_VERIFY_EVERY": "4",
+            "BYZCCL_ON_FAULT": "raise_if_damaged",
+        },
+    ),
+    row(
+        "options-override-the-environment",
+        FAULTS | {"on_fault": "warn"},
+        ruined("nan_weight", end=13, clean=5),
+        environment={"BYZCCL_VERIFY_EVERY": "4", "BYZCCL_ON_FAULT": "raise"},
+    ),
+]
+
+BAD_LINK = Event("bad_link", 7, (2,), until=9)
+DISCARDED = {"sum-discarded": ()}
+STILL_PRESENT = {"faulty-device-present": ()}
+
+
+def faulty_device(**outcome):
+    events = Event("save", 5), Event("faulty_device", 7, (2,), until=99)
+    warnings = {"transient-error": (2,), "faulty-device": (2,)}
+    return run(18, *events, warnings=warnings, clean=5, **outcome)
+
+
+BAD_HARDWARE = [
+    row("wrong-sums", FAULTS | IF_DAMAGED, run(18, BAD_LINK, warnings=DISCARDED, clean=15)),
+    row(
+        "wrong-sums-raise",
+        FAULTS | RAISE,
+        run(18, BAD_LINK, warnings=DISCARDED, clean=5, stop=("CollectiveError", 9), learns=False),
+    ),
+    row(
+        "wrong-sum-is-kept",
+        FAULTS | IF_DAMAGED | {"enforce": False},
+        run(
+            18,
+            BAD_LINK,
+            warnings={"wrong-sum-kept": ()},
+            clean=5,
+            stop=("CollectiveError", 8),
+            learns=False,
+        ),
+    ),
+    row(
+        "faulty-device-and-restart",
+        FAULTS | IF_DAMAGED | EXCLUDES,
+        faulty_device(excluded={2: 3}, left_out=1, listed=("node2",)),
+        run(
+            13,
+            Event("load", 5),
+            first=5,
+            warnings=STILL_PRESENT | {"excluded-host-present": ()},
+            clean=0,
+            left_out=1,
+            listed=("node2",),
+        ),
+    ),
+    row(
+        "faulty-device-is-released",
+        FAULTS | RAISE,
+        faulty_device(stop=("FaultyDeviceError", 15), left_out=1),
+        run(
+            13,
+            Event("load", 5),
+            Event("release", 5, value=2),
+            first=5,
+            warnings=STILL_PRESENT,
+            clean=10,
+        ),
+    ),
+    row(
+        "faulty-device-calls-a-function",
+        FAULTS | {"on_fault": "function"},
+        faulty_device(excluded={2: 3}, left_out=1, called_for=(2,)),
+    ),
+    row(
+        "faulty-device-is-only-reported",
+        FAULTS | IF_DAMAGED | EXCLUDES | {"enforce": False},
+        faulty_device(stop=("FaultyDeviceError", 15)),
+    ),
+]
+
+TABLE = {each.name: each for each in [*HEALTHY, *BAD_GRADIENTS, *DAMAGED_MODELS, *BAD_HARDWARE]}
