@@ -52,62 +52,73 @@ validation:
 
 nav:
   - Home: index.md
-  - Guide:
-      - guide/install.md
-      - guide/concepts.md
-      - guide/all_reduce.md
-      - guide/training.md
-      - guide/frameworks.md
-      - guide/gpus.md
-      - guide/cpp.md
-      - guide/bad_gradients.md
-      - guide/bad_devices.md
-      - guide/bad_links.md
-      - guide/operations.md
-      - status.md
-      - Appendices:
+  - Guides:
+      - Get started:
+          - guide/install.md
+          - guide/concepts.md
+          - status.md
+      - Train:
+          - guide/all_reduce.md
+          - guide/training.md
+          - guide/frameworks.md
+          - guide/gpus.md
+          - guide/cpp.md
+      - Handle faults:
+          - guide/bad_gradients.md
+          - guide/bad_devices.md
+          - guide/bad_links.md
+          - guide/operations.md
+      - Other uses:
           - guide/backend.md
           - guide/flower.md
           - guide/lab.md
-  - Results:
-      - results/performance.md
-      - results/accuracy.md
-      - internals/scaling.md
   - Reference:
       - reference/glossary.md
-      - reference/options.md
-      - reference/messages.md
-      - reference/errors.md
-      - reference/command_line.md
-      - reference/python_api.md
-      - reference/cpp_api.md
-      - reference/training.md
-      - reference/gpu.md
-      - reference/benchmark.md
-      - reference/outliers.md
-      - reference/verification.md
-      - reference/probe.md
-      - reference/operations.md
-      - reference/rules.md
-      - rules.md
-      - internals/threat_model.md
-      - reference/attacks.md
-      - reference/node.md
-      - reference/systems.md
-  - Internals:
+      - Interfaces:
+          - reference/options.md
+          - reference/python_api.md
+          - reference/cpp_api.md
+          - reference/command_line.md
+          - reference/benchmark.md
+          - reference/messages.md
+          - reference/errors.md
+      - Special cases:
+          - reference/training.md
+          - reference/gpu.md
+          - reference/large_jobs.md
+          - reference/outliers.md
+          - reference/verification.md
+          - reference/probe.md
+          - reference/operations.md
+      - Rules:
+          - reference/rules.md
+          - rules.md
+          - internals/threat_model.md
+      - Results:
+          - results/performance.md
+          - results/accuracy.md
+          - internals/scaling.md
+      - Research:
+          - reference/attacks.md
+          - reference/node.md
+          - reference/systems.md
+  - Internals, for contributors:
       - internals/architecture.md
-      - internals/numerics.md
-      - internals/collectives.md
-      - internals/result_check.md
-      - internals/subgroups.md
-      - internals/integrity_protocol.md
-      - internals/failure_protocol.md
-      - internals/store.md
-      - internals/gpu_protocol.md
-      - internals/verification.md
-      - internals/collective_checks.md
-      - internals/replicas.md
-      - internals/kernels.md
       - internals/testing.md
-      - internals/emulator.md
       - internals/add_a_rule.md
+      - Collectives:
+          - internals/collectives.md
+          - internals/numerics.md
+          - internals/result_check.md
+          - internals/subgroups.md
+          - internals/integrity_protocol.md
+          - internals/failure_protocol.md
+          - internals/store.md
+      - GPUs:
+          - internals/gpu_protocol.md
+          - internals/kernels.md
+          - internals/emulator.md
+      - Verification:
+          - internals/verification.md
+          - internals/collective_checks.md
+          - internals/replicas.md
