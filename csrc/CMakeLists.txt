@@ -44,6 +44,14 @@ set_target_properties(byzccl_attack PROPERTIES EXPORT_NAME attack SOVERSION ${BY
 
 # Highway includes these files once for each instruction set, so they are compiled separately.
 byzccl_unity_build(16 byzccl byzccl_health)
+# Optimizing the code that fills the table would take longer than it ever runs.
+set_source_files_properties(health/message_table.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON COMPILE_OPTIONS -O0)
+set_target_properties(byzccl_health PROPERTIES UNITY_BUILD_MODE GROUP)
+foreach(source ${health_sources})
+  cmake_path(GET source PARENT_PATH folder)
+  cmake_path(GET folder FILENAME folder)
+  set_source_files_properties(${source} PROPERTIES UNITY_GROUP ${folder})
+endforeach()
 set(vector_code device/cpu/combine_columns.cpp device/cpu/convert.cpp device/cpu/pairwise_distances.cpp
   device/cpu/sketch.cpp device/cpu/weighted_sum.cpp integrity/digest.cpp integrity/projector.cpp)
 set_source_files_properties(${vector_code} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)

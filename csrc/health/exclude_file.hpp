@@ -31,7 +31,7 @@ class ExcludeFile {
   /// Returns the listed hosts. It warns if no host could be added later.
   std::set<std::string> hosts(std::vector<Warning>& warnings) const;
   void add(const std::string& host) { pending_.insert(host); }
-  bool has_pending() const { return !pending_.empty(); }
+  const std::set<std::string>& pending() const { return pending_; }
   /// Appends the hosts of add() that the file lacks. After a failure, the next call tries again.
   void flush(std::vector<Warning>& warnings);
 

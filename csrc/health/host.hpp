@@ -7,7 +7,6 @@
 #include <cstdint>
 #include <filesystem>
 #include <functional>
-#include <optional>
 #include <string>
 
 #include "csrc/health/json.hpp"
@@ -28,12 +27,13 @@ class Host {
   virtual void log(const Warning& warning, Level level) = 0;
   /// Runs `work`, which may wait for a disk or the store. Python releases the GIL meanwhile.
   virtual void block(const std::function<void()>& work) { work(); }
-  /// Lets another thread call Mailbox::deliver() soon. Any thread may call it.
+  /// Lets another thread call RunLog::deliver_mail() soon. Any thread may call it.
   virtual void deliver_mail() = 0;
 
-  /// Leaves out the gradient of a voter with a faulty device. Returns false if the rule cannot, and
-  /// nothing if the job has no rule.
-  virtual std::optional<bool> exclude(int row) = 0;
+  /// Whether a rule reduces the job's gradients.
+  virtual bool has_rule() { return true; }
+  /// Leaves out the gradient of a voter with a faulty device. Returns false if no rule can.
+  virtual bool exclude(int row) = 0;
   virtual void include(int row) = 0;
   /// Whether ranks update parameters that others use.
   virtual bool has_shards() { return false; }

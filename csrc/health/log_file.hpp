@@ -43,7 +43,7 @@ class LogFile {
   explicit LogFile(const std::filesystem::path& path);
 
   const std::filesystem::path& path() const { return path_; }
-  std::chrono::steady_clock::time_point written_at() const { return written_at_; }
+  bool has_unwritten() const { return file_ && !unwritten_.empty(); }
   /// Writes another regular file. Call it before the first entry.
   void move_to(std::filesystem::path path);
   /// As last_entry().
@@ -69,7 +69,6 @@ class LogFile {
   /// The last entry of each event and rank or code, in order. A new file begins with these.
   std::vector<std::pair<std::string, Json>> newest_;
   std::int64_t size_ = 0;
-  std::chrono::steady_clock::time_point written_at_ = std::chrono::steady_clock::now();
   std::optional<std::chrono::steady_clock::time_point> looked_at_;
   bool has_failed_ = false;
   std::optional<std::string> error_;

@@ -4,8 +4,10 @@
 
 #pragma once
 
+#include <atomic>
 #include <byzccl/health.hpp>
 #include <byzccl/warning.hpp>
+#include <chrono>
 #include <cstdint>
 #include <filesystem>
 #include <functional>
@@ -35,10 +37,14 @@ struct Settings {
   std::optional<std::filesystem::path> exclude_file = std::nullopt;
 };
 
+/// Returns the code of the message for the outcome of a Diagnosis. @throws InvalidArgument
+const char* code_of_verdict(const std::string& outcome);
+
 /// All ranks give it the same findings at the same step, so they act alike without a collective.
 ///
-/// Only record_warning() is thread-safe. Python's GIL serializes its other calls, but another
-/// thread may enter whenever the Host runs, so no reference into the state outlives such a call.
+/// Once the log has started, say() and record_warning() are thread-safe. Python's GIL serializes
+/// its other calls, but another thread may enter whenever the Host runs, so no reference into the
+/// state outlives such a call.
 class Monitor {
  public:
   /// `host` must outlive it.
@@ -51,14 +57,21 @@ class Monitor {
   recovery::KeyStore* store() const { return store_.get(); }
   /// Runs `work`, which may wait for the store or a disk, and must not use the monitor.
   void block(const std::function<void()>& work) const { host_.block(work); }
-  RunLog& log() { return log_; }
+  RunLog& log() const { return *log_; }
+  /// For the thread that delivers the mail, which must not keep the monitor alive.
+  const std::shared_ptr<RunLog>& shared_log() const { return log_; }
+
+  /// A step writes an entry if the log has had none for so long.
+  std::chrono::duration<double> heartbeat = std::chrono::minutes(1);
 
   // Setting up
 
   /// Warns if the exclude file lists a host of this job.
   void configure(Settings settings);
-  /// Takes the settings without a look at the ranks, and reads known_faults() from the files.
-  void recall_faults(Settings settings, const std::optional<std::filesystem::path>& log);
+  /// Takes the settings before the ranks are known. configure() must follow.
+  void preset(Settings settings) { settings_ = std::move(settings); }
+  /// Reads known_faults() and listed_hosts() for a check that precedes configure() and open_log().
+  void recall_faults(const std::optional<std::filesystem::path>& log);
   /// @param mail   carries the ranks' warnings to the one that writes the run log
   /// @param reads  whether this rank is about to open the log
   void connect(std::shared_ptr<recovery::KeyStore> store, std::shared_ptr<recovery::KeyStore> mail,
@@ -76,8 +89,9 @@ class Monitor {
   /// These two enclose the findings of the sources about a step that has ended.
   void begin_findings(std::int64_t step);
   void end_findings(std::int64_t step);
-  /// Repeats failed writes, and returns the confirmed devices that no call has returned yet.
+  /// Repeats failed writes, and returns the confirmed devices that the program has not handled.
   std::vector<Verdict> before_action();
+  void note_handled(const Verdict& verdict);
   /// Applies OnFault. Call it on all ranks before each step.
   /// @param may_stop  false if a source needs another step before the job stops
   /// @throws FaultyDeviceError
@@ -98,8 +112,9 @@ class Monitor {
   bool tell(const Notice& notice, Json more = {});
   /// Logs a message on this rank, whichever it is, and passes it to record_warning().
   void say(const std::string& code, const Json& values, std::vector<int> job_ranks = {});
+  void say(const Warning& warning);
   /// Takes what this rank has logged or thrown outside of the sources. Any thread may call it.
-  void record_warning(Warning warning);
+  void record_warning(const Warning& warning);
   /// Like record_warning(), for an exception. If it blames the log's writer, this rank may follow.
   void record_failure(const Warning& failure);
   /// Writes an entry to the run log, if this process has one.
@@ -160,7 +175,7 @@ class Monitor {
   void warn_of_load(const Saved& saved);
   /// Takes a state of any number of ranks. Verdicts stay, unless the job `has_other_ranks`.
   void resume(const Saved& saved, bool has_other_ranks = false);
-  /// Continues among other processes, as a restarted job would.
+  /// Continues among other processes, as a restarted job would. configure() must follow.
   void regroup(Ranks ranks);
   /// As in Record.
   void align(bool has_resumed) { record_.align(has_resumed); }
@@ -190,7 +205,12 @@ class Monitor {
   void write_verdict(const Standing& standing);
   void repeat_verdicts();
   Json verdict_fields(const Verdict& verdict) const;
-  void pass_on_warnings();
+  void write_start();
+  Warning with_step(Warning warning) const;
+  void keep(const Warning& warning);
+  void pass_on_warnings(bool is_urgent = false);
+  void log_last_error(const Warning& error);
+  std::set<std::string> read_hosts(const std::filesystem::path& path);
   void use_log(const std::function<void()>& work);
   void flush();
   bool has_failed() const;
@@ -201,18 +221,18 @@ class Monitor {
   Ranks ranks_;
   Settings settings_;
   Record record_;
-  RunLog log_;
+  const std::shared_ptr<RunLog> log_ = std::make_shared<RunLog>();
   std::shared_ptr<recovery::KeyStore> store_;
   std::map<std::pair<std::string, std::string>, std::int64_t> occurrences_;  // by code and key
   Counters counts_;
-  std::int64_t step_ = 0;  // that of the findings that come without one
+  std::atomic<std::int64_t> step_ = 0;  // that of the findings that come without one
   std::int64_t longest_delay_ = 0;
   std::optional<std::int64_t> checked_;
   Record::Outcome outcome_ = Record::Outcome::kNotCovered;
   std::int64_t misses_ = 0;  // in a row
   std::string why_missed_;
   std::set<int> excluded_;  // the job ranks whose verdict "device" has excluded their gradient
-  std::vector<Verdict> unreturned_;
+  std::vector<Verdict> unhandled_;
   int continuations_ = 0;  // how often the program has cleared the verdict "collective"
   bool has_stopped_ = false;
   bool has_warned_of_save_ = false;
@@ -222,7 +242,7 @@ class Monitor {
   std::set<std::string> listed_hosts_;
   Json last_attempt_;
   std::optional<std::int64_t> failed_at_;  // the last step before an exception
-  bool has_steps_ = false;
+  std::atomic<bool> has_steps_ = false;
   bool has_failed_to_open_ = false;
 };
 

@@ -132,7 +132,7 @@ class Record {
   Trials trials_;                        // all verified steps
   std::map<int, Trials> trials_before_;  // by job rank, or kNoRank: those up to its first error
   InOrder<int, Trials> rates_;           // those between the first error and the confirmation
-  InOrder<std::int64_t, Moment> moments_;
+  std::vector<Moment> moments_;
   std::vector<Moment> clean_;
   std::map<int, std::optional<Moment>> clean_before_;  // the last clean step at the first error
 };
