@@ -65,8 +65,8 @@ struct WatchOptions {
   /// A rank is an outlier if its reach exceeds this many times the typical one.
   double threshold = 9;
   /// A rank becomes a suspect if it is an outlier in `k` of the last `m` steps.
-  int k = 3;
-  int m = 20;
+  std::int64_t k = 3;
+  std::int64_t m = 20;
   /// kIgnore leaves out a suspect's gradient until it is released. kThrow throws SuspectError.
   Policy policy = Policy::kWarn;
   /// Whether more suspects than the rule tolerates cause a SuspectError, and not only a warning.

@@ -1,0 +1,24 @@
+// SPDX-License-Identifier: MIT
+// What a watch writes to the run log. docs/reference/operations.md lists the fields.
+
+#pragma once
+
+#include <byzccl/health.hpp>
+#include <cstdint>
+#include <string>
+
+#include "csrc/health/json.hpp"
+#include "csrc/health/suspects/observation.hpp"
+#include "csrc/health/suspects/voters.hpp"
+
+namespace byzccl::health {
+
+/// Returns the fields of the entry that precedes the first step.
+Json start_fields(const std::string& rule, bool is_enforced, const WatchOptions& options,
+                  const Voters& voters);
+Json step_fields(std::int64_t step, const Observation& sights, watch::Reports reports);
+
+/// It has the field names of Python's RankRecord.
+void to_json(Json& json, const RankRecord& record);
+
+}  // namespace byzccl::health
