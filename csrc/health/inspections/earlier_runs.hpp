@@ -38,11 +38,11 @@ class RepeatedFailures {
   };
 
   /// Call it once on all ranks, before the first step. It waits for the lowest rank's answer.
-  Findings ask(Monitor& monitor, const Start& start);
+  Findings ask(const Monitor& monitor, const Start& start);
   /// Call it before each Monitor::act().
   Findings before_action(const Monitor& monitor);
   /// Call it from Host::before_stop().
-  Findings before_stop(Monitor& monitor, std::int64_t step, const Start& start) const;
+  Findings before_stop(const Monitor& monitor, std::int64_t step, const Start& start) const;
 
  private:
   bool is_refused_ = false;

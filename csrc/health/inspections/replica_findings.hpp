@@ -42,7 +42,7 @@ class ReplicaFindings {
   std::int64_t damaged_replicas() const { return std::ssize(damaged_since_); }
 
  private:
-  std::set<std::pair<std::string, int>> lasting_;  // the kinds and first ranks of the last check
+  std::set<std::pair<std::string, int>> lasting_;  // the last check's kinds with their ranks
   std::set<int> rounded_;
   // By rank: the first of the checks in a row that have found its replica damaged.
   std::map<int, std::int64_t> damaged_since_;

@@ -9,6 +9,7 @@
 #include <charconv>
 #include <cmath>
 #include <cstddef>
+#include <limits>
 #include <random>
 #include <unordered_map>
 
@@ -20,7 +21,7 @@ namespace byzccl::torch::replicas {
 namespace {
 
 constexpr std::size_t kLimits = 2, kCells = 8;
-/// This bounds the memory for counting the elements that are not finite.
+/// This bounds the memory for counting elements.
 constexpr std::int64_t kPiece = 1 << 23;
 
 /// Returns a pseudorandom 1 or -1 for each column.
@@ -67,6 +68,21 @@ bool is_usual_float(const at::Tensor& tensor) {
   return tensor.is_floating_point() && tensor.element_size() > 1;
 }
 
+bool has_plain_values(const at::Tensor& tensor) {
+  if (!tensor.defined() || !(tensor.is_cpu() || tensor.is_cuda())) return false;
+  if (tensor.layout() != at::kStrided || tensor.is_nested() || tensor.is_quantized()) return false;
+  return tensor.has_storage() && tensor.storage().nbytes() > 0;
+}
+
+at::Tensor in_memory_order(const at::Tensor& tensor) {
+  if (!tensor.is_non_overlapping_and_dense()) return tensor.reshape(-1);
+  return tensor.as_strided({tensor.numel()}, {1});
+}
+
+std::int64_t version_of(const at::Tensor& tensor) {
+  return tensor.is_inference() ? 0 : tensor._version();
+}
+
 std::vector<Sketch> sketches(const std::vector<at::Tensor>& tensors) {
   const at::NoGradGuard no_grad;
   std::unordered_map<at::Device, std::vector<std::size_t>> devices;
@@ -110,13 +126,37 @@ std::vector<NonFinite> count_non_finite(const std::vector<at::Tensor>& tensors) 
   std::vector<NonFinite> counts(tensors.size());
   for (std::size_t i = 0; i < tensors.size(); ++i) {
     if (std::isfinite(largest[i])) continue;
-    for (const at::Tensor& piece : tensors[i].reshape(-1).split(kPiece)) {
+    for (const at::Tensor& piece : in_memory_order(tensors[i]).split(kPiece)) {
       counts[i][0] += piece.isnan().count_nonzero().item<std::int64_t>();
       counts[i][1] += piece.isposinf().count_nonzero().item<std::int64_t>();
       counts[i][2] += piece.isneginf().count_nonzero().item<std::int64_t>();
     }
   }
   return counts;
+}
+
+FiniteRange finite_range(const at::Tensor& values) {
+  constexpr double kInfinity = std::numeric_limits<double>::infinity();
+  FiniteRange range{kInfinity, -kInfinity};
+  for (const at::Tensor& piece : in_memory_order(values).split(kPiece)) {
+    const auto [low, high] = piece.nan_to_num(0, 0, 0).aminmax();
+    range = {std::min(range.low, low.item<double>()), std::max(range.high, high.item<double>())};
+  }
+  return range;
+}
+
+std::int64_t count_equal(const at::Tensor& values, double value) {
+  std::int64_t count = 0;
+  for (const at::Tensor& piece : in_memory_order(values).split(kPiece))
+    count += piece.eq(value).count_nonzero().item<std::int64_t>();
+  return count;
+}
+
+std::int64_t count_finite_beyond(const at::Tensor& values, double limit) {
+  std::int64_t count = 0;
+  for (const at::Tensor& piece : in_memory_order(values).split(kPiece))
+    count += piece.nan_to_num(0, 0, 0).abs().gt(limit).count_nonzero().item<std::int64_t>();
+  return count;
 }
 
 }  // namespace byzccl::torch::replicas

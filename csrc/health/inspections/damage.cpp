@@ -1,0 +1,180 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/health/inspections/damage.hpp"
+
+#include <algorithm>
+#include <byzccl/error.hpp>
+#include <cmath>
+#include <cstddef>
+#include <limits>
+#include <utility>
+
+#include "csrc/health/monitor.hpp"
+
+namespace byzccl::health {
+namespace {
+
+/// A replica is repaired within so many steps after the result of a check has arrived.
+constexpr std::int64_t kStepsUntilRepair = 8;
+/// ZeRO-3's parameters are empty, so nothing can be read until its optimizer has stepped. A job may
+/// accumulate so many gradients before that.
+constexpr std::int64_t kStepsUntilFirstUpdate = 256;
+
+std::optional<Damage> gravest_damage(const std::vector<Damage>& damages) {
+  if (damages.empty()) return std::nullopt;
+  return *std::ranges::max_element(damages, {}, &Damage::place);
+}
+
+/// `count` tensors are damaged in all.
+std::optional<Damage> summary_of_damage(const std::vector<Damage>& damages, std::size_t count) {
+  std::optional<Damage> worst = gravest_damage(damages);
+  if (worst && count > 1) worst->tensors += concat(" and ", count - 1, " more tensors");
+  return worst;
+}
+
+std::optional<Damage> damage_in_report(const Json& report, const std::set<Extreme>& masks) {
+  std::vector<Damage> damages;
+  for (const Json& doubt : report.at("doubts")) {
+    auto damage = doubt.at(0).get<Damage>();
+    if (masks.contains(doubt.at(1).get<Extreme>())) {
+      if (damage.size != 0) continue;
+      damage.place = Damage::Place::kMask;
+    }
+    damages.push_back(std::move(damage));
+  }
+  const std::size_t count = report.at("count").get<std::size_t>() + damages.size();
+  if (const Json& certain = report.at("worst"); !certain.is_null())
+    damages.insert(damages.begin(), certain.get<Damage>());
+  return summary_of_damage(damages, count);
+}
+
+struct ProspectOfDamage {
+  std::string name;           // the case of the message
+  std::int64_t patience = 0;  // the steps within which the damage may still go
+};
+
+ProspectOfDamage prospect_of(const Monitor& monitor, const Damage& damage,
+                             const std::vector<int>& ranks, bool repairs) {
+  const int size = monitor.ranks().size();
+  const int width = monitor.ranks().per_row;
+  if (damage.place == Damage::Place::kMask)
+    return {"mask", std::numeric_limits<std::int64_t>::max()};
+  if (damage.place == Damage::Place::kBuffer && std::ssize(ranks) < size) return {"buffer", 1};
+  std::set<int> rows;
+  for (const int rank : ranks) rows.insert(rank / width);
+  const bool is_minority = 2 * std::ssize(rows) < size / width;
+  if (damage.place != Damage::Place::kTrained || !is_minority || !repairs) return {"lasting", 0};
+  // Damaged state shows in its parameter, and so gets a repair, by the next check.
+  return {"replica", monitor.settings().verify_every + monitor.longest_delay() + kStepsUntilRepair};
+}
+
+}  // namespace
+
+Notice Damage::notice(std::int64_t step, const std::string& who,
+                      const std::string& prospect) const {
+  return {.code = size != 0 ? "parameter-jumped" : "non-finite-model",
+          .step = step,
+          .values = {{"who", who}, {"tensors", tensors}, {"size", size}, {"case", prospect}},
+          .fields = {{"failed", true}}};
+}
+
+Json ValueSearch::report() const {
+  Json doubted = Json::array();
+  for (const Doubt& each : doubts) doubted.push_back(Json::array({each.damage, each.extreme}));
+  return {{"worst", gravest_damage(damages)},
+          {"count", damages.size()},
+          {"doubts", doubted},
+          {"extremes", extremes},
+          {"gaps", gaps},
+          {"has_read", has_read}};
+}
+
+std::optional<Damage> ValueSearch::alone() const {
+  std::vector<Damage> all = damages;
+  for (const Doubt& each : doubts) {
+    if (each.is_likely) all.push_back(each.damage);
+  }
+  return summary_of_damage(all, all.size());
+}
+
+Json DamageJudge::merge(const ReportsByRank& reports) {
+  std::map<const Json*, std::optional<Damage>> distinct;
+  for (const auto& [rank, report] : reports) distinct.try_emplace(report);
+  std::vector<Extreme> extremes;
+  std::set<std::string> gaps;
+  bool has_read = false;
+  for (const auto& [report, damage] : distinct) {
+    for (const Json& each : report->at("extremes")) extremes.push_back(each.get<Extreme>());
+    for (const Json& each : report->at("gaps")) gaps.insert(each.get<std::string>());
+    has_read |= report->at("has_read").get<bool>();
+  }
+  std::set<Extreme> masks = parts_of_masks(extremes);
+  for (auto& [report, damage] : distinct) damage = damage_in_report(*report, masks);
+
+  const auto damage_of = [&](int rank) -> const auto& { return distinct.at(reports.at(rank)); };
+  std::vector<int> ranks;
+  for (const auto& [rank, report] : reports) {
+    if (distinct.at(report)) ranks.push_back(rank);
+  }
+  std::ranges::sort(ranks, {}, [&](int rank) {
+    return std::pair(-static_cast<int>(damage_of(rank)->place), rank);
+  });
+  std::erase_if(masks, [](const Extreme& each) { return !std::isfinite(each.value); });
+  if (!masks.empty()) gaps.insert(kHugeConstants);
+  return {{"ranks", ranks},
+          {"worst", ranks.empty() ? std::nullopt : damage_of(ranks.front())},
+          {"gaps", gaps},
+          {"has_read", has_read},
+          {"masks", masks}};
+}
+
+std::vector<Extreme> DamageJudge::masks_in(const Json& merged) {
+  return merged.at("masks").get<std::vector<Extreme>>();
+}
+
+Findings DamageJudge::ruin(const Monitor& monitor, std::int64_t step, const Json& merged) {
+  const auto ranks = merged.at("ranks").get<std::vector<int>>();
+  if (ranks.empty()) return {};
+  const auto damage = merged.at("worst").get<Damage>();
+  if (!damage.is_ruin(std::ranges::count(ranks, monitor.ranks().lowest()) > 0)) return {};
+  const Notice notice = damage.notice(step, monitor.ranks().name(ranks));
+  return {Damaged{.step = step, .notice = notice, .source = kFiniteValues}};
+}
+
+Findings DamageJudge::judge(const Monitor& monitor, std::int64_t step, const Json& merged,
+                            bool repairs, const std::function<bool()>& knows_modules) {
+  Findings found;
+  for (const Json& gap : merged.at("gaps")) found.emplace_back(NotCovered{gap.get<std::string>()});
+  const auto ranks = merged.at("ranks").get<std::vector<int>>();
+  const std::map<int, std::int64_t> before = std::exchange(since_, {});
+  std::int64_t began = step;
+  for (const int rank : ranks) {
+    since_[rank] = before.contains(rank) ? before.at(rank) : step;
+    began = std::min(began, since_[rank]);
+  }
+  if (!first_check_) first_check_ = step;
+  if (!merged.at("has_read").get<bool>()) {
+    const bool is_early =
+        step < *first_check_ + kStepsUntilFirstUpdate && (!knows_modules || knows_modules());
+    NotCovered nothing{.blocks = true};
+    if (!is_early) nothing.notice = Notice{"nothing-inspected", step};
+    found.emplace_back(std::move(nothing));
+    return found;
+  }
+  if (ranks.empty()) {
+    found.emplace_back(Passed{step});
+    return found;
+  }
+  const auto damage = merged.at("worst").get<Damage>();
+  const std::string who = monitor.ranks().name(ranks);
+  const ProspectOfDamage prospect = prospect_of(monitor, damage, ranks, repairs);
+  if (step - began >= prospect.patience) {
+    found.emplace_back(Damaged{step, damage.notice(step, who)});
+  } else if (before.empty()) {
+    found.emplace_back(Failed{step, damage.notice(step, who, prospect.name)});
+  } else {
+    found.emplace_back(Failed{step});
+  }
+  return found;
+}
+
+}  // namespace byzccl::health
