@@ -32,7 +32,7 @@ from byzccl._health.kept_sums import KeptSums
 from byzccl._health.lost_updates import LostUpdates
 from byzccl._health.model import WeakModel
 from byzccl._health.monitor import Monitor, Step
-from byzccl._health.record import Ranks
+from byzccl._health.ranks import Ranks
 from byzccl._health.settings import settings_of
 from byzccl._verify.checks import Checks
 from byzccl._verify.observed_replicas import ObservedReplicas

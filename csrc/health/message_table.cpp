@@ -759,7 +759,7 @@ std::vector<Message> protection_messages() {
                   "replicas"}},
       {.code = "separate-selections",
        .seen =
-           "HSDP selects separately for the parameter group '{group}' and others like it, not once "
+           "HSDP selects separately for the parameter group {group} and others like it, not once "
            "for the whole model, because {reason}",
        .action = {"The rule decides for each such group, as it does under FSDP"},
        .advice = {"Nothing, unless you need one decision for each step"}},

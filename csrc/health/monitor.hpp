@@ -37,7 +37,7 @@ struct Settings {
   std::optional<std::filesystem::path> exclude_file = std::nullopt;
 };
 
-/// Returns the code of the message for the outcome of a Diagnosis. @throws InvalidArgument
+/// Returns the code of the message for the outcome of a Diagnosis, or "" if that is unknown.
 const char* code_of_verdict(const std::string& outcome);
 
 /// All ranks give it the same findings at the same step, so they act alike without a collective.

@@ -16,8 +16,7 @@ const char* code_of_verdict(const std::string& outcome) {
   if (outcome == "software") return "software-error";
   if (outcome == "data") return "unusual-data";
   if (outcome == "inconclusive") return "inconclusive-check";
-  BYZCCL_CHECK(outcome == "healthy", "no device gets the verdict ", outcome);
-  return "healthy-device";
+  return outcome == "healthy" ? "healthy-device" : "";
 }
 
 void Monitor::configure(Settings settings) {

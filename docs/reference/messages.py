@@ -13,6 +13,7 @@ from byzccl._messages import SECTIONS, Message, Repeat
 
 PAGE = Path(__file__).with_suffix(".md")
 MARK = "<!-- `python docs/reference/messages.py` writes the rest of this page. -->\n"
+REPEATS: dict[int, str] = {Repeat.ONCE: "once", Repeat.TENFOLD: "the 1st, 10th, 100th, ... time"}
 
 
 def item(label: str, text: str) -> str:
@@ -27,7 +28,7 @@ def item(label: str, text: str) -> str:
 def entry(code: str, message: Message) -> Iterator[str]:
     yield f"\n### {code}\n"
     facts = [logging.getLevelName(message.level)]
-    facts += [f"logged {message.repeat.value}"] * (message.repeat is not Repeat.ALWAYS)
+    facts += [f"logged {REPEATS[message.repeat]}"] if message.repeat != Repeat.ALWAYS else []
     facts += [f"event `{message.event}`"] * bool(message.event)
     facts += [f"**alarm:** {message.alarm}"] * bool(message.alarm)
     yield "; ".join(facts) + "\n"

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from byzccl import _C, catalog
-from byzccl._health.exclude_file import hosts_in, is_host_name
 from byzccl._inputs.arguments import shortened
 from byzccl._inputs.parser import Parser
 from byzccl._inputs.user_input import error_line, user_path
@@ -76,13 +75,13 @@ def list_rules(width: int) -> int:
 def print_excluded_hosts(file: Path, as_json: bool) -> int:
     """Prints the valid hosts even if other entries are not, so that a script still avoids those."""
     try:
-        hosts, invalid = hosts_in(file.read_bytes())
+        hosts, invalid = _C.hosts_in(file.read_bytes())
     except FileNotFoundError:  # A job creates the file with its first faulty device.
-        hosts, invalid = hosts_in(b"")
+        hosts, invalid = _C.hosts_in(b"")
     except OSError as error:
         print(f"excluded-hosts: {error_line(error)}", file=sys.stderr)
         return 2
-    valid = sorted(filter(is_host_name, hosts))
+    valid = sorted(filter(_C.is_host_name, hosts))
     print(json.dumps({"hosts": valid, "invalid": invalid}) if as_json else ",".join(valid))
     if invalid:
         entry = shortened(repr(invalid[0]))

@@ -266,7 +266,7 @@ class Robust(ABC):
         if self._watch is None:
             return {}
         self._watch._take_in()
-        return self._job.monitor.metrics()
+        return self._job.monitor.core.metrics()
 
     @property
     def verifies_next_step(self) -> bool:

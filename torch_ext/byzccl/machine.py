@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from typing import NamedTuple
 
@@ -35,24 +34,9 @@ class Machine(NamedTuple):
         return cls(host or "unknown host", gpu)
 
 
-def _given_name() -> str:
-    names = ["BYZCCL_NODE_NAME"]
-    # Without srun, a launcher may copy the variables of the batch script's node to all others.
-    if "SLURM_STEP_ID" in os.environ or os.environ.get("SLURM_JOB_NUM_NODES", "1") == "1":
-        names.append("SLURMD_NODENAME")
-    if "KUBERNETES_SERVICE_HOST" in os.environ:  # Manifests commonly give spec.nodeName as these.
-        names += ["NODE_NAME", "K8S_NODE_NAME", "MY_NODE_NAME"]
-    return next(filter(None, ("-".join(os.environ.get(name, "").split()) for name in names)), "")
-
-
 def node_name() -> str:
     """Returns the scheduler's name for this node, or else the host name."""
-    return _given_name() or socket.gethostname()
-
-
-def is_unknown_node() -> bool:
-    """Returns whether this is a pod of Kubernetes that was not told the name of its node."""
-    return "KUBERNETES_SERVICE_HOST" in os.environ and not _given_name()
+    return _C.given_node_name() or socket.gethostname()
 
 
 def supports_cuda() -> bool:

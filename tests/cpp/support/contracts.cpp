@@ -355,7 +355,7 @@ void check_missing_rank(const Testbed& testbed, CommunicatorOptions path,
   const bool is_launched = testbed.is_device && path.planned;
   std::atomic<int> warnings = 0;
   path.timeout = timeout;
-  path.warn = [&](const Warning& warning) {
+  path.on_warning = [&](const Warning& warning) {
     const bool names_it = warning.seen.starts_with(concat("rank ", culprit, " is")) &&
                           warning.job_ranks == std::vector{culprit};
     warnings += warning.code == "late-rank" && names_it ? 1 : 0;

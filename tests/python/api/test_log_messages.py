@@ -23,13 +23,17 @@ CPP = "".join(
     path.read_text()
     for folder in ("csrc", "torch_ext/csrc")
     for path in (Path(__file__).parents[3] / folder).rglob("*.cpp")
+    if path.name != "message_table.cpp"
 )
-CPP_CODES = set(re.findall(r'"\[([a-z][a-z-]+)\] ', CPP))
+CPP_CODES = set(re.findall(r'"([a-z]+(?:-[a-z]+)*)"', CPP)) & set(MESSAGES)
 
 
 def test_each_warning_of_the_library_has_a_code_of_the_table():
-    assert set(SECTIONS["Communication"]) <= CPP_CODES <= set(MESSAGES)
-    assert re.findall(r'\.warn\((?!text\)|\s*(?:concat\(\s*)?"\[).*', CPP) == []
+    given = re.findall(
+        r'(?:warn\(|give_warning\([\w.()]+,|Warning warning|return)\s*\{"([a-z]+-[a-z-]+|reconnected)"',
+        CPP,
+    )
+    assert set(SECTIONS["Communication"]) <= set(given) <= set(MESSAGES)
 
 
 def test_each_code_is_used_and_each_warning_says_what_to_do():

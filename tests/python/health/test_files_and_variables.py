@@ -9,10 +9,10 @@ from contextlib import closing
 import pytest
 import torch
 import torch.distributed as dist
+from monitors import list_hosts, listed_hosts
 
 import byzccl
 from bad_link import FAULTS, wrapped
-from byzccl._health.exclude_file import ExcludeFile
 from ranks import listen, on_ranks, run
 
 TEXT = "# uzel č. 1, 节点\nnode-01\nnode-[02-03]\n"
@@ -33,28 +33,26 @@ SAVED = {
 
 @pytest.mark.parametrize("content", SAVED.values(), ids=SAVED)
 def test_an_exclude_file_is_read_and_extended_as_it_was_saved(tmp_path, caplog, content):
-    file = ExcludeFile(tmp_path / "bad_hosts")
-    file.path.write_bytes(content)
-    assert file.hosts() == {"node-01", "node-02", "node-03"}
-    file.pending = {"node-02", "node-17"}
-    file.flush()
-    assert file.hosts() == {"node-01", "node-02", "node-03", "node-17"}
-    assert file.path.read_bytes().startswith(content) and not caplog.records
+    path = tmp_path / "bad_hosts"
+    path.write_bytes(content)
+    assert listed_hosts(path) == {"node-01", "node-02", "node-03"}
+    list_hosts(path, "node-02", "node-17")
+    assert listed_hosts(path) == {"node-01", "node-02", "node-03", "node-17"}
+    assert path.read_bytes().startswith(content) and not caplog.records
 
 
 def test_a_host_is_added_in_the_encoding_of_the_file(tmp_path):
-    file = ExcludeFile(tmp_path / "bad_hosts")
-    file.path.write_text("node-01", "utf-16")
-    file.pending = {"node-17"}
-    file.flush()
-    assert file.path.read_text("utf-16") == "node-01\nnode-17\n"
+    path = tmp_path / "bad_hosts"
+    path.write_text("node-01", "utf-16")
+    list_hosts(path, "node-17")
+    assert path.read_text("utf-16") == "node-01\nnode-17\n"
 
 
 @pytest.mark.parametrize("entry", ["node-{02..03}", "node-*", "hosts=node-02", "node-[3-2]"])
 def test_an_entry_that_is_no_host_list_is_named(tmp_path, caplog, entry):
     path = tmp_path / "bad_hosts"
     path.write_text(f"node-01\n{entry}\n")
-    assert "node-01" in ExcludeFile(path).hosts()
+    assert "node-01" in listed_hosts(path)
     assert "[host-list-invalid]" in caplog.text and entry in caplog.text
 
 

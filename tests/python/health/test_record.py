@@ -14,7 +14,14 @@ from monitors import Scripted
 
 import byzccl
 from byzccl._health.advice import Moment
-from byzccl._health.findings import Failed, NotCovered, Notice, Passed, WrongCollective
+from byzccl._health.findings import (
+    CheckArrived,
+    Failed,
+    NotCovered,
+    Notice,
+    Passed,
+    WrongCollective,
+)
 from byzccl._health.interrupts import is_interrupt
 from byzccl._health.monitor import Source, Step
 from byzccl._health.replica_comparison import ReplicaComparison
@@ -104,10 +111,10 @@ def test_a_clean_step_needs_equal_replicas():
 @pytest.mark.parametrize(("period", "reach"), [(1, None), (10, 3600), (100, 0)])
 def test_the_advice_says_how_far_back_a_rare_fault_may_reach(period, reach, tmp_path, caplog, cli):
     health = record(log=(log := tmp_path / "run.jsonl"), verify_every=100)
-    health.note_moment(Moment(10_000, 1.0, 5000))
+    health.note_check(Moment(10_000, 1.0, 5000))
     health.passed(10_000)
     for k in range(2 * period + 1):
-        health.note_trial(10_100 + k, has_error=k % period == 0)
+        health.take("", [CheckArrived(10_100 + k, has_error=k % period == 0)])
         if k % (2 * period) == 0:
             health.failed(10_100 + k, {2: DEVICE if k else TRANSIENT})
     health.close()
@@ -174,13 +181,16 @@ def test_bad_options_and_states_are_refused():
 
 
 def test_a_node_has_the_name_that_its_scheduler_knows(monkeypatch, tmp_path, caplog):
-    monkeypatch.setattr("os.environ", environment := {"KUBERNETES_SERVICE_HOST": "set"})
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "set")
     record(exclude_file=tmp_path / "hosts")
     assert "names of pods" in caplog.text
     for variable in ("NODE_NAME", "SLURMD_NODENAME", "BYZCCL_NODE_NAME"):
-        environment[variable] = variable.lower()
+        monkeypatch.setenv(variable, variable.lower())
         assert node_name() == variable.lower()
-    monkeypatch.setattr("os.environ", {"SLURMD_NODENAME": "batch", "SLURM_JOB_NUM_NODES": "2"})
+    for variable in ("KUBERNETES_SERVICE_HOST", "BYZCCL_NODE_NAME"):
+        monkeypatch.delenv(variable)
+    monkeypatch.setenv("SLURMD_NODENAME", "batch")
+    monkeypatch.setenv("SLURM_JOB_NUM_NODES", "2")
     assert node_name() != "batch"
 
 

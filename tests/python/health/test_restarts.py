@@ -26,6 +26,7 @@ class Job:
 
     def __init__(self, folder):
         self.folder, self.log, self.now = folder, folder / "run.jsonl", START
+        self.times = []
 
     def run(self, first, end, faults=(), hosts="abc", state=None, **options):
         """`faults` has the outcome of each check that fails."""
@@ -37,14 +38,23 @@ class Job:
         health.load_state_dict(state or {})
         for step in range(first, end):
             if step % 10 == 0 or step == first:
-                health.note_moment(Moment(step, self.now))
+                health.note_check(Moment(step, self.now))
                 self._check(health, step, faults)
+            self._note_time()
             self.now += 60
             if (step + 1) % 5 == 0:
                 (path := self.folder / f"{step + 1}.pt").touch()
                 os.utime(path, (self.now - 1, self.now - 1))
         health.close()
+        self._note_time()
+        entries = zip(map(json.loads, self.log.read_text().splitlines()), self.times, strict=True)
+        lines = (json.dumps(entry | {"time": at}, separators=(",", ":")) for entry, at in entries)
+        self.log.write_text("".join(f"{line}\n" for line in lines))
         return health
+
+    def _note_time(self):
+        """The entries get the job's time in place of the real one, once the run has ended."""
+        self.times += [self.now] * (self.log.read_text().count("\n") - len(self.times))
 
     def _check(self, health, step, faults):
         if faults.get(step) in ("device", "transient", "inconclusive"):
@@ -67,11 +77,8 @@ class Job:
 
 
 @pytest.fixture
-def job(tmp_path, monkeypatch):
-    job = Job(tmp_path)
-    clock = SimpleNamespace(time=lambda: job.now, monotonic=lambda: job.now)
-    monkeypatch.setattr("byzccl._health.log_file.time", clock)
-    return job
+def job(tmp_path):
+    return Job(tmp_path)
 
 
 def test_a_wrong_collective_warns_twice_and_blames_no_host(job, caplog, cli):
@@ -159,7 +166,7 @@ def test_a_check_that_proves_nothing_costs_no_checkpoint(job):
 
 def test_replicas_that_split_are_not_shown_as_well(job, cli):
     health = Scripted([Machine("a", "")] * 2, job.log)
-    health.note_moment(Moment(0, START))
+    health.note_check(Moment(0, START))
     health.passed(0)
     split = Notice("replicas-split", 10, {"parameter": "weight", "groups": "0 | 1"})
     health.take("replicas", [Failed(10, split)])

@@ -10,10 +10,12 @@ from dataclasses import replace
 
 import pytest
 import torch
+from monitors import Scripted
 from torch.distributed import HashStore
 
 import byzccl
-from byzccl._health.log_file import LogFile
+from byzccl._health.monitor import Monitor, Source
+from byzccl._health.ranks import Ranks
 from byzccl._training.voters import Voters
 from byzccl._views.entries import Damage, entries
 from byzccl._watch.rank_watch import Watch
@@ -25,6 +27,27 @@ from ranks import run
 
 N = 7
 MACHINES = [Machine(f"node-{rank}", f"GPU-{rank:08d}-0000") for rank in range(N)]
+
+
+class LogFile:
+    """Writes a run whose start entry the test gives."""
+
+    def __init__(self, path):
+        self.job = Monitor(Ranks(MACHINES, range(N), 0))
+        self.job.open_log(path)
+        self.source = Source()
+        self.source.name = "test"
+        self.job.add(self.source)
+
+    def write(self, event, **fields):
+        if event == "start":
+            self.source.log_header = lambda: fields
+        else:
+            self.job.core.write(event, **fields)
+
+    def close(self):
+        """The run gets no end entry, as if it were still going."""
+        self.job = None
 
 
 def write(path, steps: int, bad: int, rule: str = "krum(f=2)") -> None:
@@ -198,7 +221,7 @@ def test_what_cannot_be_read_is_reported_in_a_line(tmp_path, cli):
 
 
 def test_a_full_disk_does_not_end_the_training(caplog):
-    log = LogFile("/dev/full")
+    log = Scripted(MACHINES, "/dev/full")
     log.write("step")
     log.write("step")
     log.close()

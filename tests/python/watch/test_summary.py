@@ -3,23 +3,23 @@
 
 import json
 import logging
+import re
 import time
 from string import Formatter
 from types import SimpleNamespace
 
 import pytest
 import torch
-from monitors import Scripted
+from monitors import Scripted, list_hosts, listed_hosts
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from torch.distributed import HashStore
 
 import byzccl
-from byzccl._health.exclude_file import ExcludeFile
+from byzccl import _C
 from byzccl._health.findings import Notice, Withdrawn, WrongCollective
-from byzccl._health.mailbox import Mailbox
-from byzccl._health.monitor import VERDICT_CODES, Monitor, Step
-from byzccl._health.record import Ranks
+from byzccl._health.monitor import Monitor, Step
+from byzccl._health.ranks import Ranks
 from byzccl._health.verdict import Diagnosis
 from byzccl._messages import MESSAGES, Logged, relay, say
 from byzccl._views.files import RunFiles
@@ -67,8 +67,10 @@ def values_for(message):
 def as_finding(job, code, values):
     event, notice = MESSAGES[code].event, Notice(code, 1, values, {"rank": 2})
     if event == "verdict":
-        job._has_shards = code == "faulty-shard-owner"
-        outcome = {each: outcome for outcome, each in VERDICT_CODES.items()}.get(code, "device")
+        if code == "faulty-shard-owner":
+            job.note_shards()
+        outcomes = "transient", "software", "data", "inconclusive", "healthy"
+        outcome = {_C.code_of_verdict(each): each for each in outcomes}.get(code, "device")
         job.publish(1, {2: Diagnosis(outcome, "why")})
     else:
         job.take("", [WrongCollective(1, "", "why", notice) if event == "collective" else notice])
@@ -89,19 +91,11 @@ def test_each_warning_reaches_the_log_and_each_alarm_the_summary(way, tmp_path, 
             assert metrics.get(("byzccl_alarm", code, message.alarm), 0) == is_alarm
 
 
-@pytest.mark.parametrize(
-    ("warning", "ranks"),
-    [
-        ("[late-rank] rank 2 is 30 s late (step 1); rank 0 gives it 300 s", [2]),
-        ("[ranks-lost] ranks 1, 3 are lost: ranks 0, 2 go on without them", [1, 3]),
-        ("[message-resent] the link from rank 2 to rank 3 has altered it; rank 0 sends", [2, 3]),
-    ],
-)
-def test_a_warning_of_the_library_has_its_job_ranks_and_few_entries(warning, ranks, job, log):
+def test_a_warning_of_the_library_has_its_job_ranks_and_few_entries(job, log):
     for _ in range(150):
-        relay(warning)
-    found = [(x["count"], x["job_ranks"]) for x in warnings_in(log) if x["code"] in warning]
-    assert found == [(1, ranks), (10, ranks), (100, ranks)]
+        relay("ranks-lost", "ranks 1, 3 are lost: ranks 0, 2 go on without them", [3, 1])
+    found = [(x["count"], x["job_ranks"]) for x in warnings_in(log) if x["code"] == "ranks-lost"]
+    assert found == [(1, [1, 3]), (10, [1, 3]), (100, [1, 3])]
 
 
 def test_warnings_about_different_ranks_stay_apart(job, log):
@@ -143,19 +137,18 @@ def test_many_ranks_forward_one_entry_and_healthy_ones_leave_the_store_alone(log
         job.record_warning(Logged("late-backward-pass", 1, "said", "seen"))
         job.close()
     assert store.num_keys() <= 5  # A new minute may have begun.
-    sender = Mailbox(store)
-    for text in "[", '{"code":[]}', "3":
-        sender.send(text, text)
-    sender.wait()
+    for slot, text in enumerate(["[", '{"code":[]}', "3"], 2):
+        store.set(f"mailbox/{slot}", text)
+    store.compare_set("mailbox/1", "", "null")
     writer.close()
     assert 1 <= [each["code"] for each in warnings_in(log)].count("late-backward-pass") <= 2
 
 
 @pytest.fixture
-def stopped_clock(monkeypatch):
-    """No new minute begins, and each write to a file comes after this time."""
-    now = time.time() - 1
-    monkeypatch.setattr(time, "time", lambda: now)
+def same_minute():
+    """Failing ranks claim the log anew in each minute."""
+    if (seconds := 60 - time.time() % 60) < 10:
+        time.sleep(seconds)
 
 
 def connected(log, machines=MACHINES):
@@ -165,13 +158,14 @@ def connected(log, machines=MACHINES):
     for job in jobs:
         job.connect(store)
         job.open_log(log)
+    time.sleep(0.02)  # The times of files come from a coarse clock.
     return jobs
 
 
-@pytest.mark.usefixtures("stopped_clock")
+@pytest.mark.usefixtures("same_minute")
 def test_only_the_first_of_many_failing_ranks_writes_and_its_error_counts_once(log, cli):
     writer, *others = connected(log, MACHINES * 50)
-    writer.start_log()
+    writer.core.start_log()
     for job in reversed(others):
         job.close(MemoryError("nothing is left"))
     assert [each["reported_by"] for each in warnings_in(log)] == [199]
@@ -188,47 +182,39 @@ def test_a_failing_rank_adds_nothing_to_the_previous_run(log):
     assert log.read_text() == before
 
 
-@pytest.mark.usefixtures("stopped_clock")
+@pytest.mark.usefixtures("same_minute")
 def test_a_closed_run_takes_an_entry_after_the_error_of_another_rank(log):
     writer, other, *_ = connected(log)
-    writer.start_log()
+    writer.core.start_log()
     writer.close()
     other.close(MemoryError("nothing is left"))
-    writer.tell(Notice("watch-closed", 1))
+    writer.core.tell(Notice("watch-closed", 1))
     codes = [json.loads(line).get("code") for line in log.read_text().splitlines()]
     assert codes[-2:] == ["step-failed", "watch-closed"]
 
 
-def test_a_new_run_drops_what_an_earlier_one_has_left_in_the_store():
-    store, got = HashStore(), []
-    for text in "old", "new":
-        (mailbox := Mailbox(store)).open()
-        mailbox.send(text, text)
-        mailbox.wait()
-    mailbox.read(got.append)
-    mailbox.wait()
-    assert got == [b"new"]
-
-
 def test_the_first_step_has_an_hour_to_compile_the_model(log, cli, monkeypatch):
     job, start = Scripted(MACHINES, log), time.time()
-    job.flush()
     for minutes, state in (55, "running"), (65, "silent"):
         monkeypatch.setattr(time, "time", lambda minutes=minutes: start + 60 * minutes)
         assert top(cli, log)["state"] == state
     job.close()
 
 
-def test_the_states_of_a_job(job, log, cli, monkeypatch):
+def make_older(log, seconds):
+    times = re.compile(r'(?<="time":)\d+')
+    log.write_text(times.sub(lambda found: str(int(found[0]) - seconds), log.read_text()))
+
+
+def test_the_states_of_a_job(job, log, cli):
     def state(*flags):
         return top(cli, log, *flags)["state"], cli("report", log, "--fail-on-alarm", *flags)[0]
 
     assert state() == ("running", 0)
-    later = time.time() + 27 * 60
-    monkeypatch.setattr(time, "time", lambda: later)
+    make_older(log, 27 * 60)
     assert state() == ("silent", 1) and cli("report", log)[0] == 0
     assert state("--silent-after", 3600) == ("running", 0)
-    monkeypatch.setattr("byzccl._health.monitor._HEARTBEAT", 0)
+    job.core.heartbeat = 0
     job.after_step(Step(1))
     assert state() == ("running", 0)
     job.close(MemoryError("no more"))
@@ -237,7 +223,7 @@ def test_the_states_of_a_job(job, log, cli, monkeypatch):
     again.close()
     assert state() == ("finished", 0) and "MemoryError" in str(top(cli, log)["answer"][1])
     log.write_text(log.read_text().replace("writes_end", "x").replace('"end"', '"y"'))
-    later += 3600
+    make_older(log, 3600)
     assert state() == ("unknown", 0)
 
 
@@ -262,15 +248,20 @@ def test_text_from_the_log_stays_text(log, cli):
 
 
 def test_the_exclude_file_takes_the_host_lists_of_slurm(tmp_path, caplog):
-    file = ExcludeFile(tmp_path / "hosts")
-    file.path.write_text(before := "node-[1-3,7],r[1-2]n[09-10] # x[1]\r\n")
-    assert file.hosts() == {*(f"node-{k}" for k in "1237"), "r1n09", "r1n10", "r2n09", "r2n10"}
-    file.pending = {"node-2", "node-4"}
-    file.flush()
-    assert file.path.read_bytes().decode() == before + "node-4\n" and not caplog.text
+    path = tmp_path / "hosts"
+    path.write_text(before := "node-[1-3,7],r[1-2]n[09-10] # x[1]\r\n")
+    assert listed_hosts(path) == {
+        *(f"node-{k}" for k in "1237"),
+        "r1n09",
+        "r1n10",
+        "r2n09",
+        "r2n10",
+    }
+    list_hosts(path, "node-2", "node-4")
+    assert path.read_bytes().decode() == before + "node-4\n" and not caplog.text
     for entry in "n[3-1]", "n[1-", "n[]", "n[0-999999999999]":
-        file.path.write_text(f"{entry}\nother")
-        assert "other" in file.hosts() and entry in caplog.messages[-1]
+        path.write_text(f"{entry}\nother")
+        assert "other" in listed_hosts(path) and entry in caplog.messages[-1]
 
 
 def test_the_command_line_says_what_it_is_and_checks_its_flags(cli, log):

@@ -16,7 +16,7 @@ from torch.distributed import PrefixStore, Store, TCPStore
 
 from byzccl import _C
 from byzccl._health.interrupts import is_interrupt
-from byzccl._health.record import listed
+from byzccl._health.ranks import listed
 from byzccl.errors import Error
 
 PATIENCE = 5.0

@@ -15,12 +15,11 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from byzccl import _C
 from byzccl._health.advice import Moment
 from byzccl._health.findings import Notice
-from byzccl._health.log_file import LogFile
-from byzccl._health.record import listed
+from byzccl._health.ranks import listed
 from byzccl._health.saved import Saved
-from byzccl._health.warning_entries import amend
 from byzccl._messages import failure, say
 from byzccl._torch.ddp import remove_autograd_hooks
 from byzccl._torch.gloo import is_connection_error
@@ -141,7 +140,7 @@ class Loop:
     after_step: Callable[[int], None] = lambda _: None
     """Gets the number of completed steps. It may communicate."""
     _health: Saved | None = None
-    _ended_log: LogFile | None = None
+    _ended_log: _C.RunLog | None = None
     """The run log of the last group, if this process has written its end."""
 
     def run(self, join: Callable[[int, Sequence[int]], int], step: int, steps: int) -> None:
@@ -177,7 +176,7 @@ class Loop:
                 if isinstance(error, TransportError) and self.progress.step >= steps:
                     return  # the others passed the last barrier, and have ended
                 if self._ended_log is not None:  # No monitor is open between two groups.
-                    amend(self._ended_log, failure(error), self.rendezvous.rank)
+                    self._ended_log.amend(failure(error), self.rendezvous.rank)
                 raise
 
     def _train_in_group(self, steps: int) -> list[int]:
@@ -189,12 +188,14 @@ class Loop:
                 self.on_join(robust, self.progress.step)
             saved = None
             if self.progress.step:  # on_join may have loaded a state.
-                own = self._health or robust._job.monitor.saved()
+                own = self._health or Saved.read(robust._job.monitor.core.saved())
                 saved = _of_survivors(own, has_survived=self._health is not None)
             robust._continue_at(self.progress.step, saved)
             if absent := sorted({*range(self.rendezvous.size)} - {*self.rendezvous.ranks}):
                 step, values = self.progress.step, {"who": listed(absent)}
-                robust._job.monitor.tell(Notice("group-incomplete", step, values, job_ranks=absent))
+                robust._job.monitor.core.tell(
+                    Notice("group-incomplete", step, values, job_ranks=absent)
+                )
             while self.progress.step < steps:
                 self._take_step(ddp, self.progress.step)
                 self.after_step(self.progress.step)
@@ -220,8 +221,9 @@ class Loop:
             raise _GroupFailed(error, named, blame) from error
         finally:
             if robust is not None:
-                self._health = robust._job.monitor.saved()
-                self._ended_log = robust._job.monitor.ended_log
+                self._health = Saved.read(robust._job.monitor.core.saved())
+                log = robust._job.monitor.core.log
+                self._ended_log = log if log.has_ended else None
             if ddp is not None:  # the program may still refer to it
                 remove_autograd_hooks(ddp)
 

@@ -81,7 +81,7 @@ class KnownFaults(Inspection):
 
     def report(self, monitor: Monitor, step: int) -> tuple[list[Machine], list[str], int]:
         """Returns the devices, the hosts, and the releases so far."""
-        devices, hosts = monitor.known_faults() if monitor.ranks.speaks() else ((), ())
+        devices, hosts = monitor.core.known_faults() if monitor.ranks.speaks() else ((), ())
         return sorted(devices), sorted(hosts), monitor.record.releases.total()
 
     def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
@@ -136,7 +136,7 @@ class RepeatedFailures(Inspection):
 
     def _earlier(self, monitor: Monitor) -> tuple[Any, bool]:
         """Returns the step at which this start has failed last, and whether it did so twice."""
-        last = monitor.last_attempt
+        last = monitor.core.last_attempt
         if not last or not self._weights or last.get("start") != self._start(monitor):
             return None, False
         # Logs of 0.7.0 lack the options.
@@ -151,9 +151,13 @@ class RepeatedFailures(Inspection):
         if self._has_asked or not self.is_ready or is_capturing():
             return
         self._has_asked = True
-        if self._weights is None and monitor.has_log() and (root := monitor.root()) is not None:
+        if (
+            self._weights is None
+            and monitor.core.log.is_open
+            and (root := monitor.root()) is not None
+        ):
             self._weights = _checksum(list(root.parameters()))
-        if monitor.has_log():
+        if monitor.core.log.is_open:
             self._options = _options(monitor)
         step, self._is_refused = json.loads(_of_lowest(monitor, json.dumps(self._earlier(monitor))))
         if self._is_refused:
@@ -161,7 +165,11 @@ class RepeatedFailures(Inspection):
 
     def before_stop(self, monitor: Monitor, step: int) -> Iterator[Finding]:
         """A stop for a distrusted host has a known cause, and says nothing about this start."""
-        if not self._is_refused and monitor.has_log() and KNOWN_FAULTS not in monitor.record.damage:
+        if (
+            not self._is_refused
+            and monitor.core.log.is_open
+            and KNOWN_FAULTS not in monitor.record.damage
+        ):
             if recurs := self._earlier(monitor)[0] == step:
                 yield Notice("repeated-failure", step, {"at": step, "case": "second"})
             start = {"start": self._start(monitor), "options": self._options}

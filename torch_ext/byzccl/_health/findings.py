@@ -1,9 +1,12 @@
 # SPDX-License-Identifier: MIT
-"""What the sources tell the monitor. All ranks must yield the same findings at the same step."""
+"""What the sources tell the monitor. All ranks must yield the same findings at the same step.
+
+Most of these classes convert to the structs of csrc/health/findings.hpp, which have their names.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
@@ -14,7 +17,7 @@ from byzccl.machine import Machine
 
 @dataclass(frozen=True)
 class Notice:
-    """A message of the table in _messages.py, for the logger and the run log."""
+    """A message of the table, for the logger and the run log."""
 
     code: str
     step: int | None
@@ -220,9 +223,3 @@ Finding: TypeAlias = (
     | Notice
     | Entry
 )
-
-
-def finding_of(step: int, diagnoses: Iterable[Diagnosis]) -> Failed | NotCovered:
-    """Returns what a check that has not passed says about the devices."""
-    has_error = any(each.outcome in ("software", "transient", "device") for each in diagnoses)
-    return Failed(step) if has_error else NotCovered(blocks=True)

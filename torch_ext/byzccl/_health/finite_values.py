@@ -492,7 +492,7 @@ def _prospect(monitor: Monitor, damage: Damage, ranks: list[int]) -> tuple[str, 
     is_minority = 2 * len({rank // width for rank in ranks}) < size // width
     if damage.place == _Place.TRAINED and is_minority and monitor.repairs():
         # Damaged state shows in its parameter, and so gets a repair, by the next check.
-        return "replica", monitor.settings.verify_every + monitor.longest_delay + _REPAIR_STEPS
+        return "replica", monitor.settings.verify_every + monitor.core.longest_delay + _REPAIR_STEPS
     return "lasting", 0
 
 

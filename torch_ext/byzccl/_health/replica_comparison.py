@@ -92,7 +92,7 @@ class Holders:
 
     def distinct(self, ranks: Sequence[int]) -> tuple[dict[int, Report], set[int]]:
         """Like read(), with one Report for the ranks that vote alike. Returns the faulty too."""
-        faulty = set(filter(self._monitor.is_faulty, ranks))
+        faulty = set(filter(self._monitor.core.is_faulty, ranks))
         votes = {k: (self._reports[k]["labels"][self._label][1], k in faulty) for k in ranks}
         copies = {first: others for first, *others in sorted(groups_of(votes))}
         return {k: x._replace(copies=copies[k]) for k, x in self.read(copies).items()}, faulty
@@ -317,7 +317,9 @@ class ReplicaComparison(Inspection):
             elif is_new:
                 yield Failed(step, notice, [rank] * (kind == "damaged"))
             # The program may call check_replicas() until the first check after the warning.
-            is_ignored = kind == "damaged" and not 0 <= step - since[rank] <= monitor.longest_delay
+            is_ignored = (
+                kind == "damaged" and not 0 <= step - since[rank] <= monitor.core.longest_delay
+            )
             if (
                 kind == "tie"
                 or (is_ignored and not heals)

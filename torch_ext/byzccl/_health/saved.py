@@ -3,13 +3,12 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from byzccl import _C
 from byzccl._health.advice import Moment
-from byzccl._inputs.arguments import count_of, text_of
-from byzccl.errors import InvalidArgument
+from byzccl._inputs.arguments import count_of
 from byzccl.machine import Machine
 
 
@@ -44,21 +43,12 @@ class Saved(NamedTuple):
     @classmethod
     def read(cls, state: Mapping[str, Any]) -> Saved:
         """States of earlier releases lack some or all entries. Raises InvalidArgument."""
-        try:
-            faulty = {
-                Machine(text_of(host, "host"), text_of(gpu, "gpu")): count_of(step, "step")
-                for host, gpu, step in state.get("faulty_devices", ())
-            }
-        except (TypeError, ValueError) as error:
-            raise InvalidArgument("faulty_devices must hold (host, gpu, step) tuples") from error
-        try:
-            pairs = state.get("counters") or ()
-            counters = tuple((text_of(name, "name"), count_of(x, "count")) for name, x in pairs)
-        except (TypeError, ValueError, RuntimeError) as error:
-            raise InvalidArgument("counters must hold (name, count) tuples") from error
-        step, time = optional_count(state, "last_clean_step"), state.get("last_clean_time")
-        if time is not None and not (isinstance(time, (int, float)) and 0 <= time < math.inf):
-            raise InvalidArgument("last_clean_time must be a Unix time or None")
-        updates = optional_count(state, "last_clean_optimizer_step")
-        clean = None if step is None else Moment(step, time, updates)
-        return cls(clean, faulty, optional_count(state, "wrong_collective_step"), counters)
+        valid = _C.checked_state({name: state.get(name) for name in _NAMES})
+        step = valid["last_clean_step"]
+        clean = Moment(step, valid["last_clean_time"], valid["last_clean_optimizer_step"])
+        faulty = {Machine(host, gpu): since for host, gpu, since in valid["faulty_devices"]}
+        wrong_since = valid["wrong_collective_step"]
+        return cls(None if step is None else clean, faulty, wrong_since, valid["counters"])
+
+
+_NAMES = tuple(Saved(None, {}).write())

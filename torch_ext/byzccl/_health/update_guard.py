@@ -197,7 +197,7 @@ class UpdateGuard(Source, Listener):
         ranks = monitor.ranks
         for count in self._news():
             values = {"who": ranks.name([ranks.own]), "count": count, "case": self._case}
-            fields = {"metrics": monitor.metrics()}
+            fields = {"metrics": monitor.core.metrics()}
             key = f"{count}/{step.number // _INCIDENT}" if Repeat.TENFOLD.is_due(count) else None
             notice = Notice("non-finite-update", step.number, values, fields, key, is_local=True)
             if key:

@@ -59,3 +59,15 @@ class Diagnosis(NamedTuple):
     is_quiet: bool = False
     """Whether it needs no warning, because it is a matter of chance or follows from another."""
     operator: str = ""
+
+
+class Standing(NamedTuple):
+    """A verdict that holds, with its message."""
+
+    verdict: Verdict
+    code: str
+    said: str
+    stops: bool
+    """Whether `on_fault="raise"` stops the job for it."""
+    is_damage: bool = False
+    """Whether only a checkpoint can help, so that "raise_if_damaged" stops the job too."""

@@ -25,6 +25,12 @@ def user_path(text: str | os.PathLike[str]) -> Path:
     return Path(os.path.expanduser(text))
 
 
+def create_file(path: Path) -> None:
+    """Creates an empty file and its folder, unless they exist. Raises OSError."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.open("ab").close()
+
+
 def printable(text: str) -> str:
     """Escapes the characters that a terminal would interpret or hide, such as \\x1b."""
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)

@@ -15,11 +15,11 @@ import torch
 
 from byzccl import _C
 from byzccl._distributed import jobs
-from byzccl._health.advice import Moment
-from byzccl._health.findings import Notice, Passed, finding_of
+from byzccl._health.findings import CheckEnded, Missed, Notice, Passed
 from byzccl._health.interrupts import is_interrupt
 from byzccl._health.model import WeakModel
-from byzccl._health.record import Ranks
+from byzccl._health.monitor import DEVICES
+from byzccl._health.ranks import Ranks
 from byzccl._health.verdict import Diagnosis, Verdict
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.input_limits import MIB
@@ -227,7 +227,9 @@ class Prober:
 
     def _unschedule(self, reason: str) -> None:
         self.settings = self.settings._replace(every=0)
-        self._monitor.tell(Notice("probes-unscheduled", self._job.next_step(), {"reason": reason}))
+        self._monitor.core.tell(
+            Notice("probes-unscheduled", self._job.next_step(), {"reason": reason})
+        )
 
     def _meet(self, key: str) -> bool:
         has_met = False
@@ -238,7 +240,7 @@ class Prober:
             self._misses -= 2
             self._next_try += max(self.settings.every, _MAX_MISSES)
             reason = "the ranks did not begin a step at about the same time, which a probe needs"
-            self._monitor.missed(self._job.next_step(), reason)
+            self._monitor.take(DEVICES, [Missed(self._job.next_step(), reason, "late")])
         if not has_met:
             self.raise_interrupt()
         return has_met
@@ -298,7 +300,7 @@ class Prober:
             self.explain(findings, watch, record, finding)
         self.publish(step, findings, subjects)
         self.raise_interrupt()
-        verdict_of = partial(self._monitor.verdict_of, step, among=self._ranks)
+        verdict_of = partial(self._monitor.core.verdict_of, step, among=self._ranks)
         return tuple(verdict_of(rank, findings[rank]) for rank in sorted(findings))
 
     def next_step(self) -> int:
@@ -365,7 +367,7 @@ class Prober:
     def _inspect(self, step: int) -> bool:
         """Runs the monitor's inspections. Returns whether they have passed on all ranks."""
         monitor, peers = self._monitor, self.site.peers
-        monitor.note_moment(Moment(*peers.gather_json(monitor.moment(step))[0]))
+        monitor.core.note_check(peers.gather_json(monitor.moment(step))[0])
         gathered = dict(zip(self.site.names, peers.gather_json(monitor.report(step)), strict=True))
         reports = {rank: gathered[each] for rank, each in enumerate(monitor.ranks.job_ranks)}
         has_passed = monitor.judge(step, monitor.merge(reports))
@@ -408,16 +410,16 @@ class Prober:
     def _stop(self, reason: str, is_local: bool) -> None:
         if not self._why_stopped:
             step, values = self._job.next_step(), {"reason": reason}
-            self._monitor.tell(Notice("probes-ended", step, values, is_local=is_local))
+            self._monitor.core.tell(Notice("probes-ended", step, values, is_local=is_local))
         self._why_stopped, self._call = reason, None
 
     def publish(
         self, step: int, findings: Mapping[int, Diagnosis], subjects: Collection[int]
     ) -> list[Verdict]:
         """Records and returns the verdicts on `subjects`, and those on others that are news."""
-        verdicts = self._monitor.publish(step, findings, subjects, self._ranks)
-        devices = Passed(step) if self._has_passed else finding_of(step, findings.values())
-        self._monitor.conclude(step, devices)
+        verdicts = self._monitor.core.publish(step, findings, subjects, self._ranks)
+        devices = Passed(step) if self._has_passed else _C.evidence_of(step, findings)
+        self._monitor.take(DEVICES, [CheckEnded(step, devices)])
         if not verdicts and self._ranks.speaks():
             healthy = sum(finding.outcome == "healthy" for finding in findings.values())
             say("probe-summary", step, healthy=healthy, count=len(findings))

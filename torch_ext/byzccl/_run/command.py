@@ -20,10 +20,9 @@ from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
 
-from byzccl._health import log_file
 from byzccl._inputs.defaults import EVERY, ON_FAULT, WARN, from_environment
 from byzccl._inputs.parser import Parser
-from byzccl._inputs.user_input import error_line, user_path
+from byzccl._inputs.user_input import create_file, error_line, user_path
 
 _STARTUP = Path(__file__).absolute().parents[1] / "_torch/startup"
 _LOCAL_RANK = re.compile(r"--local[-_]rank=\d+")
@@ -136,7 +135,7 @@ def _environment_of(args: argparse.Namespace) -> dict[str, str]:
     if settings["log"]:
         settings["log"] = _path(settings["log"])
         if os.environ.get("RANK", "0") == "0":
-            log_file.create(Path(settings["log"]))
+            create_file(Path(settings["log"]))
     status = os.path.join(tempfile.gettempdir(), f"byzccl-run-{os.urandom(12).hex()}")
     # sitecustomize reads the first three fields, and should import no module before the script.
     job = f"{os.getpid()}\t{status}\t{settings['on_fault']}\t{json.dumps(settings)}"

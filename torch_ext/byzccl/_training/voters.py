@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch.distributed import Store
 
 from byzccl._distributed import jobs
-from byzccl._health.record import Ranks
+from byzccl._health.ranks import Ranks
 from byzccl.communicator import Communicator
 from byzccl.machine import Machine
 from byzccl.options import CommunicatorOptions

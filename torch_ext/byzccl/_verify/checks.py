@@ -29,7 +29,6 @@ from byzccl._health.findings import (
     Notice,
     Passed,
     WrongCollective,
-    finding_of,
 )
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Monitor, Source, Step
@@ -250,7 +249,7 @@ class Checks(Source):
             yield Notice("check-summary", checked, {"summary": self.summary()})
             yield from self._collectives.after_check(checked, self.core)
         if diagnoses:
-            yield CheckEnded(checked, finding_of(checked, diagnoses.values()))
+            yield CheckEnded(checked, _C.evidence_of(checked, diagnoses))
         if found.passed and self._unseen.has_seen_passes:
             yield CheckEnded(checked, Passed(checked))
         elif found.step is not None and not diagnoses:
@@ -281,7 +280,7 @@ class Checks(Source):
         if self._thread is None or self._thread[0] != os.getpid():
             return
         self.end_step(wait=not is_capturing())
-        if not monitor.is_faulty(monitor.ranks.own):
+        if not monitor.core.is_faulty(monitor.ranks.own):
             yield from self._own_errors(monitor)
 
     def _own_errors(self, monitor: Monitor) -> Iterator[Notice]:

@@ -14,7 +14,7 @@ import torch
 from torch.optim import Optimizer
 
 from byzccl._distributed.store_meeting import PATIENCE
-from byzccl._health.findings import CheckEnded, Finding
+from byzccl._health.findings import CheckEnded, Finding, Missed
 from byzccl._health.monitor import DEVICES, Monitor, Source
 from byzccl._health.optimizers import Listener, listen
 from byzccl._health.replica_comparison import ReplicaComparison
@@ -95,7 +95,8 @@ class Confirmation(Source, Listener):
         if isinstance(merged, str):
             for each in waiting:
                 each.unconfirmed = None
-            monitor.missed(step, f"the replicas differed in a forward pass, and {merged}")
+            reason = f"the replicas differed in a forward pass, and {merged}"
+            monitor.take(self.name, [Missed(step, reason, "late")])
         else:
             monitor.take(self.name, self._conclude(monitor, merged))
             monitor.repair(self._job.next_step() - 1, has_met=True)
@@ -105,5 +106,5 @@ class Confirmation(Source, Listener):
         for each in self._waiting():
             monitor.take(each.name, each.confirm(monitor, merged.get(each.name)))
         self._since = None
-        if (devices := monitor.record.evidence_of(DEVICES)) is not None:
+        if (devices := monitor.record.last_evidence(DEVICES)) is not None:
             yield CheckEnded(step, devices)

@@ -12,7 +12,7 @@ from byzccl import _C
 from byzccl._distributed.store_meeting import wait_until
 from byzccl._health.interrupts import is_interrupt
 from byzccl._health.monitor import Inspection, Monitor
-from byzccl._health.record import listed
+from byzccl._health.ranks import listed
 from byzccl._verify.attachments import merge_reports, texts_of
 from byzccl.errors import Error
 

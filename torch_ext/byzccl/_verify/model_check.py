@@ -12,11 +12,11 @@ from dataclasses import replace
 
 import torch.distributed as dist
 
+from byzccl import _C
 from byzccl._distributed.store_meeting import has_gone
-from byzccl._health.findings import Damaged, Finding, Passed
+from byzccl._health.findings import Damaged, Finding
 from byzccl._health.finite_values import FiniteValues
 from byzccl._health.interrupts import tolerating_errors
-from byzccl._health.log_file import append
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._health.process_end import ending_error, is_interrupted
 from byzccl._health.replica_comparison import ReplicaComparison
@@ -73,8 +73,8 @@ class ModelCheck(Source):
             if may_repair and not has_passed:
                 monitor.repair(step, has_met=True)
                 has_passed = self._inspect(monitor, step, seconds, is_final=True)
-        monitor.stop_if_damaged()
-        return has_passed and not monitor.record.causes("raise_if_damaged")
+        monitor.core.stop_if_damaged()
+        return has_passed and not monitor.record.stops("raise_if_damaged")
 
     def _inspect(self, monitor: Monitor, step: int, seconds: float, is_final: bool) -> bool:
         """It verifies no device, so it makes no step clean."""
@@ -94,8 +94,7 @@ class ModelCheck(Source):
                 monitor.take(values.name, values.ruin(monitor, step, merged[values.name]))
             for each in inspections:
                 findings = list(each.judge(monitor, step, merged[each.name]))
-                has_passed &= Passed(step) in findings
-                monitor.take(each.name, (x for x in findings if x != Passed(step)))
+                has_passed &= monitor.core.take_inspection(each.name, step, findings, is_extra=True)
         return has_passed
 
     def before_close(self, monitor: Monitor) -> Iterator[Finding]:
@@ -143,19 +142,21 @@ class ModelCheck(Source):
         notice, own = damage.notice(step, ranks.name([ranks.own])), ranks.job_ranks[ranks.own]
         notice = replace(notice, is_local=True, job_ranks=[own])
         yield Damaged(step, notice, source=self._values.name)
-        if not monitor.has_log():
+        if not monitor.core.log.is_open:
             self._append_to_log(monitor, step, notice.code)
 
     def _append_to_log(self, monitor: Monitor, step: int, code: str) -> None:
         """The rank that writes the log may have ended, so the first damaged one adds the entry."""
-        path, own = monitor.log_path, monitor.ranks.job_ranks[monitor.ranks.own]
+        path, own = monitor.core.log.path, monitor.ranks.job_ranks[monitor.ranks.own]
         standing = monitor.record.damage[self._values.name]
         with suppress(Error):
             if monitor.store is not None and monitor.store.put_first("ruin", str(own)) != str(own):
                 return
         with suppress(OSError):  # A host that does not share the file may have an old one.
             if path is not None and path.stat().st_mtime > self._began:
-                append(
-                    path, MESSAGES[code].event, step=step, code=code, said=standing.said,
-                    seen=standing.verdict.reason, job_ranks=[own], failed=True, is_last=True,
-                )  # fmt: skip
+                fields = {
+                    "step": step, "code": code, "said": standing.said,
+                    "seen": standing.verdict.reason, "job_ranks": [own], "failed": True,
+                    "is_last": True,
+                }  # fmt: skip
+                _C.append_entry(path, MESSAGES[code].event, fields)

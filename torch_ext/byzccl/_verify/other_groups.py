@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 
 from byzccl import _C
 from byzccl._distributed.store_meeting import timed
-from byzccl._health.advice import Moment, rarity
+from byzccl._health.advice import Moment
 from byzccl._health.findings import (
     CleanUntil,
     Damaged,
@@ -37,8 +37,8 @@ from byzccl._health.findings import (
 )
 from byzccl._health.monitor import DEVICES, Monitor, Source, Step
 from byzccl._health.optimizers import Listener, listen
-from byzccl._health.record import Standing, listed
-from byzccl._health.verdict import NO_RANK, Diagnosis
+from byzccl._health.ranks import listed
+from byzccl._health.verdict import NO_RANK, Diagnosis, Standing
 from byzccl._inputs.defaults import RAISING
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
@@ -124,8 +124,13 @@ class OtherGroups(Source, Listener):
                 self._groups.ignore_present()
 
     def before_step(self, monitor: Monitor) -> Sequence[Finding]:
-        if not self._has_claimed and self._ranks[0] == 0 and monitor.log_path and monitor.has_log():
-            self.own_log(monitor.log_path)
+        if (
+            not self._has_claimed
+            and self._ranks[0] == 0
+            and monitor.core.log.path
+            and monitor.core.log.is_open
+        ):
+            self.own_log(monitor.core.log.path)
         return ()
 
     def own_log(self, path: Path) -> Path:
@@ -173,7 +178,7 @@ class OtherGroups(Source, Listener):
             reading = None if due is None else json.loads(self._reading(due).publish("null"))
             if reading is not None:
                 yield from self._judge(monitor, _Reading(*reading))
-        if not monitor.record.causes(monitor.settings.on_fault):
+        if not monitor.record.stops(monitor.settings.on_fault):
             self._stops_after = None
         elif self._stops_after is None:  # By then, the others have taken a reading with this post.
             self._stops_after = (step.number // _PERIOD + 1) * _PERIOD + 1
@@ -181,7 +186,7 @@ class OtherGroups(Source, Listener):
         searches = self._has_checked and self._checks.bit_count() == 1
         if searches or (self._progress and (self._has_checked or step.number % _PERIOD == 0)):
             self._due = f"{self._run}/{monitor.record.resumptions}/{step.number}"
-        self._has_checked, self._checks = monitor.checks() != self._checks, monitor.checks()
+        self._has_checked, self._checks = monitor.core.checks != self._checks, monitor.core.checks
         if monitor.ranks.speaks() and self._checks:
             with suppress(Error):
                 self._post(monitor)
@@ -203,14 +208,14 @@ class OtherGroups(Source, Listener):
 
     def _post(self, monitor: Monitor) -> None:
         record, collective = monitor.record, None
-        remark = rarity(record.rare_fault(monitor.settings.verify_every))
+        remark = _C.rarity(record.rare_fault(monitor.settings.verify_every))
         verdicts = [
             (x.step, x.job_rank, x.rank, (x.host, x.gpu),
              Diagnosis(x.outcome, x.reason + remark, x.parameter, operator=x.operator))
             for x in record.verdicts()
             if x.job_rank in monitor.ranks.job_ranks
         ]  # fmt: skip
-        if (wrong := record.standing.get(NO_RANK)) and wrong is not self._of_others:
+        if (wrong := record.standing.get(NO_RANK)) and wrong != self._of_others:
             x, is_contained = wrong.verdict, record.wrong_since is None
             collective = x.step, x.operator, x.reason + remark, is_contained, wrong.stops
         damaged = [name for name, x in record.damage.items() if x.is_damage and name != self.name]
@@ -218,7 +223,7 @@ class OtherGroups(Source, Listener):
         text = json.dumps(_Post(
             self._run, self._ranks[0], monitor.settings.verify_every, self._checks,
             record.own_clean, [name for name in record.failing() if name != self.name], verdicts,
-            collective, self._stops_after, record.not_covered_without(self.name),
+            collective, self._stops_after, record.not_covered(self.name),
             list(self._messages.shared), damaged,
         ))  # fmt: skip
         self._groups.post(text)
@@ -288,5 +293,5 @@ class OtherGroups(Source, Listener):
         notice = Notice("other-group-link" if is_contained else code, step, values)
         before = monitor.record.standing.get(NO_RANK)
         yield WrongCollective(step, operator, reason, notice, (), is_contained, stops)
-        if (after := monitor.record.standing.get(NO_RANK)) is not before:
+        if (after := monitor.record.standing.get(NO_RANK)) != before:
             self._of_others = after

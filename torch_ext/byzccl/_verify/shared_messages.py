@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeAlias
 from byzccl import _C
 from byzccl._health.advice import Moment
 from byzccl._health.findings import Finding, Missed, NotCovered, Notice, Revoked, WrongCollective
-from byzccl._health.record import Ranks
+from byzccl._health.ranks import Ranks
 from byzccl._verify.collective_coverage import ROUNDED_SUMS
 from byzccl.errors import Error
 

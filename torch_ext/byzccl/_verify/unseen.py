@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from byzccl._health.findings import NotCovered, Notice
-from byzccl._health.record import Ranks
+from byzccl._health.ranks import Ranks
 from byzccl._torch.modules import count_modules_of
 from byzccl._verify.verified import Verified
 

@@ -20,7 +20,6 @@ from byzccl import _C
 from byzccl._compatibility import WrongType
 from byzccl._distributed.equal_variables import compare_variables
 from byzccl._distributed.store_meeting import Attempt, timed, wait_until
-from byzccl._health import log_file
 from byzccl._health.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._health.findings import NotCovered, Notice
 from byzccl._health.finite_values import FiniteValues
@@ -30,13 +29,13 @@ from byzccl._health.may_differ import MayDiffer, MustMatch
 from byzccl._health.model import WeakModel
 from byzccl._health.monitor import Monitor, Step
 from byzccl._health.process_end import at_end_of_child, ending_error, fail_at_exit
-from byzccl._health.record import Ranks, listed
+from byzccl._health.ranks import Ranks, listed
 from byzccl._health.settings import OnFault, Settings, settings_of, steps_of
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, type_name
 from byzccl._inputs.defaults import EVERY, WARN
 from byzccl._inputs.timeouts import Timeout
-from byzccl._inputs.user_input import user_path
+from byzccl._inputs.user_input import create_file, user_path
 from byzccl._messages import say
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
@@ -153,9 +152,9 @@ class Verifier:
         self._core, self._is_manual = checks.core, manual
         self._log = self._monitor.settings.log
         if _job_rank() == 0:
-            self._monitor.recall_faults()
+            self._monitor.core.recall_faults(self._log)
         if self._log and _job_rank() == 0:
-            log_file.create(self._log)
+            create_file(self._log)
         self._first_log_size = _size_of(self._log)
         self._group: Callable[[], dist.ProcessGroup | None] = lambda: None
         self._size, self._are_ranks_due = 1, True
@@ -226,8 +225,8 @@ class Verifier:
         """
         if count_of(rank, "rank") >= (size := len(self._monitor.ranks.machines)):
             raise InvalidArgument(f"rank {rank} is not among the {size} ranks that are known")
-        self._monitor.release(rank)
-        self._monitor.write("released", step=self._step, rank=rank)
+        self._monitor.core.release(rank)
+        self._monitor.core.write("released", step=self._step, rank=rank)
         self._core.release(rank)
 
     def verified(self) -> Verified:
@@ -236,7 +235,7 @@ class Verifier:
 
     def metrics(self) -> dict[str, float]:
         """Returns finite numbers for a dashboard; docs/reference/operations.md lists them."""
-        return self._monitor.metrics()
+        return self._monitor.core.metrics()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the number of steps, the last clean step and the confirmed devices."""
@@ -331,7 +330,7 @@ class Verifier:
         if self._rank in (0, int(first)):
             notice = Notice("non-finite-steps", self._step, {"count": count}, is_local=True)
             self._open_log_early()
-            self._monitor.tell(notice)
+            self._monitor.core.tell(notice)
 
     def _after_skip(self, count: int, are_too_many: bool) -> None:
         """No step may end any more, so this cannot wait for a check."""
@@ -347,7 +346,7 @@ class Verifier:
 
     def _open_log_early(self) -> None:
         """The run otherwise begins when the ranks know each other, which takes two steps."""
-        if self._rank == 0 and not self._monitor.has_log():
+        if self._rank == 0 and not self._monitor.core.log.is_open:
             with suppress(OSError):
                 self._monitor.open_log(self._log)
 
@@ -408,7 +407,7 @@ class Verifier:
 
     def _follow_attempt(self) -> None:
         attempt, self._attempt = self._attempt, None
-        if attempt is None or self._monitor.checks() > self._earlier_checks:
+        if attempt is None or self._monitor.core.checks > self._earlier_checks:
             return
         self._attempt_looks += 1
         with suppress(Error):  # The next check reports a store that has failed.
@@ -433,7 +432,7 @@ class Verifier:
             self._steps.restart(resumed)
             self._monitor.note_load()
         if resumed > self._step or end.goes_back:
-            self._monitor.rewind(self._step - 1 if resumed <= self._step else None)
+            self._monitor.core.rewind(self._step - 1 if resumed <= self._step else None)
             self._restart(self._steps.count())
             checks.begin_step(self._step)
             return
@@ -455,7 +454,7 @@ class Verifier:
         if self._are_ranks_due:
             self._regroup(step)
         if self._resumed_at is not None:
-            self._monitor.write("resumed", step=self._resumed_at)
+            self._monitor.core.write("resumed", step=self._resumed_at)
             self._resumed_at = None
         self._monitor.after_step(Step(step))
 
@@ -478,7 +477,7 @@ class Verifier:
     def _begin_run(self) -> None:
         with suppress(OSError):  # The monitor warns, and tries again.
             self._monitor.open_log(None if self._rank and self._store is None else self._log)
-        self._monitor.start_log()
+        self._monitor.core.start_log()
 
     def _repeat_machines(self) -> None:
         """Makes up for a store that was too slow. Only a new run can give the log the hosts."""
@@ -494,11 +493,11 @@ class Verifier:
         rank, size = dist.get_rank(), dist.get_world_size()
         attempt = Attempt(_C.next_store(group, store_of(group), "byzccl/verify"), rank, size)
         self._attempt = attempt if size > 1 else None
-        self._attempt_looks, self._earlier_checks = 0, self._monitor.checks()
+        self._attempt_looks, self._earlier_checks = 0, self._monitor.core.checks
         self._group = weakref.ref(group)
         self._rank, self._size = rank, size
         if starts_again := self._steps.connect(timed(attempt.store()), rank, size):
-            self._monitor.rewind(None)
+            self._monitor.core.rewind(None)
             self._restart(self._steps.count())
         self._connect(attempt.store())
         if starts_again:

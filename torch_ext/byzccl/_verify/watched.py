@@ -17,7 +17,7 @@ from byzccl._health.findings import Finding, Missed, Notice, StepBegins
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Monitor, Step
 from byzccl._health.optimizers import parameters_of
-from byzccl._health.record import Ranks
+from byzccl._health.ranks import Ranks
 from byzccl._torch.autograd import current_task, is_in_backward
 from byzccl._torch.c10d import resolve_group
 from byzccl._torch.compiler import check_callbacks

@@ -6,7 +6,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, field
 
-from byzccl._health.monitor import VERDICT_CODES
+from byzccl import _C
 from byzccl._messages import MESSAGES
 from byzccl._views.entries import Entry
 
@@ -45,7 +45,7 @@ class Alarms(dict[tuple[str, int | None], Alarm]):
 
     def add(self, entry: Entry, row: int | None) -> None:
         event = entry["event"]
-        old = VERDICT_CODES.get(entry["outcome"]) if event == "verdict" else None
+        old = _C.code_of_verdict(entry["outcome"]) if event == "verdict" else None
         code = entry.get("code") or old or _CODES_OF_EVENTS.get(event, "")
         if code not in MESSAGES or not MESSAGES[code].alarm:
             return

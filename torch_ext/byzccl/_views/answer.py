@@ -5,7 +5,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from byzccl._health.advice import Moment, advice, caveat, date
+from byzccl import _C
+from byzccl._health.advice import Moment
 from byzccl._messages import SELFTEST
 from byzccl._page import Notice
 from byzccl._views.alarms import Alarm
@@ -21,9 +22,9 @@ _ADVICE = {
 
 def _of_fault(view: RunView, fault: Fault) -> Notice:
     who = f"rank {fault.rank} ({fault.machine.text.strip()})"
-    when, evidence = f"step {fault.step}, {date(fault.time)}", f"Evidence: {fault.reason}."
-    restart = advice(_moment(fault))
-    action = f"To do: Drain {fault.machine.host}. {restart}{fault.unit}{caveat(fault.unseen)}."
+    when, evidence = f"step {fault.step}, {_C.date_of(fault.time)}", f"Evidence: {fault.reason}."
+    restart = _C.restart_advice(_moment(fault))
+    action = f"To do: Drain {fault.machine.host}. {restart}{fault.unit}{_C.caveat(fault.unseen)}."
     if fault.run == view.run:
         now = (
             "Its gradient no longer counts." if fault.is_left_out else "Its gradient still counts."
@@ -42,12 +43,12 @@ def _of_fault(view: RunView, fault: Fault) -> Notice:
 
 def _of_collectives(view: RunView, wrong: WrongCollectives) -> Notice:
     count = "1 check" if wrong.checks == 1 else f"{wrong.checks} checks"
-    when, evidence = f"step {wrong.step}, {date(wrong.time)}", f"Evidence: {wrong.reason}."
+    when, evidence = f"step {wrong.step}, {_C.date_of(wrong.time)}", f"Evidence: {wrong.reason}."
     if wrong.run != view.run:
         return _of_earlier_run(f"Wrong collective in run {wrong.run}, at {when}", [evidence], wrong)
     now = "The job has stopped." if view.has_stopped else "No later step is clean."
-    restart = advice(_moment(wrong), has_device=False)
-    action = f"To do: {SELFTEST}. {restart}{wrong.unit}{caveat(view.unseen)}."
+    restart = _C.restart_advice(_moment(wrong), has_device=False)
+    action = f"To do: {SELFTEST}. {restart}{wrong.unit}{_C.caveat(view.unseen)}."
     lines = [evidence, f"No device is blamed. {now}", action]
     return Notice(f"Wrong collective: in {count} since {when}", lines, bad=True)
 
@@ -72,7 +73,7 @@ def _moment(known: RunView | Fault | WrongCollectives) -> Moment | None:
 
 
 def _clean(known: RunView | Fault | WrongCollectives) -> str:
-    time = "" if known.last_clean_time is None else f", {date(known.last_clean_time)}"
+    time = "" if known.last_clean_time is None else f", {_C.date_of(known.last_clean_time)}"
     return f"{_moment(known)}{time}"
 
 
@@ -80,9 +81,9 @@ def _of_checks(view: RunView) -> str:
     if view.last_clean_step is None and view.failed_at is not None:
         return "No passed check is on record."
     if view.last_clean_step is None:
-        why = caveat(view.unseen) or "; verify_every turns checks on"
+        why = _C.caveat(view.unseen) or "; verify_every turns checks on"
         return f"No passed check of the devices is on record{why}."
-    return f"All ranks last passed a check at {_clean(view)}{caveat(view.unseen)}."
+    return f"All ranks last passed a check at {_clean(view)}{_C.caveat(view.unseen)}."
 
 
 def _name(view: RunView, job_rank: int) -> str:
@@ -95,7 +96,7 @@ def _of_alarm(view: RunView, alarm: Alarm) -> Notice:
     if alarm.reported_by is not None:
         count = "" if alarm.count == 1 else f"at least {alarm.count:,} times, first "
         by = _name(view, alarm.reported_by)
-        lines.append(f"[{alarm.code}] was reported {count}by {by} at {date(alarm.time)}.")
+        lines.append(f"[{alarm.code}] was reported {count}by {by} at {_C.date_of(alarm.time)}.")
     if alarm.event == "discarded":  # Checkpoints keep the total.
         name = "non_finite_updates" if alarm.code == "non-finite-update" else "discarded_sums"
         total = view.metrics.get(f"byzccl/{name}") or alarm.count
@@ -109,7 +110,7 @@ def _of_alarm(view: RunView, alarm: Alarm) -> Notice:
 
 def state_of(view: RunView) -> str:
     """Returns a sentence that says whether the job is alive."""
-    age, last = timedelta(seconds=int(min(view.life.age(), 1e10))), date(view.life.last_time)
+    age, last = timedelta(seconds=int(min(view.life.age(), 1e10))), _C.date_of(view.life.last_time)
     return {
         "running": f"The job is running; its last entry is {age} old.",
         "finished": f"The job finished at {last}.",
@@ -125,7 +126,7 @@ def answer(view: RunView) -> list[Notice]:
     notices += [_of_collectives(view, wrong) for wrong in reversed(view.collectives)]
     if view.wrong_collective_step is not None and not any(notice.bad for notice in notices):
         title = f"The model has values from a wrong collective at step {view.wrong_collective_step}"
-        restart = advice(_moment(view), has_device=False)
+        restart = _C.restart_advice(_moment(view), has_device=False)
         notices.append(Notice(title, [f"To do: {restart}."], bad=True))
     for k, rank in view.worst_first():
         if rank.state and rank.verdict != "device":

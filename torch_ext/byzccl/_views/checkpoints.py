@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from byzccl import _C
 from byzccl._compatibility import WrongType
-from byzccl._health.advice import caveat
 from byzccl._inputs.arguments import text_of, type_name
 from byzccl._inputs.user_input import user_path
 from byzccl._messages import say
@@ -105,7 +105,7 @@ def newest_clean_checkpoint(
 def _remarks(view: RunView) -> str:
     incidents = [each.unit for each in view.faults if each.run == view.run]
     incidents += (each.unit for each in view.collectives if each.run == view.run)
-    return "".join(incidents[:1]) + caveat(view.unseen)
+    return "".join(incidents[:1]) + _C.caveat(view.unseen)
 
 
 def _read(log: Path) -> RunView | None:

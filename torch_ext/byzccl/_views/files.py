@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-from byzccl._health.log_file import rotated_parts
+from byzccl import _C
 from byzccl._inputs.user_input import open_lines
 from byzccl._views.entries import Damage, Entry, entries
 from byzccl._views.run_view import RunView, follow
@@ -23,7 +23,7 @@ class RunFiles(ExitStack):
         self._view: RunView | None = None
         self.damage = Damage()
         """Lines are counted from the start of the oldest part."""
-        self._older = rotated_parts(path)
+        self._older = _C.rotated_parts(path)
         self._open()
 
     def _open(self) -> None:

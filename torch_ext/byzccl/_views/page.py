@@ -14,7 +14,7 @@ from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
 from numpy.typing import NDArray
 
-from byzccl._health.advice import date
+from byzccl import _C
 from byzccl._inputs.user_input import printable
 from byzccl._page import Cell, Notice, Picture, Section, Table, html, literal, picture
 from byzccl._views.answer import answer, state_of
@@ -128,7 +128,7 @@ def rank_table(view: RunView) -> Table:
 def history_table(view: RunView) -> Table:
     rows = [
         [
-            Cell(date(each.time)),
+            Cell(_C.date_of(each.time)),
             Cell(str(each.run)),
             Cell(str(each.step), bad=each.is_alarm),
             Cell(each.said, is_prose=True),
@@ -143,7 +143,7 @@ def history_table(view: RunView) -> Table:
 
 def checkpoint_table(found: list[Checkpoint]) -> Table:
     rows = [
-        [Cell(str(path)), Cell(date(time)), Cell(status, bad=status == "may be damaged")]
+        [Cell(str(path)), Cell(_C.date_of(time)), Cell(status, bad=status == "may be damaged")]
         for path, time, status in found
     ]
     return Table("The newest first", ["checkpoint", "saved", "status"], rows)
@@ -153,7 +153,7 @@ def checkpoint_notice(folder: Path, found: list[Checkpoint], clean: Checkpoint |
     if not found:
         return Notice(f"No checkpoint was found in {folder}", ["Give their names with --pattern."])
     newer = found if clean is None else found[: found.index(clean)]
-    lines = [] if clean is None else [f"It was saved at {date(clean.time)}."]
+    lines = [] if clean is None else [f"It was saved at {_C.date_of(clean.time)}."]
     if damaged := sum(each.status == "may be damaged" for each in newer):
         lines.append(f"{damaged} of the {'newer ' * bool(clean)}checkpoints may be damaged.")
     if unchecked := [each.path for each in newer if each.status == "unchecked"]:

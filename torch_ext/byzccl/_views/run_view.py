@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from byzccl._health.advice import Moment, RareFault, rarity, unit
+from byzccl import _C
+from byzccl._health.advice import Moment
 from byzccl._health.saved import clean_fields
 from byzccl._messages import MESSAGES
 from byzccl._views.alarms import Alarm, Alarms, Liveness
@@ -373,7 +374,7 @@ class RunView:
         self.faults.append(Fault(
             self.run, row, number, machine, entry["step"], float(entry["time"]), entry["reason"],
             is_left_out=bool(facts["left_out"]), owns_shard=bool(facts["owns_shard"]),
-            unit=unit(clean, facts["reductions"]) + _rarity(entry), unseen=self.unseen,
+            unit=_C.unit_of_steps(clean, facts["reductions"]) + _rarity(entry), unseen=self.unseen,
             **clean_fields(clean),
         ))  # fmt: skip
 
@@ -382,12 +383,14 @@ class RunView:
             clean = self._last_clean(entry)
             self.collectives.append(WrongCollectives(
                 self.run, entry["step"], float(entry["time"]), entry["reason"],
-                entry["differing_ranks"], unit=unit(clean, entry.get("reductions", 0)),
+                entry["differing_ranks"], unit=_C.unit_of_steps(clean, entry.get("reductions", 0)),
                 **clean_fields(clean),
             ))  # fmt: skip
         wrong = self.collectives[-1]
         if entry.get("said") and _rarity(entry):
-            wrong.unit = unit(self._last_clean(entry), entry["reductions"]) + _rarity(entry)
+            wrong.unit = _C.unit_of_steps(self._last_clean(entry), entry["reductions"]) + _rarity(
+                entry
+            )
         wrong.checks += entry["step"] != wrong.last_step
         wrong.last_step = entry["step"]
 
@@ -463,7 +466,7 @@ def _is_alarm(entry: Entry) -> bool:
 
 
 def _rarity(entry: Entry) -> str:
-    return rarity(RareFault(**entry["rare_fault"])) if "rare_fault" in entry else ""
+    return _C.rarity(entry["rare_fault"]) if "rare_fault" in entry else ""
 
 
 def _clean_time(entry: Entry) -> float | None:

@@ -162,7 +162,7 @@ class Job:
 
     def note_capture(self) -> None:
         if self.monitor.settings.on_fault in RAISING and not self.is_replayed:
-            self.monitor.tell(Notice("replays-not-stopped", None))
+            self.monitor.core.tell(Notice("replays-not-stopped", None))
         self.exclusions.are_fixed = True
         self.optimizers.resume(None)
 

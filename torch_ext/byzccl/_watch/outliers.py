@@ -13,7 +13,6 @@ from typing import Any
 from byzccl import _C
 from byzccl._health.findings import Entry, Finding, Notice
 from byzccl._health.monitor import Monitor, Source, Step
-from byzccl._messages import MESSAGES, line
 from byzccl._views.run_view import far
 from byzccl._watch.alterations import Alterations
 from byzccl._watch.ceiling_notice import CeilingNotice
@@ -165,7 +164,7 @@ class Outliers(Source):
         return {(row, self.suspicion.since(row)) for row in rows}
 
     def _is_faulty(self, monitor: Monitor, row: int) -> bool:
-        return any(map(monitor.is_faulty, self.voters.ranks_of(self._rows[row])))
+        return any(map(monitor.core.is_faulty, self.voters.ranks_of(self._rows[row])))
 
     def metrics(self) -> dict[str, float]:
         return {
@@ -211,7 +210,7 @@ class Outliers(Source):
         for rank in self.suspicion.firm_suspects():
             self._order_test.forget(rank)  # Its finding would outlast the fault.
         self._publish_own(number, sights[self._own], step.reductions)
-        if monitor.has_log() and rows.start == 0:
+        if monitor.core.log.is_open and rows.start == 0:
             yield from self._entries(monitor, number, sights, reports)
         suspects, names = self.suspicion.suspects(), partial(self._names, monitor)
         yield from self._alterations.observe(number, sights, reports, buckets, suspects, names)
@@ -227,7 +226,7 @@ class Outliers(Source):
         self, monitor: Monitor, step: int, sights: Sights, reports: Sequence[Reported]
     ) -> Iterator[Entry]:
         fields, left = step_fields(step, sights, reports), self.voters.left()
-        before, self._logged_metrics = self._logged_metrics, monitor.metrics()
+        before, self._logged_metrics = self._logged_metrics, monitor.core.metrics()
         if before != self._logged_metrics or step % _METRICS_PERIOD == 0:
             fields["metrics"] = self._logged_metrics
         if len(left) < len(sights):
@@ -302,7 +301,7 @@ class Outliers(Source):
             "tolerated": self._tolerated(), "evidence": "; ".join(evidence), "case": self.on_exceed,
         }  # fmt: skip
         if self.on_exceed == "raise":
-            self._excess = line(code, step, MESSAGES[code].text(values)), ranks
+            self._excess = _C.warning_text(_C.make_warning(code, values, step, ())), ranks
         else:
             self._warned.update(ranks)
         level = logging.NOTSET if self._excess else None
@@ -347,7 +346,7 @@ class Outliers(Source):
         record = replace(record, rank=row)
         if rank in self._reported:
             record = replace(record, reason=self._reported[rank].reason)
-        if verdicts := list(filter(None, map(monitor.verdict, self.voters.ranks_of(row)))):
+        if verdicts := list(filter(None, map(monitor.core.verdict, self.voters.ranks_of(row)))):
             worst = max(verdicts, key=lambda each: (each.outcome == "device", each.step))
             record = replace(record, verdict=worst.outcome)
         witness = row

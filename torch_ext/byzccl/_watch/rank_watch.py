@@ -112,7 +112,7 @@ class Watch:
         Watch.__init__(
             self, self._job.owner(), self.source, self._job.voters, limits=self.limits,
             policy=self.policy, on_exceed=self._outliers.on_exceed, on_suspect=self._on_suspect,
-            log=self._monitor.log_path,
+            log=self._monitor.core.log.path,
         )  # fmt: skip
 
     def _measure(self, every: int, rule: str) -> None:
@@ -144,7 +144,7 @@ class Watch:
         self._take_in()
         is_training = torch.is_grad_enabled() or is_in_backward()  # One rank may evaluate alone.
         if is_training and self._job.starts_log_early:
-            self._monitor.start_log()
+            self._monitor.core.start_log()
         if is_training and not self.voters.may_join():
             self._monitor.act()
         try:
@@ -161,7 +161,9 @@ class Watch:
         if has_joined and self._monitor.settings.verify_every:
             self._take_in()
             self._monitor.before_step()
-        elif has_joined and self._monitor.has_log():  # The job would otherwise seem to be silent.
+        elif (
+            has_joined and self._monitor.core.log.is_open
+        ):  # The job would otherwise seem to be silent.
             self._take_in()
         if not self._closed:
             self._monitor.act()
@@ -192,8 +194,8 @@ class Watch:
         Call it on every rank, between the same two steps. The rank -1, which the verdicts
         "collective" and "damage" have, clears those; later steps are still not clean.
         """
-        if rank == NO_RANK and self._monitor.release_collective():
-            self._monitor.write("continued", step=self._suspicion.next_step)
+        if rank == NO_RANK and self._monitor.core.release_collective():
+            self._monitor.core.write("continued", step=self._suspicion.next_step)
             return
         n, kind = len(self.voters.machines), self.voters.kind
         if rank not in range(n):
@@ -204,8 +206,8 @@ class Watch:
             if rank in (compared := self.voters.compared()):
                 self._outliers.release(compared.index(rank))
             for member in self.voters.ranks_of(rank):
-                self._monitor.release(member)
-            self._monitor.write("released", step=self._suspicion.next_step, rank=rank)
+                self._monitor.core.release(member)
+            self._monitor.core.write("released", step=self._suspicion.next_step, rank=rank)
 
     def close(self) -> None:
         """Processes the last steps, inspects the model, and stops watching.
@@ -243,7 +245,7 @@ class Watch:
 
     def _close_in_child(self) -> None:
         settings = self._monitor.settings
-        if self._monitor.log_path or settings.verify_every or settings.on_fault in RAISING:
+        if self._monitor.core.log.path or settings.verify_every or settings.on_fault in RAISING:
             self._close_at_end(is_collected=False)
 
     def _follow_replays(self) -> None:

@@ -37,7 +37,7 @@ class WrongSums(Source):
             worst = min(wrong, key=lambda each: each.check.discarded)
             yield tell_observers(self._wrong(monitor, step.number, worst))
         elif discarded:
-            fields = {"metrics": monitor.metrics()}
+            fields = {"metrics": monitor.core.metrics()}
             yield Notice("non-finite-discarded", step.number, self._totals, fields)
         self._recent.append(discarded > 0)
         self._until_reminder -= 1
@@ -63,7 +63,7 @@ class WrongSums(Source):
                 "finding": check.finding,
                 "elements": report.d,
                 "recurs": recurs,
-                "metrics": monitor.metrics(),
+                "metrics": monitor.core.metrics(),
             },
             key=recurs,
         )

@@ -257,7 +257,7 @@ class Robust(_robust.Robust):
         for drift in drifts:
             in_job = self._replicas.communicator.global_ranks[drift.rank]
             rank = self.communicator.global_ranks.index(in_job)
-            self._job.monitor.note_repair(self._job.next_step(), rank, drift.first)
+            self._job.monitor.core.note_repair(self._job.next_step(), rank, drift.first)
 
     def _describe(
         self,
@@ -275,7 +275,10 @@ class Robust(_robust.Robust):
         """Gives the first backward pass and the first update this number."""
         self._job.first = step - self._hook.counts().passes
         self._job.optimizers.resume(step)
-        self._job.monitor.rejoin(saved)
+        # Only some ranks of the new group may have loaded a state.
+        if saved is not None:
+            self._job.monitor.core.resume(saved.write())
+        self._job.monitor.core.align(has_resumed=saved is not None)
 
     def _before_forward(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         model = self._replicas.model()

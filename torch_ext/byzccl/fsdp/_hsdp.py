@@ -96,7 +96,7 @@ class Replicas:
         else:
             if reason not in self._reasons:
                 self._reasons.add(reason)
-                say("separate-selections", group=group.name, reason=reason)
+                say("separate-selections", group=repr(group.name), reason=reason)
             self._finish()
             aside = None if gradients is None else self._isolation.set_aside([(gradients, buffer)])
             sent = buffer if packing is None else packing.pack(buffer)[0]
