@@ -2,12 +2,7 @@
 // The Rendezvous of C++ programs, and the state of a model that it hands over. Python's uses the
 // same Membership and catch_up().
 
-#include <c10/util/Type.h>
-#include <torch/optim/adagrad.h>
-#include <torch/optim/adam.h>
-#include <torch/optim/adamw.h>
-#include <torch/optim/rmsprop.h>
-#include <torch/optim/sgd.h>
+#include <torch/optim/optimizer.h>
 
 #include <byzccl/error.hpp>
 #include <cstddef>
@@ -15,7 +10,6 @@
 #include <memory>
 #include <set>
 #include <string>
-#include <typeinfo>
 #include <unordered_map>
 #include <utility>
 
@@ -23,6 +17,7 @@
 #include "torch_ext/csrc/byzccl_rendezvous.hpp"
 #include "torch_ext/csrc/elastic/drift.hpp"
 #include "torch_ext/csrc/elastic/membership.hpp"
+#include "torch_ext/csrc/elastic/optimizer_state.hpp"
 #include "torch_ext/csrc/rendezvous/job_group.hpp"
 
 namespace byzccl::torch {
@@ -38,50 +33,6 @@ ReplicaPart tensor_part(const std::string& name, const at::Tensor& given, bool i
     if (flat.data_ptr() != tensor.data_ptr()) tensor.copy_(flat);
   };
   return {name, tensor, take, is_buffer};
-}
-
-/// Adds an optimizer's state for one parameter. C++ cannot enumerate the members of a state.
-void add_state(optim::OptimizerParamState& state, const std::string& whose,
-               std::vector<ReplicaPart>& parts) {
-  const auto add = [&](const char* name, const at::Tensor& tensor) {
-    if (tensor.defined()) parts.push_back(tensor_part(concat(name, " of ", whose), tensor));
-  };
-  const auto add_step = [&](std::int64_t& step) {
-    parts.push_back({"step of " + whose, at::scalar_tensor(step, at::kLong),
-                     [&step](const at::Tensor& flat) { step = flat.item<std::int64_t>(); }});
-  };
-  const auto add_moments = [&](auto& adam) {
-    add_step(adam.step());
-    add("exp_avg", adam.exp_avg());
-    add("exp_avg_sq", adam.exp_avg_sq());
-    add("max_exp_avg_sq", adam.max_exp_avg_sq());
-  };
-  if (auto* const adam = dynamic_cast<optim::AdamParamState*>(&state)) {
-    add_moments(*adam);
-  } else if (auto* const adamw = dynamic_cast<optim::AdamWParamState*>(&state)) {
-    add_moments(*adamw);
-  } else if (auto* const adagrad = dynamic_cast<optim::AdagradParamState*>(&state)) {
-    add_step(adagrad->step());
-    add("sum", adagrad->sum());
-  } else if (auto* const rmsprop = dynamic_cast<optim::RMSpropParamState*>(&state)) {
-    add_step(rmsprop->step());
-    add("square_avg", rmsprop->square_avg());
-    add("momentum_buffer", rmsprop->momentum_buffer());
-    add("grad_avg", rmsprop->grad_avg());
-  } else {
-    add("momentum_buffer", dynamic_cast<optim::SGDParamState&>(state).momentum_buffer());
-  }
-}
-
-/// Checks the optimizer's type rather than its state, so that the error appears at the start and
-/// not only after a rank is lost.
-void check_known(const optim::Optimizer& optimizer) {
-  const std::type_info& type = typeid(optimizer);
-  BYZCCL_CHECK(type == typeid(optim::SGD) || type == typeid(optim::Adam) ||
-                   type == typeid(optim::AdamW) || type == typeid(optim::Adagrad) ||
-                   type == typeid(optim::RMSprop),
-               "optimizer must be torch's SGD, Adam, AdamW, Adagrad or RMSprop, got ",
-               c10::demangle(type.name()), ": give join() its state as named tensors");
 }
 
 /// Returns the parameters, the buffers, and the state and learning rates of `optimizer`, which may
@@ -100,19 +51,24 @@ std::vector<ReplicaPart> parts_of(const NamedTensors& parameters, const NamedTen
     if (buffer.defined()) parts.push_back(tensor_part(name, buffer, /*is_buffer=*/true));
   }
   if (optimizer == nullptr) return parts;
-  check_known(*optimizer);
+  // The type is checked rather than the state, so that the error appears at the start and not only
+  // after a rank is lost.
+  BYZCCL_CHECK(is_known(*optimizer),
+               "optimizer must be torch's SGD, Adam, AdamW, Adagrad or RMSprop, got ",
+               type_name(*optimizer), ": give join() its state as named tensors");
+  const std::vector<OptimizedParameter> optimized = parameters_of(*optimizer);
   for (std::size_t number = 0; number < optimizer->param_groups().size(); ++number) {
     optim::OptimizerParamGroup& group = optimizer->param_groups()[number];
     parts.push_back(
         {concat("lr of parameter group ", number),
          at::scalar_tensor(group.options().get_lr(), at::kDouble),
          [&group](const at::Tensor& flat) { group.options().set_lr(flat.item<double>()); }});
-    for (std::size_t place = 0; place < group.params().size(); ++place) {
-      void* const parameter = group.params()[place].unsafeGetTensorImpl();
-      const auto state = optimizer->state().find(parameter);
-      if (state == optimizer->state().end()) continue;
-      names.try_emplace(parameter, concat("parameter ", place, " of group ", number));
-      add_state(*state->second, names.at(parameter), parts);
+    for (const OptimizedParameter& each : optimized) {
+      if (each.group != number) continue;
+      const void* const parameter = each.parameter.unsafeGetTensorImpl();
+      names.try_emplace(parameter, concat("parameter ", each.place, " of group ", number));
+      for (const auto& [key, tensor] : each.state)
+        parts.push_back(tensor_part(concat(key, " of ", names.at(parameter)), tensor));
     }
   }
   return parts;
