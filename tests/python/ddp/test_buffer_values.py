@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import byzccl
-from byzccl.ddp._buffers import exchanged_dtype, from_median, to_exchange
+from byzccl._C import exchanged_dtype, from_median, to_exchange
 from ranks import run
 
 pytestmark = pytest.mark.fresh_ranks  # A float8 tensor cannot be unpickled.
