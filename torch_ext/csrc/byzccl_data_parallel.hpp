@@ -16,11 +16,18 @@
 #include <utility>
 #include <vector>
 
+namespace torch::serialize {
+class InputArchive;
+class OutputArchive;
+}  // namespace torch::serialize
+
 namespace byzccl::torch {
 
 class BackwardPasses;
+class ModuleBuffers;
 class ModuleReducer;
 class UpdateGuard;
+struct ReplicaState;
 namespace replicas {
 class ModelCheck;
 }
@@ -89,6 +96,11 @@ struct DataParallelOptions {
   /// As in ReducerHookOptions, if `rule` is that of a threat. Under any rule that fails closed,
   /// the lowest rank warns of a gradient that stays non-finite.
   bool isolates_non_finite = false;
+  /// Whether backward() ends by replacing the buffers with their medians over all ranks. Elements
+  /// that are not finite are first reset to their last medians. If false, each rank keeps its own.
+  /// With nullopt, as against attackers, only running statistics are reset, and each rank keeps its
+  /// own without `enforce`, or after a warning where no median can be taken.
+  std::optional<bool> robust_buffers = false;
 
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
@@ -113,7 +125,8 @@ struct DataParallelOptions {
             .lowers_f = setting.lowers_f,
             .widens = setting.widens,
             .history = setting.history ? std::nullopt : std::optional(false),
-            .isolates_non_finite = true};
+            .isolates_non_finite = true,
+            .robust_buffers = threat == Threat::kAttackers ? std::nullopt : std::optional(false)};
   }
 };
 
@@ -125,8 +138,8 @@ struct DataParallelOptions {
 ///     optimizer.step();
 ///
 /// The constructor gives every replica the parameters and buffers of rank 0. After that each rank
-/// keeps its own buffers. All ranks of the group must create their replicas and run their steps in
-/// the same order.
+/// keeps its own buffers, except with `robust_buffers`. All ranks of the group must create their
+/// replicas and run their steps in the same order.
 ///
 /// Between steps, the module may be loaded or cast, and its parameters frozen or unfrozen.
 class RobustDataParallel {
@@ -171,6 +184,20 @@ class RobustDataParallel {
   /// loss scaler has had its chance to skip the step. It waits for no device, and a CUDA graph can
   /// capture it. Returns the number of such updates that the device has reported so far.
   std::int64_t guard_update();
+
+  /// The calls of backward() that have begun a reduction, including those before a loaded state.
+  std::int64_t steps() const { return first_step_ + hook_->begun(); }
+
+  /// Writes all of byzccl's state under keys that begin with "byzccl_", beside those of the
+  /// program. Give each replica of a process an archive of its own, which may be a nested one. It
+  /// waits for the device, and needs no other rank. Only the momentum differs between the ranks.
+  void save(::torch::serialize::OutputArchive& archive);
+  /// Continues from a save(). Call it on all ranks between two steps. It warns if the archive has
+  /// no such state or none of this rank's momentum, or if another number of ranks has saved it.
+  /// What is lacking then begins anew.
+  /// @throws InvalidArgument if the state is malformed, or has tensors that this replica needs but
+  ///                         that fit another model; nothing has changed then
+  void load(::torch::serialize::InputArchive& archive);
 
   /// The lost ranks, in ascending order. The surviving ranks keep their numbers.
   std::vector<int> lost() const { return communicator_->lost(); }
@@ -233,6 +260,8 @@ class RobustDataParallel {
   void check_local_update();
   void warn_of_bypass();
   void reduce(const at::Tensor& loss);
+  void end_reduction();
+  ReplicaState state();
   void inspect_model();
   void warn_if_not_guarded();
   void warn_if_altered();
@@ -250,7 +279,12 @@ class RobustDataParallel {
   Tensors tensors_;
   const Refresh refresh_;
   const std::unique_ptr<ModuleReducer> reducer_;
+  const std::unique_ptr<ModuleBuffers> buffers_;
+  bool has_tamper_thrown_ = false;  // in the current step
   const std::shared_ptr<ReducerHook> hook_;
+  const bool needs_previous_;
+  const bool has_momentum_;
+  std::int64_t first_step_ = 0;  // It makes steps() continue after load().
   const at::Device device_;
   const std::optional<at::ScalarType> compress_;
   const std::unique_ptr<BackwardPasses> passes_;

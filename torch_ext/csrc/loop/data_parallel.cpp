@@ -15,11 +15,12 @@
 #include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
 #include "torch_ext/csrc/loop/backward_passes.hpp"
+#include "torch_ext/csrc/loop/equal_checksums.hpp"
+#include "torch_ext/csrc/loop/module_buffers.hpp"
 #include "torch_ext/csrc/loop/module_reducer.hpp"
+#include "torch_ext/csrc/loop/saved_state.hpp"
 #include "torch_ext/csrc/rendezvous/job_group.hpp"
 #include "torch_ext/csrc/replicas/model_check.hpp"
-#include "torch_ext/csrc/tensor/blocking_reduction.hpp"
-#include "torch_ext/csrc/tensor/digests.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/tensor/update_guard.hpp"
 
@@ -81,15 +82,22 @@ bool are_equal_on_all_ranks(const NamedTensors& parameters, Communicator& commun
   std::vector<at::Tensor> tensors;
   tensors.reserve(parameters.size());
   for (const auto& [name, parameter] : parameters) tensors.push_back(parameter.detach());
-  const at::Tensor checksum = digests({digests(tensors)});
-  const at::Tensor bits = checksum.bitwise_right_shift(at::arange(64, at::kLong)).bitwise_and(1);
-  const at::Tensor mean = bits.to(communicator.device(), at::kDouble);
   try {
-    reduce_whole(communicator, Rule::parse("mean"), {mean}, {.exact = true});
+    return have_equal_checksums(tensors, communicator);
   } catch (const MismatchError&) {  // The others are reducing their gradients.
     throw InvalidArgument(kBypassed);
   }
-  return (mean.cpu() - bits).abs().max().item<double>() < 0.5 / communicator.size();
+}
+
+/// Returns a `tamper` that also sets `has_thrown` if it throws.
+auto noting_errors(std::function<void(const at::Tensor&)> tamper,
+                   bool& has_thrown) -> decltype(tamper) {
+  if (!tamper) return nullptr;
+  return [tamper = std::move(tamper), &has_thrown](const at::Tensor& buffer) {
+    const bool had_thrown = std::exchange(has_thrown, true);
+    tamper(buffer);
+    has_thrown = had_thrown;
+  };
 }
 
 /// Whether the Reducer has written the results of all buckets that it has begun.
@@ -136,15 +144,16 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
           communicator_for(group, options, trained(tensors.parameters).front().second.device())),
       tensors_(std::move(tensors)),
       refresh_(std::move(refresh)),
-      reducer_(
-          std::make_unique<ModuleReducer>(tensors_.parameters, tensors_.buffers, group, options)),
+      reducer_(std::make_unique<ModuleReducer>(tensors_.parameters, tensors_.buffers, group,
+                                               *communicator_, options)),
+      buffers_(std::make_unique<ModuleBuffers>(tensors_.buffers, group, communicator_, options)),
       hook_(std::make_shared<ReducerHook>(
           reducer_->get(), communicator_,
           ReducerHookOptions{.rule = options.rule,
                              .weight_cap = options.weight_cap,
                              .momentum = options.momentum,
                              .parameters = tensors_.parameters,
-                             .tamper = std::move(options.tamper),
+                             .tamper = noting_errors(std::move(options.tamper), has_tamper_thrown_),
                              .compress = options.compress,
                              .enforce = options.enforce,
                              .lowers_f = options.lowers_f,
@@ -154,6 +163,8 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
                              .discards_non_finite = options.discards_non_finite,
                              .ceiling = options.ceiling,
                              .isolates_non_finite = isolates(options, *communicator_)})),
+      needs_previous_(row_of(options.rule.kind).needs_previous),
+      has_momentum_(options.momentum > 0),
       device_(communicator_->device()),
       compress_(options.compress),
       passes_(std::make_unique<BackwardPasses>([this] { warn_of_bypass(); })),
@@ -203,12 +214,18 @@ void RobustDataParallel::attach_hooks() {
 }
 
 void RobustDataParallel::backward(const at::Tensor& loss) {
-  reducer_->get().rebuild_buckets();  // happens once, in the gradient order of the first pass
+  reducer_
+      ->agree_on_order();  // Only a first step that failed or was captured has left that undone.
   check_local_update();
   follow_module();
   const bool captures = is_capturing(device_);
+  if (captures) buffers_->check_capture();
   if (!captures) warn_of_lasting_non_finite();
   reduce(loss);
+  if (const auto obstacle = buffers_->take_obstacle(); obstacle && is_lowest_rank()) {
+    warn(concat("[buffers-not-shared] each rank keeps its own buffers, because ", *obstacle,
+                ". Set robust_buffers to false to accept that"));
+  }
   if (is_verified_ && !captures) inspect_model();
   warn_if_not_guarded();
   is_captured_ |= captures;
@@ -275,6 +292,8 @@ void RobustDataParallel::warn_of_bypass() {
 }
 
 void RobustDataParallel::reduce(const at::Tensor& loss) {
+  reducer_->begin_step();
+  has_tamper_thrown_ = false;
   reducer_->get().prepare_for_backward(find_unused_parameters_ ? std::vector<at::Tensor>{loss}
                                                                : std::vector<at::Tensor>{});
   const std::int64_t before = hook_->begun();
@@ -283,10 +302,14 @@ void RobustDataParallel::reduce(const at::Tensor& loss) {
     missed = passes_->run(loss);
   } catch (const std::exception&) {  // torch keeps the error's message, but not its type
     const std::exception_ptr error = hook_->error();
+    try {
+      if (has_tamper_thrown_) end_reduction();  // The step has succeeded on the other ranks.
+    } catch (const std::exception&) {           // The first error takes precedence.
+    }
     if (error && hook_->begun() > before) std::rethrow_exception(error);
     throw;
   }
-  if (hook_->begun() > before && is_finalized(reducer_->get())) return;
+  if (hook_->begun() > before && is_finalized(reducer_->get())) return end_reduction();
   std::string mistake = "the gradients were not reduced, because ";
   if (missed.empty()) {
     mistake += "the module was loaded or cast between the forward and the backward pass";
@@ -298,6 +321,32 @@ void RobustDataParallel::reduce(const at::Tensor& loss) {
   }
   communicator_->abort(mistake);  // The exchange may be open, and the other ranks wait for it.
   throw InvalidArgument(mistake);
+}
+
+/// Makes the calls that follow a reduction on all ranks, which have just been there.
+void RobustDataParallel::end_reduction() {
+  if (is_capturing(device_)) return;
+  reducer_->agree_on_order();
+  buffers_->exchange(tensors_.buffers);
+}
+
+ReplicaState RobustDataParallel::state() {
+  return {*hook_, *reducer_, *communicator_, tensors_.parameters, needs_previous_, has_momentum_};
+}
+
+void RobustDataParallel::save(::torch::serialize::OutputArchive& archive) {
+  write_state(archive, state(), steps(), /*health=*/"");
+}
+
+void RobustDataParallel::load(::torch::serialize::InputArchive& archive) {
+  const SavedState saved = read_state(archive, state());
+  load_state(saved, state());
+  first_step_ = saved.steps - hook_->begun();
+  buffers_->assume_agreed(tensors_.buffers);
+  for (const health::Notice& notice : saved.notices) {
+    if (notice.is_local || is_lowest_rank())
+      warn(health::make_warning(notice.code, notice.values).text());
+  }
 }
 
 void RobustDataParallel::inspect_model() {

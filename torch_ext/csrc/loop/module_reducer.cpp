@@ -10,6 +10,8 @@
 #include <utility>
 
 #include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/loop/equal_checksums.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -17,30 +19,50 @@ namespace {
 /// The size up to which the initial broadcast coalesces tensors.
 constexpr std::size_t kBroadcastBytes = std::size_t{250} << 20;
 
-/// A Reducer normally agrees on its bucket order with all ranks after its first step.
-struct ReducerWithOrder : c10d::Reducer {
-  using Reducer::Reducer;
-  void keep_order() { has_rebuilt_bucket_ = true; }
-};
-
-/// Runs collectives of the process group. Their errors come from torch and blame no rank.
+/// Runs collectives of the process group. Their errors come from torch and blame no rank, so a call
+/// of the communicator then looks for one that is missing.
 template <class Collectives>
-void over_the_group(const Collectives& collectives) {
+void over_the_group(Communicator& communicator, const Collectives& collectives) {
+  std::string failure;
   try {
-    collectives();
+    return collectives();
   } catch (const std::exception& error) {
-    throw TransportError(concat("the replicas could not begin alike: ", message_of(error)));
+    failure = concat("the replicas could not begin alike: ", message_of(error));
+  }
+  try {
+    const at::Tensor nothing = at::zeros({1}, at::dtype(at::kFloat).device(communicator.device()));
+    communicator.all_reduce_once(nothing, Rule::parse("mean"), std::nullopt, {.exact = true})
+        .await_result();
+  } catch (const MismatchError&) {  // All ranks are there, and some have begun their next step.
+  }
+  communicator.abort(failure);  // The buckets of the ranks may differ now.
+  throw TransportError(failure);
+}
+
+/// All ranks get the same answer, or some are reducing their gradients instead.
+bool is_loaded_on_all_ranks(const ModuleReducer::Order& order, Communicator& communicator) {
+  std::string text;
+  for (const std::vector<std::string>& bucket : order) {
+    for (const std::string& name : bucket) text += name + " ";
+    text += "\n";
+  }
+  try {
+    return have_equal_checksums({at::from_blob(text.data(), {std::ssize(text)}, at::kByte)},
+                                communicator);
+  } catch (const MismatchError&) {
+    return false;
   }
 }
 
 void take_over_rank_0(const NamedTensors& parameters, const NamedTensors& buffers,
-                      const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+                      const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+                      Communicator& communicator) {
   std::vector<at::Tensor> all;
   all.reserve(parameters.size() + buffers.size());
   for (const auto& [name, parameter] : parameters) all.push_back(parameter.detach());
   c10d::verify_params_across_processes(group, all, std::nullopt);
   for (const auto& [name, buffer] : buffers) all.push_back(buffer);
-  over_the_group([&] { c10d::broadcast_coalesced(group, all, kBroadcastBytes); });
+  over_the_group(communicator, [&] { c10d::broadcast_coalesced(group, all, kBroadcastBytes); });
 }
 
 const void* accumulator_of(const at::Tensor& parameter) {
@@ -80,8 +102,9 @@ NamedTensors trained(const NamedTensors& parameters) {
 
 ModuleReducer::ModuleReducer(const NamedTensors& parameters, const NamedTensors& buffers,
                              c10::intrusive_ptr<c10d::ProcessGroup> group,
-                             const DataParallelOptions& options)
+                             Communicator& communicator, const DataParallelOptions& options)
     : group_(std::move(group)),
+      communicator_(communicator),
       device_(trained(parameters).front().second.device()),
       bucket_bytes_(options.bucket_bytes),
       first_bucket_bytes_(std::min<std::int64_t>(c10d::kDefaultFirstBucketBytes, bucket_bytes_)),
@@ -93,14 +116,14 @@ ModuleReducer::ModuleReducer(const NamedTensors& parameters, const NamedTensors&
     parameters_.push_back({name, tensor, tensor.sizes().vec(), tensor.scalar_type(),
                            exempt.contains(tensor.unsafeGetTensorImpl())});
   }
-  if (options.init_sync) take_over_rank_0(parameters, buffers, group_);
+  if (options.init_sync) take_over_rank_0(parameters, buffers, group_, communicator_);
   std::vector<at::Tensor> tensors = to_manage();
   if (options.survive) std::ranges::reverse(tensors);
   make(tensors, buckets_by_size(tensors), /*is_final=*/false);
   if (!options.survive) return;
   // After the first step, it would wait for lost ranks. So it agrees on the reverse order now.
   reducer_->push_rebuilt_params_for_all_indices();
-  over_the_group([&] { reducer_->rebuild_buckets(); });
+  agree_on_order();
 }
 
 NamedTensors ModuleReducer::managed() const {
@@ -153,6 +176,69 @@ void ModuleReducer::renew() {
   const std::vector<at::Tensor> tensors = to_manage();
   make(tensors, has_same_layout ? present_buckets(tensors) : buckets_by_size(tensors),
        /*is_final=*/!reducer_->should_rebuild_buckets());
+}
+
+void ModuleReducer::agree_on_order() {
+  reducer_->check_finalized();  // Its error is a mistake of this rank, and none of the group.
+  if (!reducer_->should_rebuild_buckets()) return;
+  over_the_group(communicator_, [&] { reducer_->rebuild_buckets(); });
+}
+
+ModuleReducer::Order ModuleReducer::bucket_order() const {
+  if (!loaded_order_.empty() || reducer_->should_rebuild_buckets()) return loaded_order_;
+  std::vector<at::Tensor> tensors;
+  tensors.reserve(parameters_.size());
+  for (const Parameter& each : parameters_) tensors.push_back(each.tensor);
+  Order order;
+  for (const std::vector<std::size_t>& bucket : present_buckets(tensors)) {
+    order.emplace_back();
+    for (const std::size_t place : bucket) order.back().push_back(parameters_[place].name);
+  }
+  return order;
+}
+
+void ModuleReducer::load_bucket_order(Order order) {
+  if (!has_begun_) loaded_order_ = std::move(order);
+}
+
+void ModuleReducer::begin_step() {
+  has_begun_ = true;
+  const Order order = std::exchange(loaded_order_, {});
+  if (order.empty() || order == bucket_order() || is_capturing(device_)) return;
+  std::optional<Buckets> buckets = buckets_in(order);
+  if (!buckets) return;
+  // Buckets of equal sizes with other parameters would be added up without an error.
+  if (!is_loaded_on_all_ranks(order, communicator_)) {
+    const char* const mistake =
+        "the ranks have not all loaded a state of the same run: call load() on all of them or on "
+        "none";
+    communicator_.abort(mistake);
+    throw InvalidArgument(mistake);
+  }
+  reducer_->initialize_buckets(std::move(*buckets));
+  reducer_->keep_order();
+}
+
+/// Returns nothing unless `order` has each managed parameter once, and one dtype in each bucket.
+std::optional<ModuleReducer::Buckets> ModuleReducer::buckets_in(const Order& order) const {
+  const std::vector<at::Tensor>& tensors = reducer_->parameters();
+  std::unordered_map<const void*, std::size_t> places;
+  for (std::size_t i = 0; i < tensors.size(); ++i) places[tensors[i].unsafeGetTensorImpl()] = i;
+  std::unordered_map<std::string, std::size_t> unplaced;
+  for (const auto& [name, tensor] : managed())
+    unplaced.emplace(name, places.at(tensor.unsafeGetTensorImpl()));
+  Buckets buckets;
+  for (const std::vector<std::string>& names : order) {
+    std::vector<std::size_t>& bucket = buckets.emplace_back();
+    for (const std::string& name : names) {
+      const auto found = unplaced.extract(name);
+      if (!found) return std::nullopt;
+      bucket.push_back(found.mapped());
+      if (tensors[bucket.back()].dtype() != tensors[bucket.front()].dtype()) return std::nullopt;
+    }
+    if (bucket.empty()) return std::nullopt;
+  }
+  return unplaced.empty() ? std::optional(std::move(buckets)) : std::nullopt;
 }
 
 std::vector<at::Tensor> ModuleReducer::to_manage() const {

@@ -6,6 +6,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -21,10 +22,15 @@ NamedTensors trained(const NamedTensors& parameters);
 /// replaces those in a load or a cast, after which that Reducer would silently do nothing.
 class ModuleReducer {
  public:
+  /// The names of the parameters in each bucket, in the order in which they are reduced.
+  using Order = std::vector<std::vector<std::string>>;
+
   /// With `init_sync`, every rank gets the tensors of rank 0.
+  /// @param communicator  has the group's ranks, and must outlive this object
   /// @throws TransportError
   ModuleReducer(const NamedTensors& parameters, const NamedTensors& buffers,
-                c10::intrusive_ptr<c10d::ProcessGroup> group, const DataParallelOptions& options);
+                c10::intrusive_ptr<c10d::ProcessGroup> group, Communicator& communicator,
+                const DataParallelOptions& options);
 
   c10d::Reducer& get() const { return *reducer_; }
   /// The parameters of that Reducer. Tied ones appear once.
@@ -39,8 +45,31 @@ class ModuleReducer {
   /// its module to the CPU and back, and ranks may have been lost.
   void renew();
 
+  /// After the first backward pass, gives all ranks the buckets of rank 0's order of gradients,
+  /// which lets more of the reduction overlap the pass. It does nothing at other times. The
+  /// process group has another timeout and blames no rank, so call it while all ranks are known to
+  /// be there.
+  /// @throws TransportError
+  void agree_on_order();
+  /// The order for a checkpoint; empty until the ranks have agreed on one.
+  Order bucket_order() const;
+  std::int64_t bucket_bytes() const { return bucket_bytes_; }
+  /// Makes the first step use a saved order, because the rounding of its sums depends on that. The
+  /// order is dropped if a step has run already, or if it does not fit the module by then.
+  void load_bucket_order(Order order);
+  /// Call it before each backward pass. It uses a loaded order, for which it needs all ranks.
+  /// @throws InvalidArgument if they have not all loaded that order; the communicator then ends
+  void begin_step();
+
  private:
   using Buckets = std::vector<std::vector<std::size_t>>;
+
+  /// A Reducer normally agrees on its bucket order with all ranks after its first step.
+  struct ReducerWithOrder : c10d::Reducer {
+    using Reducer::Reducer;
+    void keep_order() { has_rebuilt_bucket_ = true; }
+    const std::vector<at::Tensor>& parameters() const { return params_; }
+  };
 
   struct Parameter {
     std::string name;
@@ -54,16 +83,20 @@ class ModuleReducer {
 
   Buckets buckets_by_size(const std::vector<at::Tensor>& tensors) const;
   Buckets present_buckets(const std::vector<at::Tensor>& tensors) const;
+  std::optional<Buckets> buckets_in(const Order& order) const;
   std::vector<at::Tensor> to_manage() const;
   void make(const std::vector<at::Tensor>& tensors, Buckets buckets, bool is_final);
 
   const c10::intrusive_ptr<c10d::ProcessGroup> group_;
+  Communicator& communicator_;
   const at::Device device_;
   const std::int64_t bucket_bytes_;
   const std::int64_t first_bucket_bytes_;  // It is small, so that its exchange starts early.
   const bool finds_unused_;
   std::vector<Parameter> parameters_;
-  std::shared_ptr<c10d::Reducer> reducer_;
+  std::shared_ptr<ReducerWithOrder> reducer_;
+  Order loaded_order_;
+  bool has_begun_ = false;
 };
 
 }  // namespace byzccl::torch
