@@ -769,6 +769,11 @@ std::vector<Message> protection_messages() {
                "of the parameters, which other ranks gather unchecked",
        .action = {kContinues},
        .advice = {"If a rank may run altered code, use DDP, which has no such shards"}},
+      {.code = "buffers-not-shared",
+       .seen = "the recipe against attackers cannot share the buffers of a C++ loop, because "
+               "{obstacle}",
+       .action = {"Each rank keeps its own, which one bad batch can ruin"},
+       .advice = {"Set robust_buffers to false to accept that"}},
       {.code = "buffers-trusted",
        .seen = "against=\"attackers\" trusts rank 0 with the buffers, because {obstacle}",
        .action = {kContinues},
