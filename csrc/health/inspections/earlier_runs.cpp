@@ -88,7 +88,8 @@ Json KnownFaults::report(const Monitor& monitor) {
   return ListedFaults(monitor.known_faults(), monitor.listed_hosts(), releases_so_far(monitor));
 }
 
-Json KnownFaults::merge(const Monitor& monitor, const ReportsByRank& reports) {
+Json KnownFaults::merge(const Monitor& monitor, const ReportsByRank& reports,
+                        const std::function<std::vector<Machine>()>& all_machines) {
   ListedFaults most;
   const Json* last = nullptr;
   for (const auto& [rank, report] : reports) {
@@ -98,7 +99,8 @@ Json KnownFaults::merge(const Monitor& monitor, const ReportsByRank& reports) {
   std::vector<int> ranks;
   std::vector<int> identified;
   if (!devices.empty() || !hosts.empty()) {  // It may have to read the machines from the store.
-    const std::vector<Machine> machines = machines_by_rank(monitor.ranks());
+    const std::vector<Machine> machines =
+        all_machines ? all_machines() : machines_by_rank(monitor.ranks());
     std::map<Machine, int> sharers;
     for (const Machine& each : machines) ++sharers[each];
     for (int rank = 0; rank < std::ssize(machines); ++rank) {

@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <functional>
 #include <string>
+#include <vector>
 
 #include "csrc/health/findings.hpp"
 #include "csrc/health/inspections/reports.hpp"
@@ -18,7 +19,9 @@ struct KnownFaults {
   static constexpr const char* kName = kKnownFaults;
 
   static Json report(const Monitor& monitor);
-  static Json merge(const Monitor& monitor, const ReportsByRank& reports);
+  /// @param all_machines  returns those of all ranks, if that is faster than Ranks::machine
+  static Json merge(const Monitor& monitor, const ReportsByRank& reports,
+                    const std::function<std::vector<Machine>()>& all_machines = {});
   static Findings judge(const Monitor& monitor, std::int64_t step, const Json& merged);
 };
 

@@ -11,7 +11,6 @@ from torch import inf, nan
 from torch.distributed.algorithms.join import Join
 
 from byzccl import DamagedModelError
-from byzccl._health.shard_masks import Extreme, parts_of_masks
 from byzccl._inputs.arguments import to_local
 from ranks import listen, on_ranks
 
@@ -171,20 +170,3 @@ def test_replicas_of_a_shard_make_no_mask(value, rows):
     with pytest.raises(DamagedModelError, match=r"2\.bias"):
         job.train(5)
     dist.barrier()
-
-
-@pytest.mark.parametrize(
-    ("other", "is_mask"),
-    [
-        (Extreme("w", "1", -1e30), True),
-        (Extreme("w", "1", -1e27, is_accepted=True), True),
-        (Extreme("w", "1", -1e20, is_accepted=True), False),
-        (Extreme("w", "1", -1e27), False),
-        (Extreme("w", "1", -inf), False),
-        (Extreme("w", "0", -1e30, is_accepted=True), False),
-        (Extreme("v", "1", -1e30), False),
-    ],
-)
-def test_which_other_shard_explains_a_huge_value(other, is_mask):
-    own = Extreme("w", "0", -1e30)
-    assert (own in parts_of_masks([own, other])) == is_mask

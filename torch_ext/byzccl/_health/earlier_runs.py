@@ -1,16 +1,12 @@
 # SPDX-License-Identifier: MIT
 """The source that applies what a job's earlier runs have shown: faulty devices, and failures.
 
-Only the lowest rank reads the run log and the exclude file, because hosts need not share a disk.
+csrc/health/inspections/earlier_runs.hpp decides. This module hashes the weights and the optimizers.
 """
 
 from __future__ import annotations
 
-import json
-import time
-from collections import Counter
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from numbers import Number
 from typing import Any
 
@@ -19,18 +15,13 @@ from torch.optim import Optimizer
 
 from byzccl import _C
 from byzccl._health.checksums import digests, in_memory_order, values_of
-from byzccl._health.findings import Damaged, Distrusted, Entry, Finding, NotCovered, Notice, Passed
+from byzccl._health.findings import Finding
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import KNOWN_FAULTS, Inspection, Monitor
 from byzccl._health.optimizers import parameters_of
 from byzccl._health.replica_comparison import short_hash
 from byzccl._torch.modules import instances_of
 from byzccl._torch.tensors import is_capturing
-from byzccl.errors import Error
-from byzccl.machine import Machine
-
-_PATIENCE = 60.0
-"""The seconds for which the others wait for the lowest rank to say whether the job may start."""
 
 
 def _checksum(parameters: list[torch.Tensor]) -> str:
@@ -79,40 +70,18 @@ class KnownFaults(Inspection):
 
     name = KNOWN_FAULTS
 
-    def report(self, monitor: Monitor, step: int) -> tuple[list[Machine], list[str], int]:
-        """Returns the devices, the hosts, and the releases so far."""
-        devices, hosts = monitor.core.known_faults() if monitor.ranks.speaks() else ((), ())
-        return sorted(devices), sorted(hosts), monitor.record.releases.total()
+    def report(self, monitor: Monitor, step: int) -> Any:
+        return _C.KnownFaults.report(monitor.core)
 
     def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
-        """Returns the fields of Distrusted, and those releases."""
-        listed, hosts, releases = max(reports.values())
-        if not listed and not hosts:  # This rank may have to read the machines from the store.
-            return [], [], releases
-        devices, sharers = (
-            {*map(Machine._make, listed)},
-            Counter(machines := monitor.ranks.machines),
-        )
-        ranks = [k for k, each in enumerate(machines) if each in devices or each.host in hosts]
-        identified = [k for k in ranks if machines[k] in devices and sharers[machines[k]] == 1]
-        return ranks, identified, releases
+        return _C.KnownFaults.merge(monitor.core, dict(reports), monitor.ranks.machines)
 
-    def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterator[Finding]:
-        ranks, identified, releases = merged
-        if not ranks:
-            yield Passed(step)
-        elif releases == monitor.record.releases.total():
-            yield Distrusted(step, ranks, identified)
-        else:
-            yield NotCovered(blocks=True)
+    def judge(self, monitor: Monitor, step: int, merged: Any) -> list[Finding]:
+        return _C.KnownFaults.judge(monitor.core, step, merged)
 
 
 class RepeatedFailures(Inspection):
-    """Refuses a third attempt after two have stopped at the same step from the same start.
-
-    A start is known by its hosts, its weights and its optimizers, because a program need not load
-    our state.
-    """
+    """Refuses a third attempt after two have stopped at the same step from the same start."""
 
     name = "repeated failures"
 
@@ -121,7 +90,8 @@ class RepeatedFailures(Inspection):
         """Whether the monitor knows its ranks and its log."""
         self._weights: str | None = None
         self._options = ""
-        self._has_asked = self._is_refused = False
+        self._has_asked = False
+        self._core = _C.RepeatedFailures()
 
     def applies(self, monitor: Monitor) -> bool:
         """It has no part in a check, but must see the weights before their first update."""
@@ -131,60 +101,23 @@ class RepeatedFailures(Inspection):
         if self._weights is None:
             self._weights = _checksum(parameters_of(optimizer))
 
-    def _start(self, monitor: Monitor) -> str:
-        return short_hash((self._weights, sorted(monitor.ranks.machines)))
+    def _start(self, monitor: Monitor) -> tuple[str, str, Callable[[], str]]:
+        def hash_of_start() -> str:
+            return short_hash((self._weights, sorted(monitor.ranks.machines)))
 
-    def _earlier(self, monitor: Monitor) -> tuple[Any, bool]:
-        """Returns the step at which this start has failed last, and whether it did so twice."""
-        last = monitor.core.last_attempt
-        if not last or not self._weights or last.get("start") != self._start(monitor):
-            return None, False
-        # Logs of 0.7.0 lack the options.
-        if monitor.record.releases or last.get("options", self._options) != self._options:
-            return None, False
-        return last.get("failed_at"), bool(last.get("recurs"))
+        return self._weights or "", self._options, hash_of_start
 
-    def before_action(self, monitor: Monitor) -> Iterator[Finding]:
-        if self._is_refused and monitor.record.releases:
-            self._is_refused = False
-            yield Passed(0)
-        if self._has_asked or not self.is_ready or is_capturing():
-            return
+    def before_action(self, monitor: Monitor) -> list[Finding]:
+        if self._has_asked:
+            return self._core.before_action(monitor.core)
+        if not self.is_ready or is_capturing():
+            return []
         self._has_asked = True
-        if (
-            self._weights is None
-            and monitor.core.log.is_open
-            and (root := monitor.root()) is not None
-        ):
-            self._weights = _checksum(list(root.parameters()))
         if monitor.core.log.is_open:
+            if self._weights is None and (root := monitor.root()) is not None:
+                self._weights = _checksum(list(root.parameters()))
             self._options = _options(monitor)
-        step, self._is_refused = json.loads(_of_lowest(monitor, json.dumps(self._earlier(monitor))))
-        if self._is_refused:
-            yield Damaged(0, Notice("repeated-failure", None, {"at": step, "case": "third"}))
+        return self._core.ask(monitor.core, *self._start(monitor))
 
-    def before_stop(self, monitor: Monitor, step: int) -> Iterator[Finding]:
-        """A stop for a distrusted host has a known cause, and says nothing about this start."""
-        if (
-            not self._is_refused
-            and monitor.core.log.is_open
-            and KNOWN_FAULTS not in monitor.record.damage
-        ):
-            if recurs := self._earlier(monitor)[0] == step:
-                yield Notice("repeated-failure", step, {"at": step, "case": "second"})
-            start = {"start": self._start(monitor), "options": self._options}
-            yield Entry("attempt", {**start, "failed_at": step, "recurs": recurs})
-
-
-def _of_lowest(monitor: Monitor, own: str) -> str:
-    """Returns the lowest rank's text. If that is late, all ranks get that of another."""
-    if (store := monitor.store) is None:
-        return own
-    start, size = time.monotonic(), len(monitor.ranks.machines)
-    with suppress(Error):
-        while not monitor.ranks.speaks() and (waited := time.monotonic() - start) < _PATIENCE:
-            if (text := store.get("start")) is not None:
-                return text.decode()
-            time.sleep(_C.poll_pause(size, waited).total_seconds())
-        return store.put_first("start", own)
-    return own
+    def before_stop(self, monitor: Monitor, step: int) -> list[Finding]:
+        return self._core.before_stop(monitor.core, step, *self._start(monitor))

@@ -3,29 +3,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import suppress
-
 from byzccl import _C
-from byzccl._health.findings import Finding, Notice
+from byzccl._health.findings import Finding
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Monitor, Source, Step
-from byzccl.errors import Error
-
-_DELAY = 2
-"""The other ranks give the lowest one so many steps to warn for all of them."""
-_MOST_NAMES = 3
 
 
-def _listed(names: list[str]) -> str:
-    text = ", ".join(names[:_MOST_NAMES]) or "a parameter"
-    rest = len(names) - _MOST_NAMES
-    return f"{text} and {rest} more" if rest > 0 else text
+def _names_of(monitor: Monitor, ids: set[int]) -> list[str]:
+    with tolerating_errors():  # The program may have dropped the model.
+        parameters = {} if monitor.model is None else monitor.model().parameters
+        return [name for name, each in parameters.items() if id(each) in ids]
+    return []
 
 
 class LastingGradients(Source):
-    """A rank knows only its own shards and experts, so the first to claim a name warns of it."""
-
     name = "lasting gradients"
 
     def __init__(self, enforces: bool) -> None:
@@ -33,10 +24,7 @@ class LastingGradients(Source):
         """There is one for each set of ranks with which this one reduces gradients."""
         self.ids: set[int] = set()
         """Those of the parameters that were found so far."""
-        self._enforces = enforces
-        self._new: set[int] = set()
-        self._case = ""
-        self._waited = 0
+        self._notices = _C.LastingNotices(enforces)
 
     def are_sought(self) -> bool:
         """Returns whether the last step has looked for them, as it does after a failure."""
@@ -46,26 +34,11 @@ class LastingGradients(Source):
         for core in self.cores:
             if found := set(map(id, core.end_update(was_applied))):
                 self.ids |= found
-                self._new |= found
-                self._case = "isolated" if core.isolates else "rule"
+                self._notices.note(found, core.isolates)
 
-    def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
-        if not self._new:
-            return
-        self._waited += 1
-        if not monitor.ranks.speaks() and self._waited <= _DELAY:
-            return
-        new, self._new = self._new, set()
-        self._waited = 0
-        names = []
-        with tolerating_errors():  # The program may have dropped the model.
-            parameters = {} if monitor.model is None else monitor.model().parameters
-            names = [name for name, each in parameters.items() if id(each) in new]
-        first = own = str(monitor.ranks.own)
-        if monitor.store is not None:
-            with suppress(Error):
-                first = monitor.store.put_first(f"lasting/{_listed(names[:1])}", own)
-        if monitor.ranks.speaks() or first == own:
-            case = self._case if self._enforces else "observed"
-            values = {"parameters": _listed(names), "case": case}
-            yield Notice("lasting-non-finite", step.number, values, is_local=True)
+    def after_step(self, monitor: Monitor, step: Step) -> list[Finding]:
+        if not self.ids:
+            return []
+        return self._notices.after_step(
+            monitor.core, step.number, lambda ids: _names_of(monitor, ids)
+        )

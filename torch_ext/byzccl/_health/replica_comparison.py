@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from byzccl._C import sketches
+from byzccl._C import ReplicaFindings, sketches
 from byzccl._health.checksums import checksums_of, digests, in_memory_order, values_of
-from byzccl._health.findings import Damaged, Failed, Finding, NotCovered, Notice, Passed
+from byzccl._health.findings import Damaged, Failed, Finding, NotCovered, Notice
 from byzccl._health.may_differ import Declaration, matches
 from byzccl._health.monitor import DETAILS, Inspection, Monitor
 from byzccl._health.replica_vote import Outcome, Report, Row, Vote, groups_of
@@ -26,11 +26,6 @@ from byzccl._torch.autograd import version_of
 from byzccl._torch.modules import saved_tensors
 from byzccl._torch.tensors import without_torch_function
 
-UNCOMPARED = (
-    "damage to stored tensors that are compared with no replica, such as shards and buffers"
-)
-
-_CODES = {"differs": "replica-changed", "tie": "replicas-split", "rounding": "replica-rounding"}
 _PROOF_STEPS = 16
 """A confirmed difference needs no new confirmation for so many steps, which may all be checks."""
 
@@ -105,9 +100,7 @@ class ReplicaComparison(Inspection):
 
     def __init__(self) -> None:
         self._vote = Vote()
-        self._rounded: set[int] = set()
-        self._damaged_since: dict[int, int] = {}
-        """By rank: the first of the checks in a row that have found its replica damaged."""
+        self._findings = ReplicaFindings()
         self._reported: dict[int, dict[str, tuple[str, int]]] = {}
         """For each check whose outcome is due: the parameters' names and in-place operations."""
         self._agreed_versions: dict[str, int] = {}
@@ -278,54 +271,19 @@ class ReplicaComparison(Inspection):
         self._reported = {k: each for k, each in self._reported.items() if k > step}
         if self._unmatched and self._vote.last.nonce:  # Some optimizer may begin a little later.
             yield Notice("unmatched-declaration", step, self._unmatched)
-        if out.is_partial:
-            yield NotCovered(UNCOMPARED)
         self._compared = len({name for name, _ in reported.values()})
         self._agreed_versions |= {k: x for k, (_, x) in reported.items() if not out.unequal.get(k)}
         if step not in self._before_load:
             agreed = (k for k in reported if not out.unequal.get(k) and k not in out.own_state)
             self._began_with |= dict.fromkeys(agreed, 0)
-        yield from self._news(monitor, step, out)
+        findings = self._findings.accept(
+            monitor.core, step, out.findings, out.unequal, out.is_partial, self.can_repair(),
+            self._is_final,
+        )  # fmt: skip
+        self._damages += self._findings.damaged_replicas()
         self._learn(monitor, step, out)
         self._vote.remember(out)
-        yield Failed(step) if any(out.unequal.values()) else Passed(step)
-
-    def _news(self, monitor: Monitor, step: int, out: Outcome) -> Iterator[Finding]:
-        """Reports each difference once while it lasts."""
-        ranks, heals = monitor.ranks, monitor.settings.enforces and self.can_repair()
-        lasting = {(kind, groups[0][0]) for kind, groups, _ in self._vote.last.findings}
-        known = lasting | {("rounding", rank) for rank in self._rounded}
-        damaged = (groups[0][0] for kind, groups, _ in out.findings if kind == "damaged")
-        since = self._damaged_since = {k: self._damaged_since.get(k, step) for k in damaged}
-        self._damages += len(since)
-        for kind, groups, parameter in out.findings:
-            rank = groups[0][0]
-            is_new = not any(k == kind and (k == "tie" or other == rank) for k, other in known)
-            known.add((kind, rank))
-            if kind == "damaged":
-                case = "healed" if heals else "kept"
-                values = {"who": ranks.name([rank]), "parameter": parameter, "case": case}
-                fields = {"rank": rank // ranks.per_row, "heals": heals}
-                notice = Notice("replica-mismatch", step, values, fields)
-            else:
-                shown = [_listed([str(ranks.job_ranks[k]) for k in each], ", ") for each in groups]
-                values = {"parameter": parameter, "groups": _listed(shown, " | ")}
-                notice = Notice(_CODES[kind], step, values, key=tuple(values.values()))
-            if is_new and kind == "rounding":
-                self._rounded.add(rank)
-                yield notice
-            elif is_new:
-                yield Failed(step, notice, [rank] * (kind == "damaged"))
-            # The program may call check_replicas() until the first check after the warning.
-            is_ignored = (
-                kind == "damaged" and not 0 <= step - since[rank] <= monitor.core.longest_delay
-            )
-            if (
-                kind == "tie"
-                or (is_ignored and not heals)
-                or (kind == "damaged" and self._is_final)
-            ):
-                yield Damaged(step, notice, is_logged=True)
+        yield from findings
 
     def summary(self) -> str:
         last = self._vote.last
@@ -338,7 +296,3 @@ class ReplicaComparison(Inspection):
             + f" in {last.groups} groups" * (last.groups > 1)
             + f", with {self._compared} of this rank's {self._total} parameters"
         )
-
-
-def _listed(items: list[str], between: str) -> str:
-    return between.join(items[:4] + ["..."] * (len(items) > 4))

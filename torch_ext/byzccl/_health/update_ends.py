@@ -4,9 +4,7 @@
 from __future__ import annotations
 
 import weakref
-from collections import deque
-from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from collections.abc import Callable
 
 import torch
 from torch.amp.grad_scaler import GradScaler
@@ -20,14 +18,6 @@ from byzccl._torch.tensors import is_capturing
 _UPDATES_PER_READ = 16
 """A fused optimizer skips on the device. The host reads that in one of so many updates, and after
 each skip."""
-_MOST_UNREAD = 256
-"""The monitor takes the ends within a few steps, unless the watch is closed."""
-
-
-class UpdateEnd(NamedTuple):
-    next_step: int
-    """The number of the first step of the next update."""
-    was_skipped: bool
 
 
 class UpdateEnds(Listener):
@@ -45,7 +35,8 @@ class UpdateEnds(Listener):
         """
         self._optimizers, self._after_update = optimizers, after_update
         self._next_step = weakref.WeakMethod(next_step)
-        self._ends = deque[UpdateEnd](maxlen=_MOST_UNREAD)
+        self.note_end: Callable[[int, bool], None] = lambda next_step, was_skipped: None
+        """Gets the first step of the next update, and whether the last one was skipped."""
         self._ended_at = optimizers.reductions()
         self._passes = 0
         """The reductions of the last update that no unseen skip can have lengthened."""
@@ -55,13 +46,7 @@ class UpdateEnds(Listener):
         """A parameter with the gradient that it had before the last pass."""
         listen(self)
 
-    def take_until(self, step: int) -> Iterator[UpdateEnd]:
-        """Yields the ends before that step. Later ones depend on when a rank processes it."""
-        while self._ends and self._ends[0].next_step <= step:
-            yield self._ends.popleft()
-
     def clear(self) -> None:
-        self._ends.clear()
         self._ended_at = self._optimizers.reductions()
 
     def before_step(self, looks_for_skips: bool) -> None:
@@ -125,6 +110,6 @@ class UpdateEnds(Listener):
         self._ended_at = self._optimizers.reductions()
         self._probe = None
         if (next_step := self._next_step()) is not None:
-            self._ends.append(UpdateEnd(next_step(), was_skipped))
+            self.note_end(next_step(), was_skipped)
         if not is_capturing():
             self._after_update(was_applied)

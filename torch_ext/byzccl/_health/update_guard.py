@@ -7,11 +7,8 @@ has had its chance to skip the step. A fused optimizer skips on the device, and 
 
 from __future__ import annotations
 
-import logging
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -19,21 +16,15 @@ import torch
 from torch.optim import Optimizer
 
 from byzccl import _C
-from byzccl._health.findings import Finding, Notice
+from byzccl._health.findings import Finding
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._health.optimizers import Listener, ModelOptimizers, found_inf_of, listen, parameters_of
 from byzccl._messages import Repeat, say
 from byzccl._torch.compiler import may_break_graph, outside_compiler
 from byzccl._torch.optim import local_gradients
 from byzccl._torch.tensors import local_part
-from byzccl.errors import Error
 
 _Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
-
-_DELAY = 2
-"""The other ranks give the lowest one so many steps to warn for all of them."""
-_INCIDENT = 16
-"""Equal counts within so many steps are one incident, because GPUs report at different times."""
 
 _guards = weakref.WeakKeyDictionary[Optimizer, "weakref.ref[UpdateGuard]"]()
 """The optimizers that have our hook. One that trains several models needs only one guard."""
@@ -109,8 +100,7 @@ class UpdateGuard(Source, Listener):
         self._guarded_at: int | None = None
         """The reductions that had begun at the last call of apply()."""
         self._reported = self._before_load = 0
-        self._waiting: list[tuple[int, Notice]] = []
-        self._last_step: Step | None = None
+        self._notices = _C.GuardNotices(enforces)
         self._has_warned = False
         listen(self, breaks_graphs=True)
 
@@ -182,39 +172,12 @@ class UpdateGuard(Source, Listener):
         before, self._reported = self._reported, self._core.counts().non_finite
         return range(before + 1, self._reported + 1)
 
-    def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
-        self._last_step = step
-        return self._notices(monitor, step, may_delay=True)
+    def after_step(self, monitor: Monitor, step: Step) -> list[Finding]:
+        count = self._core.counts().non_finite
+        return self._notices.after_step(monitor.core, step.number, step.reports, count)
 
-    def before_close(self, monitor: Monitor) -> Iterator[Finding]:
-        """A failed reduction strikes all ranks, so the others leave it to the lowest one."""
-        ranks, step = monitor.ranks, self._last_step
-        if step is not None and (ranks.speaks() or not step.has_failed(ranks)):
-            yield from self._notices(monitor, step, may_delay=False)
-
-    def _notices(self, monitor: Monitor, step: Step, may_delay: bool) -> Iterator[Notice]:
-        """Most such updates strike all ranks, so only the first to claim a count logs it."""
-        ranks = monitor.ranks
-        for count in self._news():
-            values = {"who": ranks.name([ranks.own]), "count": count, "case": self._case}
-            fields = {"metrics": monitor.core.metrics()}
-            key = f"{count}/{step.number // _INCIDENT}" if Repeat.TENFOLD.is_due(count) else None
-            notice = Notice("non-finite-update", step.number, values, fields, key, is_local=True)
-            if key:
-                self._waiting.append((0 if ranks.speaks() else _DELAY, notice))
-            else:
-                yield replace(notice, level=logging.NOTSET)
-        waiting = self._waiting if may_delay else [(0, x) for _, x in self._waiting]
-        self._waiting = [(k - 1, x) for k, x in waiting if k]
-        for notice in (notice for steps, notice in waiting if not steps):
-            first = own = str(ranks.own)
-            if monitor.store is not None:
-                with suppress(Error):
-                    first = monitor.store.put_first(f"guarded/{notice.key}", own)
-            if ranks.speaks():  # It blames no rank, because it cannot tell whether it is alone.
-                yield notice
-            elif first == own:
-                yield replace(notice, job_ranks=[ranks.job_ranks[ranks.own]])
+    def before_close(self, monitor: Monitor) -> list[Finding]:
+        return self._notices.before_close(monitor.core, self._core.counts().non_finite)
 
     def metrics(self) -> Mapping[str, float]:
         return {"non_finite_updates": self._core.counts().non_finite}

@@ -21,27 +21,24 @@ from byzccl._health.findings import (
     CheckArrived,
     CheckEnded,
     Diagnosed,
-    Failed,
     Finding,
     Inspected,
     Missed,
     NotCovered,
     Notice,
-    Passed,
     WrongCollective,
 )
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._health.optimizers import Listener, listen
-from byzccl._health.replica_comparison import UNCOMPARED, ReplicaComparison
+from byzccl._health.replica_comparison import ReplicaComparison
 from byzccl._health.verdict import Diagnosis
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.custom_operators import observe_flash_attn
 from byzccl._torch.tensors import is_capturing
 from byzccl._verify.attachments import merge_attachments, texts_of
-from byzccl._verify.collective_coverage import CollectiveCoverage
 from byzccl._verify.launches import check_trust, follow_launches
-from byzccl._verify.shared_messages import SharedMessages, improbable_sum, wrong_collective
+from byzccl._verify.shared_messages import SharedMessages
 from byzccl._verify.unseen import Unseen, ranks_in
 from byzccl._verify.verified import Verified
 
@@ -83,7 +80,7 @@ class Checks(Source):
         self._lacks_optimizer = False
         """Whether no optimizer has stepped since the last verified step began."""
         self._unfollow: Callable[[], None] | None = None
-        self._collectives, self._wrong_collectives = CollectiveCoverage(), 0
+        self._collectives, self._wrong_collectives = _C.CollectiveCoverage(), 0
         self._listener: _BeforeUpdate | None = _BeforeUpdate(self)
 
     def _may_idle(self) -> bool:
@@ -220,7 +217,7 @@ class Checks(Source):
         if found.step is not None:
             yield CheckArrived(checked, has_error=not found.passed)
             if not any(isinstance(each, ReplicaComparison) for each in monitor.inspections()):
-                yield NotCovered(UNCOMPARED)
+                yield NotCovered(_C.UNCOMPARED)
         for attached, merged in topics:  # The advice of a verdict says what is not covered.
             if "unseen" in merged:
                 yield from self._unseen.judge(attached, merged["unseen"], monitor.ranks)
@@ -231,7 +228,7 @@ class Checks(Source):
                 who = monitor.ranks.name(ranks_in(inferring))
                 yield NotCovered(f"any training on {who}, where none was seen", key="infers")
         yield from map(self.count, found.collectives)
-        yield from (improbable_sum(each.step, each.reason) for each in found.improbable_sums)
+        yield from (_C.improbable_sum(each.step, each.reason) for each in found.improbable_sums)
         diagnoses = {
             rank: Diagnosis(outcome, reason, operator=name)
             for rank, outcome, reason, name in found.verdicts
@@ -248,23 +245,19 @@ class Checks(Source):
         if found.step is not None:
             yield Notice("check-summary", checked, {"summary": self.summary()})
             yield from self._collectives.after_check(checked, self.core)
-        if diagnoses:
-            yield CheckEnded(checked, _C.evidence_of(checked, diagnoses))
-        if found.passed and self._unseen.has_seen_passes:
-            yield CheckEnded(checked, Passed(checked))
-        elif found.step is not None and not diagnoses:
-            yield CheckEnded(checked, NotCovered(blocks=True) if found.passed else Failed(checked))
+        for devices in _C.evidence_on_devices(found, checked, self._unseen.has_seen_passes):
+            yield CheckEnded(checked, devices)
         if found.problem:
             yield self._missed(step.number, found.problem)
             yield from self._own_errors(monitor)
 
     def _missed(self, step: int, problem: str) -> Missed:
-        return Missed(step, problem, "store" if problem.startswith("the store") else "late")
+        return _C.missed_check(step, problem)
 
     def count(self, wrong: _C.WrongCollective) -> WrongCollective:
         """Counts a wrong collective, and returns its finding."""
         self._wrong_collectives += 1
-        return wrong_collective(wrong)
+        return _C.wrong_collective(wrong)
 
     def finish(self, monitor: Monitor) -> Iterator[Finding]:
         self._listener = None

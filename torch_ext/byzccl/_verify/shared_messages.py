@@ -16,9 +16,8 @@ from typing import Any, NamedTuple, TypeAlias
 
 from byzccl import _C
 from byzccl._health.advice import Moment
-from byzccl._health.findings import Finding, Missed, NotCovered, Notice, Revoked, WrongCollective
+from byzccl._health.findings import Finding, Missed, NotCovered, Revoked
 from byzccl._health.ranks import Ranks
-from byzccl._verify.collective_coverage import ROUNDED_SUMS
 from byzccl.errors import Error
 
 _CHECKS = 4
@@ -44,20 +43,6 @@ class WrongCall(NamedTuple):
     elements: int
     recurs: bool
     sender: int | None
-
-
-def wrong_collective(call: _C.WrongCollective | WrongCall) -> WrongCollective:
-    code = "wrong-collective-again" if call.recurs else "wrong-collective"
-    fields = {x: getattr(call, x) for x in ("group", "dtype", "elements", "recurs", "sender")}
-    notice = Notice(code, call.step, {"reason": call.reason}, fields)
-    return WrongCollective(
-        call.step, call.name, call.reason, notice, call.job_ranks, stops=call.recurs
-    )
-
-
-def improbable_sum(step: int, reason: str) -> Notice:
-    values = {"reason": reason, "case": "improbable"}
-    return Notice("wrong-collective", step, values, key="improbable", is_only_warning=True)
 
 
 class _Comparison(NamedTuple):
@@ -188,7 +173,7 @@ class SharedMessages:
             what = "some collectives with other groups" if sum(missing) > newest.excused else ""
             yield NotCovered(what, key="collectives")
             if any(key.endswith(_C.WITHIN_ROUNDING) for key in newest.unverified):
-                yield NotCovered(ROUNDED_SUMS)
+                yield NotCovered(_C.ROUNDED_SUMS)
         for each in results:
             step, before = each.step, judged.get(each.step, _Comparison(each.step))
             if each.wrong or each.improbable or each.is_undecided:
@@ -198,10 +183,10 @@ class SharedMessages:
                 call = WrongCall(*each.wrong)._replace(step=step, recurs=bool(self.wrong_steps))
                 self.wrong_steps.add(step)
                 yield Revoked(step)
-                yield wrong_collective(call)
+                yield _C.wrong_collective(call)
             elif each.improbable and not before.improbable:
                 yield Revoked(step)
-                yield improbable_sum(step, each.improbable)
+                yield _C.improbable_sum(step, each.improbable)
             elif each.is_undecided and not before.is_undecided:
                 yield Revoked(step)
                 if self._was_undecided:  # No first check has the step before it.

@@ -1,9 +1,332 @@
 // SPDX-License-Identifier: MIT
+// Python bindings for the inspections of the model.
 
-#include <pybind11/pybind11.h>
+#include <torch/csrc/utils/pybind.h>
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <map>
+#include <optional>
+#include <string>
+#include <unordered_map>
+#include <utility>
+#include <variant>
+#include <vector>
+
+#include "csrc/health/inspections/earlier_runs.hpp"
+#include "csrc/health/inspections/gradient_notices.hpp"
+#include "csrc/health/inspections/lost_updates.hpp"
+#include "csrc/health/inspections/replica_findings.hpp"
+#include "csrc/health/inspections/stalls.hpp"
+#include "csrc/health/monitor.hpp"
+#include "torch_ext/csrc/bindings/health.hpp"
+#include "torch_ext/csrc/replicas/finite_values.hpp"
+#include "torch_ext/csrc/replicas/verifier_findings.hpp"
 
 namespace byzccl::torch {
+namespace {
 
-void bind_health_inspections(pybind11::module_& /*m*/) {}
+using health::Damage;
+using health::Finding;
+using health::Json;
+using health::Monitor;
+using py::literals::operator""_a;
+
+/// Converts the reports by rank. It converts an object that ranks share only once.
+class ConvertedReports {
+ public:
+  explicit ConvertedReports(const py::dict& reports) {
+    for (const auto& [rank, report] : reports) {
+      const auto [place, is_new] = distinct_.try_emplace(report.ptr());
+      if (is_new) place->second = json_of(report);
+      by_rank.emplace_hint(by_rank.end(), rank.cast<int>(), &place->second);
+    }
+  }
+
+  health::ReportsByRank by_rank;
+
+ private:
+  std::unordered_map<const PyObject*, Json> distinct_;
+};
+
+/// Returns a function that borrows `callable` for one call of a binding, or null for None.
+template <class Result, class... Arguments>
+std::function<Result(Arguments...)> borrowed(const py::handle& callable) {
+  if (callable.is_none()) return nullptr;
+  return [callable](Arguments... arguments) { return py::cast<Result>(callable(arguments...)); };
+}
+
+/// Converts byzccl._health.finite_values._Saved, with the values that can be read of each.
+std::vector<replicas::SavedTensor> saved_tensors_of(const py::list& saved, const py::list& values) {
+  std::vector<replicas::SavedTensor> tensors;
+  std::unordered_map<std::uintptr_t, std::size_t> places;  // by id()
+  for (std::size_t i = 0; i < saved.size(); ++i) {
+    const py::tuple fields = saved[i];
+    const py::object tensor = fields[1];
+    const py::object parameter = fields[5];
+    const py::object own = values[i];
+    places.emplace(reinterpret_cast<std::uintptr_t>(tensor.ptr()), i);
+    std::optional<std::size_t> state_of;
+    if (!parameter.is_none()) state_of = places.at(parameter.cast<std::uintptr_t>());
+    tensors.push_back({fields[0].cast<std::string>(), tensor.cast<at::Tensor>(),
+                       fields[2].cast<bool>(), fields[3].cast<bool>(), state_of,
+                       fields[4].cast<std::uintptr_t>(),
+                       own.is_none() ? at::Tensor() : own.cast<at::Tensor>()});
+  }
+  return tensors;
+}
+
+void bind_finite_values(py::module_& m) {
+  using replicas::FiniteValues;
+  using replicas::SavedModel;
+  py::class_<Damage>(m, "Damage")
+      .def("is_ruin", &Damage::is_ruin, "is_on_lowest"_a)
+      .def(
+          "notice",
+          [](const Damage& damage, std::int64_t step, const std::string& who) {
+            return Finding(damage.notice(step, who));
+          },
+          "step"_a, "who"_a);
+  py::class_<SavedModel>(m, "SavedModel")
+      .def(py::init([](const py::list& saved, const py::list& values, bool knows_modules,
+                       bool has_unreadable, bool shards_state, const py::object& shard_of) {
+             return SavedModel{saved_tensors_of(saved, values), knows_modules, has_unreadable,
+                               shards_state, borrowed<SavedModel::Shard, std::size_t>(shard_of)};
+           }),
+           "saved"_a, "values"_a, "knows_modules"_a = true, "has_unreadable"_a = false,
+           "shards_state"_a = false, "shard_of"_a = py::none(), py::keep_alive<1, 7>());
+  py::class_<FiniteValues>(m, "FiniteValues")
+      .def(py::init<>())
+      .def("report", &FiniteValues::report, "monitor"_a, "model"_a)
+      .def_static(
+          "merge",
+          [](const py::dict& all) { return FiniteValues::merge(ConvertedReports(all).by_rank); },
+          "reports"_a)
+      .def(
+          "judge",
+          [](FiniteValues& values, const Monitor& monitor, std::int64_t step, const Json& merged,
+             bool repairs, const py::object& knows_modules) {
+            return values.judge(monitor, step, merged, repairs, borrowed<bool>(knows_modules));
+          },
+          "monitor"_a, "step"_a, "merged"_a, "repairs"_a, "knows_modules"_a)
+      .def_static("ruin", &FiniteValues::ruin, "monitor"_a, "step"_a, "merged"_a)
+      .def("search", &FiniteValues::search, "monitor"_a, "model"_a)
+      .def("read_freed", &FiniteValues::read_freed, "monitor"_a, "model"_a)
+      .def("damage_of_freed", &FiniteValues::damage_of_freed)
+      .def("resume", &FiniteValues::resume)
+      .def("after_load", &FiniteValues::after_load);
+}
+
+void bind_lost_updates(py::module_& m) {
+  using health::LostUpdates;
+  py::class_<LostUpdates> lost(m, "LostUpdates");
+  lost.def(py::init<>())
+      .def("note_end", &LostUpdates::note_end, "next_step"_a, "was_skipped"_a)
+      .def(
+          "after_step",
+          [](LostUpdates& self, const Monitor& monitor, std::int64_t step,
+             const py::object& reports, std::int64_t own_run, bool is_non_finite,
+             const py::object& reductions_per_update) {
+            CoreReports core(reports);
+            return self.after_step(
+                monitor, {step, std::move(core.all)},
+                {own_run, is_non_finite, borrowed<std::int64_t>(reductions_per_update)});
+          },
+          "monitor"_a, "step"_a, "reports"_a, "own_run"_a, "is_non_finite"_a,
+          "reductions_per_update"_a)
+      .def("was_non_finite", &LostUpdates::was_non_finite)
+      .def("give_up", &LostUpdates::give_up, "step"_a, "first"_a, "count"_a)
+      .def("after_load", &LostUpdates::after_load)
+      .def("report", &LostUpdates::report)
+      .def_static(
+          "merge",
+          [](const py::dict& all) { return LostUpdates::merge(ConvertedReports(all).by_rank); },
+          "reports"_a)
+      .def("judge", &LostUpdates::judge, "step"_a, "merged"_a);
+  lost.attr("LONG_RUN") = LostUpdates::kLongRun;
+  lost.attr("LONG_START") = LostUpdates::kLongStart;
+  lost.attr("MOST_LOST") = LostUpdates::kMostLost;
+}
+
+void bind_stalls(py::module_& m) {
+  using health::Stalls;
+  py::class_<Stalls> stalls(m, "Stalls");
+  stalls.def(py::init<>())
+      .def(
+          "after_step",
+          [](Stalls& self, const Monitor& monitor, std::int64_t step, const py::object& reports,
+             const py::object& search, const py::object& has_non_finite,
+             const py::object& check_now, const py::object& is_stalled_alone,
+             const py::object& have_all_looked) {
+            CoreReports core(reports);
+            const Stalls::Loop loop{borrowed<std::optional<Damage>>(search),
+                                    borrowed<bool>(has_non_finite), borrowed<bool>(check_now),
+                                    borrowed<bool>(is_stalled_alone),
+                                    borrowed<bool, const std::string&>(have_all_looked)};
+            return self.after_step(monitor, {step, std::move(core.all)}, loop);
+          },
+          "monitor"_a, "step"_a, "reports"_a, "search"_a, "has_non_finite"_a, "check_now"_a,
+          "is_stalled_alone"_a, "have_all_looked"_a)
+      .def(
+          "look_now",
+          [](Stalls& self, const Monitor& monitor, std::int64_t step, const py::object& search) {
+            return self.look_now(monitor, step, {borrowed<std::optional<Damage>>(search)});
+          },
+          "monitor"_a, "step"_a, "search"_a)
+      .def("resume", &Stalls::resume);
+  stalls.attr("PERIOD") = Stalls::kPeriod;
+}
+
+void bind_earlier_runs(py::module_& m) {
+  using health::KnownFaults;
+  using health::RepeatedFailures;
+  py::class_<KnownFaults>(m, "KnownFaults")
+      .def_static("report", &KnownFaults::report, "monitor"_a)
+      .def_static(
+          "merge",
+          [](const Monitor& monitor, const py::dict& reports, const py::object& machines) {
+            return KnownFaults::merge(monitor, ConvertedReports(reports).by_rank, [&] {
+              return json_of(py::list(machines)).get<std::vector<health::Machine>>();
+            });
+          },
+          "monitor"_a, "reports"_a, "machines"_a)
+      .def_static("judge", &KnownFaults::judge, "monitor"_a, "step"_a, "merged"_a);
+  py::class_<RepeatedFailures>(m, "RepeatedFailures")
+      .def(py::init<>())
+      .def(
+          "ask",
+          [](RepeatedFailures& self, const Monitor& monitor, const std::string& weights,
+             const std::string& options, const py::object& start) {
+            return self.ask(monitor, {weights, options, borrowed<std::string>(start)});
+          },
+          "monitor"_a, "weights"_a, "options"_a, "start"_a)
+      .def("before_action", &RepeatedFailures::before_action, "monitor"_a)
+      .def(
+          "before_stop",
+          [](const RepeatedFailures& self, const Monitor& monitor, std::int64_t step,
+             const std::string& weights, const std::string& options, const py::object& start) {
+            return self.before_stop(monitor, step,
+                                    {weights, options, borrowed<std::string>(start)});
+          },
+          "monitor"_a, "step"_a, "weights"_a, "options"_a, "start"_a);
+}
+
+void bind_replica_findings(py::module_& m) {
+  using health::ReplicaFindings;
+  m.attr("UNCOMPARED") = health::kUncomparedTensors;
+  py::class_<ReplicaFindings>(m, "ReplicaFindings")
+      .def(py::init<>())
+      .def(
+          "accept",
+          [](ReplicaFindings& self, const Monitor& monitor, std::int64_t step,
+             const std::vector<ReplicaFindings::Difference>& differences,
+             const std::map<std::string, bool>& unequal, bool is_partial, bool can_repair,
+             bool is_final) {
+            return self.accept(monitor,
+                               {step, differences, unequal, is_partial, can_repair, is_final});
+          },
+          "monitor"_a, "step"_a, "differences"_a, "unequal"_a, "is_partial"_a, "can_repair"_a,
+          "is_final"_a)
+      .def("damaged_replicas", &ReplicaFindings::damaged_replicas);
+}
+
+/// Converts a byzccl._verify.shared_messages.WrongCall, or a _C.WrongCollective.
+WrongCollective wrong_call_of(const py::handle& call) {
+  return {.step = call.attr("step").cast<std::int64_t>(),
+          .name = call.attr("name").cast<std::string>(),
+          .group = call.attr("group").cast<std::string>(),
+          .dtype = call.attr("dtype").cast<std::string>(),
+          .elements = call.attr("elements").cast<std::int64_t>(),
+          .job_ranks = call.attr("job_ranks").cast<std::vector<int>>(),
+          .reason = call.attr("reason").cast<std::string>(),
+          .recurs = call.attr("recurs").cast<bool>(),
+          .sender = call.attr("sender").cast<std::optional<int>>()};
+}
+
+void bind_verifier_findings(py::module_& m) {
+  using replicas::CollectiveCoverage;
+  m.attr("ROUNDED_SUMS") = replicas::kRoundedSums;
+  m.def(
+      "wrong_collective",
+      [](const py::object& call) {
+        return Finding(replicas::wrong_collective(wrong_call_of(call)));
+      },
+      "call"_a);
+  m.def(
+      "improbable_sum",
+      [](std::int64_t step, const std::string& reason) {
+        return Finding(replicas::improbable_sum(step, reason));
+      },
+      "step"_a, "reason"_a);
+  m.def(
+      "missed_check",
+      [](std::int64_t step, const std::string& problem) {
+        return Finding(replicas::missed_check(step, problem));
+      },
+      "step"_a, "problem"_a);
+  m.def(
+      "evidence_on_devices",
+      [](const VerifierResults& results, std::int64_t checked, bool has_seen_passes) {
+        health::Findings found;
+        for (const auto& each : replicas::evidence_on_devices(results, checked, has_seen_passes))
+          std::visit([&](const auto& evidence) { found.emplace_back(evidence); }, each);
+        return found;
+      },
+      "results"_a, "checked"_a, "has_seen_passes"_a);
+  py::class_<CollectiveCoverage>(m, "CollectiveCoverage")
+      .def(py::init<>())
+      .def(
+          "after_check",
+          [](CollectiveCoverage& self, std::int64_t step, const Verifier& verifier) {
+            const VerifiedCollectives totals = [&] {
+              // Another thread may hold the verifier's lock while it needs the GIL.
+              const py::gil_scoped_release release;
+              return verifier.collectives();
+            }();
+            return self.after_check(step, totals);
+          },
+          "step"_a, "verifier"_a);
+}
+
+void bind_gradient_notices(py::module_& m) {
+  using health::GuardNotices;
+  using health::LastingNotices;
+  py::class_<GuardNotices>(m, "GuardNotices")
+      .def(py::init<bool>(), "enforces"_a)
+      .def(
+          "after_step",
+          [](GuardNotices& self, const Monitor& monitor, std::int64_t step,
+             const py::object& reports, std::int64_t non_finite) {
+            CoreReports core(reports);
+            return self.after_step(monitor, {step, std::move(core.all)}, non_finite);
+          },
+          "monitor"_a, "step"_a, "reports"_a, "non_finite"_a)
+      .def("before_close", &GuardNotices::before_close, "monitor"_a, "non_finite"_a);
+  py::class_<LastingNotices>(m, "LastingNotices")
+      .def(py::init<bool>(), "enforces"_a)
+      .def("note", &LastingNotices::note, "parameters"_a, "isolates"_a)
+      .def(
+          "after_step",
+          [](LastingNotices& self, const Monitor& monitor, std::int64_t step,
+             const py::object& names_of) {
+            using Names = std::vector<std::string>;
+            return self.after_step(monitor, step,
+                                   borrowed<Names, const LastingNotices::Ids&>(names_of));
+          },
+          "monitor"_a, "step"_a, "names_of"_a);
+}
+
+}  // namespace
+
+void bind_health_inspections(py::module_& m) {
+  bind_finite_values(m);
+  bind_lost_updates(m);
+  bind_stalls(m);
+  bind_earlier_runs(m);
+  bind_replica_findings(m);
+  bind_verifier_findings(m);
+  bind_gradient_notices(m);
+}
 
 }  // namespace byzccl::torch
