@@ -2,10 +2,12 @@
 #include <byzccl/order_test.hpp>
 
 #include <algorithm>
+#include <array>
 #include <cmath>
 #include <deque>
 #include <iterator>
 #include <limits>
+#include <numeric>
 #include <utility>
 
 namespace byzccl {
@@ -33,18 +35,76 @@ std::size_t index_of(Statistic statistic, std::size_t bucket = 0) {
   return static_cast<std::size_t>(statistic) + kBucketStatistics * bucket;
 }
 
-double median_of_finite(std::vector<double> values) {
-  std::erase_if(values, [](double value) { return !std::isfinite(value); });
-  if (values.empty()) return kNotCompared;
-  const auto middle = values.begin() + std::ssize(values) / 2;
-  std::ranges::nth_element(values, middle);
-  const double lower = values.size() % 2 == 1 ? *middle : *std::max_element(values.begin(), middle);
-  return (lower + *middle) / 2;
+struct RankValue {
+  double value = 0;
+  std::size_t rank = 0;
+};
+
+/// Returns the finite values in ascending order. A step sorts for each bucket and for each rank,
+/// and comparisons are mispredicted, so this first distributes the values over narrow intervals.
+std::vector<RankValue> sort_finite(const std::vector<double>& values) {
+  double least = std::numeric_limits<double>::max();
+  double most = std::numeric_limits<double>::lowest();
+  for (const double value : values) {
+    if (!std::isfinite(value)) continue;
+    least = std::min(least, value);
+    most = std::max(most, value);
+  }
+  const std::size_t last = 4 * values.size();
+  const double scale = static_cast<double>(last) / (most - least);
+  const auto interval_of = [&](double value) {
+    const double position = (value - least) * scale;  // It may be NaN or infinite.
+    return position < static_cast<double>(last) ? static_cast<std::size_t>(position) : last;
+  };
+  std::vector<std::uint32_t> ends(last + 2);
+  for (const double value : values) {
+    if (std::isfinite(value)) ++ends[interval_of(value) + 1];
+  }
+  std::partial_sum(ends.begin(), ends.end(), ends.begin());
+  std::vector<RankValue> sorted(ends.back());
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    if (std::isfinite(values[i])) sorted[ends[interval_of(values[i])]++] = {values[i], i};
+  }
+  // With an outlier most values share an interval, and this takes n * n / 4 moves.
+  for (std::size_t i = 1; i < sorted.size(); ++i) {
+    const RankValue next = sorted[i];
+    std::size_t at = i;
+    for (; at > 0 && next.value < sorted[at - 1].value; --at) sorted[at] = sorted[at - 1];
+    sorted[at] = next;
+  }
+  return sorted;
+}
+
+double median_of_finite(const std::vector<double>& values) {
+  const std::vector<RankValue> sorted = sort_finite(values);
+  if (sorted.empty()) return kNotCompared;
+  return (sorted[(sorted.size() - 1) / 2].value + sorted[sorted.size() / 2].value) / 2;
 }
 
 /// A layer that only some ranks use sets those apart in every step.
 bool has_data_of_all(const BucketReport& bucket) {
   return bucket.typical_reach > 0 && std::ranges::count(bucket.norms, 0.0) == 0;
+}
+
+/// Returns the sum of `rows`, which have n values each. The time goes into reading them from
+/// memory, which is several times faster at several distant places at once.
+std::vector<double> sum_of_rows(const std::vector<const double*>& rows, std::size_t n) {
+  constexpr std::size_t kStreams = 8;
+  const std::size_t stride = rows.size() / kStreams;
+  std::vector<double> sums(n);
+  for (std::size_t first = 0; first < stride; ++first) {
+    std::array<const double*, kStreams> streams = {};
+    for (std::size_t k = 0; k < kStreams; ++k) streams[k] = rows[first + k * stride];
+    for (std::size_t i = 0; i < n; ++i) {
+      double sum = sums[i];
+      for (const double* row : streams) sum += row[i];
+      sums[i] = sum;
+    }
+  }
+  for (const double* row : std::span(rows).subspan(kStreams * stride)) {
+    for (std::size_t i = 0; i < n; ++i) sums[i] += row[i];
+  }
+  return sums;
 }
 
 /// Adds to each rank's entry the scalar product of its vector with the sum of the others.
@@ -56,16 +116,20 @@ void add_products(const Report& report, std::span<const BucketReport* const> buc
     if (bucket->norms.empty() || report.distances.size() != n * n) return;
     for (std::size_t i = 0; i < n; ++i) squares[i] += bucket->norms[i] * bucket->norms[i];
   }
-  // The distances are symmetric, and this order of the loops lets the compiler vectorize.
+  std::vector<const double*> rows;
+  rows.reserve(n);
+  double all = 0;
   for (std::size_t j = 0; j < n; ++j) {
-    if (!std::isfinite(squares[j])) {
-      products[j] = kNotCompared;
-      continue;
-    }
-    const double before = products[j], square = squares[j];
-    const double* const distances = &report.distances[j * n];
-    for (std::size_t i = 0; i < n; ++i) products[i] += (squares[i] + square - distances[i]) / 2;
-    products[j] = before;
+    if (!std::isfinite(squares[j])) continue;
+    rows.push_back(&report.distances[j * n]);
+    all += squares[j];
+  }
+  // The distances are symmetric, and twice a product is squares[i] + squares[j] - D[i, j].
+  const std::vector<double> distances = sum_of_rows(rows, n);
+  const double count = static_cast<double>(rows.size()) - 2;
+  for (std::size_t i = 0; i < n; ++i) {
+    const double product = (count * squares[i] + all - distances[i]) / 2;
+    products[i] += std::isfinite(squares[i]) ? product : kNotCompared;
   }
 }
 
@@ -75,23 +139,17 @@ void add_products(const Report& report, std::span<const BucketReport* const> buc
 /// opposite end. Each rank is therefore compared only with those that have not been found.
 std::vector<double> places_of(const std::vector<double>& values,
                               const std::vector<std::optional<std::size_t>>& found) {
-  using Entry = std::pair<double, std::size_t>;
-  std::vector<Entry> sorted;
-  sorted.reserve(values.size());
-  for (std::size_t i = 0; i < values.size(); ++i) {
-    if (std::isfinite(values[i])) sorted.emplace_back(values[i], i);
-  }
-  std::ranges::sort(sorted, {}, [](const Entry& entry) { return entry.first; });
+  const std::vector<RankValue> sorted = sort_finite(values);
   std::vector<double> places(values.size(), kNotCompared);
   double below = 0;
   for (auto next = sorted.begin(); next != sorted.end();) {
     auto end = next;
     double equal = 0;
-    for (; end != sorted.end() && end->first == next->first; ++end)
-      equal += found[end->second] ? 0 : 1;
+    for (; end != sorted.end() && end->value == next->value; ++end)
+      equal += found[end->rank] ? 0 : 1;
     // Equal values share the mean of their places, which keeps the bound.
     for (; next != end; ++next)
-      places[next->second] = below + (equal - (found[next->second] ? 0 : 1)) / 2;
+      places[next->rank] = below + (equal - (found[next->rank] ? 0 : 1)) / 2;
     below += equal;
   }
   return places;
@@ -205,11 +263,16 @@ void OrderTest::update_findings() {
   }
   const double limit = std::log(static_cast<double>(ranks_ * sums_.size()) * kStepsPerFalseFinding);
   for (std::size_t statistic = 0; statistic < sums_.size(); ++statistic) {
+    Values& sums = sums_[statistic];
+    const Values& gains = gains_[statistic];
+    for (std::size_t i = 0; i < ranks_; ++i)
+      sums[i] = std::min(std::max(sums[i] + gains[i], 0.0), limit);
     for (std::size_t i = 0; i < ranks_; ++i) {
-      double& sum = sums_[statistic][i];
-      sum = std::clamp(sum + gains_[statistic][i], 0.0, limit);
-      if (sum == limit && !found_[i]) found_[i] = statistic;
-      if (sum == 0 && found_[i] == statistic) found_[i].reset();
+      if (!found_[i]) {
+        if (sums[i] == limit) found_[i] = statistic;
+      } else if (found_[i] == statistic && sums[i] == 0) {
+        found_[i].reset();
+      }
     }
   }
 }
