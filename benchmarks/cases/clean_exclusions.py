@@ -13,7 +13,8 @@ import torch
 
 import byzccl
 from benchmarks.harness.results import Row
-from byzccl._watch.suspicion import Limits, Suspicion
+from byzccl import _C
+from byzccl._watch.suspicion import Limits
 from byzccl.lab.engines.setup import Setup
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.learner import gradients
@@ -29,14 +30,14 @@ def clean_exclusions(partition: str, steps: int, seed: int) -> Iterator[Row]:
     e = Experiment(workers=WORKERS, steps=steps, model="cnn", partition=partition, seed=seed)
     setup = Setup(e)
     learners = [setup.learner(node) for node in setup.nodes.workers]
-    watches = {rule: Suspicion(WORKERS, Limits()) for rule in RULES}
+    watches = {rule: _C.Suspicion(WORKERS, Limits()) for rule in RULES}
     model, excluded, far, farthest, suspects = setup.start, dict.fromkeys(RULES, 0), 0, 0.0, set()
     for step in range(steps):
         stack = gradients(learners, [Gradient(model, step)] * WORKERS)
         for rule, watch in watches.items():
             sights = watch.observe(step, [byzccl.explain(stack, rule)])
             excluded[rule] += sum(sight.excluded for sight in sights)
-        far += sum(sight.ratio > watch.limits.threshold for sight in sights)
+        far += sum(sight.ratio > Limits().threshold for sight in sights)
         farthest = max(farthest, *(sight.ratio**0.5 for sight in sights))
         suspects |= set(watch.suspects())
         model = model - e.lr_at(step) * stack.mean(0)

@@ -13,6 +13,10 @@
 
 namespace byzccl::health {
 
+/// Reads a policy as the log and Python name it: "warn", "ignore" or "raise".
+/// @throws InvalidArgument
+WatchOptions::Policy parse_policy(const std::string& text);
+
 /// Returns the fields of the entry that precedes the first step.
 Json start_fields(const std::string& rule, bool is_enforced, const WatchOptions& options,
                   const Voters& voters);

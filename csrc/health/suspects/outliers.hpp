@@ -102,7 +102,8 @@ class Outliers {
   Metrics metrics() const;
   /// The arguments apply before the first step.
   Json log_header(const std::string& rule, bool is_enforced) const;
-  void repeat_entries(Monitor& monitor, std::int64_t since) const;
+  /// The caller gives them to the monitor.
+  Findings repeat_entries(std::int64_t since) const;
 
  private:
   using Reasons = std::map<int, std::string>;  // by index

@@ -14,19 +14,20 @@ from monitors import Scripted
 from torch.distributed import HashStore
 
 import byzccl
+from byzccl._C import Suspicion, start_fields, step_fields
 from byzccl._health.monitor import Monitor, Source
 from byzccl._health.ranks import Ranks
 from byzccl._training.voters import Voters
 from byzccl._views.entries import Damage, entries
 from byzccl._watch.rank_watch import Watch
-from byzccl._watch.run_log import start_fields, step_fields
-from byzccl._watch.suspicion import Limits, Suspicion
+from byzccl._watch.suspicion import Limits
 from byzccl.machine import Machine
 from byzccl.report import Healed
 from ranks import run
 
 N = 7
 MACHINES = [Machine(f"node-{rank}", f"GPU-{rank:08d}-0000") for rank in range(N)]
+VOTERS = Voters(0, True, lambda: range(N), tuple(MACHINES), HashStore(), "rank")
 
 
 class LogFile:
@@ -53,7 +54,7 @@ class LogFile:
 def write(path, steps: int, bad: int, rule: str = "krum(f=2)") -> None:
     """Logs a run in which one rank is an outlier from step 3 on, and non-finite once."""
     log = LogFile(path)
-    log.write("start", **start_fields(rule, "warn", Limits(), MACHINES))
+    log.write("start", **start_fields(rule, True, Limits(), VOTERS))
     suspicion = Suspicion(N, Limits())
     for step in range(steps):
         stack = torch.randn(N, 50, generator=torch.Generator().manual_seed(step))
@@ -83,9 +84,8 @@ class OneStep:
 
 def test_a_result_that_was_healed_is_in_the_log(tmp_path):
     path = tmp_path / "run.jsonl"
-    voters = Voters(0, True, lambda: range(N), tuple(MACHINES), HashStore(), "rank")
     source = OneStep()
-    watch = Watch(source, source, voters, log=path)
+    watch = Watch(source, source, VOTERS, log=path)
     watch.look()
     watch.close()
     with path.open("rb") as file:
@@ -115,7 +115,7 @@ def test_top_and_report_say_that_a_rule_is_not_enforced(tmp_path, cli):
     log = LogFile(path)
     log.write(
         "start",
-        **start_fields("clipped_mean(f=1)", "warn", Limits(), MACHINES, "voter", enforced=False),
+        **start_fields("clipped_mean(f=1)", False, Limits(), VOTERS._replace(kind="voter")),
     )
     stack = torch.eye(N)
     stack[4] *= 50

@@ -9,10 +9,9 @@ import pytest
 import torch
 
 import byzccl
-from byzccl._watch.equal_gradients import EqualGradients
-from byzccl._watch.outliers import reason, reason_for
+from byzccl._C import EqualGradients, Suspicion
 from byzccl._watch.rule_traits import tolerated
-from byzccl._watch.suspicion import Limits, Suspicion
+from byzccl._watch.suspicion import Limits
 from byzccl.machine import Machine
 
 N = 7
@@ -46,7 +45,7 @@ def test_a_rank_is_a_suspect_when_it_was_an_outlier_k_times():
     assert str(record) == "rank 5 (node-17 GPU-ab12cd34)"
     assert 20 < record.times_farther < 60
     said = f"is {record.times_farther:.0f} times farther out than most, 3rd time in 20 steps"
-    assert reason(record, 20) == said
+    assert suspicion.reason(5) == said
 
 
 def test_it_is_none_any_more_when_it_was_well_for_m_steps():
@@ -70,7 +69,7 @@ def test_a_gradient_that_is_not_finite_makes_a_suspect_at_once(value):
     assert suspicion.suspects() == [3]
     record = suspicion.record(3, NODE, ignored=False)
     assert record.not_finite == 1 and record.reach == math.inf
-    assert reason(record, 20).startswith("sent a gradient that is not finite")
+    assert suspicion.reason(3).startswith("sent a gradient that is not finite")
 
 
 def test_of_a_step_that_failed_closed_those_are_named_that_are_not_finite():
@@ -114,13 +113,8 @@ def test_ranks_that_differ_from_equal_ones():
     stack[2] += 1e-3
     suspicion.observe(0, [byzccl.explain(stack, "guarded_mean(f=1)")])
     assert suspicion.suspects() == [2]
-    said = reason(suspicion.record(2, NODE, ignored=False), 20)
+    said = suspicion.reason(2)
     assert said == "differs from most, which are equal, 1st time in 20 steps"
-
-
-def cause_in_words(suspicion: Suspicion, rank: int) -> str:
-    record = suspicion.record(rank, NODE, ignored=False)
-    return reason_for(suspicion.cause(rank), record, suspicion.limits)
 
 
 @pytest.mark.parametrize("rule", ["krum(f=2)", "clipped_mean(f=1)", "median"])
@@ -131,9 +125,7 @@ def test_a_rank_that_sends_zeros_is_a_suspect_until_it_has_stopped_for_m_steps(r
     assert suspicion.suspects() == [3]
     record = suspicion.record(3, NODE, ignored=False)
     assert (record.suspect_since, record.first_bad_step, record.zeros) == (3, 0, 3)
-    assert (
-        cause_in_words(suspicion, 3) == "sent a gradient that is exactly zero, 3rd time in 20 steps"
-    )
+    assert suspicion.reason(3) == "sent a gradient that is exactly zero, 3rd time in 20 steps"
     assert after(*[zero] * 3, *[None] * 4, rule=rule, m=5).suspects() == [3]
     assert after(*[zero] * 3, *[None] * 5, rule=rule, m=5).suspects() == []
     assert after(*[zero] * 12, rule=rule).lasting() == {}
@@ -164,7 +156,7 @@ def test_a_rank_that_is_a_huge_outlier_now_and_then_is_a_suspect():
     record = suspicion.record(5, NODE, ignored=False)
     assert (record.suspect_since, record.recently, record.huge_outliers) == (60, 1, 3)
     said = f"is {record.times_farther:,.0f} times farther out than most, 3rd time in 1,000 steps"
-    assert cause_in_words(suspicion, 5) == said
+    assert suspicion.reason(5) == said
     # With m = 3 the long window has 150 steps.
     assert after(*now_and_then(1e4, 5, 11), *[None] * 149, m=3).suspects() == [5]
     assert after(*now_and_then(1e4, 5, 11), *[None] * 150, m=3).suspects() == []
@@ -274,7 +266,7 @@ def test_among_scaled_gradients_only_repeated_overflows_make_a_suspect():
 
 def equal_in(*steps: torch.Tensor, k: int = 3, rule: str = "mda(f=1)") -> list[list[tuple]]:
     """Returns the groups of ranks with equal vectors that each step reports."""
-    equal = EqualGradients(k)
+    equal = EqualGradients(k, k)
     return [equal.observe([byzccl.explain(stack, rule)]) for stack in steps]
 
 
@@ -300,7 +292,7 @@ def test_ranks_that_have_differed_before_may_have_to_be_equal_for_longer():
     equal = EqualGradients(2, later=4)
     steps = [with_equal(0, (0, 1)), *[with_equal(1, (0, 1), (2, 3))] * 4]
     found = [equal.observe([byzccl.explain(stack, "mda(f=1)")]) for stack in steps]
-    assert found == [[], [(0, 1)], [], [], [(2, 3)]] and equal.streak((2, 3)) == 4
+    assert found == [[], [(0, 1)], [], [], [(2, 3)]] and equal.streak({2, 3}) == 4
 
 
 def test_only_equal_gradients_count():
@@ -311,7 +303,7 @@ def test_only_equal_gradients_count():
     nothing = torch.full((N, 50), math.nan)
     assert equal_in(nothing, k=1) == [[]]
     assert equal_in(torch.ones(N, 5), k=1, rule="median") == [[]]
-    equal = EqualGradients(1)
+    equal = EqualGradients(1, 1)
     parts = [with_equal(0, (1, 2), (3, 4)), with_equal(1, (1, 2))]
     assert equal.observe([byzccl.explain(part, "krum(f=2)") for part in parts]) == [(1, 2)]
 

@@ -237,14 +237,21 @@ def test_only_a_rule_that_promises_something_ends_the_training(rule, ends):
 
 
 def test_a_rank_that_is_interrupted_in_the_deciding_step_stops_with_the_others(monkeypatch):
-    def interrupt(*_):
-        raise KeyboardInterrupt
+    class Interrupting:
+        """The core asks for the ignored rows again after it has observed the step."""
+
+        @property
+        def rows(self):
+            if steps.watching._suspicion.next_step == 20:
+                raise KeyboardInterrupt
+            return frozenset()
 
     steps = Steps()
     steps.train(19)
-    monkeypatch.setattr(steps.watching._outliers, "_changes", interrupt)
-    with pytest.raises(KeyboardInterrupt):
-        steps.train(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(steps.watching._outliers, "exclusions", Interrupting())
+        with pytest.raises(KeyboardInterrupt):
+            steps.train(1)
     with pytest.raises(byzccl.SuspectError, match="step 19"):
         steps.watching.look()
 

@@ -17,8 +17,6 @@ from byzccl._health.optimizers import ModelOptimizers
 from byzccl._inputs.defaults import RAISING
 from byzccl._messages import failure
 from byzccl._training.voters import Voters
-from byzccl._watch.rule_traits import can_ignore, tolerated
-from byzccl._watch.self_report import SelfReport
 
 Suspects: TypeAlias = set[tuple[int, int | None]]
 """The suspects without the verdict "device", each with the step at which it became one."""
@@ -29,7 +27,7 @@ class Selected(NamedTuple):
 
     step: int
     report: _C.Report
-    own: SelfReport | None = None
+    own: _C.NotFinite | None = None
     """Where this rank's own gradient was not finite, if that is known."""
     deviating_parameter: str = ""
     """Where this rank's own gradient deviated most, if it was an outlier and that is known."""
@@ -93,10 +91,9 @@ class Exclusions:
         self.rows = frozenset(rows)
 
     def exclude(self, row: int) -> bool:
-        if (owner := self._owner()) is None or self.are_fixed or not can_ignore(owner.rule):
+        if (owner := self._owner()) is None or self.are_fixed:
             return False
-        in_subgroup = [each for each in self.rows | {row} if (each - row) % self._subgroups == 0]
-        if len(in_subgroup) > tolerated(owner.rule, self._voters // self._subgroups):
+        if not _C.can_exclude(owner.rule, row, self.rows, self._voters, self._subgroups):
             return False
         self.ignore(self.rows | {row})
         self._since.setdefault(row, self._reductions.counts().steps)

@@ -28,11 +28,7 @@ from byzccl._training.voters import Voters
 from byzccl._watch.job import Job, Reductions
 from byzccl._watch.outliers import Outliers
 from byzccl._watch.rule_traits import blindness, tolerated
-from byzccl._watch.suspicion import (
-    Limits,
-    RankRecord,
-    Suspicion,
-)
+from byzccl._watch.suspicion import Limits, RankRecord
 from byzccl.errors import FaultyDeviceError, InvalidArgument, SuspectError
 
 _REPLAY_PAUSE = 0.005
@@ -85,7 +81,7 @@ class Watch:
     @policy.setter
     def policy(self, policy: str) -> None:
         _C.check_training(has_subgroups=self.voters.subgroups > 1, watch_acts=policy != "warn")
-        self._outliers.policy = policy
+        self._outliers.set_options(self.limits, policy)
 
     @property
     def limits(self) -> Limits:
@@ -94,15 +90,15 @@ class Watch:
 
     @limits.setter
     def limits(self, limits: Limits) -> None:
-        self._outliers.limits = limits
+        self._outliers.set_options(limits, self.policy)
 
     @property
-    def _suspicion(self) -> Suspicion:
-        return self._outliers.suspicion
+    def _suspicion(self) -> _C.Suspicion:
+        return self._outliers.core.suspicion
 
     def _take_over(self, old: Watch, measure_every: int, rule: str) -> None:
         """Continues for a closed watch of the same model."""
-        self._outliers.take_over(old._outliers)
+        self._outliers.core.take_over(old._outliers.core)
         self._measure(measure_every, rule)
         if self._job.is_replayed:
             self._start_thread()
@@ -126,7 +122,7 @@ class Watch:
         """Forgets all steps, as after a checkpoint was loaded. Ignored ranks stay ignored."""
         with self._lock:
             self._job.first = 0
-            self._outliers.forget_steps()
+            self._outliers.core.forget_steps()
 
     @outside_compiler
     def look(self) -> None:
@@ -148,7 +144,7 @@ class Watch:
         if is_training and not self.voters.may_join():
             self._monitor.act()
         try:
-            self._monitor.take(self._outliers.name, self._outliers.act(self._monitor))
+            self._outliers.core.act(self._monitor.core)
         except SuspectError as error:
             self._monitor.record_warning(failure(error))
             raise
@@ -179,14 +175,14 @@ class Watch:
         with self._lock:
             self._take_in(all=self._job.is_replayed)
             if self._suspicion.is_blind():
-                warn_in_python(blindness(self._outliers.rule), UserWarning, stacklevel=2)
-            return tuple(self._record(rank) for rank in self._suspicion.suspects())
+                warn_in_python(blindness(self._outliers.core.rule), UserWarning, stacklevel=2)
+            return self._outliers.core.suspects(self._monitor.core)
 
     def ranks(self) -> tuple[RankRecord, ...]:
         """Returns the records of all ranks, whether they are suspects or not."""
         with self._lock:
             self._take_in(all=self._job.is_replayed)
-            return tuple(self._record(rank) for rank in range(len(self.voters.compared())))
+            return self._outliers.core.records(self._monitor.core)
 
     def release(self, rank: int) -> None:
         """Clears the rank's record. If it was ignored, it counts again from the next step on.
@@ -203,8 +199,7 @@ class Watch:
         with self._lock:
             self._take_in(all=self._job.is_replayed)
             self._job.exclusions.include(rank)
-            if rank in (compared := self.voters.compared()):
-                self._outliers.release(compared.index(rank))
+            self._outliers.core.release(rank)
             for member in self.voters.ranks_of(rank):
                 self._monitor.core.release(member)
             self._monitor.core.write("released", step=self._suspicion.next_step, rank=rank)
@@ -282,9 +277,6 @@ class Watch:
         rows = [] if self._closed else sorted(self._outliers.unconfirmed(self._monitor))
         return [self._suspicion.record(row, self.voters.machines[row], False) for row, _ in rows]
 
-    def _record(self, rank: int) -> RankRecord:
-        return self._outliers.record(self._monitor, rank)
-
     def _take_in(self, all: bool = False) -> None:
         # The garbage collector would close the watch in the middle of a step if it freed the owner.
         owner = self._job.owner()
@@ -307,15 +299,14 @@ class Watch:
             self._is_in_callback = False
 
     def _process_steps(self, all: bool) -> None:
-        monitor, outliers, first = self._monitor, self._outliers, self._job.first
+        monitor, outliers, first = self._monitor, self._outliers.core, self._job.first
         # A signal handler may have interrupted the last call.
-        monitor.take(outliers.name, outliers.count_lasting(monitor))
+        outliers.count_lasting(monitor.core)
         steps = self.source.steps(self._suspicion.next_step - first, all)
         for number, reductions in groupby(steps, lambda reduction: first + reduction.step):
             if self._closed:  # on_suspect has closed it.
                 return
             monitor.after_step(Step(number, list(reductions)))
-            while outliers.new_suspects:
-                record = outliers.new_suspects.pop(0)
+            for record in iter(outliers.take_new_suspect, None):
                 if self._on_suspect:
                     self._call_back(self._on_suspect, record)

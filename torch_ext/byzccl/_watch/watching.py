@@ -13,7 +13,7 @@ from byzccl._inputs.arguments import count_of, integer_of, text_of, type_name
 from byzccl._messages import warn_in_python
 from byzccl._training import capture
 from byzccl._watch.rank_watch import Watch
-from byzccl._watch.rule_traits import blindness, can_ignore, measures_ranks
+from byzccl._watch.rule_traits import blindness, measures_ranks
 from byzccl._watch.suspicion import Limits, RankRecord
 from byzccl.errors import InvalidArgument
 
@@ -84,14 +84,11 @@ def watch(
         raise WrongType(f"log must be a path or None, got {type_name(log)}")
     limits = _limits(threshold, k, m)
     every = count_of(measure_every, "measure_every")
-    if text_of(policy, "policy") not in ("warn", "ignore", "raise"):
-        raise InvalidArgument(f'policy must be "warn", "ignore" or "raise", got {policy!r}')
+    _C.check_policy(text_of(policy, "policy"), robust.rule)
     if text_of(on_exceed, "on_exceed") not in ("raise", "warn"):
         raise InvalidArgument(f'on_exceed must be "raise" or "warn", got {on_exceed!r}')
     if on_exceed == "warn" and policy != "warn":
         raise InvalidArgument(f'on_exceed="warn" needs the policy "warn", got {policy!r}')
-    if policy == "ignore" and not can_ignore(robust.rule):
-        raise InvalidArgument(f"{robust.rule} cannot ignore a gradient; guarded_mean(f=1) can")
     _C.check_training(enforces=robust.enforce, ignores_suspects=policy == "ignore")
     if on_suspect is not None and not callable(on_suspect):
         raise WrongType(f"on_suspect must be callable, got {type_name(on_suspect)}")
@@ -119,8 +116,5 @@ def _limits(threshold: float, k: int, m: int) -> Limits:
     except (TypeError, ValueError, OverflowError, RuntimeError):
         raise WrongType(f"threshold must be a float, got {type_name(threshold)}") from None
     limits = Limits(threshold, integer_of(k, "k"), integer_of(m, "m"))
-    if not limits.threshold >= 1:
-        raise InvalidArgument(f"threshold must be at least 1, got {limits.threshold:g}")
-    if not 1 <= limits.k <= limits.m:
-        raise InvalidArgument(f"k must be from 1 to m, got k = {limits.k}, m = {limits.m}")
+    _C.check_limits(limits)
     return limits

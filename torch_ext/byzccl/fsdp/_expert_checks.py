@@ -18,7 +18,6 @@ from byzccl._health.monitor import Inspection, Monitor, Step
 from byzccl._health.replica_comparison import Held
 from byzccl._health.replica_vote import Outcome
 from byzccl._watch.rule_traits import alters_only_outliers
-from byzccl._watch.suspicion import may_be_scaled
 from byzccl.communicator import Communicator
 from byzccl.fsdp._experts import ExpertSelections
 
@@ -89,7 +88,7 @@ class ExpertReports(Inspection):
         rows = {row for report in reports for row in report.flagged}
         self._own.altered_gradients += len(rows)
         self._altered_steps += 1
-        is_large = not may_be_scaled(reports) and any(
+        is_large = not _C.may_be_scaled(reports) and any(
             max(x.reach) > _BEYOND_DATA * x.typical_step_reach > 0 or max(x.reach) == float("inf")
             for x in reports
         )

@@ -792,6 +792,11 @@ CoreReports::CoreReports(const py::handle& reports) {
     read(each, "above_ceiling", to.above_ceiling);
     for (const py::handle bucket : each.attr("buckets"))
       read(bucket, "flagged", to.buckets.emplace_back().flagged);
+    for (const py::handle healed : each.attr("healed")) {
+      Healed& copy = to.healed.emplace_back();
+      read(healed, "owner", copy.owner);
+      read(healed, "ranks", copy.ranks);
+    }
   }
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// Python bindings for Report, explain(), the history filter and what the watch sees in reports.
+// Python bindings for Report, explain() and the history filter.
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
@@ -7,15 +7,12 @@
 #include <ATen/ops/tensor.h>
 
 #include <byzccl/aggregate.hpp>
-#include <deque>
 #include <functional>
 #include <optional>
 #include <string>
 #include <utility>
 #include <vector>
 
-#include <byzccl/order_test.hpp>
-#include <byzccl/sights.hpp>
 #include "torch_ext/csrc/tensor/local_call.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #include "torch_ext/csrc/tensor/rows.hpp"
@@ -65,99 +62,9 @@ std::pair<at::Tensor, Report> aggregate_filtered(HistoryFilter& history, const a
   return {out, aggregate_with_history(x, d, dtype, rule, history, out.data_ptr(), call.caller)};
 }
 
-/// The reports of a step. Of a byzccl.Report, it copies the fields that byzccl/sights.hpp
-/// reads.
-class CoreReports {
- public:
-  explicit CoreReports(const py::list& reports) {
-    for (const py::handle each : reports)
-      all.push_back(py::isinstance<Report>(each) ? each.cast<const Report*>() : &copy(each));
-  }
-
-  std::vector<const Report*> all;
-
- private:
-  const Report& copy(py::handle from) {
-    const auto read = [&]<class T>(const char* name, T& field) {
-      const py::object value = from.attr(name);
-      field = (py::hasattr(value, "flatten") ? value.attr("flatten")().attr("tolist")() : value)
-                  .cast<T>();
-    };
-    Report& to = copies_.emplace_back();
-    read("n", to.n);
-    read("participating", to.participating);
-    read("failed", to.failed);
-    read("typical_reach", to.typical_reach);
-    read("weights", to.weights);
-    read("scores", to.scores);
-    read("reach", to.reach);
-    read("distances", to.distances);
-    read("flagged", to.flagged);
-    read("waits", to.waits);
-    read("zeros", to.zeros);
-    read("step_reach", to.step_reach);
-    read("typical_step_reach", to.typical_step_reach);
-    read("filtered", to.filtered);
-    return to;
-  }
-
-  std::deque<Report> copies_;
-};
-
-py::tuple tuple_of(const watch::Sight& sight) {
-  return py::make_tuple(sight.excluded, sight.finite, sight.ratio, sight.reach, sight.score,
-                        sight.failed, sight.flagged,
-                        sight.is_seen ? std::optional(false) : std::nullopt);
-}
-
-void bind_sights(py::module_& m) {
-  using watch::StepSights;
-  py::class_<StepSights>(m, "StepSights")
-      .def(py::init([](const py::list& reports, double threshold) {
-             return watch::see_step(CoreReports(reports).all, threshold);
-           }),
-           py::arg("reports"), py::arg("threshold"))
-      .def("__len__", [](const StepSights& step) { return step.ranks.size(); })
-      .def(
-          "sight",
-          [](const StepSights& step, std::size_t rank) { return tuple_of(step.ranks.at(rank)); },
-          py::arg("rank"))
-      .def("ratios",
-           [](const StepSights& step) {
-             py::list all;
-             for (const watch::Sight& sight : step.ranks) all.append(sight.ratio);
-             return all;
-           })
-      .def("exclusions",
-           [](const StepSights& step) {
-             py::list all;
-             for (const watch::Sight& sight : step.ranks) all.append(sight.excluded);
-             return all;
-           })
-      .def_readonly("is_measured", &StepSights::is_measured)
-      .def_readonly("unusual", &StepSights::unusual)
-      .def_readonly("absent", &StepSights::absent)
-      .def_readonly("zeros", &StepSights::zeros);
-  m.def(
-      "worst_reduction",
-      [](const py::list& reports, int rank) {
-        return watch::worst_reduction(CoreReports(reports).all, rank);
-      },
-      py::arg("reports"), py::arg("rank"));
-  m.def(
-      "equal_pairs",
-      [](const py::list& reports) { return watch::equal_pairs(CoreReports(reports).all); },
-      py::arg("reports"));
-  m.def(
-      "total_waits",
-      [](const py::list& reports) { return watch::total_waits(CoreReports(reports).all); },
-      py::arg("reports"));
-}
-
 }  // namespace
 
 void bind_report(py::module_& m) {
-  bind_sights(m);
   py::class_<BucketReport>(m, "BucketReport")
       .def_readonly("d", &BucketReport::d)
       .def_readonly("typical_reach", &BucketReport::typical_reach)
@@ -245,21 +152,6 @@ void bind_report(py::module_& m) {
            NoGil())
       .def("state", &HistoryFilter::state)
       .def("load", &HistoryFilter::load, py::arg("state"));
-
-  py::class_<OrderTest>(m, "OrderTest")
-      .def(py::init<int, double>(), py::arg("ranks"), py::arg("threshold"))
-      .def(
-          "observe",
-          [](OrderTest& test, const std::vector<const Report*>& reports) { test.observe(reports); },
-          py::arg("reports"))
-      .def("findings",
-           [](const OrderTest& test) {
-             py::list all;
-             for (const auto& [rank, statistic, bucket] : test.findings())
-               all.append(py::make_tuple(rank, static_cast<int>(statistic), bucket));
-             return all;
-           })
-      .def("forget", &OrderTest::forget, py::arg("rank"));
 
   py::class_<UnreadReport, Holder<UnreadReport>>(m, "Explained")
       .def("read", [](const UnreadReport& explained) { return explained.read(); }, NoGil());
