@@ -11,6 +11,7 @@
 //                   messages of chunk_bytes, and each message is forwarded as soon as it arrives.
 //     2. Measure.   The norms or distances of a segment are computed shard by shard while the next
 //                   segment is in flight, on a background thread or on the device.
+//                   A reduce or reduce-scatter then releases the columns that it will not combine.
 //   finish, once:
 //     3. Decide.    Every rank has the same sums, so all make the same decision.
 //     4. Combine.   Each rank combines the columns that it wants.
@@ -19,14 +20,18 @@
 //
 // A rule without norms or distances decides before the first bucket; 4 then follows 1 in each add.
 // A history filter runs 2 and 3 for itself first, and may leave the rule fewer vectors.
+// All columns are kept if the rule's sums depend on a decision: see measures_once().
 
 #include <algorithm>
 #include <deque>
+#include <optional>
 #include <utility>
 #include <vector>
 
 #include "csrc/collective/measuring.hpp"
 #include "csrc/collective/reduction.hpp"
+#include "csrc/device/row_counts.hpp"
+#include "csrc/pipeline/ring_memory.hpp"
 
 namespace byzccl::collective {
 namespace {
@@ -34,8 +39,14 @@ namespace {
 class Ring final : public Reduction {
  public:
   Ring(const Tools& tools, const Call& call, const Plan& plan, Votes votes)
-      : Reduction(tools, call, plan, std::move(votes)), measuring_(!tools.device.enqueues()) {
-    if (keeps_vectors()) begin_total(first_squares_);
+      : Reduction(tools, call, plan, std::move(votes)),
+        trims_(call.operation != Operation::kAllReduce && measures_once()),
+        measuring_(!tools.device.enqueues()) {
+    if (keeps_vectors()) total_ = begin_total(first_squares_);
+    if (trims_ && tools.history != nullptr && (plan.needs_norms || plan.needs_distances)) {
+      const Squares squares = plan.needs_norms ? Squares::kNorms : Squares::kDistances;
+      before_filter_ = BeforeFilter{begin_total(squares), votes_};
+    }
   }
 
   /// On the host, only a header shows which rank of a ring is late.
@@ -45,6 +56,8 @@ class Ring final : public Reduction {
 
   void add(const Bucket& bucket) override {
     count(bucket);
+    if (!keeps_vectors()) vector_bytes_ = 0;
+    vector_bytes_ += static_cast<std::size_t>(bucket.d) * size_of(bucket.dtype);
     const int index = segments_.empty() ? 0 : segments_.back().index + 1;
     const std::size_t first = segments_.size();
     {
@@ -68,12 +81,15 @@ class Ring final : public Reduction {
     tools_.echoes.settle();
     if (keeps_vectors()) {
       decide([&](Squares squares, const rules::Decision& decision) -> Sums {  // 3.
-        if (!is_measured(squares)) {
-          begin_total(squares);
-          for (const Segment& segment : segments_) measure(segment, decision);
+        if (before_filter_ && squares == before_filter_->total.squares) {
+          return {sums_of_remaining_voters(*before_filter_)};
         }
-        if (adds_buckets_first(squares)) add_to_total(by_shard_.get());
-        return {total_};
+        if (!is_measured(squares)) {
+          total_ = begin_total(squares);
+          for (const Segment& segment : segments_) measure(segment, decision, total_);
+        }
+        if (adds_buckets_first(squares)) add_shards(total_.by_shard.get(), total_);
+        return {total_.sums};
       });
       combine_wanted(0);  // 4.
     }
@@ -99,6 +115,39 @@ class Ring final : public Reduction {
     bool ends_bucket() const { return end_shard == grid.n; }
   };
 
+  /// The sums of one kind.
+  struct Total {
+    Squares squares = Squares::kDistances;
+    std::size_t count = 0;                      ///< sums_count()
+    std::shared_ptr<void> sums = nullptr;       ///< [count] float64, over all buckets in order
+    std::shared_ptr<void> by_shard = nullptr;   ///< [shards, count] if adds_buckets_first()
+    std::shared_ptr<void> of_bucket = nullptr;  ///< [shards, count] of the bucket being measured
+  };
+
+  /// The rule's sums for all voters, of which a history filter may then remove some.
+  struct BeforeFilter {
+    Total total;
+    Votes votes;
+  };
+
+  /// Whether all sums can be taken as the segments arrive, with the bits of a later pass.
+  bool measures_once() const {
+    if (plan_.needs_norms && plan_.needs_distances) return false;  // The norms scale the rows.
+    if (tools_.history == nullptr || !(plan_.needs_norms || plan_.needs_distances)) return true;
+    // Buckets and centres change with the voters that the filter leaves.
+    if (plan_.bucket > 0 || plan_.needs_centre) return false;
+    const int most_removed = std::max(plan_.f, plan_.nnm_f);
+    return plan_.needs_norms ||
+           sums_pairs_alike(tools_.device, plan_.lines - most_removed, plan_.lines);
+  }
+
+  /// The size of the buffers that exist at once, once the buckets so far have arrived.
+  std::size_t buffer_bytes(const Segment& segment) const {
+    const std::size_t all = vector_bytes_ * votes_.ranks;
+    const std::size_t of_segment = segment.bytes(segment.columns().size()) * votes_.ranks;
+    return trims_ ? std::min(all, vector_bytes_ + 2 * of_segment) : all;
+  }
+
   bool uses_all_gather() const { return tools_.vectors.size() > 1 && tools_.vectors.has_sum(); }
 
   /// Each segment costs the latency of n - 1 sequential messages, so small shards are grouped.
@@ -118,7 +167,9 @@ class Ring final : public Reduction {
   void all_gather(Segment& segment) {
     Subgroup& group = tools_.vectors;
     tools_.echoes.settle();  // Only they show that all ranks will enter the collective.
-    const std::size_t row_bytes = segment.hold_as_table(segment.columns(), group, tools_.device);
+    const std::size_t row_bytes = allocate_for_ring(buffer_bytes(segment), [&] {
+      return segment.hold_as_table(segment.columns(), group, tools_.device);
+    });
     group.transport().await_device();
     start_measuring(segments_.size() - 1);
     group.all_gather(segment.received.get(), row_bytes);
@@ -130,7 +181,7 @@ class Ring final : public Reduction {
   void pass_on(Segment& segment) {
     Subgroup& group = tools_.vectors;
     const Range columns = segment.columns();
-    segment.hold(columns, group, tools_.device);
+    allocate_for_ring(buffer_bytes(segment), [&] { segment.hold(columns, group, tools_.device); });
     const int left = group.peer(-1);
     const int right = group.peer(1);
     const std::size_t bytes = segment.bytes(columns.size());
@@ -173,47 +224,101 @@ class Ring final : public Reduction {
     checks_.post({Content::kOwn, segment.bucket.dtype}, transfers, true);
   }
 
-  /// Starts a new total for sums of the kind `squares`.
-  void begin_total(Squares squares) {
-    total_squares_ = squares;
-    total_ = allocate_zeros(tools_.device, sums_count(plan_, squares) * sizeof(double));
-    if (adds_buckets_first(squares))
-      by_shard_ = allocate_zeros(tools_.device, count_by_shard() * sizeof(double));
+  Total begin_total(Squares squares) const {
+    Total total{squares, sums_count(plan_, squares)};
+    const std::size_t bytes = total.count * sizeof(double);
+    total.sums = allocate_zeros(tools_.device, bytes);
+    if (adds_buckets_first(squares)) {
+      total.by_shard = allocate_zeros(tools_.device, votes_.ranks * bytes);
+    }
+    return total;
   }
 
-  std::size_t count_by_shard() const { return votes_.ranks * sums_count(plan_, total_squares_); }
-
-  void add_to_total(const void* by_shard) {
-    tools_.device.add_shards(static_cast<const double*>(by_shard), votes_.ranks,
-                             sums_count(plan_, total_squares_), static_cast<double*>(total_.get()));
+  void add_shards(const void* by_shard, const Total& total) const {
+    tools_.device.add_shards(static_cast<const double*>(by_shard), votes_.ranks, total.count,
+                             static_cast<double*>(total.sums.get()));
   }
 
-  /// Starts to measure the segments before `end`, as far as that has not been done.
+  /// Starts to measure and trim the segments before `end`, as far as that has not been done.
   void start_measuring(std::size_t end) {
-    for (; keeps_vectors() && started_ < end; ++started_) {
-      measuring_.start([this, &segment = segments_[started_]] {
-        measure(segment, {});
+    for (; started_ < end; ++started_) {
+      Segment& segment = segments_[started_];
+      if (!keeps_vectors()) {
+        trim(segment);
+        continue;
+      }
+      if (trims_) measuring_.wait();  // Otherwise segments would pile up while they wait for it.
+      measuring_.start([this, &segment] {
+        measure(segment, {}, total_);
+        if (before_filter_) measure(segment, {}, before_filter_->total);
         sketch_for_history(segment);
+        trim(segment);
       });
     }
   }
 
   /// Call it for all segments in order. It adds the sums in the same order as `sharded`.
-  void measure(const Segment& segment, const rules::Decision& decision) {
+  void measure(const Segment& segment, const rules::Decision& decision, Total& total) {
     const Timed timed(tools_.phases.distances, segment.index);
-    if (!of_bucket_) of_bucket_ = tools_.device.allocate(count_by_shard() * sizeof(double));
-    auto* const sums = static_cast<double*>(of_bucket_.get());
+    const std::size_t of_all_shards = votes_.ranks * total.count;
+    if (!total.of_bucket) total.of_bucket = tools_.device.allocate(of_all_shards * sizeof(double));
+    auto* const sums = static_cast<double*>(total.of_bucket.get());
     for (int k = segment.first_shard; k < segment.end_shard; ++k) {
-      sum_squares(segment, shard(segment.grid, k), total_squares_, decision,
-                  sums + k * sums_count(plan_, total_squares_));
+      sum_squares(segment, shard(segment.grid, k), total.squares, decision, sums + k * total.count);
     }
     if (!segment.ends_bucket()) return;
-    if (adds_buckets_first(total_squares_)) {
-      tools_.device.add_shards(sums, 1, count_by_shard(), static_cast<double*>(by_shard_.get()));
+    if (adds_buckets_first(total.squares)) {
+      tools_.device.add_shards(sums, 1, of_all_shards, static_cast<double*>(total.by_shard.get()));
     } else {
-      add_to_total(sums);
+      add_shards(sums, total);
     }
-    of_bucket_.reset();
+    total.of_bucket.reset();
+  }
+
+  /// Picks the sums that plan_ takes. The filter has just waited for the device.
+  std::shared_ptr<void> sums_of_remaining_voters(const BeforeFilter& before) const {
+    if (votes_.voters == before.votes.voters) return before.total.sums;
+    std::vector<double> all(before.total.count);
+    tools_.device.read(all.data(), before.total.sums.get(), all.size() * sizeof(double));
+    const auto removed = static_cast<int>(before.votes.voters.size() - votes_.voters.size());
+    const auto line_before = [&](int line) {
+      return line < plan_.n ? before.votes.place_of(votes_.voters[line]) : line + removed;
+    };
+    std::vector<double> picked;
+    for (int i = 0; i < plan_.n; ++i) {
+      if (before.total.squares == Squares::kNorms) {
+        picked.push_back(all[line_before(i)]);
+        continue;
+      }
+      for (int j = i + 1; j < plan_.lines; ++j) {
+        picked.push_back(
+            all[rules::pair_index(line_before(i), line_before(j), plan_.lines + removed)]);
+      }
+    }
+    const std::size_t bytes = picked.size() * sizeof(double);
+    std::shared_ptr<void> sums = tools_.device.allocate(bytes);
+    if (bytes > 0) tools_.device.write(sums.get(), picked.data(), bytes);
+    return sums;
+  }
+
+  /// Keeps only the columns that this rank combines. That is not worth a copy if they are most of
+  /// the segment, or if it is the last one, which is combined next.
+  void trim(Segment& segment) const {
+    if (!trims_ || segment.ends_bucket()) return;
+    const int rank = tools_.vectors.rank();
+    const Range kept = intersect(wanted(call_, segment.grid, rank), segment.held);
+    if (kept.size() == 0) return segment.release();
+    if (2 * kept.size() > segment.held.size()) return;
+    const std::size_t bytes = segment.bytes(kept.size());
+    std::shared_ptr<void> memory = allocate_for_ring(
+        buffer_bytes(segment), [&] { return tools_.device.allocate(bytes * votes_.ranks); });
+    for (int other = 0; other < votes_.ranks; ++other) {
+      std::byte* const row = static_cast<std::byte*>(memory.get()) + other * bytes;
+      tools_.device.copy(row, segment.place(other, kept.begin), bytes);
+      segment.rows[other] = row;
+    }
+    segment.held = kept;
+    segment.received = std::move(memory);
   }
 
   /// Combines and releases the segments from `first` on.
@@ -233,13 +338,13 @@ class Ring final : public Reduction {
     }
   }
 
+  const bool trims_;  // Such a call has a single bucket, and no previous output.
   std::deque<Segment> segments_;
-  std::size_t started_ = 0;          // the number of segments that start_measuring() has passed
-  std::shared_ptr<void> of_bucket_;  // [shards, sums_count()] of the bucket that is being measured
-  Squares total_squares_ = Squares::kDistances;
-  std::shared_ptr<void> total_;     // [sums_count()] float64, summed over all buckets in order
-  std::shared_ptr<void> by_shard_;  // [shards, sums_count()] the same, if adds_buckets_first()
-  Measuring measuring_;             // declared last, so that it stops before its data is destroyed
+  std::size_t started_ = 0;       // the number of segments that start_measuring() has passed
+  std::size_t vector_bytes_ = 0;  // of the buckets that are not combined yet
+  Total total_;
+  std::optional<BeforeFilter> before_filter_;
+  Measuring measuring_;  // declared last, so that it stops before its data is destroyed
 };
 
 }  // namespace

@@ -7,6 +7,8 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/pipeline/ring_memory.hpp"
+
 namespace byzccl::cuda {
 namespace {
 
@@ -112,6 +114,11 @@ std::string FusedRank::make_room(const FusedVector& vector, const Gather& gather
                   to_text(vector.dtype));
   }
   if (std::string failure = self_test(gather); !failure.empty()) return failure;
+  // A fused ring keeps all columns of all vectors, and one of messages only those that it combines.
+  const bool scatters_over_ring = vector.algorithm == Algorithm::kRing && vector.part > 0;
+  if (scatters_over_ring && bytes_of(vector) > vector.most_shared / 2) {
+    return "messages need less memory";
+  }
   const bool measures = vector.plan.needs_distances;
   std::size_t wanted = 0;
   if (!kernels::has_all_columns(shape_of(vector)) &&
@@ -211,7 +218,12 @@ FusedRank::Call FusedRank::call_for(const FusedVector& vector, FusedShape shape,
                .limit = limit_,
                .part = vector.part,
                .first = vector.first};
-  made.memory = memory ? std::move(memory) : streams_->allocate(kernels::fused_bytes(made.call));
+  made.memory = std::move(memory);
+  if (!made.memory) {
+    const std::size_t bytes = kernels::fused_bytes(made.call);
+    const auto allocate = [&] { return streams_->allocate(bytes); };
+    made.memory = shape == FusedShape::kRing ? allocate_for_ring(bytes, allocate) : allocate();
+  }
   made.call.memory = made.memory.get();
   return made;
 }
