@@ -1,9 +1,8 @@
 # SPDX-License-Identifier: MIT
-"""Prints the tables of docs/internals/scaling.md, draws its picture, or gives all figures as JSON.
+"""Prints the tables of docs/internals/scaling.md, or gives the figures of single calls as JSON.
 
     python -m benchmarks.scaling
     python -m benchmarks.scaling --cluster 4 2 25    # nodes of 4 GPUs and 2 NICs of 25 GB/s
-    python -m benchmarks.scaling --picture docs/images/scaling.png
 
 The page also says how the model works, and how far to trust it.
 """
@@ -13,7 +12,6 @@ from __future__ import annotations
 import argparse
 import json
 from dataclasses import replace
-from pathlib import Path
 
 from benchmarks.scaling import tables
 from benchmarks.scaling.kernels import DEVICES
@@ -31,7 +29,6 @@ def main() -> None:
     )
     parser.add_argument("--device", choices=DEVICES, default="H100")
     parser.add_argument("--unplanned", action="store_true", help="without the option planned")
-    parser.add_argument("--picture", type=Path, metavar="FILE", help="a PNG, and no tables")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     clusters = CLUSTERS
@@ -44,14 +41,10 @@ def main() -> None:
         replace(one, planned=not options.unplanned, device=DEVICES[options.device])
         for one in clusters
     )
-    if options.picture:
-        from benchmarks.scaling.picture import draw  # This needs the built package.
-
-        draw(clusters, options.picture)
-    elif options.json:
+    if options.json:
         print(json.dumps(tables.figures(clusters)))
     else:
-        print("\n\n".join(tables.all_tables(clusters)))
+        print("\n\n".join(tables.all_tables(clusters[0])))
 
 
 if __name__ == "__main__":

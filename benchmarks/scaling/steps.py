@@ -32,7 +32,16 @@ from benchmarks.scaling.seconds import (
     weighing_in_node,
     weighted_nccl_sum,
 )
-from benchmarks.scaling.traffic import FLOAT64, SUMMARY, Hop, Job, check_plans, shards, summaries
+from benchmarks.scaling.traffic import (
+    FLOAT64,
+    SUMMARY,
+    Hop,
+    Job,
+    check_plans,
+    shards,
+    shards_per_segment,
+    summaries,
+)
 
 MIB = 2**20
 SMALL_BLOCKS = 2 * MIB  # kSlabBytes in csrc/device/cuda/scratch_cache.cpp
@@ -191,9 +200,15 @@ def against_attackers(
     return Cost(step.exchanges * once + step.buckets * each, held)
 
 
-def history_on_sketches(cluster: Cluster, n: int, step: Step) -> Cost:
-    """The hosts filter and Krum decides after the last bucket, and the sums begin only then."""
-    job = replace(step.job(cluster, n), planned=False, rule="krum")
+def sketches_bytes(n: int, step: Step) -> int:
+    """The memory of `sketched` for a rule that decides once for each exchange."""
+    kept = step.buckets // step.exchanges * (n + 1) * SUMMARY
+    return SMALL_BLOCKS + SKETCHES + RESULT_PARTS + kept
+
+
+def history_on_sketches(cluster: Cluster, n: int, step: Step, *, rule: str = "krum") -> Cost:
+    """The hosts filter and the rule decides after the last bucket, and the sums begin only then."""
+    job = replace(step.job(cluster, n), planned=False, rule=rule)
     once = (SKETCHED_ROUNDS + (step.exchanges < step.buckets)) * round_among(cluster, n)
     once += SKETCHED_WAITS * WAIT + n * (SUMMARY + record_bytes(n)) / HOST_RATE
     once += deciding("sketched", job) + RESULT_KERNELS * LAUNCH
@@ -201,9 +216,7 @@ def history_on_sketches(cluster: Cluster, n: int, step: Step) -> Cost:
     each = sketching(cluster, job) + split_collective(cluster, job, summaries(job)).total
     each += weighted_nccl_sum(cluster, job).total + reading_result(cluster, "sketched", job)
     each += SKETCHED_LAUNCHES * LAUNCH
-    kept = step.buckets // step.exchanges * (n + 1) * SUMMARY
-    memory = SMALL_BLOCKS + SKETCHES + RESULT_PARTS + kept
-    return Cost(step.exchanges * once + step.buckets * each, memory)
+    return Cost(step.exchanges * once + step.buckets * each, sketches_bytes(n, step))
 
 
 def shared_bytes(step: Step, algorithm: str) -> float:
@@ -213,6 +226,8 @@ def shared_bytes(step: Step, algorithm: str) -> float:
 
 def path_of(job: Job, step: Step, algorithm: str, fused: str) -> str:
     fits = not job.far and job.n <= MOST_FUSED and shared_bytes(step, algorithm) <= MOST_SHARED
+    if algorithm == "ring" and step.scatters:  # Messages need less memory.
+        fits = fits and step.bytes <= MOST_SHARED / 2
     return "fused " * (fits and fused != "never" and algorithm != "sketched") + algorithm
 
 
@@ -264,6 +279,10 @@ def with_rule(
         memory += shared_bytes(step, algorithm)
     elif path == "sharded":  # The result has a padded copy, or the next group has begun.
         memory += step.bytes
+    elif path == "sketched":
+        memory = sketches_bytes(n, step)
+    elif step.scatters:  # A ring keeps the columns that it combines, beside two segments.
+        memory = min(memory, step.bytes + 2 * shards_per_segment(job) * step.bytes)
     return Cost(total, memory)
 
 

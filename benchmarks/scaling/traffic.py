@@ -143,10 +143,13 @@ def sharded(job: Job) -> list[Hop]:
     return [*check_plans(job), *agree(job), vectors, sums, *results]
 
 
+def shards_per_segment(job: Job) -> int:
+    return min(job.n, math.ceil(CHUNK / max(1, job.bytes / job.n)))
+
+
 def ring(job: Job) -> list[Hop]:
     """On GPUs, each segment is an all-gather of NCCL. Its messages are given as those of a ring."""
-    together = min(job.n, math.ceil(CHUNK / max(1, job.bytes / job.n)))  # shards per segment
-    segments = math.ceil(job.n / together)
+    segments = math.ceil(job.n / shards_per_segment(job))
     transfers = around(job, (job.n - 1) * segments)
     return [
         *check_plans(job),

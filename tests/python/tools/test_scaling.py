@@ -129,6 +129,22 @@ def test_a_ring_uses_all_cards_of_a_node() -> None:
     assert tables.cost(cluster, "ring", job)["bytes_of_card"] == pytest.approx(plain * job.n / 2)
 
 
+def test_a_reduce_scatter_over_a_ring_takes_three_copies_however_many_ranks_there_are() -> None:
+    ring = partial(steps.with_rule, CLUSTERS[0], rule="krum", algorithm="ring")
+    step = replace(steps.FSDP2, bytes=4e9)
+    assert [ring(n, step).memory for n in (8, 64)] == [12e9, 12e9]
+    assert ring(64, replace(step, scatters=False, buckets=1)).memory == 64 * 4e9
+
+
+def test_fusing_pays_up_to_the_size_that_the_guide_gives() -> None:
+    def is_faster(size):
+        job = Job(8, size, 8)
+        fused, unfused = (duration(CLUSTERS[0], x, job) for x in ("fused sharded", "sharded"))
+        return fused.total < unfused.total
+
+    assert is_faster(200e6) and not is_faster(500e6)
+
+
 def test_a_measured_kernel_is_compared_at_the_rates_of_its_own_device() -> None:
     row = {"name": "weight_pass/bfloat16/n:1/d:3000000/manual_time", "real_time": 60}
     assert gpu_model.compared(row, Device(3e11))[3:] == ["60.0", "40.0", "1.50", "4.00"]
@@ -157,7 +173,7 @@ def test_a_record_has_the_size_of_the_filters_state(n: int) -> None:
 
 def test_the_page_has_the_tables() -> None:
     page = PAGE.read_text(encoding="utf-8")
-    for table in tables.page_tables(CLUSTERS):
+    for table in tables.page_tables(CLUSTERS[0]):
         assert table in page, f"print it with python -m benchmarks.scaling:\n{table}"
 
 
