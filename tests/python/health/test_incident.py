@@ -14,6 +14,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint.state_dict
 import torch.distributed.fsdp
+from both_choices import newest_clean_checkpoint
 from torch import nn
 from torch.distributed import run as torchrun
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
@@ -151,9 +152,9 @@ def test_a_restart_on_a_faulty_host_keeps_the_clean_checkpoint(tmp_path):
             submit(tmp_path, [node, "a", "b"], "--on-fault=raise")
             == byzccl.FaultyDeviceError.exit_code
         )
-        assert byzccl.newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-10.pt"
+        assert newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-10.pt"
     (run / "checkpoint-10.pt").touch()  # The checks say nothing about a newer file.
-    assert byzccl.newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-5.pt"
+    assert newest_clean_checkpoint(run, run / "run.jsonl") == run / "checkpoint-5.pt"
 
 
 def test_an_unattended_job_survives_an_all_gather_and_restarts_after_a_flipped_bit(tmp_path):

@@ -11,6 +11,7 @@ from unittest.mock import patch
 import pytest
 import torch
 import torch.distributed as dist
+from both_choices import newest_clean_checkpoint
 from job_kinds import Ddp, Fsdp, Hsdp
 from torch import nan
 
@@ -156,7 +157,7 @@ def test_a_rank_that_closes_alone_reports_its_damage(rank, entry, tmp_path, cli)
     if rank == 0:
         assert cli("report", tmp_path / "run.jsonl", "--fail-on-alarm")[0] == 1
         log = tmp_path / "run.jsonl"
-        assert byzccl.newest_clean_checkpoint(tmp_path, log, allow_unchecked=True) is None
+        assert newest_clean_checkpoint(tmp_path, log, allow_unchecked=True) is None
 
 
 @on_ranks(3, limit=120)

@@ -8,10 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 import torch.distributed.checkpoint as dcp
+from both_choices import newest_clean_checkpoint
 from monitors import Scripted
 
 import byzccl
-from byzccl import CollectiveError, newest_clean_checkpoint
+from byzccl import CollectiveError
 from byzccl._health.advice import Moment
 from byzccl._health.findings import Failed, Notice
 from byzccl._health.verdict import Diagnosis

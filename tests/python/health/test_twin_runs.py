@@ -20,10 +20,10 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from both_choices import newest_clean_checkpoint
 from job_kinds import RANKS
 from single_faults import SITES, check_single_fault
 
-import byzccl
 from byzccl._inputs.arguments import to_local
 from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from ranks import listen, run
@@ -116,7 +116,7 @@ def test_a_recommended_checkpoint_is_the_twins(kind, entry, fault, first, bad, t
         return [x.checkpoints[step] for x in outcomes] == [x.checkpoints[step] for x in twin]
 
     (advised,) = {int(each.metrics["byzccl/last_clean_optimizer_step"]) for each in outcomes}
-    chosen = byzccl.newest_clean_checkpoint(tmp_path, log)
+    chosen = newest_clean_checkpoint(tmp_path, log)
     answer = json.loads(cli("top", log, "--json")[1])["answer"]
     # A wrong sum in the step after a check is known before that check's results.
     assert not is_sound(STEPS) and advised >= max(0, first - EVERY - (fault == "link"))

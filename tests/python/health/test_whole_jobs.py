@@ -10,6 +10,7 @@ import time
 import pytest
 import torch
 import torch.distributed as dist
+from both_choices import newest_clean_checkpoint
 from probed import batch, mlp, train
 from torch.nn.parallel import DistributedDataParallel
 
@@ -43,7 +44,7 @@ def test_all_ranks_have_one_time_that_precedes_the_clean_update(rank, form, tmp_
             assert owner.state_dict()["last_clean_time"] is not None
     close()
     dist.barrier()
-    assert byzccl.newest_clean_checkpoint(tmp_path, log) == tmp_path / "8.pt"
+    assert newest_clean_checkpoint(tmp_path, log) == tmp_path / "8.pt"
     return owner.state_dict()["last_clean_time"]
 
 

@@ -14,7 +14,6 @@ from byzccl._health.advice import Moment
 from byzccl._health.saved import clean_fields
 from byzccl._messages import MESSAGES
 from byzccl._views.alarms import Alarm, Alarms, Liveness
-from byzccl._views.checks import RunChecks
 from byzccl._views.entries import Entry
 from byzccl.machine import Machine
 
@@ -168,7 +167,8 @@ class RunView:
     last_clean_optimizer_step: int | None = None
     wrong_collective_step: int | None = None
     """It may come from the checkpoint that the run has loaded."""
-    checks: RunChecks = field(default_factory=lambda: RunChecks({}, (), []))
+    checks: _C.RunChecks = field(default_factory=_C.RunChecks)
+    """The views of all runs of a log share it."""
     failed_at: int | None = None
     """The step of the newest check, if that has failed."""
     alarms: Alarms = field(default_factory=Alarms)
@@ -374,8 +374,7 @@ class RunView:
         self.faults.append(Fault(
             self.run, row, number, machine, entry["step"], float(entry["time"]), entry["reason"],
             is_left_out=bool(facts["left_out"]), owns_shard=bool(facts["owns_shard"]),
-            unit=_C.unit_of_steps(clean, facts["reductions"]) + _rarity(entry), unseen=self.unseen,
-            **clean_fields(clean),
+            unit=self.checks.remark_on(entry), unseen=self.unseen, **clean_fields(clean),
         ))  # fmt: skip
 
     def _add_collective(self, entry: Entry) -> None:
@@ -383,25 +382,17 @@ class RunView:
             clean = self._last_clean(entry)
             self.collectives.append(WrongCollectives(
                 self.run, entry["step"], float(entry["time"]), entry["reason"],
-                entry["differing_ranks"], unit=_C.unit_of_steps(clean, entry.get("reductions", 0)),
-                **clean_fields(clean),
+                entry["differing_ranks"], unit=self.checks.remark_on(entry), **clean_fields(clean),
             ))  # fmt: skip
         wrong = self.collectives[-1]
-        if entry.get("said") and _rarity(entry):
-            wrong.unit = _C.unit_of_steps(self._last_clean(entry), entry["reductions"]) + _rarity(
-                entry
-            )
+        if entry.get("said") and "rare_fault" in entry:
+            wrong.unit = self.checks.remark_on(entry)
         wrong.checks += entry["step"] != wrong.last_step
         wrong.last_step = entry["step"]
 
     def _last_clean(self, verdict: Entry) -> Moment | None:
-        """A checkpoint knows only the checks before it, whereas the log also has the later ones."""
-        step = None if verdict.get("last_clean_step") is None else int(verdict["last_clean_step"])
-        if (parent := self.checks.clean_parent()) and (step or 0) < (self.first_step or 0):
-            time = parent.clean_time if parent.clean_time > 0 else None
-            return Moment(parent.clean_step or 0, time, parent.clean_optimizer_step)
-        updates = verdict.get("last_clean_optimizer_step")
-        return None if step is None else Moment(step, _clean_time(verdict), updates)
+        clean = self.checks.last_clean(verdict)
+        return None if clean is None else Moment(*clean)
 
     def _release(self, row: int) -> None:
         rank, width = self.ranks[row], len(self.devices) // len(self.ranks)
@@ -420,7 +411,7 @@ class RunView:
         self.step = int(entry["step"])
         if self.first_step is None:
             self._begin(entry)
-        self.checks.add(entry)
+        self.checks.add_step(self.step, float(entry["time"]))
         self.steps += 1
         if entry["event"] == "bare step":
             return
@@ -465,21 +456,15 @@ def _is_alarm(entry: Entry) -> bool:
     return entry.get("code") in MESSAGES and bool(MESSAGES[entry["code"]].alarm)
 
 
-def _rarity(entry: Entry) -> str:
-    return _C.rarity(entry["rare_fault"]) if "rare_fault" in entry else ""
-
-
 def _clean_time(entry: Entry) -> float | None:
     return None if entry.get("last_clean_time") is None else float(entry["last_clean_time"])
 
 
 def _facts_of_old_warning(said: str) -> Entry:
     """Up to 0.4.0, a log has these facts only in the text of the warning."""
-    count = re.search(r"reductions, of which this job has about (\d+)", said)
     return {
         "left_out": "; its gradient no longer counts" in said,
         "owns_shard": "; it still owns a shard" in said,
-        "reductions": int(count[1]) if count else 0,
     }
 
 
@@ -501,17 +486,17 @@ def _started(entry: Entry, before: RunView | None) -> RunView:
     view.life.add(entry)
     places = range(len(view.devices))
     view.places = dict(zip(entry.get("job_ranks", places), places, strict=False))
-    earlier: list[RunChecks] = []
     if before is not None and not (is_repeated and before.began is None):
         view.run, view.faults, view.history = before.run + 1, before.faults, before.history
-        view.collectives, earlier = before.collectives, before.checks.runs
+        view.collectives = before.collectives
+        view.checks = before.checks
         before.add_up()
         alarms = before.other_alarms()
         view.earlier_alarms = (before.run, alarms) if alarms else before.earlier_alarms
         if before.life.writes_end and not before.life.outcome:
             said = "the log of this run breaks off, so it was killed or has crashed"
             view.history.append(Event(before.run, before.life.last_time, before.step, said))
-    view.checks = RunChecks(entry, view.devices, earlier)
+    view.checks.start(entry)
     return view
 
 
