@@ -191,11 +191,11 @@ endif()
 if(TARGET byzccl_torch)
   add_subdirectory(${PROJECT_SOURCE_DIR}/docs/examples/cpp_loop ${PROJECT_BINARY_DIR}/cpp_loop EXCLUDE_FROM_ALL)
   target_compile_options(cpp_loop PRIVATE -O0)  # The libraries do the work.
-  set(libtorch_files libtorch/replica_state_test.cpp
+  set(libtorch_files libtorch/model_inspections_test.cpp libtorch/replica_state_test.cpp
     libtorch/training_loop_test.cpp libtorch/verified_collectives_test.cpp)
   add_executable(libtorch_tests ${libtorch_files})
   byzccl_unity_build(8 libtorch_tests)
-  target_link_libraries(libtorch_tests PRIVATE byzccl_torch test_support)
+  target_link_libraries(libtorch_tests PRIVATE byzccl_torch byzccl_json test_support)
   target_compile_options(libtorch_tests PRIVATE -O0)
   add_file_tests(libtorch_tests FILES ${libtorch_files} LABELS slow)
 endif()

@@ -116,7 +116,6 @@ std::shared_ptr<ReducerHook> attach_to(
 }
 
 void bind_update_guard(py::module_& m) {
-  m.def("largest_magnitudes", &torch::largest_magnitudes, py::arg("tensors"), NoGil());
   py::class_<GuardCounts>(m, "GuardCounts")
       .def_readonly("non_finite", &GuardCounts::non_finite)
       .def_readonly("run", &GuardCounts::run)

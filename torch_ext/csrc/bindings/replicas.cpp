@@ -139,7 +139,6 @@ void bind_vote(py::module_& m) {
   using replicas::ReplicaVote;
   m.def("sketches", &replicas::sketches, py::arg("tensors"), NoGil());
   m.def("is_rounding", &replicas::is_rounding, py::arg("own"), py::arg("usual"));
-  m.def("count_non_finite", &replicas::count_non_finite, py::arg("tensors"), NoGil());
   py::class_<ReplicaVote>(m, "ReplicaVote")
       .def(py::init<>())
       .def("remember", &ReplicaVote::remember, py::arg("unequal"), py::arg("split"))

@@ -150,11 +150,6 @@ void bind_results(py::module_& m) {
       .def_property_readonly("attachments", &listed_attachments);
 }
 
-template <auto Count>
-std::int64_t count_collectives(const Verifier& verifier) {
-  return verifier.collectives().*Count;
-}
-
 template <auto Get>
 py::dict verified_operators(const Verifier& verifier) {
   using py::literals::operator""_a;
@@ -196,8 +191,6 @@ void bind_verifier(py::module_& m) {
       .def("follow_suspect", &Verifier::follow_suspect, NoGil())
       .def("release", &Verifier::release, py::arg("rank"), NoGil())
       .def("restart", &Verifier::restart, NoGil())
-      .def("collectives_in_part", &count_collectives<&VerifiedCollectives::in_part>, NoGil())
-      .def("collectives_not_finite", &count_collectives<&VerifiedCollectives::not_finite>, NoGil())
       .def("operators", &verified_operators<&Verifier::operators>)
       .def("current", &verified_operators<&Verifier::current>);
   m.attr("MAX_VERIFIED_BYTES") = VerifierOptions().max_bytes;
