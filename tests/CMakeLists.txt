@@ -1,12 +1,10 @@
 # SPDX-License-Identifier: MIT
 find_package(Catch2 QUIET)  # 2.13 and 3 both serve: cpp/support/catch.hpp includes what is there
-find_path(NLOHMANN_JSON_INCLUDE_DIR nlohmann/json.hpp)
-if(NOT Catch2_FOUND OR NOT NLOHMANN_JSON_INCLUDE_DIR)
+if(NOT Catch2_FOUND)
   if(BYZCCL_TESTS STREQUAL "ON")
-    message(FATAL_ERROR "BYZCCL_TESTS is ON, but Catch2 or nlohmann-json was not found; "
-                        "Debian has them as catch2 and nlohmann-json3-dev")
+    message(FATAL_ERROR "BYZCCL_TESTS is ON, but Catch2 was not found; Debian has it as catch2")
   endif()
-  message(STATUS "No Catch2 or no nlohmann-json: the C++ tests are not built")
+  message(STATUS "No Catch2: the C++ tests are not built")
   return()
 endif()
 
@@ -32,7 +30,8 @@ file(GLOB support_sources CONFIGURE_DEPENDS cpp/support/*.cpp)
 list(FILTER support_sources EXCLUDE REGEX "/main\\.cpp$")
 add_library(test_support STATIC ${support_sources})
 target_include_directories(test_support PUBLIC cpp ${PROJECT_SOURCE_DIR})
-target_link_libraries(test_support PUBLIC byzccl::byzccl byzccl_flags test_main PRIVATE fibers)
+target_link_libraries(test_support PUBLIC byzccl::byzccl byzccl_flags byzccl_json test_main
+  PRIVATE fibers)
 # Reading Catch2 takes longer than compiling what most tests say.
 target_precompile_headers(test_support PRIVATE
   <algorithm> <chrono> <cmath> <functional> <memory> <string> <thread> <vector>
@@ -116,7 +115,7 @@ move_files(cpp_files slow_cpp_files
   "/cpp/((attack|faults|integrity|node)/[^/]+|collective/(contract|result_check)_test\\.cpp)$")
 move_files(cpp_files health_files "/cpp/health/")
 add_executable(health_tests ${health_files})
-compile_as_tests(health_tests byzccl_json)
+compile_as_tests(health_tests)
 add_file_tests(health_tests FILES ${health_files})
 add_dependencies(quick_tests health_tests)
 add_executable(cpp_tests ${cpp_files})

@@ -1,8 +1,7 @@
 # SPDX-License-Identifier: MIT
 find_path(CLI11_INCLUDE_DIR CLI/CLI.hpp)
-find_path(NLOHMANN_JSON_INCLUDE_DIR nlohmann/json.hpp)
-if(NOT CLI11_INCLUDE_DIR OR NOT NLOHMANN_JSON_INCLUDE_DIR)
-  byzccl_leave_out(byzccl_all_reduce_perf "CLI11 (libcli11-dev) and nlohmann-json (nlohmann-json3-dev)")
+if(NOT CLI11_INCLUDE_DIR)
+  byzccl_leave_out(byzccl_all_reduce_perf "CLI11 (libcli11-dev)")
   return()
 endif()
 

@@ -289,9 +289,9 @@ std::vector<Message> model_messages() {
                              "Discard the checkpoints that this rank has saved since the last "
                              "check that passed. " +
                                  kDeclare},
-                            {"kept",
-                             kDeclare + ". Otherwise repair it with byzccl.check_replicas(), or "
-                                        "stop the job. {restart}"}}},
+                            {"kept", kDeclare +
+                                         ". Otherwise repair it with byzccl.check_replicas(), or "
+                                         "stop the job. {restart}"}}},
        .event = "damaged",
        .alarm = "Damaged replica"},
       {.code = "replica-changed",
@@ -605,6 +605,21 @@ std::vector<Message> protection_messages() {
            "ones",
        .action = {"The optimizer applies those even if they are not finite"},
        .advice = {"Let the loop skip a step whose gradient has a norm that is not finite"}},
+      {.code = "non-finite-unguarded",
+       .seen = "the gradient of a C++ loop was not finite, and the loop has not guarded its update",
+       .action = {"None. Unless the loop has skipped that update, the model is now not finite"},
+       .advice = {"Call replica.step(optimizer) in place of optimizer.step()"}},
+      {.code = "replays-unseen",
+       .seen =
+           "a CUDA graph captures a step of a C++ loop, and its replays call nothing on the host",
+       .action = {"The rule guards them, but the run log and on_fault wait for the next call"},
+       .advice = {"Call replica.poll() on all ranks from time to time"},
+       .repeat = Repeat::kOnce},
+      {.code = "no-distances",
+       .seen = "{rule} measures no distances between ranks, so a C++ loop can name no outlier",
+       .action = {"Only a rank whose gradient is not finite can become a suspect"},
+       .advice = {"Set measure_every, for example to 50, at the cost of a second exchange then"},
+       .repeat = Repeat::kOnce},
       {.code = "replays-not-stopped",
        .seen = "on_fault cannot stop the replays of a CUDA graph, because they run no Python",
        .action = {"The job stops only at its next step without the graph"},
@@ -700,9 +715,14 @@ std::vector<Message> protection_messages() {
            "{optimizer} also steps parameters outside every robustified model, so no rule guards "
            "their gradients: {names}",
        .action = {kContinues},
-       .advice = {"Move them into the model, or call robustify on the part that holds them. If "
-                  "each rank is "
-                  "meant to train its own copy, give them a separate optimizer"}},
+       .advice = {.cases = {{"",
+                             "Move them into the model, or call robustify on the part that holds "
+                             "them. If each rank is meant to train its own copy, give them a "
+                             "separate optimizer"},
+                            {"c++",
+                             "Give RobustDataParallel all modules in a torch::nn::ModuleList. If "
+                             "each rank is meant to train its own copy, give them a separate "
+                             "optimizer, and call its own step()"}}}},
       {.code = "gradients-replaced",
        .seen =
            "{optimizer} gets gradients that {by} has written after byzccl's reduction. No rule has "
@@ -735,7 +755,10 @@ std::vector<Message> protection_messages() {
                  {"torchft",
                   "With torchft, call the wrapped model and not its `module`, or average the "
                   "gradients with "
-                  "manager.allreduce()"}}},
+                  "manager.allreduce()"},
+                 {"c++",
+                  "Call replica.backward(loss) for the last pass before each update, or set "
+                  "may_differ if the replicas differ by design"}}},
        .alarm = "Gradients bypass the rule"},
       {.code = "late-backward-pass",
        .seen =

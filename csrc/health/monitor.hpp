@@ -108,6 +108,8 @@ class Monitor {
   /// @param is_of_subgroup  whether the source's notices and entries differ between subgroups
   void take(const std::string& source, const Finding& finding, bool is_of_subgroup = false);
   void take_all(const std::string& source, const Findings& findings, bool is_of_subgroup = false);
+  /// Takes damage that this rank has found alone, when the log's writer may have ended.
+  void take_last_damage(const std::string& source, Notice notice);
   /// Logs a message and writes its entry, with `more` fields. Returns whether it was due.
   bool tell(const Notice& notice, Json more = {});
   /// Logs a message on this rank, whichever it is, and passes it to record_warning().

@@ -5,6 +5,7 @@
 #include <numeric>
 #include <utility>
 
+#include "csrc/health/claim.hpp"
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {
@@ -251,6 +252,27 @@ void Monitor::end_run(const std::optional<Warning>& error, bool is_stop) {
   log_->warnings().end_run();
   use_log([&] { log_->deliver_mail(); });
   close_log(error.has_value());
+}
+
+/// The first damaged rank appends the entry itself.
+void Monitor::take_last_damage(const std::string& source, Notice notice) {
+  const std::int64_t step = notice.step.value_or(step_);
+  const int own = ranks_.own_job_rank();
+  notice.is_local = true;
+  notice.job_ranks = {own};
+  take(source, Damaged{step, notice});
+  if (log_->is_open() || first_in_store(*this, "ruin", concat(own)) != concat(own)) return;
+  const Warning warning = worded(notice);
+  const Json fields{{"step", step},         {"code", warning.code}, {"said", warning.said},
+                    {"seen", warning.seen}, {"failed", true},       {"job_ranks", notice.job_ranks},
+                    {"is_last", true}};
+  try {
+    block([&] {
+      if (log_->shares_file())
+        append_entry(log_->path().value(), message_of(notice.code).event, fields);
+    });
+  } catch (const std::filesystem::filesystem_error&) {  // This rank has logged the message.
+  }
 }
 
 /// The log's writer may never read the forwarded error: it waits in a collective for this rank, and

@@ -89,7 +89,7 @@ def test_holds_the_package_and_its_libraries(wheel: Path) -> None:
     tracked = run("git", "ls-files", "torch_ext/byzccl", cwd=ROOT).split()
     assert {name.removeprefix("torch_ext/") for name in tracked} <= set(names)
     assert {f"byzccl/{name}" for name in LIBRARIES} <= set(names)
-    for library in ("highway", "openssl"):
+    for library in ("highway", "nlohmann-json", "openssl"):
         assert f"{info}/licenses/cmake/{library}-license.txt" in names
     assert not any(name.endswith((".cpp", ".pyc")) for name in names)
 

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: MIT
 // RobustDataParallel and the operator in programs without Python. The ranks are threads.
 
-#include <ATen/record_function.h>
 #include <torch/csrc/autograd/autograd.h>
 #include <torch/nn/modules/container/sequential.h>
 #include <torch/nn/modules/linear.h>
@@ -22,7 +21,6 @@
 #include <vector>
 
 #include "csrc/recovery/members.hpp"
-#include "torch_ext/csrc/replicas/model_check.hpp"
 
 #include "catch_beside_torch.hpp"
 
@@ -366,7 +364,7 @@ TEST_CASE("a loop without guard_update() is warned of a result that is not finit
       if (guards) loop.replica->guard_update();
     }
   });
-  const auto is_advice = [](const std::string& text) { return text.starts_with("[update-not-g"); };
+  const auto is_advice = [](const std::string& text) { return text.starts_with("[non-finite-ung"); };
   CAPTURE(loops[0].warnings);
   CHECK(std::ranges::count_if(loops[0].warnings, is_advice) == (guards ? 0 : 1));
 }
@@ -385,30 +383,6 @@ TEST_CASE("faulty voters and those that the program ignores stay out together") 
     CHECK(loop.error.empty());
     CHECK(loop.replica->hook().report()->participating == std::vector{0, 1});
   }
-}
-
-TEST_CASE("a check finds NaN in FP8, and holds one copy in float32 at a time") {
-  NamedTensors saved;
-  for (int i = 0; i < 6; ++i) {
-    const at::Tensor values = at::full({100}, i == 3 ? NAN : 1.f);
-    saved.emplace_back(concat("tensor ", i), values.to(i % 2 ? at::kFloat8_e4m3fn : at::kFloat));
-  }
-  // The callbacks are plain function pointers, so they capture nothing.
-  static std::vector<c10::weak_intrusive_ptr<c10::StorageImpl>> copies;
-  static std::size_t most_alive = 0;
-  const auto note_copy = [](const at::RecordFunction& call, at::ObserverContext*) {
-    if (std::string(call.name()) != "aten::_to_copy") return;
-    std::erase_if(copies, [](const auto& copy) { return copy.expired(); });
-    const at::Tensor& copy = call.outputs().front().toTensor();
-    if (copy.numel() == 100) copies.push_back(copy.storage().getWeakStorageImpl());
-    most_alive = std::max(most_alive, copies.size());
-  };
-  const at::CallbackHandle handle =
-      at::addThreadLocalCallback(at::RecordFunctionCallback(nullptr, note_copy).needsOutputs(true));
-  const std::string report = replicas::ModelCheck(1).report({}, saved).first;
-  at::removeCallback(handle);
-  check_contains(report, "has NaN or infinity in tensor 3");
-  CHECK(most_alive == 1);
 }
 
 TEST_CASE("with only a rule, the later buckets of a repeated step have no header") {

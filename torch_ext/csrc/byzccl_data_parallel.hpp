@@ -3,19 +3,27 @@
 
 #pragma once
 
+#include <byzccl/health.hpp>
 #include <byzccl/threat.hpp>
 #include <byzccl_reducer.hpp>
 #include <byzccl_verifier.hpp>
 #include <byzccl_world.hpp>
+#include <chrono>
 #include <concepts>
 #include <cstdint>
+#include <exception>
+#include <filesystem>
 #include <functional>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
 #include <utility>
 #include <vector>
 
+namespace torch::optim {
+class Optimizer;
+}
 namespace torch::serialize {
 class InputArchive;
 class OutputArchive;
@@ -24,13 +32,13 @@ class OutputArchive;
 namespace byzccl::torch {
 
 class BackwardPasses;
+class LoopJob;
+class LoopMonitor;
 class ModuleBuffers;
 class ModuleReducer;
-class UpdateGuard;
 struct ReplicaState;
-namespace replicas {
-class ModelCheck;
-}
+
+using health::OnFault;
 
 /// Describes the ranks of `group`, which train these parameters. The size of a node is torchrun's
 /// LOCAL_WORLD_SIZE, or else 1.
@@ -81,8 +89,9 @@ struct DataParallelOptions {
   std::optional<bool> history = false;
   std::optional<std::uint64_t> history_seed = std::nullopt;  ///< that filter's seed
   /// With options such as `{.every = 100}`, a Verifier observes the constructing thread. Its steps
-  /// end with backward(). Against faults, the gradient of a confirmed device no longer counts.
-  /// Each verified step also compares the replicas and looks for NaN, and waits for the device.
+  /// end with backward(). Each verified step also inspects the model, and waits for the device.
+  /// Against faults, the gradient of a confirmed device no longer counts, and a replica that
+  /// differs from the majority is repaired. With nullopt, BYZCCL_VERIFY_EVERY decides.
   std::optional<VerifierOptions> verify = std::nullopt;
   /// Whether the result of every step is checked, and a harmful one is replaced by a gradient of
   /// zeros (Ballot::checks_result). hook().counts() has the numbers, and the lowest rank warns.
@@ -101,6 +110,22 @@ struct DataParallelOptions {
   /// With nullopt, as against attackers, only running statistics are reset, and each rank keeps its
   /// own without `enforce`, or after a warning where no median can be taken.
   std::optional<bool> robust_buffers = false;
+  /// The run log, which the lowest rank writes and `byzccl report` shows. If the path is empty,
+  /// BYZCCL_LOG gives it.
+  std::filesystem::path log = {};
+  /// The file to which the hosts of confirmed faulty devices are added, if the path is not empty.
+  std::filesystem::path exclude_file = {};
+  /// Whether a confirmed fault stops the job. With nullopt, BYZCCL_ON_FAULT decides, or else kWarn.
+  std::optional<OnFault> on_fault = std::nullopt;
+  /// All ranks call it once for each confirmed faulty device, before `on_fault` applies.
+  std::function<void(const health::Verdict&)> on_faulty_device = nullptr;
+  /// When a rank becomes a suspect, and what follows.
+  health::WatchOptions watch = {};
+  /// For a rule that measures no distances, such as the median: they are measured once in so many
+  /// steps, in a second exchange. 0 means never.
+  std::int64_t measure_every = 0;
+  /// All ranks call it once for each new suspect.
+  std::function<void(const health::RankRecord&)> on_suspect = nullptr;
 
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
@@ -133,15 +158,17 @@ struct DataParallelOptions {
 /// One rank's replica of a module whose gradients are reduced by a robust rule.
 ///
 ///     RobustDataParallel replica(*model, group, Threat::kFaults);
-///     replica.backward(loss);  // instead of loss.backward()
-///     replica.guard_update();
-///     optimizer.step();
+///     replica.backward(loss);   // instead of loss.backward()
+///     replica.step(optimizer);  // instead of optimizer.step()
 ///
 /// The constructor gives every replica the parameters and buffers of rank 0. After that each rank
 /// keeps its own buffers, except with `robust_buffers`. All ranks of the group must create their
 /// replicas and run their steps in the same order.
 ///
 /// Between steps, the module may be loaded or cast, and its parameters frozen or unfrozen.
+///
+/// Warnings go to CommunicatorOptions::on_warning or `warn`, or else become warnings of torch. The
+/// lowest rank gives those that all ranks know of. One thread at a time may use an object.
 class RobustDataParallel {
  public:
   /// `module` is a torch::nn::Module, its holder or a torch::jit::Module, whose parameters are on
@@ -167,8 +194,7 @@ class RobustDataParallel {
 
   /// Computes the gradients of `loss` and replaces them with the aggregate of all ranks. To
   /// accumulate gradients over several passes, call loss.backward() for all but the last pass.
-  /// When a gradient is first altered as an outlier, rank 0 says so through
-  /// CommunicatorOptions::warn, or else as a warning of torch.
+  /// @throws FaultyDeviceError, SuspectError  as `on_fault` and `watch` say, before the pass
   /// @throws InvalidArgument  if a parameter was added, replaced, resized or moved to another
   ///                          device; if `loss` does not depend on one, without
   ///                          `find_unused_parameters`; or if an update from unreduced gradients
@@ -179,6 +205,12 @@ class RobustDataParallel {
   /// @throws any other exception that hook().error() returns
   void backward(const at::Tensor& loss);
 
+  /// Calls optimizer.step() after a guard_update() of the optimizer's gradients. From then on, the
+  /// checks also inspect and repair that optimizer's state. It warns of trained parameters that no
+  /// replica reduces. Call it after any clipping, and for each optimizer of the module.
+  void step(::torch::optim::Optimizer& optimizer);
+
+  /// Is for a loop that cannot use step(), for example because it passes a closure.
   /// Replaces each gradient that contains NaN or infinity by zeros, and warns of it. Without
   /// `enforce` it only warns. Call it just before optimizer.step(), after any clipping and after a
   /// loss scaler has had its chance to skip the step. It waits for no device, and a CUDA graph can
@@ -186,7 +218,34 @@ class RobustDataParallel {
   std::int64_t guard_update();
 
   /// The calls of backward() that have begun a reduction, including those before a loaded state.
-  std::int64_t steps() const { return first_step_ + hook_->begun(); }
+  std::int64_t steps() const;
+
+  /// Inspects the model now, and compares and repairs the replicas as a verified step would. Call
+  /// it on all ranks between two steps, before you save a model that no later check will see.
+  /// Returns whether nothing speaks against the model. It waits for the device.
+  /// @throws FaultyDeviceError as `on_fault` says
+  /// @throws Error             if another rank does not make the call within `timeout`
+  bool check_model(std::chrono::milliseconds timeout = std::chrono::minutes(10));
+  /// Inspects this rank's model for the last time, and ends the run in the log. It waits for no
+  /// other rank. No step may follow. The destructor does the same, but cannot throw.
+  /// @throws FaultyDeviceError if the model is damaged, as `on_fault` says
+  void close();
+  /// Takes in the steps that a CUDA graph has replayed. Call it on all ranks between the same two
+  /// replays. It waits for the device.
+  /// @throws FaultyDeviceError, SuspectError  as `on_fault` and `watch` say
+  void poll();
+
+  /// The ranks whose gradients are outliers again and again. All ranks get the same ones between
+  /// the same two steps. On a CUDA device the newest step is still missing.
+  std::vector<health::RankRecord> suspects();
+  /// The record of every rank, or of every voter if one has several ranks.
+  std::vector<health::RankRecord> ranks();
+  /// Forgets the evidence against a rank or voter, whose gradient counts again. With
+  /// health::kNoRank it lets the job go on after a wrong collective. Call it on all ranks.
+  /// @throws InvalidArgument
+  void release(int rank);
+  /// Returns counts for a dashboard. The keys begin with "byzccl/", and stay the same in a job.
+  std::map<std::string, double> metrics() const;
 
   /// Writes all of byzccl's state under keys that begin with "byzccl_", beside those of the
   /// program. Give each replica of a process an archive of its own, which may be a nested one. It
@@ -207,19 +266,15 @@ class RobustDataParallel {
   /// The communicator that reduces the gradients. The program may also use it between steps.
   Communicator& communicator() { return *communicator_; }
   /// The verdicts of verification so far, oldest first. The lowest rank also warns of each.
-  const std::vector<OperatorVerdict>& verdicts() const { return verdicts_; }
+  const std::vector<OperatorVerdict>& verdicts() const;
   /// What this rank has verified.
-  VerifiedOperators verified() const {
-    return verifier_ ? verifier_->operators() : VerifiedOperators();
-  }
+  VerifiedOperators verified() const;
   /// The wrong reductions of the gradients, and the first wrong collective of each verified step,
   /// oldest first. The lowest rank warns of the first ones.
-  const std::vector<WrongCollective>& wrong_collectives() const { return wrong_collectives_; }
-  VerifiedCollectives verified_collectives() const {
-    return verifier_ ? verifier_->collectives() : VerifiedCollectives();
-  }
+  const std::vector<WrongCollective>& wrong_collectives() const;
+  VerifiedCollectives verified_collectives() const;
   /// The last verified step in which the replicas were equal and finite and nothing had failed. A
-  /// checkpoint is clean if at most so many calls of this object's backward() preceded it. There is
+  /// checkpoint is clean if steps() was at most this number when it was saved. There is
   /// none without `verify`, and the result of a check arrives one step later at the earliest.
   std::optional<std::int64_t> last_clean_step() const;
 
@@ -258,23 +313,15 @@ class RobustDataParallel {
   void attach_hooks();
   void follow_module();
   void check_local_update();
+  void check_last_update();
   void warn_of_bypass();
   void reduce(const at::Tensor& loss);
   void end_reduction();
   ReplicaState state();
-  void inspect_model();
-  void warn_if_not_guarded();
-  void warn_if_altered();
-  void warn_if_above_ceiling();
-  void warn_of_lasting_non_finite();
-  void report_failed_check();
-  bool is_lowest_rank() const;
-  void next_verified_step();
-  bool leave_out(int rank);
-  void warn(const std::string& text) const;
 
   const bool find_unused_parameters_;
-  bool warns_;  // The first altered gradient has yet to be reported, and this rank does that.
+  const int exceptions_ = std::uncaught_exceptions();  // More mean that one ends the loop.
+  const std::unique_ptr<LoopJob> job_;
   const std::shared_ptr<Communicator> communicator_;
   Tensors tensors_;
   const Refresh refresh_;
@@ -284,35 +331,13 @@ class RobustDataParallel {
   const std::shared_ptr<ReducerHook> hook_;
   const bool needs_previous_;
   const bool has_momentum_;
-  std::int64_t first_step_ = 0;  // It makes steps() continue after load().
   const at::Device device_;
-  const std::optional<at::ScalarType> compress_;
   const std::unique_ptr<BackwardPasses> passes_;
-  const std::unique_ptr<UpdateGuard> update_guard_;
-  const bool enforce_;
-  bool needs_guard_;  // Nothing keeps NaN from the optimizer, and no warning has said so.
-  std::int64_t next_update_warning_ = 1;
-  bool has_warned_of_unguarded_ = false;
-  bool was_guarded_ = false;       // since the last call of backward()
   bool has_local_update_ = false;  // before the last call of backward()
   bool replicas_differ_ = false;   // after local updates
   bool has_warned_of_bypass_ = false;
   bool is_captured_ = false;  ///< whether a CUDA graph refers to the Reducer's buckets
-  std::unique_ptr<Verifier> verifier_;
-  std::unique_ptr<replicas::ModelCheck> model_check_;
-  bool is_verified_ = false;  ///< whether the current step is
-  std::vector<OperatorVerdict> verdicts_;
-  std::vector<WrongCollective> wrong_collectives_;
-  std::int64_t most_left_out_ = 0;
-  std::optional<int> most_above_ceiling_;  ///< More voters cause a warning, which resets it.
-  bool has_kept_wrong_sum_ = false;
-  std::int64_t elements_ = 0;  ///< the size of the gradient
-  std::string dtype_;          ///< that of the first parameter's gradient, as it is sent
-  std::int64_t last_failed_step_ = -1;
-  std::int64_t failed_steps_ = 0;
-  std::int64_t verifier_findings_ = 0;
-  /// A bit for each of the latest steps, which is set if its gradient was discarded.
-  std::uint32_t recently_discarded_ = 0;
+  std::unique_ptr<LoopMonitor> monitor_;
 };
 
 }  // namespace byzccl::torch

@@ -147,6 +147,11 @@ class ReducerHook {
   /// Also leaves out a voter with a faulty device, whatever later calls of ignore() list. Returns
   /// false, and changes nothing, if more than `most` voters would then be left out.
   bool exclude_faulty(int voter, std::int64_t most);
+  /// Undoes exclude_faulty().
+  void include_faulty(int voter);
+  /// The voters that the next step leaves out, and its rule.
+  std::vector<int> ignored() const;
+  Rule rule() const;
 
   /// The number of reductions that have begun so far.
   std::int64_t begun() const;
@@ -187,6 +192,11 @@ class ReducerHook {
 
   /// For byzccl's own wrappers, which warn of the gradients that stay non-finite.
   NonFiniteGradients& non_finite_gradients();
+  /// For RobustDataParallel: they are like watch(true) and steps(), which stay free for the
+  /// program. Each step is returned once. The number counts all steps with a report, read or not.
+  void keep_steps_for_monitor();
+  std::pair<std::vector<std::shared_ptr<StepReport>>, std::int64_t> take_steps_for_monitor(
+      bool all);
 
   // The next two are not part of the supported interface. They remain because release 0.2.0
   // declared them.

@@ -13,7 +13,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/health/inspections/claim.hpp"
+#include "csrc/health/claim.hpp"
 #include "csrc/health/monitor.hpp"
 #include "csrc/store/gather.hpp"
 

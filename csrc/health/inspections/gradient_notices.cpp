@@ -5,7 +5,7 @@
 #include <cstddef>
 #include <utility>
 
-#include "csrc/health/inspections/claim.hpp"
+#include "csrc/health/claim.hpp"
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {

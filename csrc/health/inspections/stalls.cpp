@@ -6,7 +6,7 @@
 #include <byzccl/error.hpp>
 #include <utility>
 
-#include "csrc/health/inspections/claim.hpp"
+#include "csrc/health/claim.hpp"
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {

@@ -32,6 +32,9 @@ MAY_INCLUDE = {
     "communicator": "scheduler rule device path pipeline transport faults integrity collective",
     "c_api": "scheduler rule device device/cuda path transport transport/nccl communicator",
     "watch": "",
+    "health": "transport store",
+    "health/inspections": "transport store health",
+    "health/suspects": "rule transport store watch health",
     "attack": "rule device device/cpu pipeline transport communicator",
     "node": "scheduler transport device/cpu",
     "recovery": "scheduler rule path transport store faults communicator",
@@ -45,12 +48,13 @@ EXTENSION_MAY_INCLUDE = {
     "store": "common",
     "tensor": "common",
     "verify": "common store tensor transport backend",
-    "replicas": "common tensor verify",
+    "replicas": "common store tensor elastic verify",
     "ddp": "common tensor rendezvous replicas",
     "transport": "common store",
     "rendezvous": "common store transport",
     "elastic": "common store tensor rendezvous",
     "backend": "common tensor transport rendezvous",
+    "loop": "common store tensor rendezvous elastic ddp replicas",
     "bindings": "common store tensor transport rendezvous elastic ddp backend verify replicas",
 }
 
@@ -66,6 +70,7 @@ PUBLIC_MODULES = {
     "cuda.hpp": "pipeline/cuda",
     "cuda_device.hpp": "device/cuda",
     "fingerprint.hpp": "rule",
+    "health.hpp": "health",
     "limits.hpp": "rule",
     "local_transport.hpp": "transport",
     "meeting_failure.hpp": "faults",
@@ -196,12 +201,14 @@ def test_code_below_a_path_reads_no_option() -> None:
     assert readers == {"csrc/communicator/communicator.cpp"}  # It calls resolve().
 
 
-def test_the_extension_includes_only_public_headers_the_paths_the_store_and_recovery() -> None:
+def test_the_extension_includes_only_public_headers_and_the_modules_that_serve_it() -> None:
     assert len(sources("torch_ext")) > 10
+    # Both libraries read variables and name ranks with the same functions.
+    shared = ("csrc/environment.hpp", "csrc/job_ranks.hpp", "csrc/rank_lists.hpp")
+    serving = ("path", "store", "recovery", "health", "health/inspections", "health/suspects")
     for file, header in direct("torch_ext"):
-        # One function reads byzccl's variables for both libraries.
-        is_private = header.startswith(("csrc/", "kernels/")) and header != "csrc/environment.hpp"
-        assert not is_private or module_of(header) in ("path", "store", "recovery"), (file, header)
+        is_private = header.startswith(("csrc/", "kernels/")) and header not in shared
+        assert not is_private or module_of(header) in serving, (file, header)
 
 
 def test_each_folder_of_the_extension_includes_only_the_folders_below_it() -> None:

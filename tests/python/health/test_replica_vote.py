@@ -132,7 +132,7 @@ def test_plain_shards_that_begin_equal_are_no_replicas(size, caplog):
             each.data += rank % 2
     assert job.is_clean() and not caplog.messages
     assert "at their first change (SGD.0.2, SGD.0.1, SGD.0.3)" in str(
-        job.records[0].record.not_covered
+        job.records[0].record.not_covered()
     )
 
 

@@ -4,17 +4,14 @@ the job closes."""
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 
 import torch.distributed as dist
 
-from byzccl import _C
 from byzccl._distributed.store_meeting import has_gone
-from byzccl._health.findings import Damaged, Finding
+from byzccl._health.findings import Finding
 from byzccl._health.finite_values import FiniteValues
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Monitor, Source, Step
@@ -22,7 +19,6 @@ from byzccl._health.process_end import ending_error, is_interrupted
 from byzccl._health.replica_comparison import ReplicaComparison
 from byzccl._inputs.defaults import RAISING
 from byzccl._inputs.timeouts import Timeout, in_milliseconds
-from byzccl._messages import MESSAGES
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl._torch.tensors import is_capturing
@@ -44,7 +40,6 @@ class ModelCheck(Source):
         self._values, self._meetings = values, meetings
         self.has_ended: Callable[[], bool] = lambda: False
         """Returns whether the exit or the garbage collector is closing the job."""
-        self._began = time.time()
         self._next_step: int | None = None
         self._store: object = None
         self._meetings_held = Counter[str]()
@@ -115,7 +110,7 @@ class ModelCheck(Source):
                 yield from values.ruin(monitor, step, merged)
             has_read_all = merged is not None and monitor.modules()
             if not has_read_all and values.name not in monitor.record.damage:
-                yield from self._inspect_alone(monitor, step)
+                self._inspect_alone(monitor, step)
 
     def _inspect_together(self, monitor: Monitor, step: int) -> object:
         """Lets all ranks stop alike. Returns None unless they all close at about this time."""
@@ -133,30 +128,10 @@ class ModelCheck(Source):
             merged = None if isinstance(found, str) else found[self._values.name]
         return merged
 
-    def _inspect_alone(self, monitor: Monitor, step: int) -> Iterator[Finding]:
+    def _inspect_alone(self, monitor: Monitor, step: int) -> None:
         damage, ranks = None, monitor.ranks
         with tolerating_errors():
             damage = self._values.last_search(monitor)
-        if damage is None or not damage.is_ruin(ranks.speaks()):
-            return
-        notice, own = damage.notice(step, ranks.name([ranks.own])), ranks.job_ranks[ranks.own]
-        notice = replace(notice, is_local=True, job_ranks=[own])
-        yield Damaged(step, notice, source=self._values.name)
-        if not monitor.core.log.is_open:
-            self._append_to_log(monitor, step, notice.code)
-
-    def _append_to_log(self, monitor: Monitor, step: int, code: str) -> None:
-        """The rank that writes the log may have ended, so the first damaged one adds the entry."""
-        path, own = monitor.core.log.path, monitor.ranks.job_ranks[monitor.ranks.own]
-        standing = monitor.record.damage[self._values.name]
-        with suppress(Error):
-            if monitor.store is not None and monitor.store.put_first("ruin", str(own)) != str(own):
-                return
-        with suppress(OSError):  # A host that does not share the file may have an old one.
-            if path is not None and path.stat().st_mtime > self._began:
-                fields = {
-                    "step": step, "code": code, "said": standing.said,
-                    "seen": standing.verdict.reason, "job_ranks": [own], "failed": True,
-                    "is_last": True,
-                }  # fmt: skip
-                _C.append_entry(path, MESSAGES[code].event, fields)
+        if damage is not None and damage.is_ruin(ranks.speaks()):
+            notice = damage.notice(step, ranks.name([ranks.own]))
+            monitor.core.take_last_damage(self._values.name, notice)

@@ -500,8 +500,6 @@ void bind_files(py::module_& m) {
       },
       py::arg("content"));
   m.def("rotated_parts", &rotated_parts, py::arg("path"), ReleasingGil());
-  m.def("append_entry", &append_entry, py::arg("path"), py::arg("event"), py::arg("fields"),
-        ReleasingGil());
   m.def(
       "compare_variables",
       [](TimedStore& store, int job_rank, int size) {
@@ -624,6 +622,12 @@ void bind_monitor(py::module_& m) {
           py::arg("error"), py::arg("is_stop"), py::arg("may_stop"))
       .def("take", &Monitor::take, py::arg("source"), py::arg("finding"),
            py::arg("is_of_subgroup") = false)
+      .def(
+          "take_last_damage",
+          [](Monitor& x, const std::string& source, const py::object& notice) {
+            x.take_last_damage(source, read_finding<Notice>(notice));
+          },
+          py::arg("source"), py::arg("notice"))
       .def(
           "tell",
           [](Monitor& x, const py::object& notice) { return x.tell(read_finding<Notice>(notice)); },

@@ -6,6 +6,7 @@
 #include <ATen/ops/full.h>
 #include <ATen/ops/isfinite.h>
 #include <ATen/ops/stack.h>
+#include "csrc/health/step.hpp"
 
 #include <algorithm>
 #include <byzccl/in_call_order.hpp>
@@ -104,7 +105,7 @@ bool NonFiniteGradients::is_still_needed(Communicator& communicator, const Rule&
                    .lowers_f = ballot.lowers_f,
                    .checks_result = ballot.checks_result};
   const Report report = reduce_whole(communicator, rule, {value}, own).report();
-  return has_failed_closed(report, has_subgroups(communicator));
+  return health::has_failed_closed(report, has_subgroups(communicator));
 }
 
 void NonFiniteGradients::look(const Tensors& parameters, const Tensors& gradients) {

@@ -100,6 +100,14 @@ class StepChoices {
     return true;
   }
 
+  void include_faulty(int voter) {
+    const std::lock_guard lock(mutex_);
+    std::set<int> faulty = faulty_;
+    faulty.erase(voter);
+    leave_out(ignored_, faulty);
+    faulty_ = std::move(faulty);
+  }
+
   void mark_captured() { is_captured_ = true; }
   void check_changeable(const char* option) const {
     BYZCCL_CHECK(
@@ -610,6 +618,7 @@ class ReducerHook::Impl {
   const int voter_;  // this rank's row in a report
   std::atomic<bool> reads_late_;
   Watching watching_;
+  bool is_monitored_ = false;
   std::atomic<std::int64_t> begun_ = 0;
   StepStatistics statistics_;
 
@@ -633,6 +642,9 @@ void ReducerHook::ignore(std::vector<int> ranks) { impl_->choices_.ignore(std::m
 bool ReducerHook::exclude_faulty(int voter, std::int64_t most) {
   return impl_->choices_.exclude_faulty(voter, most);
 }
+void ReducerHook::include_faulty(int voter) { impl_->choices_.include_faulty(voter); }
+std::vector<int> ReducerHook::ignored() const { return impl_->choices_.now().second.ignored; }
+Rule ReducerHook::rule() const { return impl_->choices_.now().first; }
 std::int64_t ReducerHook::begun() const { return impl_->begun_; }
 
 std::exception_ptr ReducerHook::error() const {
@@ -652,7 +664,7 @@ StepCounts ReducerHook::counts() {
 StepCounts ReducerHook::counts_so_far() const { return impl_->statistics_.counts_so_far(); }
 
 void ReducerHook::watch(bool on) {
-  impl_->watching_.watch(on);
+  impl_->watching_.watch(on || impl_->is_monitored_);
   impl_->statistics_.watch(on);
 }
 
@@ -686,6 +698,18 @@ void ReducerHook::load(StepCounts counts, const NamedTensors& previous_outputs,
 }
 
 NonFiniteGradients& ReducerHook::non_finite_gradients() { return impl_->non_finite_; }
+
+void ReducerHook::keep_steps_for_monitor() {
+  impl_->is_monitored_ = true;
+  impl_->watching_.watch(true);
+  impl_->statistics_.keep_steps_for_monitor();
+}
+
+std::pair<std::vector<std::shared_ptr<StepReport>>, std::int64_t>
+ReducerHook::take_steps_for_monitor(bool all) {
+  return impl_->read(
+      [=](StepStatistics& statistics) { return statistics.take_steps_for_monitor(all); });
+}
 
 void ReducerHook::read_reports_late(bool late) { impl_->reads_late_ = late; }
 std::size_t ReducerHook::unread() const { return impl_->statistics_.unread(); }

@@ -8,6 +8,7 @@
 #include <string_view>
 #include <utility>
 
+#include "csrc/health/step.hpp"
 #include "csrc/path/path.hpp"
 #include "torch_ext/csrc/ddp/watch_schedule.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
@@ -73,6 +74,13 @@ void StepStatistics::keep(StepReport step) {
   while (!failures_.empty() && (failures_.front()->step < last_->step - kMostStepsAhead ||
                                 failures_.size() > kMaxUnreadReports)) {
     failures_.pop_front();
+  }
+  if (for_monitor_) {
+    for_monitor_->push_back(last_);
+    // Only replays pile up. The monitor must still learn of a wrong sum that the model has got.
+    const CheckedResult& oldest = for_monitor_->front()->report.check;
+    if (std::ssize(*for_monitor_) > kMaxKept)
+      for_monitor_->erase(for_monitor_->begin() + (oldest.is_wrong() && !oldest.discarded ? 1 : 0));
   }
   if (!watched_) return;
   kept_.push_back(last_);
@@ -255,7 +263,7 @@ bool StepStatistics::has_failed_closed(bool has_subgroups) {
   read_due();
   const std::lock_guard lock(mutex_);
   return std::ranges::any_of(failures_, [&](const Step& each) {
-    return each->step == read_by_all_ - 1 && torch::has_failed_closed(each->report, has_subgroups);
+    return each->step == read_by_all_ - 1 && health::has_failed_closed(each->report, has_subgroups);
   });
 }
 
@@ -265,20 +273,41 @@ void StepStatistics::watch(bool on) {
   kept_.clear();
 }
 
+/// Among replays, only the first report of the next step shows that a step has no further ones.
+std::int64_t StepStatistics::end_of_steps(bool all) const {
+  if (all) return counts_.passes;
+  return followed_ ? counts_.passes - (has_several_ ? 1 : 0) : read_by_all_;
+}
+
 std::vector<StepStatistics::Step> StepStatistics::steps(std::int64_t first, bool all) {
   if (all) read();
   read_due();
   const std::lock_guard lock(mutex_);
-  // Among replays, only the first report of the next step shows that a step has no further ones.
-  const std::int64_t end = all         ? counts_.passes
-                           : followed_ ? counts_.passes - (has_several_ ? 1 : 0)
-                                       : read_by_all_;
+  const std::int64_t end = end_of_steps(all);
   while (!kept_.empty() && kept_.front()->step < first) kept_.pop_front();
   std::vector<Step> steps;
   for (const Step& step : kept_) {
     if (step->step < end) steps.push_back(step);
   }
   return steps;
+}
+
+void StepStatistics::keep_steps_for_monitor() {
+  const std::lock_guard lock(mutex_);
+  for_monitor_.emplace();
+}
+
+std::pair<std::vector<StepStatistics::Step>, std::int64_t> StepStatistics::take_steps_for_monitor(
+    bool all) {
+  if (all) read();
+  read_due();
+  const std::lock_guard lock(mutex_);
+  std::deque<Step>& waiting = for_monitor_.value();
+  std::vector<Step> steps;
+  for (; !waiting.empty() && waiting.front()->step < end_of_steps(all); waiting.pop_front())
+    steps.push_back(waiting.front());
+  return {std::move(steps),
+          counts_.passes + std::ranges::count_if(unread_, &UnreadReduction::begins_step)};
 }
 
 void StepStatistics::load(StepCounts counts) {
@@ -289,6 +318,7 @@ void StepStatistics::load(StepCounts counts) {
   const std::lock_guard lock(mutex_);
   unread_.clear();
   kept_.clear();
+  if (for_monitor_) for_monitor_->clear();
   failures_.clear();
   counts_ = std::move(counts);
   // Counts that were saved by earlier releases lack these.

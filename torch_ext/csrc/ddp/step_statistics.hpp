@@ -12,17 +12,13 @@
 #include <mutex>
 #include <optional>
 #include <thread>
+#include <utility>
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/ddp/replay_reports.hpp"
 
 namespace byzccl::torch {
-
-/// Whether the reduction has failed closed. Other subgroups see only that its sum is not finite.
-inline bool has_failed_closed(const Report& report, bool has_subgroups) {
-  return has_subgroups ? report.check.finding == ResultFinding::kNotFinite : report.failed;
-}
 
 /// The class is thread-safe.
 class StepStatistics {
@@ -63,6 +59,9 @@ class StepStatistics {
   void watch(bool on);
   /// As ReducerHook::steps(). With kSeveralPerStep it may wait for the step before the newest.
   std::vector<Step> steps(std::int64_t first, bool all);
+  /// As the methods of ReducerHook.
+  void keep_steps_for_monitor();
+  std::pair<std::vector<Step>, std::int64_t> take_steps_for_monitor(bool all);
 
   /// Restores saved counts and discards unread reports.
   void load(StepCounts counts);
@@ -76,6 +75,7 @@ class StepStatistics {
   bool has_too_many_unread() const;
   bool is_next_done() const;
   bool is_next_due() const;
+  std::int64_t end_of_steps(bool all) const;  // It needs `mutex_`.
   // These need `reading_`.
   void keep(StepReport step);
   bool read_next();
@@ -93,6 +93,7 @@ class StepStatistics {
   Step last_;
   bool watched_ = false;
   std::deque<Step> kept_;
+  std::optional<std::deque<Step>> for_monitor_;
   std::deque<Step> failures_;           // those of the latest steps that may have failed closed
   std::int64_t read_by_all_ = 0;        // the number of steps that every rank has read by now
   std::optional<at::Device> followed_;  // set by follow_replays()

@@ -94,6 +94,23 @@ class LinkedCudaPart final : public CudaPart {
     return c10::cuda::getCurrentCUDAStream();
   }
 
+  std::string uuid(at::Device device) const override {
+    const c10::cuda::CUDAGuard guard(device);
+    cudaDeviceProp properties{};
+    if (cudaGetDeviceProperties(&properties, guard.current_device().index()) != cudaSuccess) {
+      cudaGetLastError();  // The program's next kernel must not report it.
+      return "";
+    }
+    std::string text = "GPU";
+    for (std::size_t i = 0; i < sizeof properties.uuid.bytes; ++i) {
+      const auto byte = static_cast<unsigned char>(properties.uuid.bytes[i]);
+      if (i == 0 || (i >= 4 && i <= 10 && i % 2 == 0)) text += '-';
+      text += "0123456789abcdef"[byte >> 4];
+      text += "0123456789abcdef"[byte & 15];
+    }
+    return text;
+  }
+
   bool is_capturing(at::Device device) const override {
     const c10::cuda::CUDAGuard guard(device);
     return c10::cuda::currentStreamCaptureStatusMayInitCtx() != c10::cuda::CaptureStatus::None;

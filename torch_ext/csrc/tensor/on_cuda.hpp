@@ -75,6 +75,8 @@ class CudaPart {
   virtual void record_current_stream(const at::Tensor& tensor) const = 0;
   virtual at::Tensor read_finished(const at::Tensor& tensor) const = 0;
   virtual CudaBuild build() const = 0;
+  /// Returns the device's name as `nvidia-smi -L` lists it, or "" if the driver does not tell it.
+  virtual std::string uuid(at::Device device) const = 0;
   /// As the functions of byzccl/verification.hpp, on the current stream. The device is current.
   virtual void compare_all(std::span<const verification::Compared> pairs,
                            at::Device device) const = 0;

@@ -1,0 +1,119 @@
+// SPDX-License-Identifier: MIT
+// Carries out the checks of a C++ loop: it runs the verifier and the inspections, passes their
+// findings to the monitor, and repairs replicas. byzccl/_verify/checks.py does the same in Python.
+
+#pragma once
+
+#include <chrono>
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "csrc/health/inspections/lost_updates.hpp"
+#include "csrc/health/monitor.hpp"
+#include "torch_ext/csrc/loop/loop_job.hpp"
+#include "torch_ext/csrc/loop/loop_model.hpp"
+#include "torch_ext/csrc/loop/meetings.hpp"
+#include "torch_ext/csrc/replicas/replica_inspection.hpp"
+#include "torch_ext/csrc/replicas/verifier_findings.hpp"
+
+namespace byzccl::torch {
+
+/// A verified step lasts from the end of one backward pass to the end of the next. The model is
+/// inspected just before that end, when the parameters are still those before the step's update.
+class LoopChecks {
+ public:
+  /// Keeps the verifier from the operators of byzccl's own work while it lives.
+  class Pause {
+   public:
+    explicit Pause(LoopChecks& checks);
+    ~Pause();
+    Pause(const Pause&) = delete;
+    Pause& operator=(const Pause&) = delete;
+
+   private:
+    LoopChecks& checks_;
+  };
+
+  /// The arguments must outlive it. Without LoopJob::verify(), it has no periodic checks.
+  LoopChecks(health::Monitor& monitor, const LoopJob& job, const Communicator& communicator,
+             LoopModel& model, health::LostUpdates& lost_updates);
+
+  /// It is null without periodic checks.
+  Verifier* verifier() const { return verifier_.get(); }
+  const std::vector<OperatorVerdict>& verdicts() const { return verdicts_; }
+  health::Metrics metrics() const;
+
+  void begin_step(std::int64_t step);
+  /// Inspects the model if that is due. Call it after the reduction of a step.
+  /// @param began  the beginning of its backward pass
+  void inspect(const health::Moment& began);
+  /// Takes in the results of all ranks, and repairs what they show. Returns the wrong collectives.
+  std::vector<WrongCollective> collect(std::int64_t step);
+  /// Compares the replicas again if they have differed in a pass. Call it after a whole update.
+  void after_update();
+  /// Verifies the next steps. The first also inspects the model, which may be the cause.
+  void follow_suspect();
+  /// Whether a replica that differs from the majority is repaired.
+  bool repairs() const;
+  /// Returns the damage that this rank can tell without the others, and nothing after an error.
+  std::optional<health::Damage> search();
+  /// Implements RobustDataParallel::check_model(), between `step` and the one before it.
+  bool check_model(std::int64_t step, std::chrono::milliseconds timeout);
+  /// Makes the next step due, after a state was loaded.
+  void restart();
+  /// Waits for this rank's last results, and warns of errors that the others have not seen.
+  void finish();
+
+ private:
+  /// A difference between the replicas that a program may have made for only one pass.
+  struct Unconfirmed {
+    std::int64_t step = 0;
+    health::Json merged;
+  };
+
+  std::vector<std::string> names() const;
+  /// Returns the reports on these inspections, or why there are none. It also sets `details`.
+  health::Json report(std::int64_t step, const std::vector<std::string>& inspections,
+                      std::string& details);
+  /// Returns what all ranks learn from their report(), or why they learn nothing.
+  health::Json merge(const health::ReportsByRank& reports,
+                     const std::vector<std::string>& inspections, const FetchDetails& fetch) const;
+  std::string merge_attachments(const std::map<int, std::string>& texts,
+                                const FetchDetails& fetch) const;
+  health::Json meet(std::int64_t step, const std::vector<std::string>& inspections,
+                    std::chrono::milliseconds timeout);
+  void judge(std::int64_t step, const health::Json& merged, bool is_extra);
+  void judge_unseen(std::int64_t step, const health::Json& unseen);
+  bool needs_confirmation(const health::Json& merged) const;
+  void confirm(const health::Json& merged);
+  bool inspect_now(std::int64_t step, std::chrono::milliseconds timeout, bool is_final);
+  void repair();
+  void warn_of_own_errors();
+
+  health::Monitor& monitor_;
+  const Communicator& communicator_;
+  LoopModel& model_;
+  health::LostUpdates& lost_updates_;
+  const c10::intrusive_ptr<c10d::Store> repair_store_;
+  Meetings meetings_;
+  std::unique_ptr<Verifier> verifier_;
+  replicas::FiniteValues values_;
+  replicas::ReplicaInspection replicas_;
+  replicas::CollectiveCoverage collectives_;
+  std::vector<OperatorVerdict> verdicts_;
+  std::int64_t wrong_collectives_ = 0;
+  int pauses_ = 0;
+  bool is_verified_ = false;  // whether the current step is
+  std::int64_t period_ = -1;  // the one in which the model was last inspected
+  bool wants_inspection_ = false;
+  bool has_seen_passes_ = false;  // in the last check, on all ranks
+  std::set<std::string> told_unseen_;
+  std::optional<Unconfirmed> unconfirmed_;
+  bool is_perturbed_ = false;  // whether differences have ever been gone after an update
+};
+
+}  // namespace byzccl::torch

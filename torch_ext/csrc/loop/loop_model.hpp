@@ -1,0 +1,71 @@
+// SPDX-License-Identifier: MIT
+// The tensors of a C++ loop as the inspections take them: parameters with their optimizers' state,
+// and buffers.
+
+#pragma once
+
+#include <cstdint>
+#include <string>
+#include <unordered_set>
+#include <vector>
+
+#include "torch_ext/csrc/byzccl_reducer.hpp"
+#include "torch_ext/csrc/elastic/optimizer_state.hpp"
+#include "torch_ext/csrc/loop/module_reducer.hpp"
+#include "torch_ext/csrc/replicas/finite_values.hpp"
+
+namespace byzccl::torch {
+
+/// An optimizer may be destroyed at any time, so this keeps only the handles of its tensors.
+class LoopModel {
+ public:
+  /// The arguments must outlive it.
+  LoopModel(const NamedTensors& parameters, const NamedTensors& buffers,
+            const ModuleReducer& reducer);
+  ~LoopModel();
+  LoopModel(const LoopModel&) = delete;
+  LoopModel& operator=(const LoopModel&) = delete;
+
+  const NamedTensors& parameters() const { return parameters_; }
+  bool has_buffers() const { return !buffers_.empty(); }
+  /// It includes the parameters of the optimizers that belong to no replica.
+  replicas::HeldParameters held();
+  replicas::SavedModel saved() { return replicas::saved_model(held(), buffers_); }
+
+  /// Gives the optimizer the counts of steps that a repair has changed.
+  void before_update(::torch::optim::Optimizer& optimizer);
+  /// Takes the optimizer's present state. Returns whether it is the last of the known optimizers.
+  bool after_update(::torch::optim::Optimizer& optimizer);
+  /// Returns the names of the optimizer's parameters that have a gradient, and belong to no
+  /// replica.
+  std::vector<std::string> unreduced(const ::torch::optim::Optimizer& optimizer) const;
+  bool knows(const ::torch::optim::Optimizer& optimizer) const;
+  bool has_optimizer() const { return !optimizers_.empty(); }
+  /// Call it when a checkpoint was loaded, because the optimizers may then have other tensors.
+  void forget_optimizers() { optimizers_.clear(); }
+  /// Call it after a repair, which may have written to the result of held().
+  void note_repair();
+
+ private:
+  /// A copy of the "step" of a state, which lies in the optimizer's own memory.
+  struct StepCount {
+    std::int64_t seen = 0;
+    std::int64_t now = 0;
+  };
+  struct KnownOptimizer {
+    const void* address = nullptr;
+    std::vector<OptimizedParameter> parameters;  ///< Their "step" is an undefined tensor.
+    std::vector<StepCount> steps;                ///< [parameters]
+    bool is_repaired = false;
+  };
+
+  bool is_unreduced(const at::Tensor& parameter) const;
+
+  const NamedTensors& parameters_;
+  const NamedTensors& buffers_;
+  const ModuleReducer& reducer_;
+  std::unordered_set<const void*> own_;     // the parameters at construction
+  std::vector<KnownOptimizer> optimizers_;  // in the order of their first steps
+};
+
+}  // namespace byzccl::torch

@@ -1,0 +1,484 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/loop/loop_monitor.hpp"
+
+#include <c10/util/Type.h>
+#include <torch/optim/optimizer.h>
+
+#include <algorithm>
+#include <atomic>
+#include <limits>
+#include <numeric>
+#include <typeinfo>
+#include <utility>
+
+#include <byzccl/subgroups.hpp>
+#include "csrc/health/suspects/rule_traits.hpp"
+#include "csrc/health/variables.hpp"
+#include "csrc/recovery/members.hpp"
+#include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/ddp/step_statistics.hpp"
+#include "torch_ext/csrc/tensor/digests.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+constexpr std::chrono::seconds kMonitorStoreTimeout{5};
+constexpr std::chrono::seconds kMailTimeout{2};
+constexpr std::chrono::seconds kSelfReportTimeout{1};
+
+/// Returns whether the process is destroying its static objects, so that those of torch and CUDA
+/// may be gone. That is known only for the objects that existed at the first call.
+bool is_exiting() {
+  static std::atomic<bool> has_begun = false;
+  static const struct Sentinel {
+    ~Sentinel() { has_begun = true; }
+  } kSentinel;
+  return has_begun;
+}
+
+Warning failure_of(const std::exception& error, const health::Ranks& ranks) {
+  std::string type = c10::demangle(typeid(error).name());
+  type.erase(0, type.rfind(':') + 1);
+  std::vector<int> blamed;
+  if (const auto* const loss = dynamic_cast<const TransportError*>(&error))
+    blamed = JobRanks(ranks.job_ranks).of_each(loss->suspects());
+  std::string text = type + ": " + message_of(error);
+  std::ranges::replace(text, '\n', ' ');
+  return health::make_warning("step-failed", {{"error", text}}, std::nullopt, std::move(blamed));
+}
+
+/// It is empty if the weights cannot be read.
+std::string hash_of_weights(const NamedTensors& parameters) {
+  std::vector<at::Tensor> tensors;
+  try {
+    for (const auto& [name, tensor] : parameters) {
+      if (tensor.defined()) tensors.push_back(tensor.detach());
+    }
+    return std::to_string(digests({digests(tensors)}).item<std::int64_t>());
+  } catch (const std::exception&) {  // The first check reports a lasting error.
+    return "";
+  }
+}
+
+}  // namespace
+
+LoopMonitor::LoopMonitor(const Replica& replica, const DataParallelOptions& options)
+    : replica_(replica),
+      enforce_(options.enforce),
+      compress_(options.compress),
+      on_faulty_device_(options.on_faulty_device),
+      on_suspect_(options.on_suspect),
+      monitor_(*this, ranks_of_job()),
+      model_(replica.parameters, replica.buffers, replica.reducer),
+      updates_(monitor_, replica.hook, replica.parameters, enforce_, !options.discards_non_finite),
+      checks_(monitor_, replica.job, replica.communicator, model_, updates_.lost_updates()),
+      outliers_(outliers_job(options.momentum),
+                health::checked_options(options.watch, options.rule)),
+      ceiling_(options.ceiling) {
+  const LoopJob& job = replica.job;
+  const health::Ranks& ranks = monitor_.ranks();
+  replica.hook.keep_steps_for_monitor();
+  const int voters = ranks.size() / ranks.per_row / ranks.subgroups;
+  Rule measuring =
+      Rule::parse(concat("guarded_mean(f=", health::tolerated(options.rule, voters), ")"));
+  measuring.threshold = std::min(options.watch.threshold, std::numeric_limits<double>::max());
+  replica.hook.measure(options.measure_every, measuring);
+
+  const std::shared_ptr<TimedStore> store = job.timed_store("monitor", kMonitorStoreTimeout);
+  monitor_.connect(store, job.timed_store("mailbox", kMailTimeout), /*reads=*/false);
+  health::Settings settings = job.settings();
+  settings.enforces = enforce_ && replica.is_against_faults;
+  monitor_.preset(settings);
+  try {
+    monitor_.open_log(job.log());
+  } catch (const std::filesystem::filesystem_error& error) {
+    throw Error("the run log cannot be opened: " + health::error_text(error));
+  }
+  monitor_.start_log();
+  monitor_.configure(settings);
+  if (job.shared_log())
+    monitor_.tell({"log-shared", {}, {{"shared", *job.shared_log()}, {"own", *job.log()}}});
+  const auto increment = [&](const std::string& key) { return store->increment(key); };
+  for (const Warning& each :
+       health::compare_variables(*store, increment, ranks.own_job_rank(), ranks.size())) {
+    monitor_.say(each);
+  }
+  checks_.begin_step(0);
+  job.warnings()->record_in(&monitor_);  // last, because only the destructor undoes it
+}
+
+LoopMonitor::~LoopMonitor() { replica_.job.warnings()->record_in(nullptr); }
+
+health::Ranks LoopMonitor::ranks_of_job() const {
+  const Communicator& communicator = replica_.communicator;
+  const CommunicatorOptions& options = communicator.options();
+  std::vector<int> numbers(communicator.size());
+  std::iota(numbers.begin(), numbers.end(), 0);
+  const auto lowest = [&communicator] { return communicator.members()->ranks.front(); };
+  return {.job_ranks = JobRanks(options.job_ranks).of_each(numbers),
+          .own = communicator.rank(),
+          .machine = [&job = replica_.job, reads_all = communicator.rank() == 0](
+                         int rank) { return job.machine(rank, reads_all); },
+          .lowest = communicator.survival() ? std::function<int()>(lowest) : [] { return 0; },
+          .per_row = options.ranks_per_voter * options.parts,
+          .subgroups = subgroups_of(options, communicator.size()).subgroups};
+}
+
+std::set<int> LoopMonitor::ignored() const {
+  const std::vector<int> rows = replica_.hook.ignored();
+  return {rows.begin(), rows.end()};
+}
+
+health::Outliers::Job LoopMonitor::outliers_job(double momentum) const {
+  Communicator& communicator = replica_.communicator;
+  const auto ignore = [this](const std::set<int>& rows) {
+    const std::set<int> already = ignored();
+    for (const int row : rows) {
+      if (!already.contains(row)) replica_.hook.exclude_faulty(row, std::ssize(rows));
+    }
+  };
+  const auto lost = [&communicator] {
+    return communicator.survival() ? communicator.lost() : std::vector<int>();
+  };
+  return {.voters = health::voters_of(monitor_.ranks(), momentum, lost),
+          .is_relative = replica_.is_recipe,
+          .store = replica_.job.timed_store("self-reports", kSelfReportTimeout),
+          .ignored = [this] { return ignored(); },
+          .ignore = ignore};
+}
+
+void LoopMonitor::log(const Warning& warning, health::Level level) {
+  if (level >= health::Level::kWarning) replica_.job.warnings()->show(warning);
+}
+
+/// If a thread is still at work, it or a later one takes the new requests.
+void LoopMonitor::deliver_mail() {
+  const std::lock_guard lock(mail_mutex_);
+  if (mail_.valid() && mail_.wait_for(std::chrono::seconds(0)) != std::future_status::ready) return;
+  mail_ = std::async(std::launch::async, [log = monitor_.shared_log()] { log->deliver_mail(); });
+}
+
+bool LoopMonitor::exclude(int row) {
+  const health::Ranks& ranks = monitor_.ranks();
+  const int voters = ranks.size() / ranks.per_row;
+  return !is_captured_ &&  // The replays of a CUDA graph would not follow.
+         health::can_exclude(replica_.hook.rule(), row, ignored(), voters, ranks.subgroups) &&
+         replica_.hook.exclude_faulty(row, voters);
+}
+
+void LoopMonitor::include(int row) {
+  if (!is_captured_) replica_.hook.include_faulty(row);
+}
+
+health::Metrics LoopMonitor::metrics() {
+  health::Metrics all{{"non_finite_updates", static_cast<double>(updates_.non_finite())}};
+  for (const health::Metrics& each : {outliers_.metrics(), sums_.metrics(), checks_.metrics()}) {
+    for (const auto& [name, value] : each) all[name] += value;
+  }
+  return all;
+}
+
+void LoopMonitor::resume(const health::Counters& counters, bool /*has_loaded*/) {
+  sums_.resume(counters);
+  ceiling_.resume();
+  stalls_.resume();
+  outliers_.forget_steps();
+  model_.forget_optimizers();
+  checks_.restart();
+}
+
+void LoopMonitor::before_stop(std::int64_t step) {
+  if (monitor_.settings().on_fault != OnFault::kThrowIfDamaged) return;
+  monitor_.take_all(health::RepeatedFailures::kName, failures_.before_stop(monitor_, step, start_));
+}
+
+health::Json LoopMonitor::log_header() {
+  return outliers_.log_header(to_text(replica_.hook.rule()), enforce_);
+}
+
+void LoopMonitor::repeat_entries(std::int64_t since) {
+  monitor_.take_all(health::Outliers::kName, outliers_.repeat_entries(since));
+}
+
+void LoopMonitor::check_open() const {
+  BYZCCL_CHECK(!is_closed_, "the RobustDataParallel is closed");
+}
+
+void LoopMonitor::before_backward(bool captures) {
+  check_open();
+  if (captures) return note_capture();
+  is_exiting();  // The replica exists by now, even if it is a static object.
+  const LoopChecks::Pause pause(checks_);
+  updates_.before_step(steps());
+  began_ = {steps(), health::unix_time(), is_captured_ ? std::nullopt : updates_.count()};
+  if (monitor_.settings().on_fault == OnFault::kThrowIfDamaged) {
+    // The weights may be loaded after the constructor, and the optimizers are known a step later.
+    if (passes_ == 0 && monitor_.log().is_open())
+      start_.weights = hash_of_weights(replica_.parameters);
+    if (passes_ == 1)
+      monitor_.take_all(health::RepeatedFailures::kName, failures_.ask(monitor_, start_));
+  }
+  ++passes_;
+  act();
+}
+
+void LoopMonitor::act() {
+  for (const health::Verdict& verdict : monitor_.before_action()) {
+    monitor_.note_handled(verdict);
+    if (on_faulty_device_) on_faulty_device_(verdict);
+  }
+  monitor_.take_all(health::RepeatedFailures::kName, failures_.before_action(monitor_));
+  monitor_.act();
+  outliers_.act(monitor_);
+}
+
+void LoopMonitor::note_capture() {
+  BYZCCL_CHECK(outliers_.options().policy != health::WatchOptions::Policy::kIgnore,
+               "a CUDA graph cannot capture a step with the policy kIgnore, because its replays "
+               "would not follow that");
+  const bool is_monitored = replica_.job.log() || monitor_.settings().on_fault != OnFault::kWarn;
+  if (is_monitored) monitor_.tell({"replays-unseen"});
+}
+
+void LoopMonitor::after_backward(bool captures) {
+  is_captured_ |= captures;
+  updates_.note_reduction();
+  if (captures) return;
+  const std::int64_t step = steps() - 1;
+  {
+    const LoopChecks::Pause pause(checks_);
+    checks_.inspect(began_);
+    // Among replays, the ranks see the same steps only if they wait for the device.
+    const health::Settings& settings = monitor_.settings();
+    take_steps(is_captured_ && (settings.verify_every > 0 || settings.on_fault != OnFault::kWarn ||
+                                outliers_.options().throws_on_excess));
+    for (WrongCollective& wrong : checks_.collect(step))
+      wrong_collectives_.push_back(std::move(wrong));
+    if (checks_.verifier() != nullptr && monitor_.ranks().subgroups == 1) {
+      const auto before = std::exchange(suspects_, outliers_.unconfirmed(monitor_));
+      if (!std::ranges::includes(before, suspects_)) checks_.follow_suspect();
+    }
+    monitor_.end_findings(step);
+  }
+  checks_.begin_step(step + 1);
+  while (const std::optional<health::RankRecord> suspect = outliers_.take_new_suspect()) {
+    if (on_suspect_) on_suspect_(*suspect);
+  }
+}
+
+void LoopMonitor::take_steps(bool all) {
+  const auto [reductions, count] = replica_.hook.take_steps_for_monitor(all);
+  // A failed step has no report, and the program may have loaded other counts into the hook.
+  if (!is_captured_) first_report_ = steps() - count;
+  for (const auto& reduction : reductions) take_step(first_report_ + reduction->step, *reduction);
+}
+
+void LoopMonitor::take_step(std::int64_t number, const StepReport& reduction) {
+  const health::Step step{number, {&reduction.report}};
+  monitor_.begin_findings(number);
+  outliers_.after_step(monitor_, step, [&](std::size_t) {
+    health::ReductionDetails details{std::nullopt, reduction.deviating_parameter,
+                                     reduction.bucket_names};
+    if (const auto& own = reduction.own)
+      details.not_finite = {own->parameter, own->bucket, own->parameters};
+    return details;
+  });
+  if (reduction.report.check.is_wrong()) note_wrong_sum(number, reduction.report);
+  monitor_.take_all(health::WrongSums::kName, sums_.after_step(monitor_, step));
+  updates_.after_step(step);
+  const health::Stalls::Loop loop{
+      .search = [this] { return is_captured_ || is_closed_ ? std::nullopt : checks_.search(); },
+      .has_non_finite = [this] { return updates_.has_non_finite(); },
+      .check_now =
+          [this] {
+            const bool can_check = checks_.verifier() != nullptr && checks_.repairs();
+            if (can_check) checks_.follow_suspect();
+            return can_check;
+          }};
+  if (!is_captured_)
+    monitor_.take_all(health::Stalls::kName, stalls_.after_step(monitor_, step, loop));
+  monitor_.take_all(health::CeilingBreaches::kName, ceiling_.after_step(step),
+                    /*is_of_subgroup=*/true);
+}
+
+void LoopMonitor::note_wrong_sum(std::int64_t step, const Report& report) {
+  CheckedResult in_job = report.check;
+  in_job.differing_ranks = JobRanks(monitor_.ranks().job_ranks).of_each(in_job.differing_ranks);
+  const at::ScalarType type =
+      compress_.value_or(replica_.reducer.managed().front().second.scalar_type());
+  wrong_collectives_.push_back(
+      {step, "byzccl.all_reduce", concat("ranks 0-", replica_.communicator.size() - 1),
+       std::string(c10::getDtypeNames(type).first), report.d, report.check.differing_ranks,
+       "the all-reduce of the gradients has failed its check: " + in_job.reason(),
+       !wrong_collectives_.empty()});
+}
+
+void LoopMonitor::note_failure(const std::exception& error) noexcept {
+  if (is_closed_ || dynamic_cast<const FaultyDeviceError*>(&error) != nullptr) return;
+  try {
+    monitor_.record_failure(failure_of(error, monitor_.ranks()));
+  } catch (...) {  // The program gets the first error.
+  }
+}
+
+std::int64_t LoopMonitor::guard_update() {
+  std::vector<at::Tensor> parameters;
+  parameters.reserve(replica_.parameters.size());
+  for (const auto& [name, parameter] : replica_.parameters) parameters.push_back(parameter);
+  updates_.guard(parameters, steps());
+  return updates_.non_finite();
+}
+
+void LoopMonitor::step(::torch::optim::Optimizer& optimizer) {
+  check_open();
+  note_optimizer(optimizer);
+  std::vector<at::Tensor> parameters;
+  for (const auto& group : optimizer.param_groups())
+    parameters.insert(parameters.end(), group.params().begin(), group.params().end());
+  model_.before_update(optimizer);
+  updates_.guard(parameters, steps());
+  optimizer.step();
+  const bool is_last = model_.after_update(optimizer);
+  if (is_last && !is_capturing(replica_.communicator.device())) checks_.after_update();
+}
+
+void LoopMonitor::note_optimizer(::torch::optim::Optimizer& optimizer) {
+  constexpr std::size_t kMostNames = 3;
+  if (passes_ == 1 && monitor_.settings().on_fault == OnFault::kThrowIfDamaged) {
+    start_.options += type_name(optimizer);
+    for (const auto& group : optimizer.param_groups()) {
+      try {
+        start_.options += concat(" ", group.params().size(), ":", group.options().get_lr());
+      } catch (const c10::Error&) {  // The options of another optimizer need not have a rate.
+      }
+    }
+  }
+  if (!is_known(optimizer) && checks_.verifier() != nullptr && !model_.knows(optimizer))
+    monitor_.take("optimizers", health::NotCovered{"the state of " + type_name(optimizer)});
+  if (has_warned_of_unreduced_ || replica_.communicator.size() == 1) return;
+  std::vector<std::string> names = model_.unreduced(optimizer);
+  if (names.empty()) return;
+  has_warned_of_unreduced_ = true;
+  const std::string more =
+      names.size() > kMostNames ? concat(" and ", names.size() - kMostNames, " more") : "";
+  names.resize(std::min(names.size(), kMostNames));
+  monitor_.tell({"parameters-outside-model",
+                 std::nullopt,
+                 {{"optimizer", type_name(optimizer)},
+                  {"names", health::join(names, ", ") + more},
+                  {"case", "c++"}}});
+}
+
+void LoopMonitor::poll() {
+  check_open();
+  const LoopChecks::Pause pause(checks_);
+  take_steps(/*all=*/true);
+  monitor_.end_findings(steps() - 1);
+  while (const std::optional<health::RankRecord> suspect = outliers_.take_new_suspect()) {
+    if (on_suspect_) on_suspect_(*suspect);
+  }
+  act();
+}
+
+std::vector<health::RankRecord> LoopMonitor::suspects() {
+  if (outliers_.suspicion().is_blind())
+    monitor_.tell(
+        {.code = "no-distances", .values = {{"rule", outliers_.rule()}}, .is_local = true});
+  return outliers_.suspects(monitor_);
+}
+
+std::vector<health::RankRecord> LoopMonitor::ranks() { return outliers_.records(monitor_); }
+
+void LoopMonitor::release(int rank) {
+  if (rank == health::kNoRank && monitor_.release_collective())
+    return monitor_.write("continued", {{"step", steps()}});
+  const int width = monitor_.ranks().per_row;
+  const int voters = monitor_.ranks().size() / width;
+  BYZCCL_CHECK(rank >= 0 && rank < voters, "there is no ", width > 1 ? "voter " : "rank ", rank,
+               ", only ", voters);
+  replica_.hook.include_faulty(rank);
+  outliers_.release(rank);
+  for (int member = rank * width; member < (rank + 1) * width; ++member) {
+    monitor_.release(member);
+    if (Verifier* const verifier = checks_.verifier()) verifier->release(member);
+  }
+  monitor_.write("released", {{"step", steps()}, {"rank", rank}});
+}
+
+bool LoopMonitor::check_model(std::chrono::milliseconds timeout) {
+  check_open();
+  BYZCCL_CHECK(timeout.count() > 0, "the timeout must be positive, got ", timeout.count(), " ms");
+  BYZCCL_CHECK(!is_capturing(replica_.communicator.device()),
+               "check_model() cannot run in a CUDA graph's capture");
+  const LoopChecks::Pause pause(checks_);
+  take_steps(/*all=*/true);
+  return checks_.check_model(steps(), timeout);
+}
+
+std::string LoopMonitor::state() {
+  monitor_.warn_of_save();
+  const std::optional<std::int64_t> updates = is_captured_ ? std::nullopt : updates_.count();
+  return health::json_text(health::joined(monitor_.saved(), {{"optimizer_steps", updates}}));
+}
+
+health::Json LoopMonitor::parse_state(const std::optional<std::string>& state) {
+  if (!state) return {{"optimizer_steps", 0}};
+  health::Json json = health::parse_json(*state);
+  const health::Json& updates = health::field(json, "optimizer_steps");
+  BYZCCL_CHECK(json.is_object() && (updates.is_null() ||
+                                    (updates.is_number_unsigned() && updates <= INT64_MAX / 2)),
+               "the archive's record of health is malformed");
+  json.get<health::Saved>();
+  return json;
+}
+
+void LoopMonitor::load(std::int64_t steps, const health::Json& state) {
+  const auto saved = state.get<health::Saved>();
+  first_step_ = steps - replica_.hook.begun();
+  first_report_ = steps - replica_.hook.take_steps_for_monitor(/*all=*/false).second;
+  updates_.resume(steps,
+                  health::field(state, "optimizer_steps").get<std::optional<std::int64_t>>());
+  monitor_.warn_of_load(saved);
+  monitor_.resume(saved);
+  if (!is_closed_) checks_.begin_step(steps);
+}
+
+void LoopMonitor::close(bool may_stop, bool has_failed) {
+  if (std::exchange(is_closed_, true)) return;
+  std::optional<Warning> error;
+  // A stop by OnFault has an entry of its own.
+  const bool is_stop =
+      has_failed && !monitor_.record().causes(monitor_.settings().on_fault).empty();
+  if (has_failed) {
+    error = health::make_warning("step-failed",
+                                 {{"error", "an exception has ended the training loop"}});
+  }
+  try {
+    // After a failure, the device may be waiting for a collective that never ends.
+    const bool may_wait = !has_failed && !replica_.hook.error() && !is_exiting();
+    if (may_wait && passes_ > 0 && !is_capturing(replica_.communicator.device())) {
+      checks_.finish();
+      take_steps(/*all=*/true);
+      updates_.before_close();
+      inspect_at_close();
+    }
+  } catch (const std::exception& thrown) {
+    monitor_.close(failure_of(thrown, monitor_.ranks()), /*is_stop=*/false, /*may_stop=*/false);
+    throw;
+  }
+  monitor_.close(error, is_stop, may_stop);
+}
+
+/// It waits for no other rank, which may have ended. It compares no replicas either, because one
+/// rank may have loaded other weights to test them.
+void LoopMonitor::inspect_at_close() {
+  const health::Ranks& ranks = monitor_.ranks();
+  if (monitor_.record().damage().count(health::kFiniteValues) > 0) return;
+  const std::optional<health::Damage> damage = checks_.search();
+  if (!damage || !damage->is_ruin(ranks.speaks())) return;
+  monitor_.take_last_damage(health::kFiniteValues,
+                            damage->notice(steps(), ranks.name({ranks.own})));
+}
+
+}  // namespace byzccl::torch

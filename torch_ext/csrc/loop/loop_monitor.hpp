@@ -1,0 +1,133 @@
+// SPDX-License-Identifier: MIT
+// Runs the monitor's sources in the steps of a C++ loop. byzccl/_health/monitor.py and
+// byzccl/_watch/rank_watch.py do the same in Python.
+
+#pragma once
+
+#include <cstdint>
+#include <exception>
+#include <future>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "csrc/health/inspections/earlier_runs.hpp"
+#include "csrc/health/inspections/stalls.hpp"
+#include "csrc/health/monitor.hpp"
+#include "csrc/health/suspects/ceiling_breaches.hpp"
+#include "csrc/health/suspects/outliers.hpp"
+#include "csrc/health/suspects/wrong_sums.hpp"
+#include "torch_ext/csrc/loop/loop_checks.hpp"
+#include "torch_ext/csrc/loop/loop_job.hpp"
+#include "torch_ext/csrc/loop/loop_model.hpp"
+#include "torch_ext/csrc/loop/loop_updates.hpp"
+
+namespace byzccl::torch {
+
+/// One thread at a time may use it, except for say(). RobustDataParallel describes the methods that
+/// have the names of its own.
+class LoopMonitor final : private health::Host {
+ public:
+  /// The parts of a replica, which must outlive the monitor.
+  struct Replica {
+    LoopJob& job;
+    Communicator& communicator;
+    ReducerHook& hook;
+    const ModuleReducer& reducer;
+    const NamedTensors& parameters;
+    const NamedTensors& buffers;
+    bool is_against_faults = false;  ///< whether the rule is that of this recipe
+    bool is_recipe = false;
+  };
+
+  /// Begins the run in the log, and the first step.
+  /// @throws InvalidArgument, or Error if the log cannot be opened
+  LoopMonitor(const Replica& replica, const DataParallelOptions& options);
+  ~LoopMonitor() override;
+
+  health::Monitor& core() { return monitor_; }
+  const LoopChecks& checks() const { return checks_; }
+  const std::vector<WrongCollective>& wrong_collectives() const { return wrong_collectives_; }
+  std::int64_t steps() const { return first_step_ + replica_.hook.begun(); }
+
+  /// These two enclose a backward pass with its reduction.
+  /// @param captures  whether a CUDA graph captures it
+  /// @throws FaultyDeviceError, SuspectError
+  void before_backward(bool captures);
+  void after_backward(bool captures);
+  /// Tells the log of an exception that is about to reach the program.
+  void note_failure(const std::exception& error) noexcept;
+  std::int64_t guard_update();
+  void step(::torch::optim::Optimizer& optimizer);
+
+  void poll();
+  std::vector<health::RankRecord> suspects();
+  std::vector<health::RankRecord> ranks();
+  void release(int rank);
+  bool check_model(std::chrono::milliseconds timeout);
+  /// Returns the text that an archive keeps.
+  std::string state();
+  /// @throws InvalidArgument if `state` is malformed
+  static health::Json parse_state(const std::optional<std::string>& state);
+  void load(std::int64_t steps, const health::Json& state);
+  /// @param may_stop    whether OnFault applies to damage
+  /// @param has_failed  whether an exception ends the run, after which the device is not awaited
+  void close(bool may_stop, bool has_failed);
+
+ private:
+  void log(const Warning& warning, health::Level level) override;
+  void deliver_mail() override;
+  bool exclude(int row) override;
+  void include(int row) override;
+  std::int64_t reductions_per_update() override { return updates_.reductions_per_update(); }
+  health::Metrics metrics() override;
+  health::Counters counters() override { return sums_.counters(); }
+  void resume(const health::Counters& counters, bool has_loaded) override;
+  void before_stop(std::int64_t step) override;
+  health::Json log_header() override;
+  void repeat_entries(std::int64_t since) override;
+
+  health::Ranks ranks_of_job() const;
+  health::Outliers::Job outliers_job(double momentum) const;
+  std::set<int> ignored() const;
+  void check_open() const;
+  void take_steps(bool all);
+  void take_step(std::int64_t number, const StepReport& reduction);
+  void note_wrong_sum(std::int64_t step, const Report& report);
+  void act();
+  void note_capture();
+  void note_optimizer(::torch::optim::Optimizer& optimizer);
+  void inspect_at_close();
+
+  const Replica replica_;
+  const bool enforce_;
+  const std::optional<at::ScalarType> compress_;
+  const std::function<void(const health::Verdict&)> on_faulty_device_;
+  const std::function<void(const health::RankRecord&)> on_suspect_;
+  health::Monitor monitor_;
+  LoopModel model_;
+  LoopUpdates updates_;
+  LoopChecks checks_;
+  health::Outliers outliers_;
+  health::WrongSums sums_;
+  health::CeilingBreaches ceiling_;
+  health::Stalls stalls_;
+  health::RepeatedFailures failures_;
+  health::RepeatedFailures::Start start_;
+  std::vector<WrongCollective> wrong_collectives_;
+  std::map<int, std::int64_t> suspects_;  // those without a verdict, after the last step
+  std::int64_t first_step_ = 0;           // It makes steps() continue after load().
+  std::int64_t first_report_ = 0;         // the step of the report that the hook numbers 0
+  health::Moment began_;                  // the current backward pass
+  std::int64_t passes_ = 0;
+  bool is_captured_ = false;
+  bool is_closed_ = false;
+  bool has_warned_of_unreduced_ = false;
+  std::mutex mail_mutex_;
+  std::future<void> mail_;  // last, so that its thread ends first
+};
+
+}  // namespace byzccl::torch

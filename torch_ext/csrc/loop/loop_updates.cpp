@@ -1,0 +1,131 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/loop/loop_updates.hpp"
+
+#include <algorithm>
+#include <utility>
+
+#include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
+
+namespace byzccl::torch {
+namespace {
+
+std::uintptr_t id_of(const at::Tensor& parameter) {
+  return reinterpret_cast<std::uintptr_t>(parameter.unsafeGetTensorImpl());
+}
+
+}  // namespace
+
+LoopUpdates::LoopUpdates(health::Monitor& monitor, ReducerHook& hook,
+                         const NamedTensors& parameters, bool enforces, bool needs_guard)
+    : monitor_(monitor),
+      hook_(hook),
+      parameters_(parameters),
+      enforces_(enforces),
+      needs_guard_(needs_guard),
+      lasting_notices_(enforces),
+      guard_notices_(enforces) {}
+
+std::optional<std::int64_t> LoopUpdates::count() const {
+  const bool has_unseen_updates = !is_guarded_ && last_passes_ > 0;
+  return has_unseen_updates ? std::nullopt : updates_;
+}
+
+bool LoopUpdates::has_non_finite() const {
+  return hook_.non_finite_gradients().mode() != NonFiniteGradients::Mode::kOff;
+}
+
+void LoopUpdates::before_step(std::int64_t step) {
+  warn_if_unguarded();
+  const bool was_applied = std::exchange(was_applied_, false);
+  if (!was_applied) {
+    // A loop that accumulates over several reductions has skipped an update only after as many.
+    const bool was_skipped =
+        is_guarded_ && lost_updates_.was_non_finite() && open_passes_ >= last_passes_;
+    if (open_passes_ == 0 || (is_guarded_ && !was_skipped)) return;
+    if (!is_guarded_) last_passes_ = open_passes_;
+    open_passes_ = 0;
+    lost_updates_.note_end(step, was_skipped);
+  }
+  NonFiniteGradients& gradients = hook_.non_finite_gradients();
+  health::LastingNotices::Ids found;
+  for (const at::Tensor& each : gradients.end_update(was_applied)) found.insert(id_of(each));
+  if (found.empty()) return;
+  lasting_.insert(found.begin(), found.end());
+  lasting_notices_.note(found, gradients.mode() == NonFiniteGradients::Mode::kIsolate);
+}
+
+void LoopUpdates::after_step(const health::Step& step) {
+  const Report& report = *step.reports.front();
+  last_step_ = step.number;
+  last_report_.failed = report.failed;
+  last_report_.check = report.check;
+  const bool is_non_finite = report.failed || report.check.finding == ResultFinding::kNotFinite;
+  if (is_non_finite && !report.check.discarded && !non_finite_step_) non_finite_step_ = step.number;
+
+  const GuardCounts counts = guard_.counts();
+  const std::int64_t run = lasting_.empty() ? counts.run : other_gradients_.counts().run;
+  const health::LostUpdates::Seen seen{std::min(run, counts.non_finite - non_finite_at_load_),
+                                       has_non_finite(), [this] { return last_passes_; }};
+  monitor_.take_all(health::LostUpdates::kName, lost_updates_.after_step(monitor_, step, seen));
+  const auto names_of = [this](const health::LastingNotices::Ids& ids) {
+    std::vector<std::string> names;
+    for (const auto& [name, parameter] : parameters_) {
+      if (ids.contains(id_of(parameter))) names.push_back(name);
+    }
+    return names;
+  };
+  monitor_.take_all(health::LastingNotices::kName,
+                    lasting_notices_.after_step(monitor_, step.number, names_of));
+}
+
+void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step) {
+  const bool begins_update = open_passes_ > 0 || !was_applied_;
+  if (!is_guarded_) open_passes_ = next_step - first_step_;  // All were passes of this update.
+  is_guarded_ = true;
+  was_applied_ = true;
+  if (open_passes_ > 0) {
+    last_passes_ = std::exchange(open_passes_, 0);
+    lost_updates_.note_end(next_step, /*was_skipped=*/false);
+    if (updates_) ++*updates_;
+  }
+  std::vector<at::Tensor> gradients;
+  std::vector<at::Tensor> others;
+  gradients.reserve(parameters.size());
+  for (const at::Tensor& each : parameters) {
+    gradients.push_back(each.defined() ? each.grad() : each);
+    if (!lasting_.empty() && !lasting_.contains(id_of(each))) others.push_back(gradients.back());
+  }
+  if (!lasting_.empty()) {  // A job in which most gradients stay non-finite is not learning.
+    other_gradients_.apply(2 * lasting_.size() > parameters_.size() ? gradients : others,
+                           {.enforce = false, .begins_update = begins_update});
+  }
+  const std::int64_t unreadable =
+      guard_.apply(gradients, {.enforce = enforces_, .begins_update = begins_update});
+  if (unreadable > 0 && !std::exchange(has_warned_of_unreadable_, true))
+    monitor_.say("update-not-guarded", {{"count", unreadable}});
+  monitor_.take_all(
+      health::GuardNotices::kName,
+      guard_notices_.after_step(monitor_, {last_step_, {&last_report_}}, non_finite()));
+}
+
+void LoopUpdates::warn_if_unguarded() {
+  if (is_guarded_ || !non_finite_step_ || !std::exchange(needs_guard_, false)) return;
+  monitor_.tell({"non-finite-unguarded", non_finite_step_});
+}
+
+void LoopUpdates::resume(std::int64_t step, std::optional<std::int64_t> updates) {
+  first_step_ = step;
+  updates_ = updates;
+  open_passes_ = 0;
+  if (!is_guarded_) last_passes_ = 0;
+  non_finite_at_load_ = non_finite();
+  lost_updates_.after_load();
+}
+
+void LoopUpdates::before_close() {
+  warn_if_unguarded();
+  monitor_.take_all(health::GuardNotices::kName,
+                    guard_notices_.before_close(monitor_, non_finite()));
+}
+
+}  // namespace byzccl::torch

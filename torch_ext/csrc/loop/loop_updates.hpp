@@ -1,0 +1,74 @@
+// SPDX-License-Identifier: MIT
+// Guards and counts the updates of a C++ loop, and warns of gradients that are not finite.
+
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <vector>
+
+#include "csrc/health/inspections/gradient_notices.hpp"
+#include "csrc/health/inspections/lost_updates.hpp"
+#include "csrc/health/monitor.hpp"
+#include "torch_ext/csrc/byzccl_reducer.hpp"
+#include "torch_ext/csrc/tensor/update_guard.hpp"
+
+namespace byzccl::torch {
+
+/// An update ends with the first guard() after a reduction. In a loop that never calls that, each
+/// reduction counts as an update.
+class LoopUpdates {
+ public:
+  /// The references must outlive it.
+  /// @param needs_guard  whether a result that is not finite would reach an unguarded optimizer
+  LoopUpdates(health::Monitor& monitor, ReducerHook& hook, const NamedTensors& parameters,
+              bool enforces, bool needs_guard);
+
+  health::LostUpdates& lost_updates() { return lost_updates_; }
+  /// The updates of the model so far, if they are known.
+  std::optional<std::int64_t> count() const;
+  /// The reductions of the last update, or 0.
+  std::int64_t reductions_per_update() const { return last_passes_; }
+  /// The updates with a gradient that was not finite, as far as the device has reported them.
+  std::int64_t non_finite() const { return guard_.counts().non_finite; }
+  /// Whether results may have NaN although no reduction has failed.
+  bool has_non_finite() const;
+
+  /// Call it before the backward pass of `step`, unless a CUDA graph captures that.
+  void before_step(std::int64_t step);
+  void note_reduction() { ++open_passes_; }
+  void after_step(const health::Step& step);
+  /// Replaces each gradient of these parameters that is not finite by zeros, if it enforces.
+  void guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step);
+  /// Continues at `step` from that many updates, or from an unknown number.
+  void resume(std::int64_t step, std::optional<std::int64_t> updates);
+  void before_close();
+
+ private:
+  void warn_if_unguarded();
+
+  health::Monitor& monitor_;
+  ReducerHook& hook_;
+  const NamedTensors& parameters_;
+  const bool enforces_;
+  bool needs_guard_;
+  UpdateGuard guard_;
+  UpdateGuard other_gradients_;  // It counts those that do not stay non-finite, once some do.
+  health::LastingNotices::Ids lasting_;
+  health::LastingNotices lasting_notices_;
+  health::GuardNotices guard_notices_;
+  health::LostUpdates lost_updates_;
+  std::optional<std::int64_t> updates_ = 0;
+  std::int64_t first_step_ = 0;
+  bool has_warned_of_unreadable_ = false;
+  std::int64_t open_passes_ = 0;  // since the last end of an update
+  std::int64_t last_passes_ = 0;
+  std::int64_t non_finite_at_load_ = 0;
+  bool is_guarded_ = false;   // whether the loop has ever called guard()
+  bool was_applied_ = false;  // whether it has done so since the last backward pass
+  std::optional<std::int64_t> non_finite_step_;  // the first whose result was not finite
+  std::int64_t last_step_ = 0;
+  Report last_report_;  // It has only what says whether the last step has failed.
+};
+
+}  // namespace byzccl::torch

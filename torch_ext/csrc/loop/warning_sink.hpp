@@ -1,0 +1,59 @@
+// SPDX-License-Identifier: MIT
+// Takes the warnings of a C++ loop to the program, and those of its communicator to the run log.
+
+#pragma once
+
+#include <c10/util/Exception.h>
+
+#include <byzccl/options.hpp>
+#include <mutex>
+#include <utility>
+#include <vector>
+
+#include "csrc/health/monitor.hpp"
+#include "csrc/path/path.hpp"
+
+namespace byzccl::torch {
+
+/// The class is thread-safe. The communicator shares it, because that may outlive the monitor.
+class WarningSink {
+ public:
+  /// @param options  as the program has given them
+  explicit WarningSink(CommunicatorOptions options) : options_(std::move(options)) {}
+
+  void show(const Warning& warning) {
+    const std::lock_guard lock(mutex_);
+    if (options_.on_warning || options_.warn) return give_warning(options_, warning);
+    TORCH_WARN("byzccl: ", warning.text());
+  }
+
+  /// Serves as CommunicatorOptions::on_warning.
+  void relay(const Warning& given) {
+    constexpr std::size_t kMostKept = 16;
+    const Warning warning = health::with_advice(given);
+    const std::lock_guard lock(mutex_);
+    if (monitor_ != nullptr) {
+      monitor_->record_warning(warning);
+    } else if (unrecorded_.size() < kMostKept) {
+      unrecorded_.push_back(warning);
+    }
+    show(warning);
+  }
+
+  /// The monitor gets the warnings so far, and all later ones until the next call. It may be null.
+  void record_in(health::Monitor* monitor) {
+    const std::lock_guard lock(mutex_);
+    monitor_ = monitor;
+    for (const Warning& warning : std::exchange(unrecorded_, {})) {
+      if (monitor != nullptr) monitor->record_warning(warning);
+    }
+  }
+
+ private:
+  const CommunicatorOptions options_;
+  std::recursive_mutex mutex_;  // A warning that cannot be logged causes another.
+  health::Monitor* monitor_ = nullptr;
+  std::vector<Warning> unrecorded_;
+};
+
+}  // namespace byzccl::torch
