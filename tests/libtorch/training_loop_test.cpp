@@ -315,14 +315,14 @@ TEST_CASE("values that only one rank has loaded stay, and no step is clean") {
 
 TEST_CASE("damaged replicas and values that are not finite end the clean steps") {
   const std::vector<std::pair<const char*, Action>> faults{
-      {"the replica of rank 1 differs from the others in 1.bias",
+      {"differs from most in the values of the parameter 1.bias",
        [](Loop& loop) {
          *loop.parameter("1.bias").data_ptr<float>() += loop.rank == 1 ? 0.01f : 0;
        }},
-      {"no majority", [](Loop& loop) { loop.parameter("1.bias").detach().add_(0.01 * loop.rank); }},
+      {"No majority agrees", [](Loop& loop) { loop.parameter("1.bias").detach().add_(0.01 * loop.rank); }},
       {"NaN or infinity in 0.weight",
        [](Loop& loop) { loop.parameter("0.weight").detach().fill_(NAN); }},
-      {"rank 2 has NaN or infinity in scale",
+      {"the model is not finite on rank 2",
        [](Loop& loop) { loop.model->named_buffers()["scale"].div_(2 - loop.rank); }}};
   for (const auto& fault : faults) {
     const Loops loops = on_ranks([&](Loop& loop) {
@@ -335,9 +335,10 @@ TEST_CASE("damaged replicas and values that are not finite end the clean steps")
     });
     for (const Loop& loop : loops) CHECK(loop.replica->last_clean_step() == 2);
     CAPTURE(loops[0].warnings);
-    REQUIRE(loops[0].warnings.size() == 1);
-    check_contains(loops[0].warnings.front(), fault.first);
-    check_contains(loops[0].warnings.front(), "a checkpoint of step 2 or earlier");
+    // Damage to one rank's buffer counts as lasting only in the second check.
+    REQUIRE(loops[0].warnings.size() == (&fault == &faults.back() ? 2 : 1));
+    check_contains(loops[0].warnings.back(), fault.first);
+    check_contains(loops[0].warnings.back(), "a checkpoint of step 2 or earlier");
   }
 }
 
@@ -351,7 +352,7 @@ TEST_CASE("a check that has seen no backward pass does not pass") {
   for (const Loop& loop : loops) CHECK(loop.replica->last_clean_step() == 2);
   CAPTURE(loops[0].warnings);
   REQUIRE(!loops[0].warnings.empty());
-  check_contains(loops[0].warnings.front(), "without its backward pass");
+  check_contains(loops[0].warnings.front(), "it has not seen the backward pass");
 }
 
 TEST_CASE("a loop without guard_update() is warned of a result that is not finite") {

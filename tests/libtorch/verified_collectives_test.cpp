@@ -503,7 +503,7 @@ TEST_CASE("RobustDataParallel checks every sum, and can discard one that is not 
   CHECK(steps == other.get());
   CHECK(steps == decltype(steps){{"correct", 2}, {"not_finite", 0}, {"correct", 3}});
   REQUIRE(warnings.size() == 1);
-  CHECK(warnings.front().find("All ranks use a gradient of zeros") != std::string::npos);
+  CHECK(warnings.front().starts_with("[non-finite-discarded] step 1"));
 }
 
 }  // namespace
