@@ -118,7 +118,7 @@ def test_an_exception_at_any_line_of_the_package(rank):
             break
     if rank == 0:
         functions = {place.split(":")[0] for place in reached}
-        assert functions >= {"exchange", "keep_finite"} and len(reached) > 40
+        assert functions >= {"exchange", "keep_finite"} and len(reached) > 40, reached[-25:]
     return [*seen, *steps(ddp, rank, range(2))]
 
 

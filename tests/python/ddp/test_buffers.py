@@ -267,7 +267,10 @@ def test_against_attackers_the_median_replaces_only_a_broadcast_and_only_where_i
     assert outcome(hooked) == (rank, 0)
     assert outcome(with_buffer(table), integrity="none", planned=True) == (0, warns)
     assert outcome(with_buffer(table.as_subclass(Subclass))) == (0, warns)
-    with patch.object(byzccl._C, "most_vectors", N - 1):
+    find, too_many = byzccl._C.find_obstacle_to_medians, byzccl._C.most_vectors + 1
+    with patch.object(
+        byzccl._C, find.__name__, lambda planned, _, odd: find(planned, too_many, odd)
+    ):
         assert outcome(with_buffer(table)) == (0, warns)
 
 
