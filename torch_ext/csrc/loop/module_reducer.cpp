@@ -9,8 +9,11 @@
 #include <unordered_set>
 #include <utility>
 
+#include "csrc/recovery/members.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/loop/equal_checksums.hpp"
+#include "torch_ext/csrc/rendezvous/job_group.hpp"
+#include "torch_ext/csrc/rendezvous/meeting.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 
 namespace byzccl::torch {
@@ -40,8 +43,9 @@ void over_the_group(Communicator& communicator, const Collectives& collectives) 
 }
 
 /// All ranks get the same answer, or some are reducing their gradients instead.
-bool is_loaded_on_all_ranks(const ModuleReducer::Order& order, Communicator& communicator) {
-  std::string text;
+bool is_loaded_on_all_ranks(const ModuleReducer::Order& order, std::int64_t call,
+                            Communicator& communicator) {
+  std::string text = concat(call, "\n");
   for (const std::vector<std::string>& bucket : order) {
     for (const std::string& name : bucket) text += name + " ";
     text += "\n";
@@ -52,6 +56,14 @@ bool is_loaded_on_all_ranks(const ModuleReducer::Order& order, Communicator& com
   } catch (const MismatchError&) {
     return false;
   }
+}
+
+/// Whether an unbroken run could be repeated bit for bit, but only with the same numbers of calls.
+/// After survive(), the recovery numbers them.
+bool uses_call_numbers(const Rule& rule, const Communicator& communicator) {
+  const CommunicatorOptions& options = communicator.options();
+  const bool has_seed = options.algorithm == Algorithm::kSketched && options.sketch_seed;
+  return (has_seed || rule.before.bucketing) && !communicator.survival();
 }
 
 void take_over_rank_0(const NamedTensors& parameters, const NamedTensors& buffers,
@@ -108,7 +120,9 @@ ModuleReducer::ModuleReducer(const NamedTensors& parameters, const NamedTensors&
       device_(trained(parameters).front().second.device()),
       bucket_bytes_(options.bucket_bytes),
       first_bucket_bytes_(std::min<std::int64_t>(c10d::kDefaultFirstBucketBytes, bucket_bytes_)),
-      finds_unused_(options.find_unused_parameters) {
+      finds_unused_(options.find_unused_parameters),
+      uses_call_numbers_(uses_call_numbers(options.rule, communicator)),
+      first_call_(communicator.options().first_step) {
   const std::unordered_set<const void*> exempt = matching(options.may_differ, parameters);
   std::unordered_set<const void*> seen;
   for (const auto& [name, tensor] : parameters) {
@@ -197,26 +211,51 @@ ModuleReducer::Order ModuleReducer::bucket_order() const {
   return order;
 }
 
-void ModuleReducer::load_bucket_order(Order order) {
-  if (!has_begun_) loaded_order_ = std::move(order);
+std::int64_t ModuleReducer::next_call() const {
+  return loaded_call_.value_or(first_call_ + communicator_.calls());
+}
+
+void ModuleReducer::resume(Order order, std::int64_t next_call) {
+  if (has_begun_) return;
+  loaded_order_ = std::move(order);
+  loaded_call_ = uses_call_numbers_ && next_call > 0 ? std::optional(next_call) : std::nullopt;
 }
 
 void ModuleReducer::begin_step() {
-  has_begun_ = true;
+  if (std::exchange(has_begun_, true)) return;
   const Order order = std::exchange(loaded_order_, {});
-  if (order.empty() || order == bucket_order() || is_capturing(device_)) return;
-  std::optional<Buckets> buckets = buckets_in(order);
-  if (!buckets) return;
+  const std::optional<std::int64_t> call = std::exchange(loaded_call_, std::nullopt);
+  std::optional<Buckets> buckets = order == bucket_order() ? std::nullopt : buckets_in(order);
+  if ((!buckets && !call) || is_capturing(device_)) return;
   // Buckets of equal sizes with other parameters would be added up without an error.
-  if (!is_loaded_on_all_ranks(order, communicator_)) {
+  if (!is_loaded_on_all_ranks(buckets ? order : Order(), call.value_or(0), communicator_)) {
     const char* const mistake =
-        "the ranks have not all loaded a state of the same run: call load() on all of them or on "
+        "the ranks have not all loaded the same checkpoint: call load() on all of them or on "
         "none";
     communicator_.abort(mistake);
     throw InvalidArgument(mistake);
   }
+  if (call) continue_calls_at(*call);
+  if (!buckets) return;
   reducer_->initialize_buckets(std::move(*buckets));
   reducer_->keep_order();
+}
+
+/// The number of the first call is fixed when the ranks connect, so they connect again.
+void ModuleReducer::continue_calls_at(std::int64_t call) {
+  const CommunicatorOptions& options = communicator_.options();
+  const auto store = next_store(group_, group_->getStore(), "byzccl/resumed");
+  MeetingOptions meeting{store,
+                         communicator_.rank(),
+                         communicator_.size(),
+                         options.timeout,
+                         device_.is_cpu() ? "cpu" : "cuda",
+                         nullptr};
+  meeting.ranks_per_voter = options.ranks_per_voter;
+  meeting.job_ranks = options.job_ranks;
+  communicator_.go_on(*communicator_.members(),
+                      transport_of(meet(meeting), store, communicator_.device(), options), call);
+  first_call_ = call;
 }
 
 /// Returns nothing unless `order` has each managed parameter once, and one dtype in each bucket.

@@ -54,11 +54,14 @@ class ModuleReducer {
   /// The order for a checkpoint; empty until the ranks have agreed on one.
   Order bucket_order() const;
   std::int64_t bucket_bytes() const { return bucket_bytes_; }
-  /// Makes the first step use a saved order, because the rounding of its sums depends on that. The
-  /// order is dropped if a step has run already, or if it does not fit the module by then.
-  void load_bucket_order(Order order);
-  /// Call it before each backward pass. It uses a loaded order, for which it needs all ranks.
-  /// @throws InvalidArgument if they have not all loaded that order; the communicator then ends
+  /// The number that the communicator's next call has, for a checkpoint.
+  std::int64_t next_call() const;
+  /// Makes the first step continue a saved run: the rounding of its sums depends on the order, and
+  /// its sketches and permutations on the number of its call. Both are dropped if a step has run
+  /// already, and the order also if it does not fit the module by then.
+  void resume(Order order, std::int64_t next_call);
+  /// Call it before each backward pass. It uses what resume() got, for which it needs all ranks.
+  /// @throws InvalidArgument if they have not all loaded the same; the communicator then ends
   void begin_step();
 
  private:
@@ -84,6 +87,7 @@ class ModuleReducer {
   Buckets buckets_by_size(const std::vector<at::Tensor>& tensors) const;
   Buckets present_buckets(const std::vector<at::Tensor>& tensors) const;
   std::optional<Buckets> buckets_in(const Order& order) const;
+  void continue_calls_at(std::int64_t call);
   std::vector<at::Tensor> to_manage() const;
   void make(const std::vector<at::Tensor>& tensors, Buckets buckets, bool is_final);
 
@@ -95,6 +99,9 @@ class ModuleReducer {
   const bool finds_unused_;
   std::vector<Parameter> parameters_;
   std::shared_ptr<ReducerWithOrder> reducer_;
+  const bool uses_call_numbers_;
+  std::int64_t first_call_;
+  std::optional<std::int64_t> loaded_call_;
   Order loaded_order_;
   bool has_begun_ = false;
 };

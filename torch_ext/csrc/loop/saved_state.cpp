@@ -23,7 +23,8 @@ namespace {
 using health::Json;
 
 constexpr std::int64_t kStateVersion = 1;
-constexpr const char* kStateKey = "byzccl_state";  ///< a JSON object
+constexpr std::int64_t kMostCalls = std::int64_t{1} << 53;  ///< as CommunicatorOptions::first_step
+constexpr const char* kStateKey = "byzccl_state";           ///< a JSON object
 constexpr const char* kHealthKey = "byzccl_health";
 /// These are lists of tensors, whose parameters the JSON object names under the same keys.
 constexpr const char* kOutputsKey = "byzccl_previous_outputs";
@@ -186,7 +187,10 @@ SavedState read_whole(::torch::serialize::InputArchive& archive, const Json& sta
                    .momentum = read_tensors(archive, state, kMomentumKey),
                    .budget = read_budget(state.at("budget")),
                    .history = state.at("history").get<std::vector<double>>(),
-                   .buckets = state.at("buckets").get<ModuleReducer::Order>()};
+                   .buckets = state.at("buckets").get<ModuleReducer::Order>(),
+                   .next_call = count_at(state, "next_call")};
+  BYZCCL_CHECK(saved.next_call < kMostCalls,
+               "byzccl's state in the archive is malformed: \"next_call\" is too large");
   HistoryFilter(0).load(saved.history);
   return saved;
 }
@@ -250,6 +254,7 @@ void write_state(::torch::serialize::OutputArchive& archive, const ReplicaState&
       {"history", history ? history->state() : std::vector<double>()},
       {"bucket_bytes", replica.reducer.bucket_bytes()},
       {"buckets", replica.reducer.bucket_order()},
+      {"next_call", replica.reducer.next_call()},
       {"momentum_of", replica.has_momentum ? Json(owner.job_rank) : Json()},
       {kOutputsKey,
        write_tensors(archive, kOutputsKey, hook.previous_outputs(), replica.parameters)},
@@ -277,7 +282,7 @@ void load_state(const SavedState& saved, const ReplicaState& replica) {
   replica.hook.load(saved.counts, saved.previous_outputs, saved.momentum);
   replica.hook.budget().load(saved.budget);
   if (const auto history = replica.hook.history()) history->load(saved.history);
-  replica.reducer.load_bucket_order(saved.buckets);
+  replica.reducer.resume(saved.buckets, saved.next_call);
 }
 
 }  // namespace byzccl::torch

@@ -44,6 +44,7 @@ struct SavedState {
   StepBudget::History budget = {};
   std::vector<double> history = {};
   std::vector<std::vector<std::string>> buckets = {};  ///< as ModuleReducer::bucket_order()
+  std::int64_t next_call = 0;                          ///< as ModuleReducer::next_call()
 };
 
 /// Reads and checks the state, and changes nothing.
