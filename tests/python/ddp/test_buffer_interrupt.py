@@ -98,8 +98,9 @@ def test_an_exception_at_any_line_of_the_package(rank):
     ddp = robustified()
     reached: list[str] = []
     seen = []
+    misses = 0
     for step in itertools.count():
-        trace, where = raising_at(step)
+        trace, where = raising_at(len(reached))
         ddp.zero_grad()
         try:
             if rank == 0:
@@ -112,13 +113,14 @@ def test_an_exception_at_any_line_of_the_package(rank):
         output.square().mean().backward()
         seen.append(gradients(ddp))
         reached += where
-        past_the_last = [rank == 0 and not where]
+        misses = 0 if where else misses + 1  # The passes differ in their numbers of lines.
+        past_the_last = [rank == 0 and misses == 8]
         dist.broadcast_object_list(past_the_last, 0)
         if past_the_last[0]:
             break
     if rank == 0:
         functions = {place.split(":")[0] for place in reached}
-        assert functions >= {"exchange", "keep_finite"} and len(reached) > 40, reached[-25:]
+        assert functions >= {"exchange", "keep_finite"} and len(reached) > 40
     return [*seen, *steps(ddp, rank, range(2))]
 
 

@@ -25,6 +25,5 @@ require(
     Tensor._backward_hooks Tensor._post_accumulate_grad_hooks Tensor._version
     utils._pytree.SUPPORTED_NODES torch.distributed._composable.replicate:DDP
     torch.distributed.utils:_to_kwargs torch.optim.optimizer:_global_optimizer_pre_hooks
-    torch.optim.optimizer:_global_optimizer_post_hooks _utils._flatten_dense_tensors
-    _utils._unflatten_dense_tensors""",
+    torch.optim.optimizer:_global_optimizer_post_hooks""",
 )

@@ -60,14 +60,3 @@ def without_torch_dispatch() -> Any:
 def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
     """Copies with far fewer kernel launches than a loop."""
     torch._foreach_copy_(list(targets), list(sources))
-
-
-def flatten(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Returns the elements of all tensors as one vector, which may be a view of a single tensor."""
-    flat: torch.Tensor = torch._utils._flatten_dense_tensors(tensors)
-    return flat
-
-
-def unflatten(flat: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """Returns views of consecutive parts of `flat`, with the shapes of the tensors `like`."""
-    return list(torch._utils._unflatten_dense_tensors(flat, like))
