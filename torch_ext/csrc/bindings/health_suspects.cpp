@@ -141,22 +141,38 @@ void translate_suspect_error(std::exception_ptr thrown) {
 
 void bind_rule_traits(py::module_& m) {
   using Text = const std::string&;
-  m.def("tolerated", [](Text rule, int n) { return health::tolerated(Rule::parse(rule), n); });
-  m.def("protects", [](Text rule, int n) { return health::protects(Rule::parse(rule), n); });
-  m.def("measures_ranks",
-        [](Text rule, int n) { return health::measures_ranks(Rule::parse(rule), n); });
-  m.def("alters_only_outliers",
-        [](Text rule) { return health::alters_only_outliers(Rule::parse(rule)); });
-  m.def("can_exclude",
-        [](Text rule, int row, const std::set<int>& ignored, int voters, int subgroups) {
-          return health::can_exclude(Rule::parse(rule), row, ignored, voters, subgroups);
-        });
-  m.def("may_be_scaled",
-        [](const py::list& reports) { return health::may_be_scaled(CoreReports(reports).all); });
-  m.def("check_limits", [](const py::handle& limits) { limits_of(limits).check(); });
-  m.def("check_policy", [](Text policy, Text rule) {
-    health::checked_options({.policy = health::parse_policy(policy)}, Rule::parse(rule));
-  });
+  m.def(
+      "tolerated", [](Text rule, int n) { return health::tolerated(Rule::parse(rule), n); },
+      py::arg("rule"), py::arg("n"));
+  m.def(
+      "protects", [](Text rule, int n) { return health::protects(Rule::parse(rule), n); },
+      py::arg("rule"), py::arg("n"));
+  m.def(
+      "measures_ranks",
+      [](Text rule, int n) { return health::measures_ranks(Rule::parse(rule), n); },
+      py::arg("rule"), py::arg("n"));
+  m.def(
+      "alters_only_outliers",
+      [](Text rule) { return health::alters_only_outliers(Rule::parse(rule)); }, py::arg("rule"));
+  m.def(
+      "can_exclude",
+      [](Text rule, int row, const std::set<int>& ignored, int voters, int subgroups) {
+        return health::can_exclude(Rule::parse(rule), row, ignored, voters, subgroups);
+      },
+      py::arg("rule"), py::arg("row"), py::arg("ignored"), py::arg("voters"), py::arg("subgroups"));
+  m.def(
+      "may_be_scaled",
+      [](const py::list& reports) { return health::may_be_scaled(CoreReports(reports).all); },
+      py::arg("reports"));
+  m.def(
+      "check_limits", [](const py::handle& limits) { limits_of(limits).check(); },
+      py::arg("limits"));
+  m.def(
+      "check_policy",
+      [](Text policy, Text rule) {
+        health::checked_options({.policy = health::parse_policy(policy)}, Rule::parse(rule));
+      },
+      py::arg("policy"), py::arg("rule"));
 }
 
 void bind_suspicion(py::module_& m) {
@@ -188,12 +204,14 @@ void bind_suspicion(py::module_& m) {
              return reasons;
            })
       .def("is_blind", &Suspicion::is_blind)
-      .def("is_near", &Suspicion::is_near)
-      .def("forgive", &Suspicion::forgive)
-      .def("reason",
-           [](const Suspicion& self, int rank) {
-             return reason_for(self.cause(rank), self.record(rank, {}, false), self.limits());
-           })
+      .def("is_near", &Suspicion::is_near, py::arg("rank"))
+      .def("forgive", &Suspicion::forgive, py::arg("rank"))
+      .def(
+          "reason",
+          [](const Suspicion& self, int rank) {
+            return reason_for(self.cause(rank), self.record(rank, {}, false), self.limits());
+          },
+          py::arg("rank"))
       .def(
           "record",
           [](const Suspicion& self, int rank, const py::handle& machine, bool ignored) {
@@ -203,66 +221,84 @@ void bind_suspicion(py::module_& m) {
 
   py::class_<health::EqualGradients>(m, "EqualGradients")
       .def(py::init<std::int64_t, std::int64_t>(), py::arg("k"), py::arg("later"))
-      .def("observe",
-           [](health::EqualGradients& self, const py::list& reports) {
-             py::list groups;
-             for (const std::set<int>& group : self.observe(CoreReports(reports).all))
-               groups.append(py::tuple(py::cast(ascending(group))));
-             return groups;
-           })
-      .def("streak", &health::EqualGradients::streak);
+      .def(
+          "observe",
+          [](health::EqualGradients& self, const py::list& reports) {
+            py::list groups;
+            for (const std::set<int>& group : self.observe(CoreReports(reports).all))
+              groups.append(py::tuple(py::cast(ascending(group))));
+            return groups;
+          },
+          py::arg("reports"))
+      .def("streak", &health::EqualGradients::streak, py::arg("group"));
 }
 
 void bind_outliers(py::module_& m) {
-  m.def("start_fields", [](const std::string& rule, bool is_enforced, const py::handle& limits,
-                           const py::handle& voters) {
-    return start_fields(rule, is_enforced, options_of(limits, "warn", "warn"),
-                        plain_voters(voters));
-  });
-  m.def("step_fields",
-        [](std::int64_t step, const health::Observation& sights, const py::list& reports) {
-          return step_fields(step, sights, CoreReports(reports).all);
-        });
+  m.def(
+      "start_fields",
+      [](const std::string& rule, bool is_enforced, const py::handle& limits,
+         const py::handle& voters) {
+        return start_fields(rule, is_enforced, options_of(limits, "warn", "warn"),
+                            plain_voters(voters));
+      },
+      py::arg("rule"), py::arg("enforced"), py::arg("limits"), py::arg("voters"));
+  m.def(
+      "step_fields",
+      [](std::int64_t step, const health::Observation& sights, const py::list& reports) {
+        return step_fields(step, sights, CoreReports(reports).all);
+      },
+      py::arg("step"), py::arg("sights"), py::arg("reports"));
 
   py::class_<Outliers>(m, "Outliers")
       .def_readonly_static("PATIENCE", &Outliers::kPatience)
       .def_property_readonly_static(
           "STORE_LIMIT_MS",
           [](const py::handle&) { return health::SelfReports::kStoreLimit.count(); })
-      .def(py::init(&make_outliers), py::keep_alive<1, 3>())
-      .def("set_options",
-           [](Outliers& self, const py::handle& limits, const std::string& policy,
-              const std::string& on_exceed) {
-             self.set_options(options_of(limits, policy, on_exceed));
-           })
-      .def("take_over", &Outliers::take_over)
+      .def(py::init(&make_outliers), py::keep_alive<1, 3>(), py::arg("source"), py::arg("store"),
+           py::arg("is_relative"), py::arg("patience"))
+      .def(
+          "set_options",
+          [](Outliers& self, const py::handle& limits, const std::string& policy,
+             const std::string& on_exceed) {
+            self.set_options(options_of(limits, policy, on_exceed));
+          },
+          py::arg("limits"), py::arg("policy"), py::arg("on_exceed"))
+      .def("take_over", &Outliers::take_over, py::arg("old"))
       .def("forget_steps", &Outliers::forget_steps)
-      .def("release", &Outliers::release)
-      .def("after_step",
-           [](Outliers& self, Monitor& monitor, const py::handle& step) {
-             self.after_step(monitor, PythonStep(step).step, [&](std::size_t index) {
-               return details_of(py::object(step.attr("reductions")[py::int_(index)]));
-             });
-           })
-      .def("count_lasting", &Outliers::count_lasting)
-      .def("act", &Outliers::act)
+      .def("release", &Outliers::release, py::arg("row"))
+      .def(
+          "after_step",
+          [](Outliers& self, Monitor& monitor, const py::handle& step) {
+            self.after_step(monitor, PythonStep(step).step, [&](std::size_t index) {
+              return details_of(py::object(step.attr("reductions")[py::int_(index)]));
+            });
+          },
+          py::arg("monitor"), py::arg("step"))
+      .def("count_lasting", &Outliers::count_lasting, py::arg("monitor"))
+      .def("act", &Outliers::act, py::arg("monitor"))
       .def_property_readonly("suspicion", &Outliers::suspicion)
       .def_property_readonly("rule", &Outliers::rule)
-      .def("records", [](Outliers& self,
-                         const Monitor& monitor) { return python_records(self.records(monitor)); })
-      .def("suspects",
-           [](Outliers& self, const Monitor& monitor) {
-             return python_records(self.suspects(monitor));
-           })
+      .def(
+          "records",
+          [](Outliers& self, const Monitor& monitor) {
+            return python_records(self.records(monitor));
+          },
+          py::arg("monitor"))
+      .def(
+          "suspects",
+          [](Outliers& self, const Monitor& monitor) {
+            return python_records(self.suspects(monitor));
+          },
+          py::arg("monitor"))
       .def("take_new_suspect",
            [](Outliers& self) {
              const std::optional<RankRecord> record = self.take_new_suspect();
              return record ? python_record(*record) : py::none();
            })
-      .def("unconfirmed", &Outliers::unconfirmed)
+      .def("unconfirmed", &Outliers::unconfirmed, py::arg("monitor"))
       .def("metrics", [](const Outliers& self) { return health::Json(self.metrics()); })
-      .def("log_header", &Outliers::log_header)
-      .def("repeat_entries", &Outliers::repeat_entries);
+      .def("log_header", &Outliers::log_header, py::arg("rule"), py::arg("enforced"))
+      .def("repeat_entries", &Outliers::repeat_entries, py::arg("since"));
 }
 
 }  // namespace
@@ -276,23 +312,30 @@ void bind_health_suspects(py::module_& m) {
   using health::WrongSums;
   py::class_<WrongSums>(m, "WrongSums")
       .def(py::init())
-      .def("after_step",
-           [](WrongSums& self, const Monitor& monitor, const py::handle& step) {
-             return self.after_step(monitor, PythonStep(step).step);
-           })
+      .def(
+          "after_step",
+          [](WrongSums& self, const Monitor& monitor, const py::handle& step) {
+            return self.after_step(monitor, PythonStep(step).step);
+          },
+          py::arg("monitor"), py::arg("step"))
       .def("metrics", [](const WrongSums& self) { return health::Json(self.metrics()); })
       .def("counters", [](const WrongSums& self) { return health::Json(self.counters()); })
-      .def("resume", [](WrongSums& self, const std::map<std::string, std::int64_t>& counters) {
-        self.resume({counters.begin(), counters.end()});
-      });
+      .def(
+          "resume",
+          [](WrongSums& self, const std::map<std::string, std::int64_t>& counters) {
+            self.resume({counters.begin(), counters.end()});
+          },
+          py::arg("counters"));
 
   using health::CeilingBreaches;
   py::class_<CeilingBreaches>(m, "CeilingBreaches")
-      .def(py::init<std::optional<double>>())
-      .def("after_step",
-           [](CeilingBreaches& self, const py::handle& step) {
-             return self.after_step(PythonStep(step).step);
-           })
+      .def(py::init<std::optional<double>>(), py::arg("ceiling"))
+      .def(
+          "after_step",
+          [](CeilingBreaches& self, const py::handle& step) {
+            return self.after_step(PythonStep(step).step);
+          },
+          py::arg("step"))
       .def("resume", &CeilingBreaches::resume);
 }
 
