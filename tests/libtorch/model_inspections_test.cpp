@@ -62,10 +62,10 @@ TEST_CASE("a search reads sparse and complex tensors, and passes over undefined 
   SECTION("complex") {
     CHECK(damage_after({}, buffers, [&] { at::imag(complex)[1][1] = NAN; }) == "complex");
   }
-  SECTION("COO") {
+  SECTION("sparse") {
     CHECK(damage_after({}, buffers, [&] { sparse._values()[1] = NAN; }) == "sparse");
   }
-  SECTION("CSR") {
+  SECTION("rows") {
     CHECK(damage_after({}, buffers, [&] { rows.values()[1] = NAN; }) == "rows");
   }
 }
