@@ -31,7 +31,7 @@ CONFIGURE_DEFAULT = $(CONFIGURE) --preset default -DBYZCCL_CUDA=$(or $(BYZCCL_CU
 CONFIGURE_TEST = $(CONFIGURE) --preset test -DBYZCCL_CUDA=$(or $(BYZCCL_CUDA),$(if $(GPU),AUTO,OFF))
 BUILD := $(BIN)/cmake --build build --target
 EMULATE_GPUS := build/tests/emulators/torch_on_cpu/run
-TORCH_CUDA_TARGET := $(if $(GPU),byzccl_python cpp_loop,torch_on_cpu)
+TORCH_CUDA_TARGET := $(if $(GPU),byzccl_python cpp_loop scenario_player,torch_on_cpu)
 # $(call while_building,BUILD,COMMAND) gives BUILD the time in which COMMAND leaves a core idle. The
 # build has a process group of its own, so that a failure of COMMAND ends all of it.
 while_building = set -m; nice $(1) </dev/null >build/background-$@.log 2>&1 & build=$$!; set +m; \

@@ -84,7 +84,11 @@ py::object python_with(const Json& json, bool has_tuples) {
 
 template <class T>
 T as(py::handle value) {
-  return json_of(value).get<T>();
+  if constexpr (std::is_same_v<T, std::vector<int>>) {  // The ranks may be the keys of a dict.
+    return json_of(py::list(py::cast<py::object>(value))).get<T>();
+  } else {
+    return json_of(value).get<T>();
+  }
 }
 
 /// A message shows each value as str() does, except that it may round a float.
@@ -186,7 +190,7 @@ Kind read_finding(py::handle from) {
     if constexpr (kIsNotice<T>) {
       if (!value.is_none()) member = read_finding<Notice>(value);
     } else {
-      member = (name == "values" ? values_of(value) : json_of(value)).template get<T>();
+      member = name == "values" ? values_of(value).get<T>() : as<T>(value);
     }
   });
   return finding;
@@ -463,12 +467,6 @@ void bind_advice(py::module_& m) {
   m.def(
       "caveat", [](const py::object& what) { return Json(caveat(text_of(what))); },
       py::arg("not_covered"));
-  m.def(
-      "unit_of_steps",
-      [](const Json& clean, std::int64_t reductions) {
-        return unit_of_steps(clean.get<Clean>(), reductions);
-      },
-      py::arg("clean"), py::arg("reductions"));
   m.def(
       "checked_state",
       [](const Json& state) { return python_with(state.get<Saved>(), /*has_tuples=*/true); },

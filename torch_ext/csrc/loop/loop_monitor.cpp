@@ -25,7 +25,6 @@ namespace {
 
 constexpr std::chrono::seconds kMonitorStoreTimeout{5};
 constexpr std::chrono::seconds kMailTimeout{2};
-constexpr std::chrono::seconds kSelfReportTimeout{1};
 
 /// Returns whether the process is destroying its static objects, so that those of torch and CUDA
 /// may be gone. That is known only for the objects that existed at the first call.
@@ -143,7 +142,7 @@ health::Outliers::Job LoopMonitor::outliers_job(double momentum) const {
   };
   return {.voters = health::voters_of(monitor_.ranks(), momentum, lost),
           .is_relative = replica_.is_recipe,
-          .store = replica_.job.timed_store("self-reports", kSelfReportTimeout),
+          .store = replica_.job.timed_store("self-reports", health::SelfReports::kStoreLimit),
           .ignored = [this] { return ignored(); },
           .ignore = ignore};
 }
