@@ -613,7 +613,7 @@ std::vector<Message> protection_messages() {
        .seen =
            "a CUDA graph captures a step of a C++ loop, and its replays call nothing on the host",
        .action = {"The rule guards them, but the run log and on_fault wait for the next call"},
-       .advice = {"Call replica.poll() on all ranks from time to time"},
+       .advice = {"Call replica.poll() on all ranks at least once in 128 replays"},
        .repeat = Repeat::kOnce},
       {.code = "no-distances",
        .seen = "{rule} measures no distances between ranks, so a C++ loop can name no outlier",
@@ -715,7 +715,7 @@ std::vector<Message> protection_messages() {
            "{optimizer} also steps parameters outside every robustified model, so no rule guards "
            "their gradients: {names}",
        .action = {kContinues},
-       .advice = {.cases = {{"",
+       .advice = {.cases = {{"python",
                              "Move them into the model, or call robustify on the part that holds "
                              "them. If each rank is meant to train its own copy, give them a "
                              "separate optimizer"},

@@ -319,7 +319,8 @@ TEST_CASE("damaged replicas and values that are not finite end the clean steps")
        [](Loop& loop) {
          *loop.parameter("1.bias").data_ptr<float>() += loop.rank == 1 ? 0.01f : 0;
        }},
-      {"No majority agrees", [](Loop& loop) { loop.parameter("1.bias").detach().add_(0.01 * loop.rank); }},
+      {"No majority agrees",
+       [](Loop& loop) { loop.parameter("1.bias").detach().add_(0.01 * loop.rank); }},
       {"NaN or infinity in 0.weight",
        [](Loop& loop) { loop.parameter("0.weight").detach().fill_(NAN); }},
       {"the model is not finite on rank 2",
@@ -340,6 +341,82 @@ TEST_CASE("damaged replicas and values that are not finite end the clean steps")
     check_contains(loops[0].warnings.back(), fault.first);
     check_contains(loops[0].warnings.back(), "a checkpoint of step 2 or earlier");
   }
+}
+
+TEST_CASE("check_model() repairs a replica without periodic checks, also after a missed call") {
+  const Loops loops = on_ranks([](Loop& loop) {
+    loop.start(recipe());
+    loop.train(2);
+    try {
+      if (loop.rank == 0) loop.replica->check_model(std::chrono::milliseconds(50));
+    } catch (const Error& error) {
+      loop.warnings.emplace_back(error.what());
+    }
+    loop.train(1);
+    *loop.parameter("1.bias").data_ptr<float>() += loop.rank == 1 ? 0.5f : 0;
+    if (!loop.replica->check_model()) loop.error = "the model has not passed";
+  });
+  check_equal(loops);
+  CAPTURE(loops[0].warnings);
+  REQUIRE(loops[0].warnings.size() == 2);
+  check_contains(loops[0].warnings.front(), "did not join");
+  check_contains(loops[0].warnings.back(), "[replica-mismatch]");
+}
+
+TEST_CASE("a resumed step is not clean, because its check cannot know the optimizer's state") {
+  const Loops loops = on_ranks([](Loop& loop) {
+    const auto train = [&loop](int steps) {
+      for (int i = 0; i < steps; ++i) {
+        loop.optimizer.zero_grad();
+        loop.replica->backward(loop.loss());
+        loop.replica->step(loop.optimizer);
+      }
+    };
+    loop.start({.rule = Rule::parse("mean"), .verify = VerifierOptions{.every = 4}});
+    train(4);
+    std::stringstream file;
+    ::torch::serialize::OutputArchive saved;
+    loop.replica->save(saved);
+    saved.save_to(file);
+    ::torch::serialize::InputArchive loaded;
+    loaded.load_from(file);
+    loop.replica->load(loaded);
+    train(3);
+    if (loop.replica->last_clean_step() != 0) loop.error = "the resumed step is clean";
+    train(4);
+  });
+  check_equal(loops);
+  for (const Loop& loop : loops) CHECK(loop.replica->last_clean_step() == 8);
+}
+
+TEST_CASE("an exception of `warn` comes only after the ranks have repaired a replica") {
+  const Loops loops = on_ranks([](Loop& loop) {
+    DataParallelOptions options = recipe();
+    options.verify = VerifierOptions{.every = 2};
+    options.communicator.on_warning = [](const Warning& warning) {
+      if (warning.code == "replica-mismatch") throw std::runtime_error(warning.code);
+    };
+    loop.start(options);
+    for (int step = 0; step < 7; ++step) {
+      if (step == 3) *loop.parameter("1.bias").data_ptr<float>() += loop.rank == 1 ? 0.5f : 0;
+      loop.optimizer.zero_grad();
+      try {
+        loop.replica->backward(loop.loss());
+      } catch (const std::runtime_error& error) {
+        loop.warnings.emplace_back(error.what());
+      }
+      loop.replica->step(loop.optimizer);
+    }
+  });
+  check_equal(loops);
+  CHECK(loops[0].warnings == std::vector<std::string>{"replica-mismatch"});
+}
+
+TEST_CASE("suspects cannot be ignored without enforce") {
+  const Loops loops = on_ranks([](Loop& loop) {
+    loop.start({.enforce = false, .watch = {.policy = health::WatchOptions::Policy::kIgnore}});
+  });
+  for (const Loop& loop : loops) check_contains(loop.error, "enforce");
 }
 
 TEST_CASE("a check that has seen no backward pass does not pass") {
@@ -365,7 +442,9 @@ TEST_CASE("a loop without guard_update() is warned of a result that is not finit
       if (guards) loop.replica->guard_update();
     }
   });
-  const auto is_advice = [](const std::string& text) { return text.starts_with("[non-finite-ung"); };
+  const auto is_advice = [](const std::string& text) {
+    return text.starts_with("[non-finite-ung");
+  };
   CAPTURE(loops[0].warnings);
   CHECK(std::ranges::count_if(loops[0].warnings, is_advice) == (guards ? 0 : 1));
 }

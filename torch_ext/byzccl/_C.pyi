@@ -317,10 +317,11 @@ class FiniteValues:
     def resume(self) -> None: ...
     def after_load(self) -> None: ...
 
+LONG_RUN: int
+LONG_START: int
+MOST_LOST: int
+
 class LostUpdates:
-    LONG_RUN: Final[int]
-    LONG_START: Final[int]
-    MOST_LOST: Final[int]
     def __init__(self) -> None: ...
     def note_end(self, next_step: int, was_skipped: bool) -> None: ...
     def after_step(

@@ -224,14 +224,17 @@ class RobustDataParallel {
   /// it on all ranks between two steps, before you save a model that no later check will see.
   /// Returns whether nothing speaks against the model. It waits for the device.
   /// @throws FaultyDeviceError as `on_fault` says
-  /// @throws Error             if another rank does not make the call within `timeout`
+  /// @throws Error             if another rank does not make the call within `timeout`. With
+  ///                           `survive` it warns and returns false after the communicator's
+  ///                           timeout.
   bool check_model(std::chrono::milliseconds timeout = std::chrono::minutes(10));
   /// Inspects this rank's model for the last time, and ends the run in the log. It waits for no
-  /// other rank. No step may follow. The destructor does the same, but cannot throw.
+  /// other rank. No step may follow. The destructor does the same, but cannot throw. Call it before
+  /// you make another replica with the same log.
   /// @throws FaultyDeviceError if the model is damaged, as `on_fault` says
   void close();
   /// Takes in the steps that a CUDA graph has replayed. Call it on all ranks between the same two
-  /// replays. It waits for the device.
+  /// replays, of which it keeps 128. It waits for the device. Replays do not count in steps().
   /// @throws FaultyDeviceError, SuspectError  as `on_fault` and `watch` say
   void poll();
 

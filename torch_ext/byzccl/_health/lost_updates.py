@@ -11,9 +11,9 @@ from byzccl._health.findings import Finding
 from byzccl._health.monitor import Inspection, Monitor, Step
 from byzccl._health.update_ends import UpdateEnds
 
-LONG_RUN = _C.LostUpdates.LONG_RUN
-LONG_START = _C.LostUpdates.LONG_START
-MOST_LOST = _C.LostUpdates.MOST_LOST
+LONG_RUN = _C.LONG_RUN
+LONG_START = _C.LONG_START
+MOST_LOST = _C.MOST_LOST
 
 
 class LostUpdates(Inspection):

@@ -307,4 +307,5 @@ def warn_of_strays(optimizer: object, groups: Sequence[Sequence[torch.Tensor]]) 
         for k, parameter in enumerate(group)
         if id(parameter) in strays
     ]
-    say("parameters-outside-model", optimizer=type(optimizer).__name__, names=_listed(names))
+    kind = type(optimizer).__name__
+    say("parameters-outside-model", optimizer=kind, names=_listed(names), case="python")

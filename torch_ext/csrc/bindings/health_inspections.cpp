@@ -144,9 +144,9 @@ void bind_lost_updates(py::module_& m) {
           [](const py::dict& all) { return LostUpdates::merge(ConvertedReports(all).by_rank); },
           "reports"_a)
       .def("judge", &LostUpdates::judge, "step"_a, "merged"_a);
-  lost.attr("LONG_RUN") = LostUpdates::kLongRun;
-  lost.attr("LONG_START") = LostUpdates::kLongStart;
-  lost.attr("MOST_LOST") = LostUpdates::kMostLost;
+  m.attr("LONG_RUN") = LostUpdates::kLongRun;
+  m.attr("LONG_START") = LostUpdates::kLongStart;
+  m.attr("MOST_LOST") = LostUpdates::kMostLost;
 }
 
 void bind_stalls(py::module_& m) {

@@ -43,6 +43,8 @@ bool isolates(const DataParallelOptions& options, const Communicator& communicat
 std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                                const DataParallelOptions& options,
                                                const LoopJob& job, at::Device device) {
+  if (options.watch.policy == health::WatchOptions::Policy::kIgnore)
+    check({}, {.enforces = options.enforce, .declared = {"ignores_suspects"}});
   if (options.survive) {
     check_surviving_call(options.rule);
     if (options.find_unused_parameters) check({}, {.survives = true, .declared = {"finds_unused"}});
@@ -177,6 +179,7 @@ RobustDataParallel::~RobustDataParallel() {
 void RobustDataParallel::close() {
   check_last_update();
   monitor_->close(/*may_stop=*/true, /*has_failed=*/false);
+  job_->warnings()->rethrow();
 }
 
 /// No later pass can report a local update in the last step. If the step before had one too, that
@@ -212,15 +215,23 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
     if (const auto obstacle = buffers_->take_obstacle())
       monitor_->core().tell({"buffers-not-shared", std::nullopt, {{"obstacle", *obstacle}}});
     monitor_->after_backward(captures);
+    job_->warnings()->rethrow();
   } catch (const std::exception& error) {
     monitor_->note_failure(error);
     throw;
   }
 }
 
-void RobustDataParallel::step(::torch::optim::Optimizer& optimizer) { monitor_->step(optimizer); }
+void RobustDataParallel::step(::torch::optim::Optimizer& optimizer) {
+  monitor_->step(optimizer);
+  job_->warnings()->rethrow();
+}
 
-std::int64_t RobustDataParallel::guard_update() { return monitor_->guard_update(); }
+std::int64_t RobustDataParallel::guard_update() {
+  const std::int64_t count = monitor_->guard_update();
+  job_->warnings()->rethrow();
+  return count;
+}
 
 void RobustDataParallel::follow_module() {
   if (refresh_) refresh_(tensors_);

@@ -106,6 +106,14 @@ void LoopChecks::begin_step(std::int64_t step) {
   if (verifier_) is_verified_ = verifier_->begin_step(step);
 }
 
+/// The first report tells the values with which a replica has begun from later damage. Without
+/// periodic checks, it would come only with the damage.
+void LoopChecks::before_pass(std::int64_t step) {
+  if (std::exchange(knows_origins_, true) || verifier_ || communicator_.size() == 1) return;
+  std::string details;
+  report(step, {health::kReplicas}, details);
+}
+
 void LoopChecks::follow_suspect() {
   if (verifier_) verifier_->follow_suspect();
   wants_inspection_ = true;
@@ -115,6 +123,8 @@ void LoopChecks::restart() {
   if (verifier_) verifier_->restart();
   is_verified_ = false;
   period_ = -1;
+  knows_origins_ = false;
+  ++restarts_;
   unconfirmed_.reset();
   values_.after_load();
   values_.resume();
@@ -176,7 +186,11 @@ void LoopChecks::inspect(const health::Moment& began) {
   const std::int64_t period = began.step / monitor_.settings().verify_every;
   if (period != period_ || wants_inspection_) {
     topics["reports"] = report(began.step, names(), details);
-    topics["extra"] = std::exchange(period_, period) == period;
+    const bool lacks_state = std::exchange(expects_optimizer_, false) && !model_.has_optimizer();
+    topics["extra"] = std::exchange(period_, period) == period || lacks_state;
+    const bool has_gap = began.step > 0 && !model_.has_optimizer();
+    monitor_.take("optimizers",
+                  health::NotCovered{.what = has_gap ? "the optimizer's state" : "", .key = "any"});
     wants_inspection_ = false;
   }
   verifier_->attach_with_details(health::json_text(moment) + "\n" + health::json_text(topics),
@@ -249,7 +263,7 @@ std::vector<WrongCollective> LoopChecks::collect(std::int64_t step) {
     take(replicas::missed_check(step, results.problem));
     warn_of_own_errors();
   }
-  if (unconfirmed_ && step - unconfirmed_->step >= kMostUnconfirmedSteps)
+  if (unconfirmed_ && step - unconfirmed_->since >= kMostUnconfirmedSteps)
     confirm(unconfirmed_->merged);
   repair();
   return results.collectives;
@@ -285,7 +299,7 @@ void LoopChecks::judge(std::int64_t step, const Json& merged, bool is_extra) {
     if (name == health::LostUpdates::kName) findings = lost_updates_.judge(step, own);
     if (name == health::kKnownFaults) findings = health::KnownFaults::judge(monitor_, step, own);
     if (name == health::kReplicas && needs_confirmation(own)) {
-      unconfirmed_ = {step, own};
+      unconfirmed_ = {step, own, unconfirmed_ ? unconfirmed_->since : step};
       const bool has_failed = std::ranges::count(monitor_.record().failing(), name) > 0;
       if (!has_failed) findings = {health::NotCovered{.blocks = true}};
     } else if (name == health::kReplicas) {
@@ -352,8 +366,10 @@ Json LoopChecks::meet(std::int64_t step, const std::vector<std::string>& inspect
     return lacks_details ? "" : health::json_text(merged);
   };
   try {
-    std::string merged = meetings_.gather(own, merge_posts, timeout);
-    if (merged.empty()) merged = meetings_.gather(own + "\n" + details, merge_posts, timeout);
+    const std::string occasion = concat(restarts_, "/", step, "/", inspections.front());
+    std::string merged = meetings_.gather(occasion, own, merge_posts, timeout);
+    if (merged.empty())
+      merged = meetings_.gather(occasion, own + "\n" + details, merge_posts, timeout);
     return health::parse_json(merged);
   } catch (const Error& error) {
     return error.what();
@@ -382,20 +398,28 @@ std::optional<health::Damage> LoopChecks::search() {
 
 bool LoopChecks::check_model(std::int64_t step, std::chrono::milliseconds timeout) {
   const Pause pause(*this);
-  bool has_passed = inspect_now(step, timeout, /*is_final=*/!repairs());
-  if (repairs() && !has_passed) {
+  // A rank that has died since the last step is dropped only in the next one.
+  if (communicator_.survival())
+    timeout = std::min<std::chrono::milliseconds>(timeout, communicator_.options().timeout);
+  std::optional<bool> has_passed = inspect_now(step, timeout, /*is_final=*/!repairs());
+  if (repairs() && has_passed == false) {
     repair();
     has_passed = inspect_now(step, timeout, /*is_final=*/true);
   }
   monitor_.stop_if_damaged();
-  return has_passed && monitor_.record().causes(OnFault::kThrowIfDamaged).empty();
+  return has_passed == true && monitor_.record().causes(OnFault::kThrowIfDamaged).empty();
 }
 
 /// It verifies no device, so it makes no step clean.
-bool LoopChecks::inspect_now(std::int64_t step, std::chrono::milliseconds timeout, bool is_final) {
+std::optional<bool> LoopChecks::inspect_now(std::int64_t step, std::chrono::milliseconds timeout,
+                                            bool is_final) {
   std::vector<std::string> inspections{health::kFiniteValues};
   if (communicator_.size() > 1) inspections.emplace_back(health::kReplicas);
   const Json merged = meet(step, inspections, timeout);
+  if (merged.is_string() && communicator_.survival()) {
+    monitor_.take(health::kFiniteValues, health::Missed{step, merged.get<std::string>()});
+    return std::nullopt;
+  }
   if (merged.is_string())
     throw Error("check_model() has failed, because " + merged.get<std::string>());
   const Json& values = merged.at(health::kFiniteValues);

@@ -48,6 +48,8 @@ class LoopChecks {
   health::Metrics metrics() const;
 
   void begin_step(std::int64_t step);
+  /// Call it before each backward pass that no CUDA graph captures.
+  void before_pass(std::int64_t step);
   /// Inspects the model if that is due. Call it after the reduction of a step.
   /// @param began  the beginning of its backward pass
   void inspect(const health::Moment& began);
@@ -65,6 +67,8 @@ class LoopChecks {
   bool check_model(std::int64_t step, std::chrono::milliseconds timeout);
   /// Makes the next step due, after a state was loaded.
   void restart();
+  /// The loaded state had an optimizer, which the next check cannot know yet.
+  void expect_optimizer() { expects_optimizer_ = true; }
   /// Waits for this rank's last results, and warns of errors that the others have not seen.
   void finish();
 
@@ -73,6 +77,7 @@ class LoopChecks {
   struct Unconfirmed {
     std::int64_t step = 0;
     health::Json merged;
+    std::int64_t since = 0;  ///< the step of the first such check in a row
   };
 
   std::vector<std::string> names() const;
@@ -90,7 +95,9 @@ class LoopChecks {
   void judge_unseen(std::int64_t step, const health::Json& unseen);
   bool needs_confirmation(const health::Json& merged) const;
   void confirm(const health::Json& merged);
-  bool inspect_now(std::int64_t step, std::chrono::milliseconds timeout, bool is_final);
+  /// Returns whether the model has passed, or nothing if a rank of a surviving job has not come.
+  std::optional<bool> inspect_now(std::int64_t step, std::chrono::milliseconds timeout,
+                                  bool is_final);
   void repair();
   void warn_of_own_errors();
 
@@ -110,6 +117,9 @@ class LoopChecks {
   bool is_verified_ = false;  // whether the current step is
   std::int64_t period_ = -1;  // the one in which the model was last inspected
   bool wants_inspection_ = false;
+  bool expects_optimizer_ = false;
+  bool knows_origins_ = false;
+  std::int64_t restarts_ = 0;
   bool has_seen_passes_ = false;  // in the last check, on all ranks
   std::set<std::string> told_unseen_;
   std::optional<Unconfirmed> unconfirmed_;

@@ -106,12 +106,15 @@ void LoopJob::choose_log(const DataParallelOptions& options) {
     shared_log_ = shared;
   }
   log_ = own;
+  is_log_of_environment_ = true;
   has_claimed_log_ = true;
 }
 
-LoopJob::~LoopJob() {
+LoopJob::~LoopJob() { release_log(); }
+
+void LoopJob::release_log() {
   const std::lock_guard lock(claimed_logs().mutex);
-  if (has_claimed_log_) claimed_logs().paths.erase({rank_, *log_});
+  if (std::exchange(has_claimed_log_, false)) claimed_logs().paths.erase({rank_, *log_});
 }
 
 c10::intrusive_ptr<c10d::Store> LoopJob::store(const char* prefix) const {

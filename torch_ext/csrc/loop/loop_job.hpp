@@ -34,6 +34,9 @@ class LoopJob {
   const std::optional<std::filesystem::path>& log() const { return log_; }
   /// The log of the environment, if another replica of this rank writes that one.
   const std::optional<std::filesystem::path>& shared_log() const { return shared_log_; }
+  bool is_log_of_environment() const { return is_log_of_environment_; }
+  /// Lets a later replica of this rank have the log of the environment.
+  void release_log();
   const std::shared_ptr<WarningSink>& warnings() const { return warnings_; }
 
   /// Returns the keys of this replica's ranks under a prefix.
@@ -57,6 +60,7 @@ class LoopJob {
   std::optional<VerifierOptions> verify_;
   std::optional<std::filesystem::path> log_;
   std::optional<std::filesystem::path> shared_log_;
+  bool is_log_of_environment_ = false;
   bool has_claimed_log_ = false;
   std::mutex mutex_;
   std::map<int, health::Machine> machines_;

@@ -118,7 +118,11 @@ bool LoopModel::after_update(::torch::optim::Optimizer& optimizer) {
   });
   KnownOptimizer& place = known == optimizers_.end() ? optimizers_.emplace_back() : *known;
   place = std::move(now);
-  return &place == &optimizers_.back();
+  place.last_call = ++calls_;
+  constexpr std::int64_t kMostIdleCalls = 64;
+  return std::all_of(&place + 1, &optimizers_.back() + 1, [this](const KnownOptimizer& later) {
+    return calls_ - later.last_call > kMostIdleCalls;
+  });
 }
 
 std::vector<std::string> LoopModel::unreduced(const ::torch::optim::Optimizer& optimizer) const {

@@ -34,7 +34,7 @@ class LoopModel {
 
   /// Gives the optimizer the counts of steps that a repair has changed.
   void before_update(::torch::optim::Optimizer& optimizer);
-  /// Takes the optimizer's present state. Returns whether it is the last of the known optimizers.
+  /// Takes the optimizer's present state. Returns whether it is the last of those still in use.
   bool after_update(::torch::optim::Optimizer& optimizer);
   /// Returns the names of the optimizer's parameters that have a gradient, and belong to no
   /// replica.
@@ -57,6 +57,7 @@ class LoopModel {
     std::vector<OptimizedParameter> parameters;  ///< Their "step" is an undefined tensor.
     std::vector<StepCount> steps;                ///< [parameters]
     bool is_repaired = false;
+    std::int64_t last_call = 0;  ///< as `calls_` then
   };
 
   bool is_unreduced(const at::Tensor& parameter) const;
@@ -66,6 +67,7 @@ class LoopModel {
   const ModuleReducer& reducer_;
   std::unordered_set<const void*> own_;     // the parameters at construction
   std::vector<KnownOptimizer> optimizers_;  // in the order of their first steps
+  std::int64_t calls_ = 0;                  // of after_update()
 };
 
 }  // namespace byzccl::torch

@@ -196,6 +196,14 @@ health::Json LoopMonitor::log_header() {
   return outliers_.log_header(to_text(replica_.hook.rule()), enforce_);
 }
 
+/// The other groups of the job have the same variable.
+std::filesystem::path LoopMonitor::own_log(const std::filesystem::path& path) {
+  const int first = std::ranges::min(monitor_.ranks().job_ranks);
+  if (first == 0 || !replica_.job.is_log_of_environment()) return path;
+  return std::filesystem::path(path).replace_extension(
+      concat(".rank", first, path.extension().string()));
+}
+
 void LoopMonitor::repeat_entries(std::int64_t since) {
   monitor_.take_all(health::Outliers::kName, outliers_.repeat_entries(since));
 }
@@ -210,12 +218,15 @@ void LoopMonitor::before_backward(bool captures) {
   is_exiting();  // The replica exists by now, even if it is a static object.
   const LoopChecks::Pause pause(checks_);
   updates_.before_step(steps());
+  checks_.before_pass(steps());
   began_ = {steps(), health::unix_time(), is_captured_ ? std::nullopt : updates_.count()};
   if (monitor_.settings().on_fault == OnFault::kThrowIfDamaged) {
-    // The weights may be loaded after the constructor, and the optimizers are known a step later.
+    // The weights may be loaded after the constructor, and the first update shows the optimizers.
+    constexpr std::int64_t kMostPassesOfUpdate = 64;
     if (passes_ == 0 && monitor_.log().is_open())
       start_.weights = hash_of_weights(replica_.parameters);
-    if (passes_ == 1)
+    const bool has_updated = updates_.is_guarded() || passes_ >= kMostPassesOfUpdate;
+    if (has_updated && !std::exchange(has_asked_, true))
       monitor_.take_all(health::RepeatedFailures::kName, failures_.ask(monitor_, start_));
   }
   ++passes_;
@@ -344,7 +355,7 @@ void LoopMonitor::step(::torch::optim::Optimizer& optimizer) {
 
 void LoopMonitor::note_optimizer(::torch::optim::Optimizer& optimizer) {
   constexpr std::size_t kMostNames = 3;
-  if (passes_ == 1 && monitor_.settings().on_fault == OnFault::kThrowIfDamaged) {
+  if (!has_asked_ && monitor_.settings().on_fault == OnFault::kThrowIfDamaged) {
     start_.options += type_name(optimizer);
     for (const auto& group : optimizer.param_groups()) {
       try {
@@ -373,6 +384,7 @@ void LoopMonitor::poll() {
   check_open();
   const LoopChecks::Pause pause(checks_);
   take_steps(/*all=*/true);
+  updates_.take_notices();
   monitor_.end_findings(steps() - 1);
   while (const std::optional<health::RankRecord> suspect = outliers_.take_new_suspect()) {
     if (on_suspect_) on_suspect_(*suspect);
@@ -418,7 +430,8 @@ bool LoopMonitor::check_model(std::chrono::milliseconds timeout) {
 std::string LoopMonitor::state() {
   monitor_.warn_of_save();
   const std::optional<std::int64_t> updates = is_captured_ ? std::nullopt : updates_.count();
-  return health::json_text(health::joined(monitor_.saved(), {{"optimizer_steps", updates}}));
+  return health::json_text(health::joined(
+      monitor_.saved(), {{"optimizer_steps", updates}, {"has_optimizer", model_.has_optimizer()}}));
 }
 
 health::Json LoopMonitor::parse_state(const std::optional<std::string>& state) {
@@ -440,11 +453,13 @@ void LoopMonitor::load(std::int64_t steps, const health::Json& state) {
                   health::field(state, "optimizer_steps").get<std::optional<std::int64_t>>());
   monitor_.warn_of_load(saved);
   monitor_.resume(saved);
+  if (health::field(state, "has_optimizer") == true) checks_.expect_optimizer();
   if (!is_closed_) checks_.begin_step(steps);
 }
 
 void LoopMonitor::close(bool may_stop, bool has_failed) {
   if (std::exchange(is_closed_, true)) return;
+  replica_.job.release_log();
   std::optional<Warning> error;
   // A stop by OnFault has an entry of its own.
   const bool is_stop =

@@ -88,6 +88,7 @@ class LoopMonitor final : private health::Host {
   void resume(const health::Counters& counters, bool has_loaded) override;
   void before_stop(std::int64_t step) override;
   health::Json log_header() override;
+  std::filesystem::path own_log(const std::filesystem::path& path) override;
   void repeat_entries(std::int64_t since) override;
 
   health::Ranks ranks_of_job() const;
@@ -123,6 +124,7 @@ class LoopMonitor final : private health::Host {
   std::int64_t first_report_ = 0;         // the step of the report that the hook numbers 0
   health::Moment began_;                  // the current backward pass
   std::int64_t passes_ = 0;
+  bool has_asked_ = false;  // whether earlier attempts have failed alike
   bool is_captured_ = false;
   bool is_closed_ = false;
   bool has_warned_of_unreduced_ = false;

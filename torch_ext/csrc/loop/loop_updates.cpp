@@ -103,6 +103,10 @@ void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t 
       guard_.apply(gradients, {.enforce = enforces_, .begins_update = begins_update});
   if (unreadable > 0 && !std::exchange(has_warned_of_unreadable_, true))
     monitor_.say("update-not-guarded", {{"count", unreadable}});
+  take_notices();
+}
+
+void LoopUpdates::take_notices() {
   monitor_.take_all(
       health::GuardNotices::kName,
       guard_notices_.after_step(monitor_, {last_step_, {&last_report_}}, non_finite()));

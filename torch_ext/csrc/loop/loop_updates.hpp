@@ -42,6 +42,9 @@ class LoopUpdates {
   void guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step);
   /// Continues at `step` from that many updates, or from an unknown number.
   void resume(std::int64_t step, std::optional<std::int64_t> updates);
+  /// Warns of the gradients that were not finite in the updates so far.
+  void take_notices();
+  bool is_guarded() const { return is_guarded_; }
   void before_close();
 
  private:

@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <numeric>
 #include <thread>
+#include <utility>
 
 #include "csrc/path/path.hpp"
 #include "csrc/rank_lists.hpp"
@@ -28,14 +29,15 @@ bool poll_until(const std::function<bool()>& is_done, std::chrono::milliseconds 
 
 }  // namespace
 
-std::string Meetings::gather(const std::string& own, const Merge& merge,
-                             std::chrono::milliseconds timeout) {
+std::string Meetings::gather(const std::string& occasion, const std::string& own,
+                             const Merge& merge, std::chrono::milliseconds timeout) {
   const std::vector<int> ranks = communicator_.left();
   const auto size = static_cast<int>(ranks.size());
   if (size == 1) return merge({{ranks.front(), own}});
   const auto place =
       static_cast<int>(std::ranges::find(ranks, communicator_.rank()) - ranks.begin());
-  const std::string topic = std::to_string(++held_);
+  if (std::exchange(occasion_, occasion) != occasion) held_ = 0;
+  const std::string topic = concat(occasion, "/", ++held_);
   std::vector<int> places(size);
   std::iota(places.begin(), places.end(), 0);
   StoreGather posts(*store_, topic, place, size);

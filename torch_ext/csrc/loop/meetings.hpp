@@ -27,15 +27,18 @@ class Meetings {
   Meetings(std::shared_ptr<TimedStore> store, const Communicator& communicator)
       : store_(std::move(store)), communicator_(communicator) {}
 
-  /// Returns the lowest rank's `merge` of the texts of all ranks that are not lost. They must make
-  /// these calls in the same order.
+  /// Returns the lowest rank's `merge` of the texts of all ranks that are not lost. Calls in a row
+  /// with the same `occasion` are matched by their order, so a missed one affects no other
+  /// occasion.
   /// @throws Error on all that have arrived, if some rank has not within `timeout`
-  std::string gather(const std::string& own, const Merge& merge, std::chrono::milliseconds timeout);
+  std::string gather(const std::string& occasion, const std::string& own, const Merge& merge,
+                     std::chrono::milliseconds timeout);
 
  private:
   const std::shared_ptr<TimedStore> store_;
   const Communicator& communicator_;
-  std::int64_t held_ = 0;
+  std::string occasion_;
+  std::int64_t held_ = 0;  // on that occasion
 };
 
 }  // namespace byzccl::torch

@@ -49,6 +49,8 @@ ModuleBuffers::ModuleBuffers(const NamedTensors& buffers,
   CommunicatorOptions of_ranks = communicator->options();
   std::string obstacle = replicas::find_obstacle(of_ranks.planned && !is_required_,
                                                  communicator->size(), find_odd_buffer(buffers));
+  if (options.survive && of_ranks.ranks_per_voter > 1)
+    obstacle = "the medians of voters with several ranks would not survive a loss";
   if (!obstacle.empty()) {
     BYZCCL_CHECK(!is_required_, "robust_buffers cannot share the buffers, because ", obstacle);
     give_up(std::move(obstacle));

@@ -6,6 +6,7 @@
 #include <c10/util/Exception.h>
 
 #include <byzccl/options.hpp>
+#include <exception>
 #include <mutex>
 #include <utility>
 #include <vector>
@@ -21,10 +22,20 @@ class WarningSink {
   /// @param options  as the program has given them
   explicit WarningSink(CommunicatorOptions options) : options_(std::move(options)) {}
 
+  /// If the program's function throws, rethrow() does so later, because this rank must first
+  /// finish what it does together with the others.
   void show(const Warning& warning) {
     const std::lock_guard lock(mutex_);
-    if (options_.on_warning || options_.warn) return give_warning(options_, warning);
-    TORCH_WARN("byzccl: ", warning.text());
+    try {
+      deliver(warning);
+    } catch (...) {
+      if (!thrown_) thrown_ = std::current_exception();
+    }
+  }
+
+  void rethrow() {
+    const std::lock_guard lock(mutex_);
+    if (thrown_) std::rethrow_exception(std::exchange(thrown_, nullptr));
   }
 
   /// Serves as CommunicatorOptions::on_warning.
@@ -37,7 +48,7 @@ class WarningSink {
     } else if (unrecorded_.size() < kMostKept) {
       unrecorded_.push_back(warning);
     }
-    show(warning);
+    deliver(warning);
   }
 
   /// The monitor gets the warnings so far, and all later ones until the next call. It may be null.
@@ -50,10 +61,16 @@ class WarningSink {
   }
 
  private:
+  void deliver(const Warning& warning) const {
+    if (options_.on_warning || options_.warn) return give_warning(options_, warning);
+    TORCH_WARN("byzccl: ", warning.text());
+  }
+
   const CommunicatorOptions options_;
   std::recursive_mutex mutex_;  // A warning that cannot be logged causes another.
   health::Monitor* monitor_ = nullptr;
   std::vector<Warning> unrecorded_;
+  std::exception_ptr thrown_;
 };
 
 }  // namespace byzccl::torch
