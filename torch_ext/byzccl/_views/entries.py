@@ -9,8 +9,10 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, BinaryIO
 
+from byzccl import _C
 from byzccl._inputs.input_limits import MAX_LINE_BYTES, MIB
 
 _DECODER = json.JSONDecoder()
@@ -45,6 +47,11 @@ class Damage:
             self._line += 1
             self._is_counted = False
 
+    def pass_lines(self, count: int) -> None:
+        """Records so many whole lines without damage."""
+        self._line += count
+        self._is_counted = False
+
     def sentence(self) -> str:
         """Returns what to tell the user; nothing if no line is damaged."""
         if self.count > 1:
@@ -57,17 +64,25 @@ class Damage:
 
 
 def entries(
-    file: BinaryIO, damage: Damage | None = None, has_ranks: bool = True
+    file: BinaryIO, damage: Damage | None = None, has_ranks: bool = True, folds: bool = False
 ) -> Iterator[Entry]:
     """Yields the entries from the file's position on. Raises ValueError for an overlong line.
 
     An entry that is still being written is left for the next call. One that is damaged, or that a
     crash cut off, is skipped and recorded in `damage`. An entry that earlier versions appended to
     the same line is still read. Without `has_ranks`, a step that follows another may become an
-    entry "bare step" with only its time and number, which is much faster to read.
+    entry "bare step" with only its time and number, which is much faster to read. With `folds`,
+    consecutive steps may become one entry: see fold_of().
     """
     may_skip = False
-    while line := file.readline(MAX_LINE_BYTES + 1):
+    lines = iter(partial(file.readline, MAX_LINE_BYTES + 1), b"")
+    for line in _with_folds(lines) if folds else lines:
+        if isinstance(line, _C.StepFold):
+            if damage is not None:
+                damage.pass_lines(len(line))
+            step, time = line.steps[0]
+            yield {"event": "step", "time": time, "step": step, "fold": line, **line.last_entry()}
+            continue
         if len(line) > MAX_LINE_BYTES:
             raise ValueError(f"this is no run log: a line exceeds {MAX_LINE_BYTES // MIB} MiB")
         if line.endswith(b"}\n") and (start := _STEP.match(line)) and line.find(b"{", 1) < 0:
@@ -88,6 +103,32 @@ def entries(
             if found[-1] is None and file.seekable():
                 file.seek(-len(pieces[-1]), os.SEEK_CUR)
             return
+
+
+def fold_of(entry: Entry) -> _C.StepFold | None:
+    """Returns the steps that an entry stands for, if it is not a single line of the log.
+
+    Such an entry has the `step` and `time` of the first, and the `times_farther`, `not_finite` and
+    `lost` of the last.
+    """
+    fold = entry.get("fold")
+    return fold if isinstance(fold, _C.StepFold) else None
+
+
+def _with_folds(lines: Iterator[bytes]) -> Iterator[bytes | _C.StepFold]:
+    """Replaces consecutive lines of steps by folds, as far as those accept them."""
+    fold = _C.StepFold()
+    for line in lines:
+        if fold.add(line):
+            continue
+        if len(fold):
+            yield fold
+            fold = _C.StepFold()
+            if fold.add(line):
+                continue
+        yield line
+    if len(fold):
+        yield fold
 
 
 def _bare(start: re.Match[bytes]) -> Entry:

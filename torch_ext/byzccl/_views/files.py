@@ -43,13 +43,13 @@ class RunFiles(ExitStack):
         """Yields the entries that no earlier call has yielded, as the function entries() does."""
         while self._older:
             with open_lines(self._older.pop(0)) as file:
-                yield from entries(file, self.damage, has_ranks)
+                yield from entries(file, self.damage, has_ranks, folds=has_ranks)
         is_replaced = self._is_replaced()
-        yield from entries(self.file, self.damage, has_ranks)
+        yield from entries(self.file, self.damage, has_ranks, folds=has_ranks)
         if is_replaced:
             self.close()
             self._open()
-            yield from entries(self.file, self.damage, has_ranks)
+            yield from entries(self.file, self.damage, has_ranks, folds=has_ranks)
 
     def _is_replaced(self) -> bool:
         if not self._path.is_file():

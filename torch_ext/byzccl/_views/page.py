@@ -19,7 +19,7 @@ from byzccl._inputs.user_input import printable
 from byzccl._page import Cell, Notice, Picture, Section, Table, html, literal, picture
 from byzccl._views.answer import answer, state_of
 from byzccl._views.checkpoints import Checkpoint, checkpoints_in
-from byzccl._views.entries import Entry
+from byzccl._views.entries import Entry, fold_of
 from byzccl._views.files import RunFiles
 from byzccl._views.run_view import RunView, far, follow
 
@@ -42,15 +42,28 @@ class Run:
         self._steps, self._width = 0, 1
 
     def add(self, entry: Entry) -> None:
-        if self._steps == COLUMNS * self._width:
-            self._worst[: COLUMNS // 2] = np.fmax(self._worst[::2], self._worst[1::2])
-            self._worst[COLUMNS // 2 :] = np.nan
-            self._width *= 2
-        column = self._worst[self._steps // self._width, :: self.view.subgroups]
-        np.fmax(column, np.array(entry["times_farther"], np.float32), out=column)
+        if (fold := fold_of(entry)) is not None:
+            self._add_steps(np.frombuffer(fold.scores()).reshape(len(fold), -1))
+            self.last = self.view.step
+            return
+        scores = np.array([entry["times_farther"]], np.float64)
         for rank in entry["not_finite"]:
-            column[rank] = math.inf
-        self._steps, self.last = self._steps + 1, entry["step"]
+            scores[0, rank] = math.inf
+        self._add_steps(scores)
+        self.last = entry["step"]
+
+    def _add_steps(self, scores: NDArray[np.float64]) -> None:
+        """Takes [steps, measured ranks]."""
+        while len(scores):
+            if self._steps == COLUMNS * self._width:
+                self._worst[: COLUMNS // 2] = np.fmax(self._worst[::2], self._worst[1::2])
+                self._worst[COLUMNS // 2 :] = np.nan
+                self._width *= 2
+            count = min(len(scores), self._width - self._steps % self._width)
+            column = self._worst[self._steps // self._width, :: self.view.subgroups]
+            np.fmax(column, np.fmax.reduce(scores[:count]).astype(np.float32), out=column)
+            self._steps += count
+            scores = scores[count:]
 
     def columns(self) -> NDArray[np.float32]:
         """Returns [columns, ranks]: infinity for a non-finite gradient, and NaN if unmeasured."""

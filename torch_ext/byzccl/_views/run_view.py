@@ -14,7 +14,7 @@ from byzccl._health.advice import Moment
 from byzccl._health.saved import clean_fields
 from byzccl._messages import MESSAGES
 from byzccl._views.alarms import Alarm, Alarms, Liveness
-from byzccl._views.entries import Entry
+from byzccl._views.entries import Entry, fold_of
 from byzccl.machine import Machine
 
 ELSEWHERE = -1
@@ -422,20 +422,43 @@ class RunView:
                 f"{len(rows)}: a start entry is lost, or two jobs write to this log"
             )
         self.times.append(entry["time"])
+        self.not_finite = [rows[k] for k in entry["not_finite"]]
+        for k in entry.get("lost", ()):
+            if self.ranks[k].lost_at is None:
+                self.ranks[k].lost_at = self.step
+                self._note(entry, f"{self.kind} {k} ({self.ranks[k].machine}) is lost")
+        if (fold := fold_of(entry)) is not None:
+            self._add_fold(fold, entry["times_farther"], rows)
+            return
         self._batch.append(entry)
         if len(self._batch) * count >= _BATCH:
             self.add_up()
-        self.not_finite = [rows[k] for k in entry["not_finite"]]
         for k in self.not_finite:
             self.ranks[k].not_finite += 1
         for k in self._left_out.union(map(rows.__getitem__, entry["excluded"])):
             self.ranks[k].excluded += 1
         for k in entry.get("flagged", ()):
             self.ranks[rows[k]].flagged += 1
-        for k in entry.get("lost", ()):
-            if self.ranks[k].lost_at is None:
-                self.ranks[k].lost_at = self.step
-                self._note(entry, f"{self.kind} {k} ({self.ranks[k].machine}) is lost")
+
+    def _add_fold(self, fold: _C.StepFold, newest: list[float | None], rows: range) -> None:
+        """Adds the numbers of all its steps, of which the first has already been counted."""
+        self.add_up()
+        for step, time in fold.steps[1:]:
+            self.add({"event": "bare step", "time": time, "step": step})
+            self.times.append(time)
+        totals = newest, fold.farthest, fold.waited, fold.not_finite, fold.excluded, fold.flagged
+        for k, times, farthest, waited, not_finite, excluded, flagged in zip(
+            rows, *totals, strict=True
+        ):
+            rank = self.ranks[k]
+            rank.times_farther = times
+            rank.farthest = max(rank.farthest, farthest)
+            rank.waited += waited
+            rank.not_finite += not_finite
+            rank.excluded += 0 if k in self._left_out else excluded
+            rank.flagged += flagged
+        for k in self._left_out:
+            self.ranks[k].excluded += len(fold)
 
     def add_up(self) -> None:
         """Brings the distances and waits of `ranks` up to date. Raises ValueError."""

@@ -10,6 +10,7 @@
 #include "csrc/health/checkpoint_choice.hpp"
 #include "csrc/health/run_checks.hpp"
 #include "torch_ext/csrc/bindings/health.hpp"
+#include "torch_ext/csrc/bindings/health_steps.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -84,6 +85,7 @@ py::tuple choice_of_cpp(const Path& folder, const Path& log,
 }  // namespace
 
 void bind_health_views(py::module_& m) {
+  bind_health_steps(m);
   py::register_exception<health::MalformedEntry>(m, "MalformedEntry", PyExc_TypeError);
   py::class_<RunChecks>(m, "RunChecks")
       .def(py::init())
