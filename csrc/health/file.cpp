@@ -14,15 +14,14 @@
 namespace byzccl::health {
 namespace {
 
-/// Repeats a system call that a signal has interrupted.
+/// It does not repeat a call that a signal has interrupted. Only a pipe blocks in that way, perhaps
+/// for ever, and Python must get to run its handlers.
 template <class Call>
 auto system_call(const Call& call, const std::filesystem::path& path = {}) {
-  while (true) {
-    const auto result = call();
-    if (result >= 0) return result;
-    const std::error_code code(errno, std::generic_category());
-    if (code != std::errc::interrupted) throw std::filesystem::filesystem_error("", path, code);
-  }
+  const auto result = call();
+  if (result >= 0) return result;
+  const std::error_code code(errno, std::generic_category());
+  throw std::filesystem::filesystem_error("", path, code);
 }
 
 int open_flags(File::Mode mode) {

@@ -201,6 +201,7 @@ void LogFile::tolerating(const std::function<void()>& work) {
   try {
     work();
   } catch (const fs::filesystem_error& error) {
+    if (error.code() == std::errc::interrupted) return;  // The next flush writes the rest.
     if (!std::exchange(has_failed_, true)) error_ = error_text(error);
   }
 }

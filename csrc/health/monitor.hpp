@@ -245,6 +245,7 @@ class Monitor {
   Json last_attempt_;
   std::optional<std::int64_t> failed_at_;  // the last step before an exception
   std::atomic<bool> has_steps_ = false;
+  std::atomic<bool> has_ended_ = false;  // The store may then have gone.
   bool has_failed_to_open_ = false;
 };
 

@@ -33,6 +33,7 @@ void Monitor::connect(std::shared_ptr<recovery::KeyStore> store,
 }
 
 void Monitor::open_log(const std::optional<std::filesystem::path>& path) {
+  has_ended_ = false;
   close_log(/*has_error=*/false);
   has_steps_ = false;
   has_failed_to_open_ = false;
@@ -152,7 +153,7 @@ void Monitor::say(const std::string& code, const Json& values, std::vector<int> 
 void Monitor::say(const Warning& warning) {
   const Level level = message_of(warning.code).level;
   host_.log(warning, level);
-  if (level >= Level::kWarning) record_warning(warning);
+  if (level >= Level::kWarning && !has_ended_) record_warning(warning);
 }
 
 Warning Monitor::with_step(Warning warning) const {
@@ -252,6 +253,7 @@ void Monitor::end_run(const std::optional<Warning>& error, bool is_stop) {
   log_->warnings().end_run();
   use_log([&] { log_->deliver_mail(); });
   close_log(error.has_value());
+  has_ended_ = true;
 }
 
 /// The first damaged rank appends the entry itself.

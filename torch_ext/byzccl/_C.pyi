@@ -320,6 +320,7 @@ class FiniteValues:
 LONG_RUN: int
 LONG_START: int
 MOST_LOST: int
+STALL_PERIOD: int
 
 class LostUpdates:
     def __init__(self) -> None: ...
@@ -342,7 +343,6 @@ class LostUpdates:
     def judge(self, step: int, merged: Any) -> list[Finding]: ...
 
 class Stalls:
-    PERIOD: Final[int]
     def __init__(self) -> None: ...
     def after_step(
         self,

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from typing import NamedTuple
 
@@ -37,6 +38,11 @@ class Machine(NamedTuple):
 def node_name() -> str:
     """Returns the scheduler's name for this node, or else the host name."""
     return _C.given_node_name() or socket.gethostname()
+
+
+def is_unknown_node() -> bool:
+    """Returns whether this is a pod of Kubernetes that was not told the name of its node."""
+    return "KUBERNETES_SERVICE_HOST" in os.environ and not _C.given_node_name()
 
 
 def supports_cuda() -> bool:

@@ -30,7 +30,8 @@ CPP_CODES = set(re.findall(r'"([a-z]+(?:-[a-z]+)*)"', CPP)) & set(MESSAGES)
 
 def test_each_warning_of_the_library_has_a_code_of_the_table():
     given = re.findall(
-        r'(?:warn\(|give_warning\([\w.()]+,|Warning warning|return)\s*\{"([a-z]+-[a-z-]+|reconnected)"',
+        r"(?:warn\(|give_warning\([\w.()]+,|Warning warning|return)"
+        r'\s*\{"([a-z]+-[a-z-]+|reconnected)"',
         CPP,
     )
     assert set(SECTIONS["Communication"]) <= set(given) <= set(MESSAGES)

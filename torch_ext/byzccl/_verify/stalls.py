@@ -22,7 +22,7 @@ from byzccl._torch.optim import local_gradients
 from byzccl._torch.tensors import is_capturing
 from byzccl.errors import Error
 
-_PERIOD = _C.Stalls.PERIOD
+_PERIOD = _C.STALL_PERIOD
 
 
 class Stalls(Source):

@@ -175,7 +175,7 @@ void bind_stalls(py::module_& m) {
           },
           "monitor"_a, "step"_a, "search"_a)
       .def("resume", &Stalls::resume);
-  stalls.attr("PERIOD") = Stalls::kPeriod;
+  m.attr("STALL_PERIOD") = Stalls::kPeriod;
 }
 
 void bind_earlier_runs(py::module_& m) {

@@ -521,8 +521,12 @@ void bind_files(py::module_& m) {
           "amend",
           [](RunLog& log, const py::object& warning, int job_rank) {
             const Json entry = warning_fields(warning_of(warning), job_rank, 1);
-            const py::gil_scoped_release release;
-            log.amend("warning", entry);
+            {
+              const py::gil_scoped_release release;
+              log.amend("warning", entry);
+            }
+            if (const std::optional<Warning> error = log.take_error())
+              class_of("byzccl._messages", "announce")(python_warning(*error));
           },
           py::arg("warning"), py::arg("job_rank"));
 }
