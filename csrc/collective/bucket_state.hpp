@@ -34,6 +34,9 @@ struct BucketState {
   std::size_t bytes(std::int64_t columns) const {
     return static_cast<std::size_t>(columns) * size_of(bucket.dtype);
   }
+  std::size_t result_bytes(std::int64_t columns) const {
+    return static_cast<std::size_t>(columns) * size_of(bucket.result_dtype());
+  }
   /// The columns of the caller's vector from `column` on.
   const std::byte* own(std::int64_t column) const {
     return static_cast<const std::byte*>(bucket.x) + bytes(column);

@@ -66,6 +66,11 @@ struct Bucket {
   DType dtype = DType::kFloat32;
   const void* previous = nullptr;  ///< [d] the previous output, for rules that need it; or null
   bool is_discarded = false;       ///< x may be overwritten, as Ballot::discards_input says
+  /// If true, `dtype` has 16 bits but `out` has float32, and overlaps no part of x. The result has
+  /// the bits that x would give after a conversion to float32. Only a reduce-scatter widens.
+  bool widens = false;
+
+  DType result_dtype() const { return widens ? DType::kFloat32 : dtype; }
 };
 
 }  // namespace byzccl::collective

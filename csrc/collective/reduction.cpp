@@ -34,6 +34,12 @@ Reduction::Reduction(const Tools& tools, const Call& call, const Plan& plan, Vot
   if (!call.enforces) mean_ = decide_mean(votes_, tools.device);
 }
 
+bool Reduction::sends_narrow() const {
+  const Narrow first = tools_.headers.front().narrow;
+  return first != Narrow::kNone &&
+         std::ranges::count(tools_.headers, first, &Header::narrow) == std::ssize(tools_.headers);
+}
+
 void Reduction::add_by_shards(const Bucket& bucket, const WriteShard& write) {
   for (int owner = 0; owner < votes_.ranks; ++owner) write(owner);
   add(bucket);
@@ -41,7 +47,7 @@ void Reduction::add_by_shards(const Bucket& bucket, const WriteShard& write) {
 
 void Reduction::count(const Bucket& bucket) {
   columns_ += bucket.d;
-  if (bucket.dtype != DType::kFloat64 || decides_per_bucket()) narrowest_ = bucket.dtype;
+  if (bucket.dtype != DType::kFloat64 || decides_per_bucket()) narrowest_ = bucket.result_dtype();
 }
 
 void Reduction::keep_bucket_decision(std::int64_t columns) {
@@ -111,29 +117,39 @@ void Reduction::share_summaries(std::span<const rules::SketchedView> own, void* 
   gather(group, checks_, {Content::kSketch, dtype}, table, row_bytes);
 }
 
+/// The kernels for 16 bits add in another order than those for float32, so they would change D.
 Rows Reduction::rows_of(const Votes& votes, const BucketState& state, Range columns,
-                        std::vector<const void*>& x) const {
+                        RowMemory& memory) const {
+  std::vector<const void*>& x = memory.x;
   Rows rows = state.part(columns, x);
   x = votes.pick(x);
   rows.x = x;
   if (forgets_previous_) rows.x = rows.x.first(votes.voters.size());
+  if (!state.bucket.widens) return rows;
+  constexpr std::int64_t kCacheLine = 64 / sizeof(float);
+  const std::int64_t stride = (rows.columns + kCacheLine - 1) / kCacheLine * kCacheLine;
+  memory.widened = tools_.device.allocate(state.result_bytes(stride) * rows.x.size());
+  auto* next = static_cast<float*>(memory.widened.get());
+  tools_.device.widen(rows, next, stride);
+  for (const void*& row : x) row = std::exchange(next, next + stride);
+  rows.dtype = DType::kFloat32;
   return rows;
 }
 
 void Reduction::sum_squares(const BucketState& state, Range columns, Squares squares,
                             const rules::Decision& decision, double* sums) {
-  std::vector<const void*> x;
+  RowMemory memory;
   if (squares == Squares::kUnfiltered) {
-    return measure_for_history(rows_of(history_->votes(), state, columns, x), state.grid.tile,
+    return measure_for_history(rows_of(history_->votes(), state, columns, memory), state.grid.tile,
                                sums);
   }
-  Rows rows = rows_of(votes_, state, columns, x);
+  Rows rows = rows_of(votes_, state, columns, memory);
   if (squares == Squares::kNorms) return tools_.device.norms(plan_, rows, state.grid.tile, sums);
   std::shared_ptr<void> centre;
   if (plan_.needs_centre && votes_.on_device) {
     centre = votes_.on_device->device->centre(*votes_.on_device, rows);
-    x.push_back(centre.get());  // It takes the place of a previous output.
-    rows.x = x;
+    memory.x.push_back(centre.get());  // It takes the place of a previous output.
+    rows.x = memory.x;
   }
   tools_.device.pairwise_distances(plan_, decision, rows, state.grid.tile, sums);
 }
@@ -141,8 +157,8 @@ void Reduction::sum_squares(const BucketState& state, Range columns, Squares squ
 void Reduction::sketch_for_history(const BucketState& state) {
   if (!history_) return;
   const Timed timed(tools_.phases.distances, state.index);
-  std::vector<const void*> x;
-  history_->sketch(tools_.device, rows_of(votes_, state, state.held, x), state.index,
+  RowMemory memory;
+  history_->sketch(tools_.device, rows_of(votes_, state, state.held, memory), state.index,
                    state.held.begin);
 }
 
@@ -271,8 +287,8 @@ Sums Reduction::gather_parts(const Sums& total, std::size_t count) {
 void Reduction::combine(const BucketState& state, Range columns, void* out) {
   if (columns.size() == 0) return;
   const Timed timed(tools_.phases.combine, state.index);
-  std::vector<const void*> x;
-  const Rows rows = rows_of(call_.enforces ? votes_ : mean_.votes, state, columns, x);
+  RowMemory memory;
+  const Rows rows = rows_of(call_.enforces ? votes_ : mean_.votes, state, columns, memory);
   tools_.device.combine(applied().plan, applied().decision(), rows, out);
 }
 

@@ -78,6 +78,8 @@ class Reduction {
   /// Offers, before the first add(), that so many buckets follow without a header between them.
   /// Returns whether the reduction accepts that, which it may only if it defers its results.
   virtual bool expect_buckets(std::size_t /*buckets*/) { return false; }
+  /// Whether add() takes a bucket that widens. If not, the caller converts x to float32 first.
+  virtual bool sends_narrow() const;
   virtual void add(const Bucket& bucket) = 0;
   /// Writes the columns of a bucket's x that rules::Grid assigns to `owner`. It may exchange
   /// messages with ranks outside Tools::vectors.
@@ -226,9 +228,14 @@ class Reduction {
   friend class Audits;  // It repeats the operations that add() and finish() apply to the vectors.
   friend class SumChecks;
 
-  /// Returns `columns` of the voters' vectors, which this rank holds. The result points into `x`.
+  /// What a Rows points to.
+  struct RowMemory {
+    std::vector<const void*> x;
+    std::shared_ptr<void> widened;
+  };
+  /// Returns `columns` of the voters' vectors, which this rank holds, in the type of the result.
   Rows rows_of(const Votes& votes, const BucketState& state, Range columns,
-               std::vector<const void*>& x) const;
+               RowMemory& memory) const;
   void keep_filter_inputs(std::vector<double> record);
   void exchange_records();
   void add_other_parts(std::vector<double>& pairs, std::vector<double>& record);

@@ -44,7 +44,7 @@ std::string find_layout_error(std::span<const BucketShape> layout, std::size_t i
     return "the layout has a bucket with an invalid d or dtype";
   }
   if (index >= layout.size()) return concat("the layout has only ", layout.size(), " buckets");
-  if (layout[index] == BucketShape{bucket.d, bucket.dtype}) return "";
+  if (layout[index] == BucketShape{bucket.d, bucket.result_dtype()}) return "";
   return concat("bucket ", index, " has ", bucket.d, " elements of ", to_text(bucket.dtype),
                 ", but the layout has ", layout[index].d, " of ", to_text(layout[index].dtype));
 }
@@ -52,9 +52,11 @@ std::string find_layout_error(std::span<const BucketShape> layout, std::size_t i
 std::string find_misaligned(const Bucket& bucket) {
   for (const void* const pointer :
        {bucket.x, bucket.previous, static_cast<const void*>(bucket.out)}) {
-    if (reinterpret_cast<std::uintptr_t>(pointer) % size_of(bucket.dtype) == 0) continue;
-    return concat("on a CUDA device vectors are aligned to their elements of ",
-                  size_of(bucket.dtype), " bytes, got ", pointer);
+    const std::size_t element =
+        size_of(pointer == bucket.out ? bucket.result_dtype() : bucket.dtype);
+    if (reinterpret_cast<std::uintptr_t>(pointer) % element == 0) continue;
+    return concat("on a CUDA device vectors are aligned to their elements of ", element,
+                  " bytes, got ", pointer);
   }
   return "";
 }
@@ -65,6 +67,12 @@ std::string find_scatter_error(const Bucket& bucket, int rank, int n) {
   if (bucket.out == nullptr) return concat("out is null, but d = ", bucket.d);
   const std::uint64_t part = static_cast<std::uint64_t>(bucket.d / n) * size_of(bucket.dtype);
   const std::byte* const own = static_cast<const std::byte*>(bucket.x) + part * rank;
+  if (bucket.widens) {
+    const std::uint64_t out_bytes = static_cast<std::uint64_t>(bucket.d / n) * sizeof(float);
+    return overlap(bucket.out, out_bytes, bucket.x, part * n)
+               ? "out overlaps x, which has another dtype"
+               : "";
+  }
   if (bucket.out != own && overlap(bucket.out, part, bucket.x, part * n)) {
     return "out overlaps x, but is not this rank's columns of it";
   }

@@ -58,6 +58,7 @@ std::string CallPlans::describe(unsigned number) const {
           : concat("finish after ", header.index, " buckets");
   return concat("plan ", number, " of step ", header.step, " (",
                 to_text(header.operation, header.root), " ", header.rule,
+                header.narrow != collective::Narrow::kNone ? " of 16-bit vectors" : "",
                 header.weighs != 0 ? " with weights" : "",
                 header.previous != 0 ? " with a previous output" : "", ", ", bucket, ")");
 }

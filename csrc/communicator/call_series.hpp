@@ -67,9 +67,16 @@ class CallSeries {
     group_.transport->await_device();
     const collective::Range own =
         collective::wanted(call_, rules::grid(d, group_.vectors.size()), group_.vectors.rank());
+    collective::Bucket zeros{x, x + own.begin * size_of(dtype), d, dtype, nullptr, true};
+    if (header_.narrow != collective::Narrow::kNone) {
+      zeros.out =
+          request->scratch.emplace_back(group_.device->allocate(own.size() * size_of(dtype))).get();
+      zeros.dtype = collective::dtype_of(header_.narrow);
+      zeros.widens = true;
+    }
     return {.request = request,
             .message = collective::MessageKind::kAdd,
-            .bucket = {x, x + own.begin * size_of(dtype), d, dtype, nullptr, true},
+            .bucket = zeros,
             .finishes = true};
   }
 

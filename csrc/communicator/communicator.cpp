@@ -18,6 +18,7 @@
 #include "csrc/communicator/device_of.hpp"
 #include "csrc/communicator/executor.hpp"
 #include "csrc/path/resolve.hpp"
+#include "csrc/path/widening_dtype.hpp"
 #include "csrc/rule/table.hpp"
 
 namespace byzccl {
@@ -380,7 +381,11 @@ Pending Communicator::reduce(void* x, std::int64_t d, DType dtype, const Rule& r
 Pending Communicator::reduce_scatter(const void* x, void* out, std::int64_t d, DType dtype,
                                      const Rule& rule, const Ballot& ballot) {
   const auto state = impl_->begin(rule, Operation::kReduceScatter, 0, ballot);
-  const Bucket bucket{x, out, d, dtype, nullptr, ballot.discards_input};
+  Bucket bucket{x, out, d, dtype, nullptr, ballot.discards_input};
+  if (const auto narrow = narrow_dtype_of(dtype); narrow && algorithm() != Algorithm::kSketched) {
+    bucket.dtype = *narrow;
+    bucket.widens = true;
+  }
   return state->add_and_finish(bucket, find_scatter_error(bucket, rank(), size()));
 }
 

@@ -121,7 +121,7 @@ void Executor::carry_out(const Task& task) {
   waits.enter(all_finish ? Stage::kLeaving : Stage::kTogether);
   if (task.adds()) {
     if (!previous.finite) request.reduction->forget_previous();
-    collective::Bucket bucket = task.bucket;
+    collective::Bucket bucket = bucket_to_send(task);
     if (has_previous) bucket.previous = take_previous(task);
     ++request.adds;  // The next header may be sent during add().
     request.reduction->add(bucket);
@@ -180,7 +180,7 @@ void Executor::run_agreed_call(const Task& task) {
   create_reduction(task, true);
   if (request.error) return;
   ++request.adds;
-  request.reduction->add(task.bucket);
+  request.reduction->add(bucket_to_send(task));
   note_output(task);
   finish(task);
 }
@@ -193,6 +193,21 @@ void Executor::add_agreed_bucket(const Task& task) {
   request.reduction->add(task.bucket);
   note_output(task);
   expect_next_bucket(request);
+}
+
+/// Converts a narrow vector to float32 if it must travel so, for example because another rank's
+/// does.
+collective::Bucket Executor::bucket_to_send(const Task& task) {
+  Request& request = *task.request;
+  const collective::Bucket& bucket = task.bucket;
+  if (!bucket.widens || request.reduction->sends_narrow()) return bucket;
+  // A rank that has lied about its type must not make honest ones exchange different sizes.
+  agreement_.echoes().settle();
+  const auto& wide = request.scratch.emplace_back(device().allocate(bucket.d * sizeof(float)));
+  device().widen({{&bucket.x, 1}, bucket.d, bucket.dtype}, static_cast<float*>(wide.get()),
+                 bucket.d);
+  group_.transport->await_device();
+  return {wide.get(), bucket.out, bucket.d, DType::kFloat32};
 }
 
 void Executor::note_output(const Task& task) {
@@ -380,7 +395,7 @@ std::span<std::byte> Executor::output_of(const Task& task) const {
   const collective::Range columns = collective::wanted(
       task.request->call, rules::grid(bucket.d, group_.vectors.size()), group_.vectors.rank());
   return {static_cast<std::byte*>(bucket.out),
-          static_cast<std::size_t>(columns.size()) * size_of(bucket.dtype)};
+          static_cast<std::size_t>(columns.size()) * size_of(bucket.result_dtype())};
 }
 
 std::shared_ptr<InFlight> Executor::track(const Request& request) {

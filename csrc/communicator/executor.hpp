@@ -124,6 +124,7 @@ class Executor {
   bool continue_series(const Task& task);
   void run_agreed_call(const Task& task);
   void add_agreed_bucket(const Task& task);
+  collective::Bucket bucket_to_send(const Task& task);
   void note_output(const Task& task);
   void add_zeros_for_missing_buckets(Request& request);
   void expect_next_bucket(const Request& request);

@@ -36,7 +36,7 @@ FusedPath Fusing::look_up(const FusedTable& table, const collective::Bucket& buc
   constexpr std::int64_t kMaxElements = std::int64_t{1}
                                         << 57;  // keeps the byte count from overflowing
   const std::int64_t bytes =
-      std::min(bucket.d, kMaxElements) * static_cast<std::int64_t>(size_of(bucket.dtype));
+      std::min(bucket.d, kMaxElements) * static_cast<std::int64_t>(size_of(bucket.result_dtype()));
   return table.at(everybody_.size(), path_.algorithm, bytes);
 }
 

@@ -125,7 +125,8 @@ Declaration declare(const Task& task, MessageKind message, const Path& path) {
   header.algorithm = request.call.algorithm;
   header.observes = request.call.enforces ? 0 : 1;
   header.operation = request.call.operation;
-  header.dtype = task.bucket.dtype;
+  header.dtype = task.bucket.result_dtype();
+  header.narrow = collective::narrow_of(task.bucket);
   header.fused = path.fused;
   header.planned = path.planned ? 1 : 0;
   header.integrity = path.integrity;

@@ -87,6 +87,9 @@ class Device {
     }
   }
 
+  /// Converts 16-bit rows to wide [rows, stride]. `stride` is a multiple of 4, or there is one row.
+  virtual void widen(const Rows& rows, float* wide, std::int64_t stride) = 0;
+
   /// The digest of x [columns].
   virtual Digest digest(const void* x, std::int64_t columns, DType dtype) = 0;
 

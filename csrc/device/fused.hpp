@@ -15,6 +15,7 @@
 #include <functional>
 #include <limits>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <utility>
@@ -69,6 +70,9 @@ struct FusedVector {
   std::int64_t part = 0;
   void* out = nullptr;
   std::int64_t first = 0;  ///< if x is a piece of such a vector, the column at which it begins
+  /// The 16-bit type that x has and travels in, although `dtype` is float32. It needs a `part` and
+  /// a rule with distances. `sharded` takes it in all_reduce(), and `ring` in measure().
+  std::optional<DType> narrow = std::nullopt;
 };
 
 /// A rule's decision, on the device: as Selection in csrc/pipeline/decide.hpp.

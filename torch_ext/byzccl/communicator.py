@@ -234,7 +234,9 @@ class Communicator:
     ) -> Pending:
         """Writes this rank's part of the aggregate of the inputs [d] to `output` [d / n].
 
-        The keywords are those of all_reduce().
+        `output` has the dtype of `input`, or float32 if that has 16 bits. The result then has the
+        bits of `input.float()`'s, and `sharded` and `ring` send half the bytes. The keywords are
+        those of all_reduce().
         """
         return self._reduce_scatter(
             output, input, rule, self._ballot("reduce_scatter", vote, history_filter)

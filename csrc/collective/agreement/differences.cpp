@@ -43,6 +43,11 @@ std::string describe_vote(const Header& header) {
   return concat("none", weight.empty() ? "" : ", ", weight);
 }
 
+std::string describe_input_dtype(const Header& header) {
+  return header.narrow == Narrow::kNone ? "that of the result"
+                                        : std::string(to_text(dtype_of(header.narrow)));
+}
+
 std::string describe_refusal(const Header& header) {
   return header.refused == 0 ? "none" : concat("\"", header.reason, "\"");
 }
@@ -124,6 +129,7 @@ const Field kFields[] = {
     {"history", [](const Header& h) { return true_or_false(h.has_history != 0); },
      Agree::kIfFilled},
     {"vote", describe_vote, Agree::kNever},
+    {"input dtype", describe_input_dtype, Agree::kNever},
     {"refusal", describe_refusal, Agree::kNever},
     {"vector", [](const Header& h) { return std::string(h.zero != 0 ? "zero" : "not zero"); },
      Agree::kNever},

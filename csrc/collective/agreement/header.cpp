@@ -18,6 +18,12 @@ bool is_text(const char (&text)[size]) {
          std::all_of(std::begin(text), end, [](char c) { return c >= ' ' && c <= '~'; });
 }
 
+bool has_valid_narrow(const Header& header) {
+  const bool may_widen =
+      header.operation == Operation::kReduceScatter && header.dtype == DType::kFloat32;
+  return header.narrow <= (may_widen ? Narrow::kBFloat16 : Narrow::kNone);
+}
+
 bool is_weight(std::uint64_t bits) {
   const double weight = std::bit_cast<double>(bits);
   return std::isfinite(weight) && weight >= 0;
@@ -92,6 +98,7 @@ std::string find_fault(const Header& header, int peer, const JobRanks& job_ranks
       header.path > FusedPath::kKernel || header.observes > 1 || header.zero > 1 ||
       header.planned > 1 || header.lowers_f > 1 || header.has_summary > 1 || header.widens > 1 ||
       header.has_history > 1 || header.checks_result > 1 || header.discards_non_finite > 1 ||
+      !has_valid_narrow(header) ||
       (header.nonce != 0 && !has_nonce(header.algorithm, header.integrity))) {
     return "a header with an unknown value";
   }

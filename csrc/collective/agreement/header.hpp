@@ -20,10 +20,23 @@ namespace byzccl::collective {
 enum class MessageKind : std::uint8_t { kAdd, kFinish };
 
 inline constexpr std::uint32_t kMagic = 0x4c43425au;  // "ZBCL" in memory
-inline constexpr std::uint32_t kVersion = 18;
+inline constexpr std::uint32_t kVersion = 19;
 
 /// Far below the value at which incrementing a step would overflow.
 inline constexpr std::int64_t kMaxStep = std::int64_t{1} << 53;
+
+/// The type of a vector whose result is float32, if it is not float32 itself (Bucket::widens).
+enum class Narrow : std::uint8_t { kNone, kFloat16, kBFloat16 };
+
+inline Narrow narrow_of(const Bucket& bucket) {
+  if (!bucket.widens) return Narrow::kNone;
+  return bucket.dtype == DType::kFloat16 ? Narrow::kFloat16 : Narrow::kBFloat16;
+}
+
+inline DType dtype_of(Narrow narrow) {
+  if (narrow == Narrow::kNone) return DType::kFloat32;
+  return narrow == Narrow::kFloat16 ? DType::kFloat16 : DType::kBFloat16;
+}
 
 /// The size and layout are fixed and little-endian. Text is printable and null-terminated.
 struct Header {
@@ -43,8 +56,8 @@ struct Header {
   MessageKind message = MessageKind::kAdd;
   Algorithm algorithm = Algorithm::kSharded;
   Operation operation = Operation::kAllReduce;
-  DType dtype = DType::kFloat32;
-  std::uint8_t refused = 0;  ///< 1: the sender cannot take part; `reason` says why
+  DType dtype = DType::kFloat32;  ///< that of the result
+  std::uint8_t refused = 0;       ///< 1: the sender cannot take part; `reason` says why
   /// 1: finish() follows this bucket immediately. If all ranks set it, finish() needs no header.
   std::uint8_t last = 0;
   Fused fused = Fused::kNever;
@@ -58,7 +71,8 @@ struct Header {
   char rule[192] = {};                    ///< canonical text
   std::uint64_t layout = 0;               ///< a hash of Ballot::layout; 0 if there is none
   std::uint64_t ceiling = 0;              ///< Ballot::ceiling, if any, as the bits of a float64
-  char reason[117] = {};                  ///< truncated to fit
+  char reason[116] = {};                  ///< truncated to fit
+  Narrow narrow = Narrow::kNone;          ///< Vectors travel in it if all ranks have the same.
   std::uint8_t checks_result = 0;         ///< Ballot::checks_result
   std::uint8_t discards_non_finite = 0;   ///< Ballot::discards_non_finite
   std::uint8_t widens = 0;                ///< Ballot::widens

@@ -26,7 +26,7 @@ std::string FusedReduction::prepare(const Bucket& bucket, FusedPath path,
            .path = path,
            .x = const_cast<void*>(bucket.x),
            .d = bucket.d,
-           .dtype = bucket.dtype,
+           .dtype = bucket.result_dtype(),
            .previous = bucket.previous,
            .whole = whole_ || decides_per_bucket(),
            .places = all ? std::move(places) : std::vector<std::uint64_t>(),
@@ -40,8 +40,18 @@ std::string FusedReduction::prepare(const Bucket& bucket, FusedPath path,
   return reducer_.prepare(next_, {when_idle, tools_.everybody.path().job_ranks});
 }
 
+/// The reducer widens into the rows that it keeps for the distances. A narrow ring decides outside
+/// of its kernel, which it does only in finish().
+bool FusedReduction::sends_narrow() const {
+  const bool is_ring = call_.algorithm == Algorithm::kRing;
+  return Reduction::sends_narrow() && plan_.needs_distances && !(is_ring && decides_per_bucket());
+}
+
 void FusedReduction::add(const Bucket& bucket) {
   count(bucket);
+  next_.x = const_cast<void*>(bucket.x);  // It may have been widened since prepare().
+  if (bucket.widens) next_.narrow = bucket.dtype;
+  if (bucket.widens && call_.algorithm == Algorithm::kRing) whole_ = false;
   next_.previous = bucket.previous;  // A planned call has copied it since prepare().
   Add& add = adds_.emplace_back(Add{bucket, next_, nullptr});
   if (!keeps_vectors()) {

@@ -34,6 +34,7 @@ class FusedReduction final : public Reduction {
   bool expect_buckets(std::size_t /*buckets*/) override {
     return defers_results() && next_.places.empty();
   }
+  bool sends_narrow() const override;
   void add(const Bucket& bucket) override;
   void finish() override;
 
@@ -53,7 +54,7 @@ class FusedReduction final : public Reduction {
   void reduce_whole(FusedVector& vector);
 
   FusedReducer& reducer_;
-  const bool whole_;
+  bool whole_;        // One call of the device measures, decides and combines.
   FusedVector next_;  // the bucket that prepare() set up
   std::deque<Add> adds_;
   std::shared_ptr<void> total_;  // [sums_count()] float64, summed over all buckets in order

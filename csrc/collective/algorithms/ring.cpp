@@ -150,13 +150,14 @@ class Ring final : public Reduction {
 
   bool uses_all_gather() const { return tools_.vectors.size() > 1 && tools_.vectors.has_sum(); }
 
-  /// Each segment costs the latency of n - 1 sequential messages, so small shards are grouped.
+  /// Each segment costs the latency of n - 1 sequential messages, so small shards are grouped. The
+  /// filter's sketches depend on the segments, which thus must not depend on Bucket::widens.
   Segment& begin_segment(int index, const Bucket& bucket, int first_shard) {
     const std::size_t least = uses_all_gather() ? tools_.vectors.path().chunk_bytes
                                                 : worthwhile_bytes(tools_.device.enqueues());
     Segment& segment = segments_.emplace_back(index, bucket, votes_.ranks);
     segment.first_shard = segment.end_shard = first_shard;
-    while (!segment.ends_bucket() && segment.bytes(segment.columns().size()) < least) {
+    while (!segment.ends_bucket() && segment.result_bytes(segment.columns().size()) < least) {
       ++segment.end_shard;
     }
     return segment;
@@ -328,8 +329,9 @@ class Ring final : public Reduction {
       const Bucket& bucket = segment.bucket;
       const Range all = wanted(call_, segment.grid, tools_.vectors.rank());
       if (const Range columns = intersect(all, segment.held); columns.size() > 0) {
-        combine(segment, columns,
-                static_cast<std::byte*>(bucket.out) + segment.bytes(columns.begin - all.begin));
+        combine(
+            segment, columns,
+            static_cast<std::byte*>(bucket.out) + segment.result_bytes(columns.begin - all.begin));
       }
       if (segment.ends_bucket() && call_.operation == Operation::kAllReduce) {
         comparison_.add(Held::kNobody, bucket.out, segment.bytes(bucket.d), bucket.dtype);

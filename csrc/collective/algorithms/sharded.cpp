@@ -491,7 +491,7 @@ class Sharded final : public Reduction {
       all_gather_result(adds_[first]);
       return first + 1;
     }
-    const ContentTag tag{Content::kCombined, adds_[first].bucket.dtype};
+    const ContentTag tag{Content::kCombined, adds_[first].bucket.result_dtype()};
     const std::size_t enough = tools_.device.enqueues() ? kResultGroupBytes : 0;
     Transfers transfers;
     std::size_t end = first;
@@ -520,26 +520,29 @@ class Sharded final : public Reduction {
     const Range mine = wanted(call_, add.grid, group.rank());
     const Range kept = intersect(owned, mine);
     const auto place = [&](Range part) {
-      return static_cast<std::byte*>(add.bucket.out) + add.bytes(part.begin - mine.begin);
+      return static_cast<std::byte*>(add.bucket.out) + add.result_bytes(part.begin - mine.begin);
     };
     std::byte* combined = nullptr;
     if (kept.size() == owned.size()) {
       combined = owned.size() > 0 ? place(owned) : nullptr;
     } else {
-      add.combined = tools_.device.allocate(add.bytes(owned.size()));
+      add.combined = tools_.device.allocate(add.result_bytes(owned.size()));
       combined = static_cast<std::byte*>(add.combined.get());
     }
     combine(add, owned, combined);
-    const auto at = [&](Range part) { return combined + add.bytes(part.begin - owned.begin); };
+    const auto at = [&](Range part) {
+      return combined + add.result_bytes(part.begin - owned.begin);
+    };
     if (kept.size() > 0 && at(kept) != place(kept)) {
-      tools_.device.copy(place(kept), at(kept), add.bytes(kept.size()));
+      tools_.device.copy(place(kept), at(kept), add.result_bytes(kept.size()));
     }
 
     for (const auto [to, from] : group.peers()) {
       const Range theirs = intersect(shard(add.grid, from), mine);
-      if (theirs.size() > 0) transfers.receive(from, place(theirs), add.bytes(theirs.size()));
+      if (theirs.size() > 0)
+        transfers.receive(from, place(theirs), add.result_bytes(theirs.size()));
       const Range part = intersect(owned, wanted(call_, add.grid, to));
-      if (part.size() > 0) transfers.send(to, at(part), add.bytes(part.size()));
+      if (part.size() > 0) transfers.send(to, at(part), add.result_bytes(part.size()));
     }
   }
 

@@ -297,13 +297,14 @@ std::optional<Audits::Fault> Audits::check_result(int owner) const {
     const Range mine = wanted(reduction_.call_, columns.grid, group_.rank());
     const Range got = intersect(columns.held, mine);
     if (got.size() == 0) continue;
-    const std::shared_ptr<void> combined = device_.allocate(columns.bytes(columns.held.size()));
+    const std::shared_ptr<void> combined =
+        device_.allocate(columns.result_bytes(columns.held.size()));
     reduction_.combine(columns, columns.held, combined.get());
     const auto* const right = static_cast<const std::byte*>(combined.get()) +
-                              columns.bytes(got.begin - columns.held.begin);
-    const auto* const sent =
-        static_cast<const std::byte*>(columns.bucket.out) + columns.bytes(got.begin - mine.begin);
-    const std::size_t bytes = columns.bytes(got.size());
+                              columns.result_bytes(got.begin - columns.held.begin);
+    const auto* const sent = static_cast<const std::byte*>(columns.bucket.out) +
+                             columns.result_bytes(got.begin - mine.begin);
+    const std::size_t bytes = columns.result_bytes(got.size());
     const std::vector<Digest> digests =
         reader_.digests({{{*digest_, 0, right, bytes}, {*digest_, 0, sent, bytes}}});
     if (digests.front() == digests.back()) continue;

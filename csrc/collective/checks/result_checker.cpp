@@ -35,13 +35,14 @@ void ResultChecker::add(const Bucket& bucket, std::span<std::byte> result) {
   const Range own = is_replicated ? ring_shard(bucket.d, tools_.everybody.size() / path.parts,
                                                tools_.everybody.rank() / path.parts)
                                   : held;
-  const std::byte* const piece = result.data() + (own.begin - held.begin) * size_of(bucket.dtype);
+  const DType dtype = bucket.result_dtype();
+  const std::byte* const piece = result.data() + (own.begin - held.begin) * size_of(dtype);
   const int in_voter = path.has_voters() ? roundings_in_sum(path.ranks_per_voter) : 0;
   results_.push_back(result);
   blocks_.push_back({.data = result.data(),
                      .bytes = is_replicated ? result.size() : 0,
-                     .piece = {piece, own.size(), bucket.dtype, 0, own.begin},
-                     .shape = {bucket.d, bucket.dtype, roundings_in_sum(path.voters) + in_voter}});
+                     .piece = {piece, own.size(), dtype, 0, own.begin},
+                     .shape = {bucket.d, dtype, roundings_in_sum(path.voters) + in_voter}});
 }
 
 void ResultChecker::take_term(const Reduction& reduction, std::size_t index) {

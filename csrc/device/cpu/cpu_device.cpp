@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "csrc/device/cpu/combine_columns.hpp"
+#include "csrc/device/cpu/convert.hpp"
 #include "csrc/device/cpu/digest.hpp"
 #include "csrc/device/cpu/fill.hpp"
 #include "csrc/device/cpu/float_mode.hpp"
@@ -48,6 +49,12 @@ class CpuDevice final : public Device {
   }
 
   void read(void* to, const void* from, std::size_t bytes) override { copy(to, from, bytes); }
+
+  void widen(const Rows& rows, float* wide, std::int64_t stride) override {
+    const cpu::FloatMode mode;
+    cpu::to_wide({.dtype = rows.dtype, .columns = rows.columns}, rows.x, wide,
+                 static_cast<std::size_t>(stride) * sizeof(float));
+  }
 
   Digest digest(const void* x, std::int64_t columns, DType dtype) override {
     return cpu::digest(x, columns, dtype);

@@ -210,6 +210,10 @@ class CudaDevice final : public Device {
     flush();
   }
 
+  void widen(const Rows& rows, float* wide, std::int64_t stride) override {
+    widen_rows(rows, wide, stride, stream_);
+  }
+
   Digest digest(const void* x, std::int64_t columns, DType dtype) override {
     rules::DigestSums sums;
     const auto on_device = allocate(sizeof sums);

@@ -16,6 +16,9 @@ namespace byzccl::cuda {
 /// allocated and freed in stream order.
 std::unique_ptr<Device> make_device(cudaStream_t stream);
 
+/// As Device::widen(). The rows may lie in the memory of peers.
+void widen_rows(const Rows& rows, float* wide, std::int64_t stride, cudaStream_t stream);
+
 /// Writes sums [shards, pairs] for all shards of a bucket, equal to what Device::pairwise_distances
 /// gives for each shard. The columns are split into `shards` shards as rules::Grid does.
 void shard_distances(const Plan& plan, const rules::Decision& decision, const Rows& vectors,

@@ -75,6 +75,17 @@ void run_formed(const Plan& plan, const double* scales, int lines, const Rows& v
 
 }  // namespace
 
+/// Without a pre-aggregation, each formed row is its vector in the compute type.
+void widen_rows(const Rows& rows, float* wide, std::int64_t stride, cudaStream_t stream) {
+  if (rows.columns == 0) return;
+  Plan copies;
+  copies.ranks = copies.n = static_cast<int>(rows.x.size());
+  const auto mixes = allocate(kernels::mix_bytes(copies.n), stream);
+  kernels::list_formed(copies, nullptr, false, mixes.get(), stream);
+  kernels::form_rows({rows.x, rows.columns, rows.dtype}, 0, mixes.get(), copies.n, true,
+                     {wide, stride, rows.columns}, stream);
+}
+
 void shard_distances(const Plan& plan, const rules::Decision& decision, const Rows& vectors,
                      std::int64_t tile, int shards, double* sums, cudaStream_t stream) {
   if (plan.needs_centre && !vectors.has_previous(plan)) {

@@ -7,7 +7,9 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/device/cuda/cuda_device.hpp"
 #include "csrc/pipeline/ring_memory.hpp"
+#include "kernels/launch.hpp"
 
 namespace byzccl::cuda {
 namespace {
@@ -28,6 +30,20 @@ FusedShape shape_of(const FusedVector& vector) {
   const bool fits = bytes_of(vector) <= kernels::kOneShotBytes;
   return fits && vector.path == FusedPath::kOneShot ? FusedShape::kOneShot : FusedShape::kSharded;
 }
+
+/// The columns of all vectors that a call keeps at the beginning of its memory.
+struct KeptColumns {
+  explicit KeptColumns(const kernels::FusedCall& call) {
+    const kernels::FusedColumns columns(call.plan, call.d, call.shape, call.rank);
+    first = columns.first;
+    count = columns.strips.columns;
+    stride = kernels::fused_memory(call.plan, columns, call.dtype, call.shape, 1, 0).stride;
+  }
+
+  std::int64_t first = 0;
+  std::int64_t count = 0;
+  std::int64_t stride = 0;  ///< in elements, which is the same for every dtype
+};
 
 /// Whether the streams finish within 10 seconds.
 bool ends(const StreamPair& streams) noexcept {
@@ -225,6 +241,12 @@ FusedRank::Call FusedRank::call_for(const FusedVector& vector, FusedShape shape,
     made.memory = shape == FusedShape::kRing ? allocate_for_ring(bytes, allocate) : allocate();
   }
   made.call.memory = made.memory.get();
+  if (!vector.narrow) return made;
+  // The kernel finds the columns of each vector where it would keep them, and reads no others.
+  const KeptColumns kept(made.call);
+  for (int rank = 0; rank < ranks_; ++rank) {
+    made.x[rank] = static_cast<const float*>(made.call.memory) + (rank * kept.stride - kept.first);
+  }
   return made;
 }
 
@@ -233,6 +255,44 @@ void FusedRank::copy_in(const FusedVector& vector, const Call& call) const {
   check(cudaMemcpyAsync(call.shared, vector.x, bytes_of(vector), cudaMemcpyDeviceToDevice,
                         streams_->compute()),
         "cudaMemcpyAsync");
+}
+
+/// The kernel of the mean measures nothing, so it ends once the vectors are accessible. Peers write
+/// results over the shared copy only after the next kernel's first barrier, when all have read it.
+void FusedRank::bring_narrow(const FusedVector& vector, DType narrow, const Call& call) {
+  const FusedVector sent{
+      .plan = plan(Rule(), ranks_), .x = vector.x, .d = vector.d, .dtype = narrow};
+  Call arrival = call_for(sent, call.call.shape, 0);
+  arrival.call.check = std::exchange(deferred_, {});
+  const std::size_t bytes = std::max(1, rules::pair_count(sent.plan.lines)) * sizeof(double);
+  const std::shared_ptr<void> unread_sums = streams_->allocate(bytes);
+  check(cudaMemsetAsync(unread_sums.get(), 0, bytes, streams_->compute()), "cudaMemsetAsync");
+  copy_in(sent, arrival);
+  {
+    const RemoteDomain remote(streams_->compute());
+    kernels::fused_measure(arrival.call, static_cast<double*>(unread_sums.get()),
+                           streams_->compute());
+  }
+  const KeptColumns kept(call.call);
+  std::vector<const void*> rows(static_cast<std::size_t>(ranks_));
+  for (int rank = 0; rank < ranks_; ++rank) {
+    const bool was_copied = call.call.shape == FusedShape::kRing && rank != rank_;
+    rows[rank] = was_copied ? static_cast<const Float16*>(arrival.call.memory) + rank * kept.stride
+                            : static_cast<const Float16*>(arrival.x[rank]) + kept.first;
+  }
+  widen_rows({rows, kept.count, narrow}, static_cast<float*>(call.call.memory), kept.stride,
+             streams_->compute());
+}
+
+void FusedRank::measure_kept_rows(const FusedVector& vector, const Call& call,
+                                  double* total) const {
+  const int pairs = rules::pair_count(vector.plan.lines);
+  if (pairs == 0) return;
+  const std::shared_ptr<void> memory = streams_->allocate(sizeof(double) * pairs * ranks_);
+  auto* const sums = static_cast<double*>(memory.get());
+  shard_distances(vector.plan, {}, {call.x, vector.d, vector.dtype},
+                  rules::grid(vector.d, ranks_).tile, ranks_, sums, streams_->compute());
+  kernels::add_shards(sums, ranks_, pairs, total, streams_->compute());
 }
 
 void FusedRank::copy_out(const FusedVector& vector, const Call& call) const {
@@ -251,8 +311,12 @@ void FusedRank::copy_out(const FusedVector& vector, const Call& call) const {
 }
 
 void FusedRank::enqueue_whole(const FusedVector& vector, Call& call) {
-  call.call.check = std::exchange(deferred_, {});
-  copy_in(vector, call);
+  if (vector.narrow) {
+    bring_narrow(vector, *vector.narrow, call);
+  } else {
+    call.call.check = std::exchange(deferred_, {});
+    copy_in(vector, call);
+  }
   const RemoteDomain remote(streams_->compute());
   kernels::fused_all_reduce(call.call, streams_->compute());
   copy_out(vector, call);
@@ -266,6 +330,16 @@ std::shared_ptr<void> FusedRank::copy(const void* from, std::size_t bytes) const
 }
 
 FusedDecision FusedRank::all_reduce(const FusedVector& vector, const rules::BudgetCall* budget) {
+  if (vector.narrow && shape_of(vector) == FusedShape::kOneShot) {  // Its bytes cost no time.
+    const std::shared_ptr<void> x = streams_->allocate(bytes_of(vector));
+    const void* const row = vector.x;
+    widen_rows({{&row, 1}, vector.d, *vector.narrow}, static_cast<float*>(x.get()), vector.d,
+               streams_->compute());
+    FusedVector wide = vector;
+    wide.x = x.get();
+    wide.narrow = std::nullopt;
+    return all_reduce(wide, budget);
+  }
   Call call = call_for(vector, shape_of(vector), 0);
   call.call.budget = budget;
   enqueue_whole(vector, call);
@@ -282,6 +356,11 @@ FusedDecision FusedRank::all_reduce(const FusedVector& vector, const rules::Budg
 std::shared_ptr<void> FusedRank::measure(const FusedVector& vector, double* total) {
   second_ = false;  // Every exchange begins alike, because a replay does not advance this.
   Call call = call_for(vector, shape_of(vector), 0);
+  if (vector.narrow) {
+    bring_narrow(vector, *vector.narrow, call);
+    measure_kept_rows(vector, call, total);
+    return call.memory;
+  }
   call.call.check = std::exchange(deferred_, {});
   copy_in(vector, call);
   const RemoteDomain remote(streams_->compute());

@@ -64,6 +64,10 @@ class FusedRank final : public FusedReducer {
   Call call_for(const FusedVector& vector, kernels::FusedShape shape, std::size_t place,
                 std::shared_ptr<void> memory = nullptr) const;
   void copy_in(const FusedVector& vector, const Call& call) const;
+  /// Fetches the columns of all narrow vectors, and widens them into the rows that `call` keeps.
+  void bring_narrow(const FusedVector& vector, DType narrow, const Call& call);
+  /// As measure(), for a narrow vector under `ring`.
+  void measure_kept_rows(const FusedVector& vector, const Call& call, double* total) const;
   void copy_out(const FusedVector& vector, const Call& call) const;
   void enqueue_whole(const FusedVector& vector, Call& call);
   std::shared_ptr<void> copy(const void* from, std::size_t bytes) const;

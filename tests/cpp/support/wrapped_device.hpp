@@ -26,6 +26,9 @@ class WrappedDevice : public Device {
   void read(void* to, const void* from, std::size_t bytes) override {
     inner_->read(to, from, bytes);
   }
+  void widen(const Rows& rows, float* wide, std::int64_t stride) override {
+    inner_->widen(rows, wide, stride);
+  }
   Digest digest(const void* x, std::int64_t columns, DType dtype) override {
     return inner_->digest(x, columns, dtype);
   }

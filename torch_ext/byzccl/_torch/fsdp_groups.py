@@ -76,6 +76,29 @@ class ParameterGroup:
             gradients.append(gradient)
         return gradients
 
+    def gradient_dtypes(self) -> set[torch.dtype]:
+        """Returns the types of unreduced_gradients(), or those that they would have."""
+        dtypes = {each.dtype for each in self.unreduced_gradients() if each is not None}
+        gathered = (getattr(each, "_unsharded_param", None) for each in self._inner.fsdp_params)
+        trained = (each for each in gathered if each is not None and each.requires_grad)
+        return dtypes or {each.grad_dtype or each.dtype for each in trained}
+
+    @property
+    def reduces_in_float32(self) -> bool:
+        """Whether its MixedPrecisionPolicy has that reduce_dtype."""
+        policy = getattr(self._inner, "mp_policy", None)
+        return policy is not None and policy.reduce_dtype == torch.float32
+
+    @property
+    def has_accumulated(self) -> bool:
+        """Whether a backward pass without synchronization has left a gradient in reduce_dtype."""
+        return any(p.unsharded_accumulated_grad is not None for p in self._inner.fsdp_params)
+
+    @property
+    def gathers_in_backward(self) -> bool:
+        """Whether all ranks gather the parameters again, as with reshard_after_forward=True."""
+        return getattr(self._inner, "post_forward_mesh_info", None) is self.mesh
+
     def places(self) -> Iterator[tuple[torch.nn.Module, str]]:
         """Yields each module and name under which a parameter of the group is registered."""
         for parameter in self._inner.fsdp_params:

@@ -19,6 +19,7 @@ from byzccl._training.refusals import unsupported
 from byzccl._training.voters import MeshCommunicator
 from byzccl.communicator import Communicator
 from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
+from byzccl.fsdp._narrowing import Narrowing
 from byzccl.fsdp._non_finite import Isolation
 from byzccl.fsdp._reduce_scatter import GroupReduceScatter, SplitReduceScatter
 from byzccl.fsdp._robust import Robust, over_groups, over_rows
@@ -53,6 +54,7 @@ class Mesh:
         """The global ranks [voters, parts]."""
         self.split: TensorParallel | None = None
         self.replicas: Replicas | None = None
+        self.narrowing: Narrowing | None = None
         self.isolation: Isolation
         """It exists after connect() or join()."""
         # Different experts may get different decisions, but copies of a parameter must not.
@@ -99,6 +101,8 @@ class Mesh:
         isolation = self.isolation = Isolation(selections, among)
         if self._has_replicas:
             self.replicas = Replicas(among[0], selections, isolation, self.split)
+        elif self.split is None:
+            self.narrowing = Narrowing(self.groups, selections, among[0]._options)
         indices: dict[Hashable, int] = dict(zip(self._places, range(len(among)), strict=False))
         for group in self.groups:
             if self.replicas is not None:

@@ -109,10 +109,23 @@ class GroupReduceScatter(RobustReduceScatter):
         self._group = group
         self._isolation = isolation
         self._held: HeldGradient | None = None
+        self._narrow: torch.dtype | None = None
         if selections.waits_for_hosts:
             group.after_reduction(self._restore_earlier)
             if _runs_in_background(group.device):
                 group.before_gather(self._finish_before_gather)
+
+    def expect_gradients(self, narrow: torch.dtype | None) -> None:
+        """Call it just before FSDP reduces the group, with Narrowing.dtype_of()."""
+        self._narrow = narrow
+
+    def allocate(
+        self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device
+    ) -> torch.Tensor:
+        """FSDP allocates its input first, and only copies the gradients into one of float32."""
+        narrow, self._narrow = self._narrow, None
+        is_narrow = narrow is not None and dtype == torch.float32
+        return torch.empty(*size, dtype=narrow if is_narrow else dtype, device=device)
 
     def _start(
         self, shard: torch.Tensor, whole: torch.Tensor, rank: int, op: _ReduceOp

@@ -90,6 +90,11 @@ class Selections:
         """Whether the rule is that of a recipe, and not one that the user has chosen."""
         return self.rule == self._isolating_rule
 
+    @property
+    def is_tampered(self) -> bool:
+        """Whether begin() lets an injected fault change the gradient."""
+        return self._tamper is not None
+
     def use_vote(self, participates: bool, weight: float | None) -> None:
         """Sets this rank's vote in later selections. Raises InvalidArgument after a capture."""
         step = replace(self.step, participating=participates, weights=weight)
@@ -187,7 +192,7 @@ class Selections:
         def reduce(rule: str, ballot: _C.Ballot) -> Pending:
             may_share = in_series and not self._options.planned and gradient.is_cuda
             if may_share and self.watched.measuring() is None and not self.non_finite.isolates:
-                ballot.set_layout(self._series[index].add(as_real(gradient)))
+                ballot.set_layout(self._series[index].add(as_real(gradient), as_real(result).dtype))
             if shard is None:
                 return communicator._all_reduce(gradient, rule, None, ballot)
             ballot.discards_input = discards_input and self.watched.measuring() is None

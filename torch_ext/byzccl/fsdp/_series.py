@@ -3,17 +3,22 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
+
 import torch
 
 Shape = tuple[int, torch.dtype]
+"""The elements of a gradient, and the type of its result."""
+_Call = tuple[Shape, torch.dtype | None]
+"""The second value is the gradient's type, if that is narrower."""
 
 
 class Series:
     """The reductions on one communicator, which are expected to be those of the step before."""
 
     def __init__(self) -> None:
-        self._current: list[Shape] = []
-        self._last: list[Shape] = []
+        self._current: list[_Call] = []
+        self._last: list[_Call] = []
         self._equal_steps = 0
         self._required_steps = 1
 
@@ -28,9 +33,15 @@ class Series:
         self._equal_steps += 1
         self._last, self._current = self._current, []
 
-    def add(self, gradient: torch.Tensor) -> list[Shape]:
-        """Returns the shapes of this reduction and the step's later ones, or [] if unknown."""
+    def add(self, gradient: torch.Tensor, result: torch.dtype) -> list[Shape]:
+        """Returns the shapes of this reduction and the step's later ones, or [] if unknown.
+
+        One header has one narrow type, so the list ends where that changes.
+        """
         index = len(self._current)
-        self._current.append((gradient.numel(), gradient.dtype))
+        narrow = None if gradient.dtype == result else gradient.dtype
+        self._current.append(((gradient.numel(), result), narrow))
         is_steady = self._equal_steps >= self._required_steps
-        return self._last[index:] if is_steady and self._current == self._last[: index + 1] else []
+        if not is_steady or self._current != self._last[: index + 1]:
+            return []
+        return [shape for shape, _ in takewhile(lambda x: x[1] == narrow, self._last[index:])]

@@ -28,6 +28,7 @@ from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._expert_checks import GroupReplicas
 from byzccl.fsdp._experts import announce, check_vote
 from byzccl.fsdp._meshes import Mesh, meshes_of
+from byzccl.fsdp._reduce_scatter import GroupReduceScatter
 from byzccl.fsdp._robust import Robust
 from byzccl.options import DEFAULT_RULE, FsdpKeywords, shows
 from byzccl.rule import RuleLike
@@ -43,6 +44,7 @@ class _Steps:
         self._robust = robust
         self._replicas = [mesh.replicas for mesh in meshes if mesh.replicas is not None]
         self._isolations = [mesh.isolation for mesh in meshes]
+        self._narrowings = [mesh.narrowing for mesh in meshes if mesh.narrowing is not None]
         robust._lasting.cores += [each.core for each in self._isolations]
         self._selections = robust._selections
         self._passes = self._selections.passes
@@ -68,6 +70,8 @@ class _Steps:
         self._passes.enter()
         self._passes.finish_deferred()
         mesh.isolation.before_reduction(group)
+        if mesh.narrowing is not None and isinstance(ours, GroupReduceScatter):
+            ours.expect_gradients(mesh.narrowing.dtype_of(group))
         if mesh.split is not None:
             try:
                 mesh.split.prepare(group)
@@ -111,6 +115,8 @@ class _Steps:
         self._robust._begin_step()
         for isolation in self._isolations:
             isolation.begin_step()
+        for narrowing in self._narrowings:
+            narrowing.begin_step()
 
 
 def _join(

@@ -14,6 +14,7 @@
 #include <vector>
 
 #include "csrc/path/path.hpp"
+#include "csrc/path/widening_dtype.hpp"
 #include "csrc/recovery/members.hpp"
 #include "csrc/recovery/survival.hpp"
 #include "csrc/recovery/survivors.hpp"
@@ -191,6 +192,11 @@ void check_with_previous(const at::Tensor& tensor, const std::optional<at::Tenso
   BYZCCL_CHECK(previous->numel() == tensor.numel(),
                "previous must have as many elements as tensor, ", "got ", previous->numel(),
                " and ", tensor.numel());
+}
+
+bool is_widened(const at::Tensor& in, const at::Tensor& out) {
+  return out.scalar_type() == at::kFloat &&
+         (in.scalar_type() == at::kHalf || in.scalar_type() == at::kBFloat16);
 }
 
 /// Implements Communicator::refuse(). The caller must hold the communicator's mutex.
@@ -379,16 +385,21 @@ Pending Communicator::reduce_scatter(at::Tensor out, at::Tensor in, const Rule& 
     check_complete();
     check_flat(in, "in", device_);
     check_flat(out, "out", device_);
-    BYZCCL_CHECK(out.scalar_type() == in.scalar_type(), "out and in must have the same dtype");
+    BYZCCL_CHECK(out.scalar_type() == in.scalar_type() || is_widened(in, out),
+                 "out and in must have the same dtype, or out float32 and in 16 bits");
     BYZCCL_CHECK(out.numel() * size() == in.numel(), "in must have n times the elements of out, ",
                  "got ", in.numel(), " and ", out.numel(), " with n = ", size());
   });
   const std::int64_t d = in.numel();
   mark_written(out);
   if (ballot.discards_input) mark_written(in);
-  const DType dtype = dtype_of(in.scalar_type());
+  // `sketched` adds in flight, so its messages need the type of the result.
+  if (is_widened(in, out) && core_->algorithm() == Algorithm::kSketched) in = in.to(at::kFloat);
+  DType dtype = dtype_of(in.scalar_type());
+  if (is_widened(in, out)) dtype = widening_dtype(dtype);
   auto flight = launch(ReductionKind::kReduceScatter, ballot);
-  flight->show_operands(in, out);
+  // The verifier compares the operands of all ranks, of which only some may be narrow.
+  if (flight->observed) flight->show_operands(is_widened(in, out) ? in.to(at::kFloat) : in, out);
   const void* from = flight->keep(std::move(in));
   void* to = flight->keep(std::move(out));
   flight->pending = core_->reduce_scatter(from, to, d, dtype, rule, ballot);
