@@ -17,10 +17,12 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from statistics import median
+from typing import Any
 from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
+from torch.distributed.fsdp._fully_shard._fsdp_collectives import DefaultReduceScatter
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 import byzccl
@@ -46,12 +48,22 @@ def _milliseconds(call: Callable[[], object]) -> float:
 
 
 def _without_hooks(job: NarrowJob) -> float:
-    """Times a step without the hooks that byzccl has put on all optimizers of the process."""
+    """Times a step without the hooks that byzccl has put on all optimizers of the process.
+
+    FSDP2's own reduce-scatter does not count. Gloo does much of its work in the calling thread,
+    which a GPU job does not, so it would hide as much of byzccl's time.
+    """
+    in_gloo, reduce_scatter = list[float](), DefaultReduceScatter.__call__
+
+    def timed(*args: Any, **kwargs: Any) -> None:
+        in_gloo.append(_milliseconds(partial(reduce_scatter, *args, **kwargs)))
+
     with (
+        patch.object(DefaultReduceScatter, "__call__", timed),
         patch.dict(_global_optimizer_pre_hooks, clear=True),
         patch.dict(_global_optimizer_post_hooks, clear=True),
     ):
-        return _milliseconds(job.step)
+        return _milliseconds(job.step) - sum(in_gloo)
 
 
 def _protect(job: NarrowJob, every: int) -> byzccl.Robust:
