@@ -254,6 +254,14 @@ class Communicator:
         call = self._open().reduce_scatter(as_real(flat), as_real(source), core, ballot)
         return Pending(call, self, target, flat)
 
+    def _reduce_scatter_buffers(
+        self, output: torch.Tensor, input: torch.Tensor, rule: _C.Rule, ballot: _C.Ballot
+    ) -> Pending:
+        """Like _reduce_scatter(), for real tensors from torch.empty(), which need no checks."""
+        core = self._open()
+        self._futures.join()
+        return Pending(core.reduce_scatter(output, input, rule, ballot), self, output)
+
     @shows(VoteKeywords)
     def begin(
         self,

@@ -52,6 +52,10 @@ class Isolation:
         if self.core.is_on:
             self._next[group] = GroupGradients(group)
 
+    def expects(self, group: ParameterGroup) -> bool:
+        """Returns whether the group's next reduction needs take()."""
+        return group in self._next
+
     def take(
         self, group: ParameterGroup, buffer: torch.Tensor, shards: int = 1
     ) -> GroupGradients | None:

@@ -155,6 +155,10 @@ class GroupReduceScatter(RobustReduceScatter):
             held.complete()
             held.restore_earlier()
 
+    def _is_ordinary(self, whole: torch.Tensor) -> bool:
+        is_isolated = self._isolation.expects(self._group)
+        return not is_isolated and not whole.is_complex() and self._selections.is_ordinary()
+
     def _may_overlap(self, op: _ReduceOp) -> bool:
         group = self._group
         return self._selections.waits_for_hosts and not (
@@ -172,7 +176,14 @@ class GroupReduceScatter(RobustReduceScatter):
         async_op: bool = False,
     ) -> None:
         if not self._may_overlap(op):
-            super().__call__(output_tensor, input_tensor, group, op)
+            self._selections.begin(input_tensor)
+            if self._is_ordinary(input_tensor):
+                factor = _factor(op, self._selections.n)
+                self._selections.scatter(
+                    self._name, self._communicator, input_tensor, factor, output_tensor, self._index
+                )
+            else:
+                self._start(output_tensor, input_tensor, group.rank(), op)()
             return
         self._selections.begin(input_tensor)
         shard = torch.empty_like(output_tensor)  # FSDP reads its output in the meantime.
@@ -208,6 +219,9 @@ class SplitReduceScatter(GroupReduceScatter):
     ) -> None:
         super().__init__(group, communicator, selections, isolation)
         self._split = split
+
+    def _is_ordinary(self, whole: torch.Tensor) -> bool:
+        return False
 
     def _reduce(
         self, shard: torch.Tensor, whole: torch.Tensor, rank: int, op: _ReduceOp

@@ -190,9 +190,8 @@ class Selections:
         copy = gradient.clone() if needs_copy else gradient
 
         def reduce(rule: str, ballot: _C.Ballot) -> Pending:
-            may_share = in_series and not self._options.planned and gradient.is_cuda
-            if may_share and self.watched.measuring() is None and not self.non_finite.isolates:
-                ballot.set_layout(self._series[index].add(as_real(gradient), as_real(result).dtype))
+            if in_series and self.watched.measuring() is None and not self.non_finite.isolates:
+                self._announce_series(ballot, index, as_real(gradient), as_real(result))
             if shard is None:
                 return communicator._all_reduce(gradient, rule, None, ballot)
             ballot.discards_input = discards_input and self.watched.measuring() is None
@@ -223,6 +222,52 @@ class Selections:
 
         return wait
 
+    def _announce_series(
+        self, ballot: _C.Ballot, index: int, gradient: torch.Tensor, result: torch.Tensor
+    ) -> None:
+        if gradient.is_cuda and not self._options.planned:
+            ballot.set_layout(self._series[index].add(gradient, result.dtype))
+
+    def is_ordinary(self) -> bool:
+        """Returns whether the next selection is neither measured nor captured by a CUDA graph."""
+        return self.watched.measuring() is None and not capture.is_capturing(self._device)
+
+    def scatter(
+        self,
+        name: str,
+        communicator: Communicator,
+        gradient: torch.Tensor,
+        factor: float,
+        shard: torch.Tensor,
+        index: int,
+    ) -> None:
+        """Does what start() and its Wait do for FSDP's own buffers, if is_ordinary().
+
+        It runs for each group in each step, so it leaves out what only other calls need.
+        """
+        try:
+            ballot = self.ballot(index, name)
+            ballot.discards_input = True
+            self._announce_series(ballot, index, gradient, shard)
+            pending = communicator._reduce_scatter_buffers(
+                shard, gradient, self.parsed_rule, ballot
+            )
+            pending._wait(records_stream=False)
+            self._count(name, pending._core)
+        except Error as error:
+            self.fail(error)
+            shard.fill_(torch.nan)
+            return
+        self._pending[name] = self.of_step[name] = pending._core
+        if factor != 1:
+            shard.mul_(factor)
+
+    def _count(self, name: str, pending: _C.Pending, measured: _C.Pending | None = None) -> None:
+        """It may read earlier reports, and raise their errors."""
+        begins_step = self.watched.count_selection()
+        is_late = self._device.type != "cpu"
+        self.tally.add(pending, measured, name, self._voter, begins_step, is_late)
+
     def select(
         self,
         name: str,
@@ -245,14 +290,7 @@ class Selections:
             if (rule := self.watched.measuring()) is not None:
                 measured = measure(rule)
                 measured._wait(records_stream)
-            self.tally.add(  # It may read earlier reports, and raise their errors.
-                pending._core,
-                None if measured is None else measured._core,
-                name,
-                self._voter,
-                begins_step=self.watched.count_selection(),
-                is_late=self._device.type != "cpu",
-            )
+            self._count(name, pending._core, None if measured is None else measured._core)
         except Error as error:
             self.fail(error)
             return False
