@@ -228,8 +228,9 @@ class RobustDataParallel {
   ///                           `survive` it warns and returns false after the communicator's
   ///                           timeout.
   bool check_model(std::chrono::milliseconds timeout = std::chrono::minutes(10));
-  /// Inspects this rank's model for the last time, and ends the run in the log. It waits for no
-  /// other rank. No step may follow. The destructor does the same, but cannot throw. Call it before
+  /// Inspects the model for the last time, and ends the run in the log. With checks or an
+  /// `on_fault` that throws, it waits for up to 2 s for the other ranks, so that all stop alike. No
+  /// step may follow. The destructor does the same, but neither waits nor throws. Call it before
   /// you make another replica with the same log.
   /// @throws FaultyDeviceError if the model is damaged, as `on_fault` says
   void close();

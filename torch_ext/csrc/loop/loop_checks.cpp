@@ -21,6 +21,10 @@ constexpr const char* kUnseenBytes = "most of the operands' bytes";
 constexpr std::chrono::seconds kMeetingStoreTimeout{5};
 /// The time for which a rank waits for the others, which have all just reduced their gradients.
 constexpr std::chrono::seconds kConfirmationTime{20};
+/// The time within which all ranks must close to search their models together, and that for the
+/// search.
+constexpr std::chrono::seconds kClosingTime{2};
+constexpr std::chrono::seconds kSearchTime{60};
 /// If no update follows within so many reductions, the first comparison stands.
 constexpr std::int64_t kMostUnconfirmedSteps = 256;
 /// Linux takes the times of files from a coarse clock, which is behind by less than this.
@@ -432,6 +436,30 @@ std::optional<bool> LoopChecks::inspect_now(std::int64_t step, std::chrono::mill
     has_passed &= monitor_.take_inspection(health::kReplicas, step, findings, true);
   }
   return has_passed;
+}
+
+bool LoopChecks::search_together(std::int64_t step) {
+  const Pause pause(*this);
+  try {
+    const auto ignore = [](const std::map<int, std::string>&) { return std::string(); };
+    meetings_.gather(concat(restarts_, "/", step, "/close"), "here", ignore, kClosingTime);
+  } catch (const Error&) {
+    return false;
+  }
+  const Json merged = meet(step, {health::kFiniteValues}, kSearchTime);
+  if (merged.is_string()) return false;
+  monitor_.take_all(health::kFiniteValues,
+                    replicas::FiniteValues::ruin(monitor_, step, merged.at(health::kFiniteValues)));
+  return true;
+}
+
+/// A release ends the check that the rank has begun, so all ranks begin that one again.
+void LoopChecks::release(int rank, std::int64_t step) {
+  if (!verifier_) return;
+  verifier_->release(rank);
+  if (!is_verified_) return;
+  verifier_->restart();
+  begin_step(step);
 }
 
 void LoopChecks::finish() {

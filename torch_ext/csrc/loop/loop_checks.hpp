@@ -63,6 +63,11 @@ class LoopChecks {
   bool repairs() const;
   /// Returns the damage that this rank can tell without the others, and nothing after an error.
   std::optional<health::Damage> search();
+  /// Searches the models of all ranks before `step`, if they all call it at about this time.
+  /// Returns whether it has done so.
+  bool search_together(std::int64_t step);
+  /// Forgets the errors of a rank's device. All ranks call it before `step`.
+  void release(int rank, std::int64_t step);
   /// Implements RobustDataParallel::check_model(), between `step` and the one before it.
   bool check_model(std::int64_t step, std::chrono::milliseconds timeout);
   /// Makes the next step due, after a state was loaded.

@@ -412,7 +412,7 @@ void LoopMonitor::release(int rank) {
   outliers_.release(rank);
   for (int member = rank * width; member < (rank + 1) * width; ++member) {
     monitor_.release(member);
-    if (Verifier* const verifier = checks_.verifier()) verifier->release(member);
+    checks_.release(member, steps());
   }
   monitor_.write("released", {{"step", steps()}, {"rank", rank}});
 }
@@ -475,7 +475,7 @@ void LoopMonitor::close(bool may_stop, bool has_failed) {
       checks_.finish();
       take_steps(/*all=*/true);
       updates_.before_close();
-      inspect_at_close();
+      inspect_at_close(/*may_meet=*/may_stop);
     }
   } catch (const std::exception& thrown) {
     monitor_.close(failure_of(thrown, monitor_.ranks()), /*is_stop=*/false, /*may_stop=*/false);
@@ -484,11 +484,13 @@ void LoopMonitor::close(bool may_stop, bool has_failed) {
   monitor_.close(error, is_stop, may_stop);
 }
 
-/// It waits for no other rank, which may have ended. It compares no replicas either, because one
-/// rank may have loaded other weights to test them.
-void LoopMonitor::inspect_at_close() {
+/// It compares no replicas, because one rank may have loaded other weights to test them.
+void LoopMonitor::inspect_at_close(bool may_meet) {
   const health::Ranks& ranks = monitor_.ranks();
   if (monitor_.record().damage().count(health::kFiniteValues) > 0) return;
+  const health::Settings& settings = monitor_.settings();
+  const bool should_agree = settings.verify_every > 0 || settings.on_fault != OnFault::kWarn;
+  if (may_meet && should_agree && checks_.search_together(steps())) return;
   const std::optional<health::Damage> damage = checks_.search();
   if (!damage || !damage->is_ruin(ranks.speaks())) return;
   monitor_.take_last_damage(health::kFiniteValues,

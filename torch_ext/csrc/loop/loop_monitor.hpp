@@ -101,7 +101,7 @@ class LoopMonitor final : private health::Host {
   void act();
   void note_capture();
   void note_optimizer(::torch::optim::Optimizer& optimizer);
-  void inspect_at_close();
+  void inspect_at_close(bool may_meet);
 
   const Replica replica_;
   const bool enforce_;
