@@ -191,7 +191,7 @@ class Watch:
         "collective" and "damage" have, clears those; later steps are still not clean.
         """
         if rank == NO_RANK and self._monitor.core.release_collective():
-            self._monitor.core.write("continued", step=self._suspicion.next_step)
+            self._monitor.core.write("continued", step=self._job.next_step())
             return
         n, kind = len(self.voters.machines), self.voters.kind
         if rank not in range(n):
@@ -202,7 +202,7 @@ class Watch:
             self._outliers.core.release(rank)
             for member in self.voters.ranks_of(rank):
                 self._monitor.core.release(member)
-            self._monitor.core.write("released", step=self._suspicion.next_step, rank=rank)
+            self._monitor.core.write("released", step=self._job.next_step(), rank=rank)
 
     def close(self) -> None:
         """Processes the last steps, inspects the model, and stops watching.
