@@ -188,8 +188,17 @@ if(TARGET integrity_cases)
 endif()
 
 if(TARGET byzccl_torch)
-  add_subdirectory(${PROJECT_SOURCE_DIR}/docs/examples/cpp_loop ${PROJECT_BINARY_DIR}/cpp_loop EXCLUDE_FROM_ALL)
+  add_subdirectory(${PROJECT_SOURCE_DIR}/docs/examples/cpp_loop ${PROJECT_BINARY_DIR}/cpp_loop)
   target_compile_options(cpp_loop PRIVATE -O0)  # The libraries do the work.
+  # Python tests run it and cpp_loop. It needs torch's CUDA operators in the same way.
+  add_executable(scenario_player libtorch/scenario_player.cpp)
+  target_include_directories(scenario_player PRIVATE ${PROJECT_SOURCE_DIR})
+  get_target_property(loop_libraries cpp_loop LINK_LIBRARIES)
+  target_link_libraries(scenario_player PRIVATE ${loop_libraries} byzccl_json byzccl_flags)
+  target_compile_options(scenario_player PRIVATE -O0)
+  if(TARGET byzccl_torch_cuda)
+    add_dependencies(scenario_player byzccl_torch_cuda)
+  endif()
   set(libtorch_files libtorch/model_inspections_test.cpp libtorch/replica_state_test.cpp
     libtorch/training_loop_test.cpp libtorch/verified_collectives_test.cpp)
   add_executable(libtorch_tests ${libtorch_files})

@@ -313,36 +313,6 @@ TEST_CASE("values that only one rank has loaded stay, and no step is clean") {
   for (const Loop& loop : loops) CHECK(!loop.replica->last_clean_step());
 }
 
-TEST_CASE("damaged replicas and values that are not finite end the clean steps") {
-  const std::vector<std::pair<const char*, Action>> faults{
-      {"differs from most in the values of the parameter 1.bias",
-       [](Loop& loop) {
-         *loop.parameter("1.bias").data_ptr<float>() += loop.rank == 1 ? 0.01f : 0;
-       }},
-      {"No majority agrees",
-       [](Loop& loop) { loop.parameter("1.bias").detach().add_(0.01 * loop.rank); }},
-      {"NaN or infinity in 0.weight",
-       [](Loop& loop) { loop.parameter("0.weight").detach().fill_(NAN); }},
-      {"the model is not finite on rank 2",
-       [](Loop& loop) { loop.model->named_buffers()["scale"].div_(2 - loop.rank); }}};
-  for (const auto& fault : faults) {
-    const Loops loops = on_ranks([&](Loop& loop) {
-      loop.model->register_buffer("mask", at::full({2}, -INFINITY));
-      loop.model->register_buffer("scale", at::ones({2}));
-      loop.start({.rule = Rule::parse("mean"), .verify = VerifierOptions{.every = 2}});
-      loop.train(3);
-      fault.second(loop);
-      loop.train(5);
-    });
-    for (const Loop& loop : loops) CHECK(loop.replica->last_clean_step() == 2);
-    CAPTURE(loops[0].warnings);
-    // Damage to one rank's buffer counts as lasting only in the second check.
-    REQUIRE(loops[0].warnings.size() == (&fault == &faults.back() ? 2 : 1));
-    check_contains(loops[0].warnings.back(), fault.first);
-    check_contains(loops[0].warnings.back(), "a checkpoint of step 2 or earlier");
-  }
-}
-
 TEST_CASE("check_model() repairs a replica without periodic checks, also after a missed call") {
   const Loops loops = on_ranks([](Loop& loop) {
     loop.start(recipe());

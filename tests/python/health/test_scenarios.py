@@ -5,7 +5,7 @@ import pytest
 import scenario_player
 import torch
 from scenario import RANKS
-from scenario_results import LIMIT, check_outcomes, runs_of
+from scenario_results import LIMIT, NEEDS_CPP_PLAYER, check_outcomes, play_in_cpp, runs_of
 from scenario_table import HEALTHY, TABLE
 
 import ranks
@@ -31,7 +31,13 @@ def python(tmp_path_factory):
     return play_in_python(TABLE.values(), tmp_path_factory.mktemp("python"))
 
 
-@pytest.fixture(params=["python"])
+@pytest.fixture(scope="module")
+def cpp(tmp_path_factory):
+    play_in_cpp(TABLE.values(), folder := tmp_path_factory.mktemp("cpp"))
+    return folder
+
+
+@pytest.fixture(params=["python", pytest.param("cpp", marks=NEEDS_CPP_PLAYER)])
 def folder(request):
     return request.getfixturevalue(request.param)
 
@@ -39,6 +45,13 @@ def folder(request):
 @pytest.mark.parametrize("name", TABLE)
 def test_a_scenario_has_its_outcome(folder, name):
     check_outcomes(TABLE[name], folder)
+
+
+@NEEDS_CPP_PLAYER
+@pytest.mark.parametrize("name", TABLE)
+def test_both_languages_log_the_same_events_in_the_same_steps(python, cpp, name):
+    in_python, in_cpp = ([x.timeline() for x in runs_of(TABLE[name], y)] for y in (python, cpp))
+    assert in_cpp == in_python
 
 
 @pytest.mark.parametrize("scenario", HEALTHY, ids=lambda each: each.name)

@@ -49,6 +49,8 @@ class Outcome:
     """The last clean step."""
     stop: tuple[str, int] | None = None
     """The class of the error, and the step that it has prevented."""
+    stop_in_cpp: tuple[str, int] | None = None
+    """It replaces `stop` if the language makes a difference, which the row must explain."""
     learns: bool = True
     """Whether every rank's model classifies well at the end."""
     are_equal: bool = True

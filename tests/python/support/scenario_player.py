@@ -153,6 +153,7 @@ class Job:
                 self.robust.watch.close()
         except byzccl.FaultyDeviceError as stop:
             error = type(stop).__name__
+        if error:
             self.robust.watch.close()
         return {"error": error, "step": step, **self.health(), **self.model()}
 

@@ -5,7 +5,7 @@ import json
 import os
 import subprocess
 from collections import Counter, defaultdict
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -22,12 +22,14 @@ LIMIT = 400.0
 """The seconds for a whole table."""
 _IGNORED_CODES = {"late-rank", "check-summary", "not-covered"}
 """The first depends on the machine's load. The others only count what a check has covered."""
+_CODES_ABOUT_OPTIMIZERS = {"parameters-outside-model", "repeated-failure"}
 _GOOD_ACCURACY = 0.75
+_CPP_TABLE = "table.json"
 
 
 def play_in_cpp(scenarios, folder, device="cpu", environment_of=lambda rank: {}):
     """`environment_of` returns a rank's further variables."""
-    (table := folder / "table.json").write_text(json.dumps([*map(asdict, scenarios)]))
+    (table := folder / _CPP_TABLE).write_text(json.dumps([*map(asdict, scenarios)]))
     players = []
     try:
         for rank in ALL:
@@ -63,6 +65,7 @@ class Played:
 
     def __init__(self, folder, scenario, index):
         self.folder = folder / scenario.name
+        self.scenario = scenario
         self.index = index
         files = (self.folder / f"run{index}.rank{rank}.json" for rank in ALL)
         self.results = [json.loads(each.read_text()) for each in files]
@@ -76,15 +79,33 @@ class Played:
         return [each for each in entries if each.get("code") not in _IGNORED_CODES]
 
     def timeline(self):
-        """Returns the facts in the run log, without the wording and the measurements."""
-        keys = "code", "outcome", "passed", "last_clean_step", "last_clean_optimizer_step", "failed"
+        """Returns the facts in the run log, without the wording and the measurements.
+
+        LibTorch has no hooks for optimizers, so C++ sees one only in step(). That leaves out the
+        step of a warning about an optimizer, the check just after a load, and the count of the
+        updates in a loop without step().
+        """
+        keys = ["code", "outcome", "passed", "failed", "last_clean_step"]
+        if not self.scenario.program.steps_directly:
+            keys.append("last_clean_optimizer_step")
+        loaded = self._loaded_steps()
         facts = set()
         for entry in self.entries()[1:]:
-            if entry["event"] not in ("step", "alive", "verified") or "code" in entry:
-                details = (f"{key}={entry[key]}" for key in keys if key in entry)
-                text = " ".join([entry["event"], *details, f"ranks={_ranks_in(entry)}"])
-                facts.add((-1 if entry.get("step") is None else entry["step"], text))
+            event, step = entry["event"], entry.get("step")
+            is_after_load = event == "check" and step in loaded
+            if event in ("step", "alive") or is_after_load:
+                continue
+            if step is None or entry.get("code") in _CODES_ABOUT_OPTIMIZERS:
+                step = -1
+            details = (f"{key}={entry[key]}" for key in keys if key in entry)
+            facts.add((step, " ".join([event, *details, f"ranks={_ranks_in(entry)}"])))
         return sorted(facts)
+
+    def _loaded_steps(self):
+        runs = self.scenario.runs
+        if not any(each.kind == "load" for each in runs[self.index].events):
+            return []
+        return [each.at for run in runs for each in run.events if each.kind == "save"]
 
     def _agreed(self, key):
         first, *others = (each[key] for each in self.results)
@@ -119,6 +140,26 @@ def runs_of(scenario, folder):
     return [Played(folder, scenario, index) for index in range(len(scenario.runs))]
 
 
-def check_outcomes(scenario, folder):
+def _without_lag(found, wanted, lag):
+    """Returns `found` with the steps of `wanted`, wherever it has up to `lag` more."""
+
+    def adjusted(steps, least):
+        return least if least <= steps <= least + lag else steps
+
+    excluded = {
+        rank: adjusted(n, wanted.excluded.get(rank, n)) for rank, n in found.excluded.items()
+    }
+    stop = found.stop
+    if stop and wanted.stop:
+        stop = stop[0], adjusted(stop[1], wanted.stop[1])
+    return replace(found, excluded=excluded, stop=stop)
+
+
+def check_outcomes(scenario, folder, lag=0):
+    """`lag` is the number of steps by which a repair or a stop may come later than in the table."""
     for run, played in zip(scenario.runs, runs_of(scenario, folder), strict=True):
-        assert asdict(played.outcome()) == asdict(run.outcome), played.timeline()
+        wanted = replace(run.outcome, stop_in_cpp=None)
+        if (folder / _CPP_TABLE).exists():
+            wanted = replace(wanted, stop=run.outcome.stop_in_cpp or wanted.stop)
+        found = _without_lag(played.outcome(), wanted, lag)
+        assert asdict(found) == asdict(wanted), (scenario.name, played.timeline())

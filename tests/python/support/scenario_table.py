@@ -168,7 +168,7 @@ BAD_GRADIENTS = [
 
 def repaired(kind, rank):
     warnings = {"parameter-jumped": (), "replica-mismatch": (rank,)}
-    return run(18, Event(kind, 7, (rank,)), **suspect(rank, warnings), excluded={rank: 3}, clean=15)
+    return run(24, Event(kind, 7, (rank,)), **suspect(rank, warnings), excluded={rank: 3}, clean=20)
 
 
 def ruined(kind, *events, at=7, end=18, warnings=None, **outcome):
@@ -220,6 +220,7 @@ DAMAGED_MODELS = [
             warnings={"replicas-split": ()},
             clean=5,
             stop=damaged(13),
+            stop_in_cpp=damaged(12),  # step() acts on its confirmation; a Python hook defers that.
             are_equal=False,
         ),
     ),
@@ -262,7 +263,8 @@ DAMAGED_MODELS = [
         FAULTS | IF_DAMAGED,
         ruined("nan_weight", clean=5, stop=damaged(12)),
         ruined("nan_weight", warnings=REPEATED, clean=5, stop=damaged(12)),
-        run(18, warnings=REPEATED, stop=damaged(0), learns=False),
+        # Attempts are compared by their optimizers too, which C++ sees only in step().
+        run(18, warnings=REPEATED, stop=damaged(0), stop_in_cpp=damaged(1), learns=False),
     ),
     row(
         "environment",
@@ -306,7 +308,7 @@ BAD_HARDWARE = [
         run(
             18,
             BAD_LINK,
-            warnings={"wrong-sum-kept": ()},
+            warnings={"wrong-sum-kept": (), "parameter-jumped": ()},
             clean=5,
             stop=("CollectiveError", 8),
             learns=False,
