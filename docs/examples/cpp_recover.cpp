@@ -48,7 +48,7 @@ struct Learner {
   void take_step(RobustDataParallel& replica) {
     optimizer.zero_grad();
     replica.backward(example::loss_of(model, example::draw(16, data)));
-    optimizer.step();
+    replica.step(optimizer);
   }
 
   torch::optim::AdamParamState& state_of(const torch::Tensor& parameter) {

@@ -15,12 +15,11 @@
 #include <byzccl_data_parallel.hpp>
 #include <chrono>
 #include <cstdio>
-#include <filesystem>
 #include <stdexcept>
 #include <string>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 
-#include "pictures.hpp"
+#include "cpp_loop/pictures.hpp"
 #include "processes.hpp"
 
 namespace {
@@ -30,22 +29,8 @@ constexpr int kByzantineRank = 4;
 constexpr int kSteps = 100;
 constexpr int kBatch = 32;
 
-struct Data {
-  example::Pictures train, test;
-};
-
-Data load(int count, char** arguments) {
-  const std::filesystem::path folder = count > 1 ? arguments[1] : example::kDebian;
-  if (count > 1 || exists(folder)) {
-    std::printf("pictures of %s\n", folder.c_str());
-    return {example::read_pictures(folder, "train"), example::read_pictures(folder, "t10k")};
-  }
-  std::printf("made-up pictures: Fashion-MNIST is not in %s, and no folder was given\n",
-              folder.c_str());
-  return {example::make_pictures(10'000), example::make_pictures(1000)};
-}
-
-torch::Tensor input(const torch::Tensor& pixels) { return pixels.to(torch::kFloat32) / 255 - 0.3; }
+using example::Data;
+using example::input;
 
 byzccl::torch::DataParallelOptions krum_over_the_ring() {
   byzccl::torch::DataParallelOptions options{.rule = byzccl::Rule::parse("krum(f=1)")};
@@ -70,9 +55,8 @@ double train(const c10::intrusive_ptr<c10d::ProcessGroup>& group, const Data& da
     const auto loss =
         torch::nn::functional::cross_entropy(output, data.train.y.index_select(0, batch));
     optimizer.zero_grad();
-    replica.backward(loss);  // instead of loss.backward()
-    replica.guard_update();  // A gradient that is not finite becomes zero.
-    optimizer.step();
+    replica.backward(loss);   // instead of loss.backward()
+    replica.step(optimizer);  // instead of optimizer.step()
   }
 
   const torch::NoGradGuard no_grad;
@@ -81,12 +65,7 @@ double train(const c10::intrusive_ptr<c10d::ProcessGroup>& group, const Data& da
   replica.communicator().all_reduce(all, byzccl::Rule::parse("median"), {}, {.exact = true}).wait();
   constexpr bool kEqualNan = true;  // the plain mean may end there
   if (!torch::allclose(all, mine, 0, 0, kEqualNan)) throw std::runtime_error("the replicas differ");
-  return model->forward(input(data.test.x))
-      .argmax(1)
-      .eq(data.test.y)
-      .to(torch::kFloat64)
-      .mean()
-      .item<double>();
+  return example::accuracy_of(model->forward(input(data.test.x)), data.test);
 }
 
 /// Returns whether all ranks name the one whose ReLU is wrong, and leave its gradient out.
@@ -139,7 +118,8 @@ bool run(int rank, const example::Store& store, const Data& data) {
 
 int main(int count, char** arguments) {
   torch::set_num_threads(1);
-  const Data data = load(count, arguments);
+  const Data data = example::load_data(count > 1 ? arguments[1] : "");
+  std::puts(data.source.c_str());
   std::fflush(stdout);  // or each process would print it
   return example::run_processes(
       kRanks, [&](int rank, const example::Store& store) { return run(rank, store, data); });

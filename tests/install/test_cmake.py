@@ -67,7 +67,7 @@ def test_a_stranger_builds_and_runs(prefix: Path, tmp_path: Path) -> None:
 
 
 def test_the_training_loop_is_a_project_of_its_own(prefix: Path, tmp_path: Path) -> None:
-    """test_cpp_loop_gpu.py runs the program, which takes long to compile."""
+    """test_cpp_loop.py runs the program, which takes long to compile."""
     configure(prefix, tmp_path, project=ROOT / "docs/examples/cpp_loop")
     commands = run(cached("CMAKE_MAKE_PROGRAM"), "-C", tmp_path / "build", "-t", "commands")
     assert str(next(prefix.rglob("libbyzccl_torch.so"))) in commands

@@ -1,102 +1,129 @@
 // SPDX-License-Identifier: MIT
-// A data-parallel training loop in which the last rank sends wrong gradients. It accumulates
-// gradients over two batches. With a checkpoint file, each run continues where the last one ended.
+// A data-parallel loop that learns Fashion-MNIST beside a simulated fault. If only a checkpoint can
+// help, it exits with 86, and its next run resumes from a clean one. arguments.hpp has the options.
 //
-//     torchrun --nproc-per-node 4 --no-python cpp_loop [faults|attackers] [cpu|cuda] [checkpoint]
-//     mpirun -np 4 cpp_loop ...
+//     torchrun --nproc-per-node 4 --max-restarts 3 --no-python cpp_loop faults cpu run --fault=ruin
+//     mpirun -np 5 cpp_loop krum
 
+#include <ATen/CPUGeneratorImpl.h>
+#include <torch/nn/modules/activation.h>
+#include <torch/nn/modules/batchnorm.h>
+#include <torch/nn/modules/container/sequential.h>
 #include <torch/nn/modules/linear.h>
 #include <torch/optim/sgd.h>
-#include <torch/serialize.h>
 #include <torch/utils.h>
 
+#include <byzccl/health.hpp>
 #include <byzccl_data_parallel.hpp>
 #include <cstdint>
 #include <cstdlib>
-#include <filesystem>
 #include <iostream>
-#include <string>
+#include <utility>
+
+#include "arguments.hpp"
+#include "drill.hpp"
+#include "pictures.hpp"
+#include "run_folder.hpp"
 
 namespace {
 
-/// What a checkpoint holds. It is equal on all ranks, so one saves it and all load it.
-struct State {
-  torch::nn::Module& model;
-  torch::optim::Optimizer& optimizer;
-  std::shared_ptr<byzccl::HistoryFilter> history;  // Only the recipe against attackers has one.
-  std::int64_t step = 0;
+using byzccl::torch::DataParallelOptions;
+using byzccl::torch::RobustDataParallel;
+using byzccl::torch::World;
+using Model = torch::nn::Sequential;
 
-  void save(const std::string& file) const {
-    torch::serialize::OutputArchive archive;
-    model.save(archive);
-    optimizer.save(archive);
-    archive.write("step", step);
-    if (history) archive.write("history", history->state());
-    archive.save_to(file + ".new");
-    std::filesystem::rename(file + ".new", file);  // A crash leaves the old checkpoint whole.
-  }
+constexpr int kBatch = 64;
+/// The steps between two checks, and between two checkpoints.
+constexpr int kPeriod = 25;
 
-  void load(const std::string& file, torch::Device device) {
-    torch::serialize::InputArchive archive;
-    archive.load_from(file, device);
-    model.load(archive);
-    optimizer.load(archive);
-    c10::IValue value;
-    archive.read("step", value);
-    step = value.toInt();
-    if (history && archive.try_read("history", value)) history->load(value.toDoubleVector());
-  }
-};
-
-void train(byzccl::Threat threat, const byzccl::torch::World& world,
-           const std::string& checkpoint) {
-  const int rank = world.rank;
-  const torch::Device device = world.device;
-  const bool is_bad = rank >= 2 && rank == world.size - 1;  // It takes two to outvote it.
-  torch::manual_seed(rank);
-
-  torch::nn::Linear model(16, 1);
+Model make_model(torch::Device device) {
+  torch::manual_seed(0);
+  Model model(torch::nn::Linear(28 * 28, 64), torch::nn::BatchNorm1d(64), torch::nn::ReLU(),
+              torch::nn::Linear(64, 10));
   model->to(device);
-  byzccl::torch::RobustDataParallel replica(model, world.group, threat);
-  torch::optim::SGD optimizer(model->parameters(), 0.1);
-  State state{*model, optimizer, replica.hook().history()};
-  if (std::filesystem::exists(checkpoint)) state.load(checkpoint, device);
-  torch::manual_seed(state.step * world.size + rank);  // A resumed run gets new batches.
+  return model;
+}
 
-  const auto next_loss = [&] {
-    const auto x = torch::randn({32, 16}, device);
-    return torch::mse_loss(model(x), x.sum(1, /*keepdim=*/true)) * (is_bad ? -10 : 1);
-  };
-  for (const std::int64_t last = state.step + 20; state.step <= last; ++state.step) {
-    optimizer.zero_grad();
-    (next_loss() / 2).backward();  // This pass only accumulates.
-    const auto loss = next_loss();
-    replica.backward(loss / 2);  // The last pass reduces the sum of both.
-    replica.guard_update();      // A gradient that is not finite becomes zero.
-    optimizer.step();
-    if (rank == 0 && state.step % 5 == 0)
-      std::cout << "step " << state.step << ": loss " << loss.item() << '\n';
+/// A batch depends only on the step and the rank, so a resumed run gets those of an unbroken one.
+std::pair<torch::Tensor, torch::Tensor> batch_of(const example::Pictures& pictures,
+                                                 std::int64_t step, const World& world) {
+  const auto generator = at::detail::createCPUGenerator(step * world.size + world.rank);
+  const auto rows = torch::randint(pictures.y.numel(), {kBatch}, generator, torch::kInt64);
+  return {example::input(pictures.x.index_select(0, rows).to(world.device)),
+          pictures.y.index_select(0, rows).to(world.device)};
+}
+
+DataParallelOptions options_of(const std::string& defence, const Model& model, const World& world,
+                               const example::RunFolder& folder) {
+  DataParallelOptions options;
+  if (defence == "krum") {
+    options.rule = byzccl::Rule::parse("krum(f=1)");
+    options.communicator.algorithm = byzccl::Algorithm::kRing;
+  } else {
+    options = DataParallelOptions::against(byzccl::parse_threat(defence), model, world.group);
   }
+  options.robust_buffers = true;  // No single rank decides BatchNorm's statistics.
+  options.verify = {.every = kPeriod};
+  options.log = folder.log();
+  options.on_fault = byzccl::torch::OnFault::kThrowIfDamaged;
+  return options;
+}
 
-  const auto altered = replica.hook().counts().altered;
-  if (rank != 0) return;
-  if (!checkpoint.empty()) state.save(checkpoint);
+void print_result(Model& model, const example::Pictures& test, RobustDataParallel& replica,
+                  torch::Device device) {
+  const torch::NoGradGuard no_grad;
+  model->eval();
+  const auto outputs = model->forward(example::input(test.x.to(device)));
   std::cout << "on " << device << (replica.communicator().options().planned ? " with plans" : "")
-            << ", altered steps by rank: " << c10::IntArrayRef(altered) << '\n';
+            << ", altered steps by rank: " << c10::IntArrayRef(replica.hook().counts().altered)
+            << "\naccuracy after " << replica.steps()
+            << " steps: " << example::accuracy_of(outputs, test) << std::endl;
+}
+
+void train(const example::Arguments& arguments, const example::Data& data, const World& world) {
+  const example::RunFolder folder(arguments.folder, world);
+  example::Drill drill(arguments, world);
+  Model model = make_model(world.device);
+  torch::optim::SGD optimizer(model->parameters(), torch::optim::SGDOptions(0.02).momentum(0.9));
+  const DataParallelOptions options = options_of(arguments.defence, model, world, folder);
+  RobustDataParallel replica(model, world.group, drill.with_attack(options));
+  folder.resume(*model, optimizer, replica);
+
+  const std::int64_t end = (replica.steps() / arguments.steps + 1) * arguments.steps;
+  for (std::int64_t step = replica.steps(); step < end; ++step) {
+    drill.before_step(step, *model);
+    const auto [x, y] = batch_of(data.train, step, world);
+    optimizer.zero_grad();
+    const auto loss = torch::cross_entropy_loss(model->forward(x), y);
+    replica.backward(loss);   // instead of loss.backward()
+    replica.step(optimizer);  // instead of optimizer.step()
+    if (step % kPeriod == 0 && world.rank == 0)
+      std::cout << "step " << step << ": loss " << loss.item() << std::endl;
+    if ((step + 1) % kPeriod == 0 || step + 1 == end) folder.save(*model, optimizer, replica);
+  }
+  replica.close();
+  if (world.rank == 0) print_result(model, data.test, replica, world.device);
 }
 
 }  // namespace
 
 int main(int argc, char** argv) try {
-  const byzccl::Threat threat = byzccl::parse_threat(argc > 1 ? argv[1] : "faults");
-  byzccl::torch::WorldOptions options;
-  if (argc > 2) options.device = torch::Device(argv[2]).type();
-  const auto world = byzccl::torch::init_process_group(options);
+  const example::Arguments arguments = example::parse_arguments(argc, argv);
+  const example::Data data = example::load_data(arguments.data);
+  const World world = byzccl::torch::init_process_group({.device = arguments.device});
   if (world.rank == 0) {
     std::cerr << "The job trains on " << (world.device.is_cuda() ? "GPUs" : "the CPU")
-              << (world.why_not_cuda.empty() ? "" : ", because ") << world.why_not_cuda << ".\n";
+              << (world.why_not_cuda.empty() ? "" : ", because ") << world.why_not_cuda
+              << ". It has " << data.source << ".\n";
   }
-  train(threat, world, argc > 3 ? argv[3] : "");
+  try {
+    train(arguments, data, world);
+  } catch (const byzccl::FaultyDeviceError& error) {  // All ranks throw it in the same step.
+    if (world.rank == 0) std::cerr << error.what() << '\n';
+    // A launcher kills all ranks when one exits, so rank 0 must first have ended the run log.
+    world.group->barrier()->wait();
+    return byzccl::FaultyDeviceError::kExitCode;
+  }
 } catch (const std::exception& error) {
   std::cerr << error.what() << '\n';
   return EXIT_FAILURE;

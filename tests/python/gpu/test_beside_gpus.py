@@ -76,7 +76,8 @@ def test_train_gpu_chooses_the_cpu(torchrun, tmp_path):
 
 def test_the_cpp_loop_chooses_the_cpu(torchrun):
     libraries = f"{os.environ['LD_PRELOAD']}:{os.environ['TORCH_ON_CPU_WITHOUT_PYTHON']}"
-    said = torchrun(3, "--no-python", "env", f"LD_PRELOAD={libraries}", "build/cpp_loop/cpp_loop")
+    loop = "build/cpp_loop/cpp_loop", "--steps=5"
+    said = torchrun(3, "--no-python", "env", f"LD_PRELOAD={libraries}", *loop)
     assert NO_CUDA in said and "on cpu, altered" in said
 
 

@@ -1,84 +1,60 @@
 # SPDX-License-Identifier: MIT
-"""The C++ training loop of docs/examples/cpp_loop, under torchrun and mpirun."""
+"""C++ loops with CUDA tensors: the example cpp_loop, and a sample of the table of scenarios."""
 
 import os
-import re
-import shutil
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
+import scenario_player
 import torch
+from cpp_loop import NEEDS_LOOP, accuracy_in, run_loop, torchrun
+from scenario import RANKS
+from scenario_results import LIMIT, NEEDS_CPP_PLAYER, check_outcomes, play_in_cpp
+from scenario_table import TABLE
 
-from gpu import EMULATED, LIMIT, NEEDS_NCCL
-from ranks import free_port
+from gpu import EMULATED, NEEDS_NCCL, environment_of, on_gpus
 
-N = 3
-LOOP = Path(__file__).resolve().parents[3] / "build/cpp_loop/cpp_loop"
+pytestmark = NEEDS_NCCL
 
-pytestmark = [
-    NEEDS_NCCL,
-    pytest.mark.skipif(0 < torch.cuda.device_count() < N, reason=f"needs {N} GPUs"),
-    pytest.mark.skipif(not (EMULATED or LOOP.exists()), reason="needs the CMake target cpp_loop"),
+SAMPLE = [
+    "against-faults",
+    "nan-batch-on-two-ranks",
+    "nan-sample-in-batch-norm",
+    "attacker-in-the-ring",
+    "flipped-state",
+    "ruined-and-resumed",
 ]
 
 
-def run_loop(*arguments: str) -> str:
-    command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={N}"]
-    command += ["--master-addr=127.0.0.1", f"--master-port={free_port()}", "--no-python"]
-    if EMULATED:
-        libraries = os.environ["LD_PRELOAD"], os.environ["TORCH_ON_CPU_WITHOUT_PYTHON"]
-        command += ["env", f"LD_PRELOAD={':'.join(libraries)}"]
-    done = subprocess.run(
-        [*command, LOOP, *arguments], capture_output=True, text=True, timeout=2 * LIMIT, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+def without_python():
+    """Returns the variables with which a C++ program gets the emulated GPUs."""
+    if not EMULATED:
+        return {}
+    return {"LD_PRELOAD": f"{os.environ['LD_PRELOAD']}:{os.environ['TORCH_ON_CPU_WITHOUT_PYTHON']}"}
 
 
-def check_learning(output: str, where: str) -> float:
-    """Returns the first loss."""
-    first, *_, last = map(float, re.findall(r"loss (\S+)", output))
-    assert last < first / 10, output
-    assert f"on {where}, altered steps by rank: [0, 0, 21]" in output
-    return first
+@NEEDS_LOOP
+@pytest.mark.skipif(0 < torch.cuda.device_count() < 3, reason="needs 3 GPUs")
+def test_the_loop_learns_beside_a_bad_rank():
+    variables = [f"{name}={value}" for name, value in without_python().items()]
+    output = run_loop([*torchrun(3), "env", *variables], "--steps=20")
+    assert "on cuda:0 with plans, altered steps by rank: [0, 0, 20]" in output
+    assert accuracy_in(output) > 0.5
 
 
-def test_the_loop_learns_beside_a_bad_rank() -> None:
-    check_learning(run_loop(), "cuda:0 with plans")
+@pytest.fixture(scope="module", params=["python", pytest.param("cpp", marks=NEEDS_CPP_PLAYER)])
+def folder(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp(request.param)
+    scenarios = [TABLE[name] for name in SAMPLE]
+    if request.param == "python":
+        on_gpus(RANKS, lambda _: scenario_player.play(scenarios, folder, "cuda"), limit=LIMIT)
+    else:
+        play_in_cpp(
+            scenarios, folder, "cuda", lambda rank: without_python() | environment_of(rank, RANKS)
+        )
+    return folder
 
 
-def test_the_loop_resumes_from_its_checkpoint(tmp_path: Path) -> None:
-    first, second = (run_loop("attackers", "cpu", str(tmp_path / "loop.pt")) for _ in range(2))
-    assert second.startswith("step 25:")
-    assert check_learning(second, "cpu") < check_learning(first, "cpu") / 100
-
-
-@pytest.mark.skipif(not shutil.which("mpirun"), reason="needs Open MPI")
-def test_the_loop_runs_under_mpirun() -> None:
-    command = [
-        "mpirun",
-        "--allow-run-as-root",
-        "--oversubscribe",
-        "--bind-to",
-        "none",
-        "-np",
-        str(N),
-    ]
-    command += ["env", f"MASTER_PORT={free_port()}", LOOP, "faults", "cpu"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=2 * LIMIT, check=False)
-    assert done.returncode == 0, done.stderr
-    check_learning(done.stdout, "cpu")
-
-
-def test_the_loop_meets_again_on_the_store_of_an_earlier_attempt(tmp_path: Path) -> None:
-    """The first attempt trains too, and then fails."""
-    script = '"$0" faults cpu && { test -e "$1/$RANK" || ! touch "$1/$RANK"; }'
-    script = f'{script} || {{ until [ $(ls "$1" | wc -l) = {N} ]; do sleep 0.1; done; false; }}'
-    command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={N}"]
-    command += ["--max-restarts=1", "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
-    command += ["--no-python", "sh", "-c", script, LOOP, tmp_path]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=2 * LIMIT, check=False)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.count("on cpu, altered steps by rank: [0, 0, 21]") == 2
+def test_scenarios_have_their_outcomes(folder):
+    """The host does not wait for a GPU, so it learns of a fault a little later."""
+    for name in SAMPLE:
+        check_outcomes(TABLE[name], folder, lag=3)

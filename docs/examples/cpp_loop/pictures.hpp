@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// The pictures that cpp_train learns: Fashion-MNIST, or others in the same kind of files.
+// The pictures that cpp_loop and cpp_train learn: Fashion-MNIST, or others in the same kind of
+// files.
 
 #pragma once
 
@@ -59,6 +60,33 @@ inline Pictures make_pictures(std::int64_t count) {
   const torch::Tensor y = torch::arange(count) % 10;
   const torch::Tensor noise = torch::randint(256, {count, 28 * 28}, torch::kFloat32);
   return {(0.3 * classes.index_select(0, y) + 0.7 * noise).to(torch::kUInt8), y};
+}
+
+struct Data {
+  Pictures train;
+  Pictures test;
+  std::string source;  // says where they come from
+};
+
+/// Reads the four idx files in `folder`. If that is empty, it reads Debian's or makes up pictures.
+inline Data load_data(std::filesystem::path folder) {
+  if (folder.empty() && !exists(kDebian)) {
+    return {make_pictures(10'000), make_pictures(1000),
+            "made-up pictures: Fashion-MNIST is not in " + kDebian.string() +
+                ", and no folder was given"};
+  }
+  if (folder.empty()) folder = kDebian;
+  return {read_pictures(folder, "train"), read_pictures(folder, "t10k"),
+          "pictures of " + folder.string()};
+}
+
+inline torch::Tensor input(const torch::Tensor& pixels) {
+  return pixels.to(torch::kFloat32) / 255 - 0.3;
+}
+
+/// Returns the share of the pictures whose class has the largest of their `outputs`.
+inline double accuracy_of(const torch::Tensor& outputs, const Pictures& pictures) {
+  return outputs.argmax(1).cpu().eq(pictures.y).to(torch::kFloat64).mean().item<double>();
 }
 
 }  // namespace example

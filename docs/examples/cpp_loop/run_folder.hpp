@@ -1,0 +1,69 @@
+// SPDX-License-Identifier: MIT
+// The run log and the checkpoints of cpp_loop.
+
+#pragma once
+
+#include <torch/nn/module.h>
+#include <torch/optim/optimizer.h>
+#include <torch/serialize/archive.h>
+
+#include <byzccl/checkpoints.hpp>
+#include <byzccl_data_parallel.hpp>
+#include <filesystem>
+#include <iostream>
+#include <optional>
+#include <stdexcept>
+#include <string>
+#include <utility>
+
+namespace example {
+
+/// A folder that all ranks share. With an empty path, nothing is stored.
+class RunFolder {
+ public:
+  /// Chooses the checkpoint. Call it before the replica is made, while the run log cannot change,
+  /// so that all ranks make the same choice.
+  RunFolder(std::filesystem::path path, byzccl::torch::World world)
+      : path_(std::move(path)), world_(std::move(world)) {
+    if (path_.empty()) return;
+    if (is_regular_file(path_))
+      throw std::invalid_argument(path_.string() + " is a file, but the checkpoints need a folder");
+    create_directories(path_);
+    byzccl::CheckpointOptions options{.allow_unchecked = true};
+    if (world_.rank != 0) options.warn = [](const byzccl::Warning&) {};
+    chosen_ = byzccl::newest_clean_checkpoint(path_, log(), options);
+  }
+
+  std::filesystem::path log() const { return path_.empty() ? path_ : path_ / "run.jsonl"; }
+
+  void resume(torch::nn::Module& model, torch::optim::Optimizer& optimizer,
+              byzccl::torch::RobustDataParallel& replica) const {
+    if (!chosen_) return;
+    torch::serialize::InputArchive archive;
+    archive.load_from(chosen_->string(), world_.device);
+    model.load(archive);
+    optimizer.load(archive);
+    replica.load(archive);
+    if (world_.rank == 0) std::cout << "resumed from " << chosen_->string() << std::endl;
+  }
+
+  /// All ranks call it. Their replicas are equal, so only one writes the file.
+  void save(const torch::nn::Module& model, const torch::optim::Optimizer& optimizer,
+            byzccl::torch::RobustDataParallel& replica) const {
+    if (path_.empty() || !replica.check_model() || world_.rank != 0) return;
+    torch::serialize::OutputArchive archive;
+    model.save(archive);
+    optimizer.save(archive);
+    replica.save(archive);
+    const std::string file = path_ / ("step-" + std::to_string(replica.steps()) + ".pt");
+    archive.save_to(file + ".new");
+    std::filesystem::rename(file + ".new", file);  // A crash leaves no partial checkpoint.
+  }
+
+ private:
+  const std::filesystem::path path_;
+  const byzccl::torch::World world_;
+  std::optional<std::filesystem::path> chosen_;
+};
+
+}  // namespace example

@@ -1,0 +1,80 @@
+# SPDX-License-Identifier: MIT
+"""The C++ loop survives each of its faults, and `byzccl report` shows them from its run log."""
+
+import shutil
+
+import pytest
+from cpp_loop import NEEDS_LOOP, accuracy_in, mpirun, run_loop, torchrun
+
+pytestmark = [pytest.mark.slow, NEEDS_LOOP]
+NEEDS_MPI = pytest.mark.skipif(not shutil.which("mpirun"), reason="needs Open MPI")
+STEPS = "--steps=75"
+"""A bit then flips in step 40, between the checkpoints of steps 25 and 50."""
+
+
+@pytest.fixture(scope="module")
+def healthy(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("healthy")
+    return folder, run_loop(torchrun(3), "faults", "cpu", folder, "--fault=none", STEPS)
+
+
+@pytest.fixture
+def report(cli):
+    def run(folder, has_alarm):
+        status, text, _ = cli("report", folder / "run.jsonl", "--fail-on-alarm")
+        assert status == has_alarm, text
+        return " ".join(text.split())
+
+    return run
+
+
+def test_a_healthy_job_learns_without_a_warning(healthy, report):
+    folder, output = healthy
+    assert accuracy_in(output) > 0.75
+    assert "altered steps by rank: [0, 0, 0]" in output
+    assert "last passed a check at optimizer step 50" in report(folder, has_alarm=False)
+
+
+def test_an_attacker_in_krums_ring_is_named(tmp_path, report):
+    output = run_loop(torchrun(5), "krum", "cpu", tmp_path, STEPS)
+    assert accuracy_in(output) > 0.7
+    assert output.count("[suspect-rank]") == 1 and "rank 4 (" in output
+    assert "Rank 4 (" in report(tmp_path, has_alarm=True)
+
+
+@NEEDS_MPI
+def test_a_flipped_bit_is_repaired(tmp_path, healthy, report):
+    output = run_loop(mpirun(3), "faults", "cpu", tmp_path, "--fault=flip", STEPS)
+    assert accuracy_in(output) > accuracy_in(healthy[1]) - 0.02
+    assert "[replica-mismatch]" in output
+    assert "Damaged replica: rank 0" in report(tmp_path, has_alarm=True)
+
+
+def test_a_ruined_job_restarts_by_itself_and_ends_like_a_healthy_one(tmp_path, healthy, report):
+    output = run_loop(torchrun(3, restarts=1), "faults", "cpu", tmp_path, "--fault=ruin", STEPS)
+    assert f"resumed from {tmp_path}/step-25.pt" in output
+    assert accuracy_in(output) == accuracy_in(healthy[1])
+    assert "Alarms in run 1" in (text := report(tmp_path, has_alarm=False))
+    assert "[parameter-jumped]" in text
+
+
+@NEEDS_MPI
+def test_a_ruined_job_exits_with_86_under_mpirun(tmp_path, healthy, report):
+    arguments = "faults", "cpu", tmp_path, "--fault=ruin", STEPS
+    run_loop(mpirun(3), *arguments, status=86)
+    assert "The model is damaged" in report(tmp_path, has_alarm=True)
+    assert accuracy_in(run_loop(mpirun(3), *arguments)) == accuracy_in(healthy[1])
+
+
+def test_each_run_continues_where_the_last_has_ended(tmp_path):
+    arguments = "attackers", "cpu", tmp_path / "checkpoint.pt", "--steps=30"
+    first, second = (run_loop(torchrun(3), *arguments) for _ in range(2))
+    assert "altered steps by rank: [0, 0, 30]" in first
+    assert "altered steps by rank: [0, 0, 60]" in second
+    assert "step 0:" not in second and "accuracy after 60 steps" in second
+    assert accuracy_in(second) > accuracy_in(first)
+
+
+@pytest.mark.parametrize("word", ["fault", "--fault=fire", "--steps=0", "--steps=3x", "--help"])
+def test_a_bad_argument_is_refused(word):
+    assert "usage: cpp_loop" in run_loop([], word, status=1)
