@@ -29,7 +29,11 @@ class TrainingJob:
     gpu_seconds: float  # A plain step takes this long.
     copied_parameters: int = 0  # DDP copies each gradient back from its bucket.
     largest_group: float = 0  # bytes, under FSDP2
-    precision: str = "float32"  # that of the gradients
+
+    @property
+    def precision(self) -> str:
+        """That of the gradients."""
+        return "bfloat16, reduced in float32" if self.step.is_widened else self.step.dtype
 
     @property
     def largest(self) -> Step:
@@ -41,8 +45,7 @@ JOBS = (
     TrainingJob("ResNet-50", "ResNet-50", 8, Step("DDP", 5, 20.4e6, False), 0.09, 161),
     TrainingJob("GPT-2", "GPT-2", 8, Step("DDP", 13, 38.3e6, False), 0.05, 148),
     TrainingJob(
-        "Llama 3 8B", "Llama", 64, Step("FSDP2", 33, 973e6, True), 1.4, 0, 2.1e9,
-        "bfloat16, reduced in float32",
+        "Llama 3 8B", "Llama", 64, Step("FSDP2", 33, 973e6, True, is_widened=True), 1.4, 0, 2.1e9,
     ),
 )  # fmt: skip
 

@@ -184,18 +184,25 @@ def over_nccl(cluster: Cluster, job: Job, hop: Hop) -> Duration:
     return Duration(wire, GROUP + START + way + max(0, hop.messages * POST - wire))
 
 
+def widening(cluster: Cluster, job: Job) -> float:
+    """Each pass over all n vectors first converts narrow ones to float32."""
+    return job.n * (job.sent + job.bytes) / cluster.device.memory if job.narrow else 0
+
+
 def measuring(cluster: Cluster, job: Job) -> float:
     """The seconds for the distances between all n vectors. A shard takes an n-th of them."""
-    return cluster.kernel("distances", job, job.n) if job.distances else 0
+    return cluster.kernel("distances", job, job.n) + widening(cluster, job) if job.distances else 0
 
 
 def combining(cluster: Cluster, job: Job) -> float:
     """The same for the result, which needs only the selected vectors."""
     if job.rule == "krum":
-        return cluster.copying(job.bytes)
-    if job.rule in ("median", "bulyan"):
-        return cluster.kernel(f"columns/{job.rule}", job, job.n)
-    return cluster.kernel("weighted_sum", job, job.n - byzantine(job.n) * (job.rule == "mda"))
+        took = cluster.copying(job.bytes)
+    elif job.rule in ("median", "bulyan"):
+        took = cluster.kernel(f"columns/{job.rule}", job, job.n)
+    else:
+        took = cluster.kernel("weighted_sum", job, job.n - byzantine(job.n) * (job.rule == "mda"))
+    return took + widening(cluster, job)
 
 
 def deciding(algorithm: str, job: Job) -> float:
@@ -256,7 +263,7 @@ def nccl_collective(cluster: Cluster, job: Job, hop: Hop) -> Duration:
     if hop.what == "vectors":  # A ring first copies its own row into the table of all rows.
         wire = nccl_ring(cluster, replace(job, bytes=job.n * hop.bytes), passes=1) - latency
         latency = hop.segments * latency + (0 if job.planned else GROUP)
-        return Duration(hop.segments * wire, latency, cluster.copying(job.bytes))
+        return Duration(hop.segments * wire, latency, cluster.copying(job.sent))
     # The result of the all-gather is copied once, to remove its padding.
     pieces = max(1, math.ceil(job.bytes / MOST_GATHERED))
     wire = nccl_ring(cluster, replace(job, bytes=job.bytes / pieces), passes=1) - latency

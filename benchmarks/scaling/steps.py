@@ -31,6 +31,7 @@ from benchmarks.scaling.seconds import (
     split_collective,
     weighing_in_node,
     weighted_nccl_sum,
+    widening,
 )
 from benchmarks.scaling.traffic import (
     FLOAT64,
@@ -89,6 +90,7 @@ class Step:
     bytes: float  # Each bucket has this size.
     scatters: bool
     dtype: str = "float32"
+    is_widened: bool = False  # whether FSDP2 has gradients of 16 bits, and reduces in float32
 
     def job(self, cluster: Cluster, n: int) -> Job:
         return Job(
@@ -158,11 +160,16 @@ def record_bytes(n: int) -> int:
     return FLOAT64 * (n * (n - 1) // 2 + 7 * n + 2)
 
 
+def widened_bytes(job: Job) -> float:
+    """The scratch in which a pass holds one shard of all narrow vectors in float32."""
+    return job.bytes if job.narrow else 0
+
+
 def against_attackers(
     cluster: Cluster, n: int, step: Step, *, by_node: bool = False, integrity: str = "audited"
 ) -> Cost | None:
     """The filter finds the data IID, so the plain mean takes the place of the rule."""
-    job = replace(step.job(cluster, n), planned=False)
+    job = replace(step.job(cluster, n), planned=False, narrow=step.is_widened)
     if by_node and (step.scatters or job.nodes < 3 or not job.near):
         return None
     voters = job.of_rail() if by_node else job
@@ -188,6 +195,7 @@ def against_attackers(
     passes = PASSES[integrity] + RESULT_PASSES * (is_audited and not step.scatters)
     each = there + reduce + LAUNCHES[integrity] * LAUNCH
     each += sum(cluster.kernel(name, voters) for name in passes)
+    each += widening(cluster, voters) / voters.n  # for the filter's sketch
     audit = there + reduce + 2 * (WAIT + round_among(cluster, 2))
     each += is_audited * AUDIT_RATE * audit
     if by_node:
@@ -196,7 +204,7 @@ def against_attackers(
         once += inside * round_among(cluster, job.near + 1)
         each += inside_node(cluster, job, integrity)
     # An auditor holds another owner's columns beside its own.
-    held = (1 + is_audited) * step.exchanged * voters.bytes / job.bytes
+    held = (1 + is_audited) * step.exchanged * voters.sent / job.bytes + widened_bytes(job)
     return Cost(step.exchanges * once + step.buckets * each, held)
 
 
@@ -269,6 +277,7 @@ def with_rule(
         return None
     job = replace(step.job(cluster, n), rule=rule, planned=True)
     path = path_of(job, step, algorithm, fused)
+    job = replace(job, narrow=step.is_widened and path in ("sharded", "ring"))
     if planned:
         total = step.total(job, partial(seconds, cluster, path))
     else:
@@ -283,7 +292,7 @@ def with_rule(
         memory = sketches_bytes(n, step)
     elif step.scatters:  # A ring keeps the columns that it combines, beside two segments.
         memory = min(memory, step.bytes + 2 * shards_per_segment(job) * step.bytes)
-    return Cost(total, memory)
+    return Cost(total, memory * job.sent / job.bytes + widened_bytes(job))
 
 
 RULES = {"Krum": "krum", "Brute": "mda", "Bulyan": "bulyan"}

@@ -42,6 +42,12 @@ class Job:
     ends: bool = True  # whether it is a whole call, rather than a bucket amid a step
     scatters: bool = False  # whether it is a reduce-scatter whose input may be overwritten
     dtype: str = "float32"
+    narrow: bool = False  # whether `sharded` or `ring` sends a float32 vector in 16 bits
+
+    @property
+    def sent(self) -> float:
+        """The size of a vector in messages and receive buffers."""
+        return self.bytes / 2 if self.narrow else self.bytes
 
     @property
     def distances(self) -> bool:
@@ -125,7 +131,7 @@ def shards(job: Job) -> list[Hop]:
     """Returns the hops to and from the owners of the shards."""
     shard = job.bytes / job.n
     return [
-        Hop("vectors", job.near, job.far, shard),
+        Hop("vectors", job.near, job.far, job.sent / job.n),
         Hop("sums", job.near, job.far, job.sums),
         *[Hop("results", job.near, job.far, shard)] * (not job.scatters),
     ]
@@ -154,7 +160,7 @@ def ring(job: Job) -> list[Hop]:
     return [
         *check_plans(job),
         *agree(job),
-        Hop("vectors", *transfers, job.bytes / segments, "neighbour, by NCCL", segments=segments),
+        Hop("vectors", *transfers, job.sent / segments, "neighbour, by NCCL", segments=segments),
         *agree(job),
     ]
 

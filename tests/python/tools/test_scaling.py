@@ -136,6 +136,16 @@ def test_a_reduce_scatter_over_a_ring_takes_three_copies_however_many_ranks_ther
     assert ring(64, replace(step, scatters=False, buckets=1)).memory == 64 * 4e9
 
 
+@pytest.mark.parametrize("algorithm", ["sharded", "ring"])
+def test_narrow_vectors_halve_the_bytes_but_not_the_segments(algorithm: str) -> None:
+    job = Job(64, 1e9, 8, "krum", scatters=True)
+    wide, narrow = (
+        next(hop for hop in ALGORITHMS[algorithm](each) if hop.what == "vectors")
+        for each in (job, replace(job, narrow=True))
+    )
+    assert narrow == replace(wide, bytes=wide.bytes / 2)
+
+
 def test_fusing_pays_up_to_the_size_that_the_guide_gives() -> None:
     def is_faster(size):
         job = Job(8, size, 8)
