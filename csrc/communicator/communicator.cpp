@@ -18,7 +18,6 @@
 #include "csrc/communicator/device_of.hpp"
 #include "csrc/communicator/executor.hpp"
 #include "csrc/path/resolve.hpp"
-#include "csrc/path/widening_dtype.hpp"
 #include "csrc/rule/table.hpp"
 
 namespace byzccl {
@@ -381,10 +380,19 @@ Pending Communicator::reduce(void* x, std::int64_t d, DType dtype, const Rule& r
 Pending Communicator::reduce_scatter(const void* x, void* out, std::int64_t d, DType dtype,
                                      const Rule& rule, const Ballot& ballot) {
   const auto state = impl_->begin(rule, Operation::kReduceScatter, 0, ballot);
+  const Bucket bucket{x, out, d, dtype, nullptr, ballot.discards_input};
+  return state->add_and_finish(bucket, find_scatter_error(bucket, rank(), size()));
+}
+
+Pending Communicator::reduce_scatter_to_float(const void* x, float* out, std::int64_t d,
+                                              DType dtype, const Rule& rule, const Ballot& ballot) {
+  const auto state = impl_->begin(rule, Operation::kReduceScatter, 0, ballot);
   Bucket bucket{x, out, d, dtype, nullptr, ballot.discards_input};
-  if (const auto narrow = narrow_dtype_of(dtype); narrow && algorithm() != Algorithm::kSketched) {
-    bucket.dtype = *narrow;
-    bucket.widens = true;
+  bucket.widens = (dtype == DType::kFloat16 || dtype == DType::kBFloat16) &&
+                  algorithm() != Algorithm::kSketched;
+  if (!bucket.widens) {
+    return state->add_and_finish(
+        bucket, "reduce_scatter_to_float() needs a 16-bit dtype, and `sharded` or `ring`");
   }
   return state->add_and_finish(bucket, find_scatter_error(bucket, rank(), size()));
 }

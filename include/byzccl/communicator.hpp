@@ -156,6 +156,10 @@ class Communicator {
   /// does not change, except with Ballot::discards_input.
   Pending reduce_scatter(const void* x, void* out, std::int64_t d, DType dtype, const Rule& rule,
                          const Ballot& ballot = {});
+  /// Gives the bits of reduce_scatter() on a float32 copy of x, but sends x in its own 16-bit
+  /// `dtype`. It needs `sharded` or `ring`, and Ballot::layout lists float32.
+  Pending reduce_scatter_to_float(const void* x, float* out, std::int64_t d, DType dtype,
+                                  const Rule& rule, const Ballot& ballot = {});
 
   // These overloads take the dtype from the pointers, so that a wrong one does not compile.
   template <Element T>

@@ -159,7 +159,7 @@ class Communicator {
                           std::optional<at::Tensor> previous = std::nullopt,
                           const Ballot& ballot = {});
   Pending reduce(at::Tensor tensor, const Rule& rule, int root);
-  /// `out` has 1/n of the elements of `in`.
+  /// `out` has 1/n of the elements of `in`. It has the same dtype, or float32 if `in` has 16 bits.
   Pending reduce_scatter(at::Tensor out, at::Tensor in, const Rule& rule,
                          const Ballot& ballot = {});
   Exchange begin(const Rule& rule, const Ballot& ballot = {});

@@ -10,7 +10,6 @@
 #include <vector>
 
 #include "csrc/collective/agreement/header.hpp"
-#include "csrc/path/widening_dtype.hpp"
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 #include "support/scripted_transport.hpp"
@@ -56,8 +55,8 @@ TEST_CASE("a rank that tells one rank that its vector is wide is a suspect of al
     std::vector<float> out(kPart);
     try {
       communicator
-          .reduce_scatter(x.data(), out.data(), kRanks * kPart, widening_dtype(DType::kBFloat16),
-                          Rule::parse("krum(f=1)"))
+          .reduce_scatter_to_float(x.data(), out.data(), kRanks * kPart, DType::kBFloat16,
+                                   Rule::parse("krum(f=1)"))
           .wait();
     } catch (const TransportError& error) {
       suspects[communicator.rank()] = error.suspects();

@@ -14,7 +14,6 @@
 #include <vector>
 
 #include "csrc/path/path.hpp"
-#include "csrc/path/widening_dtype.hpp"
 #include "csrc/recovery/members.hpp"
 #include "csrc/recovery/survival.hpp"
 #include "csrc/recovery/survivors.hpp"
@@ -395,14 +394,16 @@ Pending Communicator::reduce_scatter(at::Tensor out, at::Tensor in, const Rule& 
   if (ballot.discards_input) mark_written(in);
   // `sketched` adds in flight, so its messages need the type of the result.
   if (is_widened(in, out) && core_->algorithm() == Algorithm::kSketched) in = in.to(at::kFloat);
-  DType dtype = dtype_of(in.scalar_type());
-  if (is_widened(in, out)) dtype = widening_dtype(dtype);
+  const DType dtype = dtype_of(in.scalar_type());
+  const bool widens = is_widened(in, out);
   auto flight = launch(ReductionKind::kReduceScatter, ballot);
   // The verifier compares the operands of all ranks, of which only some may be narrow.
-  if (flight->observed) flight->show_operands(is_widened(in, out) ? in.to(at::kFloat) : in, out);
+  if (flight->observed) flight->show_operands(widens ? in.to(at::kFloat) : in, out);
   const void* from = flight->keep(std::move(in));
   void* to = flight->keep(std::move(out));
-  flight->pending = core_->reduce_scatter(from, to, d, dtype, rule, ballot);
+  flight->pending =
+      widens ? core_->reduce_scatter_to_float(from, static_cast<float*>(to), d, dtype, rule, ballot)
+             : core_->reduce_scatter(from, to, d, dtype, rule, ballot);
   return Pending(std::move(flight));
 }
 
