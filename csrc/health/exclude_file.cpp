@@ -177,7 +177,8 @@ bool is_host_name(std::string_view text) {
     const auto byte = static_cast<unsigned char>(text[i]);
     if (byte >= 0xC3 && byte <= 0xED && byte != 0xE2) {
       for (int rest = byte >= 0xE0 ? 2 : 1; rest > 0; --rest) {
-        if (++i == text.size() || (text[i] & 0xC0) != 0x80) return false;
+        ++i;
+        if (i == text.size() || (text[i] & 0xC0) != 0x80) return false;
       }
       continue;
     }

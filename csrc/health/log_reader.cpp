@@ -36,8 +36,9 @@ bool take_number(std::string_view& text, std::string_view key, double& number) {
   if (!skip(text, key) || !skip(text, ":")) return false;
   text = without_leading(text, kSpaces);
   const std::size_t length = text.size() - without_leading(text, "0123456789.").size();
-  const auto [end, error] = std::from_chars(text.data(), text.data() + length, number);
-  text.remove_prefix(static_cast<std::size_t>(end - text.data()));
+  const char* const begin = std::to_address(text.begin());
+  const auto [end, error] = std::from_chars(begin, begin + length, number);
+  text.remove_prefix(static_cast<std::size_t>(end - begin));
   return error == std::errc() && skip(text, ",");
 }
 

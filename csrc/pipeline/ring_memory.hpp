@@ -11,6 +11,8 @@
 #include <string>
 #include <string_view>
 
+#include "csrc/advisable_error.hpp"
+
 namespace byzccl {
 
 /// A std::bad_alloc that has a message.
@@ -25,17 +27,18 @@ class ExplainedBadAlloc : public std::bad_alloc {
 
 /// Returns allocate(), which allocates some of a ring's buffers.
 /// @param bytes  the size of all buffers that the ring needs at once, as far as it is known
-/// @throws std::bad_alloc or CudaError if allocate() does, and Error if a framework's allocator
-///         fails. The message gives the size and the remedy
+/// @throws what allocate() throws. For a lack of memory, the message gives the size and the remedy
 template <class Allocate>
 auto allocate_for_ring(std::size_t bytes, const Allocate& allocate) {
-  const auto explain = [&](const std::exception& cause) {
+  const auto advice = [&] {
     constexpr std::size_t kMebibyte = std::size_t{1} << 20;
     return concat(
         "the ring's buffers of at least ", (bytes + kMebibyte - 1) / kMebibyte,
         " MiB could not be allocated. Use the algorithm \"sharded\", which gives the same "
-        "result with less memory. The allocator reported: ",
-        cause.what());
+        "result with less memory.");
+  };
+  const auto explain = [&](const std::exception& cause) {
+    return concat(advice(), " The allocator reported: ", cause.what());
   };
   try {
     return allocate();
@@ -45,8 +48,9 @@ auto allocate_for_ring(std::size_t bytes, const Allocate& allocate) {
     // An allocation also reports any earlier failure of the device.
     if (!std::string_view(cause.what()).ends_with("out of memory")) throw;
     throw CudaError(explain(cause));
-  } catch (const std::exception& cause) {
-    throw Error(explain(cause));
+  } catch (AdvisableError& cause) {
+    cause.advise(advice());
+    throw;
   }
 }
 

@@ -250,7 +250,9 @@ TEST_CASE("a rank warns once if more are lost than the rule tolerates") {
   MeetingPlace place;
   std::barrier together(2);
   std::atomic<int> warned{0};
-  const auto warn = [&](const std::string& text) { warned += text.ends_with("checkpoint"); };
+  const auto warn = [&](const Warning& warning) {
+    warned += warning.text().ends_with("checkpoint");
+  };
   test::run(2, [&](int i) {
     recovery::Survival survival(std::make_unique<TwoOfThree>(place, together, 0),
                                 recovery::Members::all(3), 2 * i, 3, {.warn = warn});

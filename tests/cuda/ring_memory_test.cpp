@@ -130,7 +130,7 @@ TEST_CASE("if a ring's buffers do not fit on the device, the error has their siz
   const auto reduce = [&](test::NcclRank& rank) {
     Communicator communicator(rank.transport, options);
     std::vector<float> x(500'000);
-    messages[communicator.rank()] = test::message_of<Error>(
+    messages[communicator.rank()] = test::message_of<test::LedgerFull>(
         [&] { communicator.all_reduce(x.data(), std::ssize(x), Rule::parse("krum(f=0)")).wait(); });
   };
   test::run_nccl(3, reduce, test::Way::kControl, std::chrono::seconds(60), options);

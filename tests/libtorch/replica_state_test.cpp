@@ -472,7 +472,7 @@ TEST_CASE("a repair overwrites only what is wanted, and leaves no keys") {
   CHECK(store->getNumKeys() == 0);
   for (const auto& [name, of_parameter] : sound_tensors()) {
     for (const auto& [key, sound] : of_parameter) {
-      INFO(name + "/" + key);
+      CAPTURE(name, key);
       const bool stays = name == "b" || key == "zero";
       for (int rank = 0; rank < 6; ++rank)
         CHECK(tensors[rank][name][key].equal(rank == 1 && stays ? sound + 1 : sound));

@@ -41,10 +41,11 @@ std::string FusedReduction::prepare(const Bucket& bucket, FusedPath path,
 }
 
 /// The reducer widens into the rows that it keeps for the distances. A narrow ring decides outside
-/// of its kernel, which it does only in finish().
+/// of its kernel, which it does only in finish(). `sharded` has no such rows if it measures apart.
 bool FusedReduction::sends_narrow() const {
-  const bool is_ring = call_.algorithm == Algorithm::kRing;
-  return Reduction::sends_narrow() && plan_.needs_distances && !(is_ring && decides_per_bucket());
+  if (!Reduction::sends_narrow() || !plan_.needs_distances) return false;
+  if (call_.algorithm == Algorithm::kRing) return !decides_per_bucket();
+  return whole_ || decides_per_bucket();
 }
 
 void FusedReduction::add(const Bucket& bucket) {

@@ -135,7 +135,8 @@ TEST_CASE("any thread may warn while the steps go on, and the log rotates") {
       reporters.insert(entry.at("reported_by").get<int>());
     }
   }
-  CHECK(std::distance(named.lower_bound(kWarnings), named.end()) == (kThreads - 1) * kWarnings);
+  CHECK(std::distance(named.lower_bound(kWarnings), named.end()) ==
+        std::int64_t{kThreads - 1} * kWarnings);
   CHECK(reporters == std::set{0, 1});
   CHECK(entries_of(folder / "run.jsonl", "start").at(0).at("repeated") == true);
 }

@@ -181,14 +181,14 @@ TEST_CASE("resolve: a declared feature that the table lacks is refused") {
 }
 
 TEST_CASE("resolve: Path::warn can always be called, and does not throw") {
-  CHECK_NOTHROW(resolve({}, kHost).warn("nobody listens"));
+  CHECK_NOTHROW(resolve({}, kHost).warn({"late-rank", "nobody listens"}));
   std::vector<std::string> warnings;
   const auto throws = [&](const std::string& text) {
     warnings.push_back(text);
     throw std::runtime_error("the log is closed");
   };
-  CHECK_NOTHROW(resolve({.warn = throws}, kHost).warn("late"));
-  CHECK(warnings == std::vector<std::string>{"late"});
+  CHECK_NOTHROW(resolve({.warn = throws}, kHost).warn({"late-rank", "late"}));
+  CHECK(warnings == std::vector<std::string>{"[late-rank] late"});
 }
 
 }  // namespace

@@ -13,12 +13,23 @@
 
 #include "csrc/device/cuda/owners.hpp"
 
+#include "csrc/advisable_error.hpp"
+
 namespace byzccl::test {
+
+/// It stands for a framework's own error.
+class LedgerFull : public std::length_error, public AdvisableError {
+ public:
+  LedgerFull() : std::length_error("the ledger is full") {}
+  void advise(const std::string& advice) override {
+    std::length_error::operator=(std::length_error(what() + (": " + advice)));
+  }
+};
 
 class Ledger final : public cuda::Memory {
  public:
   void* take(std::size_t bytes, CUstream_st* stream) override {
-    if (bytes > max_bytes) throw std::length_error("the ledger is full");
+    if (bytes > max_bytes) throw LedgerFull();
     void* memory = nullptr;
     cuda::check(cudaMallocAsync(&memory, bytes, stream), "cudaMallocAsync");
     const std::lock_guard lock(mutex_);

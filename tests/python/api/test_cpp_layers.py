@@ -203,8 +203,9 @@ def test_code_below_a_path_reads_no_option() -> None:
 
 def test_the_extension_includes_only_public_headers_and_the_modules_that_serve_it() -> None:
     assert len(sources("torch_ext")) > 10
-    # Both libraries read variables and name ranks with the same functions.
-    shared = ("csrc/environment.hpp", "csrc/job_ranks.hpp", "csrc/rank_lists.hpp")
+    # Both libraries read variables, name ranks and add advice to errors in the same way.
+    names = ("environment", "job_ranks", "rank_lists", "advisable_error")
+    shared = [f"csrc/{name}.hpp" for name in names]
     serving = ("path", "store", "recovery", "health", "health/inspections", "health/suspects")
     for file, header in direct("torch_ext"):
         is_private = header.startswith(("csrc/", "kernels/")) and header not in shared

@@ -106,7 +106,7 @@ def test_the_hosts_agree_twice_in_a_step_and_do_not_wait_for_its_kernels(wrapper
 def twins(wrapper, rule, **options):
     """The second job announces no series, and so has a header for each group."""
     job, control = (Job(wrapper, rule, **options) for _ in range(2))
-    control.robust._selections._series[0].add = lambda gradient, result: []
+    control.robust._selections._series[0].add = lambda *arguments: []
     return job, control
 
 

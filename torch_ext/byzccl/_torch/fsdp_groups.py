@@ -91,8 +91,12 @@ class ParameterGroup:
 
     @property
     def has_accumulated(self) -> bool:
-        """Whether a backward pass without synchronization has left a gradient in reduce_dtype."""
-        return any(p.unsharded_accumulated_grad is not None for p in self._inner.fsdp_params)
+        """Whether a backward pass without synchronization has left a gradient in reduce_dtype.
+
+        In torch 2.16, that attribute also has the present pass's gradient, in the parameter's type.
+        """
+        kept = ((each, each.unsharded_accumulated_grad) for each in self._inner.fsdp_params)
+        return any(x is not None and x.dtype != each._unsharded_param.dtype for each, x in kept)
 
     @property
     def gathers_in_backward(self) -> bool:

@@ -24,16 +24,17 @@ class Narrowing:
         self._groups = groups
         self._uses_plans = options.planned and groups[0].device.type == "cuda"
         # FSDP itself divides the buffer of a single rank, and an injected fault may scale it.
-        is_possible = (
-            options.algorithm != "sketched" and selections.n > 1 and not selections.is_tampered
-        )
+        # With plans, a rank with such a fault must still declare the type that the others do.
+        is_scaled = selections.n == 1 or (selections.is_tampered and not self._uses_plans)
+        is_possible = options.algorithm != "sketched" and not is_scaled
         self._widened = {group for group in groups if is_possible and group.reduces_in_float32}
-        self._is_on = False
+        self._selections = selections
 
     def begin_step(self) -> None:
         """Decides for the whole backward pass, because only its first call may have a header."""
         has_accumulated = any(group.has_accumulated for group in self._widened)
-        self._is_on = not has_accumulated and (not self._uses_plans or self._ranks_decide_alike())
+        is_safe = not self._uses_plans or self._ranks_decide_alike()
+        self._selections.may_narrow = bool(self._widened) and is_safe and not has_accumulated
 
     def _ranks_decide_alike(self) -> bool:
         """Plans have no headers, but with an all-gather in each pass no rank accumulates alone."""
@@ -41,7 +42,7 @@ class Narrowing:
 
     def dtype_of(self, group: ParameterGroup) -> torch.dtype | None:
         """Returns the 16-bit type that all gradients of the next reduction have, or None."""
-        if not self._is_on or group not in self._widened:
+        if not self._selections.may_narrow or group not in self._widened:
             return None
         dtypes = group.gradient_dtypes()
         return dtypes.pop() if dtypes in ({torch.bfloat16}, {torch.float16}) else None

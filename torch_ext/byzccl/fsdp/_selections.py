@@ -66,6 +66,8 @@ class Selections:
         self.histories: dict[str, _C.HistoryFilter] = {}
         """The history filter of each selection that has one, by name."""
         self._series: defaultdict[int, Series] = defaultdict(Series)
+        self.may_narrow = False
+        """Whether this rank's gradients may stay in 16 bits in the present step."""
         self._voter = voter // subgroups
         self.passes = Passes()
         self._tamper = injection.current().tamper
@@ -226,7 +228,7 @@ class Selections:
         self, ballot: _C.Ballot, index: int, gradient: torch.Tensor, result: torch.Tensor
     ) -> None:
         if gradient.is_cuda and not self._options.planned:
-            ballot.set_layout(self._series[index].add(gradient, result.dtype))
+            ballot.set_layout(self._series[index].add(gradient, result.dtype, self.may_narrow))
 
     def is_ordinary(self) -> bool:
         """Returns whether the next selection is neither measured nor captured by a CUDA graph."""

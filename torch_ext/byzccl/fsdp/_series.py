@@ -9,8 +9,8 @@ import torch
 
 Shape = tuple[int, torch.dtype]
 """The elements of a gradient, and the type of its result."""
-_Call = tuple[Shape, torch.dtype | None]
-"""The second value is the gradient's type, if that is narrower."""
+_Call = tuple[Shape, torch.dtype | None, bool]
+"""It also has the gradient's type, if that is narrower, and whether any of its step may be."""
 
 
 class Series:
@@ -33,15 +33,16 @@ class Series:
         self._equal_steps += 1
         self._last, self._current = self._current, []
 
-    def add(self, gradient: torch.Tensor, result: torch.dtype) -> list[Shape]:
+    def add(self, gradient: torch.Tensor, result: torch.dtype, may_narrow: bool) -> list[Shape]:
         """Returns the shapes of this reduction and the step's later ones, or [] if unknown.
 
-        One header has one narrow type, so the list ends where that changes.
+        One header has one narrow type, so the list ends where that changes. A step that differs in
+        `may_narrow` departs from the last one at once, and not on this rank alone in a later call.
         """
         index = len(self._current)
         narrow = None if gradient.dtype == result else gradient.dtype
-        self._current.append(((gradient.numel(), result), narrow))
+        self._current.append(((gradient.numel(), result), narrow, may_narrow))
         is_steady = self._equal_steps >= self._required_steps
         if not is_steady or self._current != self._last[: index + 1]:
             return []
-        return [shape for shape, _ in takewhile(lambda x: x[1] == narrow, self._last[index:])]
+        return [call[0] for call in takewhile(lambda x: x[1] == narrow, self._last[index:])]

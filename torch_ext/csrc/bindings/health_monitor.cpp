@@ -744,7 +744,7 @@ py::object python_of(const health::Finding& finding) {
   py::dict members;
   const auto write = [&]<class T>(std::string_view name, const T& member) {
     if constexpr (kIsNotice<T>) {
-      const std::optional<Notice> notice = member;
+      const std::optional<Notice>& notice = member;
       members[py::str(name)] = notice ? python_of(Finding(*notice)) : py::none();
     } else if (name == "values" || name == "fields") {
       members[py::str(name)] = python_of(joined({}, member));

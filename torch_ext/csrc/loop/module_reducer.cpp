@@ -48,7 +48,7 @@ bool is_loaded_on_all_ranks(const ModuleReducer::Order& order, std::int64_t call
   std::string text = concat(call, "\n");
   for (const std::vector<std::string>& bucket : order) {
     for (const std::string& name : bucket) text += name + " ";
-    text += "\n";
+    text += '\n';
   }
   try {
     return have_equal_checksums({at::from_blob(text.data(), {std::ssize(text)}, at::kByte)},

@@ -17,6 +17,7 @@
 #include <mutex>
 #include <utility>
 
+#include "csrc/advisable_error.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #ifdef BYZCCL_WITH_NCCL
 #include <byzccl/nccl.hpp>
@@ -25,6 +26,12 @@
 namespace byzccl::torch {
 namespace {
 
+class OutOfMemory final : public c10::OutOfMemoryError, public AdvisableError {
+ public:
+  explicit OutOfMemory(const c10::OutOfMemoryError& error) : c10::OutOfMemoryError(error) {}
+  void advise(const std::string& advice) override { add_context(advice); }
+};
+
 /// Scratch memory from torch's caching allocator, so that torch can release it when memory runs out
 /// and a CUDA graph allocates from its own pool. A cached block is reused only on the stream that
 /// it was allocated for, so its next owner's work is ordered after ours. The allocator remembers
@@ -32,7 +39,11 @@ namespace {
 class TorchMemory final : public cuda::Memory {
  public:
   void* take(std::size_t bytes, CUstream_st* stream) override {
-    return c10::cuda::CUDACachingAllocator::raw_alloc_with_stream(bytes, stream);
+    try {
+      return c10::cuda::CUDACachingAllocator::raw_alloc_with_stream(bytes, stream);
+    } catch (const c10::OutOfMemoryError& error) {
+      throw OutOfMemory(error);
+    }
   }
   void give_back(void* memory, CUstream_st* /*stream*/) noexcept override {
     c10::cuda::CUDACachingAllocator::raw_delete(memory);
