@@ -177,7 +177,7 @@ test: setup
 slow-test: setup
 	$(call stage,Slow Python tests while the slow C++ tests build)
 	@$(CONFIGURE_TEST)
-	@$(BUILD) byzccl_python
+	@$(BUILD) byzccl_python cpp_loop scenario_player
 	@$(call while_building,$(BUILD) all,$(PYTHON_TESTS) -m slow)
 	@$(SUBMAKE) -o test-build slow-ctest
 	$(call stage,C++ programs of earlier releases)
@@ -276,6 +276,7 @@ pytest: test-package
 
 slow-pytest: test-package
 	$(call stage,Slow Python tests)
+	@$(BUILD) cpp_loop scenario_player
 	@$(PYTHON_TESTS) -m slow
 
 nightly-pytest: test-package

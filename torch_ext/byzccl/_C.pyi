@@ -876,8 +876,7 @@ def find_obstacle_to_medians(is_planned: bool, ranks: int, odd_buffer: str | Non
 class RepairPlan:
     also: list[str]
     def __init__(self, nonce: str, donors: list[int], wanted: Mapping[int, list[str]]) -> None: ...
-    @property
-    def key(self) -> str: ...
+    key: Final[str]
 
 def repair(
     job: Communicator,

@@ -245,7 +245,8 @@ py::object python_standing(const Standing& each) {
 }
 
 template <class Key>
-py::dict python_standings(InOrder<Key, Standing> standings) {  // Python may change the original.
+// NOLINTNEXTLINE(performance-unnecessary-value-param): Python may change the original.
+py::dict python_standings(InOrder<Key, Standing> standings) {
   py::dict all;
   for (const auto& [key, each] : standings) all[py::cast(key)] = python_standing(each);
   return all;
