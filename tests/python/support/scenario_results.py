@@ -78,6 +78,10 @@ class Played:
         entries = _entries_by_run(self.folder / "run.jsonl")[self.index]
         return [each for each in entries if each.get("code") not in _IGNORED_CODES]
 
+    def first_logged_step(self):
+        entries = _entries_by_run(self.folder / "run.jsonl")[self.index]
+        return next((each["step"] for each in entries if each.get("step") is not None), None)
+
     def timeline(self):
         """Returns the facts in the run log, without the wording and the measurements.
 
@@ -163,3 +167,5 @@ def check_outcomes(scenario, folder, lag=0):
             wanted = replace(wanted, stop=run.outcome.stop_in_cpp or wanted.stop)
         found = _without_lag(played.outcome(), wanted, lag)
         assert asdict(found) == asdict(wanted), (scenario.name, played.timeline())
+        if run.first > 0:  # The log's readers take that step for the one of the checkpoint.
+            assert played.first_logged_step() == run.first

@@ -192,9 +192,13 @@ void LoopChecks::inspect(const health::Moment& began) {
     topics["reports"] = report(began.step, names(), details);
     const bool lacks_state = std::exchange(expects_optimizer_, false) && !model_.has_optimizer();
     topics["extra"] = std::exchange(period_, period) == period || lacks_state;
-    const bool has_gap = began.step > 0 && !model_.has_optimizer();
-    monitor_.take("optimizers",
-                  health::NotCovered{.what = has_gap ? "the optimizer's state" : "", .key = "any"});
+    health::NotCovered gap{.key = "any"};
+    if (began.step > 0 && !model_.has_optimizer()) {
+      gap.what = "the optimizer's state";
+      // The step of a run's first entry tells the log's readers where that run has resumed.
+      gap.notice = health::Notice{"not-covered", began.step, {{"what", gap.what}}, {}, gap.what};
+    }
+    monitor_.take("optimizers", gap);
     wants_inspection_ = false;
   }
   verifier_->attach_with_details(health::json_text(moment) + "\n" + health::json_text(topics),
