@@ -47,15 +47,17 @@ def test_a_flipped_bit_is_repaired(tmp_path, healthy, report):
     output = run_loop(mpirun(3), "faults", "cpu", tmp_path, "--fault=flip", STEPS)
     assert accuracy_in(output) > accuracy_in(healthy[1]) - 0.02
     assert "[replica-mismatch]" in output
-    assert "Damaged replica: rank 0" in report(tmp_path, has_alarm=True)
+    assert "replica damaged at step" in report(tmp_path, has_alarm=True)
 
 
 def test_a_ruined_job_restarts_by_itself_and_ends_like_a_healthy_one(tmp_path, healthy, report):
     output = run_loop(torchrun(3, restarts=1), "faults", "cpu", tmp_path, "--fault=ruin", STEPS)
     assert f"resumed from {tmp_path}/step-25.pt" in output
     assert accuracy_in(output) == accuracy_in(healthy[1])
-    assert "Alarms in run 1" in (text := report(tmp_path, has_alarm=False))
-    assert "[parameter-jumped]" in text
+    assert "The job finished" in report(tmp_path, has_alarm=False)
+    page = (tmp_path / "run.html").read_text()
+    assert "Alarms in run 1" in page and "[parameter-jumped]" in page
+    assert "steps 25 to 74" in page
 
 
 @NEEDS_MPI
