@@ -48,6 +48,10 @@ class Steps:
         voters = Voters(0, True, lambda: range(n), machines, dist.HashStore(), "rank")
         self.watching = Watch(self, self, voters, **settings)
 
+    @property
+    def begun(self):
+        return len(self.kept)
+
     def watch(self, on):
         pass
 
