@@ -54,9 +54,10 @@ def test_a_rank_that_had_failed_before_its_first_update_follows_the_others(faile
         store = dist.TCPStore("127.0.0.1", port)
         dist.init_process_group("gloo", store=store, rank=rank, world_size=3)
         said, ddp = listen(), DistributedDataParallel(mlp())
-        verifier = byzccl.verify(3, manual_steps=manual)
+        # The first result may take three steps, and two that arrive together count as one check.
+        verifier = byzccl.verify(6, manual_steps=manual)
         optimizer = torch.optim.SGD(ddp.parameters(), 0.1)
-        for step in range(1 if is_first else 12):
+        for step in range(1 if is_first else 24):
             ddp(batch(step)).square().mean().backward()
             if is_first and rank in failed:
                 break
@@ -81,7 +82,7 @@ def test_a_rank_that_had_failed_before_its_first_update_follows_the_others(faile
 
     run(3, partial(attempt, is_first=True), init=False, limit=120)
     run(1, remove_keys_of_torch, init=False)
-    assert run(3, partial(attempt, is_first=False), init=False, limit=120) == [([], 9, 4)] * 3
+    assert run(3, partial(attempt, is_first=False), init=False, limit=120) == [([], 18, 4)] * 3
 
 
 def test_ranks_find_their_attempt_in_any_order_and_with_any_size():

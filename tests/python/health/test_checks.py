@@ -20,8 +20,8 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
+from byzccl import _C
 from byzccl._distributed import store_meeting
-from byzccl._elastic import drift
 from byzccl._inputs.arguments import to_local
 from byzccl._views.run_view import follow
 from ranks import await_events, die, listen, mark, on_ranks
@@ -184,7 +184,7 @@ def test_a_repair_whose_source_is_lost_waits_for_the_next_check(rank):
     optimizer = train(ddp, 2)
     flip(ddp.module[0].weight)
     if rank == 0:
-        drift.check = lambda *_, **__: die()
+        _C.repair = lambda *_, **__: die()
     train(ddp, 7, optimizer=optimizer)
     assert ("stays damaged until the next check" in str(said)) == (rank == BAD)
     assert robust.check_replicas(optimizer) == ()
