@@ -84,6 +84,18 @@ def test_plans_are_narrow_only_if_no_rank_can_accumulate_alone(reshards):
     on_gpus(3, body, nccl=True)
 
 
+def test_with_plans_a_rank_with_an_injected_fault_follows_the_others():
+    def body(rank):
+        options = {"width": WIDTH, "planned": True, "fused": "never"}
+        tamper = torch.Tensor.neg_ if rank == 1 else None
+        job, control = twins(rank, 3, "brute(f=1)", device="cuda", tamper=tamper, **options)
+        for batches in (1, 1, 2, 1):
+            share = compare_step(job, control, batches)
+        assert share < 0.6
+
+    on_gpus(3, body, nccl=True)
+
+
 def test_the_recipe_against_attackers_keeps_its_bits():
     def body(rank):
         options = {"width": WIDTH, "against": "attackers", "audit_rate": 1}

@@ -4,12 +4,14 @@
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 import byzccl
+from byzccl._torch.fsdp_groups import ParameterGroup
 from byzccl.attack import inject
 
 LAYERS = 3
@@ -48,7 +50,8 @@ def compare_calls(
 
 
 class Job:
-    """A model under FSDP2. A `tamper` function makes this rank's buffers float32."""
+    """A model under FSDP2. A `tamper` function makes this rank's buffers float32, except
+    with plans on GPUs."""
 
     def __init__(
         self,
@@ -93,7 +96,8 @@ def twins(
     *arguments: Any, tamper: Callable[[torch.Tensor], object] | None = None, **options: Any
 ) -> tuple[Job, Job]:
     """The second job always sends float32."""
-    control = Job(*arguments, tamper=tamper or (lambda _: None), **options)
+    with patch.object(ParameterGroup, "reduces_in_float32", False):
+        control = Job(*arguments, tamper=tamper, **options)
     return Job(*arguments, tamper=tamper, **options), control
 
 
