@@ -85,9 +85,16 @@ class ParameterGroup:
 
     @property
     def reduces_in_float32(self) -> bool:
-        """Whether its MixedPrecisionPolicy has that reduce_dtype."""
-        policy = getattr(self._inner, "mp_policy", None)
-        return policy is not None and policy.reduce_dtype == torch.float32
+        """Whether the MixedPrecisionPolicy of each parameter has that reduce_dtype."""
+        policies = (getattr(each, "mp_policy", None) for each in self._inner.fsdp_params)
+        return all(x is not None and x.reduce_dtype == torch.float32 for x in policies)
+
+    @property
+    def has_custom_input(self) -> bool:
+        """Whether set_reduce_scatter_input_fn() of torch 2.16 has replaced FSDP's plain copy."""
+        prepare = getattr(self._inner, "_prepare_reduce_scatter_inputs", None)
+        name = getattr(prepare, "__name__", "")
+        return prepare is not None and name != "_default_reduce_scatter_input_fn"
 
     @property
     def has_accumulated(self) -> bool:

@@ -44,5 +44,7 @@ class Narrowing:
         """Returns the 16-bit type that all gradients of the next reduction have, or None."""
         if not self._selections.may_narrow or group not in self._widened:
             return None
+        if group.has_custom_input:  # It may scale the gradients.
+            return None
         dtypes = group.gradient_dtypes()
         return dtypes.pop() if dtypes in ({torch.bfloat16}, {torch.float16}) else None
