@@ -116,11 +116,14 @@ bool run(int rank, const example::Store& store, const Data& data) {
 
 }  // namespace
 
-int main(int count, char** arguments) {
+int main(int count, char** arguments) try {
   torch::set_num_threads(1);
   const Data data = example::load_data(count > 1 ? arguments[1] : "");
   std::puts(data.source.c_str());
   std::fflush(stdout);  // or each process would print it
   return example::run_processes(
       kRanks, [&](int rank, const example::Store& store) { return run(rank, store, data); });
+} catch (const std::exception& error) {
+  std::fprintf(stderr, "%s\n", error.what());
+  return 1;
 }

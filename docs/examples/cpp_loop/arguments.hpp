@@ -61,7 +61,7 @@ inline Arguments parse_arguments(int argc, char** argv) {
       arguments.steps = positive_number(value);
     } else if (word.starts_with("--data=")) {
       arguments.data = value;
-    } else if (word.starts_with("-") || positional.size() == 3) {
+    } else if (word.starts_with('-') || positional.size() == 3) {
       refuse(word);
     } else {
       positional.push_back(word);
