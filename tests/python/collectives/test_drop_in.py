@@ -180,6 +180,14 @@ RACY = ("torch",)
 """torch's call runs, but nothing waits for its result."""
 FUNCTIONS = ("all_reduce", "async_op", "functional")
 
+
+def jit_traced(step, x):
+    return torch.jit.trace(step, x)
+
+
+NEEDS_JIT = pytest.mark.skipif(
+    not hasattr(torch.jit, "trace"), reason="this torch has no torch.jit.trace"
+)
 CONTEXTS = {
     "eager": Context(plain),
     "bfloat16": Context(converted(torch.Tensor.bfloat16)),
@@ -199,7 +207,7 @@ CONTEXTS = {
     "autocast": Context(within(partial(torch.autocast, "cpu"))),
     "dispatch mode": Context(within(partial(FlopCounterMode, display=False))),
     "checkpoint": Context(gradient_by(checkpointed)),
-    "jit.trace": Context(transformed(torch.jit.trace), NOT_TRACED),
+    "jit.trace": Context(transformed(jit_traced), NOT_TRACED),
     "make_fx": Context(transformed(lambda step, x: make_fx(step)(x)), NOT_TRACED, RACY),
     "make_fx, symbolic": Context(
         transformed(lambda step, x: make_fx(step, tracing_mode="symbolic")(x)), NOT_TRACED, RACY
@@ -261,7 +269,9 @@ def calls_of(communicator):
 @pytest.mark.quick("make_fx")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::UserWarning")  # torch's own
 @pytest.mark.usefixtures("warm_compiler")
-@pytest.mark.parametrize("context", CONTEXTS)
+@pytest.mark.parametrize(
+    "context", [pytest.param(x, marks=NEEDS_JIT if x == "jit.trace" else ()) for x in CONTEXTS]
+)
 @on_ranks(N, limit=120)
 def test_a_program_gets_what_it_gets_from_torch(rank, context):
     program, refusal, skipped = CONTEXTS[context]
