@@ -257,7 +257,7 @@ class RobustDataParallel {
   void save(::torch::serialize::OutputArchive& archive);
   /// Continues from a save(). Call it on all ranks between two steps. It warns if the archive has
   /// no such state or none of this rank's momentum, or if another number of ranks has saved it.
-  /// What is lacking then begins anew.
+  /// It resets whatever the archive lacks to its initial value.
   /// @throws InvalidArgument if the state is malformed, or has tensors that this replica needs but
   ///                         that fit another model; nothing has changed then
   void load(::torch::serialize::InputArchive& archive);

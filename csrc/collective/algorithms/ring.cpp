@@ -343,7 +343,7 @@ class Ring final : public Reduction {
   const bool trims_;  // Such a call has a single bucket, and no previous output.
   std::deque<Segment> segments_;
   std::size_t started_ = 0;       // the number of segments that start_measuring() has passed
-  std::size_t vector_bytes_ = 0;  // of the buckets that are not combined yet
+  std::size_t vector_bytes_ = 0;  // the total size of the buckets that wait to be combined
   Total total_;
   std::optional<BeforeFilter> before_filter_;
   Measuring measuring_;  // declared last, so that it stops before its data is destroyed

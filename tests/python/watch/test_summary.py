@@ -146,7 +146,7 @@ def test_many_ranks_forward_one_entry_and_healthy_ones_leave_the_store_alone(log
 
 @pytest.fixture
 def same_minute():
-    """Failing ranks claim the log anew in each minute."""
+    """One failing rank may append to the log in each minute, so a test must stay within one."""
     if (seconds := 60 - time.time() % 60) < 10:
         time.sleep(seconds)
 

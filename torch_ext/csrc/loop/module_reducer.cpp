@@ -22,8 +22,8 @@ namespace {
 /// The size up to which the initial broadcast coalesces tensors.
 constexpr std::size_t kBroadcastBytes = std::size_t{250} << 20;
 
-/// Runs collectives of the process group. Their errors come from torch and blame no rank, so a call
-/// of the communicator then looks for one that is missing.
+/// Runs collectives of the process group. torch's errors name no rank, so after one this
+/// function calls the communicator, whose error names the missing rank.
 template <class Collectives>
 void over_the_group(Communicator& communicator, const Collectives& collectives) {
   std::string failure;
