@@ -14,6 +14,7 @@
 #include <byzccl_data_parallel.hpp>
 #include <cmath>
 #include <future>
+#include <latch>
 #include <sstream>
 #include <string>
 #include <torch/csrc/distributed/c10d/GroupRegistry.hpp>
@@ -172,6 +173,22 @@ TEST_CASE("a module that is loaded, cast, frozen and unfrozen trains as under pl
   CHECK(loops[0].warnings.empty());
 }
 
+TEST_CASE("a last search that fails gives a warning") {
+  const Loops loops = on_ranks([](Loop& loop) {
+    loop.model->register_buffer("strided", at::ones({4, 2}).select(1, 0));
+    loop.start(recipe());
+    loop.train(2);
+    // The search copies that buffer, and no operator has a kernel for this key.
+    const c10::impl::IncludeDispatchKeyGuard broken(c10::DispatchKey::TESTING_ONLY_GenericMode);
+    loop.replica->close();
+  });
+  check_equal(loops);
+  for (const Loop& loop : loops) {
+    REQUIRE(loop.warnings.size() == 1);
+    check_contains(loop.warnings.front(), "[model-not-searched]");
+  }
+}
+
 TEST_CASE("gradients that would stay unreduced cause an error that names the cause") {
   const std::vector<std::pair<const char*, Action>> mistakes{
       {"never reduced",
@@ -210,10 +227,11 @@ TEST_CASE("gradients that would stay unreduced cause an error that names the cau
        }},
       {"matches no parameter", [](Loop& loop) { loop.start({.may_differ = {"experts"}}); }}};
   for (const auto& mistake : mistakes) {
+    std::latch has_trained(kRanks);  // ProcessGroup::barrier() shares a tensor between threads.
     const Loops loops = on_ranks([&](Loop& loop) {
       loop.start(recipe());
       loop.train(1);
-      loop.group->barrier()->wait();
+      has_trained.arrive_and_wait();
       mistake.second(loop);
     });
     check_contains(loops[0].error, mistake.first);

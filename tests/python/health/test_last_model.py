@@ -16,7 +16,7 @@ from job_kinds import Ddp, Fsdp, Hsdp
 from torch import nan
 
 import byzccl
-from byzccl import DamagedModelError
+from byzccl import _C, DamagedModelError
 from byzccl._inputs.arguments import to_local
 from byzccl._verify import meetings
 from ranks import listen, on_ranks
@@ -191,6 +191,20 @@ def test_a_model_is_read_as_it_is_freed_and_is_not_kept(has_cycle):
     assert storage() is None
     with pytest.raises(DamagedModelError, match=r"non-finite-model.* weight"):
         verifier.close()
+
+
+@pytest.mark.parametrize("is_freed", [False, True])
+def test_a_last_search_that_fails_gives_a_warning(is_freed, caplog):
+    verifier, net = byzccl.verify(4, **POLICY), torch.nn.Linear(4, 4)
+    train(net, 3)
+    with patch.object(_C, "SavedModel", side_effect=MemoryError("no room")):
+        if is_freed:
+            del net
+            gc.collect()
+        else:
+            verifier.close()
+    verifier.close()
+    assert caplog.text.count("[model-not-searched]") == 1 and "no room" in caplog.text
 
 
 def test_close_does_not_replace_the_programs_exception():

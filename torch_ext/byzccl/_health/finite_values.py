@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -16,9 +17,11 @@ import torch
 from byzccl import _C
 from byzccl._health.checksums import values_of
 from byzccl._health.findings import Finding
-from byzccl._health.interrupts import tolerating_errors
+from byzccl._health.interrupts import is_interrupt, tolerating_errors
 from byzccl._health.monitor import Inspection, Monitor
 from byzccl._health.weak_values import WeakValues
+from byzccl._inputs.user_input import error_line
+from byzccl._messages import say
 from byzccl._torch import pytree
 from byzccl._torch.modules import saved_tensors
 from byzccl._torch.optim import is_zero_redundancy
@@ -114,6 +117,8 @@ class FiniteValues(Inspection):
         self._weights: dict[int, list[_Weight]] = {}
         """Those of the last search, by the id() of their model."""
         self._endings: dict[int, weakref.finalize[Any, Any]] = {}
+        self._last_error: str | None = None
+        """Why a reading for last_search() has failed."""
 
     def _model(self, monitor: Monitor) -> _C.SavedModel:
         roots = monitor.modules()
@@ -156,9 +161,18 @@ class FiniteValues(Inspection):
     ) -> None:
         values, monitor = source(), owner()
         if values is not None and monitor is not None and os.getpid() == process:
-            with tolerating_errors():
+            with values._noting_errors():
                 if not is_capturing():
                     values._read_freed(monitor, root)
+
+    @contextmanager
+    def _noting_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            if is_interrupt(error):
+                raise
+            self._last_error = error_line(error)
 
     def forget_models(self) -> None:
         """No last_search() follows, so nothing is read when a model is freed."""
@@ -178,11 +192,20 @@ class FiniteValues(Inspection):
         return self._core.search(monitor.core, self._model(monitor))
 
     def last_search(self, monitor: Monitor) -> _C.Damage | None:
-        """Like search(), but a program may have freed its model before the job closes."""
-        living = set(map(id, monitor.modules()))
-        for root in self._weights.keys() - living:  # The collector has not called back yet.
-            self._read_freed(monitor, root)
-        return self._core.damage_of_freed() or self.search(monitor)
+        """Like search(), but a program may have freed its model before the job closes.
+
+        No check follows that would report an error, so it logs a warning.
+        """
+        damage = None
+        with self._noting_errors():
+            living = set(map(id, monitor.modules()))
+            for root in self._weights.keys() - living:  # The collector has not called back yet.
+                self._read_freed(monitor, root)
+            damage = self._core.damage_of_freed() or self.search(monitor)
+        if self._last_error is not None:
+            say("model-not-searched", error=self._last_error)
+            self._last_error = None
+        return damage
 
     def report(self, monitor: Monitor, step: int) -> Any:
         return self._core.report(monitor.core, self._model(monitor))

@@ -13,7 +13,6 @@ import torch.distributed as dist
 from byzccl._distributed.store_meeting import has_gone
 from byzccl._health.findings import Finding
 from byzccl._health.finite_values import FiniteValues
-from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._health.process_end import ending_error, is_interrupted
 from byzccl._health.replica_comparison import ReplicaComparison
@@ -129,9 +128,8 @@ class ModelCheck(Source):
         return merged
 
     def _inspect_alone(self, monitor: Monitor, step: int) -> None:
-        damage, ranks = None, monitor.ranks
-        with tolerating_errors():
-            damage = self._values.last_search(monitor)
+        ranks = monitor.ranks
+        damage = self._values.last_search(monitor)
         if damage is not None and damage.is_ruin(ranks.speaks()):
             notice = damage.notice(step, ranks.name([ranks.own]))
             monitor.core.take_last_damage(self._values.name, notice)

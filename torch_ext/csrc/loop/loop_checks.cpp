@@ -395,11 +395,12 @@ void LoopChecks::repair() {
     monitor_.say("repair-failed", {{"error", *error}}, {monitor_.ranks().own_job_rank()});
 }
 
-std::optional<health::Damage> LoopChecks::search() {
+std::optional<health::Damage> LoopChecks::search(bool is_last) {
   const Pause pause(*this);
   try {
     return values_.search(monitor_, model_.saved());
-  } catch (const std::exception&) {  // The next check reports a lasting error.
+  } catch (const std::exception& error) {  // Otherwise the next check reports a lasting error.
+    if (is_last) monitor_.say("model-not-searched", {{"error", message_of(error)}});
     return std::nullopt;
   }
 }

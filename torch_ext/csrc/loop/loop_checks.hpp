@@ -62,7 +62,8 @@ class LoopChecks {
   /// Whether a replica that differs from the majority is repaired.
   bool repairs() const;
   /// Returns the damage that this rank can tell without the others, and nothing after an error.
-  std::optional<health::Damage> search();
+  /// @param is_last  whether no check follows, so that an error needs a warning
+  std::optional<health::Damage> search(bool is_last = false);
   /// Searches the models of all ranks before `step`, if they all call it at about this time.
   /// Returns whether it has done so.
   bool search_together(std::int64_t step);

@@ -491,7 +491,7 @@ void LoopMonitor::inspect_at_close(bool may_meet) {
   const health::Settings& settings = monitor_.settings();
   const bool should_agree = settings.verify_every > 0 || settings.on_fault != OnFault::kWarn;
   if (may_meet && should_agree && checks_.search_together(steps())) return;
-  const std::optional<health::Damage> damage = checks_.search();
+  const std::optional<health::Damage> damage = checks_.search(/*is_last=*/true);
   if (!damage || !damage->is_ruin(ranks.speaks())) return;
   monitor_.take_last_damage(health::kFiniteValues,
                             damage->notice(steps(), ranks.name({ranks.own})));
