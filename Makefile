@@ -31,7 +31,7 @@ CONFIGURE_DEFAULT = $(CONFIGURE) --preset default -DBYZCCL_CUDA=$(or $(BYZCCL_CU
 CONFIGURE_TEST = $(CONFIGURE) --preset test -DBYZCCL_CUDA=$(or $(BYZCCL_CUDA),$(if $(GPU),AUTO,OFF))
 BUILD := $(BIN)/cmake --build build --target
 EMULATE_GPUS := build/tests/emulators/torch_on_cpu/run
-TORCH_CUDA_TARGET := $(if $(GPU),byzccl_python cpp_loop scenario_player,torch_on_cpu)
+TORCH_CUDA_TARGET := $(if $(GPU),byzccl_python cpp_loop scenario_player replayed_loop,torch_on_cpu)
 # $(call while_building,BUILD,COMMAND) gives BUILD the time in which COMMAND leaves a core idle. The
 # build has a process group of its own, so that a failure of COMMAND ends all of it.
 while_building = set -m; nice $(1) </dev/null >build/background-$@.log 2>&1 & build=$$!; set +m; \
@@ -96,13 +96,13 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
 
 help:
 	@echo 'Usual targets'
-	@echo '  make demo       train beside an attacker, and then name a faulty device; ARGS replaces its --tour'
+	@echo '  make demo       train with an attacker, a faulty device and a faulty link; ARGS replaces its --tour'
 	@echo '  make test       the rules, the emulated kernels, the collectives, and each feature over real processes'
 	@echo '  make build      the library, the PyTorch extension, tests, benchmarks and examples, into build/ and torch_ext/byzccl/'
 	@echo '  make docs       the documentation as a site, build/site/index.html; its links are checked'
 	@echo '  make lint       ruff, clang-format, codespell, mypy; links and widths of pages'
-	@echo '  make ci         make test, then lint, docs, slow-test, test-torch-cuda, nvcc, all instruction sets, benchmarks, examples, clang-tidy and the install test'
-	@echo '  make nightly    what takes too long for every change: the newest torch, frameworks, Arm, simulated groups, fuzzing, models, sanitizers, schedules, clang-tidy'
+	@echo '  make ci         make test, lint, docs, the slow tests, the whole build with CUDA, clang-tidy and the install test'
+	@echo '  make nightly    the long tests: the newest torch, frameworks, Arm, simulations, fuzzing and sanitizers'
 	@echo '  make gpu-report builds for the GPU at hand, tests and times byzccl, and writes out/gpu/report.md'
 	@echo
 	@echo 'More tests'

@@ -205,9 +205,24 @@ if(TARGET byzccl_torch)
   byzccl_unity_build(8 libtorch_tests)
   target_link_libraries(libtorch_tests PRIVATE byzccl_torch byzccl_json test_support)
   target_compile_options(libtorch_tests PRIVATE -O0)
-  add_file_tests(libtorch_tests FILES ${libtorch_files} LABELS slow)
+  # The ranks are threads, and the flight recorder of torch 2.11 adds a group without its lock.
+  add_file_tests(libtorch_tests FILES ${libtorch_files} LABELS slow
+    PROPERTIES ENVIRONMENT TORCH_FR_BUFFER_SIZE=0)
 endif()
 if(TARGET byzccl_python AND TARGET wheel::c10_cuda AND NOT BYZCCL_SANITIZE)
+  # CUDA's own headers come with torch's dependencies, so no toolkit is needed. Only Triton has crt/.
+  cmake_path(GET BYZCCL_TORCH_ROOT PARENT_PATH packages)
+  set(cuda_of_torch ${packages}/nvidia/cu${BYZCCL_TORCH_CUDA_MAJOR})
+  add_library(cuda_headers INTERFACE)
+  target_include_directories(cuda_headers SYSTEM INTERFACE
+    ${cuda_of_torch}/include ${packages}/triton/backends/nvidia/include)
+
+  add_executable(replayed_loop EXCLUDE_FROM_ALL libtorch/replayed_loop.cpp)
+  target_link_libraries(replayed_loop PRIVATE ${loop_libraries} wheel::c10_cuda cuda_headers
+    ${cuda_of_torch}/lib/libcudart.so.${BYZCCL_TORCH_CUDA_MAJOR} byzccl_json byzccl_flags)
+  target_compile_options(replayed_loop PRIVATE -O0)
+  add_dependencies(replayed_loop cpp_loop)  # That brings the library's CUDA part.
+
   add_subdirectory(emulators/torch_on_cpu EXCLUDE_FROM_ALL)
 endif()
 

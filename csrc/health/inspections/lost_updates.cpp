@@ -64,9 +64,11 @@ void LostUpdates::note_end(std::int64_t next_step, bool was_skipped) {
 }
 
 Findings LostUpdates::after_step(const Monitor& monitor, const Step& step, const Seen& seen) {
+  const std::int64_t number_in_checks = step.number - seen.replays;
+  if (seen.own_run == 0 && seen.replays > 0) before_own_run_ = number_in_checks;
   if (!first_ && seen.own_run >= kMostLost) {
     const std::int64_t steps = std::max<std::int64_t>(seen.reductions_per_update(), 1);
-    first_ = std::max<std::int64_t>(0, step.number + 1 - seen.own_run * steps);
+    first_ = std::max(before_own_run_, number_in_checks + 1 - seen.own_run * steps);
   }
   Findings found;
   // Whether later ends have arrived depends on when a rank processes this step.
@@ -74,7 +76,7 @@ Findings LostUpdates::after_step(const Monitor& monitor, const Step& step, const
     end_update(step.number, ends_.front().was_skipped, /*is_seen=*/true, found);
   const bool has_subgroups = monitor.ranks().subgroups > 1;
   was_non_finite_ = step.has_failed(has_subgroups) || seen.is_non_finite;
-  if (!update_) update_ = Update{step.number};
+  if (!update_) update_ = Update{number_in_checks};
   const std::int64_t steps = ++update_->steps;
   if (has_no_gradient(step, has_subgroups)) ++update_->empty_steps;
   update_->has_non_finite |= was_non_finite_;
@@ -104,6 +106,7 @@ void LostUpdates::after_load() {
   run_.updates = run_.non_finite_steps = 0;
   update_.reset();
   first_.reset();
+  before_own_run_ = 0;
   is_damaged_ = false;
   ends_.clear();
 }

@@ -31,6 +31,8 @@ class LostUpdates {
     bool is_non_finite = false;  ///< whether results may have NaN although no reduction has failed
     /// As in Host. A healthy step does not call it.
     std::function<std::int64_t()> reductions_per_update = [] { return 0; };
+    /// How far the step's number may be ahead of the checks', which count no replays of a graph.
+    std::int64_t replays = 0;
   };
 
   /// Call it when an update ends, also if the program skips it.
@@ -81,6 +83,8 @@ class LostUpdates {
   bool is_damaged_ = false;
   // The step in which this rank's first run of too many lost updates has begun.
   std::optional<std::int64_t> first_;
+  // That run has begun no earlier. Its length would overstate its steps if it includes replays.
+  std::int64_t before_own_run_ = 0;
 };
 
 }  // namespace byzccl::health

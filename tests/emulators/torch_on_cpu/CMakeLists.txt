@@ -2,12 +2,6 @@
 # The CUDA emulator as the runtime of the real torch. The target torch_on_cpu builds what the script
 # `run` in this build folder needs.
 
-# CUDA's own headers come with torch's dependencies, so no toolkit is needed. Only Triton has crt/.
-cmake_path(GET BYZCCL_TORCH_ROOT PARENT_PATH packages)
-add_library(cuda_headers INTERFACE)
-target_include_directories(cuda_headers SYSTEM INTERFACE
-  ${packages}/nvidia/cu${BYZCCL_TORCH_CUDA_MAJOR}/include ${packages}/triton/backends/nvidia/include)
-
 add_library(torch_on_cpu_driver OBJECT driver.cpp)
 target_link_libraries(torch_on_cpu_driver PRIVATE cuda_headers byzccl_flags)
 
@@ -54,4 +48,4 @@ export CUDA_ON_CPU_DEVICES=\"\${CUDA_ON_CPU_DEVICES:-8}\" OMP_NUM_THREADS=1
 exec \"$@\"
 " FILE_PERMISSIONS OWNER_READ OWNER_WRITE OWNER_EXECUTE)
 add_custom_target(torch_on_cpu DEPENDS byzccl_python torch_on_cpu_operators torch_on_cpu_cuda_part
-  torch_on_cpu_without_python cpp_loop scenario_player)
+  torch_on_cpu_without_python cpp_loop scenario_player replayed_loop)

@@ -1,12 +1,14 @@
 # SPDX-License-Identifier: MIT
-"""C++ loops with CUDA tensors: the example cpp_loop, and a sample of the table of scenarios."""
+"""C++ loops with CUDA tensors: the example cpp_loop, CUDA graphs, and a sample of the scenarios."""
 
+import json
 import os
+import subprocess
 
 import pytest
 import scenario_player
 import torch
-from cpp_loop import NEEDS_LOOP, accuracy_in, run_loop, torchrun
+from cpp_loop import LOOP, NEEDS_LOOP, accuracy_in, run_loop, torchrun
 from scenario import RANKS
 from scenario_results import LIMIT, NEEDS_CPP_PLAYER, check_outcomes, play_in_cpp
 from scenario_table import TABLE
@@ -15,6 +17,8 @@ from gpu import EMULATED, NEEDS_NCCL, environment_of, on_gpus
 
 pytestmark = NEEDS_NCCL
 
+NEEDS_THREE_GPUS = pytest.mark.skipif(0 < torch.cuda.device_count() < 3, reason="needs 3 GPUs")
+REPLAYED_LOOP = LOOP.parents[1] / "tests/replayed_loop"
 SAMPLE = [
     "against-faults",
     "nan-batch-on-two-ranks",
@@ -32,13 +36,30 @@ def without_python():
     return {"LD_PRELOAD": f"{os.environ['LD_PRELOAD']}:{os.environ['TORCH_ON_CPU_WITHOUT_PYTHON']}"}
 
 
+def launcher():
+    return [*torchrun(3), "env", *(f"{name}={value}" for name, value in without_python().items())]
+
+
 @NEEDS_LOOP
-@pytest.mark.skipif(0 < torch.cuda.device_count() < 3, reason="needs 3 GPUs")
+@NEEDS_THREE_GPUS
 def test_the_loop_learns_beside_a_bad_rank():
-    variables = [f"{name}={value}" for name, value in without_python().items()]
-    output = run_loop([*torchrun(3), "env", *variables], "--steps=20")
+    output = run_loop(launcher(), "--steps=20")
     assert "on cuda:0 with plans, altered steps by rank: [0, 0, 20]" in output
     assert accuracy_in(output) > 0.5
+
+
+@pytest.mark.skipif(
+    not REPLAYED_LOOP.exists() and os.environ.get("CI") != "true",
+    reason="needs the CMake target replayed_loop",
+)
+@NEEDS_THREE_GPUS
+def test_a_graph_replays_the_steps_of_a_loop():
+    results = json.loads(subprocess.check_output([*launcher(), REPLAYED_LOOP], timeout=LIMIT))
+    assert results["healthy"] == {"is_equal": True, "codes": []}
+    assert results["beside"] == {"non_finite_updates": 3, "is_finite": True}
+    lost = results["lost"]
+    assert "updates-lost" in lost["codes"]
+    assert 0 < lost["clean_before"] <= lost["clean"] <= lost["first_lost"]
 
 
 @pytest.fixture(scope="module", params=["python", pytest.param("cpp", marks=NEEDS_CPP_PLAYER)])

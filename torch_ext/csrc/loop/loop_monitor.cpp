@@ -254,7 +254,7 @@ void LoopMonitor::note_capture() {
 void LoopMonitor::after_backward(bool captures) {
   is_captured_ |= captures;
   updates_.note_reduction();
-  if (captures) return;
+  if (captures) return updates_.note_capture();
   const std::int64_t step = steps() - 1;
   {
     const LoopChecks::Pause pause(checks_);
@@ -282,6 +282,7 @@ void LoopMonitor::take_steps(bool all) {
   // A failed step has no report, and the program may have loaded other counts into the hook.
   if (!is_captured_) first_report_ = steps() - count;
   for (const auto& reduction : reductions) take_step(first_report_ + reduction->step, *reduction);
+  last_taken_ = std::max<std::int64_t>(steps() - 1, 0);
 }
 
 void LoopMonitor::take_step(std::int64_t number, const StepReport& reduction) {
@@ -296,7 +297,8 @@ void LoopMonitor::take_step(std::int64_t number, const StepReport& reduction) {
   });
   if (reduction.report.check.is_wrong()) note_wrong_sum(number, reduction.report);
   monitor_.take_all(health::WrongSums::kName, sums_.after_step(monitor_, step));
-  updates_.after_step(step);
+  // Only the last call of take_steps() tells between which checks a replay has run.
+  updates_.after_step(step, is_captured_ ? std::max<std::int64_t>(number - last_taken_, 0) : 0);
   const health::Stalls::Loop loop{
       .search = [this] { return is_captured_ || is_closed_ ? std::nullopt : checks_.search(); },
       .has_non_finite = [this] { return updates_.has_non_finite(); },
@@ -448,6 +450,7 @@ health::Json LoopMonitor::parse_state(const std::optional<std::string>& state) {
 void LoopMonitor::load(std::int64_t steps, const health::Json& state) {
   const auto saved = state.get<health::Saved>();
   first_step_ = steps - replica_.hook.begun();
+  last_taken_ = steps;
   first_report_ = steps - replica_.hook.take_steps_for_monitor(/*all=*/false).second;
   updates_.resume(steps,
                   health::field(state, "optimizer_steps").get<std::optional<std::int64_t>>());

@@ -122,6 +122,7 @@ class LoopMonitor final : private health::Host {
   std::map<int, std::int64_t> suspects_;  // those without a verdict, after the last step
   std::int64_t first_step_ = 0;           // It makes steps() continue after load().
   std::int64_t first_report_ = 0;         // the step of the report that the hook numbers 0
+  std::int64_t last_taken_ = 0;           // Reports that are not taken yet follow this step.
   health::Moment began_;                  // the current backward pass
   std::int64_t passes_ = 0;
   bool has_asked_ = false;  // whether earlier attempts have failed alike

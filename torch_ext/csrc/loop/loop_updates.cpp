@@ -54,7 +54,7 @@ void LoopUpdates::before_step(std::int64_t step) {
   lasting_notices_.note(found, gradients.mode() == NonFiniteGradients::Mode::kIsolate);
 }
 
-void LoopUpdates::after_step(const health::Step& step) {
+void LoopUpdates::after_step(const health::Step& step, std::int64_t replays) {
   const Report& report = *step.reports.front();
   last_step_ = step.number;
   last_report_.failed = report.failed;
@@ -65,7 +65,7 @@ void LoopUpdates::after_step(const health::Step& step) {
   const GuardCounts counts = guard_.counts();
   const std::int64_t run = lasting_.empty() ? counts.run : other_gradients_.counts().run;
   const health::LostUpdates::Seen seen{std::min(run, counts.non_finite - non_finite_at_load_),
-                                       has_non_finite(), [this] { return last_passes_; }};
+                                       has_non_finite(), [this] { return last_passes_; }, replays};
   monitor_.take_all(health::LostUpdates::kName, lost_updates_.after_step(monitor_, step, seen));
   const auto names_of = [this](const health::LastingNotices::Ids& ids) {
     std::vector<std::string> names;
@@ -78,8 +78,17 @@ void LoopUpdates::after_step(const health::Step& step) {
                     lasting_notices_.after_step(monitor_, step.number, names_of));
 }
 
+/// Replays begin no reduction on the host, so a repeated call then shows a new update.
+bool LoopUpdates::begins_update(const std::vector<at::Tensor>& parameters) {
+  const std::uintptr_t first = parameters.empty() ? 0 : id_of(parameters.front());
+  const bool begins = open_passes_ > 0 || !was_applied_ || guarded_.contains(first);
+  if (begins) guarded_.clear();
+  if (is_captured_) guarded_.insert(first);
+  return begins;
+}
+
 void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step) {
-  const bool begins_update = open_passes_ > 0 || !was_applied_;
+  const bool begins = begins_update(parameters);
   if (!is_guarded_) open_passes_ = next_step - first_step_;  // All were passes of this update.
   is_guarded_ = true;
   was_applied_ = true;
@@ -97,10 +106,10 @@ void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t 
   }
   if (!lasting_.empty()) {  // A job in which most gradients stay non-finite is not learning.
     other_gradients_.apply(2 * lasting_.size() > parameters_.size() ? gradients : others,
-                           {.enforce = false, .begins_update = begins_update});
+                           {.enforce = false, .begins_update = begins});
   }
   const std::int64_t unreadable =
-      guard_.apply(gradients, {.enforce = enforces_, .begins_update = begins_update});
+      guard_.apply(gradients, {.enforce = enforces_, .begins_update = begins});
   if (unreadable > 0 && !std::exchange(has_warned_of_unreadable_, true))
     monitor_.say("update-not-guarded", {{"count", unreadable}});
   take_notices();

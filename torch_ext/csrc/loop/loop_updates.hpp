@@ -5,6 +5,7 @@
 
 #include <cstdint>
 #include <optional>
+#include <set>
 #include <vector>
 
 #include "csrc/health/inspections/gradient_notices.hpp"
@@ -37,7 +38,10 @@ class LoopUpdates {
   /// Call it before the backward pass of `step`, unless a CUDA graph captures that.
   void before_step(std::int64_t step);
   void note_reduction() { ++open_passes_; }
-  void after_step(const health::Step& step);
+  /// From now on, a CUDA graph may begin reductions that note_reduction() does not see.
+  void note_capture() { is_captured_ = true; }
+  /// @param replays  as in LostUpdates::Seen
+  void after_step(const health::Step& step, std::int64_t replays);
   /// Replaces each gradient of these parameters that is not finite by zeros, if it enforces.
   void guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step);
   /// Continues at `step` from that many updates, or from an unknown number.
@@ -48,6 +52,7 @@ class LoopUpdates {
   void before_close();
 
  private:
+  bool begins_update(const std::vector<at::Tensor>& parameters);
   void warn_if_unguarded();
 
   health::Monitor& monitor_;
@@ -69,6 +74,8 @@ class LoopUpdates {
   std::int64_t non_finite_at_load_ = 0;
   bool is_guarded_ = false;   // whether the loop has ever called guard()
   bool was_applied_ = false;  // whether it has done so since the last backward pass
+  bool is_captured_ = false;
+  std::set<std::uintptr_t> guarded_;             // the first parameter of each call in this update
   std::optional<std::int64_t> non_finite_step_;  // the first whose result was not finite
   std::int64_t last_step_ = 0;
   Report last_report_;  // It has only what says whether the last step has failed.
