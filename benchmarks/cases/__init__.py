@@ -129,7 +129,7 @@ CASES = {
     ),
     "verify_cost": Case(
         "verify", "a step of a GPT under plain DDP, against faults, and with verification",
-        {"ranks": 4, "width": 512, "batch": 8, "dtype": ["bfloat16", "float32"], "turns": 25},
+        {"ranks": 4, "width": 512, "batch": 8, "dtype": "float32", "turns": 25},
         {"width": 32, "turns": 1},
     ),
     "verify_compiled": Case(

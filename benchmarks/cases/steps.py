@@ -32,7 +32,7 @@ from benchmarks.harness.turns import compare, growth, take_turns
 
 _BY_NODE = {"ranks_per_voter": "node"}
 _ON_SKETCHES = {"algorithm": "sketched", "history": True}
-UNCHECKED = Variant(against="faults", words="no check of sums", options={"integrity": "none"})
+UNCHECKED = Variant(against="faults", words="no test of the result", options={"integrity": "none"})
 CLUSTERS = {
     "4x1": [FAULTS, UNCHECKED, ATTACKERS, SKEWED],
     "8x1": [FAULTS, UNCHECKED],
