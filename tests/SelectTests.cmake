@@ -13,12 +13,12 @@ set(never_sanitized conformance_test message_count_test golden_bits_test)
 set(slow_under_asan block_test cuda_device_test device_contract_test fault_matrix_test
   fused_adds_test fused_collective_faults_test fused_faults_test losses_test
   nccl_collective_faults_test nccl_devices_test nccl_survival_test planned_test pre_aggregations_test
-  rules_test)
+  ring_memory_test rules_test)
 set(slow_under_tsan attack_transport_test beside_capture_test c_api_test collective_test device_contract_test
   fused_adds_test fused_collective_faults_test fused_collective_test fused_faults_test
   fused_in_place_test memory_test nccl_collective_faults_test nccl_collective_test
   nccl_devices_test nccl_sketched_test nccl_survival_test previous_output_test
-  planned_test)
+  planned_test ring_memory_test)
 
 # TSan runs the tests with threads. Here the emulator starts them, for the lanes of kernels.
 set(threads_within fused_all_reduce_test fused_mixes_test pairwise_kernels_test

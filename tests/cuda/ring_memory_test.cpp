@@ -69,12 +69,17 @@ TEST_CASE("a reduce-scatter over a ring keeps one segment, beside two in flight"
     bool filters;
     std::size_t tables;
   };
+  // Under TSan a case takes up to minutes, and the other rules start no other threads.
+#if defined(__SANITIZE_THREAD__)
+  const Case tested = GENERATE(Case{"krum(f=1)", false, 3}, Case{"clipped_mean(f=1)", true, 3});
+#else
   const Case tested =
       GENERATE(Case{"krum(f=1)", false, 3}, Case{"median", false, 3}, Case{"arc+median", false, 3},
                Case{"bucketing(s=2)+nnm+median", false, 3}, Case{"geometric_median(f=1)", true, 3},
                Case{"clipped_mean(f=1)", true, 3}, Case{"arc+trimmed_mean(f=1)", true, 3},
                // These sums depend on a decision, so all segments are measured again.
                Case{"arc+krum(f=1)", false, kRanks}, Case{"aksel(f=1)", true, kRanks});
+#endif
   CAPTURE(tested.rule, tested.filters);
   const test::Scatter call{tested.rule, kColumns, tested.filters};
   const std::vector<test::Scattered> sharded = scatter({}, call);
@@ -91,6 +96,8 @@ TEST_CASE("a ring gives the bits of sharded if a rank's columns lie in several s
       scatter({.algorithm = Algorithm::kRing, .integrity = integrity}, call), scatter({}, call)));
 }
 
+// Under TSan each lane is a thread, and this case has too many.
+#if !defined(__SANITIZE_THREAD__)
 TEST_CASE("a pair's sum has the same bits among all numbers of rows that are said to sum alike") {
   constexpr int kMostRows = 66;
   constexpr std::int64_t kTile = 8192;  // The numbers of rows cut it into different strips.
@@ -118,6 +125,7 @@ TEST_CASE("a pair's sum has the same bits among all numbers of rows that are sai
     }
   }
 }
+#endif
 
 TEST_CASE("if a ring's buffers do not fit on the device, the error has their size and the remedy") {
   const Fused fused = GENERATE(Fused::kNever, Fused::kRequire);
