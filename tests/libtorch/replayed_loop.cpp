@@ -1,16 +1,18 @@
 // SPDX-License-Identifier: MIT
 // One rank of C++ loops whose steps a CUDA graph replays. tests/python/gpu/test_cpp_loop_gpu.py
-// starts it with torchrun, and reads what rank 0 prints.
+// starts it with torchrun, and reads the file that rank 0 writes.
 
 #include <ATen/cuda/CUDAGraph.h>
 #include <c10/cuda/CUDAGuard.h>
 #include <torch/nn/modules/linear.h>
 #include <torch/optim/sgd.h>
 
+#include <byzccl/error.hpp>
 #include <byzccl_data_parallel.hpp>
 #include <byzccl_world.hpp>
 #include <cmath>
 #include <cstdlib>
+#include <fstream>
 #include <functional>
 #include <iostream>
 #include <map>
@@ -122,7 +124,8 @@ json lose_updates_among_replays(const bt::World& world) {
 
 }  // namespace
 
-int main() try {
+int main(int argc, char** argv) try {
+  BYZCCL_CHECK(argc == 2, "usage: replayed_loop RESULTS.json");
   const bt::World world = bt::init_process_group({.device = at::kCUDA});
   // A graph cannot capture the default stream.
   const c10::cuda::CUDAStreamGuard guard(c10::cuda::getStreamFromPool(false, world.device.index()));
@@ -130,7 +133,7 @@ int main() try {
   results["healthy"] = replay_healthy_steps(world);
   results["beside"] = update_beside_replays(world);
   results["lost"] = lose_updates_among_replays(world);
-  if (world.rank == 0) std::cout << results << '\n';
+  if (world.rank == 0) std::ofstream(argv[1]) << results << '\n';
 } catch (const std::exception& error) {
   std::cerr << error.what() << '\n';
   return EXIT_FAILURE;

@@ -53,8 +53,10 @@ def test_the_loop_learns_beside_a_bad_rank():
     reason="needs the CMake target replayed_loop",
 )
 @NEEDS_THREE_GPUS
-def test_a_graph_replays_the_steps_of_a_loop():
-    results = json.loads(subprocess.check_output([*launcher(), REPLAYED_LOOP], timeout=LIMIT))
+def test_a_graph_replays_the_steps_of_a_loop(tmp_path):
+    path = tmp_path / "results.json"  # With NCCL_DEBUG, NCCL writes to stdout too.
+    subprocess.run([*launcher(), REPLAYED_LOOP, path], check=True, timeout=LIMIT)
+    results = json.loads(path.read_text())
     assert results["healthy"] == {"is_equal": True, "codes": []}
     assert results["beside"] == {"non_finite_updates": 3, "is_finite": True}
     lost = results["lost"]
