@@ -437,6 +437,39 @@ TEST_CASE("a loop without guard_update() is warned of a result that is not finit
   CHECK(std::ranges::count_if(loops[0].warnings, is_advice) == (guards ? 0 : 1));
 }
 
+TEST_CASE("gradients that stay non-finite stop a loop only if it no longer learns") {
+  const int variant = GENERATE(0, 1, 2);
+  CAPTURE(variant);
+  const bool are_others_lost = variant == 1;
+  const bool are_most_broken = variant == 2;  // The frozen parameter does not count.
+  const Loops loops = on_ranks([&](Loop& loop) {
+    const at::Tensor broken = loop.parameter("1.bias");
+    const std::vector<at::Tensor> others{loop.parameter("0.weight"), loop.parameter("1.weight")};
+    ::torch::optim::SGD first({broken}, 0.1);
+    ::torch::optim::SGD second(others, 0.1);
+    DataParallelOptions options = recipe();
+    options.verify = VerifierOptions{.every = 10};
+    options.on_fault = OnFault::kThrowIfDamaged;
+    loop.start(options);
+    for (; loop.step < 90; ++loop.step) {
+      loop.model->zero_grad();
+      at::Tensor loss = loop.loss() + broken.sum() * NAN;
+      if (are_most_broken) loss = loss + others.back().sum() * NAN;
+      loop.replica->backward(loss);
+      if (are_others_lost && loop.step >= 15) others.front().grad().fill_(NAN);
+      loop.replica->step(first);
+      loop.replica->step(second);
+    }
+    loop.replica->close();
+  });
+  if (are_others_lost || are_most_broken) {
+    for (const Loop& loop : loops) check_contains(loop.error, "updates-lost");
+  } else {
+    check_equal(loops);
+    CHECK(loops[0].replica->last_clean_step() == 80);
+  }
+}
+
 TEST_CASE("faulty voters and those that the program ignores stay out together") {
   Loops loops = on_ranks([](Loop& loop) {
     loop.start(recipe());

@@ -163,6 +163,19 @@ BAD_GRADIENTS = [
             stop=damaged(63),
         ),
     ),
+    row(
+        "lost-updates-after-an-optimizer-without-gradients",
+        FAULTS | IF_DAMAGED,
+        run(
+            80,
+            Event("freeze", 10),
+            Event("nan_gradient", 12, until=99),
+            warnings=NO_UPDATE | {"updates-lost": ()},
+            clean=10,
+            stop=damaged(67),
+        ),
+        program=Program(optimizers=("sgd", "sgd"), finds_unused=True),
+    ),
 ]
 
 

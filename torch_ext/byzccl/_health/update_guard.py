@@ -88,18 +88,13 @@ class UpdateGuard(Source, Listener):
     ) -> None:
         """`lasting` gets the ids of the parameters whose gradients prove to stay non-finite."""
         self._is_replayed, self._lasting = is_replayed, lasting
-        self._optimizers, self._enforces, self._has_monitor = optimizers, enforces, has_monitor
+        self._optimizers = optimizers
+        self._has_monitor = has_monitor
         self._case = "enforced" if enforces else "observed"
-        self._core = _C.UpdateGuard()
-        self._others: _C.UpdateGuard | None = None
-        """Once there are such parameters, it counts the updates that others have lost too."""
-        self._is_new_to_others = False
-        """Whether an update has begun of which `_others` has seen no gradient yet."""
-        self._guarded: set[int] = set()
-        """The id of the first parameter of each call in the current update."""
+        self._core = _C.GuardedUpdates(enforces)
         self._guarded_at: int | None = None
         """The reductions that had begun at the last call of apply()."""
-        self._reported = self._before_load = 0
+        self._reported = 0
         self._notices = _C.GuardNotices(enforces)
         self._has_warned = False
         listen(self, breaks_graphs=True)
@@ -116,37 +111,25 @@ class UpdateGuard(Source, Listener):
 
     @outside_compiler
     def apply(self, optimizer: Optimizer) -> None:
-        begins_update, found_inf = self._begins_update(optimizer), found_inf_of(optimizer)
-        if self._lasting:
-            self._others = self._others or _C.UpdateGuard()
-            self._is_new_to_others |= begins_update
-            if others := self._other_gradients(optimizer):
-                self._others.apply(others, False, self._is_new_to_others, found_inf)
-                self._is_new_to_others = False
-        gradients = local_gradients(optimizer)
-        unreadable = self._core.apply(gradients, self._enforces, begins_update, found_inf)
+        groups = optimizer.param_groups
+        first = next((each for group in groups for each in group["params"]), optimizer)
+        unreadable = self._core.apply(
+            local_gradients(optimizer),
+            first_parameter=id(first),
+            has_new_gradients=self.has_new_gradients(),
+            is_replayed=self._is_replayed(),
+            found_inf=found_inf_of(optimizer),
+            lasting=self._describe_lasting(optimizer) if self._lasting else None,
+        )
+        self._guarded_at = self._optimizers.reductions()
         if unreadable and not self._has_warned:
             self._has_warned = True
             say("update-not-guarded", count=unreadable)
         for count in () if self._has_monitor else filter(Repeat.TENFOLD.is_due, self._news()):
             say("non-finite-update", who="this rank", count=count, case=self._case)
 
-    def _begins_update(self, optimizer: Optimizer) -> bool:
-        """Replays begin no reduction on the host, so a repeated call then shows a new update."""
-        groups = optimizer.param_groups
-        first = next((id(each) for group in groups for each in group["params"]), id(optimizer))
-        begins_update = self.has_new_gradients() or (self._is_replayed() and first in self._guarded)
-        if begins_update:
-            self._guarded.clear()
-        if self._is_replayed():
-            self._guarded.add(first)
-        self._guarded_at = self._optimizers.reductions()
-        return begins_update
-
-    def _other_gradients(self, optimizer: Optimizer) -> list[torch.Tensor]:
-        """Returns all gradients if most stay non-finite, because such a job is not learning."""
-        trained = [each for each in parameters_of(optimizer) if each.grad is not None]
-        others = [each for each in trained if id(each) not in self._lasting]
+    def _describe_lasting(self, optimizer: Optimizer) -> _C.LastingGradients:
+        own = [each for each in parameters_of(optimizer) if each.grad is not None]
         # The program may have cleared the gradients of its other optimizers already.
         rest = [
             x
@@ -154,30 +137,31 @@ class UpdateGuard(Source, Listener):
             if each is not optimizer
             for x in parameters_of(each)
         ]
-        every = trained + [each for each in rest if each.requires_grad]
-        lasting = sum(id(each) in self._lasting for each in every)
-        counted = others if 2 * lasting <= len(every) else trained
-        return [local_part(each.grad) for each in counted if each.grad is not None]
+        trained = own + [each for each in rest if each.requires_grad]
+        others = [each.grad for each in own if id(each) not in self._lasting]
+        return _C.LastingGradients(
+            parameters=sum(id(each) in self._lasting for each in trained),
+            trained=len(trained),
+            others=[local_part(each) for each in others if each is not None],
+        )
 
     def run(self) -> int:
         """Returns how many of the latest updates in a row had a gradient that was not finite."""
-        counts = self._core.counts()
-        run = counts.run if self._others is None else self._others.counts().run
-        return min(run, counts.non_finite - self._before_load)
+        return self._core.lost_in_a_row()
 
     def resume(self, counters: Mapping[str, int]) -> None:
-        self._before_load = self._core.counts().non_finite
+        self._core.after_load()
 
     def _news(self) -> range:
-        before, self._reported = self._reported, self._core.counts().non_finite
+        before, self._reported = self._reported, self._core.non_finite()
         return range(before + 1, self._reported + 1)
 
     def after_step(self, monitor: Monitor, step: Step) -> list[Finding]:
-        count = self._core.counts().non_finite
+        count = self._core.non_finite()
         return self._notices.after_step(monitor.core, step.number, step.reports, count)
 
     def before_close(self, monitor: Monitor) -> list[Finding]:
-        return self._notices.before_close(monitor.core, self._core.counts().non_finite)
+        return self._notices.before_close(monitor.core, self._core.non_finite())
 
     def metrics(self) -> Mapping[str, float]:
-        return {"non_finite_updates": self._core.counts().non_finite}
+        return {"non_finite_updates": self._core.non_finite()}

@@ -20,6 +20,7 @@
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
 #include "torch_ext/csrc/ddp/watch_schedule.hpp"
 #include "torch_ext/csrc/ddp/watched_step.hpp"
+#include "torch_ext/csrc/tensor/guarded_updates.hpp"
 #include "torch_ext/csrc/tensor/update_guard.hpp"
 
 namespace byzccl::torch {
@@ -133,6 +134,25 @@ void bind_update_guard(py::module_& m) {
           py::arg("gradients"), py::arg("enforce"), py::arg("begins_update"),
           py::arg("found_inf") = py::none(), NoGil())
       .def("counts", &UpdateGuard::counts, NoGil());
+  py::class_<GuardedUpdates::Lasting>(m, "LastingGradients")
+      .def(py::init<std::int64_t, std::int64_t, std::vector<at::Tensor>>(), py::arg("parameters"),
+           py::arg("trained"), py::arg("others"));
+  py::class_<GuardedUpdates>(m, "GuardedUpdates")
+      .def(py::init<bool>(), py::arg("enforces"))
+      .def(
+          "apply",
+          [](GuardedUpdates& self, const std::vector<at::Tensor>& gradients,
+             std::uintptr_t first_parameter, bool has_new_gradients, bool is_replayed,
+             const std::optional<at::Tensor>& found_inf,
+             const std::optional<GuardedUpdates::Lasting>& lasting) {
+            return self.apply({gradients, first_parameter, has_new_gradients, is_replayed,
+                               found_inf.value_or(at::Tensor()), lasting});
+          },
+          py::arg("gradients"), py::arg("first_parameter"), py::arg("has_new_gradients"),
+          py::arg("is_replayed"), py::arg("found_inf"), py::arg("lasting"), NoGil())
+      .def("non_finite", &GuardedUpdates::non_finite, NoGil())
+      .def("lost_in_a_row", &GuardedUpdates::lost_in_a_row, NoGil())
+      .def("after_load", &GuardedUpdates::after_load, NoGil());
 }
 
 void bind_non_finite_gradients(py::module_& m) {

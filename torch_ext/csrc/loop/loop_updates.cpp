@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/loop/loop_updates.hpp"
 
-#include <algorithm>
 #include <utility>
 
 #include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
@@ -20,8 +19,8 @@ LoopUpdates::LoopUpdates(health::Monitor& monitor, ReducerHook& hook,
     : monitor_(monitor),
       hook_(hook),
       parameters_(parameters),
-      enforces_(enforces),
       needs_guard_(needs_guard),
+      guard_(enforces),
       lasting_notices_(enforces),
       guard_notices_(enforces) {}
 
@@ -62,10 +61,8 @@ void LoopUpdates::after_step(const health::Step& step, std::int64_t replays) {
   const bool is_non_finite = report.failed || report.check.finding == ResultFinding::kNotFinite;
   if (is_non_finite && !report.check.discarded && !non_finite_step_) non_finite_step_ = step.number;
 
-  const GuardCounts counts = guard_.counts();
-  const std::int64_t run = lasting_.empty() ? counts.run : other_gradients_.counts().run;
-  const health::LostUpdates::Seen seen{std::min(run, counts.non_finite - non_finite_at_load_),
-                                       has_non_finite(), [this] { return last_passes_; }, replays};
+  const health::LostUpdates::Seen seen{guard_.lost_in_a_row(), has_non_finite(),
+                                       [this] { return last_passes_; }, replays};
   monitor_.take_all(health::LostUpdates::kName, lost_updates_.after_step(monitor_, step, seen));
   const auto names_of = [this](const health::LastingNotices::Ids& ids) {
     std::vector<std::string> names;
@@ -78,17 +75,31 @@ void LoopUpdates::after_step(const health::Step& step, std::int64_t replays) {
                     lasting_notices_.after_step(monitor_, step.number, names_of));
 }
 
-/// Replays begin no reduction on the host, so a repeated call then shows a new update.
-bool LoopUpdates::begins_update(const std::vector<at::Tensor>& parameters) {
-  const std::uintptr_t first = parameters.empty() ? 0 : id_of(parameters.front());
-  const bool begins = open_passes_ > 0 || !was_applied_ || guarded_.contains(first);
-  if (begins) guarded_.clear();
-  if (is_captured_) guarded_.insert(first);
-  return begins;
+GuardedUpdates::Lasting LoopUpdates::describe_lasting(
+    const std::vector<at::Tensor>& guarded) const {
+  GuardedUpdates::Lasting lasting;
+  for (const auto& [name, parameter] : parameters_) {
+    if (!parameter.requires_grad()) continue;
+    ++lasting.trained;
+    if (lasting_.contains(id_of(parameter))) ++lasting.parameters;
+  }
+  for (const at::Tensor& each : guarded) {
+    if (each.defined() && !lasting_.contains(id_of(each))) lasting.others.push_back(each.grad());
+  }
+  return lasting;
 }
 
 void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step) {
-  const bool begins = begins_update(parameters);
+  GuardedUpdates::Call call;
+  call.first_parameter = parameters.empty() ? 0 : id_of(parameters.front());
+  call.has_new_gradients = open_passes_ > 0 || !was_applied_;
+  call.is_replayed = is_captured_;
+  call.gradients.reserve(parameters.size());
+  for (const at::Tensor& each : parameters) {
+    if (each.defined()) call.gradients.push_back(each.grad());
+  }
+  if (!lasting_.empty()) call.lasting = describe_lasting(parameters);
+
   if (!is_guarded_) open_passes_ = next_step - first_step_;  // All were passes of this update.
   is_guarded_ = true;
   was_applied_ = true;
@@ -97,19 +108,7 @@ void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t 
     lost_updates_.note_end(next_step, /*was_skipped=*/false);
     if (updates_) ++*updates_;
   }
-  std::vector<at::Tensor> gradients;
-  std::vector<at::Tensor> others;
-  gradients.reserve(parameters.size());
-  for (const at::Tensor& each : parameters) {
-    gradients.push_back(each.defined() ? each.grad() : each);
-    if (!lasting_.empty() && !lasting_.contains(id_of(each))) others.push_back(gradients.back());
-  }
-  if (!lasting_.empty()) {  // A job in which most gradients stay non-finite is not learning.
-    other_gradients_.apply(2 * lasting_.size() > parameters_.size() ? gradients : others,
-                           {.enforce = false, .begins_update = begins});
-  }
-  const std::int64_t unreadable =
-      guard_.apply(gradients, {.enforce = enforces_, .begins_update = begins});
+  const std::int64_t unreadable = guard_.apply(call);
   if (unreadable > 0 && !std::exchange(has_warned_of_unreadable_, true))
     monitor_.say("update-not-guarded", {{"count", unreadable}});
   take_notices();
@@ -131,7 +130,7 @@ void LoopUpdates::resume(std::int64_t step, std::optional<std::int64_t> updates)
   updates_ = updates;
   open_passes_ = 0;
   if (!is_guarded_) last_passes_ = 0;
-  non_finite_at_load_ = non_finite();
+  guard_.after_load();
   lost_updates_.after_load();
 }
 

@@ -5,14 +5,13 @@
 
 #include <cstdint>
 #include <optional>
-#include <set>
 #include <vector>
 
 #include "csrc/health/inspections/gradient_notices.hpp"
 #include "csrc/health/inspections/lost_updates.hpp"
 #include "csrc/health/monitor.hpp"
 #include "torch_ext/csrc/byzccl_reducer.hpp"
-#include "torch_ext/csrc/tensor/update_guard.hpp"
+#include "torch_ext/csrc/tensor/guarded_updates.hpp"
 
 namespace byzccl::torch {
 
@@ -31,7 +30,7 @@ class LoopUpdates {
   /// The reductions of the last update, or 0.
   std::int64_t reductions_per_update() const { return last_passes_; }
   /// The updates with a gradient that was not finite, as far as the device has reported them.
-  std::int64_t non_finite() const { return guard_.counts().non_finite; }
+  std::int64_t non_finite() const { return guard_.non_finite(); }
   /// Whether results may have NaN although no reduction has failed.
   bool has_non_finite() const;
 
@@ -52,16 +51,14 @@ class LoopUpdates {
   void before_close();
 
  private:
-  bool begins_update(const std::vector<at::Tensor>& parameters);
+  GuardedUpdates::Lasting describe_lasting(const std::vector<at::Tensor>& guarded) const;
   void warn_if_unguarded();
 
   health::Monitor& monitor_;
   ReducerHook& hook_;
   const NamedTensors& parameters_;
-  const bool enforces_;
   bool needs_guard_;
-  UpdateGuard guard_;
-  UpdateGuard other_gradients_;  // It counts those that do not stay non-finite, once some do.
+  GuardedUpdates guard_;
   health::LastingNotices::Ids lasting_;
   health::LastingNotices lasting_notices_;
   health::GuardNotices guard_notices_;
@@ -71,11 +68,9 @@ class LoopUpdates {
   bool has_warned_of_unreadable_ = false;
   std::int64_t open_passes_ = 0;  // since the last end of an update
   std::int64_t last_passes_ = 0;
-  std::int64_t non_finite_at_load_ = 0;
   bool is_guarded_ = false;   // whether the loop has ever called guard()
   bool was_applied_ = false;  // whether it has done so since the last backward pass
   bool is_captured_ = false;
-  std::set<std::uintptr_t> guarded_;             // the first parameter of each call in this update
   std::optional<std::int64_t> non_finite_step_;  // the first whose result was not finite
   std::int64_t last_step_ = 0;
   Report last_report_;  // It has only what says whether the last step has failed.

@@ -45,10 +45,16 @@ std::int64_t UpdateGuard::apply(const std::vector<at::Tensor>& gradients, GuardO
     const std::int64_t d = values.numel() * (values.is_complex() ? 2 : 1);
     devices[values.device()].push_back({values.mutable_data_ptr(), d, *dtype});
   }
+  if (options.begins_update) {
+    const std::lock_guard lock(mutex_);
+    begun_on_.clear();
+  }
   for (const auto& [device, views] : devices) {
     const at::Tensor flag = found_inf.defined() ? found_inf.to(device, at::kFloat) : found_inf;
     options.found_inf = flag.defined() ? flag.const_data_ptr<float>() : nullptr;
     const std::lock_guard lock(mutex_);
+    options.begins_update = std::ranges::count(begun_on_, device) == 0;
+    if (options.begins_update) begun_on_.push_back(device);
     if (device.is_cpu()) {
       follow_torch_threads();
       byzccl::guard_update(views, on_cpu_, options);

@@ -19,6 +19,7 @@ class UpdateGuard {
  public:
   /// Guards dense and sparse gradients, real or complex, on the current streams of their devices.
   /// Returns the number of those that it cannot read, such as 8-bit tensors and subclasses.
+  /// On each device, an update begins with the first of its calls that has a gradient there.
   /// @param found_inf  a scalar on any device, or undefined; it replaces GuardOptions::found_inf
   std::int64_t apply(const std::vector<at::Tensor>& gradients, GuardOptions options,
                      const at::Tensor& found_inf = {});
@@ -29,6 +30,7 @@ class UpdateGuard {
   mutable std::mutex mutex_;
   GuardCounts on_cpu_;
   std::unordered_map<at::Device, GuardCounts*> on_gpus_;
+  std::vector<at::Device> begun_on_;  // the devices that have had a gradient in this update
 };
 
 /// Returns the largest absolute value in each tensor, or NaN. It waits once for each device.
