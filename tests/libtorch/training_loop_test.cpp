@@ -15,6 +15,7 @@
 #include <cmath>
 #include <future>
 #include <latch>
+#include <list>
 #include <sstream>
 #include <string>
 #include <torch/csrc/distributed/c10d/GroupRegistry.hpp>
@@ -437,32 +438,44 @@ TEST_CASE("a loop without guard_update() is warned of a result that is not finit
   CHECK(std::ranges::count_if(loops[0].warnings, is_advice) == (guards ? 0 : 1));
 }
 
-TEST_CASE("gradients that stay non-finite stop a loop only if it no longer learns") {
-  const int variant = GENERATE(0, 1, 2);
-  CAPTURE(variant);
-  const bool are_others_lost = variant == 1;
-  const bool are_most_broken = variant == 2;  // The frozen parameter does not count.
+TEST_CASE("lasting NaN stops a loop only beside lost updates, or in most of what it trains") {
+  struct Case {
+    std::vector<std::string> broken;
+    std::vector<std::vector<std::string>> optimizers;
+    bool loses_weight = false;
+    bool stops = false;
+  };
+  const std::vector<Case> cases{
+      {{"1.bias"}, {{"1.bias"}, {"0.weight", "1.weight"}}, false, false},
+      {{"1.bias"}, {{"1.bias"}, {"0.weight", "1.weight"}}, true, true},
+      {{"1.bias", "1.weight"}, {{"1.bias"}, {"0.weight", "1.weight"}}, false, true},
+      {{"1.bias", "1.weight"}, {{"1.bias"}, {"0.weight"}}, false, false}};
+  const int index = GENERATE(0, 1, 2, 3);
+  CAPTURE(index);
+  const Case& tried = cases[index];
   const Loops loops = on_ranks([&](Loop& loop) {
-    const at::Tensor broken = loop.parameter("1.bias");
-    const std::vector<at::Tensor> others{loop.parameter("0.weight"), loop.parameter("1.weight")};
-    ::torch::optim::SGD first({broken}, 0.1);
-    ::torch::optim::SGD second(others, 0.1);
+    std::list<::torch::optim::SGD> optimizers;
+    for (const std::vector<std::string>& names : tried.optimizers) {
+      std::vector<at::Tensor> parameters;
+      parameters.reserve(names.size());
+      for (const std::string& name : names) parameters.push_back(loop.parameter(name));
+      optimizers.emplace_back(parameters, 0.1);
+    }
     DataParallelOptions options = recipe();
     options.verify = VerifierOptions{.every = 10};
     options.on_fault = OnFault::kThrowIfDamaged;
     loop.start(options);
     for (; loop.step < 90; ++loop.step) {
       loop.model->zero_grad();
-      at::Tensor loss = loop.loss() + broken.sum() * NAN;
-      if (are_most_broken) loss = loss + others.back().sum() * NAN;
+      at::Tensor loss = loop.loss();
+      for (const std::string& name : tried.broken) loss = loss + loop.parameter(name).sum() * NAN;
       loop.replica->backward(loss);
-      if (are_others_lost && loop.step >= 15) others.front().grad().fill_(NAN);
-      loop.replica->step(first);
-      loop.replica->step(second);
+      if (tried.loses_weight && loop.step >= 15) loop.parameter("0.weight").grad().fill_(NAN);
+      for (auto& optimizer : optimizers) loop.replica->step(optimizer);
     }
     loop.replica->close();
   });
-  if (are_others_lost || are_most_broken) {
+  if (tried.stops) {
     for (const Loop& loop : loops) check_contains(loop.error, "updates-lost");
   } else {
     check_equal(loops);

@@ -95,3 +95,16 @@ def test_the_guard_reads_the_flag_of_a_scaler_on_the_device():
             assert gradient.any() == found_inf and guard.counts().non_finite == 1 - found_inf
 
     by_itself(body)
+
+
+def test_an_update_begins_on_each_device_with_its_first_gradient_there():
+    def body():
+        guard = _C.UpdateGuard()
+        for _ in range(3):
+            guard.apply([torch.ones(3)], enforce=True, begins_update=True)
+            for _ in range(2):
+                guard.apply([torch.full((3,), torch.nan).cuda()], enforce=True, begins_update=False)
+        torch.cuda.synchronize()
+        assert (guard.counts().non_finite, guard.counts().run) == (3, 3)
+
+    by_itself(body)

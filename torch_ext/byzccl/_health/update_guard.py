@@ -128,7 +128,7 @@ class UpdateGuard(Source, Listener):
         for count in () if self._has_monitor else filter(Repeat.TENFOLD.is_due, self._news()):
             say("non-finite-update", who="this rank", count=count, case=self._case)
 
-    def _describe_lasting(self, optimizer: Optimizer) -> _C.LastingGradients:
+    def _describe_lasting(self, optimizer: Optimizer) -> _C.LastingParameters:
         own = [each for each in parameters_of(optimizer) if each.grad is not None]
         # The program may have cleared the gradients of its other optimizers already.
         rest = [
@@ -139,7 +139,7 @@ class UpdateGuard(Source, Listener):
         ]
         trained = own + [each for each in rest if each.requires_grad]
         others = [each.grad for each in own if id(each) not in self._lasting]
-        return _C.LastingGradients(
+        return _C.LastingParameters(
             parameters=sum(id(each) in self._lasting for each in trained),
             trained=len(trained),
             others=[local_part(each) for each in others if each is not None],

@@ -134,7 +134,7 @@ void bind_update_guard(py::module_& m) {
           py::arg("gradients"), py::arg("enforce"), py::arg("begins_update"),
           py::arg("found_inf") = py::none(), NoGil())
       .def("counts", &UpdateGuard::counts, NoGil());
-  py::class_<GuardedUpdates::Lasting>(m, "LastingGradients")
+  py::class_<GuardedUpdates::Lasting>(m, "LastingParameters")
       .def(py::init<std::int64_t, std::int64_t, std::vector<at::Tensor>>(), py::arg("parameters"),
            py::arg("trained"), py::arg("others"));
   py::class_<GuardedUpdates>(m, "GuardedUpdates")

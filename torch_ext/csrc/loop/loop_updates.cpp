@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/loop/loop_updates.hpp"
 
+#include <algorithm>
 #include <utility>
 
 #include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
@@ -75,17 +76,17 @@ void LoopUpdates::after_step(const health::Step& step, std::int64_t replays) {
                     lasting_notices_.after_step(monitor_, step.number, names_of));
 }
 
-GuardedUpdates::Lasting LoopUpdates::describe_lasting(
-    const std::vector<at::Tensor>& guarded) const {
+/// A parameter that no optimizer holds must not count, because it costs no update.
+GuardedUpdates::Lasting LoopUpdates::note_lasting(const std::vector<at::Tensor>& guarded) {
   GuardedUpdates::Lasting lasting;
-  for (const auto& [name, parameter] : parameters_) {
-    if (!parameter.requires_grad()) continue;
-    ++lasting.trained;
-    if (lasting_.contains(id_of(parameter))) ++lasting.parameters;
-  }
   for (const at::Tensor& each : guarded) {
-    if (each.defined() && !lasting_.contains(id_of(each))) lasting.others.push_back(each.grad());
+    if (!each.defined()) continue;
+    trained_.insert(id_of(each));
+    if (!lasting_.contains(id_of(each))) lasting.others.push_back(each.grad());
   }
+  lasting.trained = std::ssize(trained_);
+  lasting.parameters =
+      std::ranges::count_if(lasting_, [&](auto id) { return trained_.contains(id); });
   return lasting;
 }
 
@@ -98,7 +99,7 @@ void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t 
   for (const at::Tensor& each : parameters) {
     if (each.defined()) call.gradients.push_back(each.grad());
   }
-  if (!lasting_.empty()) call.lasting = describe_lasting(parameters);
+  if (!lasting_.empty()) call.lasting = note_lasting(parameters);
 
   if (!is_guarded_) open_passes_ = next_step - first_step_;  // All were passes of this update.
   is_guarded_ = true;

@@ -51,7 +51,7 @@ class LoopUpdates {
   void before_close();
 
  private:
-  GuardedUpdates::Lasting describe_lasting(const std::vector<at::Tensor>& guarded) const;
+  GuardedUpdates::Lasting note_lasting(const std::vector<at::Tensor>& guarded);
   void warn_if_unguarded();
 
   health::Monitor& monitor_;
@@ -60,6 +60,7 @@ class LoopUpdates {
   bool needs_guard_;
   GuardedUpdates guard_;
   health::LastingNotices::Ids lasting_;
+  health::LastingNotices::Ids trained_;  // those that guard() has got since some are lasting
   health::LastingNotices lasting_notices_;
   health::GuardNotices guard_notices_;
   health::LostUpdates lost_updates_;

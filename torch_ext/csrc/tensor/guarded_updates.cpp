@@ -20,6 +20,7 @@ std::int64_t GuardedUpdates::apply(const Call& call) {
 
 /// Replays begin no reduction on the host, so a repeated call then shows a new update.
 bool GuardedUpdates::begins_update(const Call& call) {
+  const std::lock_guard lock(mutex_);
   const bool begins = call.has_new_gradients || guarded_.contains(call.first_parameter);
   if (begins) guarded_.clear();
   if (call.is_replayed) guarded_.insert(call.first_parameter);

@@ -7,6 +7,7 @@
 
 #include <atomic>
 #include <cstdint>
+#include <mutex>
 #include <optional>
 #include <set>
 #include <vector>
@@ -15,7 +16,7 @@
 
 namespace byzccl::torch {
 
-/// An update takes one call of apply() for each optimizer. Any thread may read the counts.
+/// An update takes one call of apply() for each optimizer. The class is thread-safe.
 class GuardedUpdates {
  public:
   /// Describes a model in which the gradients of some parameters stay non-finite.
@@ -53,6 +54,7 @@ class GuardedUpdates {
   UpdateGuard other_gradients_;  // It counts those that do not stay non-finite, once some do.
   std::atomic<bool> has_lasting_ = false;
   std::atomic<std::int64_t> non_finite_at_load_ = 0;
+  std::mutex mutex_;
   std::set<std::uintptr_t> guarded_;  // the first parameter of each call in this update
 };
 
