@@ -82,7 +82,10 @@ def _check_rule_of_user(e: Experiment) -> None:
         raise ValueError(
             f"rule {e.rule}: write module:function, without parameters or pre-aggregations"
         )
-    UserFunction(e.rule, RULE_KEYWORDS)
+    try:
+        UserFunction(e.rule, RULE_KEYWORDS)
+    except ValueError as error:
+        raise ValueError(f"rule {error}") from error
     if e.system == "sketched" or (e.system in ALL_REDUCES and e.engine == "processes"):
         raise ValueError(
             f"{e.system} with engine = {e.engine} needs a rule of byzccl, got {e.rule}: use "

@@ -61,7 +61,7 @@ def module(text: str) -> ModuleType:
     try:
         return importlib.import_module(text.partition(":")[0])
     except ImportError as error:
-        raise ValueError(f'"{text}" cannot be had: {error}') from error
+        raise ValueError(f'"{text}" cannot be imported: {error}') from error
 
 
 def function(text: str) -> Callable[..., Any]:
@@ -69,7 +69,7 @@ def function(text: str) -> Callable[..., Any]:
     try:
         found = getattr(module(text), text.partition(":")[2])
     except AttributeError as error:
-        raise ValueError(f'"{text}" cannot be had: {error}') from error
+        raise ValueError(f'"{text}" cannot be imported: {error}') from error
     if not callable(found):
         raise ValueError(f'"{text}" is no function but {type(found).__name__}')
     return found  # type: ignore[no-any-return]
