@@ -438,7 +438,7 @@ TEST_CASE("a loop without guard_update() is warned of a result that is not finit
   CHECK(std::ranges::count_if(loops[0].warnings, is_advice) == (guards ? 0 : 1));
 }
 
-TEST_CASE("lasting NaN stops a loop only beside lost updates, or in most of what it trains") {
+TEST_CASE("gradients that stay NaN stop a loop only if they are the majority or others are lost") {
   struct Case {
     std::vector<std::string> broken;
     std::vector<std::vector<std::string>> optimizers;

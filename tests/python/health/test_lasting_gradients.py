@@ -288,3 +288,24 @@ def test_such_a_gradient_may_have_an_optimizer_of_its_own(is_first):
     others[1].register_hook(lambda gradient: gradient * nan)
     with pytest.raises(byzccl.DamagedModelError, match="updates-lost"):
         train(80)
+
+
+@on_ranks(3, limit=180)
+def test_a_sharded_job_counts_lost_updates_after_an_optimizer_without_gradients():
+    job = Job("FSDP2", **STOPS, verify_every=10)
+    job.net.factor = 1.0
+    idle, busy = (torch.optim.SGD(each.parameters(), 0.1) for each in (job.net.first, job.net.last))
+
+    def train(steps, factor):
+        for _ in range(steps):
+            job.backward()
+            idle.zero_grad()
+            job.net.last.weight.grad.mul_(factor)
+            idle.step()
+            busy.step()
+            job.net.zero_grad()
+
+    train(15, factor=1)
+    with pytest.raises(byzccl.DamagedModelError, match="updates-lost"):
+        train(80, factor=nan)
+    assert job.robust.metrics()["byzccl/last_clean_step"] == 10

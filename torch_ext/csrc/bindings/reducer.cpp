@@ -145,8 +145,8 @@ void bind_update_guard(py::module_& m) {
              std::uintptr_t first_parameter, bool has_new_gradients, bool is_replayed,
              const std::optional<at::Tensor>& found_inf,
              const std::optional<GuardedUpdates::Lasting>& lasting) {
-            return self.apply({gradients, first_parameter, has_new_gradients, is_replayed,
-                               found_inf.value_or(at::Tensor()), lasting});
+            return self.apply(gradients, {first_parameter, has_new_gradients, is_replayed,
+                                          found_inf.value_or(at::Tensor()), lasting});
           },
           py::arg("gradients"), py::arg("first_parameter"), py::arg("has_new_gradients"),
           py::arg("is_replayed"), py::arg("found_inf"), py::arg("lasting"), NoGil())

@@ -76,7 +76,7 @@ void LoopUpdates::after_step(const health::Step& step, std::int64_t replays) {
                     lasting_notices_.after_step(monitor_, step.number, names_of));
 }
 
-/// A parameter that no optimizer holds must not count, because it costs no update.
+/// Only guarded parameters count, so step() ignores those that no optimizer holds.
 GuardedUpdates::Lasting LoopUpdates::note_lasting(const std::vector<at::Tensor>& guarded) {
   GuardedUpdates::Lasting lasting;
   for (const at::Tensor& each : guarded) {
@@ -95,11 +95,12 @@ void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t 
   call.first_parameter = parameters.empty() ? 0 : id_of(parameters.front());
   call.has_new_gradients = open_passes_ > 0 || !was_applied_;
   call.is_replayed = is_captured_;
-  call.gradients.reserve(parameters.size());
-  for (const at::Tensor& each : parameters) {
-    if (each.defined()) call.gradients.push_back(each.grad());
-  }
   if (!lasting_.empty()) call.lasting = note_lasting(parameters);
+  std::vector<at::Tensor> gradients;
+  gradients.reserve(parameters.size());
+  for (const at::Tensor& each : parameters) {
+    if (each.defined()) gradients.push_back(each.grad());
+  }
 
   if (!is_guarded_) open_passes_ = next_step - first_step_;  // All were passes of this update.
   is_guarded_ = true;
@@ -109,7 +110,7 @@ void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t 
     lost_updates_.note_end(next_step, /*was_skipped=*/false);
     if (updates_) ++*updates_;
   }
-  const std::int64_t unreadable = guard_.apply(call);
+  const std::int64_t unreadable = guard_.apply(gradients, call);
   if (unreadable > 0 && !std::exchange(has_warned_of_unreadable_, true))
     monitor_.say("update-not-guarded", {{"count", unreadable}});
   take_notices();

@@ -60,7 +60,7 @@ class LoopUpdates {
   bool needs_guard_;
   GuardedUpdates guard_;
   health::LastingNotices::Ids lasting_;
-  health::LastingNotices::Ids trained_;  // those that guard() has got since some are lasting
+  health::LastingNotices::Ids trained_;  // guard() adds its parameters once lasting_ has any.
   health::LastingNotices lasting_notices_;
   health::GuardNotices guard_notices_;
   health::LostUpdates lost_updates_;

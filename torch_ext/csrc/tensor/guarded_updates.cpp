@@ -5,17 +5,16 @@
 
 namespace byzccl::torch {
 
-std::int64_t GuardedUpdates::apply(const Call& call) {
+std::int64_t GuardedUpdates::apply(const std::vector<at::Tensor>& gradients, const Call& call) {
   const bool begins = begins_update(call);
   if (call.lasting) {
     has_lasting_ = true;
     // A job in which most gradients stay non-finite is not learning.
     const bool are_most_lasting = 2 * call.lasting->parameters > call.lasting->trained;
-    other_gradients_.apply(are_most_lasting ? call.gradients : call.lasting->others,
+    other_gradients_.apply(are_most_lasting ? gradients : call.lasting->others,
                            {.enforce = false, .begins_update = begins}, call.found_inf);
   }
-  return guard_.apply(call.gradients, {.enforce = enforces_, .begins_update = begins},
-                      call.found_inf);
+  return guard_.apply(gradients, {.enforce = enforces_, .begins_update = begins}, call.found_inf);
 }
 
 /// Replays begin no reduction on the host, so a repeated call then shows a new update.

@@ -27,7 +27,6 @@ class GuardedUpdates {
   };
 
   struct Call {
-    std::vector<at::Tensor> gradients;
     std::uintptr_t first_parameter = 0;  ///< identifies the optimizer's first parameter
     bool has_new_gradients = false;      ///< whether a reduction has begun since the last call
     bool is_replayed = false;            ///< whether a CUDA graph may have begun one unseen
@@ -38,7 +37,7 @@ class GuardedUpdates {
   explicit GuardedUpdates(bool enforces) : enforces_(enforces) {}
 
   /// Returns the number of gradients that it cannot read.
-  std::int64_t apply(const Call& call);
+  std::int64_t apply(const std::vector<at::Tensor>& gradients, const Call& call);
   /// The updates with a gradient that was not finite, as far as the devices have reported them.
   std::int64_t non_finite() const { return guard_.counts().non_finite; }
   /// How many of the latest updates in a row are lost.
