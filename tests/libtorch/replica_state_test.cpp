@@ -288,8 +288,12 @@ DataParallelOptions options_of(const std::string& setting, const Worker& worker)
 TEST_CASE("a resumed run has the bits and the counts of an unbroken one") {
   const std::string setting = GENERATE("faults", "attackers", "krum", "momentum", "clipping");
   const double scale = GENERATE(1.0, -5.0, -50.0);
-  // The history filter saves no sketches, on which its decision about a mild outlier depends.
-  const double outlier = setting == "attackers" && scale == -5 ? -500 : scale;
+  // The history filter saves no sketches, and their seed is secret, so no decision after the save
+  // may be close. Its outliers are therefore large, and three of them precede the save. Rank 3 is
+  // then biased, and only the loaded state can exclude its next gradient, which is no outlier.
+  const bool has_filter = setting == "attackers";
+  const double outlier = has_filter && scale == -5 ? -500 : scale;
+  const int steps_before = has_filter ? 10 : 5;
   CAPTURE(setting, outlier);
   Texts saved(5);
   const auto start = [&](Worker& worker) {
@@ -298,7 +302,7 @@ TEST_CASE("a resumed run has the bits and the counts of an unbroken one") {
   };
   const Workers unbroken = on_ranks(5, [&](Worker& worker) {
     start(worker);
-    worker.train(5);
+    worker.train(steps_before);
     saved[worker.rank] = worker.save();
     worker.train(7);
   });
@@ -313,11 +317,11 @@ TEST_CASE("a resumed run has the bits and the counts of an unbroken one") {
   const StepCounts counts = unbroken[0].replica->hook().counts();
   const StepBudget::History budget = unbroken[0].replica->hook().budget().history();
   for (const Worker& worker : resumed) {
-    CHECK(worker.replica->steps() == 12);
+    CHECK(worker.replica->steps() == steps_before + 7);
     CHECK((worker.replica->hook().budget().history() == budget));
     CHECK(worker.weights().equal(unbroken[0].weights()));
     CHECK(worker.buffers().equal(unbroken[worker.rank].buffers()));
-    CHECK(worker.replica->hook().counts().steps == 12);
+    CHECK(worker.replica->hook().counts().steps == steps_before + 7);
     CHECK(worker.replica->hook().counts().excluded == counts.excluded);
     CHECK(worker.replica->hook().counts().altered == counts.altered);
     CHECK(worker.codes.empty());
