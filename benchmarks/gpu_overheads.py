@@ -52,7 +52,7 @@ def free_memory(wrapper: str, against: str) -> str:
 
     train(new_model())  # Torch's own communicator and cuBLAS allocate on first use.
     model, before = new_model(), free_mebibytes()
-    byzccl.robustify(model, against=against)
+    byzccl.robustify(model, against=against, verify_every=0)
     after = free_mebibytes()
     train(model)
     return f"{before:,} MiB before robustify, {after:,} after it, {free_mebibytes():,} in training"

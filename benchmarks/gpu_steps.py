@@ -54,7 +54,7 @@ def training(
     ]
     model = data_parallel(wrapper, nn.Sequential(*layers).cuda(), layers, group)
     if against is not None:
-        byzccl.robustify(model, against=against)
+        byzccl.robustify(model, against=against, verify_every=0)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     # To the history filter, a rank that repeats one batch would look biased.
     batches = iter(own_normal(STEPS * (args.turns + 1), BATCH, args.tokens, args.width).cuda())

@@ -40,7 +40,7 @@ def measure(wrapper: str, sizes: list[int]) -> list[tuple[str, CheckedResult]]:
         for dtype in (torch.float32, torch.bfloat16):
             noise = own_normal(1024 * kibibytes // dtype.itemsize).to("cuda", dtype)
             model = data_parallel(wrapper, Product(noise), [], group)
-            robust = byzccl.robustify(model, against="faults")
+            robust = byzccl.robustify(model, verify_every=0, on_fault="warn")
             # Terms of one sign give the largest partial sums, and so the largest errors.
             for data, x in {"mixed signs": noise, "one sign": noise.abs()}.items():
                 model.zero_grad()

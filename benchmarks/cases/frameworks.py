@@ -169,7 +169,7 @@ def frameworks(framework: str, cpu: str, megabytes: float, turns: int, seconds: 
         for name in ("plain", "robust"):
             steps[name], robustify = make(work.model(), work.x)
             if name == "robust":
-                robustify(SKETCHED.rule, algorithm=SKETCHED.algorithm)
+                robustify(SKETCHED.rule, algorithm=SKETCHED.algorithm, verify_every=0)
             steps[name]()  # DDP and ZeRO-3 reorganize themselves after their first step.
         rows = compare(take_turns(steps, turns, seconds), "plain")
         return [row | {"ranks": n} for row in rows.values()]

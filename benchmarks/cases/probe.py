@@ -35,7 +35,7 @@ class Training:
         backend = "aot_eager_decomp_partition"  # It rounds differently, and needs no C++ compiler.
         inner = torch.compile(self.model, backend=backend) if compiles else self.model
         self._ddp = DistributedDataParallel(inner)
-        self.robust = byzccl.robustify(self._ddp, against="faults", probe_every=every)
+        self.robust = byzccl.robustify(self._ddp, verify_every=0, probe_every=every)
         self._optimizer = torch.optim.AdamW(self.model.parameters(), 1e-3)
         self._rows, self._batch, self._bfloat16 = train_gpt.read_text(None)[0], batch, bfloat16
         self._generator = torch.Generator().manual_seed(dist.get_rank())

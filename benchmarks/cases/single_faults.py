@@ -77,9 +77,7 @@ def _train(mesh: dist.DeviceMesh, is_robust: bool, fault: Fault) -> tuple[float 
         else:
             model = nn.parallel.DistributedDataParallel(net)
         if is_robust:
-            byzccl.robustify(
-                model, against="faults", verify_every=EVERY, on_fault="raise_if_damaged"
-            )
+            byzccl.robustify(model, verify_every=EVERY)
         optimizer, weight = torch.optim.AdamW(net.parameters(), 0.01, foreach=True), layer.weight
         torch.manual_seed(1 + dist.get_rank())
         try:

@@ -115,10 +115,11 @@ class Trainer:
         self.x, self._is_skewed = work.x, variant.is_skewed
         self._generator = torch.Generator().manual_seed(dist.get_rank())
         self.model = DistributedDataParallel(work.model(), **ddp_options)
+        options = {"verify_every": 0, **variant.options}  # Checks have a benchmark of their own.
         if variant.against is not None:
-            self.robust = robustify(self.model, against=variant.against, **variant.options)
+            self.robust = robustify(self.model, against=variant.against, **options)
         elif variant.rule is not None:
-            options = {"algorithm": variant.algorithm, **variant.options}
+            options.setdefault("algorithm", variant.algorithm)
             self.robust = robustify(self.model, variant.rule, **options)
         # DDP starts with one bucket and rebuilds its buckets before the second step.
         self.step()

@@ -39,7 +39,7 @@ class Host {
   virtual bool has_shards() { return false; }
   /// Returns the usual number of steps in an update of the model, or 0 if that is unknown.
   virtual std::int64_t reductions_per_update() = 0;
-  /// From now on, the host should call Monitor::warn_of_save() whenever the model is saved.
+  /// From now on, the host should call Saves::before_save() whenever the model is saved.
   virtual void watch_saves() {}
 
   /// Returns the sums of the sources' metrics, without the prefix "byzccl/".

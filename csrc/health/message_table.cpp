@@ -29,6 +29,12 @@ const Wording::Cases kDamageAdvice = {
     {"replica",
      "Discard the checkpoints that this rank saves until byzccl has repaired its replica. "
      "Another warning follows if the damage lasts"},
+    {"save",
+     "This save was refused, so that it replaces no sound checkpoint. A second call stores the "
+     "model for debugging. {restart}"},
+    {"untrained",
+     "The job does not train these tensors, so it goes on. If the program has written the values, "
+     "keep them in a buffer that is not persistent. Otherwise stop the job. {restart}"},
     {"buffer",
      "Wait for the next check, because DDP may overwrite the buffer with that of rank 0. "
      "Another warning follows if the damage lasts"},
@@ -254,7 +260,8 @@ std::vector<Message> model_messages() {
        .seen =
            "the model is damaged on {who}: the largest value has jumped to {size:.2g} in {tensors}",
        .action = {kNotClean},
-       .advice = {.cases = {kDamageAdvice[0], kDamageAdvice[1]}},
+       .advice = {.cases = {kDamageAdvice[0], kDamageAdvice[1], kDamageAdvice[2],
+                            kDamageAdvice[3]}},
        .event = "unsound",
        .alarm = "The model is damaged"},
       {.code = "updates-lost",
@@ -532,7 +539,8 @@ std::vector<Message> coverage_messages() {
        .event = "missed",
        .alarm = "Checks are missing"},
       {.code = "model-not-searched",
-       .seen = "the search of this rank's model at the end of the job has failed: {error}",
+       .seen = "the search of this rank's model before a save or at the end of the job has failed: "
+               "{error}",
        .action = {"Damage after the last check would go unnoticed"},
        .advice = {"Remove that cause, and call check_model() before the last save"}},
       {.code = "nothing-inspected",
@@ -634,12 +642,12 @@ std::vector<Message> protection_messages() {
        .action = {"It was issued through Python's module `warnings`, and has this code only in the "
                   "run log"},
        .advice = {"Follow its text"}},
-      {.code = "environment-ignored",
-       .seen = "BYZCCL_LOG and BYZCCL_VERIFY_EVERY do not apply to a model whose parameters are "
-               "sharded "
-               "over different groups of ranks",
-       .action = {"robustify neither logs nor verifies this model"},
-       .advice = {"Call byzccl.verify() too, which reads these variables"}},
+      {.code = "model-not-monitored",
+       .seen = "the parameters of this model are sharded over different groups of ranks",
+       .action = {"The rule and the guard of the update apply. But robustify neither logs nor "
+                  "verifies this model, and damage stops nothing"},
+       .advice = {"Call byzccl.verify(on_fault=\"raise_if_damaged\") too, and pass verify_every=0 "
+                  "to robustify"}},
       {.code = "optimizer-unseen",
        .seen = "an optimizer's step is compiled without graph breaks, so byzccl cannot see it",
        .action =

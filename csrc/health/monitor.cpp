@@ -48,6 +48,12 @@ void Monitor::stop_if_damaged() {
   if (!causes.empty()) stop(causes);
 }
 
+void Monitor::stop_save(Notice notice) {
+  const Standing cause = standing_of_damage(notice.step.value_or(step_), notice);
+  tell_own_damage(std::move(notice));
+  stop({cause});
+}
+
 void Monitor::stop(const std::vector<Standing>& causes) {
   // The job stops with the first of these that applies, because it says most about the cause.
   std::string outcome;
@@ -139,15 +145,21 @@ void Monitor::take_damage(const std::string& source, const Damaged& damage) {
   record_.note(source, Failed{damage.step});
   if (record_.damage().count(source) > 0) return;
   if (!damage.is_logged) tell(damage.notice, {{"failed", true}});
-  const Warning warning = worded(damage.notice);
-  record_.note_damage(source, {blank_verdict(damage.step, "damage", warning.seen), warning.code,
-                               warning.said, /*stops=*/false, /*is_damage=*/true});
+  record_.note_damage(source, standing_of_damage(damage.step, damage.notice));
+  host_.watch_saves();
+}
+
+Standing Monitor::standing_of_damage(std::int64_t step, const Notice& notice) const {
+  const Warning warning = worded(notice);
+  return {blank_verdict(step, "damage", warning.seen), warning.code, warning.said,
+          /*stops=*/false, /*is_damage=*/true};
 }
 
 void Monitor::distrust(const std::string& source, const Distrusted& found) {
   bool is_kept = false;
   for (const int rank : found.identified)
-    is_kept |= !(settings_.enforces && host_.exclude(rank / ranks_.per_row));
+    is_kept |=
+        !(settings_.enforces && settings_.trusts_ranks && host_.exclude(rank / ranks_.per_row));
   const Notice notice{"distrusted-device", found.step, {{"who", ranks_.name(found.ranks)}}};
   if (is_kept || finds_shards()) return take_damage(source, {found.step, notice});
   record_.note(source, Failed{found.step});
@@ -326,9 +338,11 @@ void Monitor::warn_of_save() {
   const bool is_affected = is_faulty(ranks_.own) || (has_shards_ && speaks);
   const bool has_device = is_affected && !record_.faulty().empty();
   const bool is_wrong = record_.wrong_since() && speaks;
-  if ((!has_device && !is_wrong) || std::exchange(has_warned_of_save_, true)) return;
+  const bool is_damaged = !record_.damage().empty() && speaks;
+  if (!(has_device || is_wrong || is_damaged) || std::exchange(has_warned_of_save_, true)) return;
+  const char* const cause = is_wrong ? "wrong collective" : "damaged model";
   say("saving-after-fault", {{"who", ranks_.name({ranks_.own})},
-                             {"cause", has_device ? "faulty device" : "wrong collective"},
+                             {"cause", has_device ? "faulty device" : cause},
                              {"restart", advice(has_device)}});
 }
 

@@ -24,18 +24,10 @@
 #include "csrc/health/ranks.hpp"
 #include "csrc/health/record.hpp"
 #include "csrc/health/run_log.hpp"
+#include "csrc/health/settings.hpp"
 #include "csrc/store/key_store.hpp"
 
 namespace byzccl::health {
-
-/// They are the same on all ranks.
-struct Settings {
-  OnFault on_fault = OnFault::kWarn;
-  /// Whether a confirmed device's gradient is left out, and a damaged replica is repaired.
-  bool enforces = false;
-  std::int64_t verify_every = 0;
-  std::optional<std::filesystem::path> exclude_file = std::nullopt;
-};
 
 /// Returns the code of the message for the outcome of a Diagnosis, or "" if that is unknown.
 const char* code_of_verdict(const std::string& outcome);
@@ -98,6 +90,11 @@ class Monitor {
   void act(bool may_stop = true);
   /// Applies OnFault to damage at once, as before a save. @throws FaultyDeviceError
   void stop_if_damaged();
+  /// Stops a save for damage that this rank has found alone. The record stays equal on all ranks,
+  /// so a job that catches the error goes on until a check finds the damage.
+  [[noreturn]] void stop_save(Notice notice);
+  /// Whether the program has got the error of a stop since its last step.
+  bool has_stopped() const { return has_stopped_; }
   /// Ends the run, because of `error` if there is one. open_log() may begin another. With
   /// `may_stop`, it calls stop_if_damaged() unless the job has failed or stopped already.
   /// @param is_stop  whether `error` is a FaultyDeviceError, which has its own entry
@@ -109,7 +106,7 @@ class Monitor {
   void take(const std::string& source, const Finding& finding, bool is_of_subgroup = false);
   void take_all(const std::string& source, const Findings& findings, bool is_of_subgroup = false);
   /// Takes damage that this rank has found alone, when the log's writer may have ended.
-  void take_last_damage(const std::string& source, Notice notice);
+  void take_last_damage(const std::string& source, Notice notice, bool is_lasting);
   /// Logs a message and writes its entry, with `more` fields. Returns whether it was due.
   bool tell(const Notice& notice, Json more = {});
   /// Logs a message on this rank, whichever it is, and passes it to record_warning().
@@ -119,6 +116,8 @@ class Monitor {
   void record_warning(const Warning& warning);
   /// Like record_warning(), for an exception. If it blames the log's writer, this rank may follow.
   void record_failure(const Warning& failure);
+  /// Whether this rank has warned that an update has bypassed the reduction, as under local SGD.
+  bool has_seen_bypass() const { return has_seen_bypass_; }
   /// Writes an entry to the run log, if this process has one.
   void write(const std::string& event, const Json& fields);
   /// Records a repair by check_replicas(), which has given its own warning.
@@ -185,6 +184,8 @@ class Monitor {
 
  private:
   void take_damage(const std::string& source, const Damaged& damage);
+  Standing standing_of_damage(std::int64_t step, const Notice& notice) const;
+  void tell_own_damage(Notice notice);
   void distrust(const std::string& source, const Distrusted& found);
   void take_wrong_result(const WrongResult& wrong);
   void miss(const Missed& missed);
@@ -246,6 +247,7 @@ class Monitor {
   std::optional<std::int64_t> failed_at_;  // the last step before an exception
   std::atomic<bool> has_steps_ = false;
   std::atomic<bool> has_ended_ = false;  // The store may then have gone.
+  std::atomic<bool> has_seen_bypass_ = false;
   bool has_failed_to_open_ = false;
 };
 

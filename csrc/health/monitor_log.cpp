@@ -2,6 +2,7 @@
 // The monitor's use of the run log: its start and end, who writes it, and the monitor's own
 // entries.
 
+#include <algorithm>
 #include <numeric>
 #include <utility>
 
@@ -166,6 +167,7 @@ void Monitor::keep(const Warning& warning) {
 }
 
 void Monitor::record_warning(const Warning& warning) {
+  if (warning.code == "reduction-bypassed") has_seen_bypass_ = true;
   keep(warning);
   // Until the first step, byzccl.watch() may still replace the log or its start entry.
   if (has_steps_ || log_->has_started() || !message_of(warning.code).alarm.empty())
@@ -256,13 +258,21 @@ void Monitor::end_run(const std::optional<Warning>& error, bool is_stop) {
   has_ended_ = true;
 }
 
-/// The first damaged rank appends the entry itself.
-void Monitor::take_last_damage(const std::string& source, Notice notice) {
+void Monitor::take_last_damage(const std::string& source, Notice notice, bool is_lasting) {
+  const std::int64_t step = notice.step.value_or(step_);
+  const bool is_known = std::ranges::count(record_.failing(), source) > 0;
+  record_.note(source, Failed{step});
+  if (is_lasting) record_.note_damage(source, standing_of_damage(step, notice));
+  if (is_lasting || !is_known) tell_own_damage(std::move(notice));
+}
+
+/// The log's writer may have ended, so the first damaged rank appends the entry itself.
+void Monitor::tell_own_damage(Notice notice) {
   const std::int64_t step = notice.step.value_or(step_);
   const int own = ranks_.own_job_rank();
   notice.is_local = true;
   notice.job_ranks = {own};
-  take(source, Damaged{step, notice});
+  tell(notice, {{"failed", true}});
   if (log_->is_open() || first_in_store(*this, "ruin", concat(own)) != concat(own)) return;
   const Warning warning = worded(notice);
   const Json fields{{"step", step},         {"code", warning.code}, {"said", warning.said},

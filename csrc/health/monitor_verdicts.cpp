@@ -185,7 +185,7 @@ std::vector<Verdict> Monitor::announce(std::int64_t step, const Diagnosis& diagn
 
 /// Excludes the devices' gradients if it may. Returns the case of the message.
 std::string Monitor::exclude(const std::vector<Verdict>& verdicts) {
-  if (!settings_.enforces || !host_.has_rule()) return "observed";
+  if (!settings_.enforces || !settings_.trusts_ranks || !host_.has_rule()) return "observed";
   if (!ranks_.row_of(verdicts.front().job_rank)) return "elsewhere";
   bool is_kept = false;
   for (const Verdict& verdict : verdicts) {

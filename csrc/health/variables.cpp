@@ -39,15 +39,13 @@ std::optional<OnFault> on_fault_of_environment() {
   return parse_on_fault(text);
 }
 
-std::optional<std::int64_t> verify_every_of_environment(std::int64_t least) {
+std::optional<std::int64_t> verify_every_of_environment() {
   constexpr std::size_t kMostDigits = 18;
   const std::string text = environment_variable("BYZCCL_VERIFY_EVERY");
   if (text.empty()) return std::nullopt;
   const bool is_number =
       text.size() <= kMostDigits && text.find_first_not_of("0123456789") == std::string::npos;
-  BYZCCL_CHECK(is_number && std::stoll(text) >= least,
-               "BYZCCL_VERIFY_EVERY must be a number of steps of at least ", least, ", got '", text,
-               "'");
+  BYZCCL_CHECK(is_number, "BYZCCL_VERIFY_EVERY must be a number of steps, got '", text, "'");
   return std::stoll(text);
 }
 

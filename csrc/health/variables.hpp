@@ -21,8 +21,8 @@ std::optional<OnFault> parse_on_fault(const std::string& name);
 
 /// Reads BYZCCL_ON_FAULT. @throws InvalidArgument
 std::optional<OnFault> on_fault_of_environment();
-/// Reads BYZCCL_VERIFY_EVERY, which must be at least `least`. @throws InvalidArgument
-std::optional<std::int64_t> verify_every_of_environment(std::int64_t least);
+/// Reads BYZCCL_VERIFY_EVERY. @throws InvalidArgument
+std::optional<std::int64_t> verify_every_of_environment();
 
 /// Compares the variables that must be equal on all ranks with those of the first rank that has
 /// made this call on `store`, and returns a warning for each that differs.

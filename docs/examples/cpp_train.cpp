@@ -77,10 +77,7 @@ bool finds_defect(int rank, const example::Store& store) {
   const auto group =
       byzccl::torch::make_process_group(store, rank, kRanks, std::chrono::seconds(20));
   torch::nn::Linear model(16, 16);
-  auto options =
-      byzccl::torch::DataParallelOptions::against(byzccl::Threat::kFaults, *model, group);
-  options.verify = {.every = 100};
-  byzccl::torch::RobustDataParallel replica(*model, group, options);
+  byzccl::torch::RobustDataParallel replica(model, group);
   for (int step = 0; step < 8; ++step) replica.backward(model(torch::randn({64, 16})).relu().sum());
   const auto& verdicts = replica.verdicts();
   return verdicts.size() == 2 && verdicts[0].outcome == "transient" &&
@@ -101,15 +98,14 @@ bool run(int rank, const example::Store& store, const Data& data) {
     return share;
   };
   using byzccl::torch::DataParallelOptions;
-  auto options = DataParallelOptions::against(byzccl::Threat::kFaults, {.ranks = kRanks});
-  const double faults = accuracy("faults", options);
-  options.enforce = false;
-  const double reporting = accuracy("not enforced", options);
-  options = DataParallelOptions::against(byzccl::Threat::kAttackers, {.ranks = kRanks});
+  const double faults = accuracy("faults", {});
+  const double reporting = accuracy("not enforced", {.enforce = false});
+  auto options = DataParallelOptions::against(byzccl::Threat::kAttackers, {.ranks = kRanks});
   options.compress = torch::kBFloat16;  // Any part of a recipe may be changed.
   const double attackers = accuracy("attackers", options);
   const double krum = accuracy("krum", krum_over_the_ring());
-  const double plain = accuracy("mean", {.rule = byzccl::Rule::parse("mean")});
+  const double plain = accuracy(  // The attacker ruins this model, which would stop the job.
+      "mean", {.rule = byzccl::Rule::parse("mean"), .on_fault = byzccl::torch::OnFault::kWarn});
   return finds_defect(rank, store) && std::min({faults, attackers, krum}) > 0.6 &&
          std::max(plain, reporting) < faults - 0.2;
 }

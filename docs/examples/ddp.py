@@ -21,7 +21,7 @@ def main() -> None:
     answer = torch.randn(8, 1)
 
     ddp = DistributedDataParallel(model)
-    robust = byzccl.robustify(ddp, against="faults", verify_every=100)  # once, on every rank
+    robust = byzccl.robustify(ddp)  # once, on every rank
 
     torch.manual_seed(rank + 1)  # each rank has data of its own
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.1)

@@ -25,7 +25,7 @@ def main() -> None:
     for layer in model:
         fully_shard(layer, mesh=mesh)
     fully_shard(model, mesh=mesh)
-    robust = byzccl.robustify(model, against="faults", verify_every=100)  # once, on every rank
+    robust = byzccl.robustify(model)  # once, on every rank
 
     torch.manual_seed(rank + 1)  # each rank has data of its own
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)

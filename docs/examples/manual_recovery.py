@@ -57,7 +57,7 @@ class Replica:
     def build(self, group: dist.ProcessGroup) -> None:
         self.group = group
         self.ddp = DistributedDataParallel(self.model, process_group=group)
-        self.robust = byzccl.robustify(self.ddp, against="faults", verify_every=100)
+        self.robust = byzccl.robustify(self.ddp)
 
     def backward(self, loss: torch.Tensor) -> bool:
         """Returns False if ranks failed and the group was rebuilt."""

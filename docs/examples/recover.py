@@ -95,7 +95,7 @@ def train(args: argparse.Namespace) -> None:
     rendezvous = byzccl.Rendezvous(store, args.rank, args.size, args.timeout)
     rendezvous.train(
         model, optimizer, take_step, args.steps,
-        step=first, scheduler=scheduler, on_join=on_join, against="faults",
+        step=first, scheduler=scheduler, on_join=on_join,
     )  # fmt: skip
     if may_save:
         save(args.steps)

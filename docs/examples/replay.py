@@ -26,7 +26,7 @@ def main() -> None:
         x, y = batch
         return torch.nn.functional.mse_loss(ddp(x), y)
 
-    robust = byzccl.robustify(ddp, against="faults")
+    robust = byzccl.robustify(ddp)
     replay = byzccl.Replay(robust, loss, every=50, exclude_file="bad_hosts")  # on every rank
 
     torch.manual_seed(rank + 1)

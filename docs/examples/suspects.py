@@ -22,7 +22,7 @@ def main() -> None:
         model.weight.register_hook(lambda gradient: -100 * gradient)
 
     ddp = DistributedDataParallel(model)
-    robust = byzccl.robustify(ddp, against="faults", verify_every=100)
+    robust = byzccl.robustify(ddp)
     byzccl.watch(robust, log="run.jsonl", policy="ignore")  # on every rank
 
     torch.manual_seed(rank + 1)

@@ -24,7 +24,7 @@ def main() -> None:
     mesh = init_device_mesh("cpu", (3, 2), mesh_dim_names=("dp", "tp"))
     parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "1": RowwiseParallel()})
     ddp = DistributedDataParallel(model, device_mesh=mesh["dp"])
-    robust = byzccl.robustify(ddp, against="faults", verify_every=100)  # once, on every rank
+    robust = byzccl.robustify(ddp)  # once, on every rank
     optimizer = torch.optim.SGD(ddp.parameters(), lr=0.05)
 
     if rank == FAULTY:

@@ -190,8 +190,10 @@ def build(
         return model, optimizer, None
     names = ("rule", "algorithm", "ranks_per_voter", "enforce", "probe_every")
     given = {name: value for name in names if (value := getattr(args, name)) is not None}
-    # This call is all that byzccl adds to the training.
-    robust = byzccl.robustify(model, against=args.against, verify_every=args.verify_every, **given)
+    # This call is all that byzccl adds. A real job would omit on_fault, and stop for damage.
+    robust = byzccl.robustify(
+        model, against=args.against, verify_every=args.verify_every, on_fault="warn", **given
+    )
     return model, optimizer, robust
 
 

@@ -137,12 +137,11 @@ def main() -> int:
     optimizer = torch.optim.AdamW(parallel.parameters(), lr=3e-3)
     robust = byzccl.robustify(
         parallel,
-        against="faults",
-        verify_every=args.verify_every,
         enforce=not args.report_only,
         log=log,
         exclude_file=args.out / "bad_hosts",
-        on_fault="warn" if args.report_only else args.on_fault,
+        verify_every=args.verify_every,
+        on_fault=None if args.report_only else args.on_fault,
     )
 
     first, exit_code = 0, 0
@@ -159,7 +158,7 @@ def main() -> int:
             loss.backward()
             optimizer.step()
             if (done := step + 1) % args.save_every == 0 or done == args.steps:
-                robust.check_model()  # If on_fault stops the job here, nothing is saved.
+                robust.check_model()  # It repairs a damaged replica, which the save would refuse.
                 path = args.out / f"checkpoint-{done}{'' if args.fsdp else '.pt'}"
                 save(path, model, optimizer, {"byzccl": robust.state_dict(), "step": done})
                 if dist.get_rank() == 0:

@@ -2,6 +2,7 @@
 """Writes python_api.md from the docstrings. It reads the sources, so it needs no build."""
 
 import argparse
+import ast
 import re
 import sys
 import textwrap
@@ -41,31 +42,23 @@ SECTIONS = {
         Rule rules steps RuleInfo StepInfo ParameterInfo distance_rules column_rules
         pre_aggregations Step Steps""",
 }
-# These keywords have no literal default in a class of options.
-DEFAULTS = {
-    "probe_every": "0",
-    "verify_every": "0",
-    "log": "None",
-    "exclude_file": "None",
-    "weight_cap": "2.0",
-    "save_operands": "None",
-    "may_differ": "None",
-    "on_fault": "'warn'",
-}
+# Under robustify, the default of these keywords is None, unlike in the classes of options.
+OF_RECIPE = ast.literal_eval(str(PACKAGE["options"]["_OF_RECIPE"].value))
+DEFAULTS = {"probe_every": "0", "weight_cap": "2.0"}
 
 
 def plain(default: object) -> str:
-    """Replaces the name of an option's default by its value, without the wrapper that marks it."""
-    text = str(default)
-    if found := re.fullmatch(r"(?:CommunicatorOptions|StepOptions|_PLAIN)\.(\w+)", text):
-        return default_of(found[1])
-    return "False" if "_DefaultFalse" in text else re.sub(r"_Default\w+\((.*)\)", r"\1", text)
+    """Replaces the name of an option's default by its value."""
+    found = re.fullmatch(r"(?:CommunicatorOptions|StepOptions|_PLAIN)\.(\w+)", str(default))
+    return default_of(found[1]) if found else str(default)
 
 
-def default_of(keyword: str) -> str:
+def default_of(keyword: str, is_training: bool = False) -> str:
     options = PACKAGE["options"]
     fields = options["CommunicatorOptions"].attributes | options["StepOptions"].attributes
-    return DEFAULTS.get(keyword) or (plain(fields[keyword].value) if keyword in fields else "...")
+    if keyword in fields and not (is_training and keyword in OF_RECIPE):
+        return DEFAULTS.get(keyword, plain(fields[keyword].value))
+    return DEFAULTS.get(keyword, "None")
 
 
 def parameters(function: griffe.Function | griffe.Class) -> list[str]:
@@ -78,7 +71,8 @@ def parameters(function: griffe.Function | griffe.Class) -> list[str]:
             words.append("*")
         if is_unpacked:
             keys = PACKAGE.modules_collection[one.annotation.slice.canonical_path].all_members
-            words += [f"{key}: {keys[key].annotation} = {default_of(key)}" for key in keys]
+            defaults = {key: default_of(key, "against" in keys) for key in keys}
+            words += [f"{key}: {keys[key].annotation} = {defaults[key]}" for key in keys]
         elif stars := {"var_positional": "*", "var_keyword": "**"}.get(one.kind.name):
             words.append(stars + one.name)
         elif one.name not in ("self", "cls"):

@@ -18,11 +18,11 @@ from byzccl._health.finite_values import FiniteValues
 from byzccl._health.lasting_gradients import LastingGradients
 from byzccl._health.lost_updates import LostUpdates
 from byzccl._health.saved import Saved, optional_count
+from byzccl._health.saves import Saves
 from byzccl._health.settings import settings_of
 from byzccl._health.update_ends import UpdateEnds
 from byzccl._health.update_guard import UpdateGuard
 from byzccl._health.verdict import Verdict
-from byzccl._inputs.defaults import is_default
 from byzccl._inputs.timeouts import Timeout
 from byzccl._messages import say
 from byzccl._probe.prober import NEEDS, Prober
@@ -115,6 +115,8 @@ class Robust(ABC):
         self._model_check = ModelCheck(values, self._meetings)
         self._model_check.has_ended = lambda: job.has_ended
         self._job.monitor.add(self._model_check)
+        saves = Saves(job.monitor, values, self._meetings.unverified, lambda: job.next_step())
+        self._job.monitor.add(saves)
 
     @property
     def rule(self) -> str:
@@ -139,7 +141,7 @@ class Robust(ABC):
 
     @property
     def against(self) -> str | None:
-        """The threat that robustify was given, or None."""
+        """The threat of the recipe. It is None if robustify was given only a rule."""
         return self._step.against
 
     @property
@@ -283,10 +285,10 @@ class Robust(ABC):
     def verified(self) -> Verified:
         """Returns what this rank has verified in the steps whose results have arrived.
 
-        Raises InvalidArgument without `verify_every`.
+        Raises InvalidArgument in a job without checks.
         """
         if self._verification is None:
-            raise InvalidArgument("nothing is verified without robustify(verify_every=...)")
+            raise InvalidArgument("nothing is verified, because this job has no checks")
         return self._verification.verified()
 
     def _configure(self, arguments: Mapping[str, Any]) -> Self:
@@ -325,12 +327,12 @@ class Robust(ABC):
                 "byzccl.verify() instead"
             )
         elif (settings.verify_every or settings.log) and dist.get_rank() == 0:
-            say("environment-ignored")
+            say("model-not-monitored")
         return self
 
     def _guards_updates(self, arguments: Mapping[str, Any]) -> bool:
-        given = arguments.get("discard_non_finite", StepOptions.discard_non_finite)
-        return arguments.get("against") is not None if is_default(given) else bool(given)
+        given = arguments.get("discard_non_finite")
+        return given is None or bool(given)
 
     def _health_state(self) -> dict[str, Any]:
         if self._watch is None:
@@ -339,12 +341,13 @@ class Robust(ABC):
 
     @outside_compiler
     def check_model(self, timeout: Timeout = TIMEOUT) -> bool:
-        """Inspects the model now, and returns whether it is sound. Call it before a save.
+        """Inspects the model now, and returns whether it is sound.
 
         It searches the model and its optimizers for NaN, infinity and absurd values, compares the
-        replicas, and repairs a damaged one where a periodic check would. It verifies no operator,
-        so it makes no step clean. Call it on every rank, between the same two steps. It waits for a
-        CUDA device, and for the other ranks for up to `timeout`, in seconds or as a timedelta.
+        replicas, and repairs a damaged one where a periodic check would. A save alone compares and
+        repairs nothing. It verifies no operator, so it makes no step clean. Call it on every rank,
+        between the same two steps. It waits for a CUDA device, and for the other ranks for up to
+        `timeout`, in seconds or as a timedelta.
 
         If `on_fault` raises, so does this call on all ranks when only a checkpoint can help. Raises
         Error if a rank is late or cannot read its model. Raises InvalidArgument in a backward pass,

@@ -71,7 +71,7 @@ class Communicator:
     def __init__(
         self,
         group: dist.ProcessGroup | None = None,
-        algorithm: str = CommunicatorOptions.algorithm,
+        algorithm: str | None = CommunicatorOptions.algorithm,
         timeout: Timeout = CommunicatorOptions.timeout,
         chunk_bytes: int | None = CommunicatorOptions.chunk_bytes,
         *,

@@ -14,8 +14,9 @@ from typing_extensions import Unpack
 
 from byzccl import ddp
 from byzccl._torch.fsdp import is_sharded
+from byzccl._training import setting
 from byzccl.ddp._wrappers import _in_module, modules_of
-from byzccl.options import DEFAULT_RULE, DdpKeywords, complete, shows
+from byzccl.options import DdpKeywords, complete, shows
 from byzccl.rule import RuleLike
 
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ def _is_only_process() -> bool:
     return os.environ.get("WORLD_SIZE", "1") == "1"
 
 
-def _robustify(model: object, rule: RuleLike, **options: Any) -> ddp.Robust | fsdp.Robust:
+def _robustify(model: object, rule: RuleLike | None, **options: Any) -> ddp.Robust | fsdp.Robust:
     """Like robustify(), but it passes on any keyword, and so also the deprecated ones."""
     modules = modules_of(model)
     for module in modules:
@@ -65,29 +66,33 @@ def _robustify(model: object, rule: RuleLike, **options: Any) -> ddp.Robust | fs
             from byzccl import fsdp  # Its import is slow.
 
             return fsdp.robustify(module, rule, **options)
-    if modules and options.get("against") and _is_only_process() and not _is_parallel(model):
+    has_recipe = rule is None or options.get("against")
+    if modules and has_recipe and _is_only_process() and not _is_parallel(model):
         from byzccl.fsdp._robust import alone
 
-        return alone({"rule": rule, **options})
+        return alone(setting.arguments_of(rule, DdpKeywords, options))
     return ddp.robustify(model, rule, **options)
 
 
 @shows(DdpKeywords)
 def robustify(
     model: torch.nn.Module | object,
-    rule: RuleLike = DEFAULT_RULE,
+    rule: RuleLike | None = None,
     *,
     mesh: DeviceMesh | None = None,
     **keywords: Unpack[DdpKeywords],
 ) -> ddp.Robust | fsdp.Robust:
     """Replaces the mean of `model`'s gradients by a robust aggregate.
 
-        robust = byzccl.robustify(ddp_model, against="faults", verify_every=100)
+        robust = byzccl.robustify(ddp_model)  # against faults
         robust = byzccl.robustify(fully_shard(model), "krum(f=2)")
+
+    The rule only combines the gradients. Under each, the update is guarded, every 100th step is a
+    check, a damaged replica is repaired, and a damaged model stops the job and is not saved.
 
     This calls byzccl.ddp.robustify for a DistributedDataParallel, byzccl.fsdp.robustify for a
     module under fully_shard, and the adapter in byzccl.integrations for a DeepSpeed engine or
-    Megatron-Core's DDP. With against="faults", a job of one process may pass a plain module.
+    Megatron-Core's DDP. Against faults, a job of one process may pass a plain module.
     `model` may also be a trainer that holds one of these. Call it once, on every rank, before the
     first step. byzccl.options describes the keywords, and byzccl.fsdp.robustify describes `mesh`.
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import timedelta
 from functools import cache
-from typing import Any, TypeAlias, TypedDict, TypeVar, cast
+from typing import Any, TypeAlias, TypedDict, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -22,25 +22,11 @@ import torch.distributed as dist
 from byzccl import _C
 from byzccl._health.may_differ import MayDiffer
 from byzccl._health.settings import OnFault
-from byzccl._inputs import defaults
 from byzccl._inputs.arguments import count_of, integer_of, shortened, text_of
 from byzccl._inputs.timeouts import Timeout, in_milliseconds, resolve
 from byzccl._inputs.variables import variable
 from byzccl._inputs.votes import WEIGHT_CAP, flag_of, number_of
 from byzccl.errors import InvalidArgument
-
-# Pickled options refer to these names.
-_DefaultText, _DefaultCount = defaults.DefaultText, defaults.DefaultCount
-_DefaultNumber, _DefaultFalse = defaults.DefaultNumber, defaults.DefaultFalse
-is_default = defaults.is_default
-
-
-def chosen_rule(text: str) -> str:
-    """Marks a rule that `against` has chosen, unlike an equal one that the user has named."""
-    return _DefaultText(text)
-
-
-DEFAULT_RULE: str = _DefaultText("guarded_mean(f=1)")
 
 LEAST_MAJORITY = 3
 """Fewer ranks cannot outvote a bad one."""
@@ -73,7 +59,7 @@ def compressed_dtype(compress: str | None) -> torch.dtype | None:
 
 def default_algorithm() -> str:
     """Returns the algorithm of a call that names none: BYZCCL_ALGORITHM, or "sharded"."""
-    return variable("BYZCCL_ALGORITHM") or str(CommunicatorOptions.algorithm)
+    return variable("BYZCCL_ALGORITHM") or "sharded"
 
 
 def core_ranks_per_voter(value: object) -> int:
@@ -96,10 +82,11 @@ class CommunicatorOptions:
     A value of the wrong type raises InvalidArgument, as does one that cannot apply.
     """
 
-    algorithm: str = _DefaultText("sharded")
+    algorithm: str | None = None
     """"sharded", "ring" or "sketched". If it is not given, the environment variable
-    BYZCCL_ALGORITHM chooses, and without that it is "sharded". The first two give bitwise identical
-    results. "sketched" costs as much as a plain all-reduce, but it takes only rules whose result is
+    BYZCCL_ALGORITHM chooses, or else a recipe, or else it is "sharded". The first two give bitwise
+    identical results.
+    "sketched" costs as much as a plain all-reduce, but it takes only rules whose result is
     one weighted sum, and it trusts every rank to run unaltered code."""
 
     timeout: Timeout = None
@@ -107,7 +94,7 @@ class CommunicatorOptions:
     least 1 ms. Longer values are capped at 24.8 days. None means the timeout of the process
     group."""
 
-    integrity: str = _DefaultText("none")
+    integrity: str = "none"
     """"checked" detects messages that are altered in transit, and ranks that send different results
     to different ranks. "audited" also detects, eventually, a rank that sends the same wrong result
     to all (docs/guide/bad_links.md). If robustify is not given this option, it checks the result of
@@ -123,7 +110,7 @@ class CommunicatorOptions:
     repeatable. With None the ranks draw a random seed, so that no input can be fitted to the
     sketches, but `against="faults"` uses 0."""
 
-    ranks_per_voter: RanksPerVoter = _DefaultCount(1)  # noqa: RUF009
+    ranks_per_voter: RanksPerVoter = 1
     """This many consecutive ranks average their vectors and vote as one; n and f of the rule then
     count voters. "node" is the number of ranks on a node: LOCAL_WORLD_SIZE, or else the number with
     the same host name. It applies only to all-reduces, and cannot be combined with `parts`."""
@@ -132,7 +119,7 @@ class CommunicatorOptions:
     """The maximum message size in bytes; None selects it automatically. Results do not depend on
     this option."""
 
-    fused: str = _DefaultText("auto")
+    fused: str = "auto"
     """Whether a reduction among the GPUs of one machine runs as one fused kernel on each GPU
     instead of sending messages. With "require", a call that cannot be fused raises InvalidArgument
     on all ranks. "auto" fuses if NVLink connects all GPUs and a self-test passes when the
@@ -145,7 +132,7 @@ class CommunicatorOptions:
     selects once for all parts. It applies only to all-reduces with the same number of elements on
     every rank."""
 
-    planned: bool = cast(bool, _DefaultFalse())
+    planned: bool = False
     """If True, the hosts agree on each distinct call only once. On GPUs a repeated call is then
     launched like one of NCCL, without a message between the hosts. In return, the communicator ends
     if ranks differ in such a call, and `participating=False` needs `weights` or against="faults"
@@ -159,19 +146,19 @@ class CommunicatorOptions:
     BYZCCL_MAX_CHANNELS or else the algorithm chooses. It has no effect on the CPU."""
 
     def __post_init__(self) -> None:
-        algorithm = default_algorithm() if is_default(self.algorithm) else self.algorithm
+        algorithm = default_algorithm() if self.algorithm is None else self.algorithm
         rate, seed, chunk = self.audit_rate, self.sketch_seed, self.chunk_bytes
         voter = core_ranks_per_voter(self.ranks_per_voter)
         vars(self).update(
             algorithm=text_of(algorithm, "algorithm"),
-            integrity=str(text_of(self.integrity, "integrity")),
+            integrity=text_of(self.integrity, "integrity"),
             audit_rate=None if rate is None else number_of(rate, "audit_rate"),
             sketch_seed=None if seed is None else integer_of(seed, "sketch_seed"),
             ranks_per_voter="node" if voter == _C.ranks_of_node else int(voter),
             chunk_bytes=None if chunk is None else integer_of(chunk, "chunk_bytes"),
-            fused=str(text_of(self.fused, "fused")),
+            fused=text_of(self.fused, "fused"),
             parts=integer_of(self.parts, "parts", 32),
-            planned=not is_default(self.planned) and flag_of(self.planned, "planned"),
+            planned=flag_of(self.planned, "planned"),
         )
         if self.max_channels is not None:
             vars(self)["max_channels"] = channels = integer_of(self.max_channels, "max_channels")
@@ -205,7 +192,7 @@ class CommunicatorOptions:
         """Returns the options as the core takes them. Raises InvalidArgument for unknown names."""
         timeout = None if self.timeout is None else in_milliseconds(self.timeout)
         core = _C.CommunicatorOptions(
-            algorithm=self.algorithm,
+            algorithm=self.algorithm or default_algorithm(),
             timeout_ms=None if timeout is None else timeout // timedelta(milliseconds=1),
             integrity=self.integrity,
             audit_rate=self.audit_rate,
@@ -252,7 +239,7 @@ class StepOptions:
     run all later reductions without them (docs/guide/operations.md). The rule must have an f. On a
     CUDA device each reduction then waits for the device."""
 
-    momentum: float = _DefaultNumber(0)
+    momentum: float = 0.0
     """Under DDP, each rank sends `m = momentum * m + (1 - momentum) * gradient` instead of its
     gradient, so that honest ranks are closer to each other. It comes on top of the optimizer's
     momentum, so turn that off (docs/guide/training.md). Against attackers it replaces `history`."""
@@ -262,7 +249,7 @@ class StepOptions:
     torch's bf16_compress_hook and fp16_compress_hook. The aggregate is converted back to the
     gradient's dtype."""
 
-    robust_buffers: bool = cast(bool, _DefaultFalse())
+    robust_buffers: bool | None = None
     """Under DDP, the model's buffers, such as BatchNorm's running statistics, become the
     coordinate-wise median of all ranks' whenever DDP would broadcast those of rank 0
     (docs/guide/training.md). It is the default against attackers, if DDP broadcasts buffers.
@@ -272,10 +259,10 @@ class StepOptions:
     against: str | None = None
     """The threat, for which robustify chooses the rule and every keyword that is not given:
     "faults" for broken hardware, bugs and bad data, or "attackers" for ranks that may run altered
-    code (docs/guide/concepts.md). Against faults, a step with too few participants for the rule
-    lowers its f, down to their plain mean."""
+    code (docs/guide/concepts.md). Without a rule, it is "faults". Against faults, a step with too
+    few participants for the rule lowers its f, down to their plain mean."""
 
-    history: bool = cast(bool, _DefaultFalse())
+    history: bool = False
     """Puts a filter in front of the rule that leaves out up to f ranks whose gradients deviate
     steadily (docs/rules.md, section 11). With the algorithm "sketched" it resists poisoned data,
     but not altered code. It cannot be combined with `planned`, and on a CUDA device each reduction
@@ -286,11 +273,11 @@ class StepOptions:
     With None each rank draws a secret seed, so that no bias can be fitted to the sketches. With
     the algorithm "sketched", it is also the default of `sketch_seed`."""
 
-    discard_non_finite: bool = cast(bool, _DefaultFalse())
+    discard_non_finite: bool = False
     """If too many ranks have a gradient that is not finite, the result is NaN, which a GradScaler
-    needs to see. Under `against`, a gradient that is still not finite when the optimizer steps
-    becomes zero, unless False is passed explicitly. True does that under any rule, and also makes
-    the reduction itself return zeros. The optimizer still applies its momentum and weight decay."""
+    needs to see. Under robustify, a gradient that is still not finite when the optimizer steps
+    becomes zero, unless False is passed. True also makes the reduction itself return zeros. The
+    optimizer still applies its momentum and weight decay."""
 
     ceiling: float | None = None
     """Both recipes, and `history`, learn to accept outliers that several ranks send, up to this
@@ -302,18 +289,20 @@ class StepOptions:
     _checks_result: bool = False
     """robustify sets it unless it is given `integrity`."""
 
+    _is_recipe: bool = False
+    """Whether `against` has chosen the rule. One that the user names runs as it is defined."""
+
     @property
     def _lowers_f(self) -> bool:
-        return self.against is not None and _lowers_f(self.against)
+        return self.against is not None and bool(recipe_against(self.against)["lowers_f"])
 
-    def _widens(self, rule: object) -> bool:
-        """Returns whether the step's budget widens. That of a rule that the user names does not."""
-        if self.against is None or not is_default(rule):
-            return False
-        return bool(_C.setting_against(self.against, LEAST_MAJORITY)["widens"])
+    @property
+    def _widens(self) -> bool:
+        """Whether the step's budget widens."""
+        return self._is_recipe and bool(recipe_against(self.against)["widens"])
 
-    def _check_ceiling(self, rule: object) -> None:
-        if self.ceiling is not None and not self.history and not self._widens(rule):
+    def _check_ceiling(self) -> None:
+        if self.ceiling is not None and not self.history and not self._widens:
             raise InvalidArgument(
                 'ceiling needs the history filter, or against="faults" with its own rule: nothing '
                 "else learns to accept outliers"
@@ -321,7 +310,7 @@ class StepOptions:
 
     def __post_init__(self) -> None:
         if self.against is not None:
-            _lowers_f(text_of(self.against, "against"))  # It rejects unknown threats.
+            recipe_against(text_of(self.against, "against"))  # It rejects unknown threats.
         compressed_dtype(self.compress)
         vars(self).update(
             weights=None if self.weights is None else number_of(self.weights, "weights"),
@@ -329,10 +318,9 @@ class StepOptions:
             weight_cap=number_of(self.weight_cap, "weight_cap"),
             enforce=flag_of(self.enforce, "enforce"),
             survive=flag_of(self.survive, "survive"),
-            discard_non_finite=not is_default(self.discard_non_finite)
-            and flag_of(self.discard_non_finite, "discard_non_finite"),
+            discard_non_finite=flag_of(self.discard_non_finite, "discard_non_finite"),
             momentum=number_of(self.momentum, "momentum"),
-            history=not is_default(self.history) and flag_of(self.history, "history"),
+            history=flag_of(self.history, "history"),
         )
         if self.ceiling is not None:
             vars(self)["ceiling"] = ceiling = number_of(self.ceiling, "ceiling")
@@ -374,8 +362,9 @@ class StepOptions:
 
 
 @cache
-def _lowers_f(threat: str) -> bool:
-    return bool(_C.setting_against(threat, LEAST_MAJORITY)["lowers_f"])
+def recipe_against(threat: str | None) -> Mapping[str, Any]:
+    """Returns the core's setting, for the parts that do not depend on the ranks."""
+    return _C.resolve_job(LEAST_MAJORITY, against=threat)
 
 
 class VoteKeywords(TypedDict, total=False):
@@ -390,10 +379,10 @@ class VoteKeywords(TypedDict, total=False):
 class _ProtocolKeywords(TypedDict, total=False):
     """Every function that creates a communicator takes these."""
 
-    integrity: str
+    integrity: str | None
     audit_rate: float | None
     sketch_seed: int | None
-    planned: bool
+    planned: bool | None
 
 
 class CommunicatorKeywords(_ProtocolKeywords, total=False):
@@ -408,7 +397,7 @@ class CommunicatorKeywords(_ProtocolKeywords, total=False):
 class BackendKeywords(_ProtocolKeywords, total=False):
     """The keywords of byzccl.Options."""
 
-    algorithm: str
+    algorithm: str | None
     ranks_per_voter: RanksPerVoter
 
 
@@ -423,20 +412,20 @@ class TrainingKeywords(_ProtocolKeywords, VoteKeywords, total=False):
     """The keywords of robustify for every kind of model."""
 
     against: str | None
-    algorithm: str
+    algorithm: str | None
     timeout: Timeout
-    fused: str
+    fused: str | None
     max_channels: int | None
-    history: bool
+    history: bool | None
     history_seed: int | None
-    discard_non_finite: bool
+    discard_non_finite: bool | None
     ceiling: float | None
-    verify_every: int
+    verify_every: int | None
     save_operands: str | os.PathLike[str] | None
     may_differ: MayDiffer
     log: str | os.PathLike[str] | None
     exclude_file: str | os.PathLike[str] | None
-    on_fault: OnFault
+    on_fault: OnFault | None
 
 
 class FsdpKeywords(TrainingKeywords, total=False):
@@ -448,25 +437,33 @@ class FsdpKeywords(TrainingKeywords, total=False):
 class DdpKeywords(FsdpKeywords, total=False):
     """The keywords of byzccl.ddp.robustify."""
 
-    ranks_per_voter: RanksPerVoter
+    ranks_per_voter: RanksPerVoter | None
     survive: bool
     momentum: float
     compress: str | None
-    robust_buffers: bool
+    robust_buffers: bool | None
 
 
 _DEFAULTS: dict[str, Any] = {
     field.name: field.default for field in (*fields(CommunicatorOptions), *fields(StepOptions))
 } | {
-    "verify_every": defaults.NEVER,
+    "verify_every": None,
     "save_operands": None,
     "may_differ": None,
     "probe_every": 0,
     "log": None,
     "exclude_file": None,
-    "on_fault": defaults.WARN,
+    "on_fault": None,
     "mesh": None,
 }
+_OF_RECIPE = ("integrity", "planned", "fused", "ranks_per_voter", "history", "discard_non_finite")
+"""The options whose default in a training job depends on the others. None stands for it."""
+
+
+def _default_of(name: str, keywords: type) -> Any:
+    is_training = "against" in keywords.__annotations__
+    return None if is_training and name in _OF_RECIPE else _DEFAULTS[name]
+
 
 _UNSUPPORTED: dict[type, dict[str, str]] = {
     DdpKeywords: {"mesh": "is for HSDP: DDP reduces over its own process group"},
@@ -522,7 +519,10 @@ def shows(keywords: type, *, unsupported: bool = False) -> Callable[[_Function],
         *named, _ = signature.parameters.values()
         named += [
             parameter(
-                name, parameter.KEYWORD_ONLY, default=_DEFAULTS[name], annotation=t.__forward_arg__
+                name,
+                parameter.KEYWORD_ONLY,
+                default=_default_of(name, keywords),
+                annotation=t.__forward_arg__,
             )
             for name, t in keywords.__annotations__.items()
             if name not in signature.parameters
@@ -549,12 +549,14 @@ def complete(
             continue
         if name not in reasons:
             raise TypeError(f"{function}() got an unexpected keyword argument '{name}'")
-        default = _DEFAULTS[name]
-        if not (value is default or (isinstance(value, (int, float, str)) and value == default)):
+        off = False if name == "robust_buffers" else _DEFAULTS[name]
+        is_off = isinstance(value, (int, float, str)) and value == off
+        if not (is_off or value is _default_of(name, keywords)):
             raise InvalidArgument(f"{name} {reasons[name].format(framework=framework)}")
-    return {name: given.get(name, _DEFAULTS[name]) for name in taken}
+    return {name: given.get(name, _default_of(name, keywords)) for name in taken}
 
 
 def collect(kind: type[_Options], arguments: Mapping[str, Any]) -> _Options:
     """Returns the options of that kind among a function's `arguments`."""
-    return kind(**{name: arguments[name] for name in kind.__match_args__ if name in arguments})
+    given = {name: arguments[name] for name in kind.__match_args__ if name in arguments}
+    return kind(**{k: x for k, x in given.items() if x is not None or k not in _OF_RECIPE})

@@ -61,7 +61,11 @@ const auto& module_in(const Module& module) {
 }  // namespace detail
 
 struct DataParallelOptions {
-  Rule rule = Rule::parse("guarded_mean(f=1)");
+  /// A rule only combines the gradients: the checks, the repairs and `on_fault` apply under each.
+  /// Without one, the recipe against faults chooses it. The recipe then also chooses those of the
+  /// algorithm, the plans, the seed and the voters of `communicator` that have their default
+  /// values, as far as the other options allow.
+  std::optional<Rule> rule = std::nullopt;
   /// Options of the gradient exchange, including its timeout.
   CommunicatorOptions communicator = {};
   /// The bucket size. Buckets are sent while the backward pass continues.
@@ -88,10 +92,10 @@ struct DataParallelOptions {
   /// Whether a HistoryFilter precedes the rule. With nullopt, keeps_history() decides.
   std::optional<bool> history = false;
   std::optional<std::uint64_t> history_seed = std::nullopt;  ///< that filter's seed
-  /// With options such as `{.every = 100}`, a Verifier observes the constructing thread. Its steps
-  /// end with backward(). Each verified step also inspects the model, and waits for the device.
-  /// Against faults, the gradient of a confirmed device no longer counts, and a replica that
-  /// differs from the majority is repaired. With nullopt, BYZCCL_VERIFY_EVERY decides.
+  /// A Verifier observes the constructing thread. Its steps end with backward(). Each verified step
+  /// also inspects the model, and waits for the device. The gradient of a confirmed device no
+  /// longer counts, and a replica that differs from the majority is repaired. With nullopt, the
+  /// period is BYZCCL_VERIFY_EVERY, or else 100. `{.every = 0}` turns the checks off.
   std::optional<VerifierOptions> verify = std::nullopt;
   /// Whether the result of every step is checked, and a harmful one is replaced by a gradient of
   /// zeros (Ballot::checks_result). hook().counts() has the numbers, and the lowest rank warns.
@@ -115,7 +119,8 @@ struct DataParallelOptions {
   std::filesystem::path log = {};
   /// The file to which the hosts of confirmed faulty devices are added, if the path is not empty.
   std::filesystem::path exclude_file = {};
-  /// Whether a confirmed fault stops the job. With nullopt, BYZCCL_ON_FAULT decides, or else kWarn.
+  /// Whether a confirmed fault stops the job. With nullopt, it is BYZCCL_ON_FAULT, or else
+  /// kThrowIfDamaged, and kWarn without `enforce`.
   std::optional<OnFault> on_fault = std::nullopt;
   /// All ranks call it once for each confirmed faulty device, before `on_fault` applies.
   std::function<void(const health::Verdict&)> on_faulty_device = nullptr;
@@ -157,7 +162,7 @@ struct DataParallelOptions {
 
 /// One rank's replica of a module whose gradients are reduced by a robust rule.
 ///
-///     RobustDataParallel replica(*model, group, Threat::kFaults);
+///     RobustDataParallel replica(model, group);
 ///     replica.backward(loss);   // instead of loss.backward()
 ///     replica.step(optimizer);  // instead of optimizer.step()
 ///
@@ -254,6 +259,9 @@ class RobustDataParallel {
   /// Writes all of byzccl's state under keys that begin with "byzccl_", beside those of the
   /// program. Give each replica of a process an archive of its own, which may be a nested one. It
   /// waits for the device, and needs no other rank. Only the momentum differs between the ranks.
+  ///
+  /// It first searches this rank's model for damage, so call it before the archive is written.
+  /// @throws FaultyDeviceError once for such damage, as `on_fault` says. A second call stores it.
   void save(::torch::serialize::OutputArchive& archive);
   /// Continues from a save(). Call it on all ranks between two steps. It warns if the archive has
   /// no such state or none of this rank's momentum, or if another number of ranks has saved it.
@@ -279,7 +287,7 @@ class RobustDataParallel {
   VerifiedCollectives verified_collectives() const;
   /// The last verified step in which the replicas were equal and finite and nothing had failed. A
   /// checkpoint is clean if steps() was at most this number when it was saved. There is
-  /// none without `verify`, and the result of a check arrives one step later at the earliest.
+  /// none without checks, and the result of a check arrives one step later at the earliest.
   std::optional<std::int64_t> last_clean_step() const;
 
  private:
@@ -314,6 +322,10 @@ class RobustDataParallel {
 
   RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGroup>& group, Tensors tensors,
                      Refresh refresh, DataParallelOptions options);
+  /// `options` have the defaults of a recipe. If `rule` has no value, it depends on the voters.
+  RobustDataParallel(DataParallelOptions options,
+                     const c10::intrusive_ptr<c10d::ProcessGroup>& group, Tensors& tensors,
+                     Refresh refresh);
   void attach_hooks();
   void follow_module();
   void check_local_update();

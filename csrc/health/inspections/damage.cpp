@@ -5,6 +5,7 @@
 #include <byzccl/error.hpp>
 #include <cmath>
 #include <cstddef>
+#include <functional>
 #include <limits>
 #include <utility>
 
@@ -19,9 +20,14 @@ constexpr std::int64_t kStepsUntilRepair = 8;
 /// accumulate so many gradients before that.
 constexpr std::int64_t kStepsUntilFirstUpdate = 256;
 
+/// Damage to other tensors must not hide that to trained ones, because only that stops a job.
+std::pair<bool, Damage::Place> gravity_of(const Damage& damage) {
+  return {damage.is_trained && damage.place != Damage::Place::kMask, damage.place};
+}
+
 std::optional<Damage> gravest_damage(const std::vector<Damage>& damages) {
   if (damages.empty()) return std::nullopt;
-  return *std::ranges::max_element(damages, {}, &Damage::place);
+  return *std::ranges::max_element(damages, {}, gravity_of);
 }
 
 /// `count` tensors are damaged in all.
@@ -47,6 +53,10 @@ std::optional<Damage> damage_in_report(const Json& report, const std::set<Extrem
   return summary_of_damage(damages, count);
 }
 
+bool is_failing(const Monitor& monitor) {
+  return std::ranges::count(monitor.record().failing(), kFiniteValues) > 0;
+}
+
 struct ProspectOfDamage {
   std::string name;           // the case of the message
   std::int64_t patience = 0;  // the steps within which the damage may still go
@@ -56,8 +66,9 @@ ProspectOfDamage prospect_of(const Monitor& monitor, const Damage& damage,
                              const std::vector<int>& ranks, bool repairs) {
   const int size = monitor.ranks().size();
   const int width = monitor.ranks().per_row;
-  if (damage.place == Damage::Place::kMask)
-    return {"mask", std::numeric_limits<std::int64_t>::max()};
+  constexpr std::int64_t kForEver = std::numeric_limits<std::int64_t>::max();
+  if (damage.place == Damage::Place::kMask) return {"mask", kForEver};
+  if (!damage.can_last(monitor)) return {"untrained", kForEver};
   if (damage.place == Damage::Place::kBuffer && std::ssize(ranks) < size) return {"buffer", 1};
   std::set<int> rows;
   for (const int rank : ranks) rows.insert(rank / width);
@@ -75,6 +86,18 @@ Notice Damage::notice(std::int64_t step, const std::string& who,
           .step = step,
           .values = {{"who", who}, {"tensors", tensors}, {"size", size}, {"case", prospect}},
           .fields = {{"failed", true}}};
+}
+
+bool Damage::can_last(const Monitor& monitor) const {
+  return is_trained || monitor.settings().counts_unproven_damage();
+}
+
+void Damage::report_last(Monitor& monitor, std::int64_t step) const {
+  const Ranks& ranks = monitor.ranks();
+  if (!is_ruin(ranks.speaks())) return;
+  const bool lasts = can_last(monitor);
+  monitor.take_last_damage(
+      kFiniteValues, notice(step, ranks.name({ranks.own}), lasts ? "lasting" : "untrained"), lasts);
 }
 
 Json ValueSearch::report() const {
@@ -115,9 +138,11 @@ Json DamageJudge::merge(const ReportsByRank& reports) {
   for (const auto& [rank, report] : reports) {
     if (distinct.at(report)) ranks.push_back(rank);
   }
-  std::ranges::sort(ranks, {}, [&](int rank) {
-    return std::pair(-static_cast<int>(damage_of(rank)->place), rank);
-  });
+  const auto gravity = [&](int rank) { return gravity_of(damage_of(rank).value_or(Damage())); };
+  std::ranges::stable_sort(ranks, std::greater(), gravity);
+  // A buffer of metrics on all ranks must not make one damaged replica look like a majority.
+  if (!ranks.empty() && gravity(ranks.front()).first)
+    std::erase_if(ranks, [&](int rank) { return !gravity(rank).first; });
   std::erase_if(masks, [](const Extreme& each) { return !std::isfinite(each.value); });
   if (!masks.empty()) gaps.insert(kHugeConstants);
   return {{"ranks", ranks},
@@ -136,8 +161,11 @@ Findings DamageJudge::ruin(const Monitor& monitor, std::int64_t step, const Json
   if (ranks.empty()) return {};
   const auto damage = merged.at("worst").get<Damage>();
   if (!damage.is_ruin(std::ranges::count(ranks, monitor.ranks().lowest()) > 0)) return {};
-  const Notice notice = damage.notice(step, monitor.ranks().name(ranks));
-  return {Damaged{.step = step, .notice = notice, .source = kFiniteValues}};
+  const std::string who = monitor.ranks().name(ranks);
+  if (damage.can_last(monitor))
+    return {Damaged{.step = step, .notice = damage.notice(step, who), .source = kFiniteValues}};
+  if (is_failing(monitor)) return {};
+  return {Failed{step, damage.notice(step, who, "untrained")}};
 }
 
 Findings DamageJudge::judge(const Monitor& monitor, std::int64_t step, const Json& merged,
@@ -145,6 +173,8 @@ Findings DamageJudge::judge(const Monitor& monitor, std::int64_t step, const Jso
   Findings found;
   for (const Json& gap : merged.at("gaps")) found.emplace_back(NotCovered{gap.get<std::string>()});
   const auto ranks = merged.at("ranks").get<std::vector<int>>();
+  const bool can_last = ranks.empty() || merged.at("worst").get<Damage>().can_last(monitor);
+  if (std::exchange(could_last_, can_last) != can_last) since_.clear();
   const std::map<int, std::int64_t> before = std::exchange(since_, {});
   std::int64_t began = step;
   for (const int rank : ranks) {
@@ -169,7 +199,7 @@ Findings DamageJudge::judge(const Monitor& monitor, std::int64_t step, const Jso
   const ProspectOfDamage prospect = prospect_of(monitor, damage, ranks, repairs);
   if (step - began >= prospect.patience) {
     found.emplace_back(Damaged{step, damage.notice(step, who)});
-  } else if (before.empty()) {
+  } else if (before.empty() && (can_last || !is_failing(monitor))) {
     found.emplace_back(Failed{step, damage.notice(step, who, prospect.name)});
   } else {
     found.emplace_back(Failed{step});

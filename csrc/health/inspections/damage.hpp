@@ -37,7 +37,12 @@ struct Damage {
   std::string tensors;
   Place place = Place::kTrained;
   double size = 0;  ///< the largest value of the first tensor, if that is finite and has jumped
+  /// Whether the job trains that tensor, as it does parameters, their state and running statistics.
+  /// A healthy program may write anything to the others, such as 0 / 0 to a buffer of metrics.
+  bool is_trained = true;
 
+  /// Whether it can count as lasting, and so stop the job.
+  bool can_last(const Monitor& monitor) const;
   bool is_grave() const { return place >= Place::kTrained; }
   /// Whether it spoils a checkpoint, which has the buffers of the lowest rank.
   bool is_ruin(bool is_on_lowest) const {
@@ -46,8 +51,10 @@ struct Damage {
   /// @param prospect  the case of the message
   Notice notice(std::int64_t step, const std::string& who,
                 const std::string& prospect = "lasting") const;
+  /// Reports what this rank has found alone at the end of the job, if that spoils a checkpoint.
+  void report_last(Monitor& monitor, std::int64_t step) const;
 };
-BYZCCL_JSON_FIELDS(Damage, tensors, place, size)
+BYZCCL_JSON_FIELDS(Damage, tensors, place, size, is_trained)
 
 /// The result of one rank's search.
 struct ValueSearch {
@@ -86,6 +93,7 @@ class DamageJudge {
 
  private:
   std::map<int, std::int64_t> since_;  // the first of the checks in a row with damage on a rank
+  bool could_last_ = true;             // that damage
   std::optional<std::int64_t> first_check_;
 };
 

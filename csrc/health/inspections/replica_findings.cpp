@@ -71,7 +71,8 @@ Findings ReplicaFindings::accept(const Monitor& monitor, const Check& check) {
       if (kind == "damaged") failed.ranks.push_back(rank);
       found.emplace_back(std::move(failed));
     }
-    bool is_ruin = kind == "tie";
+    bool is_ruin =
+        kind == "tie" && (!check.has_bypass || monitor.settings().counts_unproven_damage());
     if (kind == "damaged") {
       const std::int64_t since = damaged_since_[rank] =
           before.contains(rank) ? before.at(rank) : step;

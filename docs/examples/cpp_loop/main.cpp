@@ -55,17 +55,15 @@ std::pair<torch::Tensor, torch::Tensor> batch_of(const example::Pictures& pictur
 
 DataParallelOptions options_of(const std::string& defence, const Model& model, const World& world,
                                const example::RunFolder& folder) {
-  DataParallelOptions options;
+  DataParallelOptions options;  // The default is the recipe against faults.
   if (defence == "krum") {
     options.rule = byzccl::Rule::parse("krum(f=1)");
     options.communicator.algorithm = byzccl::Algorithm::kRing;
-  } else {
-    options = DataParallelOptions::against(byzccl::parse_threat(defence), model, world.group);
+  } else if (defence == "attackers") {
+    options = DataParallelOptions::against(byzccl::Threat::kAttackers, model, world.group);
   }
-  options.robust_buffers = true;  // No single rank decides BatchNorm's statistics.
   options.verify = {.every = kPeriod};
   options.log = folder.log();
-  options.on_fault = byzccl::torch::OnFault::kThrowIfDamaged;
   return options;
 }
 

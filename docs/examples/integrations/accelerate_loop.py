@@ -23,7 +23,7 @@ def main() -> None:
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
 
     model, optimizer, loader = accelerator.prepare(net, optimizer, loader)
-    robust = robustify(accelerator, model, against="faults", verify_every=100)
+    robust = robustify(accelerator, model)
     for x, y in loader:
         optimizer.zero_grad()
         loss = (model(x) - y).square().mean()

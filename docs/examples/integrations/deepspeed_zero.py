@@ -23,7 +23,7 @@ def main() -> None:
     net = torch.nn.Linear(8, 1)
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
     engine, *_ = deepspeed.initialize(model=net, optimizer=optimizer, config=CONFIG)
-    robust = robustify(engine, against="faults", verify_every=100)
+    robust = robustify(engine)
 
     torch.manual_seed(engine.global_rank)
     for _ in range(32):

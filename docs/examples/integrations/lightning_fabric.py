@@ -23,7 +23,7 @@ def main() -> None:
         DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), batch_size=16)
     )
     model, optimizer = fabric.setup(net, torch.optim.SGD(net.parameters(), lr=0.1))
-    robust = robustify(model, against="faults", verify_every=100)
+    robust = robustify(model)
     for x, y in loader:
         optimizer.zero_grad()
         loss = (model(x) - y).square().mean()

@@ -40,7 +40,7 @@ def main() -> None:
     torch.manual_seed(0)
     model = Regression()
     sizes = {"data_parallel_size": 4, "tensor_parallel_size": 1}
-    strategy = RobustModelParallelStrategy(against="faults", **sizes)
+    strategy = RobustModelParallelStrategy(**sizes)
     trainer = lightning.Trainer(
         strategy=strategy,
         accelerator="cpu",

@@ -35,7 +35,7 @@ def data() -> TensorDataset:
 def main() -> None:
     lightning.seed_everything(0, verbose=False)
     model = Regression()
-    strategy = RobustDDPStrategy(against="faults", options={"verify_every": 100})
+    strategy = RobustDDPStrategy()
     trainer = lightning.Trainer(
         strategy=strategy,
         accelerator="cpu",

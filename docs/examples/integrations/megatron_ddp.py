@@ -26,7 +26,7 @@ def main() -> None:
     net = torch.nn.Linear(8, 1).to(device)
     config = TransformerConfig(num_layers=1, num_attention_heads=1)
     model = DistributedDataParallel(config, DistributedDataParallelConfig(), net)
-    robust = robustify(model, against="faults", verify_every=100)
+    robust = robustify(model)
 
     torch.manual_seed(dist.get_rank())
     for _ in range(32):

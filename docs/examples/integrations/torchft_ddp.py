@@ -32,7 +32,7 @@ def main() -> None:
         state_dict=net.state_dict,
         replica_id=f"group{group}",
     )
-    robust = robustify(manager, against="faults", verify_every=100, model=net)
+    robust = robustify(manager, model=net)
     model = DistributedDataParallel(manager, net, bucket_cap_mb=4096)  # one bucket, one selection
     optimizer = Optimizer(manager, torch.optim.SGD(net.parameters(), lr=0.1))
 

@@ -16,14 +16,12 @@ from byzccl.integrations.torchtitan import robustify
 class RobustTrainer(Trainer):
     def __init__(self, job_config: JobConfig) -> None:
         super().__init__(job_config)
-        self.robust = robustify(self.model_parts, against="faults", verify_every=100)
+        self.robust = robustify(self.model_parts)
         # The name of its first parameter tells a pipeline's stage from those of other ranks.
         names = [next(part.named_parameters())[0] for part in self.model_parts]
         self.by_name = dict(zip(names, self.robust, strict=True))
 
     def state_dict(self) -> dict[str, object]:
-        for part in self.model_parts:
-            part.state_dict()  # It refuses NaN from a failed step, which torchtitan's cache skips.
         states = {name: robust.state_dict() for name, robust in self.by_name.items()}
         return super().state_dict() | {"byzccl": states}
 

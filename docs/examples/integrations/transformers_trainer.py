@@ -47,7 +47,7 @@ def main() -> None:
         disable_tqdm=True,
     )
     trainer = Trainer(model, args, train_dataset=data())
-    callback = RobustCallback(trainer, against="faults", verify_every=100)
+    callback = RobustCallback(trainer)
     trainer.add_callback(callback)
     trainer.train()
     if trainer.is_world_process_zero():

@@ -85,7 +85,7 @@ def test_contraction_has_a_row_for_each_synchronous_variant_with_the_attackers_s
 @pytest.mark.parametrize("threat", ["faults", "attackers"])
 def test_against_runs_the_setting_of_the_core(threat: str) -> None:
     e = against.SETTINGS[f'against="{threat}"']
-    setting = _C.setting_against(threat, e.workers)
+    setting = _C.resolve_job(e.workers, against=threat)
     assert (e.rule_text, e.momentum) == (setting["rule"], setting["momentum"])
     assert e.history == (threat == "attackers")
 

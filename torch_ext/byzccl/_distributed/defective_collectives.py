@@ -35,7 +35,7 @@ class DefectiveCollectives:
     """In its `with` block, collectives of this process silently go wrong. It is for drills.
 
         with byzccl.attack.DefectiveCollectives(rate=0) as link:
-            robust = byzccl.robustify(model, against="faults", verify_every=100)
+            robust = byzccl.robustify(model)
             for step in range(steps):
                 link.rate = 1 if rank == 1 and step >= 150 else 0
                 train_step()

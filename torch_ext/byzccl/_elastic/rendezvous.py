@@ -31,7 +31,7 @@ from byzccl.collectives import forget
 from byzccl.communicator import Communicator
 from byzccl.ddp import Robust, robustify
 from byzccl.errors import InvalidArgument
-from byzccl.options import DEFAULT_RULE, core_ranks_per_voter
+from byzccl.options import core_ranks_per_voter
 from byzccl.rule import RuleLike
 
 
@@ -100,7 +100,7 @@ class Rendezvous:
         optimizer: torch.optim.Optimizer,
         take_step: Callable[[DistributedDataParallel, torch.optim.Optimizer, int], object],
         steps: int,
-        rule: RuleLike = DEFAULT_RULE,
+        rule: RuleLike | None = None,
         *,
         step: int = 0,
         scheduler: LRScheduler | None = None,

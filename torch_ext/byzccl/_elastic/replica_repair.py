@@ -64,8 +64,13 @@ class Repair:
 
         def connect(team: list[int]) -> _C.Communicator:
             ranks = torch.tensor([[job.global_ranks[rank]] for rank in team], device="cpu")
-            # The GPUs are full by now, and NCCL allocates for each peer and channel.
-            options = CommunicatorOptions(timeout=job._options.timeout, max_channels=1)
+            is_trusting = job._options.integrity == "none"
+            options = CommunicatorOptions(
+                "sharded" if is_trusting else "ring",
+                job._options.timeout,
+                "none" if is_trusting else "checked",
+                max_channels=1,  # The GPUs are full, and NCCL allocates for each peer and channel.
+            )
             among = stack.enter_context(closing(MeshCommunicator(ranks, job.device, options)))
             # check_replicas() would warn again of each tensor, and number the ranks differently.
             stack.enter_context(library_muted())

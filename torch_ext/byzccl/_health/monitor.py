@@ -37,7 +37,6 @@ from byzccl._health.model import WeakModel
 from byzccl._health.optimizers import Optimizers
 from byzccl._health.process_end import identity_of
 from byzccl._health.ranks import Ranks
-from byzccl._health.save_warning import before_save
 from byzccl._health.saved import Saved
 from byzccl._health.settings import Settings
 from byzccl._inputs.user_input import error_line, user_path
@@ -118,6 +117,12 @@ class Source:
     def before_stop(self, monitor: Monitor, step: int) -> Iterable[Finding]:
         """Runs when `on_fault` first stops the job, for what was found in that step."""
         return ()
+
+    def watch_saves(self, monitor: Monitor) -> None:
+        """Runs when a fault may have damaged the checkpoints that follow."""
+
+    def before_save(self, monitor: Monitor) -> None:
+        """Runs when the monitor's own state is saved, on this rank alone."""
 
     def delays_stop(self) -> bool:
         """Returns whether `on_fault` must wait for another step before it stops the job."""
@@ -219,10 +224,8 @@ class _Host:
         return self.monitor.optimizers.reductions_per_update()
 
     def watch_saves(self) -> None:
-        before_save(self.monitor.root(), self.monitor.optimizers.all(), self._warn_of_save)
-
-    def _warn_of_save(self) -> None:
-        self.monitor.core.warn_of_save()
+        for source in self.all_sources():
+            source.watch_saves(self.monitor)
 
     def metrics(self) -> list[Mapping[str, float]]:
         return [source.metrics() for source in self.all_sources()]
@@ -360,10 +363,10 @@ class Monitor:
         A function gets only confirmed devices, because it may drain a host or leave out a rank.
         """
         self._handled = identity_of(sys.exc_info()[1])
-        on_fault = self.settings.on_fault
-        while (confirmed := self.core.before_action()) and callable(on_fault):
+        on_fault, function = self.settings.on_fault, self.settings.on_faulty_device
+        while (confirmed := self.core.before_action()) and function is not None:
             self.core.note_handled(confirmed[0])
-            on_fault(confirmed[0])
+            function(confirmed[0])
         sources = self._host.all_sources()
         for source in sources:
             self.take(source.name, source.before_action(self))
@@ -476,7 +479,8 @@ class Monitor:
 
     def state_dict(self) -> dict[str, Any]:
         allow_missing_state()
-        self.core.warn_of_save()
+        for source in self._host.all_sources():
+            source.before_save(self)
         return self.core.saved()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -210,6 +210,7 @@ class ReplicaComparison(Inspection):
             "nonce": os.urandom(8).hex() if monitor.ranks.speaks() else "",
             "labels": hashes,
             "partial": bool(every) and is_partial,
+            "bypass": monitor.core.has_seen_bypass,
             "in pass": step == self.step_in_pass,
             DETAILS: details,
         }
@@ -219,6 +220,7 @@ class ReplicaComparison(Inspection):
         for rank, report in reports.items():
             out.nonce = report["nonce"] or out.nonce  # In a probe, every rank merges.
             out.is_partial |= report["partial"]
+            out.has_bypass |= report["bypass"]
             out.is_in_pass |= report["in pass"]
             for label in report["labels"]:
                 labels[label][rank] = report
@@ -278,7 +280,7 @@ class ReplicaComparison(Inspection):
             self._began_with |= dict.fromkeys(agreed, 0)
         findings = self._findings.accept(
             monitor.core, step, out.findings, out.unequal, out.is_partial, self.can_repair(),
-            self._is_final,
+            self._is_final, out.has_bypass,
         )  # fmt: skip
         self._damages += self._findings.damaged_replicas()
         self._learn(monitor, step, out)

@@ -63,6 +63,8 @@ class Outcome:
     """Whether some rank holds tensors that are compared with no replica."""
     is_in_pass: bool = False
     """Whether the parameters were read in a forward pass, and can be read after an update."""
+    has_bypass: bool = False
+    """Whether some rank has made an update without a reduction."""
 
     def has(self, *kinds: str) -> bool:
         return any(kind in kinds for kind, _, _ in self.findings)

@@ -5,6 +5,9 @@ from __future__ import annotations
 
 import os
 
+ON_FAULT = ("warn", "raise", "raise_if_damaged")
+"""The values of BYZCCL_ON_FAULT, and of the option that it sets."""
+
 
 def variable(name: str) -> str:
     """Returns the value without surrounding white space, or "" if the variable is not set.

@@ -78,7 +78,7 @@ def settings_of(arguments: Mapping[str, Any]) -> Settings:
         raise InvalidArgument(f"probe_every must be a number of steps, got {every}")
     every = count_of(every, "probe_every")
     _C.check_training(probes=every > 0, survives=bool(arguments.get("survive")))
-    return Settings(every, arguments["enforce"] and arguments["against"] == "faults")
+    return Settings(every, arguments["enforce"] and arguments["threat"] == "faults")
 
 
 class Steps(Protocol):

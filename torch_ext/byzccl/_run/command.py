@@ -20,9 +20,9 @@ from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
 
-from byzccl._inputs.defaults import EVERY, ON_FAULT, WARN, from_environment
 from byzccl._inputs.parser import Parser
 from byzccl._inputs.user_input import create_file, error_line, user_path
+from byzccl._inputs.variables import ON_FAULT, variable
 
 _STARTUP = Path(__file__).absolute().parents[1] / "_torch/startup"
 _LOCAL_RANK = re.compile(r"--local[-_]rank=\d+")
@@ -31,11 +31,11 @@ _LOCAL_RANK = re.compile(r"--local[-_]rank=\d+")
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--every", type=int, default=EVERY, metavar="STEPS", help="default: %(default)s")
+    add("--every", type=int, metavar="STEPS", help="default: 100")
     # With older Pythons, torchrun takes --log for an ambiguous abbreviation of its own flags.
     add("--run-log", "--log", type=_path, metavar="FILE", help="for `top` and `report`")
     add("--exclude-file", type=_path, metavar="FILE", help="gets the host of a faulty device")
-    add("--on-fault", choices=ON_FAULT, default=WARN,
+    add("--on-fault", choices=ON_FAULT,
         help="raise ends the job with the exit code 86, and raise_if_damaged does so only if "
              "the job needs a checkpoint")  # fmt: skip
     add("--save-operands", type=_path, metavar="FOLDER", help="for `doctor --operands`")
@@ -124,14 +124,20 @@ def _command_of(script: str, is_module: bool) -> list[str]:
 
 def _environment_of(args: argparse.Namespace) -> dict[str, str]:
     """Checks the options now, because a script may take long to reach its optimizer."""
-    if not 0 < args.every < 2**63:
+    if args.every is not None and not 0 < args.every < 2**63:
         raise ValueError(f"every must be positive and below 2^63, got {args.every}")
+    every = variable("BYZCCL_VERIFY_EVERY") if args.every is None else ""
+    if every and not (every.isdecimal() and len(every) < 19 and int(every) > 0):
+        raise ValueError(
+            f"BYZCCL_VERIFY_EVERY must be a number of steps of at least 1, got {every!r}"
+        )
+    if (on_fault := args.on_fault or variable("BYZCCL_ON_FAULT") or "warn") not in ON_FAULT:
+        raise ValueError(f"BYZCCL_ON_FAULT must be one of {', '.join(ON_FAULT)}, got {on_fault!r}")
     settings = {
-        "verify_every": args.every, "exclude_file": args.exclude_file, "on_fault": args.on_fault,
-        "save_operands": args.save_operands, "may_differ": args.may_differ, "log": args.run_log,
-        "must_match": args.must_match,
+        "verify_every": args.every, "exclude_file": args.exclude_file, "on_fault": on_fault,
+        "save_operands": args.save_operands, "may_differ": args.may_differ,
+        "log": args.run_log or variable("BYZCCL_LOG") or None, "must_match": args.must_match,
     }  # fmt: skip
-    settings |= from_environment(settings)
     if settings["log"]:
         settings["log"] = _path(settings["log"])
         if os.environ.get("RANK", "0") == "0":

@@ -46,7 +46,12 @@ class _ScriptVerifier(Verifier):
         given = json.loads(options)
         self.thread, self.has_trained, self._status = threading.get_ident(), False, status
         self._unfollow: Callable[[], None] = lambda: None
-        super().__init__(settings_of(given), given["log"], _C.MAX_VERIFIED_BYTES, manual=False)
+        super().__init__(
+            settings_of(given, only_observes=True),
+            given["log"],
+            _C.MAX_VERIFIED_BYTES,
+            manual=False,
+        )
         self._resumption = Resumption()
         if multiprocessing.parent_process() is not None:  # If forked, it runs no exit handlers.
             multiprocessing.util.Finalize(None, self._close_at_end, exitpriority=0)

@@ -16,7 +16,6 @@ from byzccl._health.finite_values import FiniteValues
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._health.process_end import ending_error, is_interrupted
 from byzccl._health.replica_comparison import ReplicaComparison
-from byzccl._inputs.defaults import RAISING
 from byzccl._inputs.timeouts import Timeout, in_milliseconds
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
@@ -116,7 +115,7 @@ class ModelCheck(Source):
         settings, store, meetings = monitor.settings, monitor.store, self._meetings
         if self.has_ended() or store is None or (world := dist.group.WORLD) is None:
             return None
-        if not settings.verify_every and settings.on_fault not in RAISING:
+        if not settings.verify_every and not settings.stops:
             return None
         topic, merged = self._topic(monitor, "close"), None
         if world.rank() and has_gone(store_of(world), _ARRIVAL_SECONDS):
@@ -128,8 +127,5 @@ class ModelCheck(Source):
         return merged
 
     def _inspect_alone(self, monitor: Monitor, step: int) -> None:
-        ranks = monitor.ranks
-        damage = self._values.last_search(monitor)
-        if damage is not None and damage.is_ruin(ranks.speaks()):
-            notice = damage.notice(step, ranks.name([ranks.own]))
-            monitor.core.take_last_damage(self._values.name, notice)
+        if (damage := self._values.last_search(monitor)) is not None:
+            damage.report_last(monitor.core, step)

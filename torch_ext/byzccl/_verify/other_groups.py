@@ -39,7 +39,6 @@ from byzccl._health.monitor import DEVICES, Monitor, Source, Step
 from byzccl._health.optimizers import Listener, listen
 from byzccl._health.ranks import listed
 from byzccl._health.verdict import NO_RANK, Diagnosis, Standing
-from byzccl._inputs.defaults import RAISING
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl._verify.checks import Checks
@@ -116,7 +115,7 @@ class OtherGroups(Source, Listener):
         self._is_failing = self._has_claimed = self._sees_updates = self._is_in_update = False
         self._absent: tuple[list[int] | None, str] = None, ""
         """The groups of the last reading, and the ranks outside of them and of this one."""
-        if job.monitor.settings.on_fault in RAISING:
+        if job.monitor.settings.stops:
             listen(self, job.owner())
         if job.monitor.ranks.speaks():
             with suppress(Error):

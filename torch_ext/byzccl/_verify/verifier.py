@@ -30,10 +30,10 @@ from byzccl._health.model import WeakModel
 from byzccl._health.monitor import Monitor, Step
 from byzccl._health.process_end import at_end_of_child, ending_error, fail_at_exit
 from byzccl._health.ranks import Ranks, listed
+from byzccl._health.saves import Saves
 from byzccl._health.settings import OnFault, Settings, settings_of, steps_of
 from byzccl._health.verdict import Verdict
 from byzccl._inputs.arguments import count_of, type_name
-from byzccl._inputs.defaults import EVERY, WARN
 from byzccl._inputs.timeouts import Timeout
 from byzccl._inputs.user_input import create_file, user_path
 from byzccl._messages import say
@@ -67,11 +67,11 @@ _FOLLOWING_SECONDS = 2.0
 
 
 def verify(
-    every: int = EVERY,
+    every: int | None = None,
     *,
     log: str | os.PathLike[str] | None = None,
     exclude_file: str | os.PathLike[str] | None = None,
-    on_fault: OnFault = WARN,
+    on_fault: OnFault | None = None,
     save_operands: str | os.PathLike[str] | None = None,
     may_differ: MayDiffer = None,
     must_match: MustMatch = None,
@@ -115,12 +115,12 @@ def verify(
         raise WrongType(f"model must be a torch.nn.Module or None, got {type_name(model)}")
     if log is not None and not isinstance(log, (str, os.PathLike)):
         raise WrongType(f"log must be a path or None, got {type_name(log)}")
-    steps_of(every, "every")
+    every = None if every is None else steps_of(every, "every")
     settings = settings_of({
         "verify_every": every, "log": log, "exclude_file": exclude_file,
         "on_fault": on_fault, "save_operands": save_operands, "may_differ": may_differ,
         "must_match": must_match,
-    })  # fmt: skip
+    }, only_observes=True)  # fmt: skip
     limit = count_of(max_bytes, "max_bytes")
     verifier = Verifier(settings, settings.log, limit, bool(manual_steps))
     if model is not None:
@@ -145,7 +145,8 @@ class Verifier:
         meetings = Meetings(lambda: checks.absent)
         meetings.pause = checks.core.pause
         self._model_check = ModelCheck(values, meetings)
-        for source in *inspections, checks, self._stalls, self._model_check:
+        saves = Saves(self._monitor, values, meetings.unverified)
+        for source in *inspections, checks, self._stalls, self._model_check, saves:
             self._monitor.add(source)
         if settings.on_fault == "raise_if_damaged":
             self._monitor.add(self._failures)

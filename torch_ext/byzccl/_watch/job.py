@@ -14,7 +14,6 @@ from byzccl._health.findings import Notice
 from byzccl._health.model import WeakModel
 from byzccl._health.monitor import Monitor
 from byzccl._health.optimizers import ModelOptimizers
-from byzccl._inputs.defaults import RAISING
 from byzccl._messages import failure
 from byzccl._training.voters import Voters
 
@@ -158,7 +157,7 @@ class Job:
         return error
 
     def note_capture(self) -> None:
-        if self.monitor.settings.on_fault in RAISING and not self.is_replayed:
+        if self.monitor.settings.stops and not self.is_replayed:
             self.monitor.core.tell(Notice("replays-not-stopped", None))
         self.exclusions.are_fixed = True
         self.optimizers.resume(None)

@@ -19,7 +19,6 @@ from byzccl import _C
 from byzccl._health.monitor import Step
 from byzccl._health.process_end import at_end_of_child, ending_error, fail_at_exit
 from byzccl._health.verdict import NO_RANK
-from byzccl._inputs.defaults import RAISING
 from byzccl._messages import failure, say, warn_in_python
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
@@ -240,7 +239,7 @@ class Watch:
 
     def _close_in_child(self) -> None:
         settings = self._monitor.settings
-        if self._monitor.core.log.path or settings.verify_every or settings.on_fault in RAISING:
+        if self._monitor.core.log.path or settings.verify_every or settings.stops:
             self._close_at_end(is_collected=False)
 
     def _follow_replays(self) -> None:

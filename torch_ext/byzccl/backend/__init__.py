@@ -17,7 +17,7 @@ from byzccl._inputs.arguments import integer_of, text_of, type_name
 from byzccl._messages import warn_in_python
 from byzccl._torch import c10d
 from byzccl.errors import InvalidArgument
-from byzccl.options import DEFAULT_RULE, BackendKeywords, CommunicatorOptions, complete, shows
+from byzccl.options import BackendKeywords, CommunicatorOptions, complete, shows
 from byzccl.rule import RuleLike, core_rule
 
 NAME = "byzccl"
@@ -60,7 +60,7 @@ class Options(_C.BackendOptions):
     @shows(BackendKeywords, unsupported=True)
     def __init__(
         self,
-        rule: RuleLike | None = DEFAULT_RULE,
+        rule: RuleLike | None = "guarded_mean(f=1)",
         *,
         inner: str | None = None,
         min_numel: int = 2,

@@ -18,7 +18,7 @@ from byzccl._torch.ddp import named_buffers, register_buffer_hook
 from byzccl._torch.modules import remove_forward_hooks
 from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument, TransportError
-from byzccl.options import CommunicatorOptions, StepOptions, is_default
+from byzccl.options import CommunicatorOptions, StepOptions
 
 _PACK_ELEMENTS = _C.pack_elements
 
@@ -118,7 +118,7 @@ def are_robust_by_default(
 
     Without a broadcast each rank keeps its own buffers, which no other rank can alter.
     """
-    is_wanted = step.against == "attackers" and step.enforce and is_default(step.robust_buffers)
+    is_wanted = step.against == "attackers" and step.enforce and step.robust_buffers is None
     if not is_wanted or not _are_broadcast(model):
         return False
     obstacle = _obstacle(model, options)

@@ -33,7 +33,7 @@ from byzccl.ddp._copies import Copied, connect
 from byzccl.ddp._managed import managed_parameters
 from byzccl.ddp._survival import FirstBuckets
 from byzccl.errors import Drift, Error, QuorumLostError, TransportError
-from byzccl.options import StepOptions, collect, is_default
+from byzccl.options import StepOptions, collect
 from byzccl.rule import RuleLike, core_rule
 
 
@@ -119,6 +119,7 @@ class Robust(_robust.Robust):
         discard_non_finite: bool = StepOptions.discard_non_finite,
         ceiling: float | None = StepOptions.ceiling,
         _checks_result: bool = True,
+        _is_recipe: bool = False,
     ) -> None:
         step = collect(StepOptions, locals() | {"compress": None})  # `compress` is a dtype here
         self.communicator = communicator
@@ -156,12 +157,12 @@ class Robust(_robust.Robust):
             enforce=step.enforce,
             keeps_launch_order=on_cuda and order_matters,
             lowers_f=step._lowers_f,
-            widens=step._widens(rule),
+            widens=step._widens,
             history=self._history,
             checks_result=step._checks_result,
             discards_non_finite=step.discard_non_finite,
             ceiling=step.ceiling,
-            isolates_non_finite=step.against is not None and is_default(rule),
+            isolates_non_finite=step._is_recipe,
         )
         n = communicator.size // communicator.ranks_per_voter // communicator._options.parts
         super().__init__(self._hook, [communicator], rule, step, n)

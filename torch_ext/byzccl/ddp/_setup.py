@@ -22,14 +22,14 @@ from byzccl.ddp._managed import managed_device
 from byzccl.ddp._robust import Robust
 from byzccl.ddp._survival import check_survival
 from byzccl.ddp._wrappers import ddp_of, modules_of
-from byzccl.options import DEFAULT_RULE, DdpKeywords, compressed_dtype, is_default, shows
+from byzccl.options import DdpKeywords, compressed_dtype, shows
 from byzccl.rule import RuleLike, core_rule
 
 
 @shows(DdpKeywords, unsupported=True)
 def robustify(
     model: DistributedDataParallel | object,
-    rule: RuleLike = DEFAULT_RULE,
+    rule: RuleLike | None = None,
     *,
     tamper: Tamper | None = None,
     delay_ms: int = 0,
@@ -37,6 +37,8 @@ def robustify(
     **keywords: Unpack[DdpKeywords],
 ) -> Robust:
     """Replaces the mean of `model`'s gradients by the robust aggregate of `rule`.
+
+    Without a rule, the recipe against faults chooses it.
 
     `model` is a DistributedDataParallel, or a module or object that holds exactly one, such as
     torch.compile(ddp) or a trainer. Call this once, on every rank of the model's group, before the
@@ -71,31 +73,33 @@ def robustify(
 
     Args:
         verify_every: verifies the operators of the first step, of one in this many, and of some
-            steps after an error or a new suspect (docs/guide/bad_devices.md); 0 for never. With
-            `against="faults"`, up to f confirmed devices no longer count.
+            steps after an error or a new suspect (docs/guide/bad_devices.md); 0 for never. None
+            is BYZCCL_VERIFY_EVERY, or else 100. Each such check also compares and repairs the
+            replicas. Up to f confirmed devices no longer count, except against attackers.
         save_operands: a folder in which a rank saves the operands of its first three failed
             operators, for `byzccl doctor --operands`. They contain weights and training data.
         may_differ: what checks neither compare nor heal (docs/guide/bad_devices.md): a parameter, a
             module, the name of either, or a list of those. In a name, `*` stands for any text.
         probe_every: tests all devices with a probe once in this many steps, and whenever a rank
-            becomes a suspect (docs/reference/probe.md); 0 for never. With `against="faults"`, up to
-            f confirmed devices no longer count. It takes three ranks, or else has no effect.
+            becomes a suspect (docs/reference/probe.md); 0 for never.
+            It takes three ranks, or else has no effect.
         log: a file to which rank 0 appends the steps, checks and verdicts, for `byzccl top`,
             `byzccl report` and newest_clean_checkpoint(). Rank 0 raises OSError if it cannot.
         exclude_file: a file to which rank 0 adds the host of each device that is confirmed as
             faulty, one per line, unless `enforce` is False.
-        on_fault: what else happens then, on all ranks before the next step: nothing ("warn"),
-            FaultyDeviceError ("raise"), or one call of this function with the Verdict. "raise"
-            also stops the job once a wrong collective recurs, or the model is damaged; a function
-            is not called for those. "raise_if_damaged" trains on while the model is intact or can
-            be repaired, and raises only if the job needs a checkpoint (docs/guide/operations.md).
+        on_fault: when all ranks stop with FaultyDeviceError (docs/guide/operations.md).
+            "raise_if_damaged" stops a job that needs a checkpoint, and trains on while the model is
+            intact or can be repaired. "raise" also stops for a faulty device, and once a wrong
+            collective recurs. Under both, state_dict() raises once for damage that its rank sees.
+            "warn" never stops. None is BYZCCL_ON_FAULT, or else "raise_if_damaged", and "warn" with
+            `enforce=False`. A function gets each confirmed device's Verdict, and then None applies.
     """
     arguments = setting.arguments_of(rule, DdpKeywords, keywords)
     probes = prober.settings_of(arguments)
     ddp = ddp_of(model)
     device, group = managed_device(ddp), ddp.process_group
     is_split = arguments["enforce"] and _tensor_parallel.meshes_of(ddp)
-    if is_split and is_default(arguments["ranks_per_voter"]):
+    if is_split and arguments["ranks_per_voter"] is None:
         arguments["ranks_per_voter"] = 1  # A replica is one voter, however many there are.
     rule, options, step = setting.choose(arguments, group.size(), device)
     core_rule(rule).check_ranks(group.size(), options._core())
@@ -144,6 +148,7 @@ def robustify(
             discard_non_finite=step.discard_non_finite,
             ceiling=step.ceiling,
             _checks_result=step._checks_result,
+            _is_recipe=step._is_recipe,
         )
     setting.announce(chosen, robust.watch.voters)
     robust._configure(arguments)

@@ -70,12 +70,10 @@ def announce(parts: Sequence[tuple[int, int, str]]) -> None:
 class ExpertSelections(Selections):
     """The selections among the ranks that hold the same experts, in the steps of `dense`."""
 
-    def __init__(
-        self, dense: Selections, among: Communicator, communicator: Communicator, is_recipe: bool
-    ) -> None:
-        """`among` is the communicator of `dense`. `is_recipe` if `against` has chosen its rule."""
+    def __init__(self, dense: Selections, among: Communicator, communicator: Communicator) -> None:
+        """`among` is the communicator of `dense`."""
         self.communicator, self._dense = communicator, dense
-        self._recipe = dense.rule if is_recipe else None
+        self._recipe = dense.rule if dense.step._is_recipe else None
         parts = communicator._options.parts
         n, voter = communicator.size // parts, communicator.rank // parts
         step = dense.step

@@ -84,7 +84,7 @@ class Mesh:
         self._replace_reductions(robust._selections, robust.communicators)
         return robust
 
-    def join(self, robust: Robust, arguments: Mapping[str, Any]) -> Selections:
+    def join(self, robust: Robust) -> Selections:
         """Adds these groups to `robust` as experts."""
         options = replace(robust.communicators[0]._options, parts=self.ranks.size(1))
         device = self.groups[0].device
@@ -93,7 +93,7 @@ class Mesh:
             if self._has_parts
             else _ShardCommunicator(self._places[0][0], device=device, **vars(options))
         )
-        selections = robust._add_experts(communicator, arguments)
+        selections = robust._add_experts(communicator)
         self._replace_reductions(selections, [communicator])
         return selections
 

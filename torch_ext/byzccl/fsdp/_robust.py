@@ -24,7 +24,7 @@ from byzccl.fsdp._expert_checks import ExpertReports
 from byzccl.fsdp._experts import ExpertSelections, check_vote
 from byzccl.fsdp._selections import Selections
 from byzccl.machine import this_machine
-from byzccl.options import StepOptions, is_default
+from byzccl.options import StepOptions
 from byzccl.report import Report
 
 
@@ -66,11 +66,10 @@ class Robust(_robust.Robust):
         optimizers.follow(model.root(), model.parameter_ids)
         self._update_guard = UpdateGuard(optimizers, self.enforce, has_monitor=False)
 
-    def _add_experts(self, communicator: Communicator, arguments: Mapping[str, Any]) -> Selections:
+    def _add_experts(self, communicator: Communicator) -> Selections:
         """Returns the selections for the parameters that only the ranks of `communicator` hold."""
         _C.check_training(has_subgroups=self.communicators[0]._subgroups > 1, has_experts=True)
-        is_recipe = self.against is not None and is_default(arguments["rule"])
-        experts = ExpertSelections(self._selections, self.communicators[0], communicator, is_recipe)
+        experts = ExpertSelections(self._selections, self.communicators[0], communicator)
         self._experts.append(experts)
         experts.name = f"experts {len(self._experts)}"
         self.communicators = self._communicators = (*self.communicators, communicator)

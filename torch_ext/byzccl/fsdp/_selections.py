@@ -21,7 +21,7 @@ from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.fsdp._passes import Passes
 from byzccl.fsdp._series import Series
 from byzccl.fsdp._watch import WatchedSelections
-from byzccl.options import CommunicatorOptions, StepOptions, is_default
+from byzccl.options import CommunicatorOptions, StepOptions
 from byzccl.pending import Pending
 from byzccl.report import Report, read
 from byzccl.rule import RuleLike, core_rule
@@ -55,9 +55,8 @@ class Selections:
         self.rule = ""
         """The rule's canonical text."""
         self.use_rule(core_rule(rule))
-        self._widened_rule = self.rule if step._widens(rule) else None
-        is_recipe = step.against is not None and is_default(rule)
-        self._isolating_rule = self.rule if is_recipe else None
+        self._widened_rule = self.rule if step._widens else None
+        self._isolating_rule = self.rule if step._is_recipe else None
         self.non_finite = _C.NonFiniteGradients()
         self.tally = _C.StepStatistics(len(self._compared))
         self.watched = WatchedSelections(self.tally)

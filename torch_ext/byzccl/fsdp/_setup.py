@@ -3,9 +3,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
 
 import torch
 from torch.distributed.device_mesh import DeviceMesh
@@ -30,7 +29,7 @@ from byzccl.fsdp._experts import announce, check_vote
 from byzccl.fsdp._meshes import Mesh, meshes_of
 from byzccl.fsdp._reduce_scatter import GroupReduceScatter
 from byzccl.fsdp._robust import Robust
-from byzccl.options import DEFAULT_RULE, FsdpKeywords, shows
+from byzccl.options import FsdpKeywords, shows
 from byzccl.rule import RuleLike
 
 
@@ -119,14 +118,12 @@ class _Steps:
             narrowing.begin_step()
 
 
-def _join(
-    experts: Sequence[Mesh], dense: Mesh, robust: Robust, arguments: Mapping[str, Any]
-) -> None:
+def _join(experts: Sequence[Mesh], dense: Mesh, robust: Robust) -> None:
     """Experts with one voter keep FSDP's own reduction."""
     robust._has_experts, ranks = True, dense.ranks.numel()
     parts = [(dense.elements(ranks), len(dense.ranks), robust.rule)]
     for each in experts:
-        rule = each.join(robust, arguments).rule if len(each.ranks) > 1 else "mean"
+        rule = each.join(robust).rule if len(each.ranks) > 1 else "mean"
         parts.append((each.elements(ranks), len(each.ranks), rule))
     if robust.communicators[0].rank == 0:
         announce(parts)
@@ -159,7 +156,7 @@ def _prober_of(
 @shows(FsdpKeywords, unsupported=True)
 def robustify(
     model: torch.nn.Module,
-    rule: RuleLike = DEFAULT_RULE,
+    rule: RuleLike | None = None,
     *,
     mesh: DeviceMesh | None = None,
     **keywords: Unpack[FsdpKeywords],
@@ -221,7 +218,7 @@ def robustify(
         check_vote(setting.choose(arguments).step)
     robust = dense.connect(arguments)
     if has_experts:
-        _join(experts, dense, robust, arguments)
+        _join(experts, dense, robust)
     for group in (group for each in (dense, *experts) for group in each.groups):
         for module, name in group.places():
             coverage.guard_by_name(module, name)

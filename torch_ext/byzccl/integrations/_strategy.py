@@ -6,16 +6,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 
 
 class Arguments:
-    """tests/released/check.py reads a strategy without its bases, so each names this __init__."""
+    """Each strategy names this __init__, so that its own signature shows the arguments."""
 
     def __init__(
         self,
-        rule: RuleLike = DEFAULT_RULE,
+        rule: RuleLike | None = None,
         options: Mapping[str, Any] | None = None,
         *,
         against: str | None = None,

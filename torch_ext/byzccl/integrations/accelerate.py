@@ -20,7 +20,6 @@ from byzccl.integrations._context_parallel import warn_of_split_sequences
 from byzccl.integrations._needs import needs
 from byzccl.integrations.local_sgd import RobustModelAverager
 from byzccl.models import _robustify
-from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 
 if TYPE_CHECKING:
@@ -115,7 +114,7 @@ _checkpoints: weakref.WeakKeyDictionary[Accelerator, _Checkpoints] = weakref.Wea
 def robustify(
     accelerator: Accelerator,
     model: object,
-    rule: RuleLike = DEFAULT_RULE,
+    rule: RuleLike | None = None,
     *,
     against: str | None = None,
     **options: Any,
@@ -139,7 +138,7 @@ def robustify(
 class RobustLocalSGD(local_sgd.LocalSGD):
     """Accelerate's LocalSGD, with a robust aggregate of the parameters in place of their mean.
 
-        with RobustLocalSGD(accelerator, model, local_sgd_steps=8, against="faults") as local_sgd:
+        with RobustLocalSGD(accelerator, model, local_sgd_steps=8) as local_sgd:
 
     The keywords are those of byzccl.integrations.local_sgd.RobustModelAverager. A parameter is
     averaged if it has required a gradient at the start or at any step().

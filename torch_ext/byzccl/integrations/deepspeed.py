@@ -17,11 +17,11 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from typing_extensions import Unpack
 
 from byzccl import fsdp
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
-from byzccl._inputs.timeouts import Timeout
 from byzccl._torch.requirements import require
 from byzccl._torch.tensors import copy_all
 from byzccl._training import coverage, refusals, setting
@@ -33,7 +33,7 @@ from byzccl.integrations._buckets import BucketReducer, before_each_pass, connec
 from byzccl.integrations._deepspeed_pipeline import tie_after_reduction, uses_tied_gradients_early
 from byzccl.integrations._needs import needs
 from byzccl.integrations._wrapping import around
-from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, TrainingKeywords, shows
+from byzccl.options import TrainingKeywords, shows
 from byzccl.rule import RuleLike
 
 with needs("deepspeed"):
@@ -104,7 +104,7 @@ def _connect(engine: Any, arguments: Mapping[str, Any]) -> dict[_Ranks, BucketRe
         rule, options = "mean", vars(robust.communicators[0]._options)
         if len(ranks) > 1:
             communicator = Communicator(groups[ranks], device=engine.device, **options)
-            rule = robust._add_experts(communicator, arguments).rule
+            rule = robust._add_experts(communicator).rule
             reducers[ranks] = BucketReducer(robust, len(reducers))
         parts.append((elements[ranks], len(ranks), rule))
     if robust.communicators[0].rank == 0:
@@ -306,30 +306,16 @@ class _Steps:
         step(*arguments, **keywords)
 
 
-# tests/released/check.py reads the released keywords from this source. Later ones need no line.
 @shows(TrainingKeywords, unsupported=True)
 def robustify(
     engine: Any,
-    rule: RuleLike = DEFAULT_RULE,
-    *,
-    against: str | None = StepOptions.against,
-    algorithm: str = CommunicatorOptions.algorithm,
-    timeout: Timeout = CommunicatorOptions.timeout,
-    integrity: str = CommunicatorOptions.integrity,
-    audit_rate: float | None = CommunicatorOptions.audit_rate,
-    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
-    planned: bool = CommunicatorOptions.planned,
-    fused: str = CommunicatorOptions.fused,
-    weights: float | None = StepOptions.weights,
-    participating: bool = StepOptions.participating,
-    weight_cap: float = StepOptions.weight_cap,
-    enforce: bool = StepOptions.enforce,
-    **unsupported: object,
+    rule: RuleLike | None = None,
+    **keywords: Unpack[TrainingKeywords],
 ) -> fsdp.Robust:
     """Replaces the mean of a DeepSpeed engine's gradients by the robust aggregate of `rule`.
 
         engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=config)
-        robust = robustify(engine, against="faults")
+        robust = robustify(engine)
 
     Call it once, on every rank, before the first backward pass. Each data-parallel rank is one
     vote, and the rule selects separately in each of DeepSpeed's buckets. byzccl.options describes
@@ -356,8 +342,7 @@ def robustify(
     `engine.step()` raises Error if some gradients of that step have bypassed the rule. It logs a
     warning that names trainable parameters that DeepSpeed does not reduce.
     """
-    named = {k: v for k, v in dict(locals()).items() if k in TrainingKeywords.__annotations__}
-    arguments = setting.arguments_of(rule, TrainingKeywords, named | unsupported, "DeepSpeed")
+    arguments = setting.arguments_of(rule, TrainingKeywords, keywords, "DeepSpeed")
     if not isinstance(engine, deepspeed.DeepSpeedEngine):
         raise WrongType(f"engine must be a DeepSpeedEngine, got {type_name(engine)}")
     if not deepspeed.__version__.startswith(_VERSION):

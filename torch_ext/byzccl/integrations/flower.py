@@ -20,7 +20,7 @@ from byzccl._torch.requirements import require
 from byzccl.errors import InvalidArgument
 from byzccl.integrations._needs import needs
 from byzccl.local import explain
-from byzccl.options import DEFAULT_RULE, LEAST_MAJORITY, StepOptions, is_default
+from byzccl.options import LEAST_MAJORITY, StepOptions
 from byzccl.rule import RuleLike, core_rule
 
 with needs("flwr"):
@@ -98,7 +98,7 @@ class RobustStrategy(FedAvg):
 
     def __init__(
         self,
-        rule: RuleLike = DEFAULT_RULE,
+        rule: RuleLike | None = None,
         *,
         against: str | None = None,
         weight_cap: float | None = votes.WEIGHT_CAP,
@@ -114,7 +114,7 @@ class RobustStrategy(FedAvg):
         require(FedAvg, "_check_and_log_replies", "flwr")
         super().__init__(**options)
         self._lowers_f = StepOptions(against=against)._lowers_f
-        self._against = against if is_default(rule) else None
+        self._against = (against or "faults") if rule is None else None
         self._rule = _C.rule_against(self._against, LEAST_MAJORITY) if self._against else core.text
         self._least = _least_clients(core_rule(self._rule))
         _, _, self._weight_cap = votes.of_vectors(0, None, None, weight_cap)

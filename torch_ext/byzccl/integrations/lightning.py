@@ -64,7 +64,7 @@ class _LogsMetrics(Strategy):
 class RobustDDPStrategy(_strategy.Arguments, _LogsMetrics, DDPStrategy):
     """Lightning's DDPStrategy, with the robust aggregate of `rule` in place of the mean.
 
-        trainer = Trainer(strategy=RobustDDPStrategy(against="faults"), devices=8)
+        trainer = Trainer(strategy=RobustDDPStrategy(), devices=8)
 
     Lightning itself drops communication hooks on the CPU; this strategy works there too.
     Checkpoints of the Trainer hold the state of `robust`. With `momentum`, every rank but the first

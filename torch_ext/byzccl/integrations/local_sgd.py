@@ -18,14 +18,14 @@ from byzccl._training import coverage, setting
 from byzccl.errors import InvalidArgument
 from byzccl.integrations._buckets import connect, joined
 from byzccl.integrations._parameters import center_rule, spoils_parameters
-from byzccl.options import DEFAULT_RULE, TrainingKeywords
+from byzccl.options import TrainingKeywords
 from byzccl.rule import RuleLike
 
 
 class RobustModelAverager(ModelAverager):
     """torch's PeriodicModelAverager, with a robust aggregate in place of the mean.
 
-        averager = RobustModelAverager(model, period=8, against="faults")
+        averager = RobustModelAverager(model, period=8)
         optimizer = PostLocalSGDOptimizer(optimizer, averager)
 
     Build it on every rank of `process_group`. Each rank is one vote, and the rule selects once over
@@ -41,7 +41,7 @@ class RobustModelAverager(ModelAverager):
         warmup_steps: int = 0,
         process_group: dist.ProcessGroup | None = None,
         *,
-        rule: RuleLike = DEFAULT_RULE,
+        rule: RuleLike | None = None,
         against: str | None = None,
         **options: Any,
     ) -> None:

@@ -14,19 +14,19 @@ from contextlib import nullcontext, suppress
 from typing import Any
 
 import torch
+from typing_extensions import Unpack
 
 from byzccl import fsdp
 from byzccl._compatibility import WrongType
 from byzccl._distributed import launch_order
 from byzccl._inputs.arguments import type_name
-from byzccl._inputs.timeouts import Timeout
 from byzccl._training import coverage, refusals, setting
 from byzccl.errors import Error, InvalidArgument
 from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect, describe
 from byzccl.integrations._needs import needs
 from byzccl.integrations._token_votes import WEIGHT_CAP
 from byzccl.integrations._wrapping import around
-from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions, TrainingKeywords, shows
+from byzccl.options import StepOptions, TrainingKeywords, shows
 from byzccl.rule import RuleLike
 
 with needs("megatron-core"):
@@ -182,30 +182,16 @@ def _check_steps(model: Any, reducer: BucketReducer, tokens: Tokens | None) -> N
     before_each_pass(model, before_pass)
 
 
-# tests/released/check.py reads the released keywords from this source. Later ones need no line.
 @shows(TrainingKeywords, unsupported=True)
 def robustify(
     model: Any,
-    rule: RuleLike = DEFAULT_RULE,
-    *,
-    against: str | None = StepOptions.against,
-    algorithm: str = CommunicatorOptions.algorithm,
-    timeout: Timeout = CommunicatorOptions.timeout,
-    integrity: str = CommunicatorOptions.integrity,
-    audit_rate: float | None = CommunicatorOptions.audit_rate,
-    sketch_seed: int | None = CommunicatorOptions.sketch_seed,
-    planned: bool = CommunicatorOptions.planned,
-    fused: str = CommunicatorOptions.fused,
-    weights: float | None = StepOptions.weights,
-    participating: bool = StepOptions.participating,
-    weight_cap: float = StepOptions.weight_cap,
-    enforce: bool = StepOptions.enforce,
-    **unsupported: object,
+    rule: RuleLike | None = None,
+    **keywords: Unpack[TrainingKeywords],
 ) -> fsdp.Robust:
     """Replaces the mean of gradients in Megatron-Core's DDP by the robust aggregate of `rule`.
 
         model = megatron.core.distributed.DistributedDataParallel(config, ddp_config, module)
-        robust = robustify(model, against="faults")
+        robust = robustify(model)
 
     Call it once, on every rank, before the first backward pass. Each data-parallel rank is one
     vote, and the rule selects separately in each of Megatron's buckets. With
@@ -228,8 +214,7 @@ def robustify(
     `model.finish_grad_sync()` raises Error if other code has replaced the reduction of a bucket.
     A warning names trainable parameters that Megatron does not reduce.
     """
-    named = {k: v for k, v in dict(locals()).items() if k in TrainingKeywords.__annotations__}
-    arguments = setting.arguments_of(rule, TrainingKeywords, named | unsupported, "Megatron-Core")
+    arguments = setting.arguments_of(rule, TrainingKeywords, keywords, "Megatron-Core")
     if not isinstance(model, DistributedDataParallel):
         said = f"model must be Megatron-Core's DistributedDataParallel, got {type_name(model)}"
         raise WrongType(str(refusals.unsupported(said)))
@@ -247,8 +232,11 @@ def robustify(
 
     group = model.intra_dp_cp_group
     is_per_token = model.config.calculate_per_token_loss
-    if is_per_token and against != "attackers" and weight_cap == StepOptions.weight_cap:
-        arguments["weight_cap"] = WEIGHT_CAP if weights is None else weight_cap
+    has_own_weights = (
+        arguments["weights"] is not None or arguments["weight_cap"] != StepOptions.weight_cap
+    )
+    if is_per_token and arguments["threat"] != "attackers" and not has_own_weights:
+        arguments["weight_cap"] = WEIGHT_CAP
     reducer = connect(group, model.buffers[0].grad_data.device, arguments)
     is_sharded = model.ddp_config.use_distributed_optimizer
     describe(reducer.robust, model.module, _master_weights, has_shards=is_sharded)

@@ -21,7 +21,6 @@ from byzccl import _C, _robust
 from byzccl._health.may_differ import MayDiffer
 from byzccl._health.model import WeakModel
 from byzccl._health.settings import OnFault, settings_of
-from byzccl._inputs.defaults import NEVER, WARN
 from byzccl._messages import say
 from byzccl._training import setting
 from byzccl._training.voters import Voters
@@ -38,9 +37,7 @@ from byzccl.integrations._torchft.work import Outcome, Sum
 from byzccl.integrations._wrapping import around
 from byzccl.machine import Machine, node_name
 from byzccl.options import (
-    DEFAULT_RULE,
     LEAST_MAJORITY,
-    StepOptions,
 )
 from byzccl.report import Report
 from byzccl.rule import RuleLike
@@ -72,7 +69,7 @@ class RobustProcessGroup(ProcessGroupWrapper):
     def __init__(
         self,
         manager: Manager,
-        rule: RuleLike = DEFAULT_RULE,
+        rule: RuleLike | None = None,
         *,
         against: str | None = None,
         algorithm: str | None = None,
@@ -341,25 +338,25 @@ class Robust(_robust.Robust):
 
 def robustify(
     manager: Manager,
-    rule: RuleLike = DEFAULT_RULE,
+    rule: RuleLike | None = None,
     *,
     against: str | None = None,
     algorithm: str | None = None,
     sketch_seed: int | None = None,
     model: torch.nn.Module | None = None,
-    verify_every: int = NEVER,
+    verify_every: int | None = None,
     ceiling: float | None = None,
     save_operands: str | os.PathLike[str] | None = None,
     log: str | os.PathLike[str] | None = None,
     may_differ: MayDiffer = None,
     exclude_file: str | os.PathLike[str] | None = None,
-    on_fault: OnFault = WARN,
-    discard_non_finite: bool = StepOptions.discard_non_finite,
+    on_fault: OnFault | None = None,
+    discard_non_finite: bool | None = None,
 ) -> Robust:
     """Makes `manager` reduce gradients with `rule`. Call it before the manager's first step.
 
         manager = Manager(pg=ProcessGroupGloo(), min_replica_size=4, use_async_quorum=False, ...)
-        robust = robustify(manager, against="faults", model=net)
+        robust = robustify(manager, model=net)
         model = DistributedDataParallel(manager, net, bucket_cap_mb=4096)
 
     The rule selects once over all sums that were started before one of them is awaited. Under
@@ -400,13 +397,14 @@ def robustify(
     raises SuspectError if byzccl.watch() asks for that.
     """
     check_manager(manager)
-    if manager._use_async_quorum and manager._init_sync and against != "faults":
+    threat = Rules(rule, against, ceiling).step.against
+    if manager._use_async_quorum and manager._init_sync and threat != "faults":
         raise InvalidArgument(
             "the first step of this Manager has one participant, too few for a rule: give it "
             "use_async_quorum=False, or init_sync=False if all replica groups start alike"
         )
     health = {
-        "against": against, "verify_every": verify_every, "save_operands": save_operands,
+        "threat": threat, "verify_every": verify_every, "save_operands": save_operands,
         "exclude_file": exclude_file, "on_fault": on_fault, "may_differ": may_differ, "log": log,
         "discard_non_finite": discard_non_finite,
     }  # fmt: skip

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from byzccl.models import _robustify
-from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 
 if TYPE_CHECKING:
@@ -18,7 +17,7 @@ if TYPE_CHECKING:
 
 def robustify(
     model_parts: Sequence[torch.nn.Module],
-    rule: RuleLike = DEFAULT_RULE,
+    rule: RuleLike | None = None,
     *,
     against: str | None = None,
     **options: Any,

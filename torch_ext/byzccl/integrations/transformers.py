@@ -29,7 +29,6 @@ from byzccl.integrations._token_counts import TokenCounts
 from byzccl.integrations._token_votes import WEIGHT_CAP
 from byzccl.integrations._wrapping import around
 from byzccl.models import _is_parallel, _robustify
-from byzccl.options import DEFAULT_RULE
 from byzccl.rule import RuleLike
 
 with needs("transformers"):
@@ -95,7 +94,7 @@ class RobustCallback(TrainerCallback):
     """Replaces the mean of a Trainer's gradients by the robust aggregate of `rule`.
 
         trainer = Trainer(model, args, train_dataset=dataset)
-        trainer.add_callback(RobustCallback(trainer, against="faults"))
+        trainer.add_callback(RobustCallback(trainer))
         trainer.train()
 
     The Trainer wraps the model when training begins, and does not pass the wrapper to callbacks.
@@ -118,7 +117,7 @@ class RobustCallback(TrainerCallback):
     def __init__(
         self,
         trainer: Trainer,
-        rule: RuleLike = DEFAULT_RULE,
+        rule: RuleLike | None = None,
         *,
         against: str | None = None,
         watch: Mapping[str, Any] | None = None,

@@ -80,14 +80,7 @@ std::vector<replicas::SavedTensor> saved_tensors_of(const py::list& saved, const
 void bind_finite_values(py::module_& m) {
   using replicas::FiniteValues;
   using replicas::SavedModel;
-  py::class_<Damage>(m, "Damage")
-      .def("is_ruin", &Damage::is_ruin, "is_on_lowest"_a)
-      .def(
-          "notice",
-          [](const Damage& damage, std::int64_t step, const std::string& who) {
-            return Finding(damage.notice(step, who));
-          },
-          "step"_a, "who"_a);
+  py::class_<Damage>(m, "Damage").def("report_last", &Damage::report_last, "monitor"_a, "step"_a);
   py::class_<SavedModel>(m, "SavedModel")
       .def(py::init([](const py::list& saved, const py::list& values, bool knows_modules,
                        bool has_unreadable, bool shards_state, const py::object& shard_of) {
@@ -222,12 +215,12 @@ void bind_replica_findings(py::module_& m) {
           [](ReplicaFindings& self, const Monitor& monitor, std::int64_t step,
              const std::vector<ReplicaFindings::Difference>& differences,
              const std::map<std::string, bool>& unequal, bool is_partial, bool can_repair,
-             bool is_final) {
-            return self.accept(monitor,
-                               {step, differences, unequal, is_partial, can_repair, is_final});
+             bool is_final, bool has_bypass) {
+            return self.accept(monitor, {step, differences, unequal, is_partial, can_repair,
+                                         is_final, has_bypass});
           },
           "monitor"_a, "step"_a, "differences"_a, "unequal"_a, "is_partial"_a, "can_repair"_a,
-          "is_final"_a)
+          "is_final"_a, "has_bypass"_a = false)
       .def("damaged_replicas", &ReplicaFindings::damaged_replicas);
 }
 

@@ -10,6 +10,7 @@
 #include <type_traits>
 #include <utility>
 
+#include "csrc/health/inspections/saves.hpp"
 #include "csrc/health/monitor.hpp"
 #include "csrc/health/variables.hpp"
 #include "torch_ext/csrc/store/timed_store.hpp"
@@ -264,17 +265,20 @@ py::object python_warning(const Warning& warning) {
                                                 Json(warning.seen), warning.job_ranks);
 }
 
-/// Any value but the name of a policy is a function, which stops nothing.
-OnFault on_fault_of(py::handle value) {
-  if (!py::isinstance<py::str>(value)) return OnFault::kWarn;
-  return parse_on_fault(text_of(value)).value();
+OnFault on_fault_of(py::handle name) {
+  const std::optional<OnFault> known = parse_on_fault(text_of(name));
+  BYZCCL_CHECK(known, R"(on_fault must be "warn", "raise" or "raise_if_damaged")");
+  return *known;
 }
 
 /// Converts a byzccl._health.settings.Settings.
 Settings settings_of(py::handle settings) {
-  return {on_fault_of(settings.attr("on_fault")), settings.attr("enforces").cast<bool>(),
+  return {on_fault_of(settings.attr("on_fault")),
+          settings.attr("enforces").cast<bool>(),
           settings.attr("verify_every").cast<std::int64_t>(),
-          settings.attr("exclude_file").cast<std::optional<Path>>()};
+          settings.attr("exclude_file").cast<std::optional<Path>>(),
+          settings.attr("verifies_by_default").cast<bool>(),
+          settings.attr("trusts_ranks").cast<bool>()};
 }
 
 /// Keeps an object alive for threads that may lack the GIL.
@@ -625,12 +629,7 @@ void bind_monitor(py::module_& m) {
           py::arg("error"), py::arg("is_stop"), py::arg("may_stop"))
       .def("take", &Monitor::take, py::arg("source"), py::arg("finding"),
            py::arg("is_of_subgroup") = false)
-      .def(
-          "take_last_damage",
-          [](Monitor& x, const std::string& source, const py::object& notice) {
-            x.take_last_damage(source, read_finding<Notice>(notice));
-          },
-          py::arg("source"), py::arg("notice"))
+      .def_property_readonly("has_seen_bypass", &Monitor::has_seen_bypass)
       .def(
           "tell",
           [](Monitor& x, const py::object& notice) { return x.tell(read_finding<Notice>(notice)); },
@@ -714,7 +713,6 @@ void bind_monitor(py::module_& m) {
              return all;
            })
       .def("saved", [](const Monitor& x) { return python_with(x.saved(), /*has_tuples=*/true); })
-      .def("warn_of_save", &Monitor::warn_of_save)
       .def(
           "warn_of_load", [](Monitor& x, const Json& state) { x.warn_of_load(state.get<Saved>()); },
           py::arg("state"))
@@ -725,6 +723,27 @@ void bind_monitor(py::module_& m) {
            [](Monitor& x) { x.regroup(static_cast<PythonMonitor&>(x).PythonHost::ranks()); })
       .def("align", &Monitor::align, py::arg("has_resumed"))
       .def("rewind", &Monitor::rewind, py::arg("step"));
+  py::class_<Saves>(m, "Saves")
+      .def(py::init<>())
+      .def(
+          "before_save",
+          [](Saves& saves, Monitor& x, bool is_model, Step step, Step update,
+             const py::object& search) {
+            const Saves::Part part = is_model ? Saves::Part::kModel : Saves::Part::kState;
+            const auto found = [&] { return search().cast<std::optional<Damage>>(); };
+            may_stop(x, [&] { saves.before_save(x, {part, step, update}, found); });
+          },
+          py::arg("monitor"), py::arg("is_model"), py::arg("step"), py::arg("update"),
+          py::arg("search"));
+  m.def(
+      "resolve_settings",
+      [](std::optional<Step> verify_every, const py::object& on_fault, bool enforces) {
+        const auto given = on_fault.is_none() ? std::nullopt : std::optional(on_fault_of(on_fault));
+        const Settings settings = resolve_settings(verify_every, given, enforces);
+        return std::tuple(settings.verify_every, settings.verifies_by_default,
+                          name_of(settings.on_fault));
+      },
+      py::arg("verify_every"), py::arg("on_fault"), py::arg("enforces"));
 }
 
 }  // namespace

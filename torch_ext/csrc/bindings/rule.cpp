@@ -7,11 +7,14 @@
 #include <byzccl/rule.hpp>
 #include <byzccl/subgroups.hpp>
 #include <byzccl/threat.hpp>
+#include <cstdint>
+#include <optional>
 #include <span>
 #include <string>
 #include <utility>
 #include <vector>
 
+#include "csrc/rule/job_setting.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
 
 namespace byzccl::torch {
@@ -68,13 +71,33 @@ std::pair<bool, bool> plan_of(const Rule& rule, int n) {
   return {plan.needs_distances, plan.combiner == Combiner::kColumns || plan.needs_centre};
 }
 
-/// Returns the setting by the names of Python's keywords.
-py::dict setting_of(const std::string& threat, int ranks, bool has_gpus, int ranks_per_node,
-                    int ranks_per_voter) {
-  const Setting setting =
-      setting_against(parse_threat(threat), {ranks, has_gpus, ranks_per_node, ranks_per_voter});
+template <class Parse>
+auto parsed(const std::optional<std::string>& text, Parse parse) {
+  return text ? std::optional(parse(*text)) : std::nullopt;
+}
+
+/// Takes and returns Python's keywords, of which None is an omitted one.
+py::dict setting_of(int ranks, bool has_gpus, int ranks_per_node, int ranks_per_voter,
+                    const py::kwargs& given) {
+  const auto get = [&]<class Value>(const char* name, Value) {
+    return given.contains(name) ? given[name].cast<std::optional<Value>>() : std::nullopt;
+  };
+  const auto [setting, against] =
+      resolve_job({.rule = get("rule", Rule()),
+                   .against = parsed(get("against", std::string()), parse_threat),
+                   .algorithm = parsed(get("algorithm", std::string()), parse_algorithm),
+                   .integrity = parsed(get("integrity", std::string()), parse_integrity),
+                   .fused = parsed(get("fused", std::string()), parse_fused),
+                   .planned = get("planned", bool()),
+                   .sketch_seed = get("sketch_seed", std::uint64_t()),
+                   .history = get("history", bool()),
+                   .history_seed = get("history_seed", std::uint64_t()),
+                   .momentum = get("momentum", double()).value_or(0),
+                   .survive = get("survive", bool()).value_or(false)},
+                  {ranks, has_gpus, ranks_per_node, ranks_per_voter});
   py::dict keywords;
   keywords["rule"] = to_text(setting.rule);
+  keywords["against"] = against ? std::optional(to_text(*against)) : std::nullopt;
   keywords["algorithm"] = to_text(setting.options.algorithm);
   keywords["integrity"] = to_text(setting.options.integrity);
   keywords["fused"] = to_text(setting.options.fused);
@@ -84,6 +107,7 @@ py::dict setting_of(const std::string& threat, int ranks, bool has_gpus, int ran
   keywords["momentum"] = setting.momentum;
   keywords["lowers_f"] = setting.lowers_f;
   keywords["widens"] = setting.widens;
+  keywords["checks_result"] = setting.checks_result;
   keywords["sketch_seed"] = setting.options.sketch_seed;
   return keywords;
 }
@@ -121,8 +145,8 @@ void bind_rule(py::module_& m) {
           "needs_previous",
           [](const Rule& rule, int n) { return byzccl::plan(rule, n).needs_previous; },
           py::arg("n"));
-  m.def("setting_against", &setting_of, py::arg("threat"), py::arg("ranks"),
-        py::arg("has_gpus") = false, py::arg("ranks_per_node") = 1, py::arg("ranks_per_voter") = 0);
+  m.def("resolve_job", &setting_of, py::arg("ranks"), py::arg("has_gpus") = false,
+        py::arg("ranks_per_node") = 1, py::arg("ranks_per_voter") = 0);
   m.def(
       "rule_against",
       [](const std::string& threat, int voters) {
@@ -135,7 +159,6 @@ void bind_rule(py::module_& m) {
         return subgroups_of(options, ranks).subgroups;
       },
       py::arg("options"), py::arg("ranks"));
-  m.def("keeps_history", &keeps_history, py::arg("options"), py::arg("momentum"));
   m.def("check_history", &check_history, py::arg("options"));
   m.def("check_training", &check_training, py::arg("rule") = nullptr, py::arg("voters") = 0,
         py::arg("has_voters") = false, py::arg("enforces") = true, py::arg("has_previous") = false,

@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "csrc/environment.hpp"
+#include "csrc/rule/job_setting.hpp"
 #include "torch_ext/csrc/byzccl_data_parallel.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/loop/backward_passes.hpp"
@@ -29,15 +30,61 @@ constexpr const char* kBypassed =
     "replica.backward(loss) for the last pass before each optimizer.step(), or set may_differ if "
     "the replicas differ by design";
 
+/// CommunicatorOptions cannot tell an omitted option from its default value.
+template <class Value>
+std::optional<Value> unless(Value value, Value omitted) {
+  return value == omitted ? std::nullopt : std::optional(value);
+}
+
+/// Gives options without a rule the defaults of their recipe, apart from that rule.
+DataParallelOptions with_recipe(DataParallelOptions options, const NamedTensors& parameters,
+                                const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
+  if (options.rule) return options;
+  BYZCCL_CHECK(group, "the group is null");
+  const CommunicatorOptions omitted;
+  CommunicatorOptions& own = options.communicator;
+  Cluster cluster = cluster_of(parameters, group);
+  // The size of a node is known only once the ranks have met.
+  if (own.ranks_per_voter != 1) cluster.ranks_per_voter = std::max(own.ranks_per_voter, 1);
+  const Setting setting = resolve_job({.algorithm = unless(own.algorithm, omitted.algorithm),
+                                       .integrity = unless(own.integrity, omitted.integrity),
+                                       .fused = unless(own.fused, omitted.fused),
+                                       .planned = unless(own.planned, omitted.planned),
+                                       .sketch_seed = own.sketch_seed,
+                                       .history = options.history,
+                                       .history_seed = options.history_seed,
+                                       .momentum = options.momentum,
+                                       .survive = options.survive},
+                                      cluster)
+                              .setting;
+  own.algorithm = setting.options.algorithm;
+  own.planned = setting.options.planned;
+  own.sketch_seed = setting.options.sketch_seed;
+  if (own.ranks_per_voter == 1) own.ranks_per_voter = setting.options.ranks_per_voter;
+  options.history = setting.history;
+  options.lowers_f = setting.lowers_f;
+  options.widens = setting.widens;
+  options.isolates_non_finite = true;
+  return options;
+}
+
+Rule rule_against_faults(const Communicator& communicator) {
+  return rule_against(Threat::kFaults,
+                      communicator.size() / communicator.options().ranks_per_voter);
+}
+
+Rule rule_of(const DataParallelOptions& options, const Communicator& communicator) {
+  return options.rule ? *options.rule : rule_against_faults(communicator);
+}
+
 /// A program that replaces the rule of against() gets that rule as it is defined.
 bool widens(const DataParallelOptions& options, const Communicator& communicator) {
-  const int voters = communicator.size() / communicator.options().ranks_per_voter;
-  return options.widens && options.rule == rule_against(Threat::kFaults, voters);
+  return options.widens && rule_of(options, communicator) == rule_against_faults(communicator);
 }
 
 bool isolates(const DataParallelOptions& options, const Communicator& communicator) {
-  return options.isolates_non_finite &&
-         (widens(options, communicator) || is_rule_against_attackers(options.rule));
+  return options.isolates_non_finite && (widens(options, communicator) ||
+                                         is_rule_against_attackers(rule_of(options, communicator)));
 }
 
 std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
@@ -45,10 +92,8 @@ std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::Pr
                                                const LoopJob& job, at::Device device) {
   if (options.watch.policy == health::WatchOptions::Policy::kIgnore)
     check({}, {.enforces = options.enforce, .declared = {"ignores_suspects"}});
-  if (options.survive) {
-    check_surviving_call(options.rule);
-    if (options.find_unused_parameters) check({}, {.survives = true, .declared = {"finds_unused"}});
-  }
+  if (options.survive && options.find_unused_parameters)
+    check({}, {.survives = true, .declared = {"finds_unused"}});
   CommunicatorOptions seeded = options.communicator;
   seeded.on_warning = [sink = job.warnings()](const Warning& warning) { sink->relay(warning); };
   if (options.history.value_or(false) && seeded.algorithm == Algorithm::kSketched &&
@@ -57,7 +102,10 @@ std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::Pr
   }
   const std::shared_ptr communicator = make_communicator(group, seeded, device);
   resolve(communicator->options(), {communicator->size()}, {.declared = {"is_cpp_wrapper"}});
-  if (options.survive) survive(communicator, group);
+  if (options.survive) {
+    check_surviving_call(rule_of(options, *communicator));
+    survive(communicator, group);
+  }
   return communicator;
 }
 
@@ -125,6 +173,12 @@ RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,
 RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                        Tensors tensors, Refresh refresh,
                                        DataParallelOptions options)
+    : RobustDataParallel(with_recipe(std::move(options), tensors.parameters, group), group, tensors,
+                         std::move(refresh)) {}
+
+RobustDataParallel::RobustDataParallel(DataParallelOptions options,
+                                       const c10::intrusive_ptr<c10d::ProcessGroup>& group,
+                                       Tensors& tensors, Refresh refresh)
     : find_unused_parameters_(options.find_unused_parameters),
       job_(std::make_unique<LoopJob>(group, options, device_of(tensors.parameters))),
       // The communicator meets the others first, because it identifies a rank that does not arrive.
@@ -136,7 +190,7 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
       buffers_(std::make_unique<ModuleBuffers>(tensors_.buffers, group, communicator_, options)),
       hook_(std::make_shared<ReducerHook>(
           reducer_->get(), communicator_,
-          ReducerHookOptions{.rule = options.rule,
+          ReducerHookOptions{.rule = rule_of(options, *communicator_),
                              .weight_cap = options.weight_cap,
                              .momentum = options.momentum,
                              .parameters = tensors_.parameters,
@@ -150,7 +204,7 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
                              .discards_non_finite = options.discards_non_finite,
                              .ceiling = options.ceiling,
                              .isolates_non_finite = isolates(options, *communicator_)})),
-      needs_previous_(row_of(options.rule.kind).needs_previous),
+      needs_previous_(row_of(hook_->rule().kind).needs_previous),
       has_momentum_(options.momentum > 0),
       device_(communicator_->device()),
       passes_(std::make_unique<BackwardPasses>([this] { warn_of_bypass(); })) {
@@ -159,8 +213,7 @@ RobustDataParallel::RobustDataParallel(const c10::intrusive_ptr<c10d::ProcessGro
   attach_hooks();
   monitor_ = std::make_unique<LoopMonitor>(
       LoopMonitor::Replica{*job_, *communicator_, *hook_, *reducer_, tensors_.parameters,
-                           tensors_.buffers, widens(options, *communicator_),
-                           isolates(options, *communicator_)},
+                           tensors_.buffers, isolates(options, *communicator_)},
       options);
 }
 
@@ -314,6 +367,7 @@ ReplicaState RobustDataParallel::state() {
 }
 
 void RobustDataParallel::save(::torch::serialize::OutputArchive& archive) {
+  if (refresh_) refresh_(tensors_);
   const std::string health = monitor_->state();
   write_state(archive, state(), steps(), health);
 }

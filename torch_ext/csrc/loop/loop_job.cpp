@@ -73,15 +73,14 @@ LoopJob::LoopJob(const c10::intrusive_ptr<c10d::ProcessGroup>& group,
       warnings_(std::make_shared<WarningSink>(options.communicator)),
       posts_(timed_store("machines", std::min<std::chrono::milliseconds>(
                                          kMachinesTimeout, options.communicator.timeout))),
-      verify_(options.verify) {
-  if (!verify_) {
-    const std::int64_t every = health::verify_every_of_environment(0).value_or(0);
-    if (every > 0) verify_ = VerifierOptions{.every = every};
+      settings_(health::resolve_settings(
+          options.verify ? std::optional(options.verify->every) : std::nullopt, options.on_fault,
+          options.enforce)) {
+  if (settings_.verify_every != 0) {
+    verify_ = options.verify.value_or(VerifierOptions());
+    verify_->every = settings_.verify_every;
   }
-  settings_.on_fault = options.on_fault
-                           ? *options.on_fault
-                           : health::on_fault_of_environment().value_or(OnFault::kWarn);
-  settings_.verify_every = verify_ ? verify_->every : 0;
+  settings_.trusts_ranks = options.lowers_f || options.communicator.integrity == Integrity::kNone;
   if (options.enforce) settings_.exclude_file = absolute_path(options.exclude_file);
   const health::Machine own = machines_[rank_] = this_machine(device);
   try {

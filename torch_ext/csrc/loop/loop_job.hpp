@@ -28,7 +28,6 @@ class LoopJob {
   LoopJob(const LoopJob&) = delete;
   LoopJob& operator=(const LoopJob&) = delete;
 
-  /// `enforces` is false, because it depends on the communicator.
   const health::Settings& settings() const { return settings_; }
   const std::optional<VerifierOptions>& verify() const { return verify_; }
   const std::optional<std::filesystem::path>& log() const { return log_; }

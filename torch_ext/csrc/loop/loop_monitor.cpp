@@ -73,21 +73,20 @@ LoopMonitor::LoopMonitor(const Replica& replica, const DataParallelOptions& opti
       updates_(monitor_, replica.hook, replica.parameters, enforce_, !options.discards_non_finite),
       checks_(monitor_, replica.job, replica.communicator, model_, updates_.lost_updates()),
       outliers_(outliers_job(options.momentum),
-                health::checked_options(options.watch, options.rule)),
+                health::checked_options(options.watch, replica.hook.rule())),
       ceiling_(options.ceiling) {
   const LoopJob& job = replica.job;
   const health::Ranks& ranks = monitor_.ranks();
   replica.hook.keep_steps_for_monitor();
   const int voters = ranks.size() / ranks.per_row / ranks.subgroups;
   Rule measuring =
-      Rule::parse(concat("guarded_mean(f=", health::tolerated(options.rule, voters), ")"));
+      Rule::parse(concat("guarded_mean(f=", health::tolerated(replica.hook.rule(), voters), ")"));
   measuring.threshold = std::min(options.watch.threshold, std::numeric_limits<double>::max());
   replica.hook.measure(options.measure_every, measuring);
 
   const std::shared_ptr<TimedStore> store = job.timed_store("monitor", kMonitorStoreTimeout);
   monitor_.connect(store, job.timed_store("mailbox", kMailTimeout), /*reads=*/false);
-  health::Settings settings = job.settings();
-  settings.enforces = enforce_ && replica.is_against_faults;
+  const health::Settings& settings = job.settings();
   monitor_.preset(settings);
   try {
     monitor_.open_log(job.log());
@@ -430,8 +429,10 @@ bool LoopMonitor::check_model(std::chrono::milliseconds timeout) {
 }
 
 std::string LoopMonitor::state() {
-  monitor_.warn_of_save();
-  const std::optional<std::int64_t> updates = is_captured_ ? std::nullopt : updates_.count();
+  const std::int64_t update = updates_.count().value_or(steps());
+  saves_.before_save(monitor_, {health::Saves::Part::kState, steps(), update},
+                     [this] { return checks_.search(/*is_last=*/true); });
+  const health::Json updates = is_captured_ ? health::Json() : health::Json(updates_.count());
   return health::json_text(health::joined(
       monitor_.saved(), {{"optimizer_steps", updates}, {"has_optimizer", model_.has_optimizer()}}));
 }
@@ -489,15 +490,11 @@ void LoopMonitor::close(bool may_stop, bool has_failed) {
 
 /// It compares no replicas, because one rank may have loaded other weights to test them.
 void LoopMonitor::inspect_at_close(bool may_meet) {
-  const health::Ranks& ranks = monitor_.ranks();
   if (monitor_.record().damage().count(health::kFiniteValues) > 0) return;
   const health::Settings& settings = monitor_.settings();
   const bool should_agree = settings.verify_every > 0 || settings.on_fault != OnFault::kWarn;
   if (may_meet && should_agree && checks_.search_together(steps())) return;
-  const std::optional<health::Damage> damage = checks_.search(/*is_last=*/true);
-  if (!damage || !damage->is_ruin(ranks.speaks())) return;
-  monitor_.take_last_damage(health::kFiniteValues,
-                            damage->notice(steps(), ranks.name({ranks.own})));
+  if (const auto damage = checks_.search(/*is_last=*/true)) damage->report_last(monitor_, steps());
 }
 
 }  // namespace byzccl::torch

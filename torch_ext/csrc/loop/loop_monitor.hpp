@@ -15,6 +15,7 @@
 #include <vector>
 
 #include "csrc/health/inspections/earlier_runs.hpp"
+#include "csrc/health/inspections/saves.hpp"
 #include "csrc/health/inspections/stalls.hpp"
 #include "csrc/health/monitor.hpp"
 #include "csrc/health/suspects/ceiling_breaches.hpp"
@@ -39,8 +40,7 @@ class LoopMonitor final : private health::Host {
     const ModuleReducer& reducer;
     const NamedTensors& parameters;
     const NamedTensors& buffers;
-    bool is_against_faults = false;  ///< whether the rule is that of this recipe
-    bool is_recipe = false;
+    bool is_recipe = false;  ///< whether the rule is that of a threat
   };
 
   /// Begins the run in the log, and the first step.
@@ -68,7 +68,7 @@ class LoopMonitor final : private health::Host {
   std::vector<health::RankRecord> ranks();
   void release(int rank);
   bool check_model(std::chrono::milliseconds timeout);
-  /// Returns the text that an archive keeps.
+  /// Returns the text that an archive keeps. @throws FaultyDeviceError as health::Saves does
   std::string state();
   /// @throws InvalidArgument if `state` is malformed
   static health::Json parse_state(const std::optional<std::string>& state);
@@ -116,6 +116,7 @@ class LoopMonitor final : private health::Host {
   health::WrongSums sums_;
   health::CeilingBreaches ceiling_;
   health::Stalls stalls_;
+  health::Saves saves_;
   health::RepeatedFailures failures_;
   health::RepeatedFailures::Start start_;
   std::vector<WrongCollective> wrong_collectives_;

@@ -121,7 +121,7 @@ ModuleReducer::ModuleReducer(const NamedTensors& parameters, const NamedTensors&
       bucket_bytes_(options.bucket_bytes),
       first_bucket_bytes_(std::min<std::int64_t>(c10d::kDefaultFirstBucketBytes, bucket_bytes_)),
       finds_unused_(options.find_unused_parameters),
-      uses_call_numbers_(uses_call_numbers(options.rule, communicator)),
+      uses_call_numbers_(uses_call_numbers(options.rule.value_or(Rule()), communicator)),
       first_call_(communicator.options().first_step) {
   const std::unordered_set<const void*> exempt = matching(options.may_differ, parameters);
   std::unordered_set<const void*> seen;

@@ -167,6 +167,14 @@ class FiniteValues::Reading {
     return item.saved.is_parameter ? Damage::Place::kUncompared : Damage::Place::kBuffer;
   }
 
+  /// A parameter with state may be frozen only for now, as a discriminator is.
+  bool is_trained(const Item& item) const {
+    return item.saved.is_trained || is_statistic(item.saved) ||
+           std::ranges::any_of(model_.tensors, [&](const SavedTensor& each) {
+             return each.state_of == item.index;
+           });
+  }
+
   /// Returns nothing unless the values are a part of the tensor.
   std::optional<Extreme> extreme_of(const Item& item, double value) const {
     if (!item.saved.local_values || item.values.numel() >= item.saved.tensor.numel())
@@ -238,7 +246,7 @@ class FiniteValues::Reading {
       found.gaps.insert("single numbers that are infinite, which may be bounds");
     } else if (now.sum() > 0 &&
                exceeds(item, now, allowed.contains(key) ? allowed[key] : Counts())) {
-      const Damage damage{saved.name, place_of(item, now)};
+      const Damage damage{saved.name, place_of(item, now), 0, is_trained(item)};
       if (extreme && now.sum() == 1) {
         found.doubts.push_back({damage, *extreme});
       } else {
@@ -284,7 +292,7 @@ class FiniteValues::Reading {
       found.extremes.push_back(*extreme);
       return;
     }
-    const Damage damage{item.saved.name, place_of(item, {}), item.size};
+    const Damage damage{item.saved.name, place_of(item, {}), item.size, is_trained(item)};
     if (!extreme) {
       found.damages.push_back(damage);
       return;

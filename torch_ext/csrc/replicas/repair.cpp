@@ -33,9 +33,20 @@ std::vector<int> ranks_of_part(const Communicator& job) {
   return ranks;
 }
 
+/// One rank makes the plan. If its code may be altered, it must not choose whose values count.
+RepairPlan with_trusted_donors(RepairPlan plan, const Communicator& job) {
+  if (job.options().integrity == Integrity::kNone) return plan;
+  plan.donors = ranks_of_part(job);
+  if (std::ssize(plan.donors) > kMaxVectors)
+    throw Error(concat("with integrity, all ranks vote, and at most ", kMaxVectors, " can"));
+  return plan;
+}
+
 std::vector<int> team_of(const RepairPlan& plan, const std::vector<int>& ranks) {
   std::vector<int> team = plan.donors;
-  for (const auto& [rank, names] : plan.wanted) team.push_back(rank);
+  for (const auto& [rank, names] : plan.wanted) {
+    if (std::ranges::count(team, rank) == 0) team.push_back(rank);
+  }
   std::erase_if(team, [&](int rank) { return !std::ranges::binary_search(ranks, rank); });
   if (std::ssize(team) > kMaxVectors) team.resize(kMaxVectors);
   return team;
@@ -148,9 +159,12 @@ std::shared_ptr<Communicator> connect_team(const Communicator& job,
                                            const c10::intrusive_ptr<c10d::Store>& store,
                                            const std::vector<int>& team) {
   const auto place = static_cast<int>(std::ranges::find(team, job.rank()) - team.begin());
+  const bool is_trusting = job.options().integrity == Integrity::kNone;
   return make_communicator(
       store, place, static_cast<int>(team.size()),
-      {.timeout = job.options().timeout,
+      {.algorithm = is_trusting ? Algorithm::kSharded : Algorithm::kRing,
+       .integrity = is_trusting ? Integrity::kNone : Integrity::kChecked,
+       .timeout = job.options().timeout,
        .max_channels =
            1,  // The GPUs are full by now, and NCCL allocates for each peer and channel.
        .job_ranks = JobRanks(job.options().job_ranks).of_each(team),
@@ -163,7 +177,8 @@ std::shared_ptr<Communicator> connect_team(const Communicator& job,
 std::string RepairPlan::key() const { return concat("repair/", nonce, "/", donors.at(0)); }
 
 void repair_or_throw(const Communicator& job, const c10::intrusive_ptr<c10d::Store>& store,
-                     const RepairPlan& plan, const RepairedTensors* own, const RepairHost& host) {
+                     const RepairPlan& given, const RepairedTensors* own, const RepairHost& host) {
+  const RepairPlan plan = with_trusted_donors(given, job);
   const std::vector<int> ranks = ranks_of_part(job);
   const std::vector<int> team = team_of(plan, ranks);
   if (team.empty()) return;

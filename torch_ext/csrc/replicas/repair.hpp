@@ -2,7 +2,8 @@
 // Runs check_replicas() among the damaged ranks and a few others, while the rest wait.
 //
 // These ranks, the team, connect for the purpose. So the cost does not grow with the job, and a
-// failure does not affect the communicator of the gradients.
+// failure does not affect the communicator of the gradients. In a job with `integrity`, all ranks
+// are in the team, and all vote.
 
 #pragma once
 
@@ -48,7 +49,8 @@ std::optional<std::string> repair(const Communicator& job,
 
 /// What Python does in its own way.
 struct RepairHost {
-  /// Connects these ranks of `job`, in this order.
+  /// Connects these ranks of `job`, in this order. If it has integrity, they need a checked ring,
+  /// because an owner or a relay could otherwise overwrite every replica.
   std::function<std::shared_ptr<Communicator>(const std::vector<int>& team)> connect;
   /// It is called often while this rank waits for the team, and may throw.
   std::function<void()> interrupt = nullptr;
@@ -58,6 +60,6 @@ struct RepairHost {
 /// @param own  null on a rank that has fallen behind since the check, which fails the repair
 /// @throws Error, or what torch or the host throws
 void repair_or_throw(const Communicator& job, const c10::intrusive_ptr<c10d::Store>& store,
-                     const RepairPlan& plan, const RepairedTensors* own, const RepairHost& host);
+                     const RepairPlan& given, const RepairedTensors* own, const RepairHost& host);
 
 }  // namespace byzccl::torch::replicas

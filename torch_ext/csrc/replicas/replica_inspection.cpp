@@ -163,7 +163,8 @@ ReplicaInspection::Report ReplicaInspection::report(const health::Monitor& monit
   Json hashes = {{"nonce", monitor.ranks().speaks() ? draw_nonce() : ""},
                  {"bits", verify::hash_of_text(bits.bytes)},
                  {"rows", verify::hash_of_text(details)},
-                 {"partial", is_partial}};
+                 {"partial", is_partial},
+                 {"bypass", monitor.has_seen_bypass()}};
   return {std::move(hashes), std::move(details)};
 }
 
@@ -172,10 +173,12 @@ Json ReplicaInspection::merge(const health::Monitor& monitor, const health::Repo
   std::map<int, health::ReportsByRank> by_part;
   std::string nonce;
   bool is_partial = false;
+  bool has_bypass = false;
   for (const auto& [rank, report] : reports) {
     by_part[rank % parts_][rank] = report;
     if (nonce.empty()) report->at("nonce").get_to(nonce);
     is_partial |= report->at("partial").get<bool>();
+    has_bypass |= report->at("bypass").get<bool>();
   }
   Outcome out;
   bool is_complete = true;
@@ -196,6 +199,7 @@ Json ReplicaInspection::merge(const health::Monitor& monitor, const health::Repo
     std::erase_if(out.findings, [](const auto& each) { return std::get<0>(each) == "rounding"; });
   return {{"nonce", nonce.empty() ? draw_nonce() : nonce},
           {"partial", is_partial},
+          {"bypass", has_bypass},
           {"findings", out.findings},
           {"repairs", out.repairs},
           {"unequal", out.unequal},
@@ -231,7 +235,8 @@ health::Findings ReplicaInspection::judge(const health::Monitor& monitor, std::i
                                  .unequal = out.unequal,
                                  .is_partial = merged.at("partial").get<bool>(),
                                  .can_repair = true,
-                                 .is_final = is_final});
+                                 .is_final = is_final,
+                                 .has_bypass = merged.at("bypass").get<bool>()});
   damaged_replicas_ += findings_.damaged_replicas();
   return found;
 }

@@ -25,9 +25,11 @@ class GroupReplicas(ModelReplicas):
         super().__init__(model)
         self._damages: int = 0 if earlier is None else earlier._damages
         self._manager, self._is_damaged = manager, False
+        self._trusts_groups = True
 
     def _held(self, monitor: Monitor) -> dict[str, Held]:
         """A group whose last step has failed keeps older values until the next quorum."""
+        self._trusts_groups = monitor.settings.trusts_ranks
         return {} if self._manager.errored() else super()._held(monitor)
 
     def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
@@ -35,8 +37,11 @@ class GroupReplicas(ModelReplicas):
         self._is_damaged = is_wanted and monitor.settings.enforces and self.can_repair()
 
     def can_repair(self) -> bool:
-        """The step in which a group recovers may fail too, for lack of participants."""
-        return self._manager._max_retries not in (0, 1)
+        """The step in which a group recovers may fail too, for lack of participants.
+
+        torchft takes the state from one other group, which an attacker must not get to be.
+        """
+        return self._trusts_groups and self._manager._max_retries not in (0, 1)
 
     def prevent_commit(self) -> bool:
         """Returns whether this group is damaged, and so skips a step that the others commit."""

@@ -9,14 +9,14 @@ import torch
 
 from byzccl import _C
 from byzccl._inputs.arguments import text_of
+from byzccl._training import setting
 from byzccl._watch.rule_traits import alters_only_outliers
 from byzccl.errors import InvalidArgument
 from byzccl.integrations._torchft.sums import Content, GatheredSums, SketchedSums, Sums
 from byzccl.options import (
-    LEAST_MAJORITY,
     CommunicatorOptions,
     StepOptions,
-    is_default,
+    recipe_against,
 )
 from byzccl.rule import RuleLike, core_rule
 
@@ -28,12 +28,17 @@ _MANY_STEPS = 10
 
 
 class Rules:
-    def __init__(self, rule: RuleLike, against: str | None, ceiling: float | None) -> None:
-        self.step = StepOptions(against=against, ceiling=ceiling, _checks_result=True)
-        self.step._check_ceiling(rule)
-        self.given_rule = None if against and is_default(rule) else core_rule(rule).text
-        """None if `against` chooses a rule for each quorum."""
-        self.widens = self.step._widens(rule)
+    def __init__(self, rule: RuleLike | None, against: str | None, ceiling: float | None) -> None:
+        chosen = setting.resolved({"rule": rule, "against": against})
+        self.step = StepOptions(
+            against=chosen.get("against", against),
+            ceiling=ceiling,
+            _checks_result=True,
+            _is_recipe=rule is None,
+        )
+        self.step._check_ceiling()
+        self.given_rule = None if rule is None else core_rule(rule).text
+        """None if the recipe chooses a rule for each quorum."""
         self.local_steps = 0
         """The steps between two outer steps; 0 before the first one."""
 
@@ -53,7 +58,7 @@ class Rules:
 
 def sums_for(manager: Any, rules: Rules, algorithm: str | None, sketch_seed: int | None) -> Sums:
     against = rules.step.against
-    chosen = {} if against is None else _C.setting_against(against, LEAST_MAJORITY)
+    chosen = {} if against is None else recipe_against(against)
     # Gathering trusts no other group, so it stands in for every other algorithm.
     if chosen.get("algorithm") == "sketched":
         algorithm = "sketched" if algorithm is None else algorithm
@@ -83,4 +88,4 @@ def sums_for(manager: Any, rules: Rules, algorithm: str | None, sketch_seed: int
             "use a rule whose result is one weighted sum, such as clipped_mean(f=1)"
         ) from error
     device = torch.device("cuda" if "nccl" in manager._pg.getBackendName() else "cpu")
-    return SketchedSums(rules.rule_for, options, device, rules.step, rules.widens)
+    return SketchedSums(rules.rule_for, options, device, rules.step, rules.step._widens)

@@ -147,12 +147,14 @@ def attach(
     """
     for name in "BYZCCL_LOG", "BYZCCL_VERIFY_EVERY", "BYZCCL_ON_FAULT":
         os.environ.pop(name, None)  # A simulated fault must not reach the log of a real job.
-    if run.faulty is not None:
-        return byzccl.robustify(ddp, against=run.rule, verify_every=VERIFY_EVERY)
+    if run.rule == "faults" and (run.faulty is not None or run.link is not None):
+        return byzccl.robustify(ddp, verify_every=VERIFY_EVERY)
     lies = adversary.on_messages(run.attack)
     if run.rule != BASELINE or lies:
-        # These runs show what altered messages do to a rule, so no result is discarded.
-        options: dict[str, Any] = {"integrity": "none"} if lies else {}
+        # These runs show what an attack does to a rule, so nothing else protects or stops them.
+        options: dict[str, Any] = {"verify_every": 0, "on_fault": "warn"}
+        if lies:
+            options["integrity"] = "none"
         lies = lies and dist.get_rank() in run.byzantine
         with byzccl.attack.inject(tamper=attacker, deceit=run.attack if lies else "none"):
             if run.rule in RECIPES:
@@ -161,8 +163,7 @@ def attach(
                 robust = byzccl.ddp.robustify(
                     ddp, run.rule, algorithm=settings.algorithm, **options
                 )
-        if run.link is None:
-            robust.watch.close()  # the demo already knows which ranks are Byzantine
+        robust.watch.close()  # the demo already knows which ranks are Byzantine
         return robust
     if attacker is not None:
 

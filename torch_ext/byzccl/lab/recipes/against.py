@@ -22,7 +22,7 @@ RIVALS = ["geometric_median", "nnm+geometric_median", "arc+nnm+geometric_median"
 def with_setting(e: Experiment, threat: str) -> Experiment:
     """Returns `e` with the rule and the history filter of `against=threat`, for the f of `e`."""
     # The core chooses f = n // 4, so this many ranks give the rule the experiment's f.
-    setting = _C.setting_against(threat, 4 * e.declared_f)
+    setting = _C.resolve_job(4 * e.declared_f, against=threat)
     return replace(
         e, rule=setting["rule"], momentum=setting["momentum"], history=setting["history"]
     )

@@ -1,0 +1,53 @@
+// SPDX-License-Identifier: MIT
+#include "csrc/health/inspections/saves.hpp"
+
+#include <algorithm>
+#include <cstddef>
+#include <cstdlib>
+
+#include "csrc/health/monitor.hpp"
+
+namespace byzccl::health {
+namespace {
+
+/// Calls are frequent if more updates than this have one beyond those that have none, or if one
+/// update has more of them.
+constexpr std::int64_t kMostSearchedCalls = 16;
+/// Among frequent calls, a search is followed by a pause that is so many times as long.
+constexpr int kPauseOfSearch = 99;
+
+}  // namespace
+
+bool Saves::Calls::are_frequent(std::int64_t now) {
+  if (update != now) {
+    const std::int64_t without = update ? std::abs(now - *update) - 1 : 0;
+    excess = std::clamp<std::int64_t>(excess + 1 - without, 0, 2 * kMostSearchedCalls);
+    update = now;
+    of_update = 0;
+  }
+  return std::max(excess, ++of_update) > kMostSearchedCalls;
+}
+
+void Saves::before_save(Monitor& monitor, const Save& save,
+                        const std::function<std::optional<Damage>()>& search) {
+  if (monitor.settings().on_fault == OnFault::kWarn || monitor.has_stopped())
+    return monitor.warn_of_save();
+  monitor.stop_if_damaged();
+  monitor.warn_of_save();
+  // Damage that is on record by now is damage that the program has accepted.
+  if (monitor.record().damage().count(kFiniteValues) > 0) return;
+
+  Calls& calls = calls_.at(static_cast<std::size_t>(save.part));
+  const Clock::time_point start = Clock::now();
+  if (calls.are_frequent(save.update) && start < calls.next_search) return;
+  const std::optional<Damage> damage = search();
+  const Clock::time_point end = Clock::now();
+  calls.next_search = end + kPauseOfSearch * (end - start);
+
+  const Ranks& ranks = monitor.ranks();
+  if (!damage || !damage->is_ruin(ranks.speaks()) || !damage->can_last(monitor)) return;
+  calls.next_search = end;  // The next step's save must not pass unsearched.
+  monitor.stop_save(damage->notice(save.step, ranks.name({ranks.own}), "save"));
+}
+
+}  // namespace byzccl::health

@@ -1,0 +1,51 @@
+// SPDX-License-Identifier: MIT
+// Keeps a damaged model from replacing a sound checkpoint.
+
+#pragma once
+
+#include <array>
+#include <byzccl/clock.hpp>
+#include <cstdint>
+#include <functional>
+#include <optional>
+
+#include "csrc/health/inspections/damage.hpp"
+
+namespace byzccl::health {
+
+/// One rank may save alone, so it waits for no other rank, and compares no replicas.
+class Saves {
+ public:
+  /// A loop may read its model in every step, as for a moving average. It rarely reads the state of
+  /// its optimizers or of byzccl, so those calls are counted separately.
+  enum class Part : std::uint8_t { kModel, kState };
+
+  struct Save {
+    Part part = Part::kModel;
+    std::int64_t step = 0;    ///< the next one
+    std::int64_t update = 0;  ///< It grows by one with each update of the model.
+  };
+
+  /// Applies OnFault to the damage that is known, or that `search` finds. It throws at most once
+  /// between two steps, and not after a stop. So the program can store the model for debugging, or
+  /// read the state dict into which it loads a checkpoint.
+  /// @throws FaultyDeviceError
+  void before_save(Monitor& monitor, const Save& save,
+                   const std::function<std::optional<Damage>()>& search);
+
+ private:
+  /// The recent calls for one Part.
+  struct Calls {
+    std::optional<std::int64_t> update;  // that of the last call
+    std::int64_t of_update = 0;
+    std::int64_t excess = 0;  // by how many the updates with a call outnumber those without
+    Clock::time_point next_search;
+
+    /// Counts a call, and returns whether the calls are too frequent to search each.
+    bool are_frequent(std::int64_t now);
+  };
+
+  std::array<Calls, 2> calls_;
+};
+
+}  // namespace byzccl::health

@@ -1,0 +1,204 @@
+# SPDX-License-Identifier: MIT
+"""By default, a damaged model replaces no checkpoint, and a healthy one is saved as without us."""
+
+import copy
+import io
+import json
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+import byzccl
+from byzccl._health.finite_values import FiniteValues
+from byzccl._inputs.arguments import to_local
+from ranks import await_events, listen, mark, on_ranks
+
+N = 3
+
+
+class Job:
+    """It is also a Stateful of torch.distributed.checkpoint."""
+
+    def __init__(self, wrapper="DDP", dtype=torch.float32, **options):
+        torch.manual_seed(0)
+        self.net = nn.Sequential(nn.Linear(6, 6), nn.Tanh(), nn.Linear(6, 3)).to(dtype)
+        self.net.register_buffer("recall", torch.zeros(3))
+        if wrapper == "DDP":
+            self.model = DistributedDataParallel(self.net)
+        elif wrapper == "FSDP2":
+            self.model = fully_shard(self.net, mesh=init_device_mesh("cpu", (N,)))
+        else:
+            mesh = init_device_mesh("cpu", (N, 1), mesh_dim_names=("replicate", "shard"))
+            self.model = fully_shard(self.net, mesh=mesh)
+        self.optimizer = torch.optim.SGD(self.net.parameters(), 0.1, momentum=0.5)
+        self.dtype, self.said = dtype, listen()
+        self.robust = byzccl.robustify(self.model, **options)
+        torch.manual_seed(1 + dist.get_rank())
+
+    def train(self, steps, after_each=lambda: None):
+        for _ in range(steps):
+            x = torch.randn(64, 6, dtype=self.dtype)
+            self.optimizer.zero_grad()
+            nn.functional.mse_loss(self.model(x), x[:, :3]).backward()
+            self.optimizer.step()
+            after_each()
+        return self
+
+    def ruin(self, value=torch.nan):
+        to_local(self.net[2].weight.data)[0, 0] = value
+
+    def is_finite(self):
+        return all(to_local(each).isfinite().all() for each in self.net.parameters())
+
+    def state_dict(self):
+        model, optimizer = get_state_dict(self.model, self.optimizer)
+        return {"model": model, "optimizer": optimizer, "byzccl": self.robust.state_dict()}
+
+    def load_state_dict(self, state):
+        set_state_dict(
+            self.model,
+            self.optimizer,
+            model_state_dict=state["model"],
+            optim_state_dict=state["optimizer"],
+        )
+        self.robust.load_state_dict(state["byzccl"])
+
+
+SAVES = {
+    "module": lambda job: job.net.state_dict(),
+    "wrapper": lambda job: job.model.state_dict(),
+    "layer": lambda job: job.net[2].state_dict(),
+    "optimizer": lambda job: job.optimizer.state_dict(),
+    "byzccl": lambda job: job.robust.state_dict(),
+    "pickle": lambda job: torch.save(job.net, io.BytesIO()),
+}
+
+
+@pytest.mark.quick("module")
+@pytest.mark.parametrize("save", SAVES)
+@on_ranks(N)
+def test_a_save_on_rank_0_alone_raises_once_and_waits_for_nobody(rank, save, tmp_path):
+    log = tmp_path / "run.jsonl"
+    job = Job(log=log).train(4)
+    if rank == 0:
+        SAVES[save](job)
+        job.ruin()
+        with pytest.raises(byzccl.DamagedModelError, match=r"2\.weight(.|\n)*save was refused"):
+            SAVES[save](job)
+        SAVES[save](job)
+        assert job.net.state_dict()["2.weight"].isnan().any()
+        entries = [json.loads(line) for line in log.read_text().splitlines()]
+        found = [(x["step"], x["failed"]) for x in entries if x.get("code") == "non-finite-model"]
+        assert found == [(4, True)]
+        mark("saved")
+    await_events("saved")
+    assert job.robust.check_model() and job.is_finite()  # The majority has repaired rank 0.
+    job.train(1).robust.watch.close()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("wrapper", ["DDP", "FSDP2", "HSDP"])
+@on_ranks(N)
+def test_a_save_refuses_a_weight_that_has_jumped(wrapper, dtype):
+    job = Job(wrapper, dtype).train(3)
+    job.ruin(1.37e35 + 1e34 * dist.get_rank())
+    with pytest.raises(byzccl.DamagedModelError, match="parameter-jumped"):
+        job.state_dict()
+    job.state_dict()
+    job.robust.watch.close()
+
+
+@pytest.mark.parametrize("noticed_by", ["byzccl", "the program"])
+@pytest.mark.parametrize("wrapper", ["DDP", "FSDP2"])
+@on_ranks(N)
+def test_a_rollback_may_read_the_damaged_state_into_which_it_loads(wrapper, noticed_by, tmp_path):
+    job = Job(wrapper, verify_every=4).train(3)
+    dcp.save({"job": job}, checkpoint_id=tmp_path)
+    job.ruin()
+    if noticed_by == "byzccl":
+        with pytest.raises(byzccl.DamagedModelError):
+            job.train(10)
+        state = job.state_dict()
+        dcp.load({"job": state}, checkpoint_id=tmp_path)
+        job.load_state_dict(state)
+    else:
+        dcp.load({"job": job}, checkpoint_id=tmp_path)
+    assert job.train(8).is_finite()
+    job.state_dict()
+    job.robust.watch.close()
+
+
+@pytest.mark.parametrize("options", [{"on_fault": "warn"}, {"enforce": False}])
+@on_ranks(N)
+def test_a_job_that_stops_for_nothing_saves_with_a_warning(rank, options):
+    job = Job(**options).train(2)
+    job.ruin()
+    assert not job.robust.check_model()
+    assert job.net.state_dict()["2.weight"].isnan().any()
+    assert any("[saving-after-fault]" in line for line in job.said) == (rank == 0)
+
+
+@on_ranks(N)
+def test_a_function_as_on_fault_does_not_keep_damage_from_stopping_the_job():
+    job = Job(on_fault=pytest.fail).train(2)
+    job.ruin()
+    with pytest.raises(byzccl.DamagedModelError):
+        job.train(12)
+    job.robust.watch.close()
+
+
+@on_ranks(N)
+def test_memory_that_awaits_a_checkpoint_is_not_searched():
+    job = Job()
+    sound = copy.deepcopy(job.net.state_dict())
+    job.ruin()
+    job.state_dict()
+    job.net.load_state_dict(sound)
+    assert job.train(2).robust.check_model()
+
+
+@on_ranks(N)
+def test_nan_in_a_buffer_of_metrics_stops_nothing_and_hides_no_damage(rank):
+    job = Job(verify_every=3).train(2)
+    job.net.recall[1] = torch.nan
+    job.train(8, after_each=job.state_dict)
+    assert not job.robust.check_model()
+    assert sum("does not train these tensors" in line for line in job.said) == (rank == 0)
+    if rank == 1:
+        job.ruin()
+    assert job.train(8).is_finite()
+    job.ruin()
+    with pytest.raises(byzccl.DamagedModelError, match=r"2\.weight"):
+        job.net.state_dict()
+    job.robust.watch.close()
+
+
+@on_ranks(N, fresh=True)
+def test_every_save_is_searched_unless_most_steps_have_one():
+    searches, search = [], FiniteValues.search
+
+    def slow_search(values, monitor):
+        searches.append(time.sleep(0.01))
+        return search(values, monitor)
+
+    FiniteValues.search = slow_search
+    job = Job()
+    for _ in range(40):
+        job.train(2).net.state_dict()
+    assert len(searches) == 40
+    searches.clear()
+    start = time.monotonic()
+    job.train(100, after_each=job.net.state_dict)
+    assert len(searches) <= 17 + (time.monotonic() - start)  # Each is followed by a second.
+    job.ruin()
+    with pytest.raises(byzccl.DamagedModelError):
+        job.optimizer.state_dict()
+    job.robust.watch.close()
