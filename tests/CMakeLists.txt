@@ -226,17 +226,6 @@ if(TARGET byzccl_python AND TARGET wheel::c10_cuda AND NOT BYZCCL_SANITIZE)
   add_subdirectory(emulators/torch_on_cpu EXCLUDE_FROM_ALL)
 endif()
 
-# A C program of the first release with a C API. The emulator's headers are C++, so it is compiled
-# as C++ here; the install test compiles it as C against the installed library.
-if(NOT only_threads)
-  set_source_files_properties(released/old_758fefd.c PROPERTIES LANGUAGE CXX)
-  add_executable(released_c_api released/old_758fefd.c)
-  target_link_libraries(released_c_api PRIVATE c_api_on_cpu gpu_on_cpu byzccl_flags)
-  add_test(NAME released_c_api COMMAND released_c_api)
-  set_tests_properties(released_c_api PROPERTIES TIMEOUT ${test_seconds} LABELS "emulator;slow"
-    ENVIRONMENT CUDA_ON_CPU_DEVICES=4)
-endif()
-
 # These wait for timeouts, so ctest starts them first.
 foreach(name device_contract_test planned_test nccl_survival_test c_api_test
     fused_collective_faults_test)

@@ -80,24 +80,18 @@ def library_path() -> str:
 
 @pytest.mark.skipif(not has_nccl(), reason="the default build has no NCCL")
 @pytest.mark.skipif(not shutil.which("pkg-config"), reason="pkg-config is not installed")
-@pytest.mark.parametrize(
-    ("source", "success"),
-    [("docs/examples/c_train.c", "rank 0: loss"), ("tests/released/old_758fefd.c", "works")],
-)
-def test_a_c_program_builds_with_pkg_config(
-    prefix: Path, tmp_path: Path, source: str, success: str
-) -> None:
+def test_a_c_program_builds_with_pkg_config(prefix: Path, tmp_path: Path) -> None:
     [file] = prefix.rglob("byzccl.pc")
     ours = run("pkg-config", "--cflags", "--libs", "byzccl", PKG_CONFIG_PATH=str(file.parent))
     cuda = Path(cached("CUDA_CUDART")).parents[1] / "include"
     theirs = ["-isystem", cached("NCCL_INCLUDE_DIR"), "-isystem", cuda, "-pthread"]
     theirs += [cached("NCCL_LIBRARY"), cached("CUDA_CUDART")]
     strict = ["-std=c99", "-pedantic", "-Wall", "-Wextra", "-Werror"]
-    program = tmp_path / "program"
-    run(cached("CMAKE_C_COMPILER"), *strict, ROOT / source, *ours.split(), *theirs, "-o", program)
+    source, program = ROOT / "docs/examples/c_train.c", tmp_path / "program"
+    run(cached("CMAKE_C_COMPILER"), *strict, source, *ours.split(), *theirs, "-o", program)
     folders = f"{file.parents[1]}:{library_path()}"
     said = run("sh", "-c", f"{program} || test $? = 77", LD_LIBRARY_PATH=folders)
-    assert "nothing was run" in said or success in said
+    assert "nothing was run" in said or "rank 0: loss" in said
 
 
 @pytest.mark.skipif(

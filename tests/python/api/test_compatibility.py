@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The API of release 0.1.0 still works. tests/released checks that its names exist."""
+"""The API of release 0.1.0 still works."""
 
 import importlib
 import pickle

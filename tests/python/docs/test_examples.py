@@ -112,7 +112,7 @@ def test_train_gpu_reports_then_enforces_then_resumes_without_a_rank(tmp_path):
 
 def train_gpt(*arguments: str) -> dict[str, str]:
     """Trains with a faulty rank, and returns the lines of the summary by their labels."""
-    text = EXAMPLES.parents[1] / "tests" / "released" / "old_0_2_0.cpp"  # It never changes.
+    text = EXAMPLES.parents[1] / "tests/python/support/training_text.txt"
     output = output_of(
         "train_gpt.py", f"--text={text}", "--batch=4", "--faulty-rank=2", *arguments, n=3
     )

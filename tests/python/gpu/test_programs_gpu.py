@@ -43,7 +43,7 @@ def printed_by(main, limit=LIMIT):
 def train_gpt(*arguments):
     """Trains with a faulty rank 2, and returns the lines of the summary by their labels."""
     example = str(ROOT / "docs/examples/train_gpt.py")
-    text = ROOT / "tests/released/old_0_2_0.cpp"  # It never changes.
+    text = ROOT / "tests/python/support/training_text.txt"
 
     def main():
         sys.argv = [example, f"--text={text}", "--batch=4", "--faulty-rank=2", *arguments]
