@@ -12,7 +12,7 @@ import torch
 
 from byzccl import _C, report
 from byzccl._inputs import scales, votes
-from byzccl._inputs.arguments import integer_of, shortened
+from byzccl._inputs.arguments import integer_of
 from byzccl._inputs.vectors import (
     Entries,
     Layers,
@@ -25,6 +25,7 @@ from byzccl._inputs.vectors import (
 from byzccl._inputs.votes import WEIGHT_CAP, Participating, Weights
 from byzccl._messages import warn_in_python
 from byzccl._torch.compiler import is_traced
+from byzccl._torch.tensors import is_capturing
 from byzccl.errors import InvalidArgument, called
 from byzccl.rule import RuleLike, StepsLike, core_rule, rule_text, steps_text
 
@@ -34,8 +35,6 @@ _Lists: TypeAlias = Sequence[Layers | None] | Mapping[Any, Layers | None]
 
 _MAX_REPORTED = 4096
 """The most vectors of explain(), whose report has n * n distances."""
-_MAX_SAMPLED = 9
-"""The most vectors that are measured only to warn of entries on different scales."""
 
 
 class _Call(NamedTuple):
@@ -52,15 +51,13 @@ class _Call(NamedTuple):
 
 
 def _stacked(stack: Any, by_client: bool | None) -> Vectors:
-    """Like stacked(), but warns of a dict that has two meanings."""
+    """Like stacked(), but refuses a dict that has two meanings."""
     vectors = stacked(stack, by_client=by_client)
-    if by_client is None and vectors.entries and not is_traced() and vectors.may_be_by_client():
-        warn_in_python(
-            f"the {len(stack)} values of this dict are taken for stacks [n, ...], so the rule "
-            "combines the rows within each of them. Pass by_client=True if each value is the "
-            "vector of one client, or by_client=False if they are stacks",
-            UserWarning,
-            stacklevel=4,
+    if by_client is None and vectors.may_be_by_client():
+        raise InvalidArgument(
+            f"the {len(stack)} values of this dict have one shape, so it has two meanings. Pass "
+            "by_client=True if each value is the vector of one client, or by_client=False if each "
+            "is a stack [n, ...] of all clients"
         )
     return vectors
 
@@ -103,20 +100,38 @@ def _call(
     return _Call(vectors.only(present), index, counted, range(len(present)), (present, n))
 
 
+def _rescales_by_default(floats: Vectors, rule: str) -> bool:
+    """Measuring waits for a CUDA device, so there only the best-known case is measured."""
+    if is_traced():
+        return False
+    if floats.are_plain():
+        return True
+    has_statistics = any(str(entry.key).endswith("running_var") for entry in floats.entries or ())
+    first = floats.parts[0][0]
+    if not (has_statistics and first.is_cuda and scales.matter_to(core_rule(rule))):
+        return False
+    if is_capturing():
+        warn_in_python(
+            f"a CUDA graph cannot rescale entries, so {rule} can miss a client whose weights are "
+            "wrong, because the running variances dominate the distances. Combine those in a "
+            "separate call, or pass rescale=False",
+            UserWarning,
+            stacklevel=4,
+        )
+        return False
+    return True
+
+
 def _factors(floats: Vectors, present: Sequence[int], rule: str, rescale: object) -> list[float]:
-    """Returns the factor for each part, or warns of different scales if `rescale` is None."""
+    """Returns the factor for each part."""
     ones, entries = [1.0] * len(floats.parts), floats.entries or ()
     if (rescale is not None and not votes.flag_of(rescale, "rescale")) or len(entries) < 2:
         return ones
-    if is_traced():
-        if rescale:
-            raise InvalidArgument(
-                "rescale=True reads the values, so it cannot be traced or compiled"
-            )
+    if rescale is None and not _rescales_by_default(floats, rule):
         return ones
+    if is_traced():
+        raise InvalidArgument("rescale=True reads the values, so it cannot be traced or compiled")
     rows = present or range(len(floats.parts[0]))
-    if not rescale:
-        rows = rows[:: math.ceil(len(rows) / _MAX_SAMPLED)]
 
     def measure(k: int, meter: _C.Rule) -> _C.Report:
         part = [floats.parts[k][i].detach() for i in rows]
@@ -124,24 +139,8 @@ def _factors(floats: Vectors, present: Sequence[int], rule: str, rescale: object
             return _C.explain_entries(part, len(part), meter, -1, 0, [], [], None, WEIGHT_CAP)
         return _C.explain(torch.stack(part), meter).read()
 
-    core, sizes = core_rule(rule), [entry.shape.numel() for entry in entries]
-    if rescale:
-        return scales.factors(core, len(rows), sizes, measure)
-    if floats.are_plain():
-        found = scales.factors(core, len(rows), sizes, measure)
-        hidden = entries[found.index(max(found))].key if found != ones else None
-    else:  # Measuring would wait for the device, so only the best-known case is recognized.
-        has_statistics = any(str(entry.key).endswith("running_var") for entry in entries)
-        hidden = entries[0].key if has_statistics and scales.matter_to(core) else None
-    if hidden is not None:
-        warn_in_python(
-            f"{core.text} can miss a client that is wrong in entries such as "
-            f"{shortened(repr(hidden))}, because others dominate the distances. Pass rescale=True "
-            "to bring the entries to one scale, or rescale=False to keep them as they are",
-            UserWarning,
-            stacklevel=3,
-        )
-    return ones
+    sizes = [entry.shape.numel() for entry in entries]
+    return scales.factors(core_rule(rule), len(rows), sizes, measure)
 
 
 def _unscaled(
@@ -236,7 +235,7 @@ def aggregate(
     Vectors are float32, float16, bfloat16 or float64, on the CPU or a CUDA device. NaN and Inf are
     data and never raise. A stack is read in place. On the CPU, so are contiguous tensors and
     entries, except in a traced graph; everything else is copied once. On a CUDA device the work is
-    enqueued on the current stream, nothing synchronises, and a CUDA graph may capture it.
+    enqueued on the current stream, only `rescale` synchronises, and a CUDA graph may capture it.
 
     n is at most 256. On the CPU and without a pre-aggregation, it is at most 4,096 for mean, the
     coordinate-wise rules, guarded_mean, clipped_mean, krum, multi_krum and geometric_median.
@@ -263,15 +262,15 @@ def aggregate(
             participating vectors. With clients by name, it may be a dict by name.
         weight_cap: caps each weight at this many times the lower median of all weights, so that a
             false weight gains little. With None, mean gives the weighted mean of FedAvg.
-        rescale: for entries on different scales, such as BatchNorm's statistics and the weights.
-            With True, each group of entries gets an equal share of the distances, so that a client
-            cannot hide in one behind the spread of another (docs/guide/all_reduce.md). That takes
-            one more pass, copies the rescaled entries, waits for a CUDA device and cannot be
-            compiled. With False or None the entries stay as they are. None warns if their scales
-            differ, which on the CPU takes a pass over at most nine vectors.
+        rescale: whether entries on different scales, such as BatchNorm's statistics and the
+            weights, get equal shares of the distances, so that a client cannot hide in one behind
+            the spread of another (docs/guide/all_reduce.md). That takes one more pass, copies the
+            rescaled entries, waits for a CUDA device and cannot be compiled or captured. None
+            means True on the CPU, and on a CUDA device if a key ends with "running_var". In a
+            traced or captured graph it means False.
         by_client: for a dict only: whether its keys are the names of clients (True) or of entries
-            (False). With None, a dict of tensors or arrays is one of stacks, and there is a warning
-            if its values all have the same shape and dtype, because they could then be clients.
+            (False). A dict of several tensors or arrays needs it if all have one shape, and most
+            have one dtype. With None, any other dict of tensors or arrays is one of stacks.
     """
     vectors, index, counted, present, _ = _call(
         stack, own, weights, participating, weight_cap, by_client
@@ -381,8 +380,8 @@ def explain(
 
     Arguments and errors are those of aggregate(), but with CudaError instead of RuntimeError. On a
     CUDA device the report stays there until you read one of its fields, which waits for the stream.
-    n is at most 4,096, including the vectors that do not participate. With `rescale=True`,
-    distances and norms are those of the rescaled entries.
+    n is at most 4,096, including the vectors that do not participate. Distances and norms are
+    those of the rescaled entries.
     """
     vectors, index, counted, present, taken = _call(
         stack, own, weights, participating, weight_cap, by_client

@@ -404,7 +404,7 @@ def test_previous_has_the_form_of_the_vectors():
             byzccl.aggregate([ONES] * 3, rule, previous=given)
 
 
-def on_two_scales(dtype=torch.float32):
+def on_two_scales(dtype=torch.float32, n=7):
     """Client 2 is far off in the weights, and ordinary in the much coarser variances."""
     generator = torch.Generator().manual_seed(0)
     states = [
@@ -414,7 +414,7 @@ def on_two_scales(dtype=torch.float32):
             "running_var": (1000 + 100 * torch.randn(40, generator=generator)).to(dtype),
             "count": torch.tensor(3),
         }
-        for _ in range(7)
+        for _ in range(n)
     ]
     states[2]["weight"] -= 0.2
     return states
@@ -477,32 +477,41 @@ def test_rescale_does_not_magnify_a_scalar_in_which_most_clients_happen_to_agree
     assert byzccl.explain(stacks, "guarded_mean(f=1)", rescale=True).excluded == ()
 
 
-def test_entries_on_different_scales_cause_a_warning_unless_the_user_has_chosen(recwarn):
-    states = on_two_scales()
-    for rule in ("median", "bucketing(s=2)+mean"):
-        byzccl.aggregate(states, rule)
-    byzccl.aggregate([{"a": x[0], "b": 2 * x[1:]} for x in STACK], "krum(f=1)")
-    kept = byzccl.aggregate(states, "krum(f=1)", rescale=False)
-    assert not recwarn
-    with pytest.warns(UserWarning, match="such as 'weight', .* rescale=True") as warned:
-        torch.testing.assert_close(byzccl.aggregate(states, "krum(f=1)"), kept, rtol=0, atol=0)
-    assert warned[0].filename == __file__
+@pytest.mark.parametrize("n", [7, 40])
+@pytest.mark.filterwarnings("error")
+def test_entries_on_different_scales_are_rescaled_by_default(n):
+    states, rule = on_two_scales(n=n), "guarded_mean(f=1)"
+    wanted = byzccl.aggregate(states[:2] + states[3:], "mean")
+    torch.testing.assert_close(byzccl.aggregate(states, rule), wanted, rtol=0, atol=0)
+    assert byzccl.explain([list(state.values()) for state in states], rule).excluded == (2,)
+    mixed = byzccl.pre_aggregate(states, "nnm(f=1)")
+    torch.testing.assert_close(mixed["weight"][0], wanted["weight"])
+    assert byzccl.explain(states, rule, rescale=False).excluded == ()
+
+
+def test_only_an_explicit_rescale_refuses_a_trace():
+    def entries(x, **given):
+        return byzccl.aggregate({"a": x, "b": 2 * x[:, 1:]}, "mda(f=1)", **given)
+
+    torch.testing.assert_close(make_fx(lambda x: entries(x))(STACK)(STACK), entries(STACK))
     with pytest.raises(byzccl.InvalidArgument, match="rescale must be True or False"):
-        byzccl.aggregate(states, "median", rescale="yes")
+        entries(STACK, rescale="yes")
     with pytest.raises(byzccl.InvalidArgument, match="cannot be traced"):
-        make_fx(lambda x: byzccl.aggregate({"a": x, "b": x}, "mda(f=1)", rescale=True))(STACK)
+        make_fx(lambda x: entries(x, rescale=True))(STACK)
 
 
 def test_a_dict_of_arrays_holds_clients_or_stacks_as_the_caller_says():
     clients = {"north": [1.0, 2, 3], "south": [2.0, 3, 4], "attacker": [50.0, 60, 70]}
     clients = {name: np.array(values) for name, values in clients.items()}
     within = {"north": 2, "south": 3, "attacker": 60}
-    with pytest.warns(UserWarning, match="Pass by_client=True") as warned:
-        assert byzccl.aggregate(clients, "median") == within
-    assert warned[0].filename == __file__
-    for call, rule in (byzccl.explain, "median"), (byzccl.pre_aggregate, "nnm(f=1)"):
-        with pytest.warns(UserWarning, match="Pass by_client=True"):
-            call(clients, rule, rescale=False)
+    for given in clients, clients | {"attacker": np.array([50, 60, 70])}:
+        for call in byzccl.aggregate, byzccl.explain, byzccl.pre_aggregate:
+            with pytest.raises(byzccl.InvalidArgument, match="Pass by_client=True"):
+                call(given, "nnm(f=1)" if call is byzccl.pre_aggregate else "median")
+    with pytest.raises(byzccl.InvalidArgument, match="Pass by_client=True"):
+        byzccl.aggregate(clients, "mean", weights=[1, 1, 1])
+    with pytest.raises(byzccl.InvalidArgument, match="Pass by_client=True"):
+        make_fx(lambda x: byzccl.aggregate({"a": x, "b": x}, "median"))(STACK)
 
     with warnings.catch_warnings():
         warnings.simplefilter("error")

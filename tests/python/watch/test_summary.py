@@ -9,7 +9,6 @@ from string import Formatter
 from types import SimpleNamespace
 
 import pytest
-import torch
 from monitors import Scripted, list_hosts, listed_hosts
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
@@ -21,7 +20,7 @@ from byzccl._health.findings import Notice, Withdrawn, WrongCollective
 from byzccl._health.monitor import Monitor, Step
 from byzccl._health.ranks import Ranks
 from byzccl._health.verdict import Diagnosis
-from byzccl._messages import MESSAGES, Logged, relay, say
+from byzccl._messages import MESSAGES, Logged, relay, say, warn_in_python
 from byzccl._views.files import RunFiles
 from byzccl._views.metrics import gauges
 from byzccl.machine import Machine
@@ -104,11 +103,10 @@ def test_warnings_about_different_ranks_stay_apart(job, log):
     assert [x["job_ranks"] for x in warnings_in(log) if x["code"] == "repair-failed"] == [[1], [2]]
 
 
-def test_a_warning_of_aggregate_reaches_the_log(job, log):
-    states = [{"small": torch.randn(50), "large": 1e6 * torch.randn(50)} for _ in range(7)]
-    with pytest.warns(UserWarning, match="rescale=True"):
-        byzccl.aggregate(states, "krum(f=1)")
-    assert "'small'" in warnings_in(log)[-1]["said"]
+def test_a_python_warning_reaches_the_log(job, log):
+    with pytest.warns(UserWarning, match="the text"):
+        warn_in_python("the text", UserWarning, stacklevel=1)
+    assert "the text" in warnings_in(log)[-1]["said"]
 
 
 def test_a_run_that_is_replaced_does_not_look_killed(job, log):

@@ -74,8 +74,11 @@ class Vectors(NamedTuple):
         """Returns whether these are the stacks of a dict that could also be n clients' vectors."""
         if self.entries is None or not isinstance(self.parts[0], torch.Tensor):
             return False
-        kinds = {(entry.shape, entry.dtype) for entry in self.entries}
-        return len(self.entries) > 1 and len(kinds) == 1
+        first, *others = self.entries
+        if not others or any(entry.shape != first.shape for entry in others):
+            return False
+        dtypes = [entry.dtype for entry in self.entries]  # A bad client could send another.
+        return any(2 * dtypes.count(dtype) > len(dtypes) for dtype in dtypes)
 
     def widest(self) -> torch.dtype:
         """Returns the promoted dtype of the entries."""
