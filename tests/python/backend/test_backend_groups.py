@@ -56,7 +56,11 @@ def run_on(folder, backend, body, **given):
 @pytest.mark.parametrize("backend", ["byzccl", "cpu:byzccl", "cpu:byzccl,cuda:byzccl"])
 def test_the_default_group(tmp_path, backend):
     def body(rank):
-        assert is_robust(summed(rank))
+        ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(20, 1))
+        ddp(ROWS[rank]).sum().backward()
+        assert is_robust(ddp.module.weight.grad)
+        with pytest.raises(byzccl.InvalidArgument, match="assume_gradients"):
+            summed(rank)
         assert dist.get_backend_config() in (backend, "cpu:byzccl,cuda:byzccl")
         # Other groups inherit the backend, but not the rule.
         with pytest.warns(UserWarning, match="inherited the backend byzccl, but no rule"):

@@ -12,6 +12,7 @@ import torch.distributed._functional_collectives as functional
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power_sgd
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.model_averaging.utils import average_parameters
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_tensor
@@ -57,7 +58,7 @@ def batch(seed: int) -> torch.Tensor:
     return torch.randn(8, 6, generator=torch.Generator().manual_seed(seed))
 
 
-@pytest.mark.parametrize("assume_gradients", [False, True])
+@pytest.mark.parametrize("assume_gradients", [None, False, True])
 @on_ranks(N)
 def test_norms_of_sharded_gradients_are_exact(rank, assume_gradients):
     said = listen()
@@ -124,14 +125,16 @@ def test_an_unrecognized_sum_gets_the_rule_and_one_warning_for_its_call_site():
             assert torch.equal(mine, ROBUST) and torch.equal(total, ROBUST)
         assert len(said) == 2
         for text, site in zip(said, sites, strict=True):
-            assert f"] {site}" in text and "byzccl.Options(None)" in text
+            assert f"] {site}" in text and "assume_gradients=" in text
 
         mine = PARTS[rank].clone()
         dist.all_reduce(mine, group=median_group(assume_gradients=True))
         assert torch.equal(mine, ROBUST) and len(said) == 2
 
     run(N, body)
-    with pytest.raises(byzccl.InvalidArgument, match="assume_gradients must be True or False"):
+    with pytest.raises(
+        byzccl.InvalidArgument, match="assume_gradients must be True, False or None"
+    ):
         byzccl.Options(assume_gradients="no")
 
 
@@ -179,13 +182,56 @@ def test_a_recognized_gradient_that_is_summed_plainly_causes_a_warning(rank):
 
     embedding = nn.Embedding(4, 4, sparse=True)
     for module, x, given, reason in (
-        (nn.Linear(1, 1, bias=False), torch.ones(1), {}, "min_numel=1"),
         (embedding, torch.tensor([rank]), {}, "it is sparse"),
         (model(), batch(rank), {"collectives": ["reduce_scatter"]}, "`collectives`"),
     ):
         ddp = DistributedDataParallel(module, process_group=median_group(**given))
         ddp(x).sum().backward()
         assert len(said) == 1 and reason in said.pop()
+
+
+@on_ranks(N)
+def test_a_bucket_of_one_element_gets_the_rule(rank):
+    said = listen()
+    ddp = DistributedDataParallel(nn.Linear(1, 1, bias=False), process_group=median_group())
+    ddp(torch.tensor([[3.0, 6.0, torch.nan][rank]])).sum().backward()
+    assert ddp.module.weight.grad.item() == 6 and said == []
+
+
+@pytest.mark.parametrize("declared", [None, False, True])
+def test_the_default_group_refuses_an_unknown_sum_until_it_is_declared(declared, tmp_path):
+    def own_call(rank):
+        dist.all_reduce(mine := PARTS[rank].clone())
+        return mine
+
+    def body(rank):
+        options = byzccl.Options("median(f=1)", assume_gradients=declared)
+        store = f"file://{tmp_path}/store"
+        dist.init_process_group("byzccl", store, world_size=N, rank=rank, pg_options=options)
+        said, world = listen(), dist.group.WORLD
+        mesh = DeviceMesh.from_group(world, "cpu")
+        for call in (
+            lambda: own_call(rank),
+            lambda: functional.all_reduce(PARTS[rank], "sum", world),
+            DTensor.from_local(PARTS[rank], mesh, [Partial()]).full_tensor,
+        ):
+            if declared is None:
+                with pytest.raises(byzccl.InvalidArgument, match=r"\.py:\d+: .*assume_gradients="):
+                    call()
+            else:
+                assert torch.equal(call(), ROBUST if declared else EXACT)
+
+        dist.all_reduce(loss := PARTS[rank, 0].clone())
+        dist.all_reduce(counts := PARTS[rank].long())
+        assert loss == EXACT[0] and torch.equal(counts, EXACT.long())
+        for net in DistributedDataParallel(model()), fully_shard(model(), mesh=mesh):
+            net(batch(rank) * (torch.nan if rank == 0 else 1)).sum().backward()
+            assert nn.utils.clip_grad_norm_(net.parameters(), 1e9).isfinite()
+        average_parameters(iter([weight := nn.Parameter(PARTS[rank].clone())]), world)
+        torch.testing.assert_close(weight.data, PARTS[1])
+        assert said == []
+
+    run(N, body, init=False)
 
 
 @pytest.mark.parametrize("collectives", [None, 3, [["reduce"]]])

@@ -57,7 +57,8 @@ def outcome_on(name: str, store: str) -> Callable[[int], str]:
         # Inside the tests, BACKEND must name the backend that actually runs.
         distributed_test.BACKEND = "gloo" if name.startswith(NAMED_GLOO) else BACKEND
         # Groups that the tests make without options are robust, too.
-        options = byzccl.Options("mean", min_numel=1) if BACKEND == "byzccl" else None
+        every_sum = {"min_numel": 1, "assume_gradients": True}
+        options = byzccl.Options("mean", **every_sum) if BACKEND == "byzccl" else None
         byzccl.backend._unless_given = lambda _: options
         dist.init_process_group(
             BACKEND,

@@ -3,7 +3,7 @@
 
 All ranks must agree on whether a sum gets the rule. So the decision depends only on the functions
 of torch that request the sum, never on values or on the program's own functions. If torch renames
-one of them, its sums are no longer recognized, and they cause a warning.
+one of them, its sums are no longer recognized, and the program must declare them.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ _EXACT = {
 _GRADIENTS = {
     "torch.distributed.algorithms._comm_hooks.default_hooks",
     "torch.distributed.algorithms.ddp_comm_hooks.default_hooks",
+    "torch.distributed.algorithms.ddp_comm_hooks.mixed_precision_hooks",
     "torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook",
+    "torch.distributed.algorithms.model_averaging.utils",  # Local SGD averages replicas instead.
     "torch.distributed.fsdp._fully_shard._fsdp_collectives",
     "torch.distributed.fsdp._runtime_utils._reduce_grad",
     "torch.distributed.fsdp._runtime_utils._reduce_grad_no_shard",

@@ -36,19 +36,21 @@ class Options(_C.BackendOptions):
     the tensors are float16, bfloat16, float32 or float64. The rule selects separately in each call.
     Everything else works as without byzccl.
 
-    Sums of torch that are not gradients, such as the norms in clip_grad_norm_, are exact. Other
-    sums of Partial DTensors are exact too, and a sum that is not recognized gets the rule; in both
-    cases the logger "byzccl" warns once for each call site.
+    The backend recognizes the sums of torch itself. The gradients of DDP and FSDP get the rule, and
+    other sums, such as the norms in clip_grad_norm_, are exact. For the rest, see
+    `assume_gradients`.
 
     Args:
         rule: computes the sums. With None all sums are plain.
         inner: the backends that do everything else, in the notation of torch.distributed. The
             default is "cpu:gloo,cuda:nccl", or "cpu:gloo" without a GPU.
-        min_numel: a sum of fewer elements is plain. By default this applies only to scalars, such
-            as a loss.
+        min_numel: a sum of fewer elements is plain, unless it is a recognized gradient. By default
+            this applies only to scalars, such as a loss.
         collectives: the collectives whose sums are robust. The other sums are plain.
-        assume_gradients: declares that those Partial DTensors and unrecognized sums are gradients.
-            They get the rule without a warning.
+        assume_gradients: whether the sums that are not recognized, such as your own calls and
+            those of Partial DTensors, get the rule (True) or are exact (False). With None, such a
+            sum raises InvalidArgument on the default group. A further group is taken for one of
+            gradients, in which only Partial DTensors are exact, and each call site warns once.
 
     byzccl.options.CommunicatorOptions describes the other keywords. With `ranks_per_voter`, a
     robust reduce or reduce_scatter raises InvalidArgument; `collectives` can make them plain.
@@ -65,7 +67,7 @@ class Options(_C.BackendOptions):
         inner: str | None = None,
         min_numel: int = 2,
         collectives: Collection[str] = COLLECTIVES,
-        assume_gradients: bool = False,
+        assume_gradients: bool | None = None,
         **keywords: Unpack[BackendKeywords],
     ) -> None:
         options = CommunicatorOptions(**complete("Options", BackendKeywords, keywords))
@@ -76,9 +78,9 @@ class Options(_C.BackendOptions):
             raise InvalidArgument(
                 f"collectives must be some of {', '.join(COLLECTIVES)}, got {collectives!r:.80}"
             )
-        if not isinstance(assume_gradients, bool):
+        if not isinstance(assume_gradients, bool | None):
             raise WrongType(
-                f"assume_gradients must be True or False, got {type_name(assume_gradients)}"
+                f"assume_gradients must be True, False or None, got {type_name(assume_gradients)}"
             )
         super().__init__(
             None if rule is None else core_rule(rule),
@@ -99,7 +101,8 @@ def _make(opts: c10d.BackendArguments, given: object) -> c10d.BackendBase:
     """Creates a group's backend for torch.distributed. `given` is the group's `pg_options`."""
     import byzccl.backend._sums  # noqa: F401  # This is slow, so it must not wait for the first sum.
 
-    chosen = _unless_given(opts) if given is None else given
+    is_default = not opts.global_ranks_in_group
+    chosen = _unless_given(is_default) if given is None else given
     if not isinstance(chosen, _C.BackendOptions):
         raise InvalidArgument(f"pg_options must be byzccl.Options, got {type_name(chosen)}")
     rule = None if chosen.rule is None else core_rule(chosen.rule)
@@ -108,11 +111,12 @@ def _make(opts: c10d.BackendArguments, given: object) -> c10d.BackendBase:
     backends = _inner(getattr(chosen, "inner", None))
     if rule is not None and "cuda" in backends and not chosen.communicator.planned:
         launch_order.warn()
-    if not opts.global_ranks_in_group:  # empty for the default group; Gloo needs them for a split
+    if is_default:  # Gloo needs the ranks for a split.
         opts.global_ranks_in_group = list(range(opts.group_size))
     options = _C.BackendOptions(
         rule, chosen.min_numel, chosen.collectives, chosen.communicator, chosen.assume_gradients
     )
+    options.is_default_group = is_default
     c10d.set_timeout(options, opts.timeout)
     options.group_name = GroupName(opts.group_id)
     options.global_ranks_in_group = opts.global_ranks_in_group
@@ -125,14 +129,13 @@ def _make(opts: c10d.BackendArguments, given: object) -> c10d.BackendBase:
     return _C.make_backend(store, opts.group_rank, opts.group_size, inner, options)
 
 
-def _unless_given(opts: c10d.BackendArguments) -> Options:
+def _unless_given(is_default: bool) -> Options:
     """Returns the options of a group that was created without any.
 
     Such a group may have inherited the backend from the default group. Then it gets plain sums,
     because a rule could do harm: a tensor-parallel group adds parts of one result, and HSDP sums a
     gradient over two groups, of which only one may use a rule.
     """
-    is_default = not opts.global_ranks_in_group
     if is_default or NAME not in dist.get_backend_config():
         return Options()
     warn_in_python(

@@ -93,8 +93,9 @@ std::optional<Sum> RobustBackend::sum_for(std::string_view collective, const Ten
     reason = "min_numel";
   }
   // The review runs even with such a reason, so that the host can warn of an unprotected gradient.
-  const bool takes_rule = !host_.review || host_.review({reason, options_->assume_gradients});
-  return takes_rule && reason.empty() ? sum : std::nullopt;
+  const SumCall call{reason, options_->assume_gradients, options_->is_default_group};
+  const bool takes_rule = host_.review ? host_.review(call) : reason.empty();
+  return takes_rule && (reason.empty() || reason == "min_numel") ? sum : std::nullopt;
 }
 
 WorkPtr RobustBackend::submit(Reduction reduction, OpType type, const char* title,

@@ -32,16 +32,20 @@ struct BackendOptions : c10d::Backend::Options {
   std::optional<Rule> rule;              ///< without one, every call is forwarded
   std::int64_t min_numel = 0;            ///< sums of fewer elements are forwarded
   std::vector<std::string> collectives;  ///< those with robust sums; others are forwarded
-  bool assume_gradients = false;         ///< for Host::review
+  /// For Host::review: whether the sums that it does not recognize are gradients, if that is known.
+  std::optional<bool> assume_gradients;
+  /// For Host::review: whether this is the default group, or derived from it.
+  bool is_default_group = false;
   /// Options for the robust sums. The group's timeout and Host::warn override those set here.
   CommunicatorOptions communicator;
 };
 
 /// A floating-point sum requested from a group that has a rule.
 struct SumCall {
-  /// Why it cannot be robust: "collectives", "min_numel" or "sparse". Empty if it can.
+  /// Why it should be plain: "collectives", "min_numel" or "sparse". It may be empty.
   std::string_view reason;
-  bool assume_gradients;
+  std::optional<bool> assume_gradients;
+  bool is_default_group;
 };
 
 /// What a backend needs from the host program: callbacks into its language, and its global rank.
@@ -53,8 +57,8 @@ struct Host {
   std::function<std::shared_ptr<void>()> release_lock = {};
   /// This process's rank in the default group, by which `kRanksOfNode` finds its node.
   int global_rank = -1;
-  /// Called on the thread that asks for a sum. If it returns false, the sum is forwarded. It must
-  /// return the same on all ranks.
+  /// Called on the thread that asks for a sum. If it returns false, the sum is forwarded. Of the
+  /// reasons, it can overrule only "min_numel". It must return, or throw, the same on all ranks.
   std::function<bool(const SumCall&)> review = {};
 };
 

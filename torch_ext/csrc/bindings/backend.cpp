@@ -35,7 +35,7 @@ bool review_sum(const SumCall& call) {
   PyObject* const frame = reinterpret_cast<PyObject*>(PyEval_GetFrame());
   return py::module_::import("byzccl.backend._sums")
       .attr("review")(py::handle(frame != nullptr ? frame : Py_None), call.reason,
-                      call.assume_gradients)
+                      call.assume_gradients, call.is_default_group)
       .cast<bool>();
 }
 
@@ -74,7 +74,7 @@ void bind_backend(py::module_& m) {
       m, "BackendOptions")
       .def(py::init([](std::optional<Rule> rule, std::int64_t min_numel,
                        std::vector<std::string> collectives, CommunicatorOptions communicator,
-                       bool assume_gradients) {
+                       std::optional<bool> assume_gradients) {
              auto options = c10::make_intrusive<BackendOptions>();
              options->rule = std::move(rule);
              options->min_numel = min_numel;
@@ -93,6 +93,7 @@ void bind_backend(py::module_& m) {
       .def_readonly("min_numel", &BackendOptions::min_numel)
       .def_readonly("collectives", &BackendOptions::collectives)
       .def_readonly("assume_gradients", &BackendOptions::assume_gradients)
+      .def_readwrite("is_default_group", &BackendOptions::is_default_group)
       .def_readonly("communicator", &BackendOptions::communicator);
   py::class_<RobustBackend, c10d::Backend, c10::intrusive_ptr<RobustBackend>>(m, "RobustBackend")
       .def_property_readonly("options", &RobustBackend::getBackendOptions);
