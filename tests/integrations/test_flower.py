@@ -27,6 +27,7 @@ from torchrun import EXAMPLES
 
 NODES = [2**63 + 5, *range(10, 16)]
 BAD = NODES[0]
+GUARDED = "guarded_mean(f=1)"
 START = {
     "w": np.arange(12, dtype=np.float32).reshape(3, 4).T + 100,
     "half": np.ones(3, np.float16),
@@ -99,7 +100,7 @@ def test_a_float16_model_keeps_the_small_updates_of_float32_clients():
         arrays = record({"w": model["w"].astype(np.float32) + np.float32(1e-4)})
         return RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})})
 
-    got, _ = rounds(RobustStrategy(), 3, answer, {"w": np.ones(4, np.float16)})
+    got, _ = rounds(RobustStrategy(GUARDED), 3, answer, {"w": np.ones(4, np.float16)})
     np.testing.assert_allclose(got["w"], np.full(4, 1.0003, np.float32), atol=1e-6, strict=True)
 
 
@@ -132,10 +133,10 @@ def test_every_rule_combines_the_differences(rule):
 
 
 def test_a_bad_client_is_named_and_a_resumed_run_has_the_same_bits():
-    whole, metrics = rounds(RobustStrategy(), 3)
+    whole, metrics = rounds(RobustStrategy(GUARDED), 3)
     assert dict(metrics) == {"loss": pytest.approx(1), "excluded-node-ids": [BAD]}
     assert np.abs(whole["w"] - START["w"]).max() < 1
-    resumed, _ = rounds(RobustStrategy(), 2, start=rounds(RobustStrategy())[0])
+    resumed, _ = rounds(RobustStrategy(GUARDED), 2, start=rounds(RobustStrategy(GUARDED))[0])
     np.testing.assert_equal(resumed, whole)
 
 
@@ -181,7 +182,9 @@ def test_another_layout_or_precision_is_converted():
         )
         return content
 
-    np.testing.assert_equal(rounds(RobustStrategy(), 1, answer)[0], rounds(RobustStrategy())[0])
+    np.testing.assert_equal(
+        rounds(RobustStrategy(GUARDED), 1, answer)[0], rounds(RobustStrategy(GUARDED))[0]
+    )
 
 
 DAMAGE = {
@@ -238,7 +241,7 @@ def test_a_round_without_a_result_keeps_the_model(rule, reason, caplog):
 
 def test_more_than_256_clients(monkeypatch):
     monkeypatch.setattr(LocalGrid, "get_node_ids", lambda self: [BAD, *range(10, 309)])
-    assert rounds(RobustStrategy(fraction_evaluate=0))[1]["excluded-node-ids"] == [BAD]
+    assert rounds(RobustStrategy(GUARDED, fraction_evaluate=0))[1]["excluded-node-ids"] == [BAD]
     with pytest.raises(byzccl.InvalidArgument, match="medoid takes at most 256 clients, got 300"):
         rounds(RobustStrategy("medoid"))
 
@@ -310,7 +313,7 @@ def test_arrays_that_start_infinite_are_updated():
         arrays = {"least": np.float32([least, np.inf]), "bias": model["bias"] + 1}
         return sent(arrays | trained(node, {"w": model["w"]}))
 
-    got, metrics = rounds(RobustStrategy(), 1, answer, start)
+    got, metrics = rounds(RobustStrategy(GUARDED), 1, answer, start)
     assert got["least"].tolist() == [-3, np.inf] and got["bias"].tolist() == [-np.inf, 2]
     assert metrics["excluded-node-ids"] == [BAD]
 
@@ -353,7 +356,7 @@ def test_f_is_lowered_only_as_far_as_needed_and_never_below_zero(caplog):
         assert metrics["excluded-node-ids"] == [*silent, BAD]
     assert "the 6 others are combined by guarded_mean(f=2)" in caplog.text
     silent = [10, 11]
-    assert rounds(RobustStrategy(), 1, answer, nodes=NODES[:3])[0] == {}
+    assert rounds(RobustStrategy(GUARDED), 1, answer, nodes=NODES[:3])[0] == {}
     assert "needs 3 clients, and only 1 are left" in caplog.text
 
 
@@ -408,7 +411,7 @@ def test_clients_may_agree_on_other_arrays_as_under_fedavg(start):
         arrays = trained(node, {"0": np.ones(4, "f4"), "1": np.ones(2, "f4")})
         return sent(dict(reversed(arrays.items())) if node == BAD else arrays)
 
-    got, metrics = rounds(RobustStrategy(), 1, answer, start)
+    got, metrics = rounds(RobustStrategy(GUARDED), 1, answer, start)
     wanted, _ = rounds(FedAvg(), 1, answer, start, NODES[1:])
     assert list(got) == list(wanted) and metrics["excluded-node-ids"] == [BAD]
     for key, value in wanted.items():
@@ -458,7 +461,7 @@ def test_against_uses_the_rule_of_the_core_for_the_sampled_clients(against, n, c
     assert BAD in metrics["clipped-node-ids"] + metrics["excluded-node-ids"]
     assert caplog.text.count(f"with {n} sampled clients uses {rule}") == 1
     given, _ = rounds(RobustStrategy("guarded_mean(f=1)", against=against), nodes=nodes)
-    np.testing.assert_equal(given, rounds(RobustStrategy(), nodes=nodes)[0])
+    np.testing.assert_equal(given, rounds(RobustStrategy(GUARDED), nodes=nodes)[0])
 
 
 def test_against_faults_too_few_clients_give_their_mean(caplog, monkeypatch):
@@ -475,9 +478,36 @@ def test_against_faults_too_few_clients_give_their_mean(caplog, monkeypatch):
         rounds(RobustStrategy(against="attackers"), nodes=[10, 11])
 
 
+def test_the_default_is_the_recipe_against_faults():
+    def answer(node, model):
+        noise = 0.01 * np.random.default_rng(node).standard_normal(50, np.float32)
+        return sent({"w": model["w"] + noise + (-100 if node < 12 else 0.1)})
+
+    job = {"answer": answer, "start": {"w": np.zeros(50, np.float32)}, "nodes": range(10, 50)}
+    got, metrics = rounds(RobustStrategy(), **job)
+    np.testing.assert_allclose(got["w"], 0.1, atol=0.01)
+    assert sorted(metrics["clipped-node-ids"] + metrics["excluded-node-ids"]) == [10, 11]
+    np.testing.assert_equal(got, rounds(RobustStrategy(against="faults"), **job)[0])
+    assert rounds(RobustStrategy(), nodes=[10, 11])[0]
+
+
+@pytest.mark.parametrize("side", ["Server", "Client"])
+@pytest.mark.parametrize("clipping", ["Fixed", "Adaptive"])
+def test_central_differential_privacy_is_refused_before_a_client_trains(side, clipping):
+    kind = getattr(strategies, f"DifferentialPrivacy{side}Side{clipping}Clipping")
+    options = {"noise_multiplier": 0.1, "num_sampled_clients": len(NODES)}
+    options |= {"clipping_norm": 1} if clipping == "Fixed" else {}
+    for given in {}, {"against": "attackers"}, {"rule": "krum(f=1)"}, {"rule": "nnm+mean"}:
+        wrapper = type("Private", (kind,), {})(RobustStrategy(**given), **options)
+        with pytest.raises(byzccl.InvalidArgument, match="Private sizes its noise for a mean"):
+            rounds(wrapper, answer=lambda *_: pytest.fail("a client has trained"))
+    if side == "Server":  # The other wrappers need Flower's code in the clients.
+        assert rounds(kind(RobustStrategy("mean"), **options), start={"w": START["w"]})[0]
+
+
 def test_mistakes():
     with pytest.raises(byzccl.InvalidArgument, match="needs Flower's Message API"):
-        RobustStrategy().initialize_parameters(None)
+        RobustStrategy(GUARDED).initialize_parameters(None)
     with pytest.raises(byzccl.InvalidArgument, match="QFedAvg"):
         type("Both", (RobustStrategy, strategies.QFedAvg), {})(client_learning_rate=0.1)
     for options, message in [

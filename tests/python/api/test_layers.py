@@ -192,4 +192,5 @@ def test_only_the_boundary_patches_or_searches_the_process():
         "byzccl.integrations._torchft.counts",
         "byzccl._health.interrupts",  # It reads the traceback of an exception.
         "byzccl.backend._sums",  # Only DeepSpeed's frame tells where its padding lies.
+        "byzccl.integrations.flower",  # Only its callers tell that a wrapper promises privacy.
     }

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import logging
 import time
 from collections import Counter
@@ -14,19 +15,27 @@ import torch
 
 from byzccl import _C
 from byzccl._inputs import votes
+from byzccl._inputs.arguments import text_of
 from byzccl._inputs.user_input import error_line
 from byzccl._messages import say
 from byzccl._torch.requirements import require
 from byzccl.errors import InvalidArgument
 from byzccl.integrations._needs import needs
 from byzccl.local import explain
-from byzccl.options import LEAST_MAJORITY, StepOptions
+from byzccl.options import LEAST_MAJORITY
 from byzccl.rule import RuleLike, core_rule
 
 with needs("flwr"):
     from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
     from flwr.serverapp import Grid
-    from flwr.serverapp.strategy import FedAvg, QFedAvg
+    from flwr.serverapp.strategy import (
+        DifferentialPrivacyClientSideAdaptiveClipping,
+        DifferentialPrivacyClientSideFixedClipping,
+        DifferentialPrivacyServerSideAdaptiveClipping,
+        DifferentialPrivacyServerSideFixedClipping,
+        FedAvg,
+        QFedAvg,
+    )
 
     from byzccl.integrations import _flower_arrays as arrays_of
 
@@ -34,6 +43,12 @@ with needs("flwr"):
 _PATIENCE = 10
 """The seconds that the first round waits for the next node, while too few are connected."""
 _CLIPPING = {"clipped_mean", "centered_clipping", "clip", "arc"}
+_CENTRAL_PRIVACY = (
+    DifferentialPrivacyClientSideAdaptiveClipping,
+    DifferentialPrivacyClientSideFixedClipping,
+    DifferentialPrivacyServerSideAdaptiveClipping,
+    DifferentialPrivacyServerSideFixedClipping,
+)
 
 
 class _Replies(NamedTuple):
@@ -50,7 +65,7 @@ class _Replies(NamedTuple):
 class RobustStrategy(FedAvg):
     """Flower's FedAvg with the robust aggregate of `rule` in place of the mean.
 
-        result = RobustStrategy(against="attackers").start(grid, initial_arrays, num_rounds=10)
+        result = RobustStrategy().start(grid, initial_arrays, num_rounds=10)
 
     The rule combines the clients' differences from the global model, in float32 or wider, and the
     result is added to that model. Clients vote in the order of their node IDs. The result depends
@@ -68,15 +83,13 @@ class RobustStrategy(FedAvg):
     unchanged. Where the global model has no finite value, differences are taken from the clients'
     median, so an array that starts infinite is updated once most clients send a number.
 
-    Flower's wrappers for central differential privacy size their noise for a mean, so their
-    guarantee does not hold with another rule (docs/guide/flower.md).
-
     For a server optimizer, derive from both classes, in this order:
 
         class RobustFedAdam(RobustStrategy, FedAdam): ...
 
     Args:
-        rule: any rule but monna, which needs a vector of the server's own.
+        rule: any rule but monna, which needs a vector of the server's own. Without it and
+            `against`, the strategy uses the recipe against faults.
         against: "faults" or "attackers". Unless `rule` is given, each round uses the rule that
             byzccl.robustify chooses for as many ranks as it has sampled clients. Against faults,
             too few clients give their plain mean. No momentum is applied (docs/guide/flower.md).
@@ -89,6 +102,8 @@ class RobustStrategy(FedAvg):
     Raises InvalidArgument
 
     - for an unknown rule or threat, monna, an invalid `weight_cap`, and QFedAvg as a base class
+    - inside Flower's wrappers for central differential privacy, unless the rule is "mean", for
+      which they size their noise
     - before there is a first model, if fewer nodes connect than the rule needs, if no sampled
       client can train, or if most replies are malformed
     - in a round with more valid replies than the rule takes: 4,096 or 256, as in byzccl.aggregate
@@ -105,7 +120,9 @@ class RobustStrategy(FedAvg):
         rescale: bool = True,
         **options: Any,
     ) -> None:
-        core = core_rule(rule)
+        threat = "faults" if against is None else text_of(against, "against")
+        recipe = _C.rule_against(threat, LEAST_MAJORITY)
+        core = core_rule(recipe if rule is None else rule)
         if core.terms[-1][0] == "monna":
             raise InvalidArgument("monna needs the caller's own vector, and a server has none")
         if isinstance(self, QFedAvg):
@@ -113,10 +130,10 @@ class RobustStrategy(FedAvg):
         explain(torch.empty(1, 0, device="cpu"), "mean", weights=[1], weight_cap=weight_cap)
         require(FedAvg, "_check_and_log_replies", "flwr")
         super().__init__(**options)
-        self._lowers_f = StepOptions(against=against)._lowers_f
-        self._against = (against or "faults") if rule is None else None
-        self._rule = _C.rule_against(self._against, LEAST_MAJORITY) if self._against else core.text
-        self._least = _least_clients(core_rule(self._rule))
+        self._against = threat if rule is None else None
+        self._lowers_f = "faults" in (against, self._against)
+        self._rule = core.text
+        self._least = _least_clients(core)
         _, _, self._weight_cap = votes.of_vectors(0, None, None, weight_cap)
         self._rescale = votes.flag_of(rescale, "rescale")
         self._global: ArrayRecord | None = None
@@ -140,6 +157,7 @@ class RobustStrategy(FedAvg):
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Remembers the global model, and samples as FedAvg does, but enough for the rule."""
+        self._refuse_central_privacy()
         wanted = self.min_train_nodes
         is_first = self._global is None
         if is_first and self.fraction_train and not self._lowers_f:
@@ -161,6 +179,7 @@ class RobustStrategy(FedAvg):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Returns the new global model, or None if it stays unchanged, and the round's metrics."""
+        self._refuse_central_privacy()
         answered, failed = self._check_and_log_replies(replies, is_train=True, validate=False)
         if not answered and not self._sampled:
             return None, None
@@ -216,6 +235,21 @@ class RobustStrategy(FedAvg):
                     fault=error,
                 )
         return self._metrics(valid, self.evaluate_metrics_aggr_fn)
+
+    def _refuse_central_privacy(self) -> None:
+        """A wrapper does not tell the strategy that it wraps, so only the call stack shows it."""
+        if self._against is None and self._rule == "mean":
+            return
+        frame = inspect.currentframe()
+        while frame is not None:
+            caller = frame.f_locals.get("self") if "self" in frame.f_code.co_varnames else None
+            if isinstance(caller, _CENTRAL_PRIVACY):
+                raise InvalidArgument(
+                    f"{type(caller).__name__} sizes its noise for a mean, so its privacy does not "
+                    "hold under a rule, in which one client can have a larger share. Use local "
+                    'differential privacy, or wrap FedAvg or RobustStrategy("mean")'
+                )
+            frame = frame.f_back
 
     def _choose_rule(self, against: str, n: int, is_first: bool) -> None:
         rule = _C.rule_against(against, n if self._lowers_f else max(n, LEAST_MAJORITY))
