@@ -44,8 +44,9 @@ class Training:
         for _ in range(steps):
             chosen = torch.randint(len(self._rows), (self._batch,), generator=self._generator)
             self._optimizer.zero_grad()
+            self._tokens = self._rows[chosen].long()  # The first probe() needs them.
             with torch.autocast("cpu", torch.bfloat16, enabled=self._bfloat16):
-                loss = self._ddp(self._rows[chosen].long())
+                loss = self._ddp(self._tokens)
             loss.backward()
             self._optimizer.step()
 

@@ -72,21 +72,24 @@ def test_steps_keep_no_batch_and_walk_no_stack_until_a_probe(wrap, monkeypatch):
     with monkeypatch.context() as patch:
         patch.delattr(traceback, "walk_stack")
         for step in range(2):
-            given = Batch(batch(step))
+            given = Batch(batch(step).clone())
             storage = weakref.ref(given.x.untyped_storage())
             model(given).sum().backward()
             del given
             gc.collect()
             assert storage() is None
+        given = Batch(batch(2))
+        model(given).sum().backward()
     corrupt(net[2], slightly)
     assert outcomes(robust.probe()) == only("device")
 
 
 @on_ranks(2)
-def test_a_first_batch_that_cannot_be_copied_affects_only_the_first_probe():
+def test_a_freed_batch_affects_only_the_first_probe(rank):
     robust = byzccl.robustify(ddp := DistributedDataParallel(mlp()), "mean")
-    ddp(batch(0).to_sparse()).sum().backward()
-    assert "not dense" in robust.probe()[0].reason
+    ddp(batch(0).clone() if rank == 0 else batch(0)).sum().backward()
+    verdicts = robust.probe()
+    assert outcomes(verdicts) == ["inconclusive"] * 2 and "probe(loss, batch)" in verdicts[0].reason
     train(ddp, 1)
     assert outcomes(robust.probe()) == ["healthy"] * 2
 

@@ -49,7 +49,7 @@ def addresses_with(**variables):
     before = sockets()
     ddp = DistributedDataParallel(torch.nn.Linear(2, 2))
     robust = byzccl.robustify(ddp, "mean", timeout=30)
-    ddp(torch.ones(2)).sum().backward()
+    ddp(_batch := torch.ones(2)).sum().backward()
     assert robust.probe()[0].outcome == "healthy"
     opened = {address for address, _ in sockets() - before}
     dist.barrier()

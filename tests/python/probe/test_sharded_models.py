@@ -140,8 +140,8 @@ def test_probes_keep_the_bits_with_accumulation_and_mixed_precision(kind):
 
 @on_ranks(6, limit=150)
 def test_replicas_whose_shards_differ_are_software(rank):
-    net, model, robust, loss = build("HSDP")
-    train(model, 1, loss)
+    net, model, robust, _ = build("HSDP")
+    model(batch(0)).sum().backward()
     if rank == 3:
         net.first.weight.to_local().data.add_(1e-3)
     verdicts = robust.probe()

@@ -3,6 +3,7 @@
 
 # ruff: noqa: NPY002 (the global generator of numpy is part of the training's state)
 
+import collections
 import contextlib
 import logging
 import random
@@ -16,6 +17,8 @@ from torch.distributed.tensor import DTensor
 from ranks import listen, same_on_all
 
 N, BAD = 4, 2
+_recent = collections.deque(maxlen=8)
+"""Like the variables of a loop, it keeps the batch that a job's first probe() repeats."""
 
 
 def on_all(body, n=N):
@@ -30,7 +33,8 @@ def mlp(seed=0):
 
 def batch(step, size=32):
     generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
-    return torch.randn(size, 16, generator=generator)
+    _recent.append(torch.randn(size, 16, generator=generator))
+    return _recent[-1]
 
 
 def corrupt(module, change, rank=BAD):

@@ -31,8 +31,8 @@ from byzccl._probe.local_state import Constants
 from byzccl._probe.peers import Impossible, Peers
 from byzccl._probe.survey import Layout
 from byzccl._probe.suspects import Suspects, without_replay
-from byzccl._probe.tensor_tree import TensorTree
 from byzccl._probe.trial import Model, Pass, Work, autocast_of
+from byzccl._probe.weak_inputs import WeakInputs
 from byzccl._torch import ddp as torch_ddp
 from byzccl._torch import fsdp, isolation
 from byzccl._torch.autograd import is_in_backward
@@ -51,6 +51,10 @@ NEEDS = (
     "needs a model under DDP, or under FSDP2 with all parameters sharded over the same ranks: "
     "elsewhere, an extra pass would disturb the framework's own reductions. verify_every and "
     "byzccl.verify() check the devices without one"
+)
+_BATCH_IS_GONE = (
+    "the program has freed the last step's batch. Call probe(loss, batch), or call probe() again "
+    "after the next step"
 )
 MAX_BYTES = 256 * MIB
 """The limit for the inputs and buffers that one rank sends."""
@@ -92,23 +96,6 @@ class Steps(Protocol):
         """They include those of a loaded checkpoint."""
 
 
-class _HostCopy:
-    """The inputs of a pass as bytes on the host, which keep none of its tensors alive."""
-
-    def __init__(self, inputs: Pass) -> None:
-        self.why_missing = ""
-        try:
-            tree = TensorTree(tuple(inputs))
-            self._message, self._reader = tree.to_bytes(MAX_BYTES), tree.hollow()
-        except Exception as error:  # Most jobs never need the copy.
-            if is_interrupt(error):
-                raise
-            self.why_missing = error_line(error)
-
-    def passes(self, device: torch.device) -> list[Pass]:
-        return [] if self.why_missing else [Pass(*self._reader.read(self._message, device))]
-
-
 class _Call(NamedTuple):
     """A forward pass of the training. It must not keep the model alive."""
 
@@ -116,7 +103,7 @@ class _Call(NamedTuple):
     module: weakref.ref[torch.nn.Module]
     forward: object
     """What a framework has put in the place of the module's forward() for this call, or None."""
-    inputs: Pass | _HostCopy
+    inputs: Pass | WeakInputs
     autocast: torch.dtype | None
 
 
@@ -146,7 +133,7 @@ class Prober:
         self._call: _Call | None = None
         self._has_compiled_caller = False
         self._is_wanted = False
-        """Until the program asks for probes, only a copy of its first batch is kept."""
+        """Until the program asks for probes, it keeps no batch alive."""
         self._probes = self._batches = self._misses = 0
         self._period = 0, 0
         """The resumptions and the period of `every` job steps that last had a probe."""
@@ -187,16 +174,14 @@ class Prober:
             if every:
                 raise capture.needs_host("probe_every")
             return
-        is_first = self._call is None or (self._is_wanted and self._call.step != step)
+        is_first = self._call is None or self._call.step != step
         may_probe = every and step >= self._next_try
         if not (is_first or may_probe):
             self._forwarded = step
             return
-        inputs = Pass(_detached(args), _detached(kwargs))
-        call = _Call(
-            step, weakref.ref(module), vars(module).get("forward"),
-            inputs if self._is_wanted else _HostCopy(inputs), autocast_of(device),
-        )  # fmt: skip
+        keep = _detached_pass if self._is_wanted else WeakInputs
+        forward = vars(module).get("forward")
+        call = _Call(step, weakref.ref(module), forward, keep(args, kwargs), autocast_of(device))
         if is_first:
             self._call, self._has_compiled_caller = call, self._is_wanted and is_in_compiled_call()
         if may_probe:
@@ -281,7 +266,10 @@ class Prober:
         function, inputs = partial(_forward, call, self.model()), call.inputs
         if isinstance(inputs, Pass):
             return Work(function, [inputs], call.autocast)
-        return Work(function, inputs.passes(self.site.device), call.autocast, inputs.why_missing)
+        if (alive := inputs.get()) is None:  # Other ranks may have theirs, so this cannot raise.
+            return Work(function, [], call.autocast, _BATCH_IS_GONE)
+        self._call = call._replace(inputs=(kept := _detached_pass(*alive)))
+        return Work(function, [kept], call.autocast)
 
     def _run(self, watch: Watch, work: Work, suspects: Sequence[RankRecord]) -> tuple[Verdict, ...]:
         step, subjects = self.next_step(), dict[int, RankRecord]()
@@ -434,6 +422,10 @@ def _forward(call: _Call, model: Model, /, *args: Any, **kwargs: Any) -> object:
     if model.ddp is not None:
         args, kwargs = torch_ddp.move_inputs(model.ddp, *args, **kwargs)
     return module(*args, **kwargs)
+
+
+def _detached_pass(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Pass:
+    return Pass(_detached(args), _detached(kwargs))
 
 
 def _detached(value: Any) -> Any:

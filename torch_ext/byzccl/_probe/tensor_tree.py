@@ -84,14 +84,6 @@ class TensorTree(Nested):
             tensor = dense.view(dtype).view(shape).permute(sorted(order, key=order.__getitem__))
             tensor = tensor.detach().requires_grad_(requires_grad)
             tensors.append(tensor if is_leaf else tensor.clone())
-        return self._build_with(structure, tensors)
-
-    def hollow(self) -> TensorTree:
-        """Returns a tree that reads the same messages, and whose own tensors are empty."""
-        empty = [torch.empty([0] * tensor.dim(), device="cpu") for tensor in self.tensors]
-        return TensorTree(self._build_with(self._structure, empty))
-
-    def _build_with(self, structure: Any, tensors: list[torch.Tensor]) -> Any:
         self._received = tensors
         try:
             return self._build(structure)
