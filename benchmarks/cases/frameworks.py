@@ -33,6 +33,7 @@ from benchmarks.harness.ranks import launch
 from benchmarks.harness.results import Row
 from benchmarks.harness.training import BUCKET_MEGABYTES, SKETCHED, Workload, loss_of
 from benchmarks.harness.turns import compare, take_turns
+from byzccl._distributed.store_meeting import host_on_loopback
 from byzccl.integrations import megatron
 from byzccl.integrations.torchft import robustify as robustify_manager
 
@@ -112,7 +113,7 @@ def with_megatron(net: Any, x: torch.Tensor, **options: Any) -> Job:
 def with_torchft(net: Any, x: torch.Tensor) -> Job:
     """Each rank is a replica group. The step includes the quorum and the commit."""
     rank, n = dist.get_rank(), dist.get_world_size()
-    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    store = host_on_loopback(dist.default_pg_timeout)
     lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=n) if rank == 0 else None
     port = [lighthouse and lighthouse.address().rpartition(":")[2]]
     dist.broadcast_object_list(port)

@@ -26,6 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.harness.results import Row, failure
 from benchmarks.harness.start_up import cost_of_meeting, cost_of_verify
+from byzccl._distributed.store_meeting import host_on_loopback
 from byzccl._health.earlier_runs import KnownFaults
 from byzccl._health.finite_values import FiniteValues
 from byzccl._health.kept_sums import KeptSums
@@ -50,7 +51,7 @@ class _Usage(NamedTuple):
 
 
 def _serve(pipe: Connection) -> None:
-    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    store = host_on_loopback(dist.default_pg_timeout)
     pipe.send(store.port)
     while pipe.recv():
         counts = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())

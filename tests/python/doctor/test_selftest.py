@@ -18,7 +18,7 @@ from byzccl import _C, aggregate
 from byzccl._doctor import doctor, links, paths, selftest, timing
 from byzccl._doctor.selftest import Job, first_host, job_of
 from byzccl.attack import DefectiveCollectives
-from ranks import free_port, listen, run
+from ranks import free_port, listen, listeners_on, run
 
 
 def printed(as_json: bool = False, file=None) -> tuple[int, str]:
@@ -281,6 +281,14 @@ def test_the_other_ranks_speak_for_themselves_without_rank_0(monkeypatch, port):
         assert status == 1 and f"BROKEN: rank {rank}" in said and "rank 0" in said
 
 
+def test_rank_0_of_a_local_job_listens_on_loopback():
+    def body(rank):
+        job = job_of({"PMI_RANK": "0", "PMI_SIZE": "2", "MASTER_PORT": str(free_port())})
+        return listeners_on((_store := job.store(timedelta(seconds=30))).port)
+
+    assert run(1, body, init=False) == [["127.0.0.1"]]
+
+
 def test_alone_it_starts_a_few_processes(monkeypatch):
     """Ranks 1 to 3 stand in for the new processes, which would each have to import torch.
 
@@ -290,6 +298,7 @@ def test_alone_it_starts_a_few_processes(monkeypatch):
 
     def popen(command, env):
         assert command[1:] == ["-m", "byzccl", "doctor", "--selftest"]
+        assert listeners_on(int(env["MASTER_PORT"])) == ["127.0.0.1"]
         pipe = ours[int(env["RANK"])]
         pipe.send(env)
         return SimpleNamespace(wait=lambda timeout: pipe.recv(), kill=lambda: None)
@@ -323,7 +332,11 @@ def test_jobs_are_known_by_their_launcher():
     assert job_of(step | {"MASTER_ADDR": "a", "MASTER_PORT": "7"}) == Job(5, 8, 1, "a", 7, False)
     torchrun = {"RANK": "1", "WORLD_SIZE": "2", "TORCHELASTIC_USE_AGENT_STORE": "True"}
     assert job_of(step | torchrun) == Job(1, 2, 0, "gpu07", 15042, True)
-    assert job_of({"PMI_RANK": "1", "PMI_SIZE": "2"}) == Job(1, 2, 0, "127.0.0.1", 15000, False)
+    assert job_of({"PMI_RANK": "1", "PMI_SIZE": "2"}) == Job(
+        1, 2, 0, "127.0.0.1", 15000, False, True
+    )
+    first = {"RANK": "0", "WORLD_SIZE": "4", "MASTER_ADDR": "localhost"}
+    assert [job_of(first | {"LOCAL_WORLD_SIZE": n}).is_local for n in "24"] == [False, True]
     for nodes, first in (
         ("gpu[07-09,12]-ib,login", "gpu07-ib"),
         ("a,b", "a"),

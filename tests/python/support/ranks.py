@@ -10,6 +10,7 @@ import ctypes
 import faulthandler
 import gc
 import inspect
+import ipaddress
 import logging
 import os
 import pickle
@@ -34,6 +35,19 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import _world
 from torch.optim.optimizer import _global_optimizer_pre_hooks
 from torch.utils._pytree import tree_map_only
+
+
+def listeners_on(port: int) -> list[str]:
+    """Returns the addresses at which this machine listens on a TCP port."""
+    found = []
+    for table in Path("/proc/net").glob("tcp*"):
+        for fields in map(str.split, table.read_text().splitlines()[1:]):
+            address, _, own_port = fields[1].partition(":")
+            if fields[3] == "0A" and int(own_port, 16) == port:
+                words = [int(address[k : k + 8], 16) for k in range(0, len(address), 8)]
+                packed = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
+                found.append(str(ipaddress.ip_address(packed)))
+    return found
 
 
 def free_port() -> int:

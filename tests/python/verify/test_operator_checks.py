@@ -329,6 +329,7 @@ def test_the_doctor_runs_saved_operands_again(operator, tmp_path, cli):
     with DefectiveKernels(1, operator):
         verified = verify_once(train, save=tmp_path / "operands")
         (first,) = tmp_path.glob("operands/*-1.pt")
+        assert [path.stat().st_mode & 0o777 for path in (first, first.parent)] == [0o600, 0o700]
         assert any(str(first) in text for text in verified.evidence.values())
         code, out, _ = cli("doctor", "--operands", first, "--runs", 5)
         assert code == 1 and "BROKEN: aten::" in out

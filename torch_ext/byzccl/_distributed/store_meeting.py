@@ -30,6 +30,16 @@ def timed(store: Store, seconds: float = 5.0) -> _C.TimedStore:
     return _C.TimedStore(store, round(1000 * seconds), may_connect=False)
 
 
+def host_on_loopback(timeout: timedelta, port: int = 0) -> TCPStore:
+    """Hosts a store for the ranks of this machine. By itself, torch listens on all interfaces."""
+    with socket.create_server(("127.0.0.1", port), backlog=socket.SOMAXCONN) as listener:
+        host, port = listener.getsockname()
+        return TCPStore(
+            host, port, None, True, timeout, wait_for_workers=False,
+            master_listen_fd=listener.detach(),
+        )  # fmt: skip
+
+
 def served_by_rank(store: Store) -> TCPStore | None:
     """Returns the underlying store if a rank may serve it, and not a file or torchrun's agent."""
     while isinstance(store, PrefixStore):

@@ -21,7 +21,13 @@ import torch
 from torch.distributed import PrefixStore, Store, TCPStore
 
 from byzccl import _C
-from byzccl._distributed.store_meeting import Rounds, store_of_attempt, timed, wait_until
+from byzccl._distributed.store_meeting import (
+    Rounds,
+    host_on_loopback,
+    store_of_attempt,
+    timed,
+    wait_until,
+)
 from byzccl._doctor import cuda
 from byzccl._doctor.finding import Finding
 from byzccl._doctor.links import examine_links
@@ -60,6 +66,7 @@ _LAUNCHERS = (
     ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK"),
     ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
 )
+_LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
 
 
 class Job(NamedTuple):
@@ -71,10 +78,14 @@ class Job(NamedTuple):
     port: int
     has_store: bool
     """Whether the launcher hosts the store; else rank 0 does."""
+    is_local: bool = False
+    """Whether all ranks are known to use this machine's loopback interface."""
 
     def store(self, timeout: timedelta) -> TCPStore:
         """Connects to the store. Raises torch's error if the store does not answer in time."""
         hosts = self.rank == 0 and not self.has_store
+        if hosts and self.is_local:
+            return host_on_loopback(timeout, self.port)
         return TCPStore(self.address, self.port, None, hosts, timeout, wait_for_workers=False)
 
 
@@ -96,13 +107,17 @@ def job_of(environment: Mapping[str, str]) -> Job | None:
     rank, size, local = known[0]
     nodes = environment.get("SLURM_STEP_NODELIST", "")
     port = 15_000 + int(environment.get("SLURM_JOB_ID", 0)) % 10_000
+    address = environment.get("MASTER_ADDR") or first_host(nodes)
+    # Rank 0 may have a loopback address while the ranks of other machines have its real one.
+    is_all_here = any(environment.get(name) == environment[size] for name in _LOCAL_SIZES)
     return Job(
         int(environment[rank]),
         int(environment[size]),
         int(environment.get(local, 0)),
-        environment.get("MASTER_ADDR") or first_host(nodes) or "127.0.0.1",
+        address or "127.0.0.1",
         int(environment.get("MASTER_PORT", port)),
         environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
+        not address or (address in ("127.0.0.1", "localhost") and is_all_here),
     )
 
 
@@ -318,7 +333,7 @@ def _take_part(job: Job, machine: Sequence[Finding]) -> tuple[list[Finding], boo
 @contextmanager
 def _local_job() -> Iterator[Job]:
     """Starts a job of a few processes on this machine, with this process as rank 0."""
-    store = TCPStore("127.0.0.1", 0, None, True, TIMEOUT, wait_for_workers=False)
+    store = host_on_loopback(TIMEOUT)
     gpus = torch.cuda.device_count() if _C.build_info()["nccl"] else 0
     size = gpus if gpus > 1 else LOCAL_RANKS
     shared = {

@@ -1,22 +1,28 @@
 // SPDX-License-Identifier: MIT
 #include <ATen/ops/empty.h>
 #include <ATen/ops/tensor.h>
+#include <netinet/in.h>
+#include <sys/socket.h>
 #include <torch/cuda.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <byzccl/launcher.hpp>
 #include <byzccl/nodes.hpp>
+#include <cerrno>
 #include <cstdint>
 #include <exception>
 #include <functional>
 #include <string>
+#include <system_error>
 #include <torch/csrc/distributed/c10d/HashStore.hpp>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <torch/csrc/distributed/c10d/TCPStore.hpp>
 #include <vector>
 
 #include "csrc/environment.hpp"
+#include "csrc/transport/socket_interface.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/byzccl_world.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
@@ -24,6 +30,28 @@
 
 namespace byzccl::torch {
 namespace {
+
+/// The address alone does not tell, because the ranks of other hosts may have another one.
+bool stays_on_loopback(const Launch& launch) {
+  return launch.local_size == launch.size &&
+         (launch.master_address == "127.0.0.1" || launch.master_address == "localhost");
+}
+
+/// Returns a socket for a TCPStore, which by itself would listen on all interfaces.
+int listen_on_loopback(std::uint16_t port) {
+  ::byzccl::transport::HostAddress address = {};
+  address.v4.sin_family = AF_INET;
+  address.v4.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
+  address.v4.sin_port = htons(port);
+  const int made = ::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
+  const int on = 1;  // The closed connections of the previous run must not keep the port.
+  if (made >= 0 && ::setsockopt(made, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on) == 0 &&
+      ::bind(made, &address.any, sizeof address.v4) == 0 && ::listen(made, SOMAXCONN) == 0)
+    return made;
+  const int reason = errno;
+  if (made >= 0) ::close(made);
+  throw std::system_error(reason, std::generic_category());
+}
 
 c10::intrusive_ptr<c10d::Store> connect_to_store(const Launch& launch,
                                                  std::chrono::milliseconds timeout) {
@@ -36,6 +64,8 @@ c10::intrusive_ptr<c10d::Store> connect_to_store(const Launch& launch,
   options.waitWorkers = false;  // The rendezvous waits, and names a rank that does not arrive.
   options.timeout = timeout;
   try {
+    if (options.isServer && stays_on_loopback(launch))
+      options.masterListenFd = listen_on_loopback(options.port);
     return c10::make_intrusive<c10d::PrefixStore>(
         "byzccl/world", c10::make_intrusive<c10d::TCPStore>(launch.master_address, options));
   } catch (const std::exception& error) {

@@ -3,12 +3,17 @@
 
 #include <ATen/ops/empty.h>
 #include <ATen/ops/empty_like.h>
+#include <fcntl.h>
+#include <sys/stat.h>
 #include <torch/csrc/jit/serialization/pickle.h>
+#include <unistd.h>
 
 #include <algorithm>
+#include <cerrno>
 #include <filesystem>
 #include <fstream>
 #include <sstream>
+#include <system_error>
 #include <tuple>
 #include <utility>
 
@@ -19,6 +24,18 @@ namespace {
 
 /// cuBLASLt distinguishes alignments up to this.
 constexpr std::int64_t kAlignment = 256;
+
+/// Creates an empty file that only this user can read, and likewise its folder if that is missing.
+void create_private_file(const std::filesystem::path& path) {
+  const std::filesystem::path folder = std::filesystem::absolute(path).parent_path();
+  std::filesystem::create_directories(folder.parent_path());
+  ::mkdir(folder.c_str(), S_IRWXU);  // If there is no folder afterwards, open() fails.
+  std::filesystem::remove(path);     // An earlier file or link would keep its permissions.
+  const int made = ::open(path.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, S_IRUSR | S_IWUSR);
+  TORCH_CHECK(made >= 0, "cannot create ", path.string(), ": ",
+              std::generic_category().message(errno));
+  ::close(made);
+}
 
 std::int64_t address_of(const at::Tensor& x) {
   return reinterpret_cast<std::intptr_t>(x.const_data_ptr());
@@ -210,7 +227,7 @@ void Call::save(const std::string& path, const Tensors& own, const std::string& 
   const std::vector<char> bytes = ::torch::jit::pickle_save(Tuple::create(
       c10::Stack{kVersion, name(), op.operator_name().overload_name, Tuple::create(positional),
                  Tuple::create(keywords), storable(own), evidence}));
-  std::filesystem::create_directories(std::filesystem::path(path).parent_path());
+  create_private_file(path);  // Operands are weights and training data.
   std::ofstream file(path, std::ios::binary);
   file.write(bytes.data(), std::ssize(bytes)).flush();
   TORCH_CHECK(file.good(), "cannot write ", path);
