@@ -106,7 +106,7 @@ help:
 	@echo '  make gpu-report builds for the GPU at hand, tests and times byzccl, and writes out/gpu/report.md'
 	@echo
 	@echo 'More tests'
-	@echo '  make slow-test  the other tests that start processes; faults, integrity, attacks and the simulator; released C++ programs'
+	@echo '  make slow-test  the other tests that start processes; faults, integrity, attacks and the simulator'
 	@echo '  make ctest-whole'
 	@echo '                  the C++ tests with all cases of their sweeps, of which make test runs a sample'
 	@echo '  make sanitize   quick C++ tests under ASan and UBSan, the parallel ones under TSan'
@@ -180,7 +180,7 @@ slow-test: setup
 	@$(BUILD) byzccl_python cpp_loop scenario_player
 	@$(call while_building,$(BUILD) all,$(PYTHON_TESTS) -m slow)
 	@$(SUBMAKE) -o test-build slow-ctest
-	$(call stage,C++ programs of earlier releases)
+	$(call stage,C++ archives of earlier releases)
 	@$(RELEASED) --only cpp
 
 style: setup
@@ -284,9 +284,10 @@ nightly-pytest: test-package
 	@PROMETHEUS=yes .ci/setup
 	@$(PYTHON_TESTS) -m nightly
 
-# The programs and stored files of earlier releases. ARGS=--torch adds the C++ parts that use torch.
+# The stored files of earlier releases, and the public names of the last.
 released: test-package
 	$(call stage,Earlier releases)
+	@$(BUILD) cpp_loop
 	@$(RELEASED) $(ARGS)
 
 # What `make test` leaves out of its build, and the tests whose results depend on that.

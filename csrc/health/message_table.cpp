@@ -822,27 +822,20 @@ std::vector<Message> protection_messages() {
       {.code = "sum-of-unknown-kind",
        .seen = "{where}: byzccl cannot tell whether this sum is a gradient",
        .action = {"It applies the group's rule, which may exclude ranks or alter their values"},
-       .advice = {"If it is a metric or a sum of partial results, the result can be wrong: use a "
-                  "group from "
-                  "dist.new_group(pg_options=byzccl.Options(None)). If it is a gradient, "
-                  "byzccl.Options(rule, assume_gradients=True) turns this warning off"}},
+       .advice = {"If it is a metric or a sum of partial results, the result can be wrong: use "
+                  "byzccl.Options(rule, assume_gradients=False). If it is a gradient, "
+                  "assume_gradients=True turns this warning off"}},
       {.code = "partial-sum-unguarded",
        .seen = "{where}: if the parts of this Partial DTensor are the gradients of data-parallel "
                "ranks, "
                "they are not protected",
        .action = {"byzccl adds them exactly, without the group's rule"},
-       .advice =
-           {"For gradients, use byzccl.Options(rule, assume_gradients=True). Otherwise use a group "
-            "with byzccl.Options(None), which does not warn"}},
+       .advice = {"For gradients, use byzccl.Options(rule, assume_gradients=True). Otherwise "
+                  "assume_gradients=False turns this warning off"}},
       {.code = "sum-not-selected",
        .seen = kUnprotected + "the group's option `collectives` does not include this collective",
        .action = {kPlainSum},
        .advice = {"If it is a gradient, add the collective to that option"}},
-      {.code = "sum-too-small",
-       .seen = kUnprotected + "it has fewer than min_numel elements",
-       .action = {kPlainSum},
-       .advice = {"Use byzccl.Options(rule, min_numel=1) for gradients, and a group with "
-                  "byzccl.Options(None) for losses"}},
       {.code = "sum-is-sparse",
        .seen = kUnprotected + "it is sparse",
        .action = {kPlainSum},
@@ -856,12 +849,6 @@ std::vector<Message> protection_messages() {
                             {"replaced",
                              "That step uses {replacement}. Later cases are not reported"}}},
        .advice = {"Pack the texts into batches of similar length"}},
-      {.code = "sum-taken-for-gradient",
-       .seen = "byzccl takes a floating-point sum of more than {most} elements for a gradient",
-       .action = {"The rule is applied to this one of shape {shape}"},
-       .advice = {"If it holds counts, use an integer dtype. If it is a gradient, ReduceOp.AVG "
-                  "turns this "
-                  "warning off"}},
   };
 }
 

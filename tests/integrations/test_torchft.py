@@ -181,7 +181,7 @@ def test_allreduce_returns_before_the_others_call_it(how):
 
 
 @both_algorithms
-def test_counts_are_exact_and_the_smallest_gradient_is_guarded(how, caplog):
+def test_counts_are_exact_and_the_smallest_gradient_is_guarded(how):
     tokens, flags = [100.0, 120.0, 110.0, 900.0], [0.0, 0.0, 1.0, 0.0]
 
     def body(group):
@@ -197,9 +197,9 @@ def test_counts_are_exact_and_the_smallest_gradient_is_guarded(how, caplog):
             results.append([tensor.item() for tensor in tensors])
         both = torch.tensor([tokens[group], flags[group]])
         assert manager.allreduce(both, reduce_op=dist.ReduceOp.SUM).wait()
-        assert "for a gradient" not in caplog.text
-        assert manager.allreduce(torch.ones(100), reduce_op=dist.ReduceOp.SUM).wait()
-        assert "use an integer dtype" in caplog.text and manager.should_commit()
+        with pytest.raises(byzccl.InvalidArgument, match="use an integer dtype"):
+            manager.allreduce(torch.ones(100), reduce_op=dist.ReduceOp.SUM)
+        assert manager.should_commit()
         return [*results, both.tolist()]
 
     assert groups(body) == [[[1230, 1, 4], [307.5, 0.25, 1], [1230, 1]]] * N

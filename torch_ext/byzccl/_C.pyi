@@ -1023,13 +1023,14 @@ class BackendOptions(Backend.Options):
         min_numel: int,
         collectives: list[str],
         communicator: CommunicatorOptions,
-        assume_gradients: bool,
+        assume_gradients: bool | None,
     ) -> None: ...
     communicator: Final[CommunicatorOptions]
     rule: Final[str | None]
     min_numel: Final[int]
     collectives: Final[list[str]]
-    assume_gradients: Final[bool]
+    assume_gradients: Final[bool | None]
+    is_default_group: bool
 
 class RobustBackend(Backend):
     options: Final[BackendOptions]

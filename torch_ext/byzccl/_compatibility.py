@@ -34,7 +34,17 @@ def report_fields(pickled: dict[str, Any]) -> dict[str, Any]:
     } | pickled
 
 
+class DefaultText:
+    """Pickled options of release 0.8.0 mark an omitted value with such a class. It loads as None."""
+
+    def __new__(cls, value: object) -> Any:
+        return None
+
+
+DefaultFalse = DefaultText
+
 MOVED_MODULES = {
+    "_inputs.defaults": "_compatibility",
     "_probe.verdict": "_health.verdict",
     "_watch.replay": "_probe.replay",
     "arguments": "_inputs.arguments",

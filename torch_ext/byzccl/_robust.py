@@ -364,8 +364,8 @@ class Robust(ABC):
         All ranks compute the gradient of one rank's batch, and compare the results
         (docs/reference/probe.md, which has the limits). Call it on every rank, between steps. It
         runs `loss(batch)`, where each rank gives a batch of its own. Without arguments it repeats
-        the first forward pass of the last step; or, in the first call of a job without
-        `probe_every`, that of the job's first step.
+        the first forward pass of the last step. In the first call of a job without `probe_every`,
+        the program must still have that pass's inputs; otherwise the verdicts are "inconclusive".
 
         Raises InvalidArgument before the first step unless `loss` is given, with `survive=True`,
         under DeepSpeed and Megatron-Core, if parameters are sharded over different groups of ranks,

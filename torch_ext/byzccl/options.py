@@ -377,12 +377,12 @@ class VoteKeywords(TypedDict, total=False):
 
 
 class _ProtocolKeywords(TypedDict, total=False):
-    """Every function that creates a communicator takes these."""
+    """The functions that create a communicator for direct calls take these."""
 
-    integrity: str | None
+    integrity: str
     audit_rate: float | None
     sketch_seed: int | None
-    planned: bool | None
+    planned: bool
 
 
 class CommunicatorKeywords(_ProtocolKeywords, total=False):
@@ -408,11 +408,15 @@ class AllReduceKeywords(BackendKeywords, VoteKeywords, total=False):
     survive: bool
 
 
-class TrainingKeywords(_ProtocolKeywords, VoteKeywords, total=False):
+class TrainingKeywords(VoteKeywords, total=False):
     """The keywords of robustify for every kind of model."""
 
     against: str | None
     algorithm: str | None
+    integrity: str | None
+    audit_rate: float | None
+    sketch_seed: int | None
+    planned: bool | None
     timeout: Timeout
     fused: str | None
     max_channels: int | None
@@ -558,5 +562,4 @@ def complete(
 
 def collect(kind: type[_Options], arguments: Mapping[str, Any]) -> _Options:
     """Returns the options of that kind among a function's `arguments`."""
-    given = {name: arguments[name] for name in kind.__match_args__ if name in arguments}
-    return kind(**{k: x for k, x in given.items() if x is not None or k not in _OF_RECIPE})
+    return kind(**{name: arguments[name] for name in kind.__match_args__ if name in arguments})

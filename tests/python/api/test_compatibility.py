@@ -32,6 +32,10 @@ def test_a_pickle_may_name_a_moved_module():
     assert pickle.loads(b"cbyzccl.suspicion\nRankRecord\n.") is byzccl.RankRecord
 
 
+def test_an_option_that_a_pickle_marks_as_omitted_loads_as_none():
+    assert pickle.loads(b"\x80\x02cbyzccl._inputs.defaults\nDefaultFalse\nK\x00\x85\x81.") is None
+
+
 @pytest.mark.parametrize("handled", [TypeError, AttributeError, byzccl.InvalidArgument])
 def test_a_wrong_type_reaches_the_handlers_of_both_releases(handled):
     with pytest.raises(handled, match="got None") as caught:

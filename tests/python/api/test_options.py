@@ -19,7 +19,7 @@ import byzccl
 import shards
 from byzccl import collectives, functional
 from byzccl.attack import inject
-from byzccl.options import DEFAULT_RULE, CommunicatorOptions, StepOptions
+from byzccl.options import CommunicatorOptions, StepOptions
 from ranks import on_ranks, run
 
 DEFAULTS = {
@@ -41,6 +41,8 @@ OF_TRAINING = {
     "ceiling",
 }
 OF_DDP = {"ranks_per_voter", "survive", "momentum", "compress", "robust_buffers"}
+OF_RECIPE = {"integrity", "planned", "fused", "ranks_per_voter", "history", "discard_non_finite"}
+ROBUSTIFY = byzccl.robustify, byzccl.ddp.robustify, byzccl.fsdp.robustify
 TAKEN = {
     byzccl.Communicator: {field.name for field in dataclasses.fields(CommunicatorOptions)},
     byzccl.Communicator.all_reduce: {*VOTE, "enforce"},
@@ -69,7 +71,9 @@ def test_signatures_show_the_options_with_their_defaults(entry):
     parameters = inspect.signature(entry).parameters
     assert set(parameters) & set(DEFAULTS) == TAKEN[entry]
     for name in TAKEN[entry]:
-        if entry is not functional.all_reduce:
+        if entry in ROBUSTIFY and name in OF_RECIPE:
+            assert parameters[name].default is None, name
+        elif entry is not functional.all_reduce:
             assert parameters[name].default is DEFAULTS[name], name
         elif name != "algorithm":
             assert parameters[name].default == DEFAULTS[name], name
@@ -80,7 +84,8 @@ def test_signatures_give_each_option_the_type_of_its_field(entry):
     types = CommunicatorOptions.__annotations__ | StepOptions.__annotations__
     parameters = inspect.signature(entry).parameters
     for name in TAKEN[entry] - ({"algorithm"} if entry is functional.all_reduce else set()):
-        assert parameters[name].annotation == types[name], name
+        optional = " | None" * (entry in ROBUSTIFY and name in OF_RECIPE)
+        assert parameters[name].annotation == types[name] + optional, name
 
 
 @on_ranks(1)
@@ -108,7 +113,7 @@ def test_the_integrations_have_the_default_rule():
                 positional = zip(node.args[::-1], node.defaults[::-1], strict=False)
                 pairs = [*positional, *zip(node.kwonlyargs, node.kw_defaults, strict=True)]
                 defaults += [ast.unparse(d) for name, d in pairs if name.arg == "rule" and d]
-    assert defaults == ["DEFAULT_RULE"] * 10
+    assert defaults == ["None"] * 10
 
 
 @pytest.mark.parametrize(
@@ -269,10 +274,10 @@ def test_without_enforce_the_result_is_the_mean_and_the_report_names_the_outlier
 
     def body(rank):
         own = x[rank].clone()
-        report = byzccl.all_reduce(own, DEFAULT_RULE, async_op=True, **options).report()
+        report = byzccl.all_reduce(own, "guarded_mean(f=1)", async_op=True, **options).report()
         check(own, x.mean(0), report)
         part, communicator = torch.empty(6), byzccl.Communicator(**given)
-        report = communicator.reduce_scatter(part, x[rank], DEFAULT_RULE, enforce=False).report()
+        report = communicator.reduce_scatter(part, x[rank], "guarded_mean(f=1)", enforce=False).report()
         check(part, x.mean(0).view(n, 6)[rank], report)
 
         gradients = shards.unreduced(n)
@@ -327,7 +332,7 @@ def test_the_backend_takes_the_options_of_a_communicator(rank):
         {"integrity": "audited", "audit_rate": 1},
         {"algorithm": "sketched", "sketch_seed": 1},
     ):
-        group, own, part = group_with(DEFAULT_RULE, **options), x[rank].clone(), torch.empty(6)
+        group, own, part = group_with("guarded_mean(f=1)", **options), x[rank].clone(), torch.empty(6)
         dist.reduce_scatter_tensor(part, own, dist.ReduceOp.AVG, group)
         torch.testing.assert_close(part, x[:3].mean(0).view(4, 6)[rank])
         dist.all_reduce(own, dist.ReduceOp.AVG, group)

@@ -12,7 +12,7 @@ from byzccl import _C
 from byzccl._training import setting
 from byzccl.attack import DefectiveKernels
 from byzccl.integrations.local_sgd import RobustModelAverager
-from byzccl.options import DEFAULT_RULE, DdpKeywords, FsdpKeywords
+from byzccl.options import DdpKeywords, FsdpKeywords
 from byzccl.rule import core_rule
 from ranks import run
 from shards import unreduced
@@ -27,7 +27,7 @@ def small(monkeypatch):
     monkeypatch.setenv("BYZCCL_SUBGROUP_VOTERS", "3")
 
 
-def chosen(keywords, ranks, rule=DEFAULT_RULE, **given):
+def chosen(keywords, ranks, rule=None, **given):
     rule, options, _ = setting.choose(setting.arguments_of(rule, keywords, FAULTS | given), ranks)
     core_rule(rule).check_ranks(ranks, options._core())
     return _C.count_subgroups(options._core(), ranks), core_rule(rule).terms[0][1]["f"]

@@ -104,6 +104,7 @@ def resolved(
         ranks_per_voter=ranks_per_voter,
         **given,
     )
+    chosen["discard_non_finite"] = False  # The guard of the update is no part of the reduction.
     omitted = {name: value for name, value in chosen.items() if arguments.get(name) is None}
     return omitted | {"_checks_result": chosen["checks_result"], "_is_recipe": rule is None}
 

@@ -364,7 +364,8 @@ def robustify(
     the rule sees only how the groups' parameters differ, not how large they are.
 
     Counts are exact: a single number, and a ReduceOp.SUM of at most 64 elements, unless it is a
-    parameter's gradient or is reduced in a backward pass. Give larger counts an integer dtype.
+    parameter's gradient or is reduced in a backward pass. Any other ReduceOp.SUM of floats raises
+    InvalidArgument: average such a gradient, and give such counts an integer dtype.
     `model` is the module with those parameters. Without it, the first such sum searches all of
     Python's objects for parameters, and those that are created later are missed.
 

@@ -10,8 +10,8 @@ import torch
 
 from byzccl._compatibility import WrongType
 from byzccl._inputs.arguments import type_name
-from byzccl._messages import say
 from byzccl._torch.autograd import is_in_backward
+from byzccl.errors import InvalidArgument
 
 _MAX_COUNTS = 64
 """A sum of at most this many elements is taken for counts, unless it is a gradient."""
@@ -22,24 +22,29 @@ class Counts:
         if model is not None and not isinstance(model, torch.nn.Module):
             raise WrongType(f"model must be a torch.nn.Module or None, got {type_name(model)}")
         self._model = model
-        self._has_warned = False
 
     def is_count(self, tensor: torch.Tensor, is_sum: bool) -> bool:
         """Returns whether a sum or an average must be exact.
 
         All groups must agree, so the answer never depends on values. torchft's own wrappers reduce
-        gradients in a backward pass.
+        gradients in a backward pass. Raises InvalidArgument for a sum that may be either.
         """
         if is_in_backward() or isinstance(tensor, torch.nn.Parameter):
             return False
-        if tensor.numel() <= (_MAX_COUNTS if is_sum else 1):
-            found = self._on_heap if self._model is None else self._model.parameters()
-            gradients = (p.grad for p in found if type(p.grad) is torch.Tensor)
-            return all(g.is_sparse or g.data_ptr() != tensor.data_ptr() for g in gradients)
-        if is_sum and not self._has_warned:
-            self._has_warned = True
-            say("sum-taken-for-gradient", most=_MAX_COUNTS, shape=list(tensor.shape))
-        return False
+        is_small = tensor.numel() <= (_MAX_COUNTS if is_sum else 1)
+        if not (is_small or is_sum):
+            return False
+        found = self._on_heap if self._model is None else self._model.parameters()
+        gradients = (p.grad for p in found if type(p.grad) is torch.Tensor)
+        if any(not g.is_sparse and g.data_ptr() == tensor.data_ptr() for g in gradients):
+            return False
+        if not is_small:
+            raise InvalidArgument(
+                f"byzccl cannot tell whether this sum of shape {list(tensor.shape)} is a gradient. "
+                "If it is, pass reduce_op=ReduceOp.AVG. If it holds counts, use an integer dtype, "
+                f"or sums of at most {_MAX_COUNTS} elements"
+            )
+        return True
 
     @functools.cached_property
     def _on_heap(self) -> list[torch.Tensor]:
