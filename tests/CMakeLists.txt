@@ -199,8 +199,9 @@ if(TARGET byzccl_torch)
   if(TARGET byzccl_torch_cuda)
     add_dependencies(scenario_player byzccl_torch_cuda)
   endif()
-  set(libtorch_files libtorch/model_inspections_test.cpp libtorch/replica_state_test.cpp
-    libtorch/training_loop_test.cpp libtorch/verified_collectives_test.cpp)
+  set(libtorch_files libtorch/default_checks_test.cpp libtorch/model_inspections_test.cpp
+    libtorch/replica_state_test.cpp libtorch/training_loop_test.cpp
+    libtorch/verified_collectives_test.cpp)
   add_executable(libtorch_tests ${libtorch_files})
   byzccl_unity_build(8 libtorch_tests)
   target_link_libraries(libtorch_tests PRIVATE byzccl_torch byzccl_json test_support)

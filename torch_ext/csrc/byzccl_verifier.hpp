@@ -36,6 +36,10 @@ struct VerifierOptions {
   /// Up to this many ranks wait for the merge of their results. A larger job merges them in a
   /// thread, and gets them a few steps later. It must be the same on all ranks.
   int most_waiting_ranks = 64;
+  /// Whether the job has checks without having asked for them. They then end on all ranks as soon
+  /// as one breaks, lacks memory or is missed, and each verdict needs proof. It must be the same on
+  /// all ranks.
+  bool is_default = false;
 };
 
 /// What one rank has verified. The maps count calls by the name of the operator.
@@ -106,6 +110,10 @@ using MergeDetails = std::function<std::string(
 /// Python package compares those of several verifiers. Their format is private.
 using ShareMessages = std::function<void(std::int64_t step, const std::string& records)>;
 
+/// Returns whether the verdict "device" would stop the job, which then needs more evidence for it.
+/// The answer must be the same on all ranks.
+using StopsForDevice = std::function<bool()>;
+
 /// What Verifier::collect() has learnt.
 struct VerifierResults {
   std::vector<OperatorVerdict> verdicts;  ///< those that have changed
@@ -121,6 +129,8 @@ struct VerifierResults {
   std::vector<WrongCollective> improbable_sums = {};
   /// With ShareMessages: this rank's details of what was shared, by step.
   std::map<std::int64_t, std::string> own_messages = {};
+  /// Whether the checks have just ended for good. `problem` says why, and nothing else is set.
+  bool has_ended = false;
 };
 
 /// One rank's verifier. It observes the thread that calls begin_step(), and its backward passes.
@@ -166,6 +176,11 @@ class Verifier {
   void end_step(bool wait = false);
   /// While it is paused the verifier ignores all operators, such as those that a compiler times.
   void pause(bool paused);
+  /// Stops verifying on this rank, because the caller's part of a check has broken. Go on calling
+  /// collect(), which ends the checks on all ranks in the same step.
+  void give_up(const std::string& reason);
+  /// Returns whether collect() has reported the end of the checks.
+  bool has_ended() const;
 
   /// Reads the results of all ranks but the `lost` ones. Call it for every step on every rank, best
   /// after all have begun that step, and all get the same answer. One rank merges the results (see
@@ -176,7 +191,8 @@ class Verifier {
                           const MergeAttachments& merge = {}, const ShareMessages& share = {});
   /// The same, for attach_with_details().
   VerifierResults collect_with_details(std::int64_t step, const std::vector<int>& lost,
-                                       const MergeDetails& merge, const ShareMessages& share = {});
+                                       const MergeDetails& merge, const ShareMessages& share = {},
+                                       const StopsForDevice& stops = {});
   /// Verifies the next steps too, because a rank is a suspect. Call it on every rank.
   void follow_suspect();
   /// Forgets the errors of `rank`. Call it on every rank.

@@ -40,6 +40,9 @@ class Listener(Protocol):
     def launch(self, call: _Call, describe: Callable[[], Kernel]) -> Any:
         """Makes the call. `describe` raises if a private name or the source is missing."""
 
+    def tolerate(self, error: Exception) -> str:
+        """Returns the text of an error in the hooks. Raises that of a signal handler."""
+
     def note_replay(self) -> None: ...
 
     def note_unseen_kernels(self, reason: str) -> None: ...
@@ -144,8 +147,12 @@ class LaunchHooks:
         key = id(graph), getattr(graph, "cache_key", "")
         with self._lock:
             if (reason := self._graphs.get(key)) is None:
-                self._hook_classes()  # torch.compiler.reset() ends the news of compilations.
-                reason = self._graphs[key] = self._hook_cpp_kernels(graph)
+                try:
+                    self._hook_classes()  # torch.compiler.reset() ends the news of compilations.
+                    reason = self._hook_cpp_kernels(graph)
+                except Exception as error:
+                    reason = self._listener.tolerate(error)
+                self._graphs[key] = reason
         if reason:
             self._listener.note_unseen_kernels(reason)
         return call()

@@ -10,6 +10,7 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -28,11 +29,12 @@ from byzccl._health.findings import (
     Notice,
     WrongCollective,
 )
-from byzccl._health.interrupts import tolerating_errors
+from byzccl._health.interrupts import is_interrupt, tolerating_errors
 from byzccl._health.monitor import Monitor, Source, Step
 from byzccl._health.optimizers import Listener, listen
 from byzccl._health.replica_comparison import ReplicaComparison
 from byzccl._health.verdict import Diagnosis
+from byzccl._inputs.user_input import error_line
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.custom_operators import observe_flash_attn
 from byzccl._torch.tensors import is_capturing
@@ -41,6 +43,7 @@ from byzccl._verify.launches import check_trust, follow_launches
 from byzccl._verify.shared_messages import SharedMessages
 from byzccl._verify.unseen import Unseen, ranks_in
 from byzccl._verify.verified import Verified
+from byzccl.errors import Error
 
 _FILE_CLOCK_LAG = 0.02
 """Linux takes the times of files from a coarse clock, which is behind by less than this."""
@@ -56,11 +59,15 @@ class Checks(Source):
         check_trust()
         self._monitor: Monitor = weakref.proxy(monitor)
         self._every = monitor.settings.verify_every
+        self._is_default = monitor.settings.verifies_by_default
+        self.has_ended = False
+        """Whether the checks have ended for good, which happens in the same step on all ranks."""
         self.core = _C.Verifier(
             self._every,
             max_bytes,
             monitor.settings.save_operands,
             most_waiting_ranks=_C.MOST_WAITING_RANKS,
+            is_default=self._is_default,
         )
         self._period = -1
         """The period in which the model was last inspected."""
@@ -71,7 +78,7 @@ class Checks(Source):
         """It takes the messages and collectives that involve ranks outside of the monitor's."""
         self._attached: dict[str, Any] = {}
         """What the merge gets from this rank about the step that has begun last."""
-        self._unseen = Unseen()
+        self._unseen = Unseen(self._is_default)
         self._is_check = False
         """Whether that step is verified from its beginning."""
         self._passes: Verified | None = None
@@ -90,6 +97,20 @@ class Checks(Source):
     def _lost_ranks(self) -> Sequence[int]:
         return self.absent
 
+    def _stops_for_device(self) -> bool:
+        """Returns whether a faulty device would count as damage that stops the job."""
+        return False
+
+    @contextmanager
+    def _giving_up_on_error(self) -> Iterator[None]:
+        """No error of a check may reach the training. The core tells the other ranks."""
+        try:
+            yield
+        except Exception as error:
+            if is_interrupt(error):
+                raise
+            self.core.give_up(f"a check has failed: {type(error).__name__}: {error_line(error)}")
+
     def begin_early(self) -> None:
         """Verifies operators until restart(). Unlike a step, this does not import Dynamo."""
         self._thread = os.getpid(), threading.get_ident()
@@ -98,6 +119,18 @@ class Checks(Source):
     def begin_step(self, step: int) -> None:
         self.end_step()
         self._thread = os.getpid(), threading.get_ident()
+        with self._giving_up_on_error():
+            self._report_check()
+        self._attached, self._passes = {}, None
+        self._is_check = self.core.begin_step(step)
+        if self._is_check:
+            self._lacks_optimizer = True
+            with self._giving_up_on_error():
+                observe_flash_attn()
+                self._attached["moment"] = self._monitor.moment(step)
+                self._follow_launches()
+
+    def _report_check(self) -> None:
         if self._is_check and (check := Verified(**self.core.current())).steps:
             whole, root = _joined(self._passes, check), self._monitor.root()
             is_frozen = not whole.in_backward and self._monitor.optimizers.are_frozen()
@@ -106,17 +139,11 @@ class Checks(Source):
             if root is None and not self._monitor.optimizers.all():
                 self._attached["infers"] = not (whole.in_backward or whole.unseen)
         self._send()
-        self._attached, self._passes = {}, None
-        self._is_check = self.core.begin_step(step)
-        if self._is_check:
-            self._lacks_optimizer = True
-            observe_flash_attn()
-            self._attached["moment"] = self._monitor.moment(step)
-            self._follow_launches()
 
     def _send(self) -> None:
         if self._attached:
-            self.core.attach(*texts_of(self._attached))
+            with self._giving_up_on_error():
+                self.core.attach(*texts_of(self._attached))
 
     def is_checking(self) -> bool:
         return self._is_check and self._unfollow is not None
@@ -160,20 +187,25 @@ class Checks(Source):
         if began := self._attached.get("moment"):
             now = max(began.time, time.time() - _FILE_CLOCK_LAG)
             self._attached["moment"] = began._replace(time=now)
-        if not self.is_checking():
-            self._passes = Verified(**self.core.current())
-        self.core.verify_rest()
-        self._follow_launches()
+        with self._giving_up_on_error():
+            if not self.is_checking():
+                self._passes = Verified(**self.core.current())
+            self.core.verify_rest()
+            self._follow_launches()
 
-    def follow_suspect(self) -> None:
-        """Verifies the next steps. The first also inspects the model, which may be the cause."""
+    def follow_suspect(self) -> bool:
+        """Verifies the next steps. The first also inspects the model, which may be the cause.
+
+        Returns False if the checks have ended.
+        """
         self.core.follow_suspect()
         self._wants_inspection = True
+        return not self.has_ended
 
     def inspect(self, step: int) -> dict[str, Any]:
         """Returns reports to attach(), if they are due. Call it while nothing is verified."""
         is_extra = step // self._every == self._period
-        if is_extra and not (self._wants_inspection and self.core.is_due(step)):
+        if self.has_ended or (is_extra and not (self._wants_inspection and self.core.is_due(step))):
             return {}
         reports = self._monitor.report(step)
         self._period, self._wants_inspection = step // self._every, False
@@ -201,17 +233,33 @@ class Checks(Source):
             checked: int, texts: Mapping[int, str], fetch: Callable[[int], bytes | None]
         ) -> str:
             merged = merge_attachments(monitor, texts, fetch)
+            if self._is_default and isinstance(merged.get("reports"), str):
+                raise Error(merged["reports"])
             is_periodic = "reports" in merged and not merged["extra"]  # All groups have those.
             if messages is not None and is_periodic and checked in lone_ends:
                 merged["messages"] = messages.share(checked, lone_ends[checked])
             return json.dumps(merged)
 
         share = None if messages is None else lone_ends.__setitem__
-        return self.core.collect(step, self._lost_ranks(), merge, share)
+        return self.core.collect(step, self._lost_ranks(), merge, share, self._stops_for_device)
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
         """Takes in the results of all ranks."""
         found = self._collect(monitor, step.number)
+        if found.has_ended:
+            yield self._end(self._missed(step.number, found.problem))
+            yield from self._own_errors(monitor)
+        else:
+            with self._giving_up_on_error():  # The inspections judge their reports in take().
+                monitor.take(self.name, self._findings(monitor, step, found))
+
+    def _end(self, missed: Missed) -> Notice:
+        self.has_ended, self._lacks_optimizer = True, False
+        return _C.ended_checks(missed.step, missed.reason)
+
+    def _findings(
+        self, monitor: Monitor, step: Step, found: _C.VerifierResults
+    ) -> Iterator[Finding]:
         checked = step.number if found.step is None else found.step
         topics = [(attached, json.loads(text)) for attached, text in found.attachments]
         if found.step is not None:
@@ -244,7 +292,7 @@ class Checks(Source):
             yield Inspected(attached, moment, reports, is_extra, step.number - attached)
         if found.step is not None:
             yield Notice("check-summary", checked, {"summary": self.summary()})
-            yield from self._collectives.after_check(checked, self.core)
+            yield from self._collectives.after_check(checked, self.core, self._is_default)
         for devices in _C.evidence_on_devices(found, checked, self._unseen.has_seen_passes):
             yield CheckEnded(checked, devices)
         if found.problem:

@@ -13,6 +13,7 @@ import importlib.util
 import sys
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from enum import Enum
 from numbers import Number
@@ -21,7 +22,7 @@ from typing import Any
 import torch
 
 from byzccl import _C
-from byzccl._health.interrupts import is_interrupt
+from byzccl._health.interrupts import is_interrupt, tolerating_errors
 from byzccl._inputs.arguments import text_of
 from byzccl._inputs.variables import variable
 from byzccl._torch.autograd import is_in_backward
@@ -67,16 +68,14 @@ def follow_launches(pause: Callable[[bool], None]) -> Callable[[], None]:
     def on_compilation(has_begun: bool) -> None:
         pause(has_begun)
         if not has_begun:
-            _HOOKS.acquire(owner)
+            with tolerating_errors():  # A graph's first call tries again, and reports an error.
+                _HOOKS.acquire(owner)
 
-    unfollow = follow_compilations(on_compilation)
-    _HOOKS.acquire(owner)
-
-    def end() -> None:
-        unfollow()
-        _HOOKS.release(owner)
-
-    return end
+    with ExitStack() as stack:
+        stack.callback(_HOOKS.release, owner)
+        stack.callback(follow_compilations(on_compilation))
+        _HOOKS.acquire(owner)
+        return stack.pop_all().close
 
 
 @dataclass
@@ -217,12 +216,17 @@ class _Listener:
                 launch.dispatch(kernel)
             return launch.result
         except Exception as error:  # Only the kernel's own errors may reach the training.
-            if launch.has_begun or is_interrupt(error):
+            if launch.has_begun:
                 raise
-            self.note_unseen_kernels(str(error).partition("\n")[0])
+            self.note_unseen_kernels(self.tolerate(error))
         finally:
             _CURRENT.launch = None
         return call()
+
+    def tolerate(self, error: Exception) -> str:
+        if is_interrupt(error):
+            raise error
+        return str(error).partition("\n")[0] or type(error).__name__
 
     def note_replay(self) -> None:
         _C.note_unseen(unseen.BACKWARD_REPLAYS if is_in_backward() else unseen.REPLAYS)

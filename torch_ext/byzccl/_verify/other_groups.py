@@ -100,7 +100,9 @@ class OtherGroups(Source, Listener):
         self._groups = GroupPosts(self._posts, self._ranks, self._size)
         self._readings = timed(dist.PrefixStore("groups", job.voters.store))
         every = job.monitor.settings.verify_every
-        self._messages = checks.messages = SharedMessages(self._posts, self._ranks[0], every)
+        self._messages = SharedMessages(self._posts, self._ranks[0], every)
+        if not job.monitor.settings.verifies_by_default:  # No group has proof of a wrong call.
+            checks.messages = self._messages
         self._run = ""
         self._due: str | None = None
         """The key of the reading that all ranks take in the next step."""

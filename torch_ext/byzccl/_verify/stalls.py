@@ -33,8 +33,8 @@ class Stalls(Source):
     def __init__(self, values: FiniteValues, may_wait: Callable[[], bool] = lambda: True) -> None:
         """`may_wait` returns whether after_step() may wait for the device."""
         self._values, self._may_wait = values, may_wait
-        self.check_now: Callable[[], None] | None = None
-        """Makes the next step a check, if the job has checks."""
+        self.check_now: Callable[[], bool] = bool
+        """Makes the next step a check. Returns False if the job has no checks."""
         self.has_non_finite: Callable[[], bool] = bool
         """Returns whether gradients may be NaN although their reductions do not fail."""
         self._core = _C.Stalls()
@@ -59,10 +59,7 @@ class Stalls(Source):
         return None
 
     def _check_if_repaired(self, monitor: Monitor) -> bool:
-        if self.check_now is None or not monitor.repairs():
-            return False
-        self.check_now()
-        return True
+        return monitor.repairs() and self.check_now()
 
     def resume(self, counters: Mapping[str, int]) -> None:
         self._core.resume()

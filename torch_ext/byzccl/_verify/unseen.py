@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -68,7 +69,9 @@ def _kind(key: str) -> str:
 class Unseen:
     """Each rank calls describe() for a check, one calls merge(), and all call judge()."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_default: bool) -> None:
+        """A job that has not asked for checks gets a warning only if no step can be clean."""
+        self._is_default = is_default
         self.has_seen_passes = False
         """Whether the last recorded check has seen the passes of all ranks."""
         self._counts: Counter[str] = Counter()
@@ -119,4 +122,5 @@ class Unseen:
             "remedies": ". ".join(dict.fromkeys(_ADVICE[_kind(key)] for key in new)),
         }
         yield from (NotCovered(_kind(key)) for key in new)
-        yield NotCovered(notice=Notice("operators-not-covered", step, values))
+        level = logging.INFO if self._is_default and self.has_seen_passes else None
+        yield NotCovered(notice=Notice("operators-not-covered", step, values, level=level))

@@ -6,6 +6,7 @@ from __future__ import annotations
 import weakref
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 
 import torch
 from torch.distributed import PrefixStore, get_process_group_ranks, is_initialized
@@ -21,6 +22,7 @@ from byzccl._health.ranks import Ranks
 from byzccl._torch.autograd import current_task, is_in_backward
 from byzccl._torch.c10d import resolve_group
 from byzccl._torch.compiler import check_callbacks
+from byzccl._torch.optim import has_shards, is_zero_redundancy
 from byzccl._torch.tensors import is_capturing
 from byzccl._verify.checks import Checks
 from byzccl._watch.job import Job, Suspects
@@ -44,8 +46,9 @@ class WatchedChecks(Checks):
 
     def __init__(self, job: Job) -> None:
         """It ends when the job's owner is destroyed. The monitor has the settings."""
-        check_callbacks()
         super().__init__(job.monitor)
+        with self._giving_up_on_error() if self._is_default else nullcontext():
+            check_callbacks()
         self._job: Job = weakref.proxy(job)
         self._step: int | None = None
         self._ranks: Ranks | None = None
@@ -72,6 +75,16 @@ class WatchedChecks(Checks):
     def _lost_ranks(self) -> Sequence[int]:
         return self._job.voters.lost_ranks()
 
+    def _stops_for_device(self) -> bool:
+        job, monitor = self._job, self._monitor
+        if monitor.settings.on_fault != "raise_if_damaged" or (owner := job.owner()) is None:
+            return False
+        is_sharded = monitor.model is not None and monitor.model.has_shards
+        is_sharded |= any(is_zero_redundancy(x) or has_shards(x) for x in monitor.optimizers.all())
+        n, excluded = len(job.voters.machines), job.exclusions.rows
+        has_room = _C.can_exclude(owner.rule, n, excluded, n, job.voters.subgroups)
+        return is_sharded or not (monitor.settings.enforces and has_room)
+
     def verifies_next_step(self) -> bool:
         if not self._job.is_watched or self._job.is_replayed:
             return False
@@ -95,7 +108,7 @@ class WatchedChecks(Checks):
                 self.core.end_step(True)  # No check follows, so it must not record messages.
             # A final evaluation may record a graph too, but it reduces no gradients.
             trains_on = self._step is None or step > self._step + 1
-            if not job.is_watched and torch.is_grad_enabled() and trains_on:
+            if not job.is_watched and torch.is_grad_enabled() and trains_on and not self.has_ended:
                 yield Notice("watch-closed", step)
             return
         self._follow_record()
@@ -151,6 +164,8 @@ class WatchedChecks(Checks):
         job, replaced, self._replaced = self._job, self._replaced, None
         if replaced is not None:
             yield replaced
+        if self.has_ended:
+            return
         if job.is_replayed:
             yield Notice("graph-not-verified", step.number)
             return
@@ -167,7 +182,10 @@ class WatchedChecks(Checks):
             if len(self._inner_passes) >= max(_UNBEGUN_PASSES, self._every):
                 self._inner_passes.clear()
                 reason = "the model has been called for training only inside of backward passes"
-                yield Missed(step.number, reason, "no step")
+                missed = Missed(step.number, reason, "no step")
+                if self._is_default:
+                    self.core.give_up(reason)
+                yield self._end(missed) if self._is_default else missed
             return
         before, self._suspects = self._suspects, job.suspects()
         yield from super().after_step(monitor, step)
@@ -178,6 +196,7 @@ class WatchedChecks(Checks):
         record, ranks = self._monitor.record, self._monitor.ranks
         if self._ranks is not ranks:
             self._ranks, store = ranks, PrefixStore("verify", self._job.voters.store)
+            self.has_ended = False  # The ranks of a new group decide that anew.
             self.core.connect(store, ranks.own, len(ranks.machines), list(ranks.job_ranks))
         if self._resumptions != record.resumptions:
             self._resumptions, self._step = record.resumptions, None

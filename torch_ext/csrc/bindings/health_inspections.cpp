@@ -259,6 +259,12 @@ void bind_verifier_findings(py::module_& m) {
       },
       "step"_a, "problem"_a);
   m.def(
+      "ended_checks",
+      [](std::int64_t step, const std::string& problem) {
+        return Finding(replicas::ended_checks(step, problem));
+      },
+      "step"_a, "problem"_a);
+  m.def(
       "evidence_on_devices",
       [](const VerifierResults& results, std::int64_t checked, bool has_seen_passes) {
         health::Findings found;
@@ -271,15 +277,16 @@ void bind_verifier_findings(py::module_& m) {
       .def(py::init<>())
       .def(
           "after_check",
-          [](CollectiveCoverage& self, std::int64_t step, const Verifier& verifier) {
+          [](CollectiveCoverage& self, std::int64_t step, const Verifier& verifier,
+             bool is_default) {
             const VerifiedCollectives totals = [&] {
               // Another thread may hold the verifier's lock while it needs the GIL.
               const py::gil_scoped_release release;
               return verifier.collectives();
             }();
-            return self.after_check(step, totals);
+            return self.after_check(step, totals, is_default);
           },
-          "step"_a, "verifier"_a);
+          "step"_a, "verifier"_a, "is_default"_a);
 }
 
 void bind_gradient_notices(py::module_& m) {

@@ -50,7 +50,8 @@ struct BoundFetch {
 };
 
 VerifierResults collect_results(Verifier& verifier, std::int64_t step, const std::vector<int>& lost,
-                                const py::object& merge, const py::object& share) {
+                                const py::object& merge, const py::object& share,
+                                const py::object& stops) {
   const MergeDetails with_gil = [&](std::int64_t checked, const auto& by_rank,
                                     const FetchDetails& fetch) {
     const py::gil_scoped_acquire gil;
@@ -63,9 +64,13 @@ VerifierResults collect_results(Verifier& verifier, std::int64_t step, const std
     const py::gil_scoped_acquire gil;
     share(checked, py::bytes(records));
   };
+  const StopsForDevice stops_with_gil = [&] {
+    const py::gil_scoped_acquire gil;
+    return !stops.is_none() && stops().cast<bool>();
+  };
   const py::gil_scoped_release release;
   return verifier.collect_with_details(step, lost, merge.is_none() ? nullptr : with_gil,
-                                       share.is_none() ? nullptr : share_with_gil);
+                                       share.is_none() ? nullptr : share_with_gil, stops_with_gil);
 }
 
 py::tuple judged_messages(const std::string& records, const py::function& read) {
@@ -143,6 +148,7 @@ void bind_results(py::module_& m) {
       .def_property_readonly("verdicts", &listed_verdicts)
       .def_readonly("step", &VerifierResults::step)
       .def_readonly("passed", &VerifierResults::passed)
+      .def_readonly("has_ended", &VerifierResults::has_ended)
       .def_property_readonly("problem", decoding(&VerifierResults::problem))
       .def_readonly("collectives", &VerifierResults::collectives)
       .def_readonly("improbable_sums", &VerifierResults::improbable_sums)
@@ -171,13 +177,15 @@ void bind_verifier(py::module_& m) {
   bind_results(m);
   py::class_<Verifier, Holder<Verifier>>(m, "Verifier")
       .def(py::init([](std::int64_t every, std::int64_t max_bytes, const std::string& folder,
-                       double extra_seconds, int most_waiting_ranks) {
-             return Holder<Verifier>(new Verifier({every, max_bytes, folder, extra_seconds,
-                                                   &forward_interrupt, most_waiting_ranks}));
+                       double extra_seconds, int most_waiting_ranks, bool is_default) {
+             return Holder<Verifier>(
+                 new Verifier({every, max_bytes, folder, extra_seconds, &forward_interrupt,
+                               most_waiting_ranks, is_default}));
            }),
            py::arg("every"), py::arg("max_bytes"), py::arg("save_operands"),
            py::arg("extra_seconds") = VerifierOptions().extra_seconds,
-           py::arg("most_waiting_ranks") = VerifierOptions().most_waiting_ranks)
+           py::arg("most_waiting_ranks") = VerifierOptions().most_waiting_ranks,
+           py::arg("is_default") = false)
       .def("connect", &Verifier::connect, py::arg("store"), py::arg("rank"), py::arg("size"),
            py::arg("job_ranks") = std::vector<int>(), NoGil())
       .def("begin_step", &Verifier::begin_step, py::arg("step"), NoGil())
@@ -186,8 +194,10 @@ void bind_verifier(py::module_& m) {
       .def("attach", &Verifier::attach_with_details, py::arg("text"), py::arg("details"), NoGil())
       .def("end_step", &Verifier::end_step, py::arg("wait"), NoGil())
       .def("pause", &Verifier::pause, py::arg("paused"), NoGil())
+      .def("give_up", &Verifier::give_up, py::arg("reason"), NoGil())
       .def("collect", &collect_results, py::arg("step"), py::arg("lost"),
-           py::arg("merge") = py::none(), py::arg("share") = py::none())
+           py::arg("merge") = py::none(), py::arg("share") = py::none(),
+           py::arg("stops") = py::none())
       .def("follow_suspect", &Verifier::follow_suspect, NoGil())
       .def("release", &Verifier::release, py::arg("rank"), NoGil())
       .def("restart", &Verifier::restart, NoGil())

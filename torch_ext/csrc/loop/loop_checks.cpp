@@ -82,10 +82,13 @@ LoopChecks::LoopChecks(health::Monitor& monitor, const LoopJob& job,
       model_(model),
       lost_updates_(lost_updates),
       repair_store_(job.store("repair")),
+      is_default_(job.settings().verifies_by_default),
       meetings_(job.timed_store("meeting", kMeetingStoreTimeout), communicator),
       replicas_(model.held(), communicator.options().parts) {
   if (!job.verify()) return;
-  verifier_ = std::make_unique<Verifier>(*job.verify());
+  VerifierOptions options = *job.verify();
+  options.is_default = is_default_;
+  verifier_ = std::make_unique<Verifier>(std::move(options));
   verifier_->connect(job.store("verify"), communicator.rank(), communicator.size(),
                      communicator.options().job_ranks);
 }
@@ -179,7 +182,14 @@ Json LoopChecks::merge(const health::ReportsByRank& reports,
 }
 
 void LoopChecks::inspect(const health::Moment& began) {
-  if (!is_verified_) return;
+  try {
+    if (is_verified_) attach_reports(began);
+  } catch (const std::exception& error) {
+    verifier_->give_up("a check has failed: " + message_of(error));
+  }
+}
+
+void LoopChecks::attach_reports(const health::Moment& began) {
   health::Moment moment = began;
   moment.time = std::max(began.time.value_or(0), health::unix_time() - kFileClockLag);
   const VerifiedOperators seen = verifier_->current();
@@ -225,16 +235,35 @@ std::string LoopChecks::merge_attachments(const std::map<int, std::string>& text
       merged["unseen"][what].emplace("summary", health::Json(summary));
     }
   }
-  if (has_reports) merged["reports"] = merge(reports, names(), fetch);
+  if (has_reports) {
+    const Json& found = merged["reports"] = merge(reports, names(), fetch);
+    if (is_default_ && found.is_string()) throw Error(found.get<std::string>());
+  }
   return health::json_text(merged);
 }
 
-std::vector<WrongCollective> LoopChecks::collect(std::int64_t step) {
+std::vector<WrongCollective> LoopChecks::collect(std::int64_t step,
+                                                 const std::function<bool()>& can_exclude) {
   if (!verifier_) return {};
+  const auto stops = [&] {
+    return monitor_.settings().on_fault == OnFault::kThrowIfDamaged && !can_exclude();
+  };
   const VerifierResults results = verifier_->collect_with_details(
-      step, communicator_.lost(), [this](std::int64_t, const auto& texts, const auto& fetch) {
+      step, communicator_.lost(),
+      [this](std::int64_t, const auto& texts, const auto& fetch) {
         return merge_attachments(texts, fetch);
-      });
+      },
+      nullptr, stops);
+  try {
+    take_results(step, results);
+  } catch (const std::exception& error) {
+    verifier_->give_up("a check has failed: " + message_of(error));
+  }
+  repair();
+  return results.collectives;
+}
+
+void LoopChecks::take_results(std::int64_t step, const VerifierResults& results) {
   const std::int64_t checked = results.step.value_or(step);
   const auto take = [this](const health::Finding& finding) {
     monitor_.take(kOperatorsSource, finding);
@@ -263,23 +292,24 @@ std::vector<WrongCollective> LoopChecks::collect(std::int64_t step) {
     take(health::Notice{
         "check-summary", checked, {{"summary", summary_of(verifier_->operators())}}});
     monitor_.take_all(kOperatorsSource,
-                      collectives_.after_check(checked, verifier_->collectives()));
+                      collectives_.after_check(checked, verifier_->collectives(), is_default_));
   }
   for (const auto& devices : replicas::evidence_on_devices(results, checked, has_seen_passes_))
     monitor_.conclude(checked, devices, names());
   if (!results.problem.empty()) {
-    take(replicas::missed_check(step, results.problem));
+    take(results.has_ended ? health::Finding(replicas::ended_checks(step, results.problem))
+                           : replicas::missed_check(step, results.problem));
     warn_of_own_errors();
   }
   if (unconfirmed_ && step - unconfirmed_->since >= kMostUnconfirmedSteps)
     confirm(unconfirmed_->merged);
-  repair();
-  return results.collectives;
 }
 
 /// It warns once of each thing that the checks have not seen.
 void LoopChecks::judge_unseen(std::int64_t step, const Json& unseen) {
   has_seen_passes_ = !unseen.contains(kUnseenBackward);
+  // The first check observes the constructing thread, which need not be the one that trains.
+  if (is_default_ && step == 0 && !has_seen_passes_) return;
   for (const std::string what : {kUnseenBackward, kUnseenBytes}) {
     if (!unseen.contains(what) || !told_unseen_.insert(what).second) continue;
     const Json values{
@@ -292,8 +322,9 @@ void LoopChecks::judge_unseen(std::int64_t step, const Json& unseen) {
                          ? "Run all steps on the thread that has made the RobustDataParallel"
                          : "Pass custom operators that are pure to byzccl::torch::declare_pure()"}};
     monitor_.take(kOperatorsSource, health::NotCovered{what});
-    monitor_.take(kOperatorsSource, health::NotCovered{.notice = health::Notice{
-                                                           "operators-not-covered", step, values}});
+    health::Notice notice{"operators-not-covered", step, values};
+    if (is_default_ && has_seen_passes_) notice.level = health::Level::kInfo;
+    monitor_.take(kOperatorsSource, health::NotCovered{.notice = notice});
   }
 }
 

@@ -6,6 +6,7 @@
 
 #include <chrono>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <set>
@@ -44,6 +45,8 @@ class LoopChecks {
 
   /// It is null without periodic checks.
   Verifier* verifier() const { return verifier_.get(); }
+  /// Whether there are periodic checks, and they have not ended.
+  bool are_running() const { return verifier_ && !verifier_->has_ended(); }
   const std::vector<OperatorVerdict>& verdicts() const { return verdicts_; }
   health::Metrics metrics() const;
 
@@ -54,7 +57,8 @@ class LoopChecks {
   /// @param began  the beginning of its backward pass
   void inspect(const health::Moment& began);
   /// Takes in the results of all ranks, and repairs what they show. Returns the wrong collectives.
-  std::vector<WrongCollective> collect(std::int64_t step);
+  /// @param can_exclude  whether the rule could leave out the gradient of one more faulty device
+  std::vector<WrongCollective> collect(std::int64_t step, const std::function<bool()>& can_exclude);
   /// Compares the replicas again if they have differed in a pass. Call it after a whole update.
   void after_update();
   /// Verifies the next steps. The first also inspects the model, which may be the cause.
@@ -87,6 +91,8 @@ class LoopChecks {
   };
 
   std::vector<std::string> names() const;
+  void attach_reports(const health::Moment& began);
+  void take_results(std::int64_t step, const VerifierResults& results);
   /// Returns the reports on these inspections, or why there are none. It also sets `details`.
   health::Json report(std::int64_t step, const std::vector<std::string>& inspections,
                       std::string& details);
@@ -112,6 +118,7 @@ class LoopChecks {
   LoopModel& model_;
   health::LostUpdates& lost_updates_;
   const c10::intrusive_ptr<c10d::Store> repair_store_;
+  const bool is_default_;
   Meetings meetings_;
   std::unique_ptr<Verifier> verifier_;
   replicas::FiniteValues values_;

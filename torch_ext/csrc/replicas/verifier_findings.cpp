@@ -54,6 +54,10 @@ health::Missed missed_check(std::int64_t step, const std::string& problem) {
   return {step, problem, problem.starts_with("the store") ? "store" : "late"};
 }
 
+health::Notice ended_checks(std::int64_t step, const std::string& problem) {
+  return {.code = "checks-ended", .step = step, .values = {{"reason", problem}}};
+}
+
 health::Diagnoses diagnoses_of(const VerifierResults& results) {
   health::Diagnoses diagnoses;
   for (const auto& [rank, outcome, reason, name] : results.verdicts)
@@ -76,7 +80,8 @@ std::vector<health::Evidence> evidence_on_devices(const VerifierResults& results
 }
 
 health::Findings CollectiveCoverage::after_check(std::int64_t step,
-                                                 const VerifiedCollectives& totals) {
+                                                 const VerifiedCollectives& totals,
+                                                 bool is_default) {
   const bool is_first = !totals_;
   const VerifiedCollectives before = std::exchange(totals_, totals).value_or(VerifiedCollectives());
   const VerifiedOperators::Calls verified = calls_since(before.verified, totals.verified);
@@ -107,8 +112,9 @@ health::Findings CollectiveCoverage::after_check(std::int64_t step,
     const auto most =
         std::ranges::max_element(unverified, {}, [](const auto& each) { return each.second; });
     const health::Json values = {{"checks", checks_}, {"reason", most->first}};
-    found.emplace_back(
-        health::NotCovered{.notice = health::Notice{"collectives-not-covered", step, values}});
+    health::Notice notice{"collectives-not-covered", step, values};
+    if (is_default) notice.level = health::Level::kInfo;
+    found.emplace_back(health::NotCovered{.notice = notice});
   }
   return found;
 }

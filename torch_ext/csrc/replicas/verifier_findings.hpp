@@ -21,6 +21,8 @@ health::WrongResult wrong_collective(const WrongCollective& call);
 health::Notice improbable_sum(std::int64_t step, const std::string& reason);
 /// For VerifierResults::problem.
 health::Missed missed_check(std::int64_t step, const std::string& problem);
+/// For the same, with VerifierResults::has_ended.
+health::Notice ended_checks(std::int64_t step, const std::string& problem);
 health::Diagnoses diagnoses_of(const VerifierResults& results);
 
 /// Returns what the results say about the devices. Pass each to Monitor::conclude(), in this order.
@@ -32,8 +34,10 @@ std::vector<health::Evidence> evidence_on_devices(const VerifierResults& results
 /// Tells a job if its collectives go unverified.
 class CollectiveCoverage {
  public:
-  /// @param totals  Verifier::collectives()
-  health::Findings after_check(std::int64_t step, const VerifiedCollectives& totals);
+  /// @param totals      Verifier::collectives()
+  /// @param is_default  as in VerifierOptions; a gap then gets no warning
+  health::Findings after_check(std::int64_t step, const VerifiedCollectives& totals,
+                               bool is_default = false);
 
  private:
   std::optional<VerifiedCollectives> totals_;  // those of the last check

@@ -8,6 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <stdexcept>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -17,6 +18,17 @@
 namespace byzccl::torch::verify {
 
 using Tensors = std::vector<at::Tensor>;
+
+/// A call has a form that the tests do not support. Any other exception means that they are broken.
+class Untestable : public std::runtime_error {
+ public:
+  using std::runtime_error::runtime_error;
+};
+
+/// @throws Untestable
+inline void check_testable(bool is_testable, const char* why_not) {
+  if (!is_testable) throw Untestable(why_not);
+}
 
 /// Returns the defined tensors among `values`, and in their lists.
 Tensors tensors_in(c10::ArrayRef<c10::IValue> values);

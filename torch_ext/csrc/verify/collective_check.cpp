@@ -70,7 +70,7 @@ Fingerprint fingerprint_in(const at::Tensor& on_host) {
 std::string reason_of(const std::exception& error) {
   if (dynamic_cast<const InvalidArgument*>(&error) != nullptr) return error.what();
   const std::string message = message_of(error);
-  return "its check has failed (" + message.substr(0, message.find_first_of(".:\n")) + ")";
+  return concat(kCheckFailed, " (", message.substr(0, message.find_first_of(".:\n")), ")");
 }
 
 bool has_memory(const at::Tensor& x) {

@@ -31,6 +31,9 @@ std::uint64_t hash_of(Numbers... numbers) {
   return hash;
 }
 
+/// reason_of() begins with this unless the call merely has a form that is not supported.
+inline constexpr const char* kCheckFailed = "its check has failed";
+
 /// Says why an error leaves a call unverified. The text has no sizes or addresses, so that the
 /// reasons of all ranks are few.
 std::string reason_of(const std::exception& error);

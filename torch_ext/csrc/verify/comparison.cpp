@@ -58,7 +58,7 @@ double float32_input_unit(at::Device device) {
 /// x and y must be dense, with the same strides.
 Arrays arrays_of(const at::Tensor& x, const at::Tensor& y) {
   const std::int64_t count = is_real(x) ? x.numel() : bytes_of({x});
-  TORCH_CHECK(count <= std::numeric_limits<std::int32_t>::max(), "a tensor is too large");
+  check_testable(count <= std::numeric_limits<std::int32_t>::max(), "a tensor is too large");
   return {.x = x.const_data_ptr(),
           .y = y.const_data_ptr(),
           .count = static_cast<std::uint32_t>(count),
@@ -170,8 +170,8 @@ void ComparisonBatch::add(const verification::Compared& pair, const at::Tensor& 
       *pair.out = verification::compare_elements<T>(pair.arrays, 0, 1);
     });
   }
-  TORCH_CHECK(owners_.empty() || owners_.front().device() == x.device(),
-              "its results are on several devices");
+  check_testable(owners_.empty() || owners_.front().device() == x.device(),
+                 "its results are on several devices");
   pairs_.push_back(pair);
   owners_.insert(owners_.end(), {x, y});
 }
@@ -196,9 +196,9 @@ bool has_reference(const Call& call, const at::Tensor& result) {
 Comparison::Comparison(const Call& call, at::Tensor own, at::Tensor other, const Axis* axis,
                        std::optional<std::uint64_t> seed, ComparisonBatch& batch)
     : dtype_(own.scalar_type()), elements_(own.numel()), is_rotated_(axis != nullptr) {
-  TORCH_CHECK(other.defined() && own.sizes() == other.sizes() && own.dtype() == other.dtype() &&
-                  own.device() == other.device(),
-              "its results differ in shape, dtype or device");
+  check_testable(other.defined() && own.sizes() == other.sizes() && own.dtype() == other.dtype() &&
+                     own.device() == other.device(),
+                 "its results differ in shape, dtype or device");
   if (!own.is_non_overlapping_and_dense() || own.strides() != other.strides()) {
     own = own.contiguous();
     other = other.contiguous();
@@ -208,7 +208,7 @@ Comparison::Comparison(const Call& call, at::Tensor own, at::Tensor other, const
   Arrays arrays = arrays_of(own, other);
   arrays.relative = of_element_;
   if (axis != nullptr) {
-    TORCH_CHECK(own.size(axis->in_result) % axis->rows == 0, "its result has other rows");
+    check_testable(own.size(axis->in_result) % axis->rows == 0, "its result has other rows");
     const std::int64_t stride = axis->width(own, axis->in_result) * own.stride(axis->in_result);
     arrays.period = static_cast<std::uint32_t>(axis->rows * stride);
     arrays.offset = static_cast<std::uint32_t>(axis->shift() * stride);

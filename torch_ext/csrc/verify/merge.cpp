@@ -76,6 +76,7 @@ CheckMerge::CheckMerge(Scope scope, std::vector<std::string> posts, ReadDetails 
   merged_.summary.step = std::numeric_limits<std::int64_t>::max();
   for (std::size_t i = 0; i < posts_.size(); ++i)
     read_post(scope_.ranks[i], scope_.job_ranks[i], posts_[i]);
+  if (!merged_.summary.breakdown.empty()) checks_.clear();
   checks_.erase(checks_.begin(), checks_.upper_bound(last_wrong_.first));
   checks_.erase(checks_.upper_bound(merged_.summary.step), checks_.end());
   for (auto& [step, check] : checks_) judge(step, check);

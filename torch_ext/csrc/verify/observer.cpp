@@ -203,6 +203,7 @@ class Observed : public at::ObserverContext {
       counts_.other_bytes = bytes_;
       counts_.skip_reason = name() + ": " + message.substr(0, message.find('\n'));
       step().note_error(error);
+      for (const auto& each : steps_) each->note_failure(name(), error);
     }
   }
 
@@ -268,20 +269,25 @@ struct CollectiveContext : at::ObserverContext {
 std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function);
 
 Steps observed_steps() {
-  Steps steps;
+  Steps steps, over;
   std::vector<at::CallbackHandle> ended;
-  const std::lock_guard lock(registry().mutex);
+  std::unique_lock lock(registry().mutex);
   for (const auto& entry : at::get_record_function_tls_().sorted_tls_callbacks_) {
     if (entry.callback_.start() != &before) continue;
     const auto found = registry().steps.find(entry.handle_);
-    if (found == registry().steps.end() ||
-        (found->second->only_records_messages && found->second->messages->is_overlong())) {
+    if (found == registry().steps.end()) {
       ended.push_back(entry.handle_);
+    } else if (found->second->is_over()) {
+      ended.push_back(entry.handle_);
+      over.push_back(found->second);
     } else if (!found->second->is_paused) {
       steps.push_back(found->second);
     }
   }
+  lock.unlock();
   for (const at::CallbackHandle handle : ended) at::removeCallback(handle);
+  // Nothing sees any more what the program does to the results of open calls.
+  for (const auto& step : over) step->collectives.end();
   return steps;
 }
 
@@ -290,11 +296,7 @@ Steps verified_among(Steps steps) {
   return steps;
 }
 
-/// Torch catches and logs whatever a callback throws.
-std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function) {
-  if (Observed::is_inside) return nullptr;
-  Steps steps = observed_steps();
-  if (steps.empty()) return nullptr;
+std::unique_ptr<at::ObserverContext> observe(const at::RecordFunction& function, Steps steps) {
   std::optional<Call> call = is_intercepted() ? std::nullopt : call_of(function);
   if (AfterFunction finish = observe_collectives(function, call, steps)) {
     return std::make_unique<CollectiveContext>(std::move(finish));
@@ -303,14 +305,45 @@ std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function) 
   return call && !steps.empty() ? observe_operator(std::move(*call), std::move(steps)) : nullptr;
 }
 
-void after(const at::RecordFunction& function, at::ObserverContext* context) {
-  if (context == nullptr) return;
+void conclude(const at::RecordFunction& function, at::ObserverContext* context) {
   if (const auto* const collective = dynamic_cast<CollectiveContext*>(context)) {
     return collective->finish(function.outputs(),
                               std::uncaught_exceptions() > collective->exceptions);
   }
   Observed::is_inside = false;
   static_cast<Observed*>(context)->finish(function.outputs());
+}
+
+/// Torch would log the error for each operator, and the check would pass without that operator.
+void note_error_of_callback(const at::RecordFunction& function, const std::exception& error) {
+  VerifiedOperators counts;
+  counts.skipped[function.name()] = 1;
+  counts.skip_reason = c10::str(function.name(), ": ", message_of(error));
+  for (const auto& step : observed_steps()) {
+    step->add(counts);
+    step->note_failure(function.name(), error);
+  }
+}
+
+std::unique_ptr<at::ObserverContext> before(const at::RecordFunction& function) {
+  if (Observed::is_inside) return nullptr;
+  try {
+    Steps steps = observed_steps();
+    const bool is_backward = ::torch::autograd::get_current_graph_task_id() >= 0;
+    for (const auto& step : steps) step->note_operator(is_backward);
+    return steps.empty() ? nullptr : observe(function, std::move(steps));
+  } catch (const std::exception& error) {
+    note_error_of_callback(function, error);
+    return nullptr;
+  }
+}
+
+void after(const at::RecordFunction& function, at::ObserverContext* context) {
+  try {
+    if (context != nullptr) conclude(function, context);
+  } catch (const std::exception& error) {
+    note_error_of_callback(function, error);
+  }
 }
 
 }  // namespace

@@ -2,9 +2,11 @@
 #include "torch_ext/csrc/verify/operator_check.hpp"
 
 #include <ATen/ops/arange.h>
+#include <ATen/ops/empty.h>
 
 #include <algorithm>
 #include <cstddef>
+#include <tuple>
 #include <utility>
 
 namespace byzccl::torch::verify {
@@ -63,8 +65,8 @@ Outcome Comparisons::outcome() const {
   }
   if (worst.kind == Outcome::kRight) return worst;
   for (const Comparison& operand : operands) {
-    TORCH_CHECK(operand.outcome().kind == Outcome::kRight,
-                "an operand changed while it ran, so another stream or thread may write to it");
+    check_testable(operand.outcome().kind == Outcome::kRight,
+                   "an operand changed while it ran, so another stream or thread may write to it");
   }
   return worst;
 }
@@ -77,10 +79,11 @@ OperatorCheck::OperatorCheck(Call call, const CheckOptions& options)
   if (fits && original_.has_separate_operands()) {
     tested_ = original_.with_copies();
     if (options.compares_operands) copy_read_operands();
+    if (options.leaves_room) require_room();
   }
   // The sizes of a launch are compiled into its kernel, so it must never get smaller operands.
-  TORCH_CHECK(tested_ || !is_launch(original_.name()),
-              fits ? "its operands overlap" : "it writes more than half of the limit on memory");
+  check_testable(tested_ || !is_launch(original_.name()),
+                 fits ? "its operands overlap" : "it writes more than half of the limit on memory");
 }
 
 void OperatorCheck::copy_read_operands() {
@@ -100,12 +103,25 @@ void OperatorCheck::copy_read_operands() {
   }
 }
 
+/// The training's call may allocate memory too, and a callback cannot repeat it if that fails. So a
+/// lack of memory must show here, where it only costs the check.
+void OperatorCheck::require_room() const {
+  Tensors copied = original_.updated();
+  for (const auto& [operand, copy] : read_copies_) copied.push_back(copy);
+  if (copied.empty()) return;
+  const auto largest =
+      std::ranges::max_element(copied, {}, [](const at::Tensor& x) { return x.nbytes(); });
+  const std::int64_t held = bytes_of(copied);
+  std::ignore = at::empty({std::min(held, options_.max_bytes - held)},
+                          at::TensorOptions(largest->device()).dtype(at::kByte));
+}
+
 Comparisons OperatorCheck::test(c10::ArrayRef<c10::IValue> returned, PinnedMemory& pinned) {
   check_operands();
   own_ = original_.results(returned);
   if (std::ranges::none_of(own_, has_elements)) return {};
   for (const at::Tensor& x : own_) {
-    TORCH_CHECK(!has_elements(x) || x.storage().nbytes() > 0, "its result was freed");
+    check_testable(!has_elements(x) || x.storage().nbytes() > 0, "its result was freed");
   }
   const bool is_prepared = tested_.has_value();
   if (!is_prepared) tested_ = original_;
@@ -177,7 +193,7 @@ Comparisons OperatorCheck::run_tests(PinnedMemory& pinned) const {
   Comparisons comparisons;
   ComparisonBatch batch(pinned);
   const auto compare_with = [&](const Tensors& other, const Axis* rows) {
-    TORCH_CHECK(other.size() == own_.size(), "the number of its results varies");
+    check_testable(other.size() == own_.size(), "the number of its results varies");
     const bool has_samples = options_.is_thorough && rows == nullptr;
     for (std::size_t i = 0; i < (rows != nullptr ? rows->results : own_.size()); ++i) {
       if (!has_elements(own_[i])) continue;
@@ -209,7 +225,8 @@ Comparisons OperatorCheck::run_tests(PinnedMemory& pinned) const {
 }
 
 void OperatorCheck::check_operands() const {
-  TORCH_CHECK(read_state_ == state_of_read_operands(original_), "an operand changed while it ran");
+  check_testable(read_state_ == state_of_read_operands(original_),
+                 "an operand changed while it ran");
 }
 
 }  // namespace byzccl::torch::verify

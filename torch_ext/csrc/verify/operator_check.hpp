@@ -18,7 +18,7 @@ struct Comparisons {
   std::vector<Comparison> operands;  ///< with their copies from before the training's call
 
   /// Returns the worst outcome of the results. The stream must have finished the comparisons.
-  /// @throws c10::Error if they differ because an operand has changed
+  /// @throws Untestable if they differ because an operand has changed
   Outcome outcome() const;
 };
 
@@ -31,6 +31,8 @@ struct CheckOptions {
   /// Whether to look for a write of another stream or thread to an operand, as far as copies of the
   /// operands fit into a quarter of `max_bytes`.
   bool compares_operands = false;
+  /// Whether copies are kept during the training's call only if as much memory again is free.
+  bool leaves_room = false;
 };
 
 /// All methods may throw, and must run below autograd and without callbacks.
@@ -50,6 +52,7 @@ class OperatorCheck {
 
  private:
   void copy_read_operands();
+  void require_room() const;
   void check_operands() const;
   bool rotates() const;
   std::optional<Axis> axis() const;

@@ -160,7 +160,7 @@ std::int64_t share_of(std::int64_t count, double share) {
 /// Takes consecutive entries of all lists, and cuts the last one short.
 void shorten_lists(Call& call, double share, std::uint64_t seed) {
   const Tensors leading = tensors_in(call.operands[call.operands[0].isList() ? 0 : 1]);
-  TORCH_CHECK(!leading.empty(), "it has no list to shorten");
+  check_testable(!leading.empty(), "it has no list to shorten");
   std::int64_t left = share_of(bytes_of(leading), share);
   const std::size_t begin = seed % leading.size();
   std::size_t end = begin;
@@ -203,7 +203,7 @@ Call rotated(const Call& call, const Axis& axis, std::int64_t spare_bytes) {
   Call other = call;
   for (std::size_t i = 0; i < call.operands.size(); ++i) {
     const bool is_updated = call.updates(i) && !tensors_in(call.operands[i]).empty();
-    TORCH_CHECK(axis.operands.contains(i) || !is_updated, "an updated operand has no rows");
+    check_testable(axis.operands.contains(i) || !is_updated, "an updated operand has no rows");
   }
   std::size_t factor = call.operand("beta").isNone() ? 0 : 1, cofactor = factor + 1;
   if (!axis.operands.contains(factor)) std::swap(factor, cofactor);
@@ -231,7 +231,7 @@ Call part_of(const Call& call, const std::optional<Axis>& axis, double share, st
   // cuDNN's autotuner would wait for the device, and empty torch's cache, for the new shape.
   const bool is_tuned = call.name().starts_with("aten::convolution") &&
                         call.tensor("input").is_cuda() && at::globalContext().benchmarkCuDNN();
-  TORCH_CHECK(rows > 0 && !is_tuned, "it needs more memory than verification may take");
+  check_testable(rows > 0 && !is_tuned, "it needs more memory than verification may take");
   const std::int64_t first = static_cast<std::int64_t>(seed >> 1) % (axis->rows - rows + 1);
   for (const auto& [i, dim] : axis->operands) {
     const at::Tensor& x = call.operands[i].toTensor();

@@ -24,6 +24,8 @@ constexpr int kMostFiles = 3;
 /// full limit is tried again only after this many checks without one.
 constexpr std::int64_t kChecksUntilFullLimit = 10;
 constexpr int kMostHalvings = 30;
+/// The step of a model that is no longer trained never ends, although the thread may train another.
+constexpr int kMostPasses = 64;
 
 /// The CPU's allocator and operators that are written in Python throw no type of their own.
 bool is_lack_of_memory(const std::exception& error) {
@@ -36,6 +38,13 @@ bool is_lack_of_memory(const std::exception& error) {
 }
 
 }  // namespace
+
+void Breakdown::note(const std::string& reason) {
+  std::call_once(once_, [&] {
+    reason_ = reason.empty() ? "a check has failed" : reason.substr(0, reason.find('\n'));
+    has_happened_ = true;
+  });
+}
 
 std::int64_t total(const VerifiedOperators::Calls& calls) {
   std::int64_t sum = 0;
@@ -88,7 +97,8 @@ std::optional<CheckOptions> StepCheck::admit(const std::string& name, bool is_tr
       .seed = random_(),
       .is_thorough = errors_ > 0 || call == 0 || call % kThoroughEvery == phase_,
       .keeps_operands = saves(),
-      .compares_operands = errors_ > 0};
+      .compares_operands = errors_ > 0,
+      .leaves_room = options_.is_default};
 }
 
 void StepCheck::add(const VerifiedOperators& counts,
@@ -112,6 +122,23 @@ void StepCheck::note_error(const std::exception& error) {
     resources_->checks_with_memory = 0;
   }
   if (options_.on_error) options_.on_error(error);
+}
+
+void StepCheck::note_failure(const std::string& what, const std::exception& error) {
+  if (!options_.is_default || dynamic_cast<const Untestable*>(&error) != nullptr) return;
+  const char* const how = is_lack_of_memory(error) ? " has lacked memory: " : " has failed: ";
+  resources_->breakdown.note("the check of " + what + how + message_of(error));
+}
+
+void StepCheck::note_operator(bool is_backward) {
+  // A backend's threads call operators during a pass, without being a part of it.
+  if (!options_.is_default || (!is_backward && std::this_thread::get_id() != thread_)) return;
+  if (is_in_pass_.exchange(is_backward) && !is_backward) ++passes_;
+}
+
+bool StepCheck::is_over() const {
+  if (only_records_messages && messages->is_overlong()) return true;
+  return passes_ >= kMostPasses || resources_->breakdown.has_happened();
 }
 
 std::optional<VerifiedOperators> StepCheck::results(bool wait) {
@@ -143,6 +170,7 @@ void StepCheck::take_finished(bool wait) {
       --counts_.verified[name];
       ++counts_.skipped[name];
       counts_.skip_reason = name + ": " + message_of(error);
+      note_failure(name, error);
     }
   }
 }

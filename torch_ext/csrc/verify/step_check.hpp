@@ -15,6 +15,7 @@
 #include <optional>
 #include <random>
 #include <string>
+#include <thread>
 #include <unordered_map>
 
 #include "torch_ext/csrc/byzccl_verifier.hpp"
@@ -43,12 +44,26 @@ struct PendingCheck {
   c10::Event done{c10::kCUDA};
 };
 
+/// Why a rank can no longer verify. The class is thread-safe, and the first reason stands.
+class Breakdown {
+ public:
+  void note(const std::string& reason);
+  bool has_happened() const { return has_happened_; }
+  std::string reason() const { return has_happened_ ? reason_ : ""; }
+
+ private:
+  std::once_flag once_;
+  std::string reason_;
+  std::atomic<bool> has_happened_ = false;
+};
+
 /// What the checks of one rank have used or lacked so far.
 struct Resources {
   std::atomic<int> files = 0;  ///< with the operands of failed calls
   /// How often a lack of memory has halved VerifierOptions::max_bytes, and the checks since then.
   std::atomic<int> halvings = 0;
   std::atomic<std::int64_t> checks_with_memory = 0;
+  Breakdown breakdown;
 };
 
 /// The class is thread-safe. It touches no tensor of the training under its lock, because that can
@@ -66,6 +81,12 @@ class StepCheck {
            std::uint64_t signature = 0);
   /// Takes an error for which a call is skipped. A lack of memory halves the limit on memory.
   void note_error(const std::exception& error);
+  /// Takes any error of the check of `what`. Default checks break down, unless it is Untestable.
+  void note_failure(const std::string& what, const std::exception& error);
+  /// Call it for each operator. A default check observes a limited number of backward passes.
+  void note_operator(bool is_backward);
+  /// Whether it observes nothing more, although its step has not ended.
+  bool is_over() const;
   /// Returns the results, or nullopt if a device has not finished them and `wait` is false.
   std::optional<VerifiedOperators> results(bool wait);
   /// Returns the counts so far, without the outcomes that a device has yet to deliver.
@@ -97,6 +118,9 @@ class StepCheck {
   const VerifierOptions options_;
   const std::shared_ptr<Resources> resources_;
   std::atomic<std::int64_t> errors_;
+  const std::thread::id thread_ = std::this_thread::get_id();
+  std::atomic<bool> is_in_pass_ = false;
+  std::atomic<int> passes_ = 0;  ///< the backward passes that have ended
   std::mutex mutex_;
   std::mt19937_64 random_;
   const std::uint64_t phase_;

@@ -18,6 +18,9 @@ constexpr int kMostDefective = 8;
 /// A device is confirmed by errors in this many checks, if its peers have passed one of the failed
 /// calls as often. The layers of one step repeat a kernel's bug, so their errors count once.
 constexpr int kConfirmingChecks = 3;
+/// A proof takes this many. A kernel that is equally flaky on n ranks strikes one of them so often
+/// before any other with a probability of n^-11, whereas with three checks it is n^-2.
+constexpr int kProvingChecks = 12;
 /// Each other rank on which the operator has failed may be the first sign of a flaky kernel, so it
 /// takes this many more failed checks to confirm a device.
 constexpr int kChecksPerFailingPeer = 5;
@@ -31,7 +34,8 @@ bool are_most(int count, int ranks) { return 2 * count > ranks || count > kMostD
 /// Counts the ranks that fail an operator, and tells apart those that do so far more often.
 class FailingRanks {
  public:
-  FailingRanks(const Summary& summary, int ranks) : ranks_(ranks) {
+  FailingRanks(const Summary& summary, int ranks, bool needs_proof)
+      : ranks_(ranks), needs_proof_(needs_proof) {
     for (const Summary::Entry& entry : summary.entries) {
       if (entry.errors == 0) continue;
       Totals& totals = by_operator_[entry.name];
@@ -48,6 +52,8 @@ class FailingRanks {
   int like(const Summary::Entry& entry) const {
     const Totals& totals = by_operator_.at(entry.name);
     if (are_most(totals.standing_out, ranks_)) return totals.ranks;
+    // A kernel's rate of errors may depend on a rank's data.
+    if (needs_proof_ && 2 * totals.ranks > ranks_) return totals.ranks;
     return stands_out(entry) ? totals.standing_out : totals.ranks - totals.standing_out;
   }
 
@@ -74,6 +80,7 @@ class FailingRanks {
   }
 
   int ranks_;
+  bool needs_proof_;
   std::map<std::string, Totals> by_operator_;
 };
 
@@ -89,9 +96,17 @@ std::vector<std::uint64_t> parse_list(std::string_view text) {
   return list;
 }
 
+/// The matrix products share their kernels.
+bool have_one_kernel(const std::vector<Summary::Entry>& entries) {
+  return entries.size() == 1 ||
+         std::ranges::all_of(entries, [](const auto& each) { return each.name.ends_with("mm"); });
+}
+
 /// Whether one rank's errors are due to its device. The entries are sorted by their errors.
 bool confirms_device(const std::vector<Summary::Entry>& entries, const Summary& all,
-                     const FailingRanks& failing, bool has_peers) {
+                     const FailingRanks& failing, bool has_peers, bool needs_proof) {
+  if (needs_proof && !has_peers && have_one_kernel(entries)) return false;
+  const int least = needs_proof ? kProvingChecks : kConfirmingChecks;
   const auto have_peers_passed = [&](std::uint64_t call) {
     return all.passed.contains(call) && all.passed.at(call) >= kConfirmingChecks;
   };
@@ -99,7 +114,7 @@ bool confirms_device(const std::vector<Summary::Entry>& entries, const Summary& 
   std::size_t shapes = 0;
   bool is_confirmed = false;
   for (const Summary::Entry& entry : entries) {
-    const int needed = kConfirmingChecks + kChecksPerFailingPeer * (failing.like(entry) - 1);
+    const int needed = least + kChecksPerFailingPeer * (failing.like(entry) - 1);
     if (std::ranges::any_of(entry.calls, have_peers_passed)) {
       checks_against_peers.insert(entry.checks.begin(), entry.checks.end());
       is_confirmed |= std::ssize(checks_against_peers) >= needed;
@@ -139,13 +154,14 @@ void Summary::merge(const Summary& other) {
   failed_step = std::max(failed_step, other.failed_step);
   spent_percent = std::max(spent_percent, other.spent_percent);
   entries.insert(entries.end(), other.entries.begin(), other.entries.end());
+  if (breakdown.empty()) breakdown = other.breakdown;
   for (const auto& [call, checks] : other.passed) passed[call] += checks;
 }
 
 std::string Summary::text() const {
   FieldWriter out, calls;
   for (const auto& [call, checks] : passed) calls << static_cast<std::int64_t>(call) << checks;
-  out << step << slowest << failed_step << spent_percent << calls.bytes;
+  out << step << slowest << failed_step << spent_percent << breakdown << calls.bytes;
   for (const Entry& each : entries) {
     out << each.rank << each.name << each.errors << each.evidence << each.since
         << text_of_list(each.checks) << text_of_list(each.calls) << (each.depends_on_batch ? 1 : 0)
@@ -161,6 +177,7 @@ Summary Summary::parse(std::string_view text) {
   summary.slowest = static_cast<int>(in.count());
   summary.failed_step = in.number();
   summary.spent_percent = static_cast<int>(in.count());
+  summary.breakdown = in.text();
   for (FieldReader calls(in.text()); calls.has_more();) {
     std::int64_t& checks = summary.passed[calls.number()];
     checks = calls.count();
@@ -179,8 +196,8 @@ Summary Summary::parse(std::string_view text) {
   return in.has_overrun() ? Summary() : summary;
 }
 
-std::map<int, RankVerdict> verdicts_of(const Summary& summary, int ranks) {
-  const FailingRanks failing(summary, ranks);
+std::map<int, RankVerdict> verdicts_of(const Summary& summary, int ranks, bool needs_proof) {
+  const FailingRanks failing(summary, ranks, needs_proof);
   std::map<std::string, int> varying;
   std::map<int, std::vector<Summary::Entry>> by_rank;
   for (const Summary::Entry& entry : summary.entries) {
@@ -221,8 +238,8 @@ std::map<int, RankVerdict> verdicts_of(const Summary& summary, int ranks) {
       }
     }
     if (!own_errors.empty()) {
-      verdicts[rank] =
-          verdict_on_errors(own_errors, confirms_device(own_errors, summary, failing, ranks > 1));
+      verdicts[rank] = verdict_on_errors(
+          own_errors, confirms_device(own_errors, summary, failing, ranks > 1, needs_proof));
     } else if (!verdict.outcome.empty()) {
       verdicts[rank] = {verdict};
     }

@@ -37,6 +37,7 @@ struct Summary {
   std::vector<Entry> entries;
   /// For the calls of entries: the checks in which ranks without such an error have passed them.
   std::map<std::uint64_t, std::int64_t> passed;
+  std::string breakdown;  ///< why the first of these ranks that has given up did so, or empty
 
   void merge(const Summary& other);
   std::string text() const;
@@ -50,6 +51,8 @@ struct RankVerdict {
 };
 
 /// Returns the verdict on each rank that has one, given the summary of `ranks` ranks.
-std::map<int, RankVerdict> verdicts_of(const Summary& summary, int ranks);
+/// @param needs_proof  whether a kernel that is flaky on all ranks must be ruled out, because a
+///                     later verdict could not undo the consequences of "device"
+std::map<int, RankVerdict> verdicts_of(const Summary& summary, int ranks, bool needs_proof);
 
 }  // namespace byzccl::torch::verify

@@ -92,8 +92,31 @@ struct Verifier::State {
     if (const auto begin = std::exchange(extra_begin, {})) extra_time += Clock::now() - *begin;
   }
 
-  bool is_due(std::int64_t step) const { return begins_period(begun, step) || is_followed(step); }
-  bool is_verifying() const { return observed && !observed->only_records_messages; }
+  bool has_given_up() const { return has_ended || resources->breakdown.has_happened(); }
+  bool is_due(std::int64_t step) const {
+    return !has_given_up() && (begins_period(begun, step) || is_followed(step));
+  }
+  bool is_verifying() const {
+    return observed && !observed->only_records_messages && !observed->is_over();
+  }
+
+  void give_up(const std::string& reason) {
+    resources->breakdown.note(reason);
+    end_step();
+    messages.reset();
+  }
+
+  /// After an error in its own bookkeeping, this rank's results cannot be trusted.
+  template <class Work>
+  void give_up_on_error(const Work& work) {
+    try {
+      work();
+    } catch (const std::exception& error) {
+      give_up("a check has failed: " + message_of(error));
+      checks.clear();
+      outdated = 0;
+    }
+  }
 
   void observe(const std::shared_ptr<verify::StepCheck>& check) {
     check->messages = messages;
@@ -132,12 +155,22 @@ struct Verifier::State {
     return true;
   }
 
+  void note_failed_collectives(const VerifiedOperators::Calls& unverified) const {
+    for (const auto& [reason, count] : unverified) {
+      if (options.is_default && reason.find(verify::kCheckFailed) != std::string::npos)
+        resources->breakdown.note("a call could not be verified: " + reason);
+    }
+  }
+
   void take_results(bool wait) {
     end_step();
     for (; !checks.empty(); checks.pop_front()) {
       const std::optional<VerifiedOperators> results = checks.front()->results(wait);
       if (!results) return;
-      if (outdated == 0 && !take_details(*checks.front(), wait)) return;
+      if (outdated == 0) {
+        if (!take_details(*checks.front(), wait)) return;
+        note_failed_collectives(details[checks.front()->step].collectives.unverified);
+      }
       for (const auto& [name, evidence] : results->evidence) {
         const bool is_new = results->failed.contains(name) ? !operators.failed.contains(name)
                                                            : !operators.evidence.contains(name);
@@ -161,6 +194,23 @@ struct Verifier::State {
     }
   }
 
+  bool begin_step(std::int64_t step) {
+    take_results(false);
+    publish();
+    if (has_given_up()) return false;
+    auto previous = std::exchange(messages, std::make_shared<verify::MessageLog>());
+    if (!begins_period(std::exchange(begun, step), step)) {
+      if (!is_followed(step)) {
+        record_messages_for_next_step();
+        return false;
+      }
+      extra_begin = Clock::now();
+    }
+    begin_check(step);
+    checks.back()->previous_messages = std::move(previous);
+    return true;
+  }
+
   Summary own_summary() const {
     Summary summary = own;
     const Seconds allowed = Seconds(options.extra_seconds) + kExtraShare * (Clock::now() - made);
@@ -171,13 +221,20 @@ struct Verifier::State {
                                  evidence, since.contains(name) ? since.at(name) : -1});
     }
     history.write(summary);
+    if (resources->breakdown.has_happened()) {
+      const int job_rank = job_ranks.empty() ? rank : job_ranks[rank];
+      summary.breakdown = concat("on rank ", job_rank, ", ", resources->breakdown.reason());
+    }
     return summary;
   }
 
   /// A large job posts details only on request. A small one saves that second merge.
   void publish() {
+    if (has_ended) return;
+    if (has_given_up() && !std::exchange(has_posted_breakdown, true)) is_published = false;
     if (std::exchange(is_published, true)) return;
     verify::Post post{own_summary(), last_wrong};
+    if (!post.summary.breakdown.empty()) return store.publish(post.text());
     verify::PartTexts unasked;
     details.erase(details.begin(), details.upper_bound(complete));
     std::int64_t posted = 0;
@@ -208,7 +265,14 @@ struct Verifier::State {
       return all;
     };
     const auto finish = [&](verify::CheckMerge& begun_merge) {
-      return begun_merge.finish(attachments, share, options.on_error);
+      std::string failure;
+      MergedChecks merged = begun_merge.finish(attachments, share, [&](const auto& error) {
+        failure = message_of(error);
+        if (options.on_error) options.on_error(error);
+      });
+      if (options.is_default && merged.summary.breakdown.empty())
+        merged.summary.breakdown = failure.substr(0, failure.find('\n'));
+      return merged;
     };
     if (!is_large()) return store.merge_now(scope(), finish);
 
@@ -217,9 +281,15 @@ struct Verifier::State {
     const std::int64_t waited = step - awaited.front();
     auto merged = waited > 1 ? store.poll(step, rank == merger, finish) : std::nullopt;
     // While this rank's device lags behind, those of the others probably do too.
-    if (!merged && rank == merger && (own.step > complete || waited >= kLateSteps))
+    if (!merged && rank == merger &&
+        (own.step > complete || has_given_up() || waited >= kLateSteps))
       store.begin_merge(scope());
     return merged;
+  }
+
+  /// A collective that the verifier misjudges fails on all ranks, or from its first check on.
+  bool is_proven(const WrongCollective& wrong) const {
+    return !wrong.job_ranks.empty() && collectives.verified.contains(wrong.name);
   }
 
   void take_outcome(const MergedChecks::Check& check, bool shares, VerifierResults& results) {
@@ -227,6 +297,11 @@ struct Verifier::State {
     if (step <= complete) return;
     auto [counts, wrong, improbable, is_undecided] =
         verify::CollectiveOutcome::parse(check.outcome);
+    if (wrong && options.is_default && !is_proven(*wrong)) {
+      results.problem =
+          "a collective has failed its check, which may be a false alarm: " + wrong->reason;
+      return;
+    }
     if (check.attachment) results.attachments.emplace_back(step, *check.attachment);
     if (shares && details.contains(step)) results.own_messages[step] = details.at(step).messages;
     for (const auto& [name, count] : counts.verified) collectives.verified[name] += count;
@@ -263,13 +338,15 @@ struct Verifier::State {
   }
 
   VerifierResults exchange(std::int64_t step, const std::vector<int>& lost,
-                           const MergeDetails& attachments, const ShareMessages& share) {
+                           const MergeDetails& attachments, const ShareMessages& share,
+                           const StopsForDevice& stops) {
     publish();
     VerifierResults results;
     if (std::optional<MergedChecks> merged = merge(step, lost, attachments, share)) {
       if (!merged->failure.empty()) throw Error(merged->failure);
       failures = 0;
-      take_merged(*merged, size - static_cast<int>(lost.size()), bool(share), results);
+      if (!merged->summary.breakdown.empty()) return end_checks(merged->summary.breakdown);
+      take_merged(*merged, size - static_cast<int>(lost.size()), bool(share), stops, results);
       if (is_large()) answer_requests(*merged);
     }
     if (!awaited.empty() && step - awaited.front() >= kLongestMerge) {
@@ -278,10 +355,38 @@ struct Verifier::State {
       is_published = false;
       awaited.clear();
     }
+    return options.is_default && !results.problem.empty() ? end_checks(results.problem) : results;
+  }
+
+  VerifierResults end_checks(const std::string& reason) {
+    has_ended = true;
+    end_step();
+    messages.reset();
+    awaited.clear();
+    VerifierResults results;
+    results.problem = reason;
+    results.has_ended = true;
     return results;
   }
 
-  void take_merged(MergedChecks& merged, int ranks, bool shares, VerifierResults& results) {
+  VerifierResults after_failed_exchange(std::int64_t step, const std::string& problem) {
+    if (options.is_default) {
+      if (++failures < kStoreAttempts) return {};  // The next step tries again.
+      // The other ranks end their checks when they get this post, or when they miss it.
+      give_up(problem);
+      give_up_on_error([&] { publish(); });
+      return end_checks(problem);
+    }
+    // A large job's answer comes late anyway, so the age of a check does not count its attempts.
+    if (!is_large() || ++failures % kStoreAttempts == 0)
+      std::erase_if(awaited, [&](std::int64_t each) { return each <= step - kStoreAttempts; });
+    VerifierResults results;
+    results.problem = problem;
+    return results;
+  }
+
+  void take_merged(MergedChecks& merged, int ranks, bool shares, const StopsForDevice& stops,
+                   VerifierResults& results) {
     Summary& all = merged.summary;
     std::erase_if(all.entries, [&](auto& each) { return each.rank < 0 || each.rank >= size; });
     history.read(all);
@@ -301,19 +406,21 @@ struct Verifier::State {
       results.problem = concat("rank ", all.slowest, " has not reported the results of its check");
       awaited.clear();
     }
-    judge(all, ranks, results);
+    // A rank that cannot reach the store would not follow a verdict.
+    if (!options.is_default || results.step)
+      judge(all, ranks, options.is_default || (!all.entries.empty() && stops && stops()), results);
     // The clocks differ, so only the merged summary can end the extra checks on all ranks at once.
     spent_percent = all.spent_percent;
     if (spent_percent >= 100) error_until = collective_until = -1;
     if (spent_percent >= kPercentForSuspects) suspect_until = -1;
   }
 
-  void judge(const Summary& all, int ranks, VerifierResults& results) {
+  void judge(const Summary& all, int ranks, bool needs_proof, VerifierResults& results) {
     bool is_open = false;
     auto before = std::exchange(known_errors, {});
     for (const Summary::Entry& entry : all.entries) known_errors[entry.rank] += entry.errors;
     const auto has_new_errors = [&](int other) { return known_errors[other] > before[other]; };
-    const std::map<int, verify::RankVerdict> latest = verify::verdicts_of(all, ranks);
+    const std::map<int, verify::RankVerdict> latest = verify::verdicts_of(all, ranks, needs_proof);
     std::set<std::string> explained;  // A device that keeps failing has made these look flaky.
     for (const auto& [other, found] : latest) {
       if (found.verdict.outcome == "device" && has_new_errors(other))
@@ -355,7 +462,7 @@ struct Verifier::State {
   Summary own;                                   ///< without the entries, which `operators` holds
   std::map<std::string, std::int64_t> since;     ///< as in Summary::Entry
   std::map<std::int64_t, CheckDetails> details;  ///< by step
-  bool is_published = true;
+  bool is_published = true, has_posted_breakdown = false;
   bool has_backlog = false;   ///< whether its post has had no room for the latest checks
   std::int64_t failures = 0;  ///< of the store, since the last answer
   verify::CallHistory history;
@@ -365,6 +472,7 @@ struct Verifier::State {
   Seconds extra_time{0};
 
   // These are equal on all ranks.
+  bool has_ended = false;
   int spent_percent = 0;
   std::optional<std::int64_t> collected;
   std::deque<std::int64_t> awaited;  ///< the verified steps for which summaries are missing
@@ -407,6 +515,8 @@ void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size
   s.size = size;
   s.is_published = false;
   // The ranks of a new group may have different histories.
+  s.has_ended = false;
+  s.failures = 0;
   s.spent_percent = 0;
   s.had_wrong_collective = s.was_undecided = false;
   s.first_messages = {};
@@ -421,19 +531,9 @@ void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size
 bool Verifier::begin_step(std::int64_t step) {
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
-  s.take_results(false);
-  s.publish();
-  auto previous = std::exchange(s.messages, std::make_shared<verify::MessageLog>());
-  if (!s.begins_period(std::exchange(s.begun, step), step)) {
-    if (!s.is_followed(step)) {
-      s.record_messages_for_next_step();
-      return false;
-    }
-    s.extra_begin = Clock::now();
-  }
-  s.begin_check(step);
-  s.checks.back()->previous_messages = std::move(previous);
-  return true;
+  bool is_check = false;
+  s.give_up_on_error([&] { is_check = s.begin_step(step); });
+  return is_check;
 }
 
 bool Verifier::is_due(std::int64_t step) const {
@@ -443,7 +543,7 @@ bool Verifier::is_due(std::int64_t step) const {
 
 void Verifier::verify_rest() {
   const std::lock_guard lock(state_->mutex);
-  if (!state_->begun || state_->is_verifying()) return;
+  if (!state_->begun || state_->is_verifying() || state_->has_given_up()) return;
   state_->end_step();
   state_->begin_check(*state_->begun);
   state_->checks.back()->is_rest = true;
@@ -463,10 +563,10 @@ void Verifier::attach_with_details(std::string text, std::string details) {
 void Verifier::end_step(bool wait) {
   const std::lock_guard lock(state_->mutex);
   if (wait) {
-    state_->take_results(true);
+    state_->give_up_on_error([&] { state_->take_results(true); });
     state_->messages.reset();
     state_->store.await_thread();
-  } else if (state_->is_verifying()) {
+  } else if (state_->observed && !state_->observed->only_records_messages) {
     state_->end_step();
     state_->record_messages_for_next_step();
   }
@@ -475,6 +575,17 @@ void Verifier::end_step(bool wait) {
 void Verifier::pause(bool paused) {
   const std::lock_guard lock(state_->mutex);
   if (state_->observed) state_->observed->is_paused = paused;
+}
+
+void Verifier::give_up(const std::string& reason) {
+  const std::lock_guard lock(state_->mutex);
+  state_->give_up(reason);
+  state_->give_up_on_error([&] { state_->publish(); });
+}
+
+bool Verifier::has_ended() const {
+  const std::lock_guard lock(state_->mutex);
+  return state_->has_ended;
 }
 
 VerifierResults Verifier::collect(std::int64_t step, const std::vector<int>& lost,
@@ -487,25 +598,23 @@ VerifierResults Verifier::collect(std::int64_t step, const std::vector<int>& los
 
 VerifierResults Verifier::collect_with_details(std::int64_t step, const std::vector<int>& lost,
                                                const MergeDetails& merge,
-                                               const ShareMessages& share) {
+                                               const ShareMessages& share,
+                                               const StopsForDevice& stops) {
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
+  if (s.has_ended) return {};
   // Without other ranks, the results can be read as soon as they have arrived.
-  const bool is_due = !s.awaited.empty() || (s.size == 1 && s.own.step > s.complete);
+  const bool is_due =
+      !s.awaited.empty() || (s.size == 1 && (s.own.step > s.complete || s.has_given_up()));
   if (step % kRefillEvery == 0) s.reserve = std::min(kReserve, s.reserve + 1);
   const bool is_periodic = s.begins_period(std::exchange(s.collected, step), step);
   if (is_periodic || s.is_followed(step)) s.awaited.push_back(step);
   if (!is_periodic && s.is_followed(step)) --s.reserve;
   if (!is_due) return {};
   try {
-    return s.exchange(step, lost, merge, share);
+    return s.exchange(step, lost, merge, share, stops);
   } catch (const std::exception& error) {
-    // A large job's answer comes late anyway, so the age of a check does not count its attempts.
-    if (!s.is_large() || ++s.failures % kStoreAttempts == 0)
-      std::erase_if(s.awaited, [&](std::int64_t each) { return each <= step - kStoreAttempts; });
-    VerifierResults results;
-    results.problem = "the store has failed: " + message_of(error);
-    return results;
+    return s.after_failed_exchange(step, "the store has failed: " + message_of(error));
   }
 }
 
@@ -525,7 +634,7 @@ void Verifier::release(int rank) {
   s.awaited.clear();  // The store may still hold the rank's errors.
   if (s.is_large()) s.store.drop_merge();
   if (rank != s.rank) return;
-  s.take_results(true);
+  s.give_up_on_error([&] { s.take_results(true); });
   s.messages.reset();
   s.operators.failed.clear();
   s.operators.unrepeatable.clear();
