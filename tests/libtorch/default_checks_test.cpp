@@ -47,7 +47,9 @@ std::vector<Trained> train(int rank_without_memory) {
     for (int step = 0; step < 103; ++step) {
       calls_left = rank == rank_without_memory && step == 0 ? 1 : -1;
       weight.mutable_grad().reset();
-      replica.backward(weight.erf().sum());
+      // Threads share torch's generator, so the data are computed.
+      const at::Tensor data = (at::arange(64, at::kDouble) + 64 * (3 * step + rank)).square().sin();
+      replica.backward((weight.erf() * data).sum());
     }
     trained.gradient = weight.grad();
     trained.checks = replica.verified().steps;

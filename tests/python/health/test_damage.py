@@ -213,7 +213,7 @@ def test_a_faulty_device_stops_only_a_sharded_job_and_stays_distrusted(rank, kin
     with DefectiveKernels(float(rank == 1), kind="scale"):
         robust, close = (job := kind()).monitored("robustify", 4, **options)
         with stops("faulty-shard-owner"):
-            job.train(10)
+            job.train(16 if kind is Fsdp else 10)  # A stop needs twelve failed checks.
         assert [each.outcome for each in robust.verdicts()] == ["device"]
         close()
     robust, _ = (job := kind()).monitored("robustify", 4, **options)

@@ -77,13 +77,15 @@ class WatchedChecks(Checks):
 
     def _stops_for_device(self) -> bool:
         job, monitor = self._job, self._monitor
-        if monitor.settings.on_fault != "raise_if_damaged" or (owner := job.owner()) is None:
+        # An observer has that policy only if the program has asked for it.
+        stops = monitor.settings.enforces and monitor.settings.on_fault == "raise_if_damaged"
+        if not stops or (owner := job.owner()) is None:
             return False
         is_sharded = monitor.model is not None and monitor.model.has_shards
         is_sharded |= any(is_zero_redundancy(x) or has_shards(x) for x in monitor.optimizers.all())
         n, excluded = len(job.voters.machines), job.exclusions.rows
         has_room = _C.can_exclude(owner.rule, n, excluded, n, job.voters.subgroups)
-        return is_sharded or not (monitor.settings.enforces and has_room)
+        return is_sharded or not has_room
 
     def verifies_next_step(self) -> bool:
         if not self._job.is_watched or self._job.is_replayed:

@@ -246,7 +246,9 @@ std::vector<WrongCollective> LoopChecks::collect(std::int64_t step,
                                                  const std::function<bool()>& can_exclude) {
   if (!verifier_) return {};
   const auto stops = [&] {
-    return monitor_.settings().on_fault == OnFault::kThrowIfDamaged && !can_exclude();
+    // An observer has that policy only if the program has asked for it.
+    const health::Settings& settings = monitor_.settings();
+    return settings.enforces && settings.on_fault == OnFault::kThrowIfDamaged && !can_exclude();
   };
   const VerifierResults results = verifier_->collect_with_details(
       step, communicator_.lost(),
