@@ -538,6 +538,14 @@ std::vector<Message> coverage_messages() {
                   "check"}}},
        .event = "missed",
        .alarm = "Checks are missing"},
+      {.code = "checks-ended",
+       .seen = "no more steps are verified, because {reason}",
+       .action = {"Training continues unchanged, and no later step counts as clean"},
+       .advice = {"If memory is short, free some. Otherwise report this message. Pass verify_every "
+                  "to skip a failing test instead, or 0 to turn the checks off"},
+       .event = "ended",
+       .repeat = Repeat::kOnce,
+       .alarm = "Checks are missing"},
       {.code = "model-not-searched",
        .seen = "the search of this rank's model before a save or at the end of the job has failed: "
                "{error}",

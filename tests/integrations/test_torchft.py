@@ -172,6 +172,8 @@ def test_allreduce_returns_before_the_others_call_it(how):
         work = manager.allreduce(gradient)
         has_returned.set()
         assert work.wait()
+        weight = torch.nn.Parameter(torch.zeros(100))
+        weight.grad = unawaited
         manager.allreduce(unawaited, reduce_op=dist.ReduceOp.SUM)
         assert manager.should_commit()
         return gradient.tolist(), unawaited.tolist()

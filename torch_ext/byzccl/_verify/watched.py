@@ -85,7 +85,7 @@ class WatchedChecks(Checks):
         is_sharded |= any(is_zero_redundancy(x) or has_shards(x) for x in monitor.optimizers.all())
         n, excluded = len(job.voters.machines), job.exclusions.rows
         has_room = _C.can_exclude(owner.rule, n, excluded, n, job.voters.subgroups)
-        return is_sharded or not has_room
+        return is_sharded or not (has_room and monitor.settings.trusts_ranks)
 
     def verifies_next_step(self) -> bool:
         if not self._job.is_watched or self._job.is_replayed:
@@ -198,7 +198,7 @@ class WatchedChecks(Checks):
         record, ranks = self._monitor.record, self._monitor.ranks
         if self._ranks is not ranks:
             self._ranks, store = ranks, PrefixStore("verify", self._job.voters.store)
-            self.has_ended = False  # The ranks of a new group decide that anew.
+            self.has_ended = False  # The ranks of a new group decide that again.
             self.core.connect(store, ranks.own, len(ranks.machines), list(ranks.job_ranks))
         if self._resumptions != record.resumptions:
             self._resumptions, self._step = record.resumptions, None

@@ -157,6 +157,13 @@ void LoopMonitor::deliver_mail() {
   mail_ = std::async(std::launch::async, [log = monitor_.shared_log()] { log->deliver_mail(); });
 }
 
+bool LoopMonitor::can_exclude() const {
+  const health::Ranks& ranks = monitor_.ranks();
+  const int voters = ranks.size() / ranks.per_row;
+  return !is_captured_ && monitor_.settings().trusts_ranks &&
+         health::can_exclude(replica_.hook.rule(), voters, ignored(), voters, ranks.subgroups);
+}
+
 bool LoopMonitor::exclude(int row) {
   const health::Ranks& ranks = monitor_.ranks();
   const int voters = ranks.size() / ranks.per_row;
@@ -262,7 +269,7 @@ void LoopMonitor::after_backward(bool captures) {
     const health::Settings& settings = monitor_.settings();
     take_steps(is_captured_ && (settings.verify_every > 0 || settings.on_fault != OnFault::kWarn ||
                                 outliers_.options().throws_on_excess));
-    for (WrongCollective& wrong : checks_.collect(step))
+    for (WrongCollective& wrong : checks_.collect(step, [this] { return can_exclude(); }))
       wrong_collectives_.push_back(std::move(wrong));
     if (checks_.verifier() != nullptr && monitor_.ranks().subgroups == 1) {
       const auto before = std::exchange(suspects_, outliers_.unconfirmed(monitor_));
@@ -303,7 +310,7 @@ void LoopMonitor::take_step(std::int64_t number, const StepReport& reduction) {
       .has_non_finite = [this] { return updates_.has_non_finite(); },
       .check_now =
           [this] {
-            const bool can_check = checks_.verifier() != nullptr && checks_.repairs();
+            const bool can_check = checks_.are_running() && checks_.repairs();
             if (can_check) checks_.follow_suspect();
             return can_check;
           }};

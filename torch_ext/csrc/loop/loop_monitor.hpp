@@ -94,6 +94,8 @@ class LoopMonitor final : private health::Host {
   health::Ranks ranks_of_job() const;
   health::Outliers::Job outliers_job(double momentum) const;
   std::set<int> ignored() const;
+  /// Whether the gradient of a further faulty device could be left out.
+  bool can_exclude() const;
   void check_open() const;
   void take_steps(bool all);
   void take_step(std::int64_t number, const StepReport& reduction);
