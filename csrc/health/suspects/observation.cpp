@@ -57,12 +57,7 @@ Observation observe_ranks(watch::Reports reports, double threshold, const Circum
   const bool are_zeros_few = 2 * step.zeros.size() <= sights.size() - step.absent.size();
   for (const int rank : step.zeros) {
     RankSight& sight = sights[rank];
-    if (known.expects_zeros) {  // Its distance from the others is not a fault either.
-      sight = RankSight{{.excluded = sight.excluded}};
-      sight.participates = true;
-    } else if (are_zeros_few) {
-      sight.zero = true;
-    }
+    if (are_zeros_few) sight.zero = true;
     sight.sends_zeros = true;
   }
   for (const int voter : step.unusual) {

@@ -14,7 +14,6 @@ namespace byzccl::health {
 struct Circumstances {
   std::set<int> ignored = {};  ///< They are not observed.
   std::set<int> faulty = {};   ///< These ignored ranks count as excluded.
-  bool expects_zeros = false;  ///< whether a gradient of zeros is no fault, as under Join
 };
 
 struct RankSight : watch::Sight {

@@ -75,6 +75,17 @@ Outliers::Outliers(Job job, const WatchOptions& options)
   forget_steps();
 }
 
+void Outliers::set_options(const WatchOptions& options) {
+  const WatchOptions old = std::exchange(options_, options);
+  if (suspicion_.next_step() == 0) return forget_steps();
+  suspicion_.set_limits(limits());
+  if (options.threshold != old.threshold) order_test_.emplace(size(), options.threshold);
+  if (options.throws_on_excess != old.throws_on_excess) {  // An excess is judged again.
+    warned_.clear();
+    excess_.reset();
+  }
+}
+
 void Outliers::take_over(const Outliers& old) {
   alterations_ = Alterations(old.alterations_);
   filter_notices_ = old.filter_notices_;
@@ -84,6 +95,7 @@ void Outliers::forget_steps() {
   suspicion_ = Suspicion(size(), limits(), job_.voters.kind, job_.is_relative);
   equal_gradients_.emplace(options_.k, job_.is_relative ? limits().settled() : options_.k);
   order_test_.emplace(size(), options_.threshold);
+  fixed_batches_ = {};
   next_ordered_step_ = 0;
   new_suspects_.clear();
   reported_.clear();
@@ -106,8 +118,11 @@ void Outliers::release(int row) {
 
 void Outliers::after_step(Monitor& monitor, const Step& step, const Details& details) {
   BYZCCL_CHECK(!step.reports.empty(), "a step needs a report");
-  rule_ = step.reports.front()->rule;
-  is_enforced_ = step.reports.front()->enforced;
+  const Report& first = *step.reports.front();
+  // The last ranks of a Join may run a weaker rule, which must not make its suspects too many.
+  if (rule_.empty() || std::ssize(first.participating) == first.n || !job_.voters.may_join())
+    rule_ = first.rule;
+  is_enforced_ = first.enforced;
   ObservedStep observed{
       .number = step.number,
       .reports = step.reports,
@@ -137,7 +152,7 @@ void Outliers::after_step(Monitor& monitor, const Step& step, const Details& det
 }
 
 Circumstances Outliers::circumstances(const Monitor& monitor) const {
-  Circumstances known{.expects_zeros = job_.voters.may_join()};
+  Circumstances known;
   for (const int row : job_.ignored()) {
     const std::optional<int> index = index_of(row);
     if (!index) continue;
@@ -153,9 +168,20 @@ Outliers::Reasons Outliers::test_order(const ObservedStep& step) {
     // The test needs independent steps, and momentum carries a batch into the following ones.
     const double momentum = job_.voters.momentum;
     next_ordered_step_ = step.number + (momentum == 0 ? 1 : std::llrint(2 / (1 - momentum)));
-    order_test_->observe(step.reports);
+    const bool were_fixed = fixed_batches_.are_certain();
+    fixed_batches_.observe(step.reports);
+    if (!fixed_batches_.are_certain()) {
+      order_test_->observe(step.reports);
+    } else if (!were_fixed) {
+      order_test_.emplace(size(), options_.threshold);
+      if (!std::exchange(has_told_of_fixed_batches_, true))
+        step.tell({"fixed-batches", step.number});
+    }
   }
-  const std::vector<OrderTest::Finding> findings = order_test_->findings();
+  std::vector<OrderTest::Finding> findings = order_test_->findings();
+  if (fixed_batches_.are_likely()) {  // A doubt delays a new suspect, but clears none.
+    std::erase_if(findings, [this](const auto& each) { return !suspicion_.since(each.rank); });
+  }
   if (findings.empty()) return {};
   const std::vector<std::string> buckets = step.bucket_names();
   Reasons reasons;

@@ -21,6 +21,7 @@
 #include "csrc/health/host.hpp"
 #include "csrc/health/step.hpp"
 #include "csrc/health/suspects/equal_gradients.hpp"
+#include "csrc/health/suspects/fixed_batches.hpp"
 #include "csrc/health/suspects/rule_notices.hpp"
 #include "csrc/health/suspects/self_reports.hpp"
 #include "csrc/health/suspects/suspicion.hpp"
@@ -68,8 +69,8 @@ class Outliers {
   Outliers(Job job, const WatchOptions& options);
 
   const WatchOptions& options() const { return options_; }
-  /// New limits apply to the evidence only after forget_steps().
-  void set_options(const WatchOptions& options) { options_ = options; }
+  /// They apply from the next step on. The records stay.
+  void set_options(const WatchOptions& options);
   /// Continues for an earlier watch of the same model, without repeating its messages.
   void take_over(const Outliers& old);
   /// Forgets all steps, as after a checkpoint was loaded. Ignored rows stay ignored.
@@ -136,6 +137,7 @@ class Outliers {
   CeilingNotice ceiling_notice_;
   std::string rule_;
   bool is_enforced_ = true;
+  bool has_told_of_fixed_batches_ = false;
   Metrics logged_metrics_;
 
   // forget_steps() resets the rest.
@@ -143,6 +145,7 @@ class Outliers {
   Suspicion suspicion_;
   std::optional<EqualGradients> equal_gradients_;
   std::optional<OrderTest> order_test_;
+  FixedBatches fixed_batches_;
   std::int64_t next_ordered_step_ = 0;
   std::deque<RankRecord> new_suspects_;
   std::vector<RankRecord> reported_;  // each suspect as it became one, oldest first

@@ -43,6 +43,8 @@ class Suspicion {
                       const std::map<int, std::string>& findings = {});
   /// Clears the rank's state.
   void forgive(int rank);
+  /// They apply from the next step on. The evidence so far stays.
+  void set_limits(const Limits& limits) { limits_ = limits; }
 
   const Limits& limits() const { return limits_; }
   /// The first step that has not been observed.

@@ -21,7 +21,7 @@ struct Voters {
   std::function<Machine(int row)> machine = nullptr;
   /// Returns the rows without which training has continued.
   std::function<std::set<int>()> lost = [] { return std::set<int>(); };
-  /// Whether ranks may have run out of data under Join, and so send zeros.
+  /// Whether ranks may have run out of data under Join.
   std::function<bool()> may_join = [] { return false; };
   double momentum = 0;        ///< that of the vectors that the voters send
   bool lists_devices = true;  ///< whether `ranks` knows its machines apart from those of the rows

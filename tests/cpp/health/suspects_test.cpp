@@ -57,7 +57,7 @@ struct Watched : testing::Job {
   void train(int steps, const Factors& factors = {}, const ReductionDetails& details = {}) {
     for (int i = 0; i < steps; ++i) {
       const std::int64_t step = outliers.suspicion().next_step();
-      const Report report = report_of(step, factors);
+      const Report report = report_of(fixed_batch.value_or(step), factors);
       outliers.after_step(monitor, {step, {&report}}, [&](std::size_t) { return details; });
     }
   }
@@ -70,10 +70,23 @@ struct Watched : testing::Job {
     return {};
   }
 
+  std::optional<std::int64_t> fixed_batch;
   std::set<int> ignored;
   std::function<void()> on_question;
   Outliers outliers;
 };
+
+TEST_CASE("the order test pauses while the batches are fixed, which no faulty rank can feign") {
+  Watched job;
+  job.fixed_batch = 1;
+  for (int step = 0; step < 200; ++step) {
+    job.train(1);
+    REQUIRE(job.outliers.suspicion().suspects().empty());
+  }
+  job.fixed_batch.reset();
+  job.train(300, {{1, 1.5F}, {3, 0.6F}});
+  CHECK(job.outliers.suspicion().suspects() == std::set<int>{1, 3});
+}
 
 TEST_CASE("a healthy job has no suspect and no message") {
   Watched job({.policy = Policy::kThrow});

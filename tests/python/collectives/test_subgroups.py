@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: MIT
 """Against faults, a job with more voters than a rule takes is divided into subgroups."""
 
+from functools import partial
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -101,7 +103,8 @@ def test_bfloat16_checkpoints_and_later_options(small, tmp_path):
                 assert (job.gradient() - mean).norm() < 0.02 * mean.norm()
                 assert robust.state_dict()["steps"] == 3
             assert robust.altered[OUTLIER] == rank % 2 and job.sums() == (0, 0)
-            for refused in robust.probe, robust.check_replicas, lambda: byzccl.watch(robust):
+            raising = partial(byzccl.watch, robust, on_exceed="raise")
+            for refused in robust.probe, robust.check_replicas, raising:
                 with pytest.raises(byzccl.InvalidArgument, match="need subgroups"):
                     refused()
             byzccl.watch(robust, on_exceed="warn", measure_every=1)

@@ -130,7 +130,7 @@ class Trainer:
                         ddp, "mda(f=1)", timeout=TIMEOUT, survive=True,
                         integrity=self.options.integrity,
                     )  # fmt: skip
-                byzccl.watch(robust)  # Too many suspects end the run.
+                byzccl.watch(robust, on_exceed="raise")  # Too many suspects end the run.
                 while not self.over and not self.rendezvous.waiting:
                     self.take_step(ddp, robust)
             except byzccl.SuspectError:

@@ -129,14 +129,14 @@ def test_options_that_need_the_host_are_refused_by_name(kind):
         robust.check_replicas(every=0)
     watches = {
         "policy": {"policy": "ignore"},
-        "on_exceed": {},
+        "on_exceed": {"policy": "warn", "on_exceed": "raise"},
         "measure_every": {"measure_every": 2, "on_exceed": "warn"},
     }
     for option, settings in watches.items():
         byzccl.watch(robust, **settings)
         refused(option, model)
 
-    byzccl.watch(robust, on_exceed="warn")
+    byzccl.watch(robust, measure_every=0)
     with capturing():
         step(kind, model)
     for option, settings in watches.items():

@@ -135,15 +135,14 @@ def test_zeros_that_are_no_fault():
     assert after(*[dict.fromkeys(range(N), 0.0)] * 3).suspects() == []
     assert after(*[dict.fromkeys(range(4), 0.0)] * 3).suspects() == []  # most ranks send zeros
     assert after(*[{3: 1e-12}] * 3).suspects() == []
-    joined, absent, partly = (Suspicion(N, Limits()) for _ in range(3))
+    absent, partly = (Suspicion(N, Limits()) for _ in range(2))
     for step in range(3):
         stack, rule = vectors(step, {3: 0.0}), "krum(f=1)"
-        joined.observe(step, [byzccl.explain(stack, rule)], expects_zeros=True)
         absent.observe(
             step, [byzccl.explain(stack, rule, weights=[float(r != 3) for r in range(N)])]
         )
         partly.observe(step, [byzccl.explain(stack, rule), byzccl.explain(vectors(step), rule)])
-    assert joined.suspects() == absent.suspects() == partly.suspects() == []
+    assert absent.suspects() == partly.suspects() == []
 
 
 def now_and_then(factor: float, period: int, steps: int) -> list[dict[int, float] | None]:

@@ -103,7 +103,7 @@ def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
     def body(rank):
         ddp = replicas.model(bucket_cap_mb=1)
         robust, factor = scaled(ddp)
-        byzccl.watch(robust)
+        byzccl.watch(robust, on_exceed="raise")
         robust._hook.read_reports_late(late)
 
         def take_step(step):
@@ -134,7 +134,7 @@ def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
 def test_too_many_suspects_under_fsdp(rank):
     model = shards.sharded()
     robust, factor = scaled(model)
-    byzccl.watch(robust)
+    byzccl.watch(robust, on_exceed="raise")
     found = until_it_raises(lambda _: shards.train(model, rank, 1), factor, rank, 22)
     assert found[:2] == (20, (1, 3))
     return found
@@ -161,7 +161,7 @@ def test_robustify_alone_warns_once_and_trains_on(fsdp, caplog):
 def test_a_suspect_that_is_lost_counts_no_more(rank):
     ddp = replicas.model(bucket_cap_mb=1, broadcast_buffers=False)
     robust, factor = scaled(ddp, timeout=20.0, survive=True)
-    byzccl.watch(robust)
+    byzccl.watch(robust, on_exceed="raise")
 
     def take_step(step):
         if (rank, step) == (1, 12):

@@ -456,9 +456,59 @@ def test_wrong_types_leave_the_old_watch_in_place(rank):
     ddp, robust = robustified(rank, "mean")
     old = robust.watch
     names = ("threshold", "k", "m", "measure_every", "policy", "on_exceed")
-    wrong = [(name, value) for name in names for value in (None, [9], torch.ones(2))]
+    wrong = [(name, value) for name in names for value in ([9], torch.ones(2))]
     others = [("threshold", "far"), ("threshold", 10**400), ("log", True), ("on_suspect", 3)]
     for name, value in (*wrong, *others, ("robust", None), ("robust", ddp)):
         with pytest.raises(byzccl.InvalidArgument, match=f"^{name} must be") as caught:
             byzccl.watch(**{"robust": robust, name: value})
         assert isinstance(caught.value, TypeError) and robust.watch is old
+
+
+def test_a_call_changes_only_what_it_is_given(tmp_path):
+    path = tmp_path / "run.jsonl"
+
+    def body(rank):
+        ddp, robust = robustified(rank)
+        told, first = [], robust.watch
+        byzccl.watch(robust, log=path, k=2, on_suspect=told.append)
+        train(ddp, rank, 1)
+        byzccl.watch(robust, policy="ignore")
+        assert byzccl.watch(robust, threshold=16, log=path) is first
+        assert (first.limits, first.policy) == ((16, 2, 20), "ignore")
+        train(ddp, rank, 3)
+        assert [(each.rank, each.suspect_since) for each in told] == [(BAD, 1)]
+        assert BAD not in robust.report().participating
+        first.release(BAD)
+        byzccl.watch(robust, threshold=1e12, policy="warn")
+        train(ddp, rank, 3)
+        assert robust.suspects() == () and first._outliers.on_exceed == "warn"
+        first.close()
+        assert byzccl.watch(robust, m=7).limits == (1e12, 2, 7)
+
+    run(N, body)
+    entries = list(map(json.loads, path.read_text().splitlines()))
+    assert [each["event"] for each in entries].count("start") == 1
+    assert [each["step"] for each in entries if each["event"] == "step"] == list(range(7))
+    policies = [each["policy"] for each in entries if each["event"] == "watch"]
+    assert policies == ["ignore", "ignore", "warn"]
+
+
+@pytest.mark.parametrize("kind", ["Adam", "LBFGS"])
+@on_ranks(N, limit=90)
+def test_fixed_batches_make_no_suspect(rank, kind):
+    torch.manual_seed(0)
+    net = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
+    ddp, told = torch.nn.parallel.DistributedDataParallel(net), []
+    byzccl.watch(byzccl.robustify(ddp, against="faults"), on_suspect=told.append)
+    optimizer = getattr(torch.optim, kind)(net.parameters(), lr=0.01)
+    x = torch.randn(512, 8, generator=torch.Generator().manual_seed(rank))
+
+    def closure():
+        optimizer.zero_grad()
+        (loss := (ddp(x) - x[:, :1].tanh()).square().mean()).backward()
+        torch.distributed.all_reduce(loss := loss.detach(), torch.distributed.ReduceOp.MAX)
+        return loss
+
+    for _ in range(5 if kind == "LBFGS" else 100):
+        optimizer.step(closure)
+    assert told == []

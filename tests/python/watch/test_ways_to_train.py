@@ -89,8 +89,6 @@ def expected_warnings(way, wrapper, recipe, rank):
     required, allowed = [], []
     if (recipe, wrapper, rank % (way.ranks // way.stages)) == ("attackers", "fsdp2", 0):
         required.append("any rank can rewrite its shard")
-    if (recipe, wrapper) == ("faults", "ddp") and way.has_statistics:
-        required.append(r"DDP broadcasts rank 0's buffers .*running_mean")
     if isinstance(way, EvaluatedAverage) and rank == 0 and recipe != "attackers":
         required.append("The difference is within rounding")
     if way.is_skewed and rank == 0 and recipe != "verify":

@@ -37,7 +37,7 @@ class Voters(NamedTuple):
     member: int | None = None
     """This process's rank, if the rows are voters."""
     may_join: Callable[[], bool] = lambda: False
-    """Whether ranks may have run out of data under Join, and so send zeros."""
+    """Whether ranks may have run out of data under Join."""
     job_ranks: tuple[int, ...] = ()
     """The rank in the whole job of each rank of the communicator; empty if they are the same."""
     momentum: float = 0.0

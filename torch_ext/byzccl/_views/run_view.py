@@ -249,6 +249,8 @@ class RunView:
         match entry["event"]:
             case "step" | "bare step":
                 self._add_step(entry)
+            case "watch":
+                self.policy = str(entry["policy"])
             case "alive":
                 self.step = int(entry["step"])
             # The step of a warning may predate a checkpoint, and must not count as a run's first.

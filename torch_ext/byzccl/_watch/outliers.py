@@ -31,9 +31,9 @@ class Outliers(Source):
         has_recipe = getattr(job.owner(), "against", None) is not None
         self.core = _C.Outliers(self, store, has_recipe, _PATIENCE)
 
-    def set_options(self, limits: Limits, policy: str) -> None:
-        self.core.set_options(limits, policy, self.on_exceed)
-        self.limits, self.policy = limits, policy
+    def set_options(self, limits: Limits, policy: str, on_exceed: str) -> None:
+        self.core.set_options(limits, policy, on_exceed)
+        self.limits, self.policy, self.on_exceed = limits, policy, on_exceed
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterable[Finding]:
         self.core.after_step(monitor.core, step)

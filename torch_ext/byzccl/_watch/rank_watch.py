@@ -19,6 +19,7 @@ from byzccl import _C
 from byzccl._health.monitor import Step
 from byzccl._health.process_end import at_end_of_child, ending_error, fail_at_exit
 from byzccl._health.verdict import NO_RANK
+from byzccl._inputs.user_input import user_path
 from byzccl._messages import failure, say, warn_in_python
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
@@ -66,6 +67,7 @@ class Watch:
         self._on_suspect = on_suspect
         self._closed = False
         self._measure_every = 0
+        self._has_given_threshold = False
         self._is_in_callback = False
         self._maker = os.getpid()
         self._end = weakref.finalize(owner, self._close_at_end)
@@ -80,7 +82,7 @@ class Watch:
     @policy.setter
     def policy(self, policy: str) -> None:
         _C.check_training(has_subgroups=self.voters.subgroups > 1, watch_acts=policy != "warn")
-        self._outliers.set_options(self.limits, policy)
+        self._outliers.set_options(self.limits, policy, self._outliers.on_exceed)
 
     @property
     def limits(self) -> Limits:
@@ -89,31 +91,58 @@ class Watch:
 
     @limits.setter
     def limits(self, limits: Limits) -> None:
-        self._outliers.set_options(limits, self.policy)
+        self._outliers.set_options(limits, self.policy, self._outliers.on_exceed)
 
     @property
     def _suspicion(self) -> _C.Suspicion:
         return self._outliers.core.suspicion
 
-    def _take_over(self, old: Watch, measure_every: int, rule: str) -> None:
-        """Continues for a closed watch of the same model."""
-        self._outliers.core.take_over(old._outliers.core)
-        self._measure(measure_every, rule)
+    def _successor(self, owner: object, rule: str) -> Watch:
+        """Returns an open watch with the settings of this closed one."""
+        new = Watch(
+            owner, self.source, self.voters, limits=self.limits, policy=self.policy,
+            on_exceed=self._outliers.on_exceed, on_suspect=self._on_suspect,
+        )  # fmt: skip
+        new._has_given_threshold = self._has_given_threshold
+        new._outliers.core.take_over(self._outliers.core)
+        new._measure(self._measure_every, rule)
         if self._job.is_replayed:
-            self._start_thread()
+            new._start_thread()
+        return new
+
+    def _change(self, limits: Limits, policy: str, on_exceed: str, every: int, rule: str) -> None:
+        """The steps so far are judged by the old settings."""
+        with self._lock:
+            self._take_in(all=True)
+            old_limits, old_policy = self.limits, self.policy
+            if (every, limits.threshold) != (self._measure_every, old_limits.threshold):
+                self._measure(every, rule, limits.threshold)
+            self._outliers.set_options(limits, policy, on_exceed)
+            if (limits, policy) != (old_limits, old_policy) and self._suspicion.next_step > 0:
+                step = self._job.next_step()
+                self._monitor.core.write("watch", step=step, policy=policy, **limits._asdict())
+
+    def _use_log(self, log: str | os.PathLike[str] | None) -> None:
+        """Only another file begins a new run."""
+        with self._lock:
+            if log is not None and user_path(log).absolute() != self._monitor.core.log.path:
+                self._monitor.open_log(log)
 
     def _reopen(self) -> None:
         """Starts again after close(), with the same settings and the job's current voters."""
+        has_given_threshold = self._has_given_threshold
         Watch.__init__(
             self, self._job.owner(), self.source, self._job.voters, limits=self.limits,
             policy=self.policy, on_exceed=self._outliers.on_exceed, on_suspect=self._on_suspect,
             log=self._monitor.core.log.path,
         )  # fmt: skip
+        self._has_given_threshold = has_given_threshold
 
-    def _measure(self, every: int, rule: str) -> None:
+    def _measure(self, every: int, rule: str, threshold: float | None = None) -> None:
         """Measures distances once in `every` steps, with the f of `rule`."""
         f = tolerated(rule, len(self.voters.machines) // self.voters.subgroups)
-        finite = min(self.limits.threshold, sys.float_info.max)  # A rule takes no infinite one.
+        threshold = self.limits.threshold if threshold is None else threshold
+        finite = min(threshold, sys.float_info.max)  # A rule takes no infinite one.
         self.source.measure(every, _C.Rule(f"guarded_mean(f={f}, threshold={finite})"))
         self._measure_every = every
 
@@ -153,15 +182,15 @@ class Watch:
 
         Only here can all ranks raise: at the time of look(), those ranks wait in a collective.
         """
-        if has_joined and self._monitor.settings.verify_every:
+        if has_joined:
             self._take_in()
-            self._monitor.before_step()
-        elif (
-            has_joined and self._monitor.core.log.is_open
-        ):  # The job would otherwise seem to be silent.
-            self._take_in()
-        if not self._closed:
-            self._monitor.act()
+            if self._monitor.settings.verify_every:
+                self._monitor.before_step()
+        if self._closed:
+            return
+        self._monitor.act()
+        if has_joined and self.policy == "ignore":  # The other ranks have applied it in look().
+            self._outliers.core.act(self._monitor.core)
 
     def suspects(self) -> tuple[RankRecord, ...]:
         """Returns the records of the current suspects, in rank order.

@@ -46,7 +46,7 @@ health::Limits limits_of(const py::handle& limits) {
 WatchOptions options_of(const py::handle& limits, const std::string& policy,
                         const std::string& on_exceed) {
   const auto [threshold, k, m] = limits_of(limits);
-  return {threshold, k, m, health::parse_policy(policy), on_exceed == "raise"};
+  return {threshold, k, m, health::parse_policy(policy), on_exceed == "raise" || policy != "warn"};
 }
 
 py::object python_record(const RankRecord& record) {
@@ -187,13 +187,10 @@ void bind_suspicion(py::module_& m) {
            py::arg("n"), py::arg("limits"), py::arg("is_relative") = false)
       .def(
           "observe",
-          [](Suspicion& self, std::int64_t step, const py::list& reports, std::set<int> ignored,
-             bool expects_zeros) {
-            return self.observe(step, CoreReports(reports).all,
-                                {.ignored = std::move(ignored), .expects_zeros = expects_zeros});
+          [](Suspicion& self, std::int64_t step, const py::list& reports, std::set<int> ignored) {
+            return self.observe(step, CoreReports(reports).all, {.ignored = std::move(ignored)});
           },
-          py::arg("step"), py::arg("reports"), py::arg("ignored") = std::set<int>(),
-          py::arg("expects_zeros") = false)
+          py::arg("step"), py::arg("reports"), py::arg("ignored") = std::set<int>())
       .def_property_readonly("next_step", &Suspicion::next_step)
       .def("suspects", [](const Suspicion& self) { return ascending(self.suspects()); })
       .def("firm_suspects", [](const Suspicion& self) { return ascending(self.firm_suspects()); })
