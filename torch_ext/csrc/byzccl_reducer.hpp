@@ -112,6 +112,16 @@ struct StepReport {
   std::vector<std::string> bucket_names = {};
 };
 
+/// Which ranks still have data in a step under DDP's Join. Only `has_joined` differs between ranks.
+struct JoinedRanks {
+  bool has_joined = false;  ///< whether this rank has run out of data
+  bool has_any_joined = false;
+  /// The ranks that have data and participate. The parts of a vector count as one rank.
+  std::vector<int> voting = {};
+  /// The result is scaled as if so many ranks had added zeros to its mean, as they do in plain DDP.
+  int counted_as_zeros = 0;
+};
+
 /// The communication hook of one Reducer. The rule selects once per step, over the whole gradient,
 /// unless it decides per bucket (see byzccl::Exchange).
 ///
@@ -141,6 +151,8 @@ class ReducerHook {
   void use_rule(Rule rule);
   /// Sets this rank's participation and weight for steps that begin after this call.
   void use_vote(Vote vote);
+  /// Leaves the ranks that have joined out of the next step, and lowers the rule's f if it must.
+  void leave_out_once(JoinedRanks ranks);
   /// Ignores ranks that are known to be Byzantine in steps that begin after this call. All ranks
   /// must pass the same list. See Ballot::ignored.
   void ignore(std::vector<int> ranks);

@@ -7,6 +7,7 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
+from byzccl.attack import inject
 from ranks import listen, on_ranks
 from replicas import SMALL_BUCKETS, WIDTH, Net, gradients, model, once
 
@@ -122,6 +123,60 @@ def test_ranks_that_have_joined_can_stay_out_of_the_vote(rank):
             assert gradients(ddp).count_nonzero() > 0, "zeros have won"
         robust.participating = False
     assert robust.report().participating == (3,)
+
+
+def train_unevenly(ddp, rank, **options):
+    """Returns the gradients of each step. One rank after the other runs out of data."""
+    found = []
+    with Join([ddp], **options):
+        for step in range(2 + 2 * rank):
+            ddp.zero_grad()
+            x = torch.randn(4096, WIDTH, generator=torch.Generator().manual_seed(9 * step + rank))
+            ddp(x).square().mean().backward()
+            found.append(gradients(ddp))
+    return found
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"against": "faults"},
+        {"against": "attackers"},
+        {"against": "faults", "ranks_per_voter": 2},
+        {"rule": "guarded_mean(f=1)", "weights": 3},
+        {"rule": "clipped_mean(f=1)", "algorithm": "sketched"},
+        {"rule": "krum(f=1)", "algorithm": "ring"},
+        {"rule": "multi_krum(f=1, m=4)", "survive": True},
+        {"rule": "nnm+trimmed_mean(f=2)"},
+        {"rule": "bucketing(s=2)+median"},
+        {"rule": "centered_clipping(tau=100)"},
+        {"rule": "bulyan(f=0)", "enforce": False},
+    ],
+    ids=lambda options: "-".join(map(str, options.values())),
+)
+@on_ranks(6, limit=90)
+def test_ranks_that_have_joined_are_no_voters_and_the_scale_is_that_of_plain_ddp(rank, options):
+    heard = listen()
+    plain, ddp = (DistributedDataParallel(linear(), **SMALL_BUCKETS) for _ in range(2))
+    robust = byzccl.robustify(ddp, **options)
+    for divides in True, False:
+        expected = train_unevenly(plain, rank, divide_by_initial_world_size=divides)
+        found = train_unevenly(ddp, rank, divide_by_initial_world_size=divides)
+        for step, (ours, theirs) in enumerate(zip(found, expected, strict=True)):
+            # The last rank is alone for two steps. Before that, a rule may select some ranks.
+            assert (ours - theirs).norm() < (1e-5 if step >= 10 else 0.3) * theirs.norm()
+        assert robust.report().participating == (robust.report().n - 1,)
+    assert robust.suspects() == () and not any("suspect" in line for line in heard)
+
+
+@on_ranks(5)
+def test_under_join_the_rule_still_outvotes_a_bad_rank_and_an_ignored_one_stays_out(rank):
+    ddp = DistributedDataParallel(linear())
+    with inject(tamper=(lambda gradient: gradient.mul_(1e6)) if rank == 4 else None):
+        robust = byzccl.robustify(ddp, "mda(f=1)")
+    byzccl.watch(robust, policy="ignore")
+    assert all(each.norm() < 10 for each in train_unevenly(ddp, rank))
+    assert [each.rank for each in robust.suspects()] == [4]
 
 
 @on_ranks(5)

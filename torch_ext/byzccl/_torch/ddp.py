@@ -107,6 +107,11 @@ def may_join(model: DistributedDataParallel) -> bool:
     return bool(model._join_config.enable)
 
 
+def counts_joined_ranks(model: DistributedDataParallel) -> bool:
+    """Returns whether plain DDP would divide by all ranks under Join, even those without data."""
+    return bool(model._divide_by_initial_world_size)
+
+
 _TELL_JOINED = "_check_global_requires_backward_grad_sync"
 """The method in which all ranks of a Join learn whether a pass will reduce its gradients."""
 

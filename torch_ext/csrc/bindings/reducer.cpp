@@ -230,6 +230,12 @@ void bind_reducer(py::module_& m) {
             hook.use_vote({participates, weight});
           },
           py::arg("participates"), py::arg("weight"))
+      .def(
+          "leave_out_once",
+          [](ReducerHook& hook, bool has_joined, std::vector<int> voting, int counted_as_zeros) {
+            hook.leave_out_once({has_joined, true, std::move(voting), counted_as_zeros});
+          },
+          py::arg("has_joined"), py::arg("voting"), py::arg("counted_as_zeros"))
       .def("ignore", &ReducerHook::ignore, py::arg("ranks"))
       .def("error", [](const ReducerHook& hook) { return object_of(hook.error()); })
       .def("report", &ReducerHook::report, NoGil())

@@ -35,6 +35,7 @@
 #include "torch_ext/csrc/common/completion_stream.hpp"
 #include "torch_ext/csrc/common/in_order.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
+#include "torch_ext/csrc/ddp/joined_ranks.hpp"
 #include "torch_ext/csrc/ddp/momentum.hpp"
 #include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
 #include "torch_ext/csrc/ddp/previous_outputs.hpp"
@@ -178,6 +179,7 @@ struct ReducerStep {
   bool keeps_output = false;    ///< the rule needs its previous output
   bool participates = true;     ///< the rule sees this rank's gradient
   bool is_captured = false;     ///< a CUDA graph captures the step
+  double scale = 1;             ///< the factor for the result, under Join
   NonFiniteGradients::Mode mode = NonFiniteGradients::Mode::kOff;
   at::Tensor aside;  ///< the result of NonFiniteGradients::set_aside()
   std::optional<Exchange> exchange;
@@ -252,6 +254,12 @@ struct ReducerStep {
     for (const PendingBucket& bucket : buckets) {
       if (!bucket.sent.is_same(bucket.buffer)) bucket.buffer.copy_(bucket.sent);
     }
+  }
+  /// It comes last, so that the rule's state keeps the scale of the gradients.
+  void rescale() const {
+    if (scale == 1) return;
+    const at::NoGradGuard no_grad;
+    for (const PendingBucket& bucket : buckets) bucket.buffer.mul_(scale);
   }
   /// Stores the outputs for the next step, if the rule needs them.
   void keep_outputs(PreviousOutputs& outputs) const {
@@ -430,11 +438,16 @@ class ReducerHook::Impl {
   }
 
   void begin(const c10d::GradBucket& first) {
+    JoinedRanks joined;
     {
       const std::lock_guard lock(mutex_);
       error_ = nullptr;
+      std::swap(joined, joined_);
     }
     std::tie(step_.rule, step_.ballot) = choices_.now();
+    const bool may_isolate = step_.rule == isolating_rule_;
+    if (const auto communicator = joined.has_any_joined ? communicator_.lock() : nullptr)
+      step_.scale = leave_out_joined(joined, *communicator, is_planned_, step_.rule, step_.ballot);
     // A header shows at once that a rank has died, whereas NCCL may wait for the whole timeout.
     if (!survival_ || device_.is_cpu()) step_.ballot.layout = layout_.find(first.getBuffer());
     choices_.budget().begin_step();
@@ -447,8 +460,8 @@ class ReducerHook::Impl {
       step_.is_captured = check_capture();
       // The next replay would overwrite the parameters' norms before the host has read them.
       if (step_.is_captured) step_.watched.own.reset();
-      step_.mode = non_finite_.begin_step(statistics_, *open(), step_.rule, step_.ballot,
-                                          step_.rule == isolating_rule_);
+      step_.mode =
+          non_finite_.begin_step(statistics_, *open(), step_.rule, step_.ballot, may_isolate);
       if (!step_.isolates()) step_.exchange = open()->begin(step_.rule, step_.ballot);
     } catch (const std::exception&) {
       step_.failure = std::current_exception();
@@ -514,7 +527,7 @@ class ReducerHook::Impl {
   /// never completes early, and so the Reducer still gets any error.
   OnResult early_completion(const ReducerStep::PendingBucket& entry) const {
     // For an unused parameter, the Reducer would wait for its own all-reduce without our timeout.
-    if (tracks_unused_) return nullptr;
+    if (tracks_unused_ || step_.scale != 1) return nullptr;
     if (survival_ || step_.watched.measuring || !entry.sent.is_same(entry.buffer)) return nullptr;
     return [done = entry.done, buffer = entry.buffer, is_watched = step_.watched.own.has_value(),
             threshold = step_.watched.threshold, row = voter_](const Report& report) {
@@ -547,7 +560,9 @@ class ReducerHook::Impl {
   /// The error and the report are recorded before the last bucket completes.
   void complete(ReducerStep step) {
     step.attempt([&] {
-      if (step.pending) settle(step);
+      if (!step.pending) return;
+      settle(step);
+      step.rescale();
     });
     // The error of `tamper` takes precedence, because it happened first.
     if (step.failure && step.tampered) step.failure = step.tampered;
@@ -622,8 +637,9 @@ class ReducerHook::Impl {
   std::atomic<std::int64_t> begun_ = 0;
   StepStatistics statistics_;
 
-  mutable std::mutex mutex_;  // guards `error_`
+  mutable std::mutex mutex_;  // guards `error_` and `joined_`
   std::exception_ptr error_;
+  JoinedRanks joined_;
   ReducerStep step_;             // used only by the backward pass
   LastLayout layout_;            // likewise
   InOrder<ReducerStep> thread_;  // last, so that it ends before the members that it uses
@@ -638,6 +654,11 @@ ReducerHook::~ReducerHook() = default;
 void ReducerHook::use_rule(Rule rule) { impl_->choices_.use_rule(std::move(rule)); }
 void ReducerHook::use_vote(Vote vote) { impl_->choices_.use_vote(vote); }
 void ReducerHook::ignore(std::vector<int> ranks) { impl_->choices_.ignore(std::move(ranks)); }
+
+void ReducerHook::leave_out_once(JoinedRanks ranks) {
+  const std::lock_guard lock(impl_->mutex_);
+  impl_->joined_ = std::move(ranks);
+}
 
 bool ReducerHook::exclude_faulty(int voter, std::int64_t most) {
   return impl_->choices_.exclude_faulty(voter, most);
