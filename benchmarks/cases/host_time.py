@@ -12,7 +12,6 @@ import logging
 import os
 import tempfile
 import time
-import warnings
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -68,7 +67,6 @@ def _without_hooks(job: NarrowJob) -> float:
 
 def _protect(job: NarrowJob, every: int) -> byzccl.Robust:
     logging.getLogger("byzccl").setLevel(logging.ERROR)
-    warnings.filterwarnings("ignore", ".*DDP broadcasts rank 0's buffers")
     return byzccl.robustify(job.model, against="faults", verify_every=every)
 
 

@@ -186,6 +186,27 @@ TEST_CASE("running statistics return to their last medians, also after a load an
     CHECK(worker.buffers().slice(0, 0, -1).equal(before[worker.rank]));
 }
 
+TEST_CASE(
+    "a pass that ruins a rank's own running statistics is undone, unless nothing is enforced") {
+  const double scale = GENERATE(1e4, std::nan(""));
+  const bool enforce = GENERATE(true, false);
+  CAPTURE(scale, enforce);
+  std::vector<at::Tensor> before(3);
+  const Workers workers = on_ranks(3, [&](Worker& worker) {
+    DataParallelOptions options = worker.recipe(Threat::kFaults);
+    options.enforce = enforce;
+    worker.start(options);
+    worker.train(11);
+    before[worker.rank] = worker.buffers().slice(0, 0, -1);
+    worker.train(1, worker.rank == 0 ? scale : 1);
+  });
+  check_no_error(workers);
+  for (const Worker& worker : workers) {
+    const bool is_undone = worker.buffers().slice(0, 0, -1).equal(before[worker.rank]);
+    CHECK(is_undone == (enforce && worker.rank == 0));
+  }
+}
+
 TEST_CASE("robust_buffers keeps the infinities of a mask that was loaded") {
   const at::Tensor loaded = at::tensor({0.0F, -INFINITY});
   const Workers workers = on_ranks(3, [&](Worker& worker) {

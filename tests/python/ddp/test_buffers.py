@@ -12,6 +12,7 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
+from byzccl.ddp import _buffers
 from ranks import listen, on_ranks, run
 
 N = 3
@@ -97,14 +98,13 @@ def test_one_nan_batch_on_rank_0_leaves_every_replica_finite(rank, mode, bad_ste
 
 @on_ranks(N)
 def test_rank_0_is_trusted_without_robust_buffers(rank):
-    """Negative control: without robust_buffers, rank 0's NaN reaches every replica."""
+    """Negative control: without robust_buffers, what rank 0 writes reaches every replica."""
     ddp = net()
     byzccl.ddp.robustify(ddp, RULE)
-    once(ddp, rank, 0, 1)
-    with pytest.warns(UserWarning, match=r"1\.running_mean and 1 more.*robust_buffers=True"):
-        once(ddp, rank, 1, 1)
-    once(ddp, rank, 2, 1)
-    assert not ddp.module.eval()(torch.ones(2, 6)).isfinite().all()
+    once(ddp, rank, 0, -1)
+    if rank == BAD:
+        ddp.module[1].running_mean.fill_(1e6)
+    assert ddp.eval()(torch.ones(2, 6)).abs().min() > 1e3
 
 
 @pytest.mark.parametrize("by", [1.0, 1e30, -1e30, float("inf")])
@@ -149,6 +149,16 @@ def test_join_with_uneven_inputs(rank, options):
     return statistics(ddp)
 
 
+@on_ranks(N)
+def test_ranks_that_have_joined_do_not_hold_the_medians_back(rank):
+    ddp = net()
+    byzccl.ddp.robustify(ddp, RULE, robust_buffers=True)
+    with Join([ddp]):
+        for step in range(9 if rank == 1 else 1):
+            once(ddp, rank, step, -1)
+    assert ddp.module[1].num_batches_tracked >= 8
+
+
 @pytest.mark.usefixtures("warm_compiler")
 @on_ranks(N, limit=120)
 def test_compiled(rank):
@@ -185,9 +195,9 @@ def test_copies_leave_their_buffers_alone_until_they_are_robustified(rank):
     assert ddp.module.eval()(torch.ones(2, 6)).isfinite().all()
     plain = copy.deepcopy(ddp)
     byzccl.ddp.robustify(plain.train(), RULE)
-    with pytest.warns(UserWarning, match="robust_buffers=True"):
-        two_passes(plain, rank, 2, -1)
-    assert not hasattr(plain, "buffer_hook") and not plain._forward_hooks
+    two_passes(plain, rank, 2, -1)
+    assert not hasattr(plain, "buffer_hook")
+    assert not any(map(_buffers._is_ours, plain._forward_hooks.values()))
 
 
 def with_buffer(table, update=lambda table: None, **options):
@@ -200,29 +210,6 @@ def with_buffer(table, update=lambda table: None, **options):
         update(layer.table)
 
     return DistributedDataParallel(layer, **options)
-
-
-@on_ranks(1)
-def test_only_broadcast_buffers_that_change_cause_a_warning():
-    def warned(ddp, **options):
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            byzccl.ddp.robustify(ddp, "mean", **options)
-            for step in range(34):
-                once(ddp, 0, step, -1)
-        return len(caught)
-
-    assert warned(net()) == 1
-    assert warned(net().eval()) == 0
-    assert warned(net(), robust_buffers=True) == 0
-    assert warned(net(broadcast_buffers=False)) == 0
-    assert warned(DistributedDataParallel(torch.nn.Linear(6, 2))) == 0
-    for constant in (torch.tensor([1, -torch.inf, torch.nan]), torch.eye(3).t(), torch.empty(0)):
-        assert warned(with_buffer(constant)) == 0
-    assert warned(with_buffer(torch.tensor(0), lambda table: table.add_(1))) == 0
-    assert warned(with_buffer(torch.tensor(0.0), lambda table: table.data.add_(1))) == 1
-    steps = iter(range(34))
-    assert warned(with_buffer(torch.zeros(2), lambda table: table.add_(next(steps) > 9))) == 1
 
 
 @pytest.mark.parametrize(

@@ -105,14 +105,7 @@ BAD_GRADIENTS = [
     row(
         "nan-sample-with-own-buffers",
         FAULTS,
-        run(
-            13,
-            NAN_SAMPLE,
-            **suspect(0, {"non-finite-model": ()}),
-            excluded={0: 1},
-            clean=5,
-            learns=False,
-        ),
+        run(18, NAN_SAMPLE, **suspect(0), excluded={0: 1}, clean=15),
         program=BATCH_NORM,
     ),
     row(

@@ -1,8 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Synchronises a DDP's buffers by the median over all ranks instead of a broadcast from rank 0.
 
-DDP broadcasts rank 0's buffers before a forward pass, which bypasses the rule: one NaN in a batch
-on rank 0 permanently makes the running statistics of every replica NaN.
+DDP broadcasts rank 0's buffers before a forward pass, which bypasses the rule.
 """
 
 from __future__ import annotations
@@ -11,8 +10,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
-from byzccl._health.checksums import digests, values_of
-from byzccl._messages import say, warn_in_python
+from byzccl._messages import say
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.ddp import named_buffers, register_buffer_hook
 from byzccl._torch.modules import remove_forward_hooks
@@ -30,11 +28,13 @@ class RobustBuffers:
         self,
         communicator: Communicator | None = None,
         hook: _C.ReducerHook | None = None,
-        resets_all: bool = True,
+        resets: bool = True,
     ) -> None:
         self._communicator = communicator
         self._hook = hook
-        self._medians = _C.BufferMedians(resets_all, _PACK_ELEMENTS)
+        self.has_joined = False
+        """Whether this rank has had no data since the last exchange, under Join."""
+        self._medians = _C.BufferMedians(resets, _PACK_ELEMENTS)
 
     def __reduce__(self) -> tuple[type[RobustBuffers], tuple[()]]:
         return RobustBuffers, ()
@@ -50,8 +50,11 @@ class RobustBuffers:
         communicator, hook = self._communicator, self._hook
         if communicator is None or hook is None:
             return
+        # A planned device cannot stay out of a median.
+        is_planned = communicator._options.planned and communicator.device.type == "cuda"
+        votes = bool(is_planned or not self.has_joined)
         try:
-            self._medians.exchange(communicator._open(), list(buffers.items()), hook.begun)
+            self._medians.exchange(communicator._open(), list(buffers.items()), hook.begun, votes)
         except TransportError as error:
             communicator._fail(error)
             raise
@@ -74,6 +77,12 @@ def _is_ours(hook: object) -> bool:
 def are_robust(model: DistributedDataParallel) -> bool:
     hook = getattr(model, "buffer_hook", None)
     return hook is not None and _is_ours(hook.buffer_comm_hook)
+
+
+def note_join(model: DistributedDataParallel, has_joined: bool) -> None:
+    """A rank without data only holds the last medians, which must not outvote newer values."""
+    if are_robust(model):
+        model.buffer_hook.buffer_comm_hook.__self__.has_joined = has_joined  # type: ignore[attr-defined]
 
 
 def check_buffers(model: DistributedDataParallel) -> None:
@@ -132,15 +141,16 @@ def attach(
     communicator: Communicator,
     hook: _C.ReducerHook,
     *,
-    resets_all: bool,
+    resets: bool,
 ) -> None:
     """Registers the hooks that exchange the model's buffers, regardless of broadcast_buffers.
 
-    Without `resets_all`, only running statistics are kept finite between two exchanges.
+    With `resets`, they also keep the buffers finite between two exchanges.
     """
-    ours = RobustBuffers(communicator, hook, resets_all)
+    ours = RobustBuffers(communicator, hook, resets)
     register_buffer_hook(model, ours.exchange)
-    model.register_forward_hook(ours.keep_finite)
+    if resets:
+        model.register_forward_hook(ours.keep_finite)
     model.broadcast_buffers = True  # DDP also checks this flag before it calls a buffer hook
 
 
@@ -157,41 +167,3 @@ def warn_of_unreached(model: DistributedDataParallel, holders: list[torch.nn.Mod
     outside = [name for h in holders for name, b in h.named_buffers() if id(b) not in inside]
     if outside:
         say("buffers-unguarded", example=outside[0])
-
-
-class BroadcastWarning:
-    """Warns once if a floating-point buffer that DDP broadcasts changes in a step.
-
-    A constant, such as a mask or rotary frequencies, cannot pass on a bad batch. Version counters
-    miss BatchNorm's updates and those through `.data`, so checksums are compared. They wait for the
-    device, and are therefore taken only around steps 0, 32, 1,024 and so on.
-    """
-
-    _GROWTH = 32
-
-    def __init__(self) -> None:
-        self._due: int | None = 0
-        self._before: dict[str, int] | None = None
-
-    def before_forward(self, model: DistributedDataParallel, step: int) -> None:
-        """`step` is the number of reductions so far."""
-        if self._due is None or step < self._due or are_robust(model) or not _are_broadcast(model):
-            return
-        floating = {
-            n: b for n, b in named_buffers(model).items() if _is_plain(b) and b.is_floating_point()
-        }
-        now = dict(zip(floating, digests([values_of(b) for b in floating.values()]), strict=True))
-        if self._before is None:
-            self._before, self._due = now, step + 1
-            return
-        changed = [name for name, digest in now.items() if self._before.get(name, digest) != digest]
-        self._before, self._due = None, None if changed else self._GROWTH * max(1, step - 1)
-        if changed:
-            more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
-            warn_in_python(
-                f"DDP broadcasts rank 0's buffers before a forward pass ({changed[0]}{more}), and "
-                "no rule guards them: one NaN there reaches every replica. Call robustify with "
-                "robust_buffers=True, or build DDP with broadcast_buffers=False",
-                UserWarning,
-                stacklevel=1,
-            )

@@ -25,9 +25,9 @@ void bind_health_loop(py::module_& m) {
         py::arg("ranks"), py::arg("odd_buffer"));
   m.attr("pack_elements") = replicas::kPackElements;
   py::class_<BufferMedians>(m, "BufferMedians")
-      .def(py::init<bool, std::int64_t>(), py::arg("resets_all"), py::arg("pack_elements"))
+      .def(py::init<bool, std::int64_t>(), py::arg("resets"), py::arg("pack_elements"))
       .def("exchange", &BufferMedians::exchange, py::arg("communicator"), py::arg("buffers"),
-           py::arg("step"), NoGil())
+           py::arg("step"), py::arg("participates"), NoGil())
       .def("keep_finite", &BufferMedians::keep_finite, py::arg("buffers"), NoGil());
 
   using replicas::RepairPlan;

@@ -12,6 +12,7 @@
 #include "torch_ext/csrc/elastic/drift.hpp"
 #include "torch_ext/csrc/elastic/membership.hpp"
 #include "torch_ext/csrc/elastic/newcomers.hpp"
+#include "torch_ext/csrc/replicas/running_statistics.hpp"
 #include "torch_ext/csrc/replicas/vote.hpp"
 
 namespace byzccl::torch {
@@ -156,6 +157,17 @@ void bind_vote(py::module_& m) {
           py::arg("reports"), py::arg("faulty"), py::arg("unequal"));
 }
 
+void bind_running_statistics(py::module_& m) {
+  using replicas::RunningStatistics;
+  m.def("is_running_statistic", &replicas::is_running_statistic, py::arg("name"));
+  py::class_<RunningStatistics>(m, "RunningStatistics")
+      .def(py::init<>())
+      .def("remember", &RunningStatistics::remember, py::arg("buffers"))
+      .def("undo_damage", &RunningStatistics::undo_damage, py::arg("buffers"),
+           py::arg("may_have_loaded"))
+      .def("has_run_again", &RunningStatistics::has_run_again, py::arg("buffers"));
+}
+
 /// A Python error that may mean a lost rank. If the ranks give up, the caller gets the original.
 struct PythonLoss : TransportError {
   PythonLoss(const py::error_already_set& error, std::vector<int> suspects)
@@ -218,6 +230,7 @@ void bind_membership(py::module_& m) {
 void bind_replicas(py::module_& m) {
   bind_drift(m);
   bind_vote(m);
+  bind_running_statistics(m);
   bind_membership(m);
 }
 

@@ -42,7 +42,10 @@ ModuleBuffers::ModuleBuffers(const NamedTensors& buffers,
                              const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                              std::shared_ptr<Communicator> communicator,
                              const DataParallelOptions& options)
-    : is_required_(options.robust_buffers.value_or(false)), medians_(/*resets_all=*/is_required_) {
+    : is_required_(options.robust_buffers.value_or(false)),
+      enforces_(options.enforce),
+      medians_(/*resets=*/is_required_) {
+  if (enforces_) statistics_.remember(buffers);
   const auto is_defined = [](const auto& each) { return each.second.defined(); };
   const bool is_default = options.enforce && std::ranges::any_of(buffers, is_defined);
   if (!options.robust_buffers.value_or(is_default)) return;
@@ -65,6 +68,12 @@ ModuleBuffers::ModuleBuffers(const NamedTensors& buffers,
   assume_agreed(buffers);
 }
 
+void ModuleBuffers::undo_damage(const NamedTensors& buffers) {
+  if (!enforces_) return;
+  statistics_.undo_damage(buffers, /*may_have_loaded=*/true);
+  statistics_.remember(buffers);  // A module of LibTorch has no hook for the start of a pass.
+}
+
 void ModuleBuffers::check_capture() const {
   BYZCCL_CHECK(!is_required_, describe_host_work("robust_buffers"));
 }
@@ -76,8 +85,7 @@ void ModuleBuffers::exchange(const NamedTensors& buffers) {
   // A load gives a buffer new memory, and may have filled that with -inf on purpose.
   NamedTensors to_reset = data;
   std::erase_if(to_reset, [this](const auto& each) {
-    return !replicas::is_running_statistic(each.first) &&
-           memory_[each.first] != each.second.const_data_ptr();
+    return memory_[each.first] != each.second.const_data_ptr();
   });
   medians_.keep_finite(to_reset);
   try {
@@ -90,6 +98,7 @@ void ModuleBuffers::exchange(const NamedTensors& buffers) {
 }
 
 void ModuleBuffers::assume_agreed(const NamedTensors& buffers) {
+  if (enforces_) statistics_.remember(buffers);
   if (!communicator_) return;
   const NamedTensors data = exchanged_data(buffers);
   medians_.assume_agreed(data);

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// DataParallelOptions::robust_buffers: gives the replicas of a C++ loop the same buffers after each
-// backward pass.
+// Guards the running statistics of a C++ loop. With DataParallelOptions::robust_buffers, it also
+// gives the replicas the same buffers after each backward pass.
 
 #pragma once
 
@@ -12,6 +12,7 @@
 
 #include "torch_ext/csrc/byzccl_data_parallel.hpp"
 #include "torch_ext/csrc/replicas/buffer_medians.hpp"
+#include "torch_ext/csrc/replicas/running_statistics.hpp"
 
 namespace byzccl::torch {
 
@@ -23,6 +24,8 @@ class ModuleBuffers {
   ModuleBuffers(const NamedTensors& buffers, const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                 std::shared_ptr<Communicator> communicator, const DataParallelOptions& options);
 
+  /// Undoes the forward passes since the last call in the layers whose statistics they have ruined.
+  void undo_damage(const NamedTensors& buffers);
   /// Call it before a CUDA graph captures a step, which then exchanges no buffers.
   /// @throws InvalidArgument if `robust_buffers` is true
   void check_capture() const;
@@ -40,6 +43,8 @@ class ModuleBuffers {
   void note_memory(const NamedTensors& buffers);
 
   const bool is_required_;
+  const bool enforces_;
+  replicas::RunningStatistics statistics_;
   std::shared_ptr<Communicator> communicator_;  // It is null if each rank keeps its own buffers.
   replicas::BufferMedians medians_;
   std::unordered_map<std::string, const void*> memory_;  // of each buffer when it was last agreed

@@ -146,10 +146,6 @@ at::Tensor from_median(const at::Tensor& median, const at::Tensor& sent, const a
   return at::where(keeps, buffer, values);
 }
 
-bool is_running_statistic(std::string_view name) {
-  return name.ends_with("running_mean") || name.ends_with("running_var");
-}
-
 std::string find_obstacle(bool is_planned, int ranks,
                           const std::optional<std::string>& odd_buffer) {
   if (is_planned) return "a CUDA graph of a planned step could not capture their median";
@@ -164,7 +160,7 @@ std::string find_obstacle(bool is_planned, int ranks,
 class BufferMedians::OneExchange {
  public:
   OneExchange(Communicator& communicator, NamedTensors buffers, std::int64_t step,
-              std::int64_t pack_elements)
+              std::int64_t pack_elements, bool participates)
       : step_(step) {
     std::erase_if(buffers, [](const auto& each) {
       return each.second.numel() == 0 || !exchanged_dtype(each.second.scalar_type());
@@ -182,7 +178,8 @@ class BufferMedians::OneExchange {
       bucket.medians = at::cat(bucket.sent);
       flats.push_back(bucket.medians);
     }
-    reduce_whole(communicator, Rule::parse("median"), flats, {.exact = true});
+    reduce_whole(communicator, Rule::parse("median"), flats,
+                 {.vote = {participates}, .exact = true});
   }
 
   std::int64_t step() const { return step_; }
@@ -234,16 +231,17 @@ class BufferMedians::OneExchange {
   NamedTensors values_;
 };
 
-BufferMedians::BufferMedians(bool resets_all, std::int64_t pack_elements)
-    : resets_all_(resets_all), pack_elements_(pack_elements) {}
+BufferMedians::BufferMedians(bool resets, std::int64_t pack_elements)
+    : resets_(resets), pack_elements_(pack_elements) {}
 
 BufferMedians::~BufferMedians() = default;
 
 void BufferMedians::exchange(Communicator& communicator, const NamedTensors& buffers,
-                             std::int64_t step) {
+                             std::int64_t step, bool participates) {
   const at::NoGradGuard no_grad;
   if (!last_ || last_->step() != step)
-    last_ = std::make_unique<OneExchange>(communicator, buffers, step, pack_elements_);
+    last_ =
+        std::make_unique<OneExchange>(communicator, buffers, step, pack_elements_, participates);
   const NamedTensors& values = last_->land();
   agreed_.clear();
   for (const auto& [name, value] : values) {
@@ -278,8 +276,8 @@ void BufferMedians::assume_agreed(const NamedTensors& buffers) {
 }
 
 bool BufferMedians::is_reset(const std::string& name, const at::Tensor& buffer) const {
-  return (buffer.is_floating_point() || buffer.is_complex()) &&
-         (resets_all_ || is_running_statistic(name));
+  return (buffer.is_floating_point() || buffer.is_complex()) && resets_ &&
+         !is_running_statistic(name);
 }
 
 }  // namespace byzccl::torch::replicas

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: MIT
 // `robust_buffers`: replaces the buffers of a model by their medians over all ranks, for Python and
-// for C++ loops. A broadcast would bypass the rule: one NaN in a batch on rank 0 would permanently
-// make the running statistics of every replica NaN.
+// for C++ loops. A broadcast would bypass the rule, and let rank 0 decide the buffers of all.
 
 #pragma once
 
@@ -11,10 +10,10 @@
 #include <memory>
 #include <optional>
 #include <string>
-#include <string_view>
 #include <unordered_map>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
+#include "torch_ext/csrc/replicas/running_statistics.hpp"
 
 namespace byzccl::torch::replicas {
 
@@ -38,9 +37,6 @@ at::Tensor to_exchange(const at::Tensor& buffer, at::ScalarType type);
 /// kept.
 at::Tensor from_median(const at::Tensor& median, const at::Tensor& sent, const at::Tensor& buffer);
 
-/// Whether the name is that of a running mean or variance, which is never infinite on purpose.
-bool is_running_statistic(std::string_view name);
-
 /// Returns why a job that works without the medians could fail with them; empty if nothing is
 /// known.
 /// @param odd_buffer  the name of a buffer whose type has no median, if there is one
@@ -53,9 +49,9 @@ inline constexpr std::int64_t kPackElements = std::int64_t{1} << 22;
 /// The medians of one model's buffers. One thread at a time may use it.
 class BufferMedians {
  public:
-  /// Without `resets_all`, keep_finite() touches only running statistics, because a forward pass
-  /// may write -inf to any other buffer on purpose.
-  explicit BufferMedians(bool resets_all, std::int64_t pack_elements = kPackElements);
+  /// Without `resets`, keep_finite() does nothing, because a forward pass may write -inf to a
+  /// buffer on purpose. It always leaves running statistics to RunningStatistics.
+  explicit BufferMedians(bool resets, std::int64_t pack_elements = kPackElements);
   ~BufferMedians();
   BufferMedians(const BufferMedians&) = delete;
   BufferMedians& operator=(const BufferMedians&) = delete;
@@ -66,8 +62,10 @@ class BufferMedians {
   /// The exchange happens once for each `step`, and a later call only finishes what an exception
   /// has left undone. So a rank may repeat a forward pass that a signal handler interrupted, while
   /// the other ranks exchange only once.
+  /// @param participates  whether this rank's buffers count
   /// @throws as Communicator's calls
-  void exchange(Communicator& communicator, const NamedTensors& buffers, std::int64_t step);
+  void exchange(Communicator& communicator, const NamedTensors& buffers, std::int64_t step,
+                bool participates = true);
 
   /// Resets the elements that are not finite to their last agreed values. Those that were agreed
   /// on, such as the -inf of a mask, stay. Autograd does not see the change.
@@ -81,7 +79,7 @@ class BufferMedians {
 
   bool is_reset(const std::string& name, const at::Tensor& buffer) const;
 
-  const bool resets_all_;
+  const bool resets_;
   const std::int64_t pack_elements_;
   std::unique_ptr<OneExchange> last_;
   std::unordered_map<std::string, at::Tensor> agreed_;

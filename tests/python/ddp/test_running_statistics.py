@@ -1,0 +1,230 @@
+# SPDX-License-Identifier: MIT
+"""A pass that ruins running statistics is undone, and no other pass changes by a bit."""
+
+import copy
+import io
+import math
+from contextlib import nullcontext
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed._composable.replicate import replicate
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.checkpoint import checkpoint
+
+import byzccl
+from byzccl._training.running_statistics import guard
+from ranks import on_ranks
+
+SETTLED = 11
+FAULTS = {"nan": lambda x: x * math.nan, "huge": lambda x: x * 1e4, "shifted": lambda x: x + 1e4}
+
+
+class Net(nn.Module):
+    def __init__(self, reentrant=None):
+        super().__init__()
+        torch.manual_seed(1)
+        self.first, self.norm, self.last = nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Linear(8, 1)
+        self.reentrant = reentrant
+
+    def forward(self, x):
+        x = self.first(x)
+        if self.reentrant is None:
+            return self.last(self.norm(x))
+        return self.last(checkpoint(self.norm, x, use_reentrant=self.reentrant))
+
+
+def batch(step, rank=0):
+    return torch.randn(16, 6, generator=torch.Generator().manual_seed(100 * step + rank))
+
+
+def statistics(norm):
+    return torch.cat([norm.running_mean, norm.running_var])
+
+
+def guarded_and_plain(make=lambda: nn.BatchNorm1d(6), steps=SETTLED):
+    guarded, plain = make(), make()
+    guard(guarded, enforces=True)
+    for step in range(steps):
+        for each in guarded, plain:
+            each(batch(step).to(each.running_mean.dtype))
+    assert torch.equal(statistics(guarded), statistics(plain))
+    return guarded, plain
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64], ids=str)
+def test_a_ruinous_pass_is_undone_after_a_cast(fault, dtype):
+    guarded, plain = (each.to(dtype) for each in guarded_and_plain())
+    guarded(FAULTS[fault](batch(50)).to(dtype)).sum().backward()
+    assert torch.equal(statistics(guarded), statistics(plain))
+
+
+@pytest.mark.parametrize(
+    "mode", [torch.inference_mode, lambda: torch.autocast("cpu")], ids=["inference", "autocast"]
+)
+def test_the_state_does_not_depend_on_the_mode_of_the_pass(mode):
+    guarded, plain = (each.half() for each in guarded_and_plain())
+    for each in mode(), nullcontext():
+        with each:
+            guarded(batch(50).half() * math.nan)
+        assert torch.equal(statistics(guarded), statistics(plain))
+
+
+def test_data_that_has_changed_for_good_loses_one_update_even_in_a_rarely_used_layer():
+    guarded, plain = guarded_and_plain()
+    guarded(1e3 * batch(50))
+    for step in range(3):
+        guarded.track_running_stats = False
+        guarded(batch(step))
+        guarded.track_running_stats = True
+        for each in guarded, plain:
+            each(1e3 * batch(step))
+    assert torch.equal(statistics(guarded), statistics(plain))
+
+
+def test_large_data_resets_loads_and_silent_layers_are_no_damage():
+    guarded, plain = guarded_and_plain(steps=0)
+    large = {name: 1e9 * x for name, x in plain.state_dict().items() if "running" in name}
+    for change, scale, steps in (
+        (lambda _: None, 1e3, 20),
+        (nn.BatchNorm1d.reset_running_stats, 1e3, 20),
+        (lambda norm: norm.load_state_dict(large, strict=False), 0, 400),
+        (lambda _: None, 1, 3),
+    ):
+        for each in guarded, plain:
+            change(each)
+            for step in range(steps):
+                each(scale * batch(step))
+        assert torch.equal(statistics(guarded), statistics(plain))
+
+
+def test_only_ruined_layers_return_and_other_buffers_are_left_alone():
+    class Tracker(nn.Module):
+        def __init__(self):
+            super().__init__()
+            for name in "loss_running_mean", "size_running_mean", "mask":
+                self.register_buffer(name, torch.zeros(()))
+
+        def forward(self, loss, size):
+            self.loss_running_mean = self.loss_running_mean + loss
+            self.size_running_mean += size
+            self.mask -= math.inf
+
+    guard(tracker := Tracker(), enforces=True)
+    for step in range(20):
+        tracker(math.nan if step % 2 else 1, 1e6 * (step == 15))
+    assert [each.item() for each in tracker.buffers()] == [10, 1e6, -math.inf]
+
+
+def test_the_number_of_operators_does_not_depend_on_the_layers():
+    class Operators(TorchDispatchMode):
+        count = 0
+
+        def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+            self.count += not operator.is_view and "detach" not in str(operator)
+            return operator(*args, **(kwargs or {}))
+
+    def count(layers):
+        buffers = list(nn.Sequential(*map(nn.BatchNorm1d, [4] * layers)).named_buffers())
+        (core := byzccl._C.RunningStatistics()).remember(buffers)
+        buffers[0][1].fill_(math.nan)
+        with Operators() as operators:
+            core.undo_damage(buffers, may_have_loaded=False)
+            core.remember(buffers)
+        assert buffers[0][1].isfinite().all()
+        return operators.count
+
+    assert 0 < count(2) == count(50)
+
+
+def wrapped(kind):
+    """Returns the network, the model for robustify, and the function that runs a pass."""
+    net = Net({"checkpoint": False, "reentrant": True}.get(kind))
+    if kind in ("fsdp", "hsdp"):
+        shape = (4,) if kind == "fsdp" else (4, 1)
+        names = ("replicate", "shard")[-len(shape) :]
+        fully_shard(net, mesh=init_device_mesh("cpu", shape, mesh_dim_names=names))
+        return net, net, net
+    if kind == "replicate":
+        return net, replicate(net), net
+    if kind == "fullgraph":
+        net.compile(backend="aot_eager", fullgraph=True)
+    ddp = DistributedDataParallel(net)
+    if kind == "compiled":
+        return net, ddp, torch.compile(ddp, backend="aot_eager")
+    return net, ddp, ddp.forward if kind == "forward" else ddp
+
+
+def check_training(rank, kind, faults=FAULTS):
+    (net, model, run), (plain, plain_model, run_plain) = wrapped(kind), wrapped(kind)
+    byzccl.robustify(model, "median")
+    byzccl.robustify(plain_model, "median", enforce=False)
+    for step in range(SETTLED):
+        for each in run, run_plain:
+            each(batch(step, rank)).sum().backward()
+        assert torch.equal(statistics(net.norm), statistics(plain.norm))
+    for fault in faults:
+        before = statistics(net.norm)
+        x = FAULTS[fault](batch(50)) if rank == 0 else batch(50, rank)
+        with model.no_sync() if kind == "no_sync" else nullcontext():
+            run(x).sum().backward()
+        saved = net.state_dict()
+        after = torch.cat([saved["norm.running_mean"], saved["norm.running_var"]])
+        assert torch.equal(after, before) == (rank == 0)
+        run(batch(51, rank)).sum().backward()
+        assert statistics(net.norm).abs().max() < 2
+    run_plain(batch(50) * math.nan).sum().backward()
+    assert statistics(plain.norm).isnan().all()
+
+
+@pytest.mark.quick("ddp")
+@pytest.mark.parametrize(
+    "kind", ["ddp", "no_sync", "checkpoint", "reentrant", "replicate", "fsdp", "hsdp"]
+)
+@on_ranks(4)
+def test_a_bad_batch_on_rank_0_reaches_no_save_and_no_other_rank(rank, kind):
+    check_training(rank, kind)
+
+
+@on_ranks(3)
+def test_a_direct_call_of_forward_is_kept_finite(rank):
+    check_training(rank, "forward", ["nan"])
+
+
+@pytest.mark.usefixtures("warm_compiler")
+@pytest.mark.parametrize("kind", ["compiled", "fullgraph"])
+@on_ranks(1, limit=120)
+def test_compiled_models(rank, kind):
+    check_training(rank, kind)
+
+
+@on_ranks(1)
+def test_a_step_that_a_scaler_skips_is_undone_too():
+    net, ddp, _ = wrapped("checkpoint")
+    byzccl.robustify(ddp, "mean")
+    before, scaler = statistics(net.norm), torch.amp.GradScaler("cpu")
+    scaler.scale(ddp(batch(0) * math.nan).sum()).backward()
+    scaler.step(torch.optim.SGD(net.parameters(), 0.1))
+    torch.save(net, file := io.BytesIO())
+    assert b"byzccl" not in file.getvalue()
+    file.seek(0)
+    assert torch.equal(statistics(torch.load(file, weights_only=False).norm), before)
+
+
+@on_ranks(1)
+def test_a_copy_has_a_guard_of_its_own_once_it_is_robustified():
+    net, ddp, _ = wrapped("ddp")
+    byzccl.robustify(ddp, "mean")
+    before, twin = statistics(net.norm), copy.deepcopy(ddp)
+    with torch.no_grad():
+        twin(batch(0))
+    assert torch.equal(statistics(net.norm), before)
+    byzccl.robustify(twin, "mean")
+    before = statistics(twin.module.norm)
+    twin(batch(0) * math.nan)
+    assert torch.equal(statistics(twin.module.norm), before)

@@ -1,0 +1,112 @@
+# SPDX-License-Identifier: MIT
+"""Follows a model's passes, so that one that ruins running statistics is undone.
+
+torch_ext/csrc/replicas/running_statistics.hpp decides and acts. The hooks are on the outermost
+module, because one on a layer would break the graph of a compiled model.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable
+from functools import partial
+
+import torch
+
+from byzccl import _C
+from byzccl._health.optimizers import Listener, listen
+from byzccl._torch.autograd import is_in_backward
+from byzccl._torch.compiler import outside_compiler
+from byzccl._torch.isolation import is_isolated
+
+
+class _Hook:
+    """A hook of any kind. That of a copied or pickled model does nothing."""
+
+    def __init__(self, call: Callable[[], None] | None = None) -> None:
+        self._call = call
+
+    def __reduce__(self) -> tuple[object, tuple[object, ...]]:
+        return _Hook, ()
+
+    @outside_compiler
+    def __call__(self, *_: object) -> None:
+        if self._call is not None:
+            self._call()
+
+
+class _SaveHook(_Hook):
+    def __reduce__(self) -> tuple[object, tuple[object, ...]]:
+        self()  # torch.save(model) does not call state_dict().
+        return partial, (slice,)  # It takes the same arguments, and loads without byzccl.
+
+
+class RunningStatistics(Listener):
+    """The model keeps this object alive. It adds no hook to a model without such statistics."""
+
+    def __init__(self, root: torch.nn.Module, enforces: bool) -> None:
+        self._layers: list[tuple[str, weakref.ref[torch.nn.Module], list[str]]] = []
+        for path, module in root.named_modules() if enforces else ():
+            names = [name for name, _ in module.named_buffers(recurse=False)]
+            if any(map(_C.is_running_statistic, names)):
+                self._layers.append((path, weakref.ref(module), names))
+        self._core = _C.RunningStatistics()
+        self._is_in_pass = False
+        self._thread: int | None = None
+        """That of the last pass. Any other might meet the statistics in the middle of an update."""
+        if self._layers:
+            self._core.remember(self._buffers())  # It allocates, which a CUDA graph must not.
+            listen(self, root)
+            # A ScriptModule refuses the method, but its state_dict() runs the hooks.
+            torch.nn.Module.register_state_dict_pre_hook(root, _SaveHook(self._catch_up))
+
+    def follow(self, called: torch.nn.Module, *, has_pre_hook: bool = False) -> None:
+        """Adds hooks to the module that the program calls. `has_pre_hook` if the caller has one."""
+        if not self._layers:
+            return
+        if not has_pre_hook:
+            torch.nn.Module.register_forward_pre_hook(called, _Hook(self.before_pass), prepend=True)
+        torch.nn.Module.register_forward_hook(called, _Hook(self._after_pass))
+
+    def before_pass(self) -> None:
+        # Activation checkpointing repeats a pass during backward, and a probe restores the buffers.
+        if not self._layers or is_in_backward() or is_isolated():
+            return
+        self._catch_up()
+        self._is_in_pass, self._thread = self._is_training(), threading.get_ident()
+        if self._is_in_pass:
+            self._core.remember(self._buffers())
+
+    def _after_pass(self) -> None:
+        if self._is_in_pass and not is_isolated():
+            self._is_in_pass = False
+            self._core.undo_damage(self._buffers(), may_have_loaded=False)
+
+    def before_call(self, optimizer: torch.optim.Optimizer) -> None:
+        self._catch_up()
+
+    def _catch_up(self) -> None:
+        """Covers layers that the backward pass has run again, and a pass that skipped the hook."""
+        if self._thread != threading.get_ident() or is_isolated():
+            return
+        buffers = self._buffers()
+        if self._is_in_pass or self._core.has_run_again(buffers):
+            self._core.undo_damage(buffers, may_have_loaded=True)
+
+    def _is_training(self) -> bool:
+        return any(getattr(layer(), "training", False) for _, layer, _ in self._layers)
+
+    def _buffers(self) -> list[tuple[str, torch.Tensor]]:
+        """A cast, a load or a pass may have replaced the tensors."""
+        return [
+            (f"{path}.{name}", buffer)
+            for path, layer, names in self._layers
+            for name in names
+            if isinstance(buffer := getattr(layer(), name, None), torch.Tensor)
+        ]
+
+
+def guard(model: torch.nn.Module, enforces: bool) -> None:
+    """Guards the running statistics of a model that the program calls itself."""
+    RunningStatistics(model, enforces).follow(model)

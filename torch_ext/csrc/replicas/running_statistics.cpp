@@ -1,0 +1,243 @@
+// SPDX-License-Identifier: MIT
+#include "torch_ext/csrc/replicas/running_statistics.hpp"
+
+#include <ATen/ATen.h>
+#include <ATen/MemoryOverlap.h>
+#include <ATen/OpMathType.h>
+#include <c10/core/InferenceMode.h>
+#include <c10/core/impl/LocalDispatchKeySet.h>
+
+#include <algorithm>
+#include <cstddef>
+#include <limits>
+#include <map>
+
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
+
+namespace byzccl::torch::replicas {
+
+/// Statistics of one dtype and device.
+struct StatisticsGroup {
+  /// The variance and the mean of each layer in turn; or else single statistics, whose usual scale
+  /// is unknown.
+  std::vector<at::Tensor> tensors;
+  bool has_pairs = false;
+};
+
+namespace {
+
+constexpr std::string_view kMeanSuffix = "running_mean";
+constexpr std::string_view kVarianceSuffix = "running_var";
+/// The first updates move the statistics from their initial values to those of the data.
+constexpr std::int64_t kSettlingUpdates = 10;
+constexpr double kRuinousGrowth = 10;
+/// The variance of a layer without input decays to 0. Its return to the initial 1 is no damage.
+constexpr double kLeastScale = 1 / kRuinousGrowth;
+
+/// The caller's modes must not decide the kind or dtype of tensors that outlast the call.
+struct PlainOperators {
+  c10::InferenceMode no_inference{false};
+  at::NoGradGuard no_grad;
+  c10::impl::ExcludeDispatchKeyGuard no_autocast{c10::autocast_dispatch_keyset};
+};
+
+bool is_plain_buffer(const at::Tensor& buffer) {
+  return buffer.defined() && !buffer.key_set().has(c10::DispatchKey::Python) &&
+         (buffer.is_cpu() || buffer.is_cuda()) && buffer.layout() == at::kStrided &&
+         !buffer.is_nested() && !buffer.is_inference();
+}
+
+bool can_be_restored(const at::Tensor& buffer) {
+  return is_plain_buffer(buffer) && buffer.is_floating_point() && buffer.itemsize() > 1 &&
+         buffer.numel() > 0 && at::has_internal_overlap(buffer) != at::MemOverlap::Yes;
+}
+
+bool have_same_type(const at::Tensor& one, const at::Tensor& other) {
+  return one.scalar_type() == other.scalar_type() && one.device() == other.device();
+}
+
+std::vector<StatisticsGroup> group_statistics(const RunningStatistics::Buffers& buffers) {
+  std::map<std::string_view, std::pair<at::Tensor, at::Tensor>> layers;
+  for (const auto& [name, buffer] : buffers) {
+    if (!is_running_statistic(name) || !can_be_restored(buffer)) continue;
+    const bool is_mean = name.ends_with(kMeanSuffix);
+    const std::size_t length = name.size() - (is_mean ? kMeanSuffix : kVarianceSuffix).size();
+    auto& [variance, mean] = layers[std::string_view(name).substr(0, length)];
+    (is_mean ? mean : variance) = buffer;
+  }
+  std::vector<StatisticsGroup> groups;
+  const auto add = [&](const at::Tensor& statistic, bool has_pairs) {
+    if (!statistic.defined()) return;
+    auto group = std::ranges::find_if(groups, [&](const StatisticsGroup& each) {
+      return each.has_pairs == has_pairs && have_same_type(each.tensors.front(), statistic);
+    });
+    if (group == groups.end()) group = groups.insert(group, {{}, has_pairs});
+    group->tensors.push_back(statistic);
+  };
+  for (const auto& [prefix, layer] : layers) {
+    const auto& [variance, mean] = layer;
+    const bool is_pair = variance.defined() && mean.defined() && have_same_type(variance, mean);
+    add(variance, is_pair);
+    add(mean, is_pair);
+  }
+  return groups;
+}
+
+}  // namespace
+
+/// The state for one StatisticsGroup. It changes only in place, so that the replays of a CUDA graph
+/// and ordinary steps can alternate.
+class RunningStatistics::Layers {
+ public:
+  explicit Layers(const StatisticsGroup& group)
+      : has_pairs_(group.has_pairs),
+        kept_(at::flatten_dense_tensors(group.tensors).clone()),
+        views_(at::unflatten_dense_tensors(kept_, group.tensors)) {
+    const at::TensorOptions integers = kept_.options().dtype(at::kLong);
+    std::vector<at::Tensor> numbers;
+    numbers.reserve(views_.size());
+    for (const at::Tensor& each : views_)
+      numbers.push_back(at::full({each.numel()}, std::ssize(numbers), integers));
+    tensor_of_ = at::cat(numbers);
+    const std::int64_t width = has_pairs_ ? 2 : 1;
+    const std::int64_t layers = std::ssize(views_) / width;
+    layer_of_ = tensor_of_.div(width, "floor");
+    updates_ = at::zeros({layers}, integers);
+    is_settled_ = at::zeros({layers}, integers.dtype(at::kBool));
+    scales_ = at::zeros({layers, width}, integers.dtype(at::toOpMathType(kept_.scalar_type())));
+  }
+
+  bool has_shapes_of(const StatisticsGroup& group) const {
+    const auto sizes = [](const at::Tensor& each) { return each.sizes(); };
+    return group.has_pairs == has_pairs_ &&
+           std::ranges::equal(views_, group.tensors, {}, sizes, sizes);
+  }
+  bool fits(const StatisticsGroup& group) const {
+    return has_shapes_of(group) && have_same_type(kept_, group.tensors.front());
+  }
+  /// Continues for the same layers in another dtype, or on another device.
+  void take_over(const Layers& old) {
+    kept_.copy_(old.kept_);
+    updates_.copy_(old.updates_);
+    is_settled_.copy_(old.is_settled_);
+    scales_.copy_(old.scales_);
+  }
+
+  void remember(const StatisticsGroup& group) {
+    kept_.copy_(at::flatten_dense_tensors(group.tensors));
+    if (has_pairs_) at::ge_out(is_settled_, updates_, kSettlingUpdates);
+  }
+
+  void undo_damage(const StatisticsGroup& group, bool limits_growth) {
+    const at::Tensor now = at::flatten_dense_tensors(group.tensors);
+    const at::Tensor is_ruined = judge(scales_of(kept_), scales_of(now), limits_growth);
+    if (now.is_cpu() && !is_ruined.any().item<bool>()) {
+      kept_.copy_(now);
+      return;
+    }
+    kept_.copy_(at::where(is_ruined.index_select(0, layer_of_), kept_, now));
+    // The data has its own version, because autograd has saved the buffers and rejects a change.
+    std::vector<at::Tensor> data;
+    data.reserve(views_.size());
+    for (const at::Tensor& each : group.tensors) data.push_back(each.variable_data());
+    at::_foreach_copy_(data, views_);
+  }
+
+ private:
+  /// Returns each layer's largest standard deviation and mean, with infinity for NaN. A single
+  /// channel says too little, because healthy ones fall silent and return.
+  at::Tensor scales_of(const at::Tensor& flat) const {
+    constexpr double kInfinity = std::numeric_limits<double>::infinity();
+    const at::Tensor sizes = flat.abs().to(scales_.scalar_type()).nan_to_num_(kInfinity, kInfinity);
+    at::Tensor scales = at::zeros_like(scales_);
+    scales.view(-1).scatter_reduce_(0, tensor_of_, sizes, "amax");
+    scales.select(1, 0).sqrt_();
+    return scales;
+  }
+
+  /// Returns for each layer whether the update is undone.
+  at::Tensor judge(const at::Tensor& before, const at::Tensor& after, bool limits_growth) {
+    const at::Tensor is_broken = after.isinf().any(1) > before.isinf().any(1);
+    // Statistics that the program has reset may return to their earlier scale at once.
+    const at::Tensor usual = at::maximum(before, scales_).clamp_min_(kLeastScale);
+    const at::Tensor limit = at::maximum(usual, usual.narrow(1, 0, 1)).mul_(kRuinousGrowth);
+    const at::Tensor has_grown = (after > limit).any(1).logical_and_(is_settled_) > is_broken;
+    if (!limits_growth) has_grown.zero_();
+    // Only the passes that update a layer count for it, because a model may use it rarely.
+    updates_.add_((after != before).any(1) > is_broken);
+    updates_.masked_fill_(has_grown, kSettlingUpdates - 1);
+    at::Tensor is_ruined = is_broken.logical_or(has_grown);
+    at::where_out(scales_, is_ruined.unsqueeze(1), before, after);
+    return is_ruined;
+  }
+
+  bool has_pairs_;
+  at::Tensor kept_;                // [elements]
+  std::vector<at::Tensor> views_;  // of `kept_`, one for each tensor
+  at::Tensor tensor_of_;           // [elements]
+  at::Tensor layer_of_;            // [elements]
+  at::Tensor updates_;             // [layers]; after a growth, it lacks one to be settled
+  at::Tensor is_settled_;          // [layers] at the start of the pass
+  at::Tensor scales_;              // [layers, tensors of a layer] after the last pass
+};
+
+bool is_running_statistic(std::string_view name) {
+  return name.ends_with(kMeanSuffix) || name.ends_with(kVarianceSuffix);
+}
+
+RunningStatistics::RunningStatistics() = default;
+RunningStatistics::~RunningStatistics() = default;
+
+bool RunningStatistics::follow(const std::vector<StatisticsGroup>& groups) {
+  if (std::ranges::equal(groups_, groups, &Layers::fits)) return true;
+  // State that a graph creates would have no values until its first replay.
+  const auto is_captured = [](const StatisticsGroup& group) {
+    return is_capturing(group.tensors.front().device());
+  };
+  if (std::ranges::any_of(groups, is_captured)) return false;
+  std::vector<Layers> renewed(groups.begin(), groups.end());
+  if (std::ranges::equal(groups_, groups, &Layers::has_shapes_of)) {
+    for (std::size_t i = 0; i < groups.size(); ++i) renewed[i].take_over(groups_[i]);
+  }
+  groups_ = std::move(renewed);
+  return true;
+}
+
+void RunningStatistics::remember(const Buffers& buffers) {
+  const PlainOperators plain;
+  const std::vector<StatisticsGroup> groups = group_statistics(buffers);
+  if (!follow(groups)) return;
+  for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].remember(groups[i]);
+  note_stamps(buffers);
+}
+
+void RunningStatistics::undo_damage(const Buffers& buffers, bool may_have_loaded) {
+  const PlainOperators plain;
+  const std::vector<StatisticsGroup> groups = group_statistics(buffers);
+  if (!follow(groups)) return;
+  const bool has_loaded = may_have_loaded && stamps_of(buffers, true) != statistics_;
+  for (std::size_t i = 0; i < groups.size(); ++i) groups_[i].undo_damage(groups[i], !has_loaded);
+  note_stamps(buffers);
+}
+
+bool RunningStatistics::has_run_again(const Buffers& buffers) const {
+  return stamps_of(buffers, false) != others_ && stamps_of(buffers, true) == statistics_;
+}
+
+RunningStatistics::Stamps RunningStatistics::stamps_of(const Buffers& buffers, bool of_statistics) {
+  Stamps stamps;
+  for (const auto& [name, buffer] : buffers) {
+    if (is_running_statistic(name) == of_statistics && is_plain_buffer(buffer) &&
+        buffer.has_storage()) {
+      stamps.emplace_back(buffer.storage().data(), buffer._version());
+    }
+  }
+  return stamps;
+}
+
+void RunningStatistics::note_stamps(const Buffers& buffers) {
+  statistics_ = stamps_of(buffers, true);
+  others_ = stamps_of(buffers, false);
+}
+
+}  // namespace byzccl::torch::replicas

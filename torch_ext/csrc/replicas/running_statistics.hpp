@@ -1,0 +1,65 @@
+// SPDX-License-Identifier: MIT
+// Undoes a forward pass's update of running statistics, such as BatchNorm's, if it has ruined them.
+// No rule sees those buffers, and one NaN would stay in them for good.
+
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include <cstdint>
+#include <string>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+namespace byzccl::torch::replicas {
+
+/// Whether the name is that of a running mean or variance, which is never infinite on purpose.
+bool is_running_statistic(std::string_view name);
+
+struct StatisticsGroup;
+
+/// Guards the running statistics of one model on one rank. One thread at a time may use it.
+///
+/// A layer gets its previous values back if they were finite and no longer are. After ten updates
+/// it also does if its largest standard deviation or mean has grown tenfold and beyond 1, but not
+/// twice in a row, because the data may have changed for good.
+///
+/// It neither communicates nor waits for a device, and its number of operators does not depend on
+/// the number of layers. A CUDA graph can capture it, and autograd does not see its writes.
+class RunningStatistics {
+ public:
+  /// They may include any other buffers. Statistics that are not plain, dense tensors are skipped.
+  using Buffers = std::vector<std::pair<std::string, at::Tensor>>;
+
+  RunningStatistics();
+  ~RunningStatistics();
+  RunningStatistics(const RunningStatistics&) = delete;
+  RunningStatistics& operator=(const RunningStatistics&) = delete;
+
+  /// Begins a pass, and copies the values to which undo_damage() returns.
+  void remember(const Buffers& buffers);
+  /// Undoes the damage since the last call of either method. It may be repeated within a pass.
+  /// @param may_have_loaded  whether the program may have written the statistics in between. If it
+  ///                         has, they may have any finite size.
+  void undo_damage(const Buffers& buffers, bool may_have_loaded);
+  /// Whether a layer has run again since then, as it does under activation checkpointing. BatchNorm
+  /// then changes the version of its counter, but not of its statistics, as a load would.
+  bool has_run_again(const Buffers& buffers) const;
+
+ private:
+  class Layers;
+  /// The address and the version of each tensor.
+  using Stamps = std::vector<std::pair<const void*, std::int64_t>>;
+
+  /// Adapts the state after a cast or a move. Returns false if a capture does not allow that.
+  bool follow(const std::vector<StatisticsGroup>& groups);
+  static Stamps stamps_of(const Buffers& buffers, bool of_statistics);
+  void note_stamps(const Buffers& buffers);
+
+  std::vector<Layers> groups_;
+  Stamps statistics_;
+  Stamps others_;
+};
+
+}  // namespace byzccl::torch::replicas
