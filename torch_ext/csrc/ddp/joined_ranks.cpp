@@ -6,43 +6,41 @@
 #include <byzccl/limits.hpp>
 #include <byzccl/subgroups.hpp>
 #include <cstdint>
-#include <optional>
 #include <set>
-
-#include "csrc/pipeline/votes.hpp"
 
 namespace byzccl::torch {
 namespace {
 
-/// Lowers each f of the rule that exceeds `least` by one. Returns false if there is none.
-bool lower_each_f(Rule& rule, std::int64_t least) {
-  const Rule before = rule;
-  const auto lower = [least](std::optional<std::int64_t>& f) {
-    if (f > least) --*f;
-  };
-  lower(rule.f);
-  if (rule.before.scaling) lower(rule.before.scaling->f);
-  if (rule.before.nnm) lower(rule.before.nnm->f);
-  return rule != before;
+/// Returns the rule with `change` applied to each f that it has.
+template <class Change>
+Rule with_each_f(Rule rule, const Change& change) {
+  if (rule.f) rule.f = change(*rule.f);
+  if (auto& scaling = rule.before.scaling; scaling && scaling->f) scaling->f = change(*scaling->f);
+  if (auto& nnm = rule.before.nnm; nnm && nnm->f) nnm->f = change(*nnm->f);
+  return rule;
 }
 
 Rule rule_for_remaining(const Rule& given, int voters, const Ballot& ballot, bool needs_weights) {
-  Votes votes = plain_votes(voters);
-  votes.lowers_f = ballot.lowers_f;
-  if (needs_weights) votes.weights.assign(votes.voters.size(), 1);
-  const auto ignored = static_cast<int>(ballot.ignored.size());
-  // Unlike the mean, it runs wherever a rule with an f does.
-  const Rule substitute{.kind = RuleKind::kGuardedMean, .f = ignored + (voters - 1) / 2};
-  for (Rule rule : {given, substitute}) {
-    do {
-      try {
-        plan(rule, votes, ignored);
-        return rule;
-      } catch (const InvalidArgument&) {  // A lower f may fit.
-      }
-    } while (lower_each_f(rule, ignored));
+  const std::int64_t ignored = std::ssize(ballot.ignored);
+  const std::int64_t minority = (voters - 1) / 2;
+  const auto applied = [&](std::int64_t f) {  // as Ballot describes it
+    return ballot.lowers_f ? std::min(f - ignored, minority) : f - ignored;
+  };
+  const auto fits = [&](const Rule& rule) {
+    try {
+      return takes_weights(plan(with_each_f(rule, applied), voters)) || !needs_weights;
+    } catch (const InvalidArgument&) {
+      return false;
+    }
+  };
+  for (Rule rule = given;;) {
+    if (fits(rule)) return rule;
+    const Rule lower = with_each_f(rule, [&](std::int64_t f) { return f > ignored ? f - 1 : f; });
+    if (lower == rule) break;
+    rule = lower;
   }
-  return given;
+  // Unlike the mean, it runs wherever a rule with an f does.
+  return {.kind = RuleKind::kGuardedMean, .f = ignored + minority};
 }
 
 }  // namespace
