@@ -84,7 +84,7 @@ TEST_CASE("the order test pauses while the batches are fixed, which no faulty ra
     REQUIRE(job.outliers.suspicion().suspects().empty());
   }
   job.fixed_batch.reset();
-  job.train(300, {{1, 1.5F}, {3, 0.6F}});
+  job.train(300, {{1, 1.5F}, {3, 1.7F}});
   CHECK(job.outliers.suspicion().suspects() == std::set<int>{1, 3});
 }
 
