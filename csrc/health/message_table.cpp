@@ -418,6 +418,11 @@ std::vector<Message> gradient_messages() {
        .action = {kContinues},
        .advice = {"Check whether they read the same data"},
        .event = "equal"},
+      {.code = "fixed-batches",
+       .seen = "the ranks differ from each other in the same way in every step, as they do with "
+               "fixed batches",
+       .action = {"While that lasts, small persistent differences make no suspect"},
+       .level = Level::kInfo},
       {.code = "limit-widened",
        .seen = "the limit of {rule} has widened {factor:.1f}-fold, because several ranks have been "
                "outliers in turn, which points to rare samples and not to a fault",
@@ -815,7 +820,7 @@ std::vector<Message> protection_messages() {
       {.code = "buffers-not-shared",
        .seen = "the recipe against attackers cannot share the buffers of a C++ loop, because "
                "{obstacle}",
-       .action = {"Each rank keeps its own, which one bad batch can ruin"},
+       .action = {"Each rank keeps its own"},
        .advice = {"Set robust_buffers to false to accept that"}},
       {.code = "buffers-trusted",
        .seen = "against=\"attackers\" trusts rank 0 with the buffers, because {obstacle}",

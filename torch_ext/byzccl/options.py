@@ -252,9 +252,7 @@ class StepOptions:
     robust_buffers: bool | None = None
     """Under DDP, the model's buffers, such as BatchNorm's running statistics, become the
     coordinate-wise median of all ranks' whenever DDP would broadcast those of rank 0
-    (docs/guide/training.md). It is the default against attackers, if DDP broadcasts buffers.
-    Without it, a UserWarning says so once a floating-point buffer that DDP broadcasts has
-    changed."""
+    (docs/guide/training.md). It is the default against attackers, if DDP broadcasts buffers."""
 
     against: str | None = None
     """The threat, for which robustify chooses the rule and every keyword that is not given:

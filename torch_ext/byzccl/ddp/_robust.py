@@ -25,10 +25,11 @@ from byzccl._probe import prober
 from byzccl._probe.survey import Layout
 from byzccl._torch import ddp as torch_ddp
 from byzccl._training import capture, checkpoints, coverage, robust_state
+from byzccl._training.running_statistics import RunningStatistics
 from byzccl._training.voters import MeshCommunicator, ranks
 from byzccl._watch.job import Job
 from byzccl.communicator import Communicator
-from byzccl.ddp import _buffers, _tensor_parallel
+from byzccl.ddp import _buffers, _join, _tensor_parallel
 from byzccl.ddp._copies import Copied, connect
 from byzccl.ddp._managed import managed_parameters
 from byzccl.ddp._survival import FirstBuckets
@@ -171,7 +172,8 @@ class Robust(_robust.Robust):
         self._torch_reducer = weakref.ref(model.reducer)
         self._first_buckets = FirstBuckets()
         self._coverage = coverage.Coverage([model.module])
-        self._broadcasts = _buffers.BroadcastWarning()
+        self._statistics = RunningStatistics(model.module, step.enforce)
+        self._statistics.follow(model, has_pre_hook=True)
         self._replicas = Replicas(model, communicator, self._hook)
         self._use_vote(step)
         torch_ddp.log_hook_name(model, "byzccl")
@@ -289,6 +291,8 @@ class Robust(_robust.Robust):
                 "DDP has rebuilt its Reducer since robustify, so no rule would guard the "
                 "gradients: build a new DistributedDataParallel, and call robustify on that"
             )
+        self._statistics.before_pass()
+        _buffers.note_join(model, has_joined=False)
         if torch.is_grad_enabled():
             self._coverage.check()
             is_reduced = model.require_backward_grad_sync
@@ -300,7 +304,6 @@ class Robust(_robust.Robust):
         self.watch.look()
         if not capture.is_capturing(self.communicator.device):
             self._record_drifts(self._replicas.check_if_due(model))
-            self._broadcasts.before_forward(model, self._hook.begun)
         elif torch.is_grad_enabled():
             self._before_capture(model)
         if self.communicator.survives and self.lost:
@@ -311,6 +314,9 @@ class Robust(_robust.Robust):
             self._split.before_forward(model)
 
     def _before_reduction_in_join(self, has_joined: bool) -> None:
+        model = self._replicas.model()
+        assert model is not None  # the model is the caller, so it is alive
+        _join.leave_out_joined(model, self._hook, self._step, has_joined)
         with self._guard.before_reduction_in_join(self._job, has_joined):
             self.watch._look_in_join(has_joined)
 

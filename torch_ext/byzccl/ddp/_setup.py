@@ -13,7 +13,7 @@ from byzccl._distributed import injection, jobs
 from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import per_rank_communicator
 from byzccl._probe import prober
-from byzccl._training import coverage, setting
+from byzccl._training import coverage, running_statistics, setting
 from byzccl._training.voters import MeshCommunicator
 from byzccl.communicator import Communicator
 from byzccl.ddp import _buffers, _tensor_parallel
@@ -57,8 +57,7 @@ def robustify(
     communicator, whatever the backend of the model's group is. No step waits for the device, except
     with `survive`, `integrity` or `history`, in the first step, and without
     `planned` for a rule that keeps its previous output (centered_clipping). With `planned`, a CUDA
-    graph can capture a whole step. If DDP broadcasts buffers, the first two steps and very few
-    later ones wait to see whether those change.
+    graph can capture a whole step. Once a model has been in a Join context, each step waits.
 
     Raises InvalidArgument if
 
@@ -157,9 +156,11 @@ def robustify(
         split.attach(ddp)
     holders = modules_of(model)
     robust._describe(ddp, holders, probes)
+    if (root := robust._root()) is not None and root is not ddp.module:  # as under replicate()
+        running_statistics.guard(root, step.enforce)
     robust._coverage = coverage.Coverage([ddp.module, *holders])
     if of_buffers is not None:
         robust._replicas.communicator = of_buffers
-        _buffers.attach(ddp, of_buffers, robust._hook, resets_all=bool(step.robust_buffers))
+        _buffers.attach(ddp, of_buffers, robust._hook, resets=bool(step.robust_buffers))
         _buffers.warn_of_unreached(ddp, holders)
     return robust

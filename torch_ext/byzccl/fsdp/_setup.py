@@ -21,7 +21,7 @@ from byzccl._torch import fsdp
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.fsdp_groups import ParameterGroup, groups_of, outermost
 from byzccl._torch.isolation import is_isolated
-from byzccl._training import capture, checkpoints, coverage, setting
+from byzccl._training import capture, checkpoints, coverage, running_statistics, setting
 from byzccl._training.refusals import unsupported
 from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._expert_checks import GroupReplicas
@@ -238,6 +238,7 @@ def robustify(
     elif robust._guards_updates(arguments):
         robust._guard_without_monitor(WeakModel(model, fsdp.shards))
     _Steps(model, reduced, robust)
+    running_statistics.guard(model, robust.enforce)
     is_first = robust.communicators[0].rank == 0
     if robust.against == "attackers" and has_shards and is_first:
         say("shards-trusted")

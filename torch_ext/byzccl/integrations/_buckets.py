@@ -15,6 +15,7 @@ from byzccl import fsdp
 from byzccl._elastic.replica_guard import ReplicaGuard
 from byzccl._health.model import WeakModel
 from byzccl._torch.autograd import is_in_backward
+from byzccl._training import running_statistics
 from byzccl.fsdp._expert_checks import GroupReplicas
 from byzccl.fsdp._robust import over_groups
 from byzccl.fsdp._selections import Wait
@@ -46,6 +47,7 @@ def describe(
         masters = enumerate(x for x in stepped(root) if not isinstance(x, torch.nn.Parameter))
         return own | {f"{k} of the master weights": each for k, each in masters}
 
+    running_statistics.guard(module, robust.enforce)
     if has_shards:
         robust._job.describe(WeakModel(module, has_shards=True))
         return

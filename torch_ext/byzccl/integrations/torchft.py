@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import threading
-import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NoReturn
@@ -26,7 +25,7 @@ from byzccl._training import setting
 from byzccl._training.voters import Voters
 from byzccl._watch.job import Selected
 from byzccl._watch.rule_traits import measures_ranks
-from byzccl._watch.suspicion import Limits, RankRecord
+from byzccl._watch.suspicion import RankRecord
 from byzccl.errors import InvalidArgument, TransportError
 from byzccl.integrations._needs import needs
 from byzccl.integrations._torchft.counts import Counts
@@ -227,7 +226,6 @@ class Robust(_robust.Robust):
         unknown = tuple(Machine.parse("") for _ in rows)
         before_quorum = Voters(0, False, lambda: rows, unknown, HashStore(), "replica")
         self._begin_job(self._selections, before_quorum)
-        self._default_watch = weakref.ref(self.watch)
         self._is_first_commit = self._has_warned = False
         self._follow(manager)
 
@@ -287,8 +285,8 @@ class Robust(_robust.Robust):
         def watched_commit(should_commit: Any, *arguments: Any, **keywords: Any) -> bool:
             quorum = self._group._quorum
             if quorum is not None and quorum.members != self._selections.members:
-                if self._group._rules.has_low_threshold() and self.watch is self._default_watch():
-                    self.watch.limits = Limits(OUTER_THRESHOLD)
+                if self._group._rules.has_low_threshold() and not self.watch._has_given_threshold:
+                    self.watch.limits = self.watch.limits._replace(threshold=OUTER_THRESHOLD)
                 self._restart_watch(quorum.voters, reopens=self._job.is_watched)
                 self._selections.renumber(quorum.members)
                 # Under DiLoCo and LocalSGD, the replicas differ whenever a quorum begins.
@@ -318,7 +316,6 @@ class Robust(_robust.Robust):
             self.rule, len(voters.machines)
         ):
             return
-        self._restart_watch(voters, reopens=True)  # byzccl.watch() has already closed it.
         raise InvalidArgument(
             'measure_every does not apply to algorithm="sketched" under torchft: it takes a second '
             "reduction, which groups with different watches would not all join. Use a rule that "

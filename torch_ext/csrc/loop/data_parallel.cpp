@@ -262,6 +262,7 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
     check_local_update();
     follow_module();
     if (captures) buffers_->check_capture();
+    buffers_->undo_damage(tensors_.buffers);
     monitor_->before_backward(captures);
     reduce(loss);
     is_captured_ |= captures;
