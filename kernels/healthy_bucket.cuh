@@ -25,7 +25,8 @@ struct HealthyShared {
 
 /// Whether decide_healthy() may be tried. Voter i is then vector i.
 __device__ inline bool may_be_healthy(const Plan& plan, const rules::BudgetCall& call) {
-  return plan.n <= kWarpRows && plan.n == call.vectors && !call.restarts && call.zeros <= plan.f;
+  return plan.n <= kWarpRows && plan.n == call.vectors && !call.restarts && call.lent_reach < 0 &&
+         call.zeros <= plan.f;
 }
 
 /// Finds the reaches and the norms. Each warp takes whole lines of D.
@@ -84,18 +85,14 @@ __device__ inline void charge_healthy(const Plan& plan, const rules::BudgetCall&
   if (call.begins_step) rules::end_step(BlockTeam{}, n, state);
   if (const int i = static_cast<int>(threadIdx.x); i < n) {
     const double cost = rules::exact_mul(weights[i] < 1 ? weights[i] : 1, shared.reach[i]);
-    const double widening = state.outliers[i].widening;
-    call.record[1 + i] = state.spent[i] = rules::exact_add(state.spent[i], cost);
+    state.spent[i] = rules::exact_add(state.spent[i], cost);
     call.record[1 + n + i] = shared.norms[i];
-    call.record[1 + 2 * n + i] = call.widens && widening < 1 ? 1 : widening;
-    call.record[1 + 3 * n + i] = state.outliers[i].ratio;
+    rules::record_vector(call, i);
   }
   if (threadIdx.x != blockDim.x - 1) return;  // The last warp has no vectors to charge.
-  state.typical = rules::exact_add(state.typical, shared.typical_reach);
   state.squared_norm = rules::exact_add(state.squared_norm, shared.median_norm);
-  state.threshold = plan.threshold;
-  state.widens = call.widens;
-  call.record[0] = rules::typical_step_reach(state);
+  rules::add_bucket(plan, call, shared.typical_reach);
+  rules::record_step(call);
 }
 
 /// Writes the decision, the budget and the share of a healthy bucket. For any other bucket it

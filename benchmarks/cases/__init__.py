@@ -200,10 +200,10 @@ CASES = {
          "traits": ("all",)},
         {"ranks": 4, "steps": 4},
     ),
-    "rare_class": Case(
-        "rare_class", "the recall of a very rare class, with the default ceiling and a higher one",
-        {"ranks": 4, "one_in": 2000, "steps": 800, "seed": [0, 1, 2]},
-        {"steps": 5, "seed": 0},
+    "outliers": Case(
+        "outliers", "the trainings that rare classes, faults and corrupt batches harm",
+        {"seeds": 5, "short": 0},
+        {"seeds": 1, "short": 1},
     ),
     **{
         f"accuracy_{name}": Case(
@@ -265,11 +265,11 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "layout": {"help": "how the model is distributed", "choices": ["ddp", "fsdp2", "hsdp"]},
     "places": {"help": "the sites of benchmarks/cases/single_faults.py", "type": str},
     "traits": {"help": "the models of benchmarks/cases/healthy.py", "type": str},
-    "one_in": {"help": "the samples for each one of the rare class"},
     "runs": {"help": "the runs with each fault"},
     "probes": {"help": "the probes of healthy ranks"},
     "sketches": {"help": "the sketches of each size at each step"},
     "seed": {"help": "the seed of a training"},
+    "seeds": {"help": "the trainings of each scenario and optimizer"},
     "short": {"help": "1 takes a few steps on synthetic data"},
     "partition": {"help": "how the data is split among the ranks", "type": str},
 }

@@ -327,10 +327,11 @@ def large_jobs(rows: list[Row]) -> str:
     return pivot(cells, "{variant}: {title}", "{ranks:,} ranks", lambda cell: cell[0]["text"])
 
 
-def rare_class(rows: list[Row]) -> str:
-    return pivot(
-        rows, "{variant}", "seed {seed}", lambda c: "{recall:.2f}; {auc:.2f}".format(**c[0])
-    )
+def outliers(rows: list[Row]) -> str:
+    def harmed(cell: list[Row]) -> str:
+        return f"{sum(row['harmed'] for row in cell)} of {sum(row['runs'] for row in cell)}"
+
+    return pivot(rows, "{group}", "{reducer}", harmed)
 
 
 def accuracy_heterogeneity(rows: list[Row]) -> str:

@@ -37,6 +37,7 @@ void merge(const Report& add, Report& all) {
   all.step_reach = add.step_reach;
   all.typical_step_reach = add.typical_step_reach;
   all.widening = add.widening;
+  all.ceiling_reach = add.ceiling_reach;
   unite(all.broken, add.broken);
   unite(all.flagged, add.flagged);
   unite(all.above_ceiling, add.above_ceiling);
@@ -98,7 +99,7 @@ void remove_statistics(Report& report) {
   report.weights = report.scores = report.reach = report.distances = {};
   report.norms = report.step_reach = {};
   report.broken = report.flagged = report.zeros = report.filtered = report.above_ceiling = {};
-  report.filter_limit = 0;
+  report.filter_limit = report.ceiling_reach = 0;
   report.filter_stood_aside = false;
   report.buckets.clear();
   report.typical_reach = report.typical_step_reach = report.widening = report.previous_weight = 0;

@@ -469,9 +469,10 @@ std::vector<Message> gradient_messages() {
                              "so the model does not learn from them"},
                             {"observed",
                              "None, because of enforce=False. They would be clipped or excluded"}}},
-       .advice = {"If your data have such rare samples, restart with a higher ceiling, as in "
-                  "robustify(..., "
-                  "ceiling=1e6). Otherwise, look for corrupt batches"},
+       .advice =
+           {"Look for corrupt batches, because the other gradients show no sign that the mean "
+            "lacks these. If they come from one very rare label among common ones, restart "
+            "with robustify(..., ceiling=1e6)"},
        .event = "altered"},
   };
 }
@@ -697,10 +698,7 @@ std::vector<Message> protection_messages() {
                              "because the tokens "
                              "may have come from another"},
                             {"observed", "None, because enforce is False"}}},
-       .advice =
-           {"If this recurs, inspect that rank and those that send tokens to it. If it comes from "
-            "many ranks, and your data have rare samples with a large weight, restart with "
-            "ceiling=1e6"},
+       .advice = {"If this recurs, inspect that rank and those that send tokens to it"},
        .repeat = Repeat::kTenfold},
       {.code = "expert-sum",
        .seen = "a reduction of experts' gradients failed its check: {reason}",

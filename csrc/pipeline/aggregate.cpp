@@ -9,6 +9,7 @@
 #include "csrc/device/cpu/convert.hpp"
 #include "csrc/device/cpu/digest.hpp"
 #include "csrc/device/cpu/loops.hpp"
+#include "csrc/pipeline/budget_use.hpp"
 #include "csrc/pipeline/history_step.hpp"
 #include "csrc/pipeline/local_plan.hpp"
 #include "csrc/pipeline/local_selection.hpp"
@@ -92,8 +93,8 @@ std::shared_ptr<const Filtered> filter_locally(const Segment& whole, HistoryStep
 }
 
 /// @param history  may be null; otherwise there is one segment
-void aggregate_behind(HistoryFilter* history, std::span<const Segment> segments, const Rule& rule,
-                      const Caller& caller, Report* report) {
+void aggregate_behind(HistoryFilter* history, BudgetUse budget, std::span<const Segment> segments,
+                      const Rule& rule, const Caller& caller, Report* report) {
   BYZCCL_CHECK(!segments.empty(), "aggregate needs at least one segment");
   const Segment& first = segments.front();
   Votes votes = local_votes(first.x.size(), caller);
@@ -120,9 +121,10 @@ void aggregate_behind(HistoryFilter* history, std::span<const Segment> segments,
   }
   // An origin cancels in the distance between two vectors, so those are measured without a copy.
   const Segments all(segments, plan.lines == plan.n && !plan.has_pre_aggregations());
-  const auto device = make_cpu_device();
+  const auto device = budget.use_host();
+  budget.count_zeros(static_cast<int>(zeros.size()));
   Phases phases;
-  const Selection selection = decide_locally(plan, votes, all, rows, *device, phases);
+  const Selection selection = decide_locally(plan, votes, all, rows, *device, phases, &budget);
   if (std::ranges::any_of(segments, [](const Segment& s) { return s.out != nullptr && s.d > 0; })) {
     const Timed timed(phases.combine);
     // It cancels in a median too. A sum needs it, or its rounding would move a frozen layer.
@@ -144,7 +146,7 @@ void aggregate_behind(HistoryFilter* history, std::span<const Segment> segments,
 
 void aggregate_segments(std::span<const Segment> segments, const Rule& rule, const Caller& caller,
                         Report* report) {
-  aggregate_behind(nullptr, segments, rule, caller, report);
+  aggregate_behind(nullptr, BudgetUse(), segments, rule, caller, report);
 }
 
 Report aggregate_with_history(std::span<const void* const> x, std::int64_t d, DType dtype,
@@ -156,7 +158,18 @@ Report aggregate_with_history(std::span<const void* const> x, std::int64_t d, DT
                " needs the caller's own vector, which a history filter may leave out");
   const Segment whole[] = {{x, d, dtype, out, caller.previous}};
   Report report;
-  aggregate_behind(&history, whole, rule, caller, &report);
+  aggregate_behind(&history, BudgetUse(), whole, rule, caller, &report);
+  return report;
+}
+
+Report aggregate_with_budget(std::span<const void* const> x, std::int64_t d, DType dtype,
+                             const Rule& rule, std::shared_ptr<StepBudget> budget, void* out,
+                             const Caller& caller) {
+  BYZCCL_CHECK(std::ssize(x) <= kMaxVectors, "a step's budget takes at most ", kMaxVectors,
+               " vectors, got ", x.size());
+  const Segment whole[] = {{x, d, dtype, out, caller.previous}};
+  Report report;
+  aggregate_behind(nullptr, BudgetUse(std::move(budget), true), whole, rule, caller, &report);
   return report;
 }
 

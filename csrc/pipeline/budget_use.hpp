@@ -28,6 +28,8 @@ class BudgetUse {
 
   /// Call it before the first decision. @param is_captured  whether a CUDA graph captures it
   void use_device(std::shared_ptr<Device> device, bool is_captured);
+  /// The same for decisions in this process. Returns the CPU device that they must use.
+  std::shared_ptr<Device> use_host();
   /// A budget's first decision clears its history, which a graph would repeat in every replay.
   bool can_be_captured() const;
   /// The budget's state on the device, or null if it has not decided there yet.

@@ -48,25 +48,50 @@ constexpr std::size_t kSketchSize = rules::kSketchValues;
 /// that was left out can never cancel one that was not.
 constexpr std::size_t kHistorySize = 2 * kSketchSize;
 
-/// Precedes the record in a state. Version 0.4.0 had no such value, and no negative one.
-constexpr double kStateFormat = -2;
+/// A state begins with the negative of its version, unless that is 1, as in release 0.4.0.
+constexpr int kStateVersion = 3;
 
-/// Version 0.4.0 stored S, T, [size] each of noise, one peak, the sum of the outliers that had
-/// passed, opposing steps and marks, and then the distances.
-std::vector<double> migrate_record(std::span<const double> old, int size) {
+/// The values that precede the distances in a record of that version.
+std::size_t count_stored_scalars(int version, int size) {
+  if (version == kStateVersion) return HistoryRecord::count_scalars(size);
+  return 2 + (version == 1 ? 5 : 7) * static_cast<std::size_t>(size);
+}
+
+/// Version 1 stored S, T, [size] each of noise, one peak, the sum of the outliers that had passed,
+/// opposing steps and marks, and then the distances. Version 2 had nothing between the marks and
+/// the distances.
+std::vector<double> migrate_record(std::span<const double> old, int version, int size) {
   std::vector<double> values(HistoryRecord::count_values(size));
   const HistoryRecord record(values, size);
   const auto n = static_cast<std::size_t>(size);
-  std::ranges::copy(old.first(2 + 2 * n), values.begin());
-  std::ranges::copy_backward(old.subspan(2 + 3 * n), values.end());
+  const std::span<const double> scalars = old.first(count_stored_scalars(version, size));
+  std::ranges::copy(old.subspan(scalars.size()), record.distances.begin());
+  std::ranges::copy(version == 1 ? scalars.first(2 + 2 * n) : scalars, values.begin());
+  if (version == 1) std::ranges::copy_backward(scalars.subspan(2 + 3 * n), record.biased.end());
   for (std::size_t row = 0; row < n; ++row) {
-    // A high peak counts three times only if other outliers of its size have passed.
     const double peak = record.peaks[0][row];
+    if (peak > kOutlying && record.scale > 0)
+      record.outlier_peaks[row] = rules::exponent_of(peak * record.scale);
+    if (version > 1) continue;
+    // A high peak counts three times only if other outliers of its size have passed.
     const double others = (old[2 + 2 * n + row] - peak) / 2;
     record.peaks[1][row] = record.peaks[2][row] =
         std::min(peak, std::max(std::sqrt(kOutlying), others));
   }
   return values;
+}
+
+/// The lower median of the voters' squared norms.
+double median_squared_norm(const Report& report) {
+  std::vector<double> squares;
+  squares.reserve(report.participating.size());
+  for (const int voter : report.participating) {
+    const double norm = report.norms[voter];
+    squares.push_back(std::isfinite(norm) ? norm * norm : rules::kInfinity);
+  }
+  const auto median = squares.begin() + (std::ssize(squares) - 1) / 2;
+  std::ranges::nth_element(squares, median);
+  return *median;
 }
 
 std::uint64_t draw_history_seed() {
@@ -170,16 +195,18 @@ HistoryFilter::~HistoryFilter() = default;
 std::vector<double> HistoryFilter::state() const {
   const std::lock_guard lock(state_->mutex);
   std::vector<double> values = state_->record;
-  if (!values.empty()) values.insert(values.begin(), kStateFormat);
+  if (!values.empty()) values.insert(values.begin(), -kStateVersion);
   return values;
 }
 
 void HistoryFilter::load(const std::vector<double>& state) {
-  const bool is_current = !state.empty() && state.front() == kStateFormat;
-  std::vector<double> record(state.begin() + (is_current ? 1 : 0), state.end());
+  int version = 1;
+  for (int later = 2; later <= kStateVersion; ++later) {
+    if (!state.empty() && state.front() == -later) version = later;
+  }
+  std::vector<double> record(state.begin() + (version > 1 ? 1 : 0), state.end());
   const auto count = [&](int size) {
-    return HistoryRecord::count_values(size) -
-           (is_current ? 0 : 2 * static_cast<std::size_t>(size));
+    return count_stored_scalars(version, size) + rules::pair_count(size);
   };
   int size = state.empty() ? 0 : 1;
   while (size < kMaxVectors && count(size) < record.size()) ++size;
@@ -189,7 +216,7 @@ void HistoryFilter::load(const std::vector<double>& state) {
     BYZCCL_CHECK(std::isfinite(value) && value >= 0,
                  "the state of a history filter must be finite and not negative, got ", value);
   }
-  if (size > 0 && !is_current) record = migrate_record(record, size);
+  if (size > 0 && version < kStateVersion) record = migrate_record(record, version, size);
   const std::lock_guard lock(state_->mutex);
   state_->restart(size);
   state_->left.clear();
@@ -213,6 +240,9 @@ struct HistoryStep::Judgement {
   /// [voters] s, the factor that clips a deviation; 0 for an outlier.
   std::vector<double> factors = {};
   std::vector<int> above_ceiling = {};
+  double ceiling_reach = 0;
+  /// [voters] whether it may be a rare sample, which says nothing about a bias of its rank.
+  std::vector<bool> is_rare = {};
 };
 
 HistoryStep::HistoryStep(HistoryFilter& filter, const Rule& rule, const Plan& plan, Votes votes,
@@ -222,7 +252,8 @@ HistoryStep::HistoryStep(HistoryFilter& filter, const Rule& rule, const Plan& pl
       averages_(is_rule_against_attackers(rule)),
       votes_(std::move(votes)),
       ignored_(ignored),
-      highest_peak_(ceiling ? *ceiling * *ceiling : kHighestPeak),
+      ceiling_(ceiling ? *ceiling * *ceiling : 0),
+      highest_peak_(ceiling ? ceiling_ : kHighestPeak),
       plan_(plan),
       measuring_(measuring_plan(plan)),
       size_(votes_.ranks),
@@ -303,16 +334,6 @@ double HistoryStep::typical(std::span<const double> values) const {
   return of_voters[measuring_.f];
 }
 
-/// A raised ceiling declares samples so rare that the model cannot spare the first dozen of them.
-/// Returns the highest peak that f other voters have shown once, or 0 without that declaration. For
-/// one of f attackers, it is at most the peak of an honest voter.
-double HistoryStep::declared_peak(const HistoryRecord& record, int row) const {
-  if (highest_peak_ <= kHighestPeak || measuring_.f == 0) return 0;
-  std::vector<double> highest(record.peaks.front().begin(), record.peaks.front().end());
-  highest[row] = rules::kInfinity;
-  return typical(highest);
-}
-
 /// Updates record.biased, and returns whether the other voters' data look IID.
 bool HistoryStep::mark_biased(HistoryRecord& record) const {
   const std::vector<double> pairs = pairs_for(measuring_, [&](int i, int j) {
@@ -342,28 +363,58 @@ bool HistoryStep::mark_biased(HistoryRecord& record) const {
 
 HistoryStep::Judgement HistoryStep::judge(const Report& present, HistoryRecord& record) const {
   const double scale = std::max(present.typical_reach, record.scale);
-  const double usual_peak = std::max(1.0, typical(record.peaks.back()));
+  const double peak = std::max(1.0, typical(record.peaks.back()));
   // The ranks need some steps to show their tails. This falls from kOutlying to 0 meanwhile.
   const double at_first = kOutlying * (1 - (1 - kSquaredDecay) * record.steps);
-  Judgement judgement{mark_biased(record), std::max(kClipped * usual_peak, at_first)};
+  Judgement judgement{mark_biased(record), std::max(kClipped * peak, at_first)};
   for (int i = 0; i < measuring_.n; ++i) {
     const int row = rows_[i];
     const double reach = share(i) * present.reach[votes_.voters[i]];
     const double ratio = reach > 0 ? reach / scale : 0;
-    const double peak = std::max(usual_peak, declared_peak(record, row));
-    if (ratio > highest_peak_ && std::isfinite(ratio))
-      judgement.above_ceiling.push_back(votes_.voters[i]);
     if (record.biased[row] > 0 || ratio > std::min(kOutlying * peak, highest_peak_)) {
       judgement.factors.push_back(0);
       continue;
     }
-    double limit = std::max(judgement.limit, kClipped * peak);
+    double limit = judgement.limit;
     // The heavier the tails are, the farther honest ranks exceed their own peaks now and then.
     const double rare_limit = std::max(peak * peak, at_first > kClipped ? kOutlying : 0);
     if (record.peaks.back()[row] <= limit) limit = std::max(limit, rare_limit);
     judgement.factors.push_back(ratio > limit ? std::sqrt(limit / ratio) : 1);
   }
+  admit_rare(present, record, judgement);
   return judgement;
+}
+
+/// The peaks above are ratios, and need each of several ranks to show them three times. A very rare
+/// class is lost by then, so this lets outliers pass as the step's budget does, and records them.
+void HistoryStep::admit_rare(const Report& present, HistoryRecord& record,
+                             Judgement& judgement) const {
+  const double scale = std::max(present.typical_reach, record.scale);
+  rules::OutlierHistory history = record.outliers();
+  const rules::Ceiling ceiling = rules::ceiling_of(history, scale, ceiling_);
+  judgement.ceiling_reach = std::max(ceiling.size, highest_peak_ * scale);
+  judgement.is_rare.resize(rows_.size());
+  std::vector<rules::StepOutlier> outliers(size_);
+  const auto row_of = [&](int i) { return rows_[i]; };
+  for (int i = 0; i < measuring_.n; ++i) {
+    const int row = rows_[i];
+    const double reach = share(i) * present.reach[votes_.voters[i]];
+    const bool is_too_far = reach > kOutlying * scale;
+    const bool was_too_far = std::exchange(record.too_far[row], is_too_far ? 1 : 0) > 0;
+    if (!is_too_far || std::isinf(reach)) continue;
+    rules::StepOutlier& own = outliers[row];
+    own = rules::judge_outlier(measuring_, history, i, row_of, reach, ceiling, was_too_far);
+    if (record.biased[row] > 0) own.passed = 0;
+    if (own.passed > 0) judgement.factors[i] = 1;
+    if (own.is_above_ceiling && reach > judgement.ceiling_reach)
+      judgement.above_ceiling.push_back(votes_.voters[i]);
+    // The history must keep the full length of a vector that counts under the limits of judge().
+    judgement.is_rare[i] = own.is_outlier && history.leads[row] < rules::kTurns &&
+                           (own.passed > 0 || judgement.factors[i] == 0);
+  }
+  rules::remember_outliers(rules::Solo{}, size_, measuring_.f, present.typical_reach,
+                           median_squared_norm(present), outliers.data(), history);
+  record.keep(history);
 }
 
 Filtered HistoryStep::apply(const Judgement& judgement, Report present) const {
@@ -373,6 +424,7 @@ Filtered HistoryStep::apply(const Judgement& judgement, Report present) const {
   report.flagged.clear();
   report.filter_limit = judgement.limit;
   report.above_ceiling = judgement.above_ceiling;
+  report.ceiling_reach = judgement.ceiling_reach;
   report.filter_stood_aside = !judgement.is_iid || outliers > measuring_.f;
   if (report.filter_stood_aside || (outliers == 0 && !averages_)) return filtered;
 
@@ -472,8 +524,9 @@ void HistoryStep::find_first_scale(const Report& present, HistoryRecord& record)
 
 /// Every step enters in units of its own typical reach, so that neither a loss scale nor the number
 /// of accumulated passes matters, and an outlier is clipped, so that it cannot mask later steps.
-void HistoryStep::advance_histories(const Report& present, std::span<const double> influences,
-                                    const HistoryRecord& record, Device& device) {
+void HistoryStep::advance_histories(const Report& present, const Judgement& judgement,
+                                    std::span<const double> influences, const HistoryRecord& record,
+                                    Device& device) {
   const double M = present.typical_reach;
   std::vector<double> sketches(rows_.size() * kSketchSize);
   if (sketches_) device.read(sketches.data(), sketches_.get(), sketches.size() * sizeof(double));
@@ -496,7 +549,8 @@ void HistoryStep::advance_histories(const Report& present, std::span<const doubl
     value *= std::abs(value) < kNegligible ? 0 : static_cast<float>(kHistoryDecay);
 
   for (int i = 0; i < measuring_.n; ++i) {
-    const double unit = std::max(M / share(i), present.reach[votes_.voters[i]] / kRecorded);
+    const double recorded = judgement.is_rare[i] ? 1 : kRecorded;
+    const double unit = std::max(M / share(i), present.reach[votes_.voters[i]] / recorded);
     if (unit == 0 || std::isinf(unit)) continue;
     const auto deviation = [&](std::size_t k) { return sketches[i * kSketchSize + k] - centre[k]; };
     double square = 0;
@@ -524,14 +578,15 @@ std::shared_ptr<const Filtered> HistoryStep::decide(std::span<const double> pair
   const Judgement judgement = judge(present, record);
   advance_record(present, record);
   auto filtered = std::make_shared<const Filtered>(apply(judgement, std::move(present)));
-  advance_histories(filtered->before, influences(judgement, *filtered, dtype, record), record,
-                    device);
+  advance_histories(filtered->before, judgement, influences(judgement, *filtered, dtype, record),
+                    record, device);
   return filtered;
 }
 
 void Filtered::describe(Report& report) const {
   report.filter_limit = before.filter_limit;
   report.filter_stood_aside = before.filter_stood_aside;
+  report.ceiling_reach = std::max(report.ceiling_reach, before.ceiling_reach);
   const std::vector<int> of_budget = std::exchange(report.above_ceiling, {});
   std::ranges::set_union(of_budget, before.above_ceiling, std::back_inserter(report.above_ceiling));
   if (keeps_rule) return;

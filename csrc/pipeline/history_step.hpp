@@ -72,22 +72,24 @@ class HistoryStep {
 
   double share(int place) const;
   double typical(std::span<const double> values) const;
-  double declared_peak(const HistoryRecord& record, int row) const;
   bool mark_biased(HistoryRecord& record) const;
   Judgement judge(const Report& present, HistoryRecord& record) const;
+  void admit_rare(const Report& present, HistoryRecord& record, Judgement& judgement) const;
   Filtered apply(const Judgement& judgement, Report present) const;
   std::vector<double> influences(const Judgement& judgement, const Filtered& filtered, DType dtype,
                                  const HistoryRecord& record) const;
   void advance_record(const Report& present, HistoryRecord& record) const;
   void find_first_scale(const Report& present, HistoryRecord& record) const;
-  void advance_histories(const Report& present, std::span<const double> influences,
-                         const HistoryRecord& record, Device& device);
+  void advance_histories(const Report& present, const Judgement& judgement,
+                         std::span<const double> influences, const HistoryRecord& record,
+                         Device& device);
 
   HistoryFilter::State& state_;
   const Rule rule_;
   const bool averages_;  // On IID data, the plain mean replaces the rule.
   const Votes votes_;
   const int ignored_;
+  const double ceiling_;  // the square of Ballot::ceiling, or 0
   const double highest_peak_;
   const Plan plan_;
   const Plan measuring_;

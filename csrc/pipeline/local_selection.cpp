@@ -115,7 +115,8 @@ class LocalSums {
 }  // namespace
 
 Selection decide_locally(const Plan& plan, const Votes& votes, const Segments& segments,
-                         std::span<const int> rows, Device& device, Phases& phases) {
+                         std::span<const int> rows, Device& device, Phases& phases,
+                         BudgetUse* budget) {
   const auto measure = [&](Squares squares, const rules::Decision& decision) -> Sums {
     const Timed timed(phases.distances);
     const LocalSums sums(segments, votes.ranks);
@@ -130,7 +131,7 @@ Selection decide_locally(const Plan& plan, const Votes& votes, const Segments& s
     }
     return {std::move(memory)};
   };
-  return decide(plan, votes, segments.dtype(), device, measure, phases);
+  return decide(plan, votes, segments.dtype(), device, measure, phases, budget);
 }
 
 }  // namespace byzccl

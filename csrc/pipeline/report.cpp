@@ -111,6 +111,7 @@ void describe_decision(const Plan& plan, const Votes& votes, const std::vector<d
 void describe_budget(const double* record, Report& report) {
   const auto n = static_cast<std::size_t>(report.n);
   report.typical_step_reach = record[0];
+  report.ceiling_reach = record[1 + 4 * n];
   report.widening = 0;
   report.above_ceiling.clear();
   report.step_reach.assign(n, kNotMeasured);
@@ -118,7 +119,7 @@ void describe_budget(const double* record, Report& report) {
   for (const int i : report.participating) {
     report.step_reach[i] = record[1 + i];
     report.widening = std::max(report.widening, record[1 + 2 * n + i]);
-    if (record[1 + 3 * n + i] == rules::kInfinity) report.above_ceiling.push_back(i);
+    if (record[1 + 3 * n + i] != 0) report.above_ceiling.push_back(i);
     const double square = record[1 + n + i];
     if (!(square >= 0)) continue;
     norms.resize(n, kNotMeasured);

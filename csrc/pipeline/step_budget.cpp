@@ -21,26 +21,38 @@ std::vector<int> without_last_zeros(std::span<const std::uint8_t> bytes) {
   return values;
 }
 
-void load_bytes(const std::vector<int>& values, const char* name, std::span<std::uint8_t> bytes) {
+void load_bytes(const std::vector<int>& values, const char* name, int most,
+                std::span<std::uint8_t> bytes) {
   BYZCCL_CHECK(values.size() <= bytes.size(), "a budget has at most ", bytes.size(), " ", name,
                ", got ", values.size());
   for (std::size_t i = 0; i < values.size(); ++i) {
-    BYZCCL_CHECK(values[i] >= 0 && values[i] <= rules::kMaxByte, "a budget's ", name,
-                 " must be from 0 to ", rules::kMaxByte, ", got ", values[i]);
+    BYZCCL_CHECK(values[i] >= 0 && values[i] <= most, "a budget's ", name, " must be from 0 to ",
+                 most, ", got ", values[i]);
     bytes[i] = static_cast<std::uint8_t>(values[i]);
   }
 }
 
 rules::OutlierHistory load_outliers(const StepBudget::Outliers& outliers) {
-  constexpr int kLongestHalfLife = rules::kHalfLifePerVector * kMaxVectors;
-  BYZCCL_CHECK(outliers.steps >= 0 && outliers.steps < kLongestHalfLife,
-               "a budget's steps must be from 0 to ", kLongestHalfLife - 1, ", got ",
+  BYZCCL_CHECK(outliers.steps >= 0 && outliers.steps < rules::kPeakHalfLife,
+               "a budget's steps must be from 0 to ", rules::kPeakHalfLife - 1, ", got ",
                outliers.steps);
-  BYZCCL_CHECK(std::isfinite(outliers.lasting_reach) && outliers.lasting_reach >= 0,
-               "a lasting reach must be finite and not negative, got ", outliers.lasting_reach);
-  rules::OutlierHistory loaded{.steps = outliers.steps, .lasting_reach = outliers.lasting_reach};
-  load_bytes(outliers.peaks, "peaks", loaded.peaks);
-  load_bytes(outliers.counts, "counts", loaded.counts);
+  BYZCCL_CHECK(outliers.pull >= 0 && outliers.pull <= rules::kMaxPull,
+               "a budget's pull must be from 0 to ", rules::kMaxPull, ", got ", outliers.pull);
+  rules::OutlierHistory loaded{.steps = outliers.steps, .pull = outliers.pull};
+  load_bytes(outliers.peaks, "peaks", rules::kMaxByte, loaded.peaks);
+  load_bytes(outliers.leads, "leads", rules::kMaxLead, loaded.leads);
+  load_bytes(outliers.tails, "tails", rules::kMaxByte, loaded.tails);
+  return loaded;
+}
+
+/// In version 1, a peak was the binary logarithm of a ratio to the `typical` reach. The other
+/// fields of its outliers have no counterpart.
+rules::OutlierHistory migrate_outliers(const std::vector<int>& peaks, double typical) {
+  rules::OutlierHistory loaded = load_outliers({.peaks = peaks});
+  for (std::uint8_t& peak : loaded.peaks) {
+    const int absolute = std::min(peak + rules::exponent_of(typical), rules::kMaxByte);
+    peak = static_cast<std::uint8_t>(peak > 0 && typical > 0 ? absolute : 0);
+  }
   return loaded;
 }
 
@@ -50,12 +62,15 @@ struct StepBudget::State {
   std::mutex mutex;
   bool begins_step = true;
   bool has_run_eagerly = false;
+  bool has_momentum = false;
+  std::optional<double> lent_reach;  ///< for the next decision
   /// The history with which the next decision restarts. It travels as an argument of the kernel,
   /// because a copy from the host could wait for other ranks without a timeout.
   std::optional<rules::BudgetHistory> loaded;
   /// What this step has taken from `loaded`. A retry after a loss takes it again, because other
   /// ranks may not have decided before the loss.
   std::optional<rules::BudgetHistory> began_with;
+  std::shared_ptr<Device> host;  ///< for BudgetUse::use_host(), because a new device restarts
   std::shared_ptr<Device> device;
   std::shared_ptr<void> memory;  ///< a rules::BudgetState on `device`
   int vectors = 0;
@@ -70,7 +85,10 @@ struct StepBudget::State {
   }
 };
 
-StepBudget::StepBudget() : state_(std::make_unique<State>()) {}
+StepBudget::StepBudget(bool has_momentum) : state_(std::make_unique<State>()) {
+  state_->has_momentum = has_momentum;
+}
+
 StepBudget::~StepBudget() = default;
 
 void StepBudget::begin_step() {
@@ -97,12 +115,15 @@ StepBudget::History StepBudget::history() const {
     if (copy.history.exceeded[i] != 0) history.exceeded.push_back(i);
   }
   const rules::OutlierHistory& outliers = copy.history.outliers;
-  history.outliers = {without_last_zeros(outliers.peaks), without_last_zeros(outliers.counts),
-                      outliers.steps, outliers.lasting_reach};
+  history.outliers = {without_last_zeros(outliers.peaks), without_last_zeros(outliers.leads),
+                      outliers.steps, outliers.pull, without_last_zeros(outliers.tails)};
   return history;
 }
 
 void StepBudget::load(const History& history) {
+  const int current = History().version;
+  BYZCCL_CHECK(history.version >= 1 && history.version <= current,
+               "a budget's version must be from 1 to ", current, ", got ", history.version);
   rules::BudgetHistory loaded;
   BYZCCL_CHECK(std::ssize(history.typical_reach) <= rules::kRecentSteps, "a budget keeps at most ",
                rules::kRecentSteps, " steps, got ", history.typical_reach.size());
@@ -118,8 +139,11 @@ void StepBudget::load(const History& history) {
   BYZCCL_CHECK(std::isfinite(history.squared_norm) && history.squared_norm >= 0,
                "a squared norm must be finite and not negative, got ", history.squared_norm);
   loaded.squared_norm = history.squared_norm;
-  loaded.outliers = load_outliers(history.outliers);
+  loaded.outliers = history.version == 1
+                        ? migrate_outliers(history.outliers.peaks, rules::recent_reach(loaded))
+                        : load_outliers(history.outliers);
   const std::lock_guard lock(state_->mutex);
+  state_->lent_reach.reset();
   state_->loaded = loaded;
   state_->load_for_replays();
 }
@@ -131,6 +155,13 @@ void StepBudget::forget_loaded_ranks() {
     std::ranges::fill((*history)->exceeded, 0);
     (*history)->outliers = {};
   }
+}
+
+void StepBudget::lend(double typical_reach) {
+  BYZCCL_CHECK(std::isfinite(typical_reach) && typical_reach >= 0,
+               "a lent reach must be finite and not negative, got ", typical_reach);
+  const std::lock_guard lock(state_->mutex);
+  state_->lent_reach = typical_reach;
 }
 
 rules::BudgetCall list_voters(const Votes& votes) {
@@ -157,6 +188,14 @@ void BudgetUse::use_device(std::shared_ptr<Device> device, bool is_captured) {
   budget_->state_->has_run_eagerly = true;
 }
 
+std::shared_ptr<Device> BudgetUse::use_host() {
+  if (!budget_) return make_cpu_device();
+  const std::lock_guard lock(budget_->state_->mutex);
+  std::shared_ptr<Device>& host = budget_->state_->host;
+  if (!host) host = make_cpu_device();
+  return device_ = host;
+}
+
 bool BudgetUse::can_be_captured() const {
   if (!budget_) return true;
   const std::lock_guard lock(budget_->state_->mutex);
@@ -177,7 +216,7 @@ std::optional<rules::BudgetCall> BudgetUse::next(const Plan& plan, const Votes& 
   const std::lock_guard lock(state.mutex);
   rules::BudgetCall call = list_voters(votes);
   // Ranks that continue after a loss have a new device, and may have been at different steps.
-  if (state.device != device_) {
+  if (state.device != device_ || state.vectors != votes.ranks) {
     state.memory = device_->allocate(sizeof(rules::BudgetState));
     state.device = device_;
     state.vectors = votes.ranks;
@@ -198,6 +237,8 @@ std::optional<rules::BudgetCall> BudgetUse::next(const Plan& plan, const Votes& 
   call.record = static_cast<double*>(record.get());
   call.zeros = zeros_;
   call.widens = widens_;
+  call.has_momentum = state.has_momentum;
+  call.lent_reach = std::exchange(state.lent_reach, std::nullopt).value_or(call.lent_reach);
   if (ceiling_) call.ceiling = *ceiling_ * *ceiling_;
   call.begins_step = std::exchange(begins_step_, false);
   return call;

@@ -10,6 +10,7 @@
 #include <byzccl/rule.hpp>
 #include <byzccl/vote.hpp>
 #include <cstdint>
+#include <memory>
 #include <span>
 
 namespace byzccl {
@@ -48,6 +49,12 @@ Report explain(std::span<const void* const> x, std::int64_t d, DType dtype, cons
 Report aggregate_with_history(std::span<const void* const> x, std::int64_t d, DType dtype,
                               const Rule& rule, HistoryFilter& history, void* out,
                               const Caller& caller = {});
+
+/// Like explain(), for one bucket of a step under a budget that widens, as in Ballot::widens.
+/// Vector i must come from the same rank in every call, and n is at most kMaxVectors.
+Report aggregate_with_budget(std::span<const void* const> x, std::int64_t d, DType dtype,
+                             const Rule& rule, std::shared_ptr<StepBudget> budget, void* out,
+                             const Caller& caller = {});
 
 /// Applies only the pre-aggregations to the vectors x [n, d], on the CPU, and writes the resulting
 /// rows to out [m, d]. m = plan(before, n).n, which is n or the number of buckets.

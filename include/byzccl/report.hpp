@@ -111,8 +111,11 @@ struct Report {
   /// weights, distances, norms or outliers.
   CheckedResult check;
 
-  /// The finite vectors that have exceeded Ballot::ceiling in this step so far, ascending.
+  /// The finite outliers of this step so far that are above the ceiling for rare samples,
+  /// ascending. It omits those for which the ceiling may still rise (docs/rules.md, section 10).
   std::vector<int> above_ceiling;
+  /// That ceiling, as a reach of the whole step. It is 0 without Ballot::widens or a filter.
+  double ceiling_reach = 0;
 };
 
 }  // namespace byzccl

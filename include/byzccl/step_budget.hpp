@@ -21,10 +21,11 @@ class StepBudget {
  public:
   /// What Ballot::widens remembers. The lists are by vector, and omit zeros at their end.
   struct Outliers {
-    std::vector<int> peaks = {};   ///< binary logarithms, from 0 to 255
-    std::vector<int> counts = {};  ///< from 0 to 255
-    int steps = 0;                 ///< since the peaks were last halved
-    double lasting_reach = 0;      ///< follows the typical reach slowly
+    std::vector<int> peaks = {};  ///< binary logarithms of sizes plus 128, or 0; at most 255
+    std::vector<int> leads = {};  ///< from 0 to 6
+    int steps = 0;                ///< since the peaks were last halved
+    double pull = 0;              ///< from 0 to 160
+    std::vector<int> tails = {};  ///< like `peaks`; only with momentum
 
     friend bool operator==(const Outliers&, const Outliers&) = default;
   };
@@ -35,11 +36,17 @@ class StepBudget {
     std::vector<int> exceeded;  ///< the vectors that exceeded the last step's budget, ascending
     double squared_norm = 0;    ///< that of a typical gradient in the last step; 0 if it is unknown
     Outliers outliers = {};
+    /// Store it with the rest. A history that was stored without one has version 1, in which peaks
+    /// were relative to the typical reach. load() converts those, and ignores the rest of
+    /// `outliers`.
+    int version = 2;
 
     friend bool operator==(const History&, const History&) = default;
   };
 
-  StepBudget();
+  /// @param has_momentum  whether the vectors are the ranks' momenta, in which one rare sample
+  ///                      stays an outlier for many steps
+  explicit StepBudget(bool has_momentum = false);
   ~StepBudget();
   StepBudget(const StepBudget&) = delete;
   StepBudget& operator=(const StepBudget&) = delete;
@@ -55,6 +62,11 @@ class StepBudget {
   void load(const History& history);
   /// Drops what load() was given about single vectors. Call it if the ranks were renumbered.
   void forget_loaded_ranks();
+  /// Makes the next reduction take `typical_reach` as that of all earlier steps, which no vector
+  /// has exceeded; 0 means that there were none. The outliers are kept, and no device is awaited.
+  /// It is for parameters whose own gradients are no scale, such as rarely used experts.
+  /// @throws InvalidArgument if it is negative or not finite
+  void lend(double typical_reach);
 
  private:
   friend class BudgetUse;

@@ -90,9 +90,9 @@ struct Ballot {
   /// off if a loss scaler needs to see overflows. It is the same on all ranks.
   bool discards_non_finite = false;
   /// A budget that widens, and a history filter, learn to accept outliers that several ranks show,
-  /// up to this many times the usual distance. Without a value that is 500 for the budget and 1,000
-  /// for the filter. Raise it for very rare samples with a large weight; corrupt batches of that
-  /// size then count too. It is from kLowestCeiling to kHighestCeiling, and the same on all ranks.
+  /// up to this many times the usual distance. Without a value, the ceiling begins at 500 and rises
+  /// if the mean lacks those outliers (docs/rules.md, section 10). It is from kLowestCeiling to
+  /// kHighestCeiling, and the same on all ranks.
   std::optional<double> ceiling = std::nullopt;
 };
 

@@ -398,7 +398,7 @@ TEST_CASE("the step's budget widens on the device from loaded peaks, also in rep
   CAPTURE(path);
   run_ranks(options_of(path), [&](const Rank& rank) {
     const Ballot ballot{.budget = std::make_shared<StepBudget>(), .widens = true};
-    ballot.budget->load({{}, {}, 0, {.peaks = {20}}});
+    ballot.budget->load({{}, {}, 0, {.peaks = {150, 0, 150}}});
     Bytes x(800);
     std::optional<Pending> pending;
     const auto call = [&] {
@@ -406,9 +406,9 @@ TEST_CASE("the step's budget widens on the device from loaded peaks, also in rep
       pending = rank.reduce(x, "clipped_mean(f=1,centered=1)", 2, ballot);
     };
     std::optional<Graph> graph;
-    // Rank 1 is above the ceiling in step 2, and a frequent outlier in step 5.
-    for (int step = 0; step < 6; ++step) {
-      const double outlier = step == 2 ? 1e6 : 100;
+    // Rank 1 is ordinary in step 1, passes twice, and is then an outlier too often.
+    for (int step = 0; step < 5; ++step) {
+      const double outlier = step == 1 ? 2 : 100;
       std::ranges::copy(
           test::constant_vector(rank.number == 1 ? outlier : 1 + rank.number, 200, kFloat),
           x.begin());
@@ -417,12 +417,13 @@ TEST_CASE("the step's budget widens on the device from loaded peaks, also in rep
       if (graph) graph->launch(rank.stream);
       cuda::synchronize(rank.stream);
       const Report report = pending->report();
-      const bool passes = step != 2 && step != 5;
-      expect(report.flagged.empty() == passes && (report.widening > 1) == passes,
+      const bool passes = step == 0 || step == 2;
+      expect(report.flagged.empty() == (step < 3) && (report.widening > 1) == passes,
              concat("step ", step));
     }
-    const StepBudget::History history = ballot.budget->history();
-    expect(history.outliers == StepBudget::Outliers{{20}, {0, 6}, 6, history.typical_reach.back()},
+    const StepBudget::Outliers kept = ballot.budget->history().outliers;
+    expect(kept.peaks == std::vector{150, 149, 150} && kept.leads == std::vector{0, 4} &&
+               kept.steps == 5,
            "the history");
   });
 }

@@ -81,6 +81,7 @@ class BucketDecisions {
     call.begins_step = bucket.begins_step;
     call.restarts = buckets_++ == 0;
     call.widens = buckets_ % 4 != 0;
+    call.has_momentum = n_ % 2 == 0;
     test::Side host(make_cpu_device(), plan_, {});
     host.device->select(plan_, {D.data()}, host.decision);
     rules::apply_budget(rules::Solo{}, plan_, call, D.data(), host.decision, nullptr, call.weight);
@@ -135,12 +136,16 @@ class BucketDecisions {
   /// The parts of a budget that its record does not show.
   std::vector<double> numbers_of(const rules::BudgetState& state) const {
     const rules::BudgetHistory& history = state.history;
-    std::vector<double> numbers{state.typical,        state.squared_norm,
-                                state.threshold,      state.widens ? 1.0 : 0.0,
-                                history.squared_norm, history.outliers.lasting_reach};
+    std::vector<double> numbers{state.typical,
+                                state.squared_norm,
+                                state.threshold,
+                                state.widens ? 1.0 : 0.0,
+                                history.squared_norm,
+                                history.outliers.pull,
+                                static_cast<double>(state.f)};
     numbers.insert(numbers.end(), history.recent, history.recent + history.steps);
-    for (const std::uint8_t* bytes :
-         {history.exceeded, history.outliers.peaks, history.outliers.counts}) {
+    for (const std::uint8_t* bytes : {history.exceeded, history.outliers.peaks,
+                                      history.outliers.leads, history.outliers.tails}) {
       numbers.insert(numbers.end(), bytes, bytes + n_);
     }
     return numbers;

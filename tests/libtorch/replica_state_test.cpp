@@ -405,6 +405,24 @@ std::string edited(const std::string& bytes, const std::string& old,
   return bytes_of(out);
 }
 
+TEST_CASE("the relative peaks in an archive of release 0.8.0 become absolute") {
+  const auto with_old_budget = [](const std::string& bytes) {
+    return edited(bytes, R"("budget":{)",
+                  R"("budget":{"typical_reach":[3.0],"exceeded":[],"squared_norm":1.0,)"
+                  R"("peaks":[9,0,4],"counts":[0,0,25],"steps":700,"lasting_reach":480.0},)"
+                  R"("unused":{)");
+  };
+  std::vector<StepBudget::Outliers> loaded(3);
+  check_no_error(on_ranks(3, [&](Worker& worker) {
+    worker.start(worker.recipe(Threat::kFaults));
+    worker.train(1);
+    InputArchive archive = archive_in(with_old_budget(worker.save()));
+    worker.replica->load(archive);
+    loaded[worker.rank] = worker.replica->hook().budget().history().outliers;
+  }));
+  for (const auto& outliers : loaded) CHECK((outliers == StepBudget::Outliers{{139, 0, 134}}));
+}
+
 TEST_CASE("a malformed state, or that of another model, is refused and changes nothing") {
   const std::string bytes = archives_of(3).front();
   const Workers workers = on_ranks(3, [](Worker& worker) {

@@ -106,6 +106,7 @@ class Report:
     zeros: Final[list[int]]
     filtered: Final[list[int]]
     above_ceiling: Final[list[int]]
+    ceiling_reach: Final[float]
     filter_limit: Final[float]
     filter_stood_aside: Final[bool]
     nan_columns: Final[int]
@@ -186,7 +187,7 @@ class WrongSums:
     def resume(self, counters: dict[str, int]) -> None: ...
 
 class CeilingBreaches:
-    def __init__(self, ceiling: float | None) -> None: ...
+    def __init__(self) -> None: ...
     def after_step(self, step: object) -> list[Any]: ...
     def resume(self) -> None: ...
 
@@ -214,19 +215,28 @@ class HistoryFilter:
 def check_history(options: CommunicatorOptions) -> None: ...
 
 class StepBudget:
-    def __init__(self) -> None: ...
+    def __init__(self, has_momentum: bool = False) -> None: ...
     def begin_step(self) -> None: ...
-    def history(self) -> tuple[list[float], list[int], float, list[int], list[int], int, float]: ...
+    def lend(self, typical_reach: float) -> None: ...
+    def history(
+        self,
+    ) -> tuple[list[float], list[int], float, list[int], list[int], int, float, list[int], int]: ...
     def load(
         self,
         typical_reach: Sequence[float],
         exceeded: Sequence[int],
         squared_norm: float,
         peaks: Sequence[int] = (),
-        counts: Sequence[int] = (),
+        leads: Sequence[int] = (),
         steps: int = 0,
-        lasting_reach: float = 0.0,
+        pull: float = 0.0,
+        tails: Sequence[int] = (),
+        version: int = 2,
     ) -> None: ...
+
+def aggregate_with_budget(
+    budget: StepBudget, stack: Tensor, rule: Rule
+) -> tuple[Tensor, Report]: ...
 
 class Ballot:
     def __init__(

@@ -108,7 +108,7 @@ class Robust(ABC):
         for source in WrongSums(), values, self._lost_updates, self._stalls, KnownFaults():
             self._job.monitor.add(source)
         self._job.monitor.add(self._lasting)
-        self._job.monitor.add(CeilingBreaches(self._step.ceiling))
+        self._job.monitor.add(CeilingBreaches())
         job = weakref.proxy(self._job)
         self._meetings = Meetings(lambda: job.voters.lost_ranks())
         self._job.monitor.add(Confirmation(self._job, self._meetings))

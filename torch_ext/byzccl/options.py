@@ -279,10 +279,8 @@ class StepOptions:
 
     ceiling: float | None = None
     """Both recipes, and `history`, learn to accept outliers that several ranks send, up to this
-    many times the usual distance between gradients. None is 500 against faults, and 1,000 for the
-    history filter. Raise it, to at most 1e15, if your data have very rare samples with a large
-    weight in the loss. The filter then also learns from fewer of them. In return, recurring corrupt
-    batches and attackers of that size count too."""
+    many times the usual distance between gradients, at most 1e15. With None, the ceiling begins at
+    500 and rises while the mean lacks those outliers, so few jobs need a value."""
 
     _checks_result: bool = False
     """robustify sets it unless it is given `integrity`."""

@@ -173,7 +173,10 @@ class Report:
     """Whether the result was right. If the ranks' decisions differ, the report has no weights,
     distances, norms or outliers."""
     above_ceiling: tuple[int, ...] = ()
-    """The finite rows that have exceeded the option `ceiling` in this step so far, ascending."""
+    """The finite outliers of this step so far that are above the ceiling for rare samples,
+    ascending. It omits those for which the ceiling may still rise (docs/rules.md, section 10)."""
+    ceiling_reach: float = 0.0
+    """That ceiling, as a reach of the whole step. It is 0 without a recipe or a history filter."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(_compatibility.report_fields(state))
@@ -216,6 +219,7 @@ def read(raw: _C.Report) -> Report:
         flagged=tuple(raw.flagged),
         filtered=tuple(raw.filtered),
         above_ceiling=tuple(raw.above_ceiling),
+        ceiling_reach=raw.ceiling_reach,
         filter_limit=raw.filter_limit,
         filter_stood_aside=raw.filter_stood_aside,
         nan_columns=raw.nan_columns,

@@ -10,12 +10,8 @@
 namespace byzccl::health {
 namespace {
 
-// These follow the rule's own ceiling (docs/rules.md, section 10). Reaches are squared distances.
-constexpr double kBudgetCeiling = 500;
-constexpr double kFilterCeiling = 1000;
-constexpr double kLastingCeiling = 100;
-constexpr double kLastingGrowth = 4;
-constexpr double kLastingDecay = 0.999;
+/// Gradients may return to 10 times a known distance, as after steps of mere rounding errors.
+constexpr double kKnownFactor = 100;
 /// Gradients may grow by any factor in so many steps, as they do behind a layer of zeros.
 constexpr std::int64_t kStepsWithoutCeiling = 5;
 
@@ -24,24 +20,27 @@ constexpr std::int64_t kStepsWithoutCeiling = 5;
 Findings CeilingBreaches::after_step(const Step& step) {
   if (step.reports.empty()) return {};
   const Report& last = *step.reports.back();
-  const bool has_budget = last.widening != 0;
   double reach = 0;
-  if (has_budget) {
+  double ceiling = 0;
+  if (last.widening != 0) {  // A budget covers the whole step, and a filter one report.
     reach = last.typical_step_reach;
+    ceiling = last.ceiling_reach;
   } else if (last.filter_limit != 0) {
-    for (const Report* report : step.reports) reach += report->typical_reach;
+    for (const Report* report : step.reports) {
+      reach += report->typical_reach;
+      ceiling += report->ceiling_reach;
+    }
   }
   if (!(reach > 0 && std::isfinite(reach))) return {};
+  const double limit = std::max(std::exchange(ceiling_, ceiling), kKnownFactor * known_);
   const double usual = std::exchange(usual_, reach);
-  const double lasting = lasting_;
   if (++steps_ <= kStepsWithoutCeiling) {
-    lasting_ = reach;
+    known_ = reach;
     return {};
   }
-  lasting_ = std::max(kLastingDecay * lasting, std::min(reach, kLastingGrowth * lasting));
-  const double fallback = has_budget ? kBudgetCeiling : kFilterCeiling;
-  const double ceiling = ceiling_ != 0 ? ceiling_ : fallback;
-  if (reach <= std::max(ceiling * ceiling * usual, kLastingCeiling * lasting)) return {};
+  known_ =
+      std::max({known_, std::min(usual, reach), last.widening > 1 ? last.widening * reach : 0});
+  if (reach <= limit) return {};
   const auto is_void = [](const Report* report) {
     return report->failed || report->check.discarded;
   };

@@ -7,7 +7,6 @@
 #pragma once
 
 #include <cstdint>
-#include <optional>
 
 #include "csrc/health/findings.hpp"
 #include "csrc/health/step.hpp"
@@ -18,19 +17,16 @@ class CeilingBreaches {
  public:
   static constexpr const char* kName = "ceiling";
 
-  /// Without a `ceiling`, or with 0, the rule's default applies.
-  explicit CeilingBreaches(std::optional<double> ceiling) : ceiling_(ceiling.value_or(0)) {}
-
   /// Takes each step once. The findings differ between subgroups.
   Findings after_step(const Step& step);
   /// Call it when a checkpoint was loaded.
   void resume() { steps_ = 0; }
 
  private:
-  double ceiling_;
   std::int64_t steps_ = 0;
-  double usual_ = 0;
-  double lasting_ = 0;
+  double usual_ = 0;    // the typical reach of the last step
+  double ceiling_ = 0;  // its Report::ceiling_reach
+  double known_ = 0;    // the largest reach that has lasted, or has passed as a rare sample
 };
 
 }  // namespace byzccl::health

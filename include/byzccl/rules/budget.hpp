@@ -33,7 +33,10 @@ struct BudgetState {
   double threshold;           ///< that of the latest bucket; 0 if the step has had none
   double spent[kMaxVectors];  ///< the sum of each vector's reaches over the same buckets
   bool widens;                ///< as in the latest bucket; false if the step has had none
+  bool has_momentum;          ///< as in the latest bucket
+  int f;                      ///< that of the latest bucket
   StepOutlier outliers[kMaxVectors];
+  double widening[kMaxVectors];  ///< the largest factor on the budget that a vector was given
 };
 
 /// The budget's part in the decision for one bucket. It is passed to a kernel by value. A "voter"
@@ -50,14 +53,16 @@ struct BudgetCall {
   std::uint8_t vector[kMaxVectors] = {};  ///< [voters] each voter's index among all vectors
   double weight[kMaxVectors] = {};        ///< [voters] as Votes::weights, or 1
   bool widens = false;                    ///< Ballot::widens
-  double ceiling = kCeiling;              ///< the square of Ballot::ceiling
+  bool has_momentum = false;              ///< as given to StepBudget
+  double ceiling = 0;                     ///< the square of Ballot::ceiling, or 0
+  double lent_reach = -1;                 ///< as in StepBudget::lend(); negative: none
 };
 
 /// A record holds the typical reach of the step, then BudgetState::spent of each vector, its
-/// squared norm in the bucket, the factor on its budget as in Report::widening, and its
-/// StepOutlier::ratio. A norm that was not measured is negative.
+/// squared norm in the bucket, the factor on its budget as in Report::widening, and 1 or 0 for
+/// Report::above_ceiling. Report::ceiling_reach is last. A norm that was not measured is negative.
 BYZCCL_HD constexpr std::size_t budget_record_size(int vectors) {
-  return 1 + 4 * static_cast<std::size_t>(vectors);
+  return 2 + 4 * static_cast<std::size_t>(vectors);
 }
 
 /// The lower median of the recent steps, or 0.
@@ -78,20 +83,69 @@ BYZCCL_HD inline double typical_step_reach(const BudgetState& state) {
   return recent > state.typical ? recent : state.typical;
 }
 
+/// The ceiling follows the largest of those steps and this sum, because a few steps without real
+/// gradients must not lower it.
+BYZCCL_HD inline Ceiling step_ceiling(const BudgetCall& call) {
+  const BudgetHistory& history = call.state->history;
+  double largest = call.state->typical;
+  for (int i = 0; i < history.steps; ++i) {
+    if (history.recent[i] > largest) largest = history.recent[i];
+  }
+  return ceiling_of(history.outliers, largest, call.ceiling);
+}
+
+/// Clears what vector i has done in the current step.
+BYZCCL_HD inline void clear_vector(BudgetState& state, int i) {
+  state.spent[i] = state.widening[i] = 0;
+  state.outliers[i] = {};
+}
+
+/// Adds a bucket's typical reach to the step. One thread calls it.
+BYZCCL_HD inline void add_bucket(const Plan& plan, const BudgetCall& call, double typical_reach) {
+  BudgetState& state = *call.state;
+  state.typical = exact_add(state.typical, typical_reach);
+  state.threshold = plan.threshold;
+  state.widens = call.widens;
+  state.has_momentum = call.has_momentum;
+  state.f = plan.f;
+}
+
+/// Writes the entries of the record that belong to vector i, apart from its norm.
+BYZCCL_HD inline void record_vector(const BudgetCall& call, int i) {
+  const BudgetState& state = *call.state;
+  const double widening = state.widening[i];
+  call.record[1 + i] = state.spent[i];
+  call.record[1 + 2 * call.vectors + i] = call.widens && widening < 1 ? 1 : widening;
+  call.record[1 + 3 * call.vectors + i] = state.outliers[i].is_above_ceiling ? 1 : 0;
+}
+
+/// Writes the entries of the record that belong to no vector. One thread calls it.
+BYZCCL_HD inline void record_step(const BudgetCall& call) {
+  call.record[0] = typical_step_reach(*call.state);
+  call.record[1 + 4 * call.vectors] = call.widens ? step_ceiling(call).size : 0;
+}
+
 /// Moves the current step into the history. A step without any spread tells nothing about scale.
 template <class Team>
 BYZCCL_HD void end_step(Team team, int vectors, BudgetState& state) {
   BudgetHistory& history = state.history;
-  if (state.widens)
-    remember_outliers(team, vectors, state.threshold, state.outliers, history.outliers);
+  if (state.widens) {
+    if (state.has_momentum) {
+      team.for_each(vectors, [&](int i) {
+        follow_tail(history.outliers, i, state.outliers[i], state.spent[i],
+                    history.exceeded[i] != 0);
+      });
+    }
+    remember_outliers(team, vectors, state.f, typical_step_reach(state), state.squared_norm,
+                      state.outliers, history.outliers);
+  }
   team.for_each(vectors, [&](int i) {
     // The history lags behind a spike, and must not return the budget to a lasting outlier.
     const bool is_strict = history.exceeded[i] && state.typical > 0;
     const double typical = is_strict ? state.typical : typical_step_reach(state);
     const double budget = exact_mul(state.threshold, typical);
     if (state.threshold > 0) history.exceeded[i] = budget > 0 && state.spent[i] > budget;
-    state.spent[i] = 0;
-    state.outliers[i] = {};
+    clear_vector(state, i);
   });
   team.once([&] {
     if (state.typical > 0 && state.typical < kInfinity) {
@@ -101,8 +155,6 @@ BYZCCL_HD void end_step(Team team, int vectors, BudgetState& state) {
       }
       history.recent[history.steps++] = state.typical;
       history.squared_norm = state.squared_norm < kInfinity ? state.squared_norm : 0;
-      if (state.widens && history.steps == kRecentSteps)
-        update_lasting_reach(history.recent, kRecentSteps, history.outliers.lasting_reach);
     }
     state.typical = state.squared_norm = state.threshold = 0;
     state.widens = false;
@@ -126,6 +178,50 @@ BYZCCL_HD inline double sparse_price(const BudgetState& state) {
   return typical > 0 && typical < norm && norm < kInfinity ? exact_div(typical, norm) : 1;
 }
 
+/// Returns whether a flagged row that the budget does not cover passes all the same, and notes it.
+template <class VectorOf>
+BYZCCL_HD bool passes_widened(const Plan& plan, const BudgetCall& call, int row,
+                              VectorOf vector_of) {
+  BudgetState& state = *call.state;
+  const OutlierHistory& history = state.history.outliers;
+  const int i = vector_of(row);
+  const double spent = state.spent[i];
+  if (spent == kInfinity) return false;
+  if (!call.has_momentum || !is_tail(history, i, spent)) {
+    state.outliers[i] = judge_outlier(plan, history, row, vector_of, spent, step_ceiling(call),
+                                      state.history.exceeded[i] != 0);
+    if (state.outliers[i].passed == 0) return false;
+  }
+  const double budget = exact_mul(plan.threshold, typical_step_reach(state));
+  const double factor = budget > 0 ? exact_div(spent, budget) : 0;
+  if (factor > state.widening[i]) state.widening[i] = factor;
+  return true;
+}
+
+/// Gives the state the history with which the call's bucket begins.
+template <class Team>
+BYZCCL_HD void begin_bucket(Team team, const BudgetCall& call) {
+  BudgetState& state = *call.state;
+  if (call.restarts) {
+    team.for_each(call.vectors, [&](int i) { clear_vector(state, i); });
+    team.once([&] {
+      state.history = call.history;
+      state.widens = state.has_momentum = false;
+      state.f = 0;
+      state.typical = state.squared_norm = state.threshold = 0;
+    });
+  } else if (call.begins_step) {
+    end_step(team, call.vectors, state);
+  }
+  if (call.lent_reach < 0) return;
+  team.for_each(call.vectors, [&](int i) { state.history.exceeded[i] = 0; });
+  team.once([&] {
+    state.history.recent[0] = call.lent_reach;
+    state.history.steps = call.lent_reach > 0 ? 1 : 0;
+    state.history.squared_norm = 0;
+  });
+}
+
 /// Charges the reaches of a bucket to the budget, and revises the decision of a separable plan.
 /// Call it between select() and weigh(). If plan.ranks is 0, too few vectors participate, and the
 /// decision is not read.
@@ -135,24 +231,8 @@ template <class Team>
 BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call, const double* D,
                             const Decision& decision, const int* voter, const double* weight) {
   BudgetState& state = *call.state;
-  if (call.restarts) {
-    team.for_each(call.vectors, [&](int i) {
-      state.spent[i] = 0;
-      state.outliers[i] = {};
-    });
-    team.once([&] {
-      state.history = call.history;
-      state.widens = false;
-      state.typical = state.squared_norm = state.threshold = 0;
-    });
-  } else if (call.begins_step) {
-    end_step(team, call.vectors, state);
-  }
-
-  double* const spent = call.record + 1;
-  double* const norms = spent + call.vectors;
-  double* const widening = norms + call.vectors;
-  double* const ratios = widening + call.vectors;
+  begin_bucket(team, call);
+  double* const norms = call.record + 1 + call.vectors;
   team.for_each(call.vectors, [&](int i) { norms[i] = -1; });
   if (plan.ranks > 0 && decision.outcome->failure == Failure::kNone) {
     const auto voter_of = [&](int row) { return voter == nullptr ? row : voter[row]; };
@@ -165,11 +245,7 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
         before += norm_of(j) < norm || (norm_of(j) == norm && j < row);
       if (before == (plan.n - 1) / 2) state.squared_norm = exact_add(state.squared_norm, norm);
     });
-    team.once([&] {
-      state.typical = exact_add(state.typical, decision.outcome->typical_reach);
-      state.threshold = plan.threshold;
-      state.widens = call.widens;
-    });
+    team.once([&] { add_bucket(plan, call, decision.outcome->typical_reach); });
     int zeros = 0;
     for (int row = 0; row < plan.n && call.norms != nullptr; ++row) zeros += norm_of(row) == 0;
     const bool is_sparse = zeros > plan.f || call.zeros > plan.f;
@@ -185,9 +261,7 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
       if (reach == kInfinity) return;
       const bool passes =
           (!state.history.exceeded[i] && state.spent[i] <= budget) ||
-          (call.widens && decision.flagged[row] &&
-           passes_widened(plan, state.history.outliers, row, vector_of, state.spent[i],
-                          typical_step_reach(state), state.outliers[i], call.ceiling));
+          (call.widens && decision.flagged[row] && passes_widened(plan, call, row, vector_of));
       if (!passes) return;
       decision.flagged[row] = decision.broken[row] = 0;
       decision.scores[row] = reach;
@@ -195,13 +269,8 @@ BYZCCL_HD void apply_budget(Team team, const Plan& plan, const BudgetCall& call,
     GuardedMean::leave_out_flagged(team, plan.n, decision);
     if (plan.kind == RuleKind::kClippedMean) ClippedMean::clip_flagged(team, plan, D, decision);
   }
-  team.for_each(call.vectors, [&](int i) {
-    spent[i] = state.spent[i];
-    const double factor = state.outliers[i].widening;
-    widening[i] = call.widens && factor < 1 ? 1 : factor;
-    ratios[i] = state.outliers[i].ratio;
-  });
-  team.once([&] { call.record[0] = typical_step_reach(state); });
+  team.for_each(call.vectors, [&](int i) { record_vector(call, i); });
+  team.once([&] { record_step(call); });
 }
 
 }  // namespace byzccl::rules

@@ -124,15 +124,15 @@ TEST_CASE("Outliers of all ranks are reported above the ceiling, and accepted be
     ballot.budget = std::make_shared<StepBudget>();
     if (is_raised) ballot.ceiling = 1e6;
     Report report;
-    for (int step = 0; step < 12; ++step) {
-      const Ranks rare = step % 6 == 5 ? Ranks{step % 4} : Ranks{};
+    for (int step = 0; step < 18; ++step) {
+      const Ranks rare = step % 6 == 5 ? Ranks{step / 6} : Ranks{};
       Floats x = gradient_of(10 + communicator.rank(), step);
       for (float& value : x) value *= rare == Ranks{communicator.rank()} ? 1e4F : 1;
       ballot.budget->begin_step();
       report = reduce(communicator, x, setting.rule, ballot);
       expect(report.above_ceiling == (is_raised ? Ranks{} : rare), concat("step ", step));
     }
-    expect(report.flagged.empty() == is_raised, "whether the second outlier is altered");
+    expect(report.flagged.empty() == is_raised, "whether the third outlier is altered");
 
     Floats x(4);
     const auto error_with = [&](double ceiling) {

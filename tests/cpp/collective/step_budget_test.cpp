@@ -240,20 +240,44 @@ TEST_CASE("Exchanges that decide per bucket have a budget for each layout, singl
   }));
 }
 
-TEST_CASE("A budget widens to 16 times the peak of a peer, but not for a frequent outlier") {
+TEST_CASE("A budget widens to 16 times the peaks of two peers, unless the rank is too far ahead") {
+  using Outliers = StepBudget::Outliers;
   train([](Trainer& t) {
     t.ballot.widens = true;
-    const auto is_altered = [&](const Ranks& peaks, const Ranks& counts, float size) {
-      t.ballot.budget->load({.typical_reach = {2}, .exceeded = {}, .outliers = {peaks, counts}});
+    const auto is_altered = [&](const Outliers& outliers, float size, const Ranks& exceeded = {}) {
+      t.ballot.budget->load({.typical_reach = {2}, .exceeded = exceeded, .outliers = outliers});
       return !t.step({with(size)}).empty();
     };
-    expect(is_altered({0, 5}, {}, 10) && t.last.widening == 1, "its own peak");
-    expect(!is_altered({5}, {}, 31) && t.last.widening == 512.0 / 9, "a ratio of 481");
-    expect(t.ballot.budget->history().outliers == StepBudget::Outliers{{5, 9}, {0, 1}, 1}, "kept");
-    expect(is_altered({5}, {}, 32), "a ratio of 512.5");
-    expect(!is_altered({5}, {1, 7}, 10) && is_altered({5}, {1, 8}, 10), "the counts");
-    expect(!is_altered({30}, {}, 707) && is_altered({30}, {}, 708), "the ceiling");
+    const auto kept = [&] { return t.ballot.budget->history().outliers; };
+    const Ranks peaks{134, 0, 134};  // They stand for a reach of 64.
+    expect(is_altered({{134, 134}}, 10) && t.last.widening == 1, "one witness and its own peak");
+    expect(!is_altered({peaks}, 31) && t.last.widening == 962.0 / 18, "a reach of 962");
+    expect(kept() == Outliers{{134, 138, 134}, {0, 1}, 1}, "what is kept");
+    expect(is_altered({peaks}, 32), "a reach of 1,025");
+    expect(!is_altered({peaks, {0, 2}}, 10) && is_altered({peaks, {0, 3}}, 10), "the lead");
+    expect(!is_altered({peaks}, 10, {1}) && is_altered({peaks, {0, 1}}, 10, {1}), "two in a row");
+    expect(!is_altered({peaks, {2, 2}}, 10) && kept().leads == Ranks{1, 2}, "leads cancel");
+
+    expect(is_altered({}, 707) && kept().peaks == Ranks{0, 147}, "evidence");
+    expect(is_altered({}, 708) && kept().peaks.empty(), "no evidence");
+    expect(t.last.above_ceiling == Ranks{1} && t.last.ceiling_reach == 5e5, "the ceiling");
+    expect(is_altered({.pull = 8}, 1414) && kept().peaks == Ranks{0, 149}, "a lifted ceiling");
+    expect(is_altered({.pull = 8}, 1415) && t.last.above_ceiling.empty(), "it may still rise");
+    expect(!is_altered({{160, 0, 160}}, 1e4), "witnesses above the ceiling");
+    t.ballot.ceiling = 100;
+    expect(!is_altered({{160, 0, 160}}, 141) && is_altered({{160, 0, 160}}, 142), "a given one");
   });
+}
+
+TEST_CASE("A lent reach replaces the recent steps, and keeps the outliers") {
+  train([](Trainer& t) {
+    t.ballot.widens = true;
+    expect(t.step({with(10)}) == Ranks{0}, "an outlier");
+    t.ballot.budget->lend(200);
+    expect(t.step({with(10)}).empty() && t.last.typical_step_reach == 200, "the lent budget");
+    expect(t.ballot.budget->history().outliers.peaks == Ranks{0, 135}, "the peak");
+  });
+  CHECK_THROWS_AS(StepBudget().lend(-1), InvalidArgument);
 }
 
 TEST_CASE("Ranks must agree on whether the budget widens") {

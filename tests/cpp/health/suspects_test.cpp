@@ -259,15 +259,19 @@ TEST_CASE("a job that discards most sums is told so, and reminded after 100 step
 }
 
 TEST_CASE("a jump of the typical reach is a breach, except in the first steps") {
-  CeilingBreaches breaches(std::nullopt);
-  const auto is_breach = [&](double reach) {
+  CeilingBreaches breaches;
+  const auto is_breach = [&](double reach, double widening = 1) {
     Report report = report_of(0, {});
-    report.widening = 1;
+    report.widening = widening;
     report.typical_step_reach = reach;
+    report.ceiling_reach = 2.5e5 * reach;
     return !breaches.after_step({0, {&report}}).empty();
   };
   for (const double reach : {1e-9, 1.0, 1.0, 1.0, 1.0, 2e5, 1.0}) CHECK_FALSE(is_breach(reach));
   CHECK(is_breach(3e5));
+  for (const double reach : {1e-12, 1e-12, 1.0}) CHECK_FALSE(is_breach(reach));
+  CHECK_FALSE(is_breach(1, 1e8));  // A rare sample has passed.
+  CHECK_FALSE(is_breach(1e9));
   breaches.resume();
   CHECK_FALSE(is_breach(1e20));
 }

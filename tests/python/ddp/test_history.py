@@ -141,13 +141,13 @@ def test_on_sketches_a_seeded_job_repeats_and_its_sums_are_checked(rank, rule):
 @on_ranks(4)
 def test_outliers_of_more_than_f_ranks_get_a_warning_or_a_higher_ceiling(rank, against, is_sharded):
     lines = listen()
-    for rare, ceiling in itertools.product([{1}, {0, 1}], [None, 1e6]):
+    for rare, ceiling in itertools.product([{1}, {0, 1, 2}], [None, 1e6]):
         model = fully_shard(Echo()) if is_sharded else ddp()
         robust = byzccl.robustify(model, against=against, ceiling=ceiling)
         lines.clear()
-        for step in range(28):
+        for step in range(29):
             x = rows(step, 7)[3:]
-            x[[each for each in rare if step % 6 == each + 2]] *= 1e4
+            x[[each for each in rare if step % 6 == 4 - (each + 2) % 3]] *= 1e4
             gradient = reduce(model, x[rank])
         robust.watch.look()
         assert torch.allclose(gradient, x.mean(0), atol=1e-2) == bool(ceiling and len(rare) > 1)

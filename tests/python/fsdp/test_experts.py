@@ -115,18 +115,22 @@ def test_a_spike_in_an_expert_is_limited_even_if_no_other_replica_has_tokens(ran
 
 
 @on_ranks(N, limit=120)
-def test_with_a_ceiling_experts_accept_outliers_that_several_replicas_have_had(rank):
-    for ceiling, altered in (None, 6), (1e6, 1):
-        spikes, said, model = [], listen(), mixture(rare=0.5)
+def test_experts_accept_outliers_that_several_replicas_have_had(rank):
+    for size, ranks, ceiling, altered in [
+        (30, (0, 2, 4), None, 2),
+        (30, (0,), None, 3),
+        (1e5, (0, 2, 4), None, 9),
+        (1e5, (0, 2, 4), 1e9, 2),
+    ]:
+        spikes, model = [], mixture(rare=0.5)
         with inject(tamper=lambda x, due=spikes: due and x[:1].fill_(due.pop())):
             robust = byzccl.robustify(model, against="faults", ceiling=ceiling)
         torch.manual_seed(rank)
-        for step in range(14):
-            spikes += [1e3] * (step >= 2 and step % N == rank and rank % 2 == 0)
+        for step in range(20):
+            spikes += [size] * (step >= 2 and step % N == rank and rank in ranks)
             model.zero_grad()
             (model(torch.randn(32, WIDTH)) - 1).square().mean().backward()
-        assert sum(robust.altered) == altered * (rank % 2 == 0)
-        assert rank > 0 or "ceiling" in with_code("expert-outlier", said)[0]
+        assert sum(robust.altered) == altered * (rank % 2 == 0), (size, ranks, ceiling)
 
 
 @on_ranks(N, limit=120)

@@ -3,9 +3,11 @@
 
 import math
 from pathlib import Path
+from statistics import median_low
 
 import pytest
 import torch
+from witnesses import Witnesses, exponent
 
 import byzccl
 
@@ -19,7 +21,8 @@ class Reference:
         self.n, self.f, self.h, self.S, self.T = n, f, torch.zeros(n, 1).double(), 0.0, 0.0
         self.e, self.o = torch.zeros(2, n).double()
         self.peaks = torch.zeros(3, n).double()
-        self.biased = torch.zeros(n, dtype=torch.bool)
+        self.biased, self.too_far = torch.zeros(2, n, dtype=torch.bool)
+        self.stage = Witnesses(n, f)
 
     def typical(self, values):
         return values.sort().values[..., self.n - self.f - 1]
@@ -44,6 +47,8 @@ class Reference:
         out = self.biased | (q > min(16 * P, 1e6))
         limits = ((self.peaks[2] <= self.L).double() * max(P**2, 16 * (B > 2))).clamp(min=self.L)
         s = (limits / q).sqrt().clamp(max=1) * ~out
+        is_rare = self.admit_rare(x, r, U, s)
+        out = s == 0
         is_aside = H > 3 * A or int(out.sum()) > self.f
         kept = ~out | is_aside
         averages = name == RECIPE and not is_aside
@@ -55,18 +60,34 @@ class Reference:
         if name != RECIPE:
             weights = byzccl.explain(x, rule, participating=kept.tolist()).weights
             s = weights / weights.max()
-        self.update(x, r, q, s)
+        self.update(x, r, q, s, is_rare)
         return result, indices(~kept), indices(clipped), is_aside
+
+    def admit_rare(self, x, r, U, s):
+        """Sets the factors s of passing outliers to 1. Returns the rows that count as rare."""
+        is_rare = torch.zeros(self.n, dtype=torch.bool)
+        was_too_far, self.too_far = self.too_far, r > 16 * U
+        for i in indices(self.too_far & r.isfinite() & (U > 0)):
+            passes = self.stage.passes(i, float(r[i]), U, bool(was_too_far[i]))
+            if self.biased[i]:
+                self.stage.outliers[i] = self.stage.outliers[i][0], 0
+            elif passes:
+                s[i] = 1
+            is_rare[i] = self.stage.leads[i] < 3 and (passes or bool(s[i] == 0))
+        squares = x.square().sum(1).nan_to_num(math.inf, math.inf)
+        self.stage.end_step(float(self.typical(r)), median_low(squares.tolist()))
+        return is_rare
 
     def add_peaks(self, values):
         self.peaks = torch.cat([self.peaks, values[None]]).topk(3, 0).values
 
-    def update(self, x, r, q, g):
+    def update(self, x, r, q, g, is_rare):
         M = float(self.typical(r))
         u = (r / 9).clamp(min=M)
         counts = (u > 0) & u.isfinite()
-        y = (x - x[r <= M].mean(0)) / u.sqrt()[:, None]
-        t = (g * (u / M).sqrt()).clamp(max=1).where(g > 0, 0)[:, None]
+        unit = r.where(is_rare, u)
+        y = (x - x[r <= M].mean(0)) / unit.sqrt()[:, None]
+        t = (g * (unit / M).sqrt()).clamp(max=1).where(g > 0, 0)[:, None]
         halves = torch.cat([t * y, (1 - t**2).sqrt() * y], 1)
         self.h = 0.98 * self.h + halves.where(counts[:, None], 0)
         self.e = 0.98**2 * self.e + (r / u).clamp(min=1).where(counts, 1)
@@ -163,7 +184,15 @@ def test_every_step_follows_the_definition(kind, name, n, f):
         atol = 1e-12 if clipped else 0
         torch.testing.assert_close(result, expected, rtol=0, atol=atol, equal_nan=True)
     of_rows = [reference.e, *reference.peaks, torch.ones(n), reference.o, reference.biased]
-    scalars = [-2, reference.S, reference.T, *torch.cat(of_rows).tolist()]
+    stage = reference.stage
+    scalars = [-3, reference.S, reference.T, *torch.cat(of_rows).tolist()]
+    scalars += [
+        *stage.peaks,
+        *stage.leads,
+        *reference.too_far.double().tolist(),
+        stage.steps,
+        stage.pull,
+    ]
     state = history.state_dict()["history"]
     assert state[: len(scalars)] == pytest.approx(scalars)
     distances = torch.pdist(before).square().tolist()
@@ -192,6 +221,31 @@ def test_a_row_returns_after_its_bias_has_ended():
 def test_rare_samples_pass_but_huge_spikes_in_turn_do_not():
     assert sum(map(len, left_out(gradients("rare", steps=400))[100:])) <= 3
     assert left_out(gradients("spikes in turn")) == [(step % 4,) for step in range(120)]
+
+
+@pytest.mark.parametrize(("mean", "passes"), [(0, False), (3, True)])
+def test_very_rare_samples_pass_from_the_third_on_if_the_other_rows_agree(mean, passes):
+    steps = [x + mean for x in gradients("healthy", steps=200)]
+    for row, x in enumerate(steps[80::30]):
+        x[row] *= -1e4
+    found = left_out(steps)
+    assert found[80::30] == ([(0,), (1,), (), ()] if passes else [(0,), (1,), (2,), (3,)])
+    assert sum(map(len, found)) == (2 if passes else 4)
+
+
+def test_two_rare_samples_in_the_first_steps_are_no_bias():
+    steps = list(gradients("healthy", steps=30))
+    steps[0][1] = steps[2][1] = 50
+    assert left_out(steps) == [(1,), (), (1,)] + [()] * 27
+
+
+def test_an_attacker_gets_few_of_the_outliers_that_honest_rows_excuse():
+    steps = list(gradients("healthy", steps=200))
+    steps[60][0] *= 100
+    steps[70][2] *= 100
+    for x in steps[80::4]:
+        x[1] = 140
+    assert left_out(steps)[80::4] == [()] * 3 + [(1,)] * 27
 
 
 def test_parameters_that_one_row_uses_at_a_time_train_once_two_have_used_them_three_times():
@@ -270,7 +324,19 @@ def test_a_state_of_release_0_4_0_keeps_its_evidence():
     history = byzccl.HistoryFilter()
     history.load_state_dict({"history": stored})
     state = history.state_dict()["history"]
-    assert (state[1:9], state[-9:]) == (stored[:8], stored[-9:])
+    assert (state[1:9], state[18:24], state[-3:]) == (stored[:8], stored[-9:-3], stored[-3:])
+
+
+def test_a_state_of_release_0_8_0_keeps_its_values_and_its_high_peaks_become_witnesses():
+    of_rows = [[25] * 4, [900, 1, 900, 1], [1] * 4, [1] * 4, [1] * 4, [0] * 4, [0] * 4]
+    scalars, distances = [25, 140, *(value for each in of_rows for value in each)], [25] * 6
+    history, peak = byzccl.HistoryFilter(), exponent(900 * 140)
+    history.load_state_dict({"history": [-2, *scalars, *distances]})
+    added = [peak, 0, peak, 0, *[0] * 10]
+    assert list(history.state_dict()["history"]) == [-3, *scalars, *added, *distances]
+    (x,) = gradients("healthy", steps=1)
+    x[3] *= 40
+    assert left_out([x], history) == [()]
 
 
 @pytest.mark.parametrize(("passed", "limit"), [(0, 8), (5000, 1800)])
@@ -283,7 +349,15 @@ def test_a_peak_of_release_0_4_0_widens_the_limit_only_if_it_has_recurred(passed
     assert history.report.filter_limit == limit
 
 
-MALFORMED = ("a", [1.0], [-1.0] * 7, [-2.0], [-2.0] + [1.0] * 7, [-2.0] + [math.nan] * 9)
+MALFORMED = (
+    "a",
+    [1.0],
+    [-1.0] * 7,
+    [-2.0],
+    [-2.0] + [1.0] * 7,
+    [-2.0] + [math.nan] * 9,
+    [-3.0] + [1.0] * 9,
+)
 
 
 @pytest.mark.parametrize("state", [None, {}, *({"history": x} for x in MALFORMED)])

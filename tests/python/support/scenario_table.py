@@ -113,11 +113,10 @@ BAD_GRADIENTS = [
         LOG | {"rule": "clipped_mean(f=1)"},
         run(25, *ODD_BATCH_AND_FAULT, **suspect(3, OUTLIER)),
     ),
-    # After the odd batch, the recipe takes the fault's first gradients for rare samples.
     row(
-        "odd-batch-widens-the-limit",
+        "odd-batch-excuses-no-fault",
         UNCHECKED,
-        run(25, *ODD_BATCH_AND_FAULT, **suspect(3, OUTLIER | {"limit-widened": ()}), learns=False),
+        run(25, *ODD_BATCH_AND_FAULT, **suspect(3, OUTLIER)),
     ),
     row(
         "attacker-in-the-ring",

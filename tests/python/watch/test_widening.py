@@ -12,8 +12,10 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
+from witnesses import Witnesses, exponent
 
 import byzccl
+from byzccl import _C
 from ranks import listen, on_ranks, run
 
 RULE = "clipped_mean(f=1,centered=1)"
@@ -23,54 +25,25 @@ class Reference:
     """docs/rules.md, section 10, for finite gradients without weights or sparse buckets."""
 
     def __init__(self, n, f):
-        self.n, self.f, self.steps, self.lasting, self.recent = n, f, 0, 0.0, []
-        self.exceeded, self.peaks, self.counts = [False] * n, [0] * n, [0] * n
-        self.outcomes = set()
-
-    def of_peers(self, values, i):
-        return sorted(values[:i] + values[i + 1 :])[-self.f]
-
-    def judge(self, i, ratio):
-        if self.counts[i] > 3 * self.of_peers(self.counts, i) + 4:
-            return "frequent"
-        if ratio == math.inf:
-            return "ceiling"
-        peak = self.of_peers(self.peaks, i)
-        return "passes" if peak and ratio <= 16 * 2**peak else "far"
+        self.n, self.recent, self.exceeded, self.stage = n, [], [False] * n, Witnesses(n, f)
 
     def step(self, buckets):
         """Returns the flagged rows of each bucket."""
-        before, S, flagged = median_low(self.recent or [0]), 0, []
-        spent, ratios, frequent = [0] * self.n, [0] * self.n, set()
+        before, S, N, spent, flagged = median_low(self.recent or [0]), 0, 0, [0] * self.n, []
         for bucket in buckets:
             S += bucket.typical_reach
-            T, rows = max(S, before), []
+            N += median_low(bucket.norms.square().tolist())
+            T, R, rows = max(S, before), max([S, *self.recent]), []
             for i, reach in enumerate(bucket.reach.tolist()):
                 spent[i] += reach
-                if reach > 9 * bucket.typical_reach and (self.exceeded[i] or spent[i] > 9 * T):
-                    is_above = spent[i] > max(250_000 * T, 100 * self.lasting)
-                    ratio = math.inf if is_above else spent[i] / T
-                    ratios[i] = max(ratios[i], ratio)
-                    self.outcomes.add(outcome := self.judge(i, ratio))
-                    frequent |= {i} if outcome == "frequent" else set()
-                    rows += [] if outcome == "passes" else [i]
+                is_far = reach > 9 * bucket.typical_reach and (self.exceeded[i] or spent[i] > 9 * T)
+                if is_far and not self.stage.passes(i, spent[i], R, self.exceeded[i]):
+                    rows.append(i)
             flagged.append(tuple(rows))
-        self.steps += 1
-        is_halved = self.steps % (64 * self.n) == 0
-        for i, ratio in enumerate(ratios):
+        self.stage.end_step(T, N)
+        for i in range(self.n):
             self.exceeded[i] = spent[i] > 9 * (S if self.exceeded[i] else T)
-            self.counts[i] = min(32, self.counts[i] + (ratio > 9))
-            if 9 < ratio < math.inf:
-                self.peaks[i] = max(self.peaks[i], math.ceil(math.log2(ratio)))
-            self.peaks[i] = 0 if i in frequent else max(0, self.peaks[i] - is_halved)
-        full = {i for i, ratio in enumerate(ratios) if ratio > 9 and self.counts[i] == 32}
-        if is_halved or full - frequent:
-            self.counts = [count // 2 for count in self.counts]
         self.recent = [*self.recent[-4:], S]
-        if self.lasting:
-            self.lasting = max(0.999 * self.lasting, min(S, 4 * self.lasting))
-        elif len(self.recent) == 5:
-            self.lasting = min(self.recent)
         return flagged
 
 
@@ -101,35 +74,55 @@ class Job:
         self.x = torch.empty(2, width, dtype=dtype)
         self.generator = torch.Generator().manual_seed(dist.get_rank())
 
-    def step(self, factors):
+    def step(self, factors, mean=0.0, scaler=None):
         """Multiplies some voters' gradients, and returns the voters that were altered."""
         before = self.robust.altered
         self.model.zero_grad()
-        self.model(self.x.normal_(generator=self.generator) * factors.get(self.voter, 1)).backward()
+        loss = self.model(
+            self.x.normal_(mean, generator=self.generator) * factors.get(self.voter, 1)
+        )
+        (scaler.scale(loss) if scaler else loss).backward()
         return [voter for voter, count in enumerate(self.robust.altered) if count > before[voter]]
 
-    def in_turn(self, factor):
-        return [self.step({voter: factor}) for voter in range(3)]
+    def in_turn(self, factor, **options):
+        return [self.step({voter: factor}, **options) for voter in range(3)]
 
 
-@pytest.mark.parametrize(("n", "steps"), [(3, 200), (8, 80)])
+class Local:
+    """Like Job, for four vectors in this process."""
+
+    def __init__(self, has_momentum=False):
+        self.budget, self.generator = _C.StepBudget(has_momentum), torch.Generator().manual_seed(0)
+
+    def step(self, factors, mean=0.0):
+        x = mean + torch.randn(4, 64, generator=self.generator)
+        for voter, factor in factors.items():
+            x[voter] *= factor
+        self.budget.begin_step()
+        _, self.report = _C.aggregate_with_budget(self.budget, x, _C.Rule(RULE))
+        return self.report.flagged
+
+    in_turn = Job.in_turn
+
+
+@pytest.mark.parametrize(("n", "steps"), [(3, 200), (8, 120)])
 def test_the_decisions_and_the_state_are_those_of_the_definition(n, steps):
     def body(rank):
         job, reference, draw = Job(), Reference(n, max(1, n // 4)), random.Random(0)
         for step in range(steps):
             factors = torch.ones(n, 2, 1) * (1e-3 if step >= 65 else 1)
-            if 5 <= step < 20:
+            if 45 <= step < 55:
                 factors[1] *= 20
             elif draw.random() < 0.6:
                 factors[draw.randrange(n), draw.randrange(2)] *= 10 ** draw.uniform(0, 4.5)
-            job.step({rank: factors[rank]})
+            job.step({rank: factors[rank]}, mean=3 * (step >= steps - 30))
             buckets = job.robust.report().buckets
             assert [bucket.flagged for bucket in buckets] == reference.step(buckets), step
-        *_, peaks, counts, age, lasting = job.robust.state_dict()["budgets"][0]
-        assert [*peaks, *[0] * n][:n] == reference.peaks
-        assert [*counts, *[0] * n][:n] == reference.counts
-        assert age == steps % (64 * n) and lasting == reference.lasting > 0
-        assert reference.outcomes == {"frequent", "ceiling", "far", "passes"}
+            peaks, leads, age, pull = job.robust.state_dict()["budgets"][0][3:7]
+            assert [*peaks, *[0] * n][:n] == reference.stage.peaks
+            assert [*leads, *[0] * n][:n] == reference.stage.leads
+            assert age == step + 1 and pull == pytest.approx(reference.stage.pull)
+        assert reference.stage.outcomes == {"ahead", "ceiling", "evidence", "passes", "pull"}
 
     run(n, body, limit=150)
 
@@ -149,7 +142,7 @@ def test_outliers_in_turn_pass_without_a_warning_but_huge_ones_never(n, options)
     def body(rank):
         job = Job(**options)
         lines, warnings = listen(logging.INFO), listen()
-        assert job.in_turn(30) == [[0], [], []]
+        assert job.in_turn(30) == [[0], [1], []]
         assert [job.in_turn(30) for _ in range(3)] == [[[], [], []]] * 3
         assert not job.robust.suspects() and not warnings
         assert [job.in_turn(3000) for _ in range(3)] == [[[0], [1], [2]]] * 3
@@ -157,7 +150,7 @@ def test_outliers_in_turn_pass_without_a_warning_but_huge_ones_never(n, options)
 
     lines, warnings = run(n, body)[0]
     (widened,) = [line for line in lines if "has widened" in line]
-    assert widened.startswith("[limit-widened] step 1: ") and "because several ranks" in widened
+    assert widened.startswith("[limit-widened] step 2: ") and "because several ranks" in widened
     assert warnings[0].startswith(f"[outlier-gradient] step 12: {RULE} has clipped")
 
 
@@ -176,32 +169,103 @@ def test_a_fault_of_one_rank_is_treated_as_under_the_named_rule(factor, period, 
         assert [each.rank for each in widening.robust.suspects()] == [1] * (step >= named)
 
 
-@pytest.mark.parametrize(
-    ("levels", "passes"),
-    [([1e4], False), ([1e4] * 3, False), ([1] * 6 + [1e4] * 4, False), ([1e4] * 6, True)],
-)
-@on_ranks(4)
-def test_only_a_level_that_has_lasted_lifts_the_ceiling(levels, passes):
-    job = Job()
-    for level in levels + [1] * 5:
-        job.step(dict.fromkeys(range(4), level))
-    assert job.in_turn(3000) == ([[0], [], []] if passes else [[0], [1], [2]])
+@pytest.mark.parametrize(("mean", "passes"), [(0, False), (3, True)])
+def test_the_ceiling_rises_only_while_the_other_gradients_agree(mean, passes):
+    job = Local()
+    for _ in range(80):
+        job.step({}, mean)
+    assert job.in_turn(1e4, mean=mean) == [[0], [1], [] if passes else [2]]
+    assert job.report.above_ceiling == ([] if passes else [2])
+    assert (job.report.step_reach[2] < job.report.ceiling_reach) == passes
+
+
+def test_peaks_stay_valid_when_the_other_gradients_vanish():
+    job = Local()
+    job.in_turn(30)
+    tiny = dict.fromkeys(range(4), 1e-6)
+    for _ in range(10):
+        job.step(tiny)
+    assert job.step(tiny | {3: 30}) == [] and job.step(tiny | {0: 1000}) == [0]
+
+
+def test_peaks_are_halved_every_512_steps():
+    job = Local()
+    job.budget.load([1.0], [], 0.0, [140, 1], [], 510)
+    for peaks in [140, 1], [139], [139]:
+        job.step({})
+        assert job.budget.history()[3] == peaks
+
+
+@pytest.mark.parametrize("period", [1, 12])
+def test_one_odd_batch_excuses_no_fault(period):
+    job = Local()
+    job.step({0: 100})
+    altered = [step for step in range(1, 61) if job.step({} if step % period else {1: -20})]
+    assert altered == list(range(period, 61, period))
+
+
+@pytest.mark.parametrize(("period", "passed"), [(1, 1), (5, 3)])
+def test_after_many_rare_samples_a_fault_passes_only_a_few_times(period, passed):
+    job = Local()
+    assert [job.in_turn(30) for _ in range(30)][1:] == [[[], [], []]] * 29
+    job.step({})
+    altered = [job.step({} if step % period else {3: 30}) for step in range(20 * period)]
+    assert altered[::period] == [[]] * passed + [[3]] * (20 - passed)
+
+
+@pytest.mark.parametrize("has_momentum", [False, True])
+def test_a_fading_outlier_passes_only_as_momentum(has_momentum):
+    job = Local(has_momentum)
+    job.in_turn(100)
+    job.step({})
+    job.budget.load(*job.budget.history()[:4])  # It drops the leads.
+    altered = [job.step({3: 100 * 0.9**step}) for step in range(20)]
+    assert altered == [[]] + [[] if has_momentum else [3]] * 19
 
 
 @on_ranks(4)
-def test_one_outlier_of_a_peer_does_not_excuse_a_periodic_fault_for_long():
-    job = Job()
-    job.step({0: 10})
-    altered = [step for step in range(1, 121) if job.step({} if step % 12 else {1: 20})]
-    assert altered == [108, 120]
+def test_with_momentum_a_rare_sample_passes_whole_but_a_lasting_fault_does_not():
+    job, resumed = Job(momentum=0.8), Job(momentum=0.8)
+    for voter in range(2):
+        altered = [job.step({voter: 100} if step == 5 else {}) for step in range(30)]
+        assert altered[5:10] == [[voter]] * 5
+    assert job.step({2: 100}) == []
+    resumed.robust.load_state_dict(job.robust.state_dict())
+    for each in job, resumed:
+        assert [each.step({}) for _ in range(25)] == [[]] * 25
+    # It passes once for each of the six leads of the clipped samples, and once within its tail.
+    assert [job.step({3: 30}, mean=3 * (job.voter == 3)) for _ in range(20)][8:] == [[3]] * 12
 
 
 @on_ranks(4)
-def test_a_lasting_fault_overtakes_many_rare_samples():
+def test_an_outlier_of_few_samples_counts_by_its_weight():
     job = Job()
-    assert [job.in_turn(30) for _ in range(31)][1:] == [[[], [], []]] * 30
-    assert [job.step({1: 30}) for _ in range(50)] == [[]] * 27 + [[1]] * 23
-    assert job.robust.state_dict()["budgets"][0][4] == (7, 32, 7)
+    job.in_turn(30)
+    job.step({})
+    for weight, altered in (1, []), (100, [3]):
+        job.robust.weights = weight if job.voter == 3 else 100
+        assert job.step({3: 400}) == altered
+        job.step({})
+
+
+@on_ranks(4)
+def test_rare_samples_pass_and_a_fault_does_not_while_a_grad_scaler_changes_its_scale():
+    job, scaler = Job(), torch.amp.GradScaler("cpu", 1024.0, growth_interval=4)
+    optimizer, scales = torch.optim.SGD(job.model.parameters(), 0.0), []
+
+    def step(factors):
+        altered = job.step(factors, scaler=scaler)
+        scaler.step(optimizer)
+        scaler.update()
+        scales.append(scaler.get_scale())
+        return altered
+
+    assert [step({voter % 4: 30}) for voter in range(40)] == [[0], [1]] + [[]] * 38
+    for _ in range(3):
+        step(dict.fromkeys(range(4), math.inf))
+    assert scales[-1] == scales[-4] / 8 == 1024 * 2**7
+    assert [step({voter: 30}) for voter in range(4)] == [[]] * 4
+    assert [step({1: -30}) for _ in range(10)] == [[]] + [[1]] * 9
 
 
 @pytest.mark.parametrize("scale", [1, 1024])
@@ -245,9 +309,48 @@ def test_a_checkpoint_keeps_the_peaks_and_one_without_them_loads(wrapper):
     old = state["budgets"][0][:3]
     loaded.robust.load_state_dict(state | {"budgets": [old]})
     assert loaded.step({3: 30}) == [3]
-    for rest in ([[256]], [[1] * 257], [[], [-1]], [[], [], -1], [[], [], 0, math.nan], ["a"]):
-        with pytest.raises(byzccl.InvalidArgument, match=r"budget|reach"):
+    good = dict(
+        zip(
+            ("peaks", "leads", "steps", "pull", "tails", "version"),
+            ((), (), 0, 0, (), 2),
+            strict=True,
+        )
+    )
+    for name, bad in [
+        ("peaks", [256]),
+        ("peaks", [1] * 257),
+        ("peaks", "a"),
+        ("leads", [7]),
+        ("steps", 512),
+        ("pull", math.nan),
+        ("pull", 161),
+        ("tails", [-1]),
+        ("version", 3),
+    ]:
+        rest = (good | {name: bad}).values()
+        with pytest.raises(byzccl.InvalidArgument, match="budget"):
             loaded.robust.load_state_dict(state | {"budgets": [(*old, *rest)]})
+
+
+@pytest.mark.parametrize("wrapper", ["ddp", "fsdp2"])
+@on_ranks(4)
+def test_the_relative_peaks_of_release_0_8_0_become_absolute(wrapper):
+    job = Job(wrapper=wrapper)
+    recent, lasting_reach = (400.0, 600.0, 1e9), 1e5
+    old = recent, (), 250.0, (9, 0, 9), (32, 0, 32), 16000, lasting_reach
+    state = job.robust.state_dict() | {"budgets": [old]}
+    for factor, altered in (30, []), (300, [3]):
+        job.robust.load_state_dict(state)
+        peak = 9 + exponent(600)
+        assert job.robust.state_dict()["budgets"][0][3:] == ((peak, 0, peak), (), 0, 0, (), 2)
+        assert job.step({3: factor}) == altered
+
+
+def test_relative_peaks_without_a_typical_reach_are_dropped_and_huge_ones_are_limited():
+    budget = _C.StepBudget()
+    for recent, peaks in ([], []), ([1.0], [133, 255]):
+        budget.load(recent, [], 0.0, [5, 200], version=1)
+        assert budget.history()[3] == peaks
 
 
 @on_ranks(4)

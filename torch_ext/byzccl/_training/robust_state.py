@@ -36,13 +36,20 @@ class Budget(NamedTuple):
     exceeded: Sequence[int]
     squared_norm: float
     peaks: Sequence[int] = ()
-    counts: Sequence[int] = ()
+    leads: Sequence[int] = ()
     steps: int = 0
-    lasting_reach: float = 0.0
+    pull: float = 0.0
+    tails: Sequence[int] = ()
+    version: int = 1
+    """Earlier releases stored none. StepBudget.load() converts their fields."""
 
     def saved(self) -> tuple[object, ...]:
         fields = tuple(tuple(each) if isinstance(each, Sequence) else each for each in self)
-        return fields if any(fields[3:]) else fields[:3]
+        return fields if any(fields[3:-1]) else fields[:3]
+
+    def without_ranks(self) -> Budget:
+        """Returns the budget without what it knows of single ranks."""
+        return self._replace(exceeded=(), peaks=(), leads=(), tails=())
 
 
 class State(NamedTuple):

@@ -14,8 +14,8 @@ class CeilingBreaches(Source):
     name = "ceiling"
     is_of_subgroup = True
 
-    def __init__(self, ceiling: float | None) -> None:
-        self._core = _C.CeilingBreaches(ceiling)
+    def __init__(self) -> None:
+        self._core = _C.CeilingBreaches()
 
     def resume(self, counters: Mapping[str, int]) -> None:
         self._core.resume()

@@ -354,7 +354,7 @@ class Robust(_robust.Robust):
         budget = robust_state.Budget(*self._hook.budget.history())
         # After a loss, the budget numbers the ranks that are left, unlike the job that loads it.
         if self.lost:
-            budget = budget._replace(exceeded=(), peaks=(), counts=())
+            budget = budget.without_ranks()
         histories = [] if self._history is None else [("", self._history.state())]
         state = robust_state.State(counts, outputs, momentum, [budget], histories)
         shared = robust_state.write(self.rule, state) | self._health_state()

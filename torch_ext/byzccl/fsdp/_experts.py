@@ -25,7 +25,7 @@ from byzccl.fsdp._selections import Selections
 from byzccl.options import LEAST_MAJORITY, StepOptions
 
 _RECENT_STEPS = 5
-_HALF_LIFE_PER_VOTER = 64
+_PEAK_HALF_LIFE = 512
 """Both are those of the step's budget (docs/rules.md, section 10)."""
 
 
@@ -93,7 +93,8 @@ class ExpertSelections(Selections):
         """For each voter, those of `dense` to which its ranks belong."""
         self._unread: deque[tuple[_C.Pending, list[_C.Pending]]] = deque()
         self._reaches: deque[float] = deque(maxlen=_RECENT_STEPS)
-        self._widening = 1.0
+        self._passed = 0.0
+        """The typical reach whose budget would cover the dense outliers that have passed lately."""
 
     def use_rule(self, rule: _C.Rule) -> None:
         """Takes the model's rule with an f that fits these voters, or else that of a recipe."""
@@ -116,8 +117,8 @@ class ExpertSelections(Selections):
         """Call it before that of `dense`."""
         if self._dense.of_step:
             self._unread.append(([*self._dense.of_step.values()][-1], [*self.of_step.values()]))
-        # The reports of the newest step make the host wait for a GPU, which only a ceiling needs.
-        if len(self._unread) > (self.communicator.device.type != "cpu" and not self.step.ceiling):
+        # The reports of the newest step make the host wait for a GPU.
+        if len(self._unread) > (self.communicator.device.type != "cpu"):
             with suppress(Error):  # The tally raises it.
                 self._follow(*self._unread.popleft())
         super().begin_step()
@@ -130,22 +131,19 @@ class ExpertSelections(Selections):
         """
         last, reach = dense.report(), sum(each.report().typical_reach for each in own)
         self._reaches.append(reach if isfinite(reach) else 0)
-        decay = 0.5 ** (1 / (_HALF_LIFE_PER_VOTER * self._dense.n))
-        self._widening = max(1, decay * self._widening, last.widening)
-        reach = self._widening * (last.typical_step_reach + median_low(self._reaches))
-        # A ceiling declares rare samples, which may be large in an expert alone.
-        self._allow(reach, keeps_outliers=self.step.ceiling is not None)
-
-    def _allow(self, reach: float, keeps_outliers: bool = False) -> None:
-        budget = self.budgets[0]
-        outliers = budget.history()[3:] if keeps_outliers else ((), (), 0, 0.0)
-        budget.load([reach] if isfinite(reach) and reach > 0 else [], (), 0.0, *outliers)
+        reach = last.typical_step_reach + median_low(self._reaches)
+        self._passed *= 0.5 ** (1 / _PEAK_HALF_LIFE)
+        # The experts' share of a rare sample may be above their ceiling, which has no pull.
+        if last.widening > 1 and isfinite(passed := last.widening * reach):
+            self._passed = max(self._passed, passed)
+        self.budgets[0].lend(max(reach, self._passed) if isfinite(reach) else 0)
 
     def restart(self) -> None:
         """Follows the state that `dense` has just loaded. Experts have none in a checkpoint."""
         for kept in self.histories, self._unread, self._reaches:
             kept.clear()
-        self._widening = 1.0
+        self._passed = 0.0
         self.tally.load(_C.StepStatistics(self.n).counts())
         super().begin_step()
-        self._allow(median_low(self._dense.budgets[0].history()[0] or [0]))
+        recent = self._dense.budgets[0].history()[0]
+        self.budgets[0].load([median_low(recent)] if recent else [], (), 0.0)

@@ -816,6 +816,7 @@ CoreReports::CoreReports(const py::handle& reports) {
     read(each, "filter_limit", to.filter_limit);
     read(each, "filter_stood_aside", to.filter_stood_aside);
     read(each, "above_ceiling", to.above_ceiling);
+    read(each, "ceiling_reach", to.ceiling_reach);
     for (const py::handle bucket : each.attr("buckets"))
       read(bucket, "flagged", to.buckets.emplace_back().flagged);
     for (const py::handle healed : each.attr("healed")) {

@@ -326,7 +326,7 @@ void bind_health_suspects(py::module_& m) {
 
   using health::CeilingBreaches;
   py::class_<CeilingBreaches>(m, "CeilingBreaches")
-      .def(py::init<std::optional<double>>(), py::arg("ceiling"))
+      .def(py::init<>())
       .def(
           "after_step",
           [](CeilingBreaches& self, const py::handle& step) {

@@ -183,30 +183,34 @@ void bind_communicator(py::module_& m) {
   bind_wire(m);
 
   py::class_<StepBudget, std::shared_ptr<StepBudget>>(m, "StepBudget")
-      .def(py::init<>())
+      .def(py::init<bool>(), py::arg("has_momentum") = false)
       .def("begin_step", &StepBudget::begin_step)
       .def(
           "history",
           [](const StepBudget& budget) {
             StepBudget::History history = budget.history();
-            const auto& [peaks, counts, steps, lasting_reach] = history.outliers;
+            const auto& [peaks, leads, steps, pull, tails] = history.outliers;
             return std::tuple(std::move(history.typical_reach), std::move(history.exceeded),
-                              history.squared_norm, peaks, counts, steps, lasting_reach);
+                              history.squared_norm, peaks, leads, steps, pull, tails,
+                              history.version);
           },
           NoGil())
       .def(
           "load",
           [](StepBudget& budget, std::vector<double> typical_reach, std::vector<int> exceeded,
-             double squared_norm, std::vector<int> peaks, std::vector<int> counts, int steps,
-             double lasting_reach) {
+             double squared_norm, std::vector<int> peaks, std::vector<int> leads, int steps,
+             double pull, std::vector<int> tails, int version) {
             budget.load({std::move(typical_reach),
                          std::move(exceeded),
                          squared_norm,
-                         {std::move(peaks), std::move(counts), steps, lasting_reach}});
+                         {std::move(peaks), std::move(leads), steps, pull, std::move(tails)},
+                         version});
           },
           py::arg("typical_reach"), py::arg("exceeded"), py::arg("squared_norm"),
-          py::arg("peaks") = std::vector<int>(), py::arg("counts") = std::vector<int>(),
-          py::arg("steps") = 0, py::arg("lasting_reach") = 0.0, NoGil());
+          py::arg("peaks") = std::vector<int>(), py::arg("leads") = std::vector<int>(),
+          py::arg("steps") = 0, py::arg("pull") = 0.0, py::arg("tails") = std::vector<int>(),
+          py::arg("version") = StepBudget::History().version, NoGil())
+      .def("lend", &StepBudget::lend, py::arg("typical_reach"));
 
   py::class_<Ballot>(m, "Ballot")
       .def(py::init([](bool participates, std::optional<double> weight, double weight_cap,

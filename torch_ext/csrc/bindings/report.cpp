@@ -8,6 +8,7 @@
 
 #include <byzccl/aggregate.hpp>
 #include <functional>
+#include <memory>
 #include <optional>
 #include <string>
 #include <utility>
@@ -62,6 +63,17 @@ std::pair<at::Tensor, Report> aggregate_filtered(HistoryFilter& history, const a
   return {out, aggregate_with_history(x, d, dtype, rule, history, out.data_ptr(), call.caller)};
 }
 
+std::pair<at::Tensor, Report> aggregate_bucket(std::shared_ptr<StepBudget> budget,
+                                               const at::Tensor& stack, const Rule& rule) {
+  check_device(stack, "stack", at::kCPU);
+  const LocalCall call(stack, rule, {});
+  follow_torch_threads();
+  const auto& [owner, x, d, dtype] = call.rows;
+  const at::Tensor out = at::empty(stack.sizes().slice(1), stack.options());
+  return {out,
+          aggregate_with_budget(x, d, dtype, rule, std::move(budget), out.data_ptr(), call.caller)};
+}
+
 }  // namespace
 
 void bind_report(py::module_& m) {
@@ -111,6 +123,7 @@ void bind_report(py::module_& m) {
       .def_readonly("broken", &Report::broken)
       .def_readonly("flagged", &Report::flagged)
       .def_readonly("filtered", &Report::filtered)
+      .def_readonly("ceiling_reach", &Report::ceiling_reach)
       .def_readonly("above_ceiling", &Report::above_ceiling)
       .def_readonly("filter_limit", &Report::filter_limit)
       .def_readonly("filter_stood_aside", &Report::filter_stood_aside)
@@ -152,6 +165,9 @@ void bind_report(py::module_& m) {
            NoGil())
       .def("state", &HistoryFilter::state)
       .def("load", &HistoryFilter::load, py::arg("state"));
+
+  m.def("aggregate_with_budget", &aggregate_bucket, py::arg("budget"), py::arg("stack"),
+        py::arg("rule"), NoGil());
 
   py::class_<UnreadReport, Holder<UnreadReport>>(m, "Explained")
       .def("read", [](const UnreadReport& explained) { return explained.read(); }, NoGil());

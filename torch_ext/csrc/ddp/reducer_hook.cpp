@@ -55,7 +55,8 @@ class StepChoices {
       : survives_(communicator.survival() != nullptr),
         ranks_(communicator.size()),
         options_(communicator.options()),
-        widened_rule_(options.widens ? std::optional(options.rule) : std::nullopt) {
+        widened_rule_(options.widens ? std::optional(options.rule) : std::nullopt),
+        budget_(std::make_shared<StepBudget>(options.momentum > 0)) {
     ballot_.weight_cap = options.weight_cap;
     ballot_.enforce = options.enforce;
     ballot_.finds_zeros = true;
@@ -136,7 +137,7 @@ class StepChoices {
   const int ranks_;
   const CommunicatorOptions options_;
   const std::optional<Rule> widened_rule_;
-  const std::shared_ptr<StepBudget> budget_ = std::make_shared<StepBudget>();
+  const std::shared_ptr<StepBudget> budget_;
   mutable std::mutex mutex_;
   Rule rule_;
   Ballot ballot_;

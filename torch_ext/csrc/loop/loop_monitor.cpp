@@ -73,8 +73,7 @@ LoopMonitor::LoopMonitor(const Replica& replica, const DataParallelOptions& opti
       updates_(monitor_, replica.hook, replica.parameters, enforce_, !options.discards_non_finite),
       checks_(monitor_, replica.job, replica.communicator, model_, updates_.lost_updates()),
       outliers_(outliers_job(options.momentum),
-                health::checked_options(options.watch, replica.hook.rule())),
-      ceiling_(options.ceiling) {
+                health::checked_options(options.watch, replica.hook.rule())) {
   const LoopJob& job = replica.job;
   const health::Ranks& ranks = monitor_.ranks();
   replica.hook.keep_steps_for_monitor();

@@ -76,15 +76,18 @@ Json budget_as_json(StepBudget::History budget, bool has_lost_ranks) {
   if (has_lost_ranks) {
     budget.exceeded.clear();
     budget.outliers.peaks.clear();
-    budget.outliers.counts.clear();
+    budget.outliers.leads.clear();
+    budget.outliers.tails.clear();
   }
   return {{"typical_reach", budget.typical_reach},
           {"exceeded", budget.exceeded},
           {"squared_norm", budget.squared_norm},
           {"peaks", budget.outliers.peaks},
-          {"counts", budget.outliers.counts},
+          {"leads", budget.outliers.leads},
           {"steps", budget.outliers.steps},
-          {"lasting_reach", budget.outliers.lasting_reach}};
+          {"pull", budget.outliers.pull},
+          {"tails", budget.outliers.tails},
+          {"version", budget.version}};
 }
 
 template <class Integer = std::int64_t>
@@ -125,12 +128,17 @@ StepCounts read_counts(const Json& counts) {
 }
 
 StepBudget::History read_budget(const Json& saved) {
-  StepBudget::History budget{
-      saved.at("typical_reach").get<std::vector<double>>(),
-      counts_at<int>(saved, "exceeded"),
-      saved.at("squared_norm").get<double>(),
-      {counts_at<int>(saved, "peaks"), counts_at<int>(saved, "counts"),
-       count_at<int>(saved, "steps"), saved.at("lasting_reach").get<double>()}};
+  StepBudget::History budget{saved.at("typical_reach").get<std::vector<double>>(),
+                             counts_at<int>(saved, "exceeded"),
+                             saved.at("squared_norm").get<double>(),
+                             {.peaks = counts_at<int>(saved, "peaks")},
+                             saved.contains("version") ? count_at<int>(saved, "version") : 1};
+  if (budget.version > 1) {
+    budget.outliers.leads = counts_at<int>(saved, "leads");
+    budget.outliers.steps = count_at<int>(saved, "steps");
+    budget.outliers.pull = saved.at("pull").get<double>();
+    budget.outliers.tails = counts_at<int>(saved, "tails");
+  }
   StepBudget().load(budget);
   return budget;
 }
