@@ -157,7 +157,7 @@ def inside_node(cluster: Cluster, job: Job, integrity: str) -> float:
 
 def record_bytes(n: int) -> int:
     """The size of one rank's record of the histories (docs/internals/collectives.md)."""
-    return FLOAT64 * (n * (n - 1) // 2 + 7 * n + 2)
+    return FLOAT64 * (n * (n - 1) // 2 + 10 * n + 4)
 
 
 def widened_bytes(job: Job) -> float:

@@ -58,6 +58,7 @@ struct Net : torch::nn::Module {
       norm = register_module("norm", torch::nn::BatchNorm1d(kWidth));
     head = register_module("head", torch::nn::Linear(kWidth, kClasses + 1));
     mask = register_buffer("mask", torch::zeros({kClasses + 1}));
+    metric = register_buffer("metric", torch::zeros({4}));
     if (program.at("has_mask")) mask[kClasses] = -INFINITY;
     int seed = 0;
     for (const at::Tensor& each : {body->weight, body->bias, head->weight, head->bias})
@@ -73,6 +74,7 @@ struct Net : torch::nn::Module {
   torch::nn::BatchNorm1d norm = nullptr;
   torch::nn::Linear head = nullptr;
   at::Tensor mask;
+  at::Tensor metric;
 };
 
 std::unique_ptr<torch::optim::Optimizer> optimizer_of(const json& kind,
@@ -112,7 +114,6 @@ Events events_of(const json& run, int rank, int step) {
 void set_option(bt::DataParallelOptions& options, const std::string& name, const json& value) {
   static const std::map<std::string, bt::OnFault> on_fault{
       {"warn", bt::OnFault::kWarn},
-      {"function", bt::OnFault::kWarn},
       {"raise", bt::OnFault::kThrow},
       {"raise_if_damaged", bt::OnFault::kThrowIfDamaged}};
   if (name == "rule") {
@@ -132,7 +133,7 @@ void set_option(bt::DataParallelOptions& options, const std::string& name, const
   } else if (name == "exclude_file") {
     options.exclude_file = value.get<std::string>();
   } else if (name == "on_fault") {
-    options.on_fault = on_fault.at(value);
+    if (value != "function") options.on_fault = on_fault.at(value);
   } else {
     BYZCCL_CHECK(name == "against", "the player does not know the option ", name);
   }
@@ -248,6 +249,7 @@ class Job {
       flip(dynamic_cast<torch::optim::AdamParamState&>(state).exp_avg());
     }
     if (events.contains("nan_weight")) weight.data()[0][0].fill_(NAN);
+    if (events.contains("nan_metric")) net_->metric.fill_(NAN);
     if (events.contains("shift_weight"))
       weight.data()[0][0].add_(events.at("shift_weight") * world_.rank);
     if (events.contains("release")) replica_->release(static_cast<int>(events.at("release")));

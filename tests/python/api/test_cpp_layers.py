@@ -203,8 +203,8 @@ def test_code_below_a_path_reads_no_option() -> None:
 
 def test_the_extension_includes_only_public_headers_and_the_modules_that_serve_it() -> None:
     assert len(sources("torch_ext")) > 10
-    # Both libraries read variables, name ranks and add advice to errors in the same way.
-    names = ("environment", "job_ranks", "rank_lists", "advisable_error")
+    # Both libraries read variables, name ranks, advise and choose defaults in the same way.
+    names = ("environment", "job_ranks", "rank_lists", "advisable_error", "rule/job_setting")
     shared = [f"csrc/{name}.hpp" for name in names]
     serving = ("path", "store", "recovery", "health", "health/inspections", "health/suspects")
     for file, header in direct("torch_ext"):

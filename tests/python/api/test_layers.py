@@ -116,6 +116,7 @@ def defined(tree):
 OUTSIDE = {name: tree for name, tree in TREES.items() if layer(name) != LAYER["_torch"]}
 OURS = {name for tree in OUTSIDE.values() for name in defined(tree)}
 OURS |= {"_aggregate_entries", "_rank_", "_source"}  # an operator, part of a file's name, a key
+OURS |= {"_compatibility"}  # a module
 OF_PYTHON = {"_asdict", "_exit", "_field_defaults", "_fields", "_make", "_replace"}
 AMBIGUOUS = {"_buffers", "_modules", "_parameters", "_timeout", "_version"}
 """torch uses these too, so they are ours only as attributes of `self`."""
@@ -190,6 +191,7 @@ def test_only_the_boundary_patches_or_searches_the_process():
     # The lab owns its processes. Under torchft, only a program that passes no model is searched.
     assert {name for name in found if layer(name) != LAYER["lab"]} == {
         "byzccl.integrations._torchft.counts",
+        "byzccl._health.saves",  # Only its callers tell a load from a save.
         "byzccl._health.interrupts",  # It reads the traceback of an exception.
         "byzccl.backend._sums",  # Only DeepSpeed's frame tells where its padding lies.
         "byzccl.integrations.flower",  # Only its callers tell that a wrapper promises privacy.

@@ -277,7 +277,9 @@ def test_without_enforce_the_result_is_the_mean_and_the_report_names_the_outlier
         report = byzccl.all_reduce(own, "guarded_mean(f=1)", async_op=True, **options).report()
         check(own, x.mean(0), report)
         part, communicator = torch.empty(6), byzccl.Communicator(**given)
-        report = communicator.reduce_scatter(part, x[rank], "guarded_mean(f=1)", enforce=False).report()
+        report = communicator.reduce_scatter(
+            part, x[rank], "guarded_mean(f=1)", enforce=False
+        ).report()
         check(part, x.mean(0).view(n, 6)[rank], report)
 
         gradients = shards.unreduced(n)
@@ -285,7 +287,7 @@ def test_without_enforce_the_result_is_the_mean_and_the_report_names_the_outlier
         for wrap in (DistributedDataParallel, shards.sharded):
             net = wrap(shards.net())
             with inject(tamper=lambda gradient: gradient.mul_(64 if rank == n - 1 else 1)):
-                robust = byzccl.robustify(net, **options)
+                robust = byzccl.robustify(net, "guarded_mean(f=1)", **options)
             # Three steps make a suspect, and twelve would make an enforcing watch raise.
             for _ in range(12 if algorithm == "sharded" else 3):
                 net.zero_grad()
@@ -332,7 +334,11 @@ def test_the_backend_takes_the_options_of_a_communicator(rank):
         {"integrity": "audited", "audit_rate": 1},
         {"algorithm": "sketched", "sketch_seed": 1},
     ):
-        group, own, part = group_with("guarded_mean(f=1)", **options), x[rank].clone(), torch.empty(6)
+        group, own, part = (
+            group_with("guarded_mean(f=1)", **options),
+            x[rank].clone(),
+            torch.empty(6),
+        )
         dist.reduce_scatter_tensor(part, own, dist.ReduceOp.AVG, group)
         torch.testing.assert_close(part, x[:3].mean(0).view(4, 6)[rank])
         dist.all_reduce(own, dist.ReduceOp.AVG, group)

@@ -47,7 +47,10 @@ def test_only_a_job_that_no_rule_takes_gets_subgroups(monkeypatch):
 @pytest.mark.parametrize(
     ("given", "reason"),
     [
-        ({"against": None, "algorithm": "sketched"}, "at most 256 voters"),
+        (
+            {"against": None, "rule": "guarded_mean(f=1)", "algorithm": "sketched"},
+            "at most 256 voters",
+        ),
         ({"rule": "krum(f=1)"}, "cannot run krum"),
         ({"integrity": "checked"}, "integrity"),
         ({"integrity": "none"}, "integrity"),

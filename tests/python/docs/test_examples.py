@@ -66,8 +66,8 @@ def test_ring_prints_what_its_guide_and_the_readme_show():
 @pytest.mark.quick
 def test_ddp():
     loss, *excluded = map(float, re.findall(r"[\d.]+", output_of("ddp.py")))
-    # Steps 0, 2 and 3 of 40 are verified, and the last results reach all ranks with step 4.
-    assert loss < 0.01 and excluded == [0, 0, 0, 0, 35]
+    # Steps 0 and 2 to 12 of 40 are verified, and the last results reach all ranks with step 13.
+    assert loss < 0.01 and excluded == [0, 0, 0, 0, 26]
 
 
 @pytest.mark.quick

@@ -341,7 +341,7 @@ def test_an_observer_finds_the_replicas_and_a_damaged_one(rank, layout):
             train(model, 7, optimizer=optimizer)
         optimizer.state_dict()
     assert ("owns a shard" in str(said)) == (rank == 0 and layout != "DDP")
-    assert ("is saving may be damaged" in str(said)) == (rank == BAD or "owns a shard" in str(said))
+    assert ("is saving may be damaged" in str(said)) == (rank in (0, BAD))
 
 
 @pytest.mark.parametrize("manual_steps", [False, True])

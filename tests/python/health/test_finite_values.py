@@ -48,9 +48,9 @@ def test_only_what_may_be_intended_stays_clean(kind, first, later, clean, caplog
         for _ in range(2):
             train(net, 3, lambda _: net(torch.ones(4)).sum(), optimizer)
             values.copy_(torch.tensor(later))
-    assert verifier.state_dict()["last_clean_step"] == clean
     has_failed = clean != 4 or later == [0, 0]
     assert [each.code for each in caplog.records] == ["non-finite-model"] * has_failed
+    assert verifier.state_dict()["last_clean_step"] == clean
 
 
 @pytest.mark.parametrize(
@@ -86,9 +86,10 @@ def test_a_jump_is_damage_unless_the_program_may_have_made_it(
         for _ in range(2):
             train(net, 3, lambda _: net(torch.ones(4)).sum(), optimizer)
             (net.extra if kind == "loaded" else values.data).copy_(torch.tensor(later))
-    assert verifier.state_dict()["last_clean_step"] == (2 if is_damage else 4)
     assert [each.code for each in caplog.records] == ["parameter-jumped"] * is_damage
     assert all("rank 0" in text and "extra" in text for text in caplog.messages)
+    assert verifier.state_dict()["last_clean_step"] == (2 if is_damage else 4)
+    assert [each.code for each in caplog.records[1:]] == ["saving-after-fault"] * is_damage
 
 
 def test_a_flipped_bit_from_a_checkpoint_is_no_mask(caplog):

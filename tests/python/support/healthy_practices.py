@@ -53,10 +53,8 @@ class Practice:
             self.model = fully_shard(self.net, mesh=init_device_mesh("cpu", (self.ranks,)))
         self.optimizer, self.scaler = self.optimizer_of(rate), self.new_scaler()
         if self.folder is not None:
-            self.robust = byzccl.robustify(
-                self.model, against="faults", verify_every=EVERY, on_fault="raise_if_damaged",
-                log=self.folder / "run.jsonl", **options,
-            )  # fmt: skip
+            log = self.folder / "run.jsonl"
+            self.robust = byzccl.robustify(self.model, verify_every=EVERY, log=log, **options)
 
     def optimizer_of(self, rate):
         return torch.optim.SGD(self.net.parameters(), rate, momentum=0.5)
@@ -180,6 +178,14 @@ class SavedBetweenChecks(Practice):
         super().close()
 
 
+class MovingAverage(Practice):
+    """It reads the weights through state_dict() in every step."""
+
+    def update(self):
+        super().update()
+        self.average = {name: 0.1 * each for name, each in self.net.state_dict().items()}
+
+
 class Subgroups(Practice):
     ranks = 6
 
@@ -289,5 +295,5 @@ class RestartedOnSameStore(Practice):
 PRACTICES = (
     LayerOutsideOptimizer, CleanedNan, GrowingAccumulation, ClippedForFusedOptimizer,
     GradientsKeptInPlace, SavedBetweenChecks, Subgroups, WeightNoise, SharpnessAware, Pruned,
-    AfterDivergedTrials, OnReleasedHost, RestartedOnSameStore,
+    MovingAverage, AfterDivergedTrials, OnReleasedHost, RestartedOnSameStore,
 )  # fmt: skip

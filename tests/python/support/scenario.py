@@ -21,6 +21,7 @@ class Event:
     | bias | adds `value` to each element of the gradient |
     | flip_weight, flip_state | flips the top exponent bit in a weight or in Adam's average |
     | nan_weight, shift_weight | makes a weight NaN, or adds `value` times the rank to it |
+    | nan_metric | makes a buffer NaN that the model does not use |
     | nan_gradient | makes an element of the gradient NaN after the reduction |
     | faulty_device | gives one element of each result of aten::mm the wrong sign |
     | bad_link | flips the top exponent bit of one element in each message of the reduction |

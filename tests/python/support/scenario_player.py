@@ -31,6 +31,7 @@ class Net(nn.Module):
         self.norm = nn.BatchNorm1d(WIDTH) if program.has_batch_norm else nn.Identity()
         self.head = nn.Linear(WIDTH, CLASSES + 1)
         self.register_buffer("mask", torch.zeros(CLASSES + 1))
+        self.register_buffer("metric", torch.zeros(4))
         if program.has_mask:
             self.mask[CLASSES] = -torch.inf
         for seed, each in enumerate([*self.body.parameters(), *self.head.parameters()]):
@@ -60,7 +61,7 @@ def flip(tensor):
 
 
 class Job:
-    """One run on one rank. Without options, it is plain DDP."""
+    """One run on one rank. If `options` is None, it is plain DDP."""
 
     def __init__(self, program, options, device, link):
         self.program = program
@@ -68,6 +69,7 @@ class Job:
         self.link = link
         self.rank = dist.get_rank()
         self.dtype = getattr(torch, program.dtype)
+        is_plain, options = options is None, options or {}
         self.net = net = Net(program).to(device, self.dtype)
         parts = [net] if len(program.optimizers) == 1 else [net.body, net.head]
         self.optimizers = [
@@ -83,7 +85,7 @@ class Job:
         self.called_for = called_for = []
         if options.get("on_fault") == "function":
             options = options | {"on_fault": lambda verdict: called_for.append(verdict.rank)}
-        self.robust = byzccl.robustify(self.ddp, **options) if options else None
+        self.robust = None if is_plain else byzccl.robustify(self.ddp, **options)
 
     def saved(self):
         return [self.net, *self.optimizers, *([self.robust] if self.robust else [])]
@@ -102,6 +104,8 @@ class Job:
             flip(self.optimizers[-1].state[weight]["exp_avg"])
         if "nan_weight" in events:
             weight.data[0, 0].fill_(torch.nan)
+        if "nan_metric" in events:
+            self.net.metric.fill_(torch.nan)
         if "shift_weight" in events:
             weight.data[0, 0].add_(events["shift_weight"] * self.rank)
         if "release" in events:
@@ -185,7 +189,7 @@ def play(scenarios, folder, device, is_plain=False):
     for scenario in scenarios:
         (folder / scenario.name).mkdir(parents=True, exist_ok=True)
         os.chdir(folder / scenario.name)
-        options = {} if is_plain else scenario.options
+        options = None if is_plain else scenario.options
         for index, run in enumerate(scenario.runs):
             with (
                 patch.dict(os.environ, scenario.environment),

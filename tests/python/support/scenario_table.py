@@ -5,12 +5,12 @@ from scenario import Event, Outcome, Program, Run, Scenario
 
 LOG = {"log": "run.jsonl"}
 CHECKS = LOG | {"verify_every": 5}
-UNCHECKED = LOG | {"against": "faults"}
-FAULTS = CHECKS | {"against": "faults"}
+UNCHECKED = LOG | {"verify_every": 0}
 ATTACKERS = CHECKS | {"against": "attackers", "history_seed": 0}
-RING = LOG | {"rule": "brute(f=1)", "algorithm": "ring"}
-IF_DAMAGED = {"on_fault": "raise_if_damaged"}
+RING = UNCHECKED | {"rule": "brute(f=1)", "algorithm": "ring"}
+WARN = {"on_fault": "warn"}
 RAISE = {"on_fault": "raise"}
+OBSERVES_AND_STOPS = {"enforce": False, "on_fault": "raise_if_damaged"}
 EXCLUDES = {"exclude_file": "bad_hosts"}
 
 ADAM = Program(optimizers=("adam",))
@@ -25,14 +25,17 @@ def row(name, options, *runs, **others):
     return Scenario(name, options, runs, **others)
 
 
-def healthy(name, *events, options=FAULTS | RAISE, program=None, clean=10):
+def healthy(name, *events, options=CHECKS | RAISE, program=None, clean=10):
     return row(name, options, run(13, *events, clean=clean), program=program or Program())
 
 
 HEALTHY = [
+    row("defaults", LOG, run(103, clean=100)),
+    row("defaults-in-bfloat16", LOG, run(13, clean=0), program=Program(dtype="bfloat16")),
+    row("nan-metric", CHECKS, run(13, Event("nan_metric", 3), Event("save", 7), clean=10)),
     healthy("against-faults"),
     healthy("against-attackers", options=ATTACKERS | RAISE),
-    healthy("not-enforced", options=FAULTS | RAISE | {"enforce": False}),
+    healthy("not-enforced", options=CHECKS | RAISE | {"enforce": False}),
     healthy("accumulation", program=Program(passes=3)),
     healthy(
         "frozen-layer", Event("freeze", 3), Event("unfreeze", 8), program=Program(finds_unused=True)
@@ -47,7 +50,7 @@ HEALTHY = [
     healthy("load-in-mid-run", Event("save", 3), Event("load", 7), program=ADAM, clean=5),
     row(
         "resumed",
-        FAULTS | IF_DAMAGED,
+        CHECKS,
         run(13, Event("save", 12), clean=10),
         run(18, Event("load", 12), first=12, clean=15),
         program=ADAM,
@@ -76,12 +79,17 @@ def damaged(step):
 BAD_GRADIENTS = [
     row(
         "nan-batch-on-two-ranks",
-        FAULTS | IF_DAMAGED,
+        CHECKS,
         run(13, Event("nan_batch", 7, (1, 2)), warnings=NO_UPDATE, clean=10),
     ),
     row(
+        "nan-batch-under-a-named-rule",
+        LOG | {"rule": "guarded_mean(f=1)"},
+        run(13, Event("nan_batch", 7, (1, 2)), warnings=NO_UPDATE, clean=0),
+    ),
+    row(
         "nan-after-the-reduction",
-        FAULTS,
+        CHECKS,
         run(13, Event("nan_gradient", 7), warnings=NO_UPDATE, clean=10),
     ),
     row(
@@ -98,19 +106,19 @@ BAD_GRADIENTS = [
     ),
     row(
         "nan-sample-with-robust-buffers",
-        FAULTS | {"robust_buffers": True},
+        CHECKS | {"robust_buffers": True},
         run(18, NAN_SAMPLE, **suspect(0), excluded={0: 1}, clean=15),
         program=BATCH_NORM,
     ),
     row(
         "nan-sample-with-own-buffers",
-        FAULTS,
+        CHECKS,
         run(18, NAN_SAMPLE, **suspect(0), excluded={0: 1}, clean=15),
         program=BATCH_NORM,
     ),
     row(
         "odd-batch-and-lasting-fault",
-        LOG | {"rule": "clipped_mean(f=1)"},
+        UNCHECKED | {"rule": "clipped_mean(f=1)"},
         run(25, *ODD_BATCH_AND_FAULT, **suspect(3, OUTLIER)),
     ),
     row(
@@ -130,24 +138,24 @@ BAD_GRADIENTS = [
     ),
     row(
         "attacker-has-a-sound-device",
-        FAULTS | RAISE,
+        CHECKS | RAISE,
         run(18, ATTACKER, **suspect(3, OUTLIER), clean=15),
     ),
     row(
         "hidden-bias-after-a-restart",
-        LOG | {"against": "attackers", "history_seed": 0},
+        UNCHECKED | {"against": "attackers", "history_seed": 0},
         run(21, HIDDEN_BIAS, Event("save", 20), **suspect(3), excluded={3: 13}),
         run(26, HIDDEN_BIAS, Event("load", 20), first=20, excluded={3: 6}),
     ),
     row(
         "unwrapped-backbone",
-        FAULTS,
+        CHECKS,
         run(13, warnings={"parameters-outside-model": ()}, clean=10, are_equal=False),
         program=Program(wraps_only_head=True),
     ),
     row(
         "lost-updates",
-        UNCHECKED | IF_DAMAGED,
+        UNCHECKED,
         run(
             70,
             Event("nan_batch", 12, until=99),
@@ -157,7 +165,7 @@ BAD_GRADIENTS = [
     ),
     row(
         "lost-updates-after-an-optimizer-without-gradients",
-        FAULTS | IF_DAMAGED,
+        CHECKS,
         run(
             80,
             Event("freeze", 10),
@@ -183,20 +191,23 @@ def ruined(kind, *events, at=7, end=18, warnings=None, **outcome):
     return run(end, Event(kind, at), *events, warnings=warnings, learns=False, **outcome)
 
 
+SHIFTED_REPLICA = run(
+    23, Event("shift_weight", 7, (1,), value=0.01), warnings={"replica-mismatch": (1,)}, clean=20
+)
 REPEATED = {"repeated-failure": ()}
 
 DAMAGED_MODELS = [
-    row("flipped-weight", FAULTS | IF_DAMAGED, repaired("flip_weight", 0)),
+    row("flipped-weight", CHECKS, repaired("flip_weight", 0)),
     row(
         "flipped-weight-without-step",
-        FAULTS,
+        CHECKS,
         repaired("flip_weight", 0),
         program=Program(steps_directly=True),
     ),
-    row("flipped-state", FAULTS | IF_DAMAGED, repaired("flip_state", 1), program=ADAM),
+    row("flipped-state", CHECKS, repaired("flip_state", 1), program=ADAM),
     row(
         "flipped-weight-before-a-save",
-        UNCHECKED | IF_DAMAGED,
+        UNCHECKED,
         run(
             13,
             Event("flip_weight", 7, (0,)),
@@ -204,21 +215,11 @@ DAMAGED_MODELS = [
             warnings={"parameter-jumped": (), "replica-mismatch": (0,)},
         ),
     ),
-    row(
-        "an-own-rule-repairs-nothing",
-        CHECKS | IF_DAMAGED | {"rule": "guarded_mean(f=1)"},
-        run(
-            23,
-            Event("shift_weight", 7, (1,), value=0.01),
-            warnings={"replica-mismatch": (1,)},
-            clean=5,
-            stop=damaged(17),
-            are_equal=False,
-        ),
-    ),
+    row("repair-under-a-named-rule", CHECKS | {"rule": "guarded_mean(f=1)"}, SHIFTED_REPLICA),
+    row("repair-against-attackers", ATTACKERS, SHIFTED_REPLICA),
     row(
         "split-replicas",
-        FAULTS | IF_DAMAGED,
+        CHECKS,
         run(
             23,
             Event("shift_weight", 7, value=0.01),
@@ -229,24 +230,22 @@ DAMAGED_MODELS = [
             are_equal=False,
         ),
     ),
-    row("huge-weight", FAULTS, ruined("flip_weight", clean=5)),
-    row("nan-weight", FAULTS | RAISE, ruined("nan_weight", clean=5, stop=damaged(12))),
+    row("huge-weight", CHECKS | WARN, ruined("flip_weight", clean=5)),
+    row("nan-weight", CHECKS | RAISE, ruined("nan_weight", clean=5, stop=damaged(12))),
     row(
         "huge-weight-without-checks",
-        UNCHECKED | IF_DAMAGED,
+        UNCHECKED,
         ruined("flip_weight", stop=damaged(11)),
     ),
-    row(
-        "nan-weight-without-checks", UNCHECKED | IF_DAMAGED, ruined("nan_weight", stop=damaged(11))
-    ),
+    row("nan-weight-without-checks", UNCHECKED, ruined("nan_weight", stop=damaged(11))),
     row(
         "huge-weight-in-the-last-step",
-        FAULTS | IF_DAMAGED,
+        CHECKS,
         ruined("flip_weight", at=12, end=13, clean=10, stop=damaged(13)),
     ),
     row(
         "ruined-before-a-save",
-        FAULTS | IF_DAMAGED,
+        CHECKS,
         run(
             13,
             Event("nan_weight", 7),
@@ -258,14 +257,29 @@ DAMAGED_MODELS = [
         ),
     ),
     row(
+        "refused-save",
+        CHECKS,
+        run(
+            13,
+            Event("save", 5),
+            Event("nan_weight", 7),
+            Event("save", 7),
+            warnings={"non-finite-model": ()},
+            clean=5,
+            stop=damaged(7),
+            learns=False,
+        ),
+        run(13, Event("load", 5), first=5, clean=10),
+    ),
+    row(
         "ruined-and-resumed",
-        FAULTS | IF_DAMAGED,
+        CHECKS,
         ruined("flip_weight", Event("save", 5), clean=5, stop=damaged(12)),
         run(13, Event("load", 5), first=5, clean=10),
     ),
     row(
         "ruined-in-every-attempt",
-        FAULTS | IF_DAMAGED,
+        CHECKS,
         ruined("nan_weight", clean=5, stop=damaged(12)),
         ruined("nan_weight", warnings=REPEATED, clean=5, stop=damaged(12)),
         # Attempts are compared by their optimizers too, which C++ sees only in step().
@@ -273,17 +287,17 @@ DAMAGED_MODELS = [
     ),
     row(
         "environment",
-        {"against": "faults"},
-        ruined("nan_weight", clean=4, stop=damaged(10)),
+        {},
+        ruined("nan_weight", end=13, clean=4),
         environment={
             "BYZCCL_LOG": "run.jsonl",
             "BYZCCL_VERIFY_EVERY": "4",
-            "BYZCCL_ON_FAULT": "raise_if_damaged",
+            "BYZCCL_ON_FAULT": "warn",
         },
     ),
     row(
         "options-override-the-environment",
-        FAULTS | {"on_fault": "warn"},
+        CHECKS | WARN,
         ruined("nan_weight", end=13, clean=5),
         environment={"BYZCCL_VERIFY_EVERY": "4", "BYZCCL_ON_FAULT": "raise"},
     ),
@@ -301,15 +315,15 @@ def faulty_device(**outcome):
 
 
 BAD_HARDWARE = [
-    row("wrong-sums", FAULTS | IF_DAMAGED, run(18, BAD_LINK, warnings=DISCARDED, clean=15)),
+    row("wrong-sums", CHECKS, run(18, BAD_LINK, warnings=DISCARDED, clean=15)),
     row(
         "wrong-sums-raise",
-        FAULTS | RAISE,
+        CHECKS | RAISE,
         run(18, BAD_LINK, warnings=DISCARDED, clean=5, stop=("CollectiveError", 9), learns=False),
     ),
     row(
         "wrong-sum-is-kept",
-        FAULTS | IF_DAMAGED | {"enforce": False},
+        CHECKS | OBSERVES_AND_STOPS,
         run(
             18,
             BAD_LINK,
@@ -321,7 +335,7 @@ BAD_HARDWARE = [
     ),
     row(
         "faulty-device-and-restart",
-        FAULTS | IF_DAMAGED | EXCLUDES,
+        CHECKS | EXCLUDES,
         faulty_device(excluded={2: 3}, left_out=1, listed=("node2",)),
         run(
             13,
@@ -335,7 +349,7 @@ BAD_HARDWARE = [
     ),
     row(
         "faulty-device-is-released",
-        FAULTS | RAISE,
+        CHECKS | RAISE,
         faulty_device(stop=("FaultyDeviceError", 15), left_out=1),
         run(
             13,
@@ -348,12 +362,12 @@ BAD_HARDWARE = [
     ),
     row(
         "faulty-device-calls-a-function",
-        FAULTS | {"on_fault": "function"},
+        CHECKS | {"on_fault": "function"},
         faulty_device(excluded={2: 3}, left_out=1, called_for=(2,)),
     ),
     row(
         "faulty-device-is-only-reported",
-        FAULTS | IF_DAMAGED | EXCLUDES | {"enforce": False},
+        CHECKS | OBSERVES_AND_STOPS | EXCLUDES,
         faulty_device(stop=("FaultyDeviceError", 15)),
     ),
 ]

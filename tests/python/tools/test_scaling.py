@@ -31,6 +31,8 @@ from benchmarks.scaling.seconds import (
     through_card,
 )
 from benchmarks.scaling.traffic import ALGORITHMS, BY_NODE, Job
+from byzccl._training import setting
+from byzccl.options import DdpKeywords
 
 TESTS = Path(__file__).parents[2]
 PAGE = TESTS.parent / "docs" / "internals" / "scaling.md"
@@ -197,8 +199,9 @@ def test_other_pages_have_their_tables() -> None:
 
 
 def test_the_model_has_the_defaults_of_robustify() -> None:
-    model, real = (inspect.signature(f).parameters for f in (steps.with_rule, byzccl.robustify))
-    assert all(model[k].default == real[k].default for k in ("algorithm", "fused", "planned"))
+    model = inspect.signature(steps.with_rule).parameters
+    _, real, _ = setting.choose(setting.arguments_of("krum(f=1)", DdpKeywords, {}), 8)
+    assert all(model[k].default == getattr(real, k) for k in ("algorithm", "fused", "planned"))
 
 
 @pytest.mark.parametrize("fused", ["auto", "never"])

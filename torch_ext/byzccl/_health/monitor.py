@@ -12,7 +12,7 @@ import threading
 import time
 import weakref
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -90,6 +90,10 @@ class Source:
     def after_step(self, monitor: Monitor, step: Step) -> Iterable[Finding]:
         """Gets each step once. After the capture of a CUDA graph, another thread may call it."""
         return ()
+
+    def containing_errors(self) -> AbstractContextManager[None]:
+        """Surrounds after_step(), and the work of the monitor on its findings."""
+        return nullcontext()
 
     def before_close(self, monitor: Monitor) -> Iterable[Finding]:
         """Yields what it has held back, when the watch closes. A new watch may follow later."""
@@ -346,7 +350,8 @@ class Monitor:
     def after_step(self, step: Step) -> None:
         self.core.begin_findings(step.number)
         for source in self._host.all_sources():
-            self.take(source.name, source.after_step(self, step))
+            with source.containing_errors():
+                self.take(source.name, source.after_step(self, step))
         self.core.end_findings(step.number)
 
     def before_close(self) -> None:

@@ -102,7 +102,7 @@ class Checks(Source):
         return False
 
     @contextmanager
-    def _giving_up_on_error(self) -> Iterator[None]:
+    def containing_errors(self) -> Iterator[None]:
         """No error of a check may reach the training. The core tells the other ranks."""
         try:
             yield
@@ -119,13 +119,13 @@ class Checks(Source):
     def begin_step(self, step: int) -> None:
         self.end_step()
         self._thread = os.getpid(), threading.get_ident()
-        with self._giving_up_on_error():
+        with self.containing_errors():
             self._report_check()
         self._attached, self._passes = {}, None
         self._is_check = self.core.begin_step(step)
         if self._is_check:
             self._lacks_optimizer = True
-            with self._giving_up_on_error():
+            with self.containing_errors():
                 observe_flash_attn()
                 self._attached["moment"] = self._monitor.moment(step)
                 self._follow_launches()
@@ -142,7 +142,7 @@ class Checks(Source):
 
     def _send(self) -> None:
         if self._attached:
-            with self._giving_up_on_error():
+            with self.containing_errors():
                 self.core.attach(*texts_of(self._attached))
 
     def is_checking(self) -> bool:
@@ -187,7 +187,7 @@ class Checks(Source):
         if began := self._attached.get("moment"):
             now = max(began.time, time.time() - _FILE_CLOCK_LAG)
             self._attached["moment"] = began._replace(time=now)
-        with self._giving_up_on_error():
+        with self.containing_errors():
             if not self.is_checking():
                 self._passes = Verified(**self.core.current())
             self.core.verify_rest()
@@ -250,8 +250,7 @@ class Checks(Source):
             yield self._end(self._missed(step.number, found.problem))
             yield from self._own_errors(monitor)
         else:
-            with self._giving_up_on_error():  # The inspections judge their reports in take().
-                monitor.take(self.name, self._findings(monitor, step, found))
+            yield from self._findings(monitor, step, found)
 
     def _end(self, missed: Missed) -> Notice:
         self.has_ended, self._lacks_optimizer = True, False

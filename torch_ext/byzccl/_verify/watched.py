@@ -47,7 +47,7 @@ class WatchedChecks(Checks):
     def __init__(self, job: Job) -> None:
         """It ends when the job's owner is destroyed. The monitor has the settings."""
         super().__init__(job.monitor)
-        with self._giving_up_on_error() if self._is_default else nullcontext():
+        with self.containing_errors() if self._is_default else nullcontext():
             check_callbacks()
         self._job: Job = weakref.proxy(job)
         self._step: int | None = None

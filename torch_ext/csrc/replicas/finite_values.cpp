@@ -12,6 +12,7 @@
 #include "csrc/health/monitor.hpp"
 #include "torch_ext/csrc/common/as_real.hpp"
 #include "torch_ext/csrc/replicas/measurements.hpp"
+#include "torch_ext/csrc/replicas/running_statistics.hpp"
 #include "torch_ext/csrc/tensor/update_guard.hpp"
 
 namespace byzccl::torch::replicas {
@@ -48,10 +49,6 @@ FloatFormat format_of(const at::Tensor& values) {
 bool is_round(double size, const at::Tensor& values) {
   const double power = std::pow(10.0, std::nearbyint(std::log10(size)));
   return std::abs(size - power) <= format_of(values).epsilon * std::max(size, power);
-}
-
-bool is_statistic(const SavedTensor& saved) {
-  return saved.name.ends_with("running_mean") || saved.name.ends_with("running_var");
 }
 
 /// Returns the floats that this rank stores as a dense, real tensor, or else an undefined one.
@@ -132,7 +129,7 @@ class FiniteValues::Reading {
 
   /// Returns which of the values that a tensor has when it is first seen may be intended.
   static Counts allowance(const SavedTensor& saved, Counts first) {
-    if (is_statistic(saved)) return {};
+    if (is_running_statistic(saved.name)) return {};
     if (saved.is_trained) first.nan = 0;
     return first;
   }
@@ -147,7 +144,7 @@ class FiniteValues::Reading {
   /// A program may reset a number such as its best loss to infinity at any time.
   static bool may_be_bound(const SavedTensor& saved, const Counts& now) {
     if (now.above + now.below == 0 || saved.is_trained) return false;
-    return saved.tensor.numel() == 1 && !is_statistic(saved);
+    return saved.tensor.numel() == 1 && !is_running_statistic(saved.name);
   }
 
   static bool exceeds(const Item& item, const Counts& now, const Counts& limit) {
@@ -169,7 +166,7 @@ class FiniteValues::Reading {
 
   /// A parameter with state may be frozen only for now, as a discriminator is.
   bool is_trained(const Item& item) const {
-    return item.saved.is_trained || is_statistic(item.saved) ||
+    return item.saved.is_trained || is_running_statistic(item.saved.name) ||
            std::ranges::any_of(model_.tensors, [&](const SavedTensor& each) {
              return each.state_of == item.index;
            });
