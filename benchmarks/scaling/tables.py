@@ -106,7 +106,7 @@ def usual_jobs(cluster: Cluster) -> str:
         return {
             ("assumed precision of the gradients", "-"): job.precision,
             ("assumed time of a plain step", "-"): f"{number(1e3 * job.gpu_seconds)} ms",
-            ('`against="faults", verify_every=100`', code): (
+            ("`robustify(model)`", code): (
                 f"{percent(jobs.faults_if_gpu_limits(cluster, job))}, {size(held)}"
             ),
             ("the same, if the host limits the step", code): (

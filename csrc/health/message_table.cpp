@@ -375,9 +375,8 @@ std::vector<Message> gradient_messages() {
            {.cases = {{"warn",
                        "Replace their hosts or correct their data, and resume from a checkpoint"},
                       {"raise",
-                       "Replace their hosts or correct their data. To train on, add "
-                       "on_exceed=\"warn\" to "
-                       "byzccl.watch(robust, ...) on every rank"}}},
+                       "Replace their hosts or correct their data. To train on, call "
+                       "byzccl.watch(robust, policy=\"warn\", on_exceed=\"warn\") on every rank"}}},
        .event = "exceeded",
        .alarm = "Too many suspects"},
       {.code = "outlier-gradient",
@@ -584,9 +583,10 @@ std::vector<Message> coverage_messages() {
       {.code = "graph-not-verified",
        .seen = "no more steps are verified, because a CUDA graph replays them",
        .action = {kContinues},
-       .advice = {"Use byzccl.verify() instead of verify_every, and run a step without the graph "
-                  "whenever "
-                  "its verifies_next_step is true"},
+       .advice =
+           {"Pass verify_every=0, use byzccl.verify() instead, and run a step without the graph "
+            "whenever "
+            "its verifies_next_step is true"},
        .event = "ended",
        .repeat = Repeat::kOnce,
        .alarm = "Checks are missing"},
@@ -600,14 +600,14 @@ std::vector<Message> coverage_messages() {
       {.code = "probes-ended",
        .seen = "no more probes run, because {reason}",
        .action = {kContinues},
-       .advice = {"Remove that cause, or use verify_every"},
+       .advice = {"Remove that cause, or rely on the periodic checks"},
        .event = "ended",
        .repeat = Repeat::kOnce,
        .alarm = "Checks are missing"},
       {.code = "probes-need-replicas",
        .seen = "probe_every has no effect with fewer than three replicas",
        .action = {kContinues},
-       .advice = {"Use verify_every, which works on any number of ranks"}},
+       .advice = {"Rely on the periodic checks, which work on any number of ranks"}},
       {.code = "watch-error",
        .seen = "an error occurred while the watch processed a step",
        .action = {"The watch goes on with the next steps"},
@@ -683,12 +683,13 @@ std::vector<Message> protection_messages() {
                             {"too few",
                              "Parameters with fewer than three voters get the plain mean, outliers "
                              "included"}}},
-       .advice = {.cases = {{"enough",
-                             "Use verify_every, which identifies the faulty device itself"},
-                            {"too few",
-                             "Lower the degree of expert parallelism until each expert has three "
-                             "voters, or rely on "
-                             "verify_every, which checks every device"}}}},
+       .advice =
+           {.cases = {{"enough",
+                       "Keep the periodic checks on, which identify the faulty device itself"},
+                      {"too few",
+                       "Lower the degree of expert parallelism until each expert has three "
+                       "voters, or rely on "
+                       "the periodic checks, which test every device"}}}},
       {.code = "expert-outlier",
        .seen = "{who} sent an outlier as the gradient of the experts in {place} (such steps among "
                "their "
@@ -706,8 +707,7 @@ std::vector<Message> protection_messages() {
            {.cases = {{"discarded", "These ranks gave the optimizer zeros instead"},
                       {"kept",
                        "The optimizer got this result, so later checkpoints may be damaged"}}},
-       .advice = {kSelftest +
-                  ". With verify_every, the next verified step says which checkpoint to trust"},
+       .advice = {kSelftest + ". The next check says which checkpoint to trust"},
        .repeat = Repeat::kTenfold,
        .alarm = "Wrong sums"},
       {.code = "unguarded-parameters",

@@ -38,23 +38,23 @@ void Monitor::note_handled(const Verdict& verdict) { std::erase(unhandled_, verd
 
 void Monitor::act(bool may_stop) {
   const std::vector<Standing> causes = record_.causes(settings_.on_fault);
-  if (!causes.empty() && may_stop) stop(causes);
-  has_stopped_ = false;
+  if (!causes.empty() && may_stop) stop(causes, /*is_save=*/false);
+  has_stopped_ = has_refused_save_ = false;
 }
 
-void Monitor::stop_if_damaged() {
+void Monitor::stop_if_damaged(bool is_save) {
   std::vector<Standing> causes = record_.causes(settings_.on_fault);
   std::erase_if(causes, [](const Standing& each) { return !each.is_damage; });
-  if (!causes.empty()) stop(causes);
+  if (!causes.empty()) stop(causes, is_save);
 }
 
 void Monitor::stop_save(Notice notice) {
   const Standing cause = standing_of_damage(notice.step.value_or(step_), notice);
   tell_own_damage(std::move(notice));
-  stop({cause});
+  stop({cause}, /*is_save=*/true);
 }
 
-void Monitor::stop(const std::vector<Standing>& causes) {
+void Monitor::stop(const std::vector<Standing>& causes, bool is_save) {
   // The job stops with the first of these that applies, because it says most about the cause.
   std::string outcome;
   for (const char* const each : {"damage", "collective", "device"}) {
@@ -70,7 +70,9 @@ void Monitor::stop(const std::vector<Standing>& causes) {
     verdicts.push_back(each.verdict);
   }
   const std::optional<Moment> clean = record_.clean();
-  if (!std::exchange(has_stopped_, true)) {
+  const bool is_first = !has_stopped_ && !has_refused_save_;
+  (is_save ? has_refused_save_ : has_stopped_) = true;
+  if (is_first) {
     const std::int64_t step = std::ranges::max(verdicts, {}, &Verdict::step).step;
     host_.before_stop(step);
     write("stopped", {{"step", step}, {"outcome", outcome}});

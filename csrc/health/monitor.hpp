@@ -88,13 +88,15 @@ class Monitor {
   /// @param may_stop  false if a source needs another step before the job stops
   /// @throws FaultyDeviceError
   void act(bool may_stop = true);
-  /// Applies OnFault to damage at once, as before a save. @throws FaultyDeviceError
-  void stop_if_damaged();
+  /// Applies OnFault to damage at once. @throws FaultyDeviceError
+  void stop_if_damaged(bool is_save = false);
   /// Stops a save for damage that this rank has found alone. The record stays equal on all ranks,
   /// so a job that catches the error goes on until a check finds the damage.
   [[noreturn]] void stop_save(Notice notice);
-  /// Whether the program has got the error of a stop since its last step.
+  /// Whether the program has got the error of a stop since its last step, other than from a save.
   bool has_stopped() const { return has_stopped_; }
+  /// The same for a save. A loop may just retry that, so it does not keep close() from throwing.
+  bool has_refused_save() const { return has_refused_save_; }
   /// Ends the run, because of `error` if there is one. open_log() may begin another. With
   /// `may_stop`, it calls stop_if_damaged() unless the job has failed or stopped already.
   /// @param is_stop  whether `error` is a FaultyDeviceError, which has its own entry
@@ -200,7 +202,7 @@ class Monitor {
                                 const std::vector<int>& ranks, const Ranks& among);
   std::string exclude(const std::vector<Verdict>& verdicts);
   void withdraw(std::int64_t step, int job_rank);
-  [[noreturn]] void stop(const std::vector<Standing>& causes);
+  [[noreturn]] void stop(const std::vector<Standing>& causes, bool is_save);
   void warn_of_present(const FaultyDevices& faulty);
   void read_earlier_runs();
   void take_over_log(std::int64_t step);
@@ -238,6 +240,7 @@ class Monitor {
   std::vector<Verdict> unhandled_;
   int continuations_ = 0;  // how often the program has cleared the verdict "collective"
   bool has_stopped_ = false;
+  bool has_refused_save_ = false;
   bool has_warned_of_save_ = false;
   bool has_shards_ = false;
   std::map<std::filesystem::path, ExcludeFile> exclude_files_;

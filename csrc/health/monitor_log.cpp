@@ -310,7 +310,7 @@ void Monitor::log_last_error(const Warning& error) {
 }
 
 void Monitor::close_log(bool has_error) {
-  const bool has_run_failed = has_error || has_stopped_ || has_failed();
+  const bool has_run_failed = has_error || has_stopped_ || has_refused_save_ || has_failed();
   use_log([&] { log_->close(has_run_failed); });
 }
 

@@ -91,7 +91,7 @@ constexpr Feature kNotEnforced{"`enforce=False`",
     [](const Query& q) { return !q.use.enforces; }};
 constexpr Feature kHistory{"`history`",
     [](const Query& q) { return q.use.has_history; }, nullptr, "filters"};
-constexpr Feature kNotAgainstFaults{R"(calls without `against="faults"`)",
+constexpr Feature kNotAgainstFaults{"calls without the recipe against faults",
     [](const Query& q) {
       return q.use.keeps_f || q.use.algorithm.value_or(Algorithm::kSketched) != Algorithm::kSketched;
     }, nullptr, "lacks_recipe"};

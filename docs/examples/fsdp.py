@@ -28,17 +28,20 @@ def main() -> None:
 
     torch.manual_seed(rank + 1)  # each rank has data of its own
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    with byzccl.attack.DefectiveKernels(rate=1 if rank == FAULTY else 0):  # simulates the fault
-        for _ in range(40):
-            x = torch.randn(32, 8)
-            loss = (model(x) - x @ answer).square().mean()
-            optimizer.zero_grad()
-            loss.backward()  # leaves this rank's shard of the aggregate in .grad
-            optimizer.step()
-
-    if rank == 0:
-        print(f"loss {loss:.4f}")
-        print("faulty:", *(rank for rank in robust.watch.ranks() if rank.verdict == "device"))
+    fault = byzccl.attack.DefectiveKernels(rate=0)  # a simulation
+    try:
+        with fault:
+            for step in range(200):
+                fault.rate = 1 if rank == FAULTY and step >= 50 else 0
+                x = torch.randn(32, 8)
+                loss = (model(x) - x @ answer).square().mean()
+                optimizer.zero_grad()
+                loss.backward()  # leaves this rank's shard of the aggregate in .grad
+                optimizer.step()
+    except byzccl.FaultyDeviceError:  # The device owns a shard, so all ranks stop.
+        if rank == 0:
+            print(f"stopped in step {step} with the loss {loss:.4f}")
+            print("faulty:", *(one for one in robust.watch.ranks() if one.verdict == "device"))
     dist.destroy_process_group()
 
 

@@ -175,7 +175,11 @@ class Job {
     } catch (const byzccl::FaultyDeviceError&) {
       error = "FaultyDeviceError";
     }
-    replica_->close();
+    try {
+      replica_->close();
+    } catch (const byzccl::DamagedModelError&) {  // It does after a refused save.
+      error = "DamagedModelError";
+    }
     json result{{"error", error}, {"step", step}};
     result.update(health());
     result.update(model());

@@ -304,6 +304,7 @@ class Saves:
         is_model: bool,
         step: int,
         update: int,
+        may_be_load: bool,
         search: Callable[[], Damage | None],
     ) -> None: ...
 

@@ -35,7 +35,7 @@ def report_fields(pickled: dict[str, Any]) -> dict[str, Any]:
 
 
 class DefaultText:
-    """Pickled options of release 0.8.0 mark an omitted value with such a class. It loads as None."""
+    """Pickled options of 0.8.0 mark an omitted value with such a class. It loads as None."""
 
     def __new__(cls, value: object) -> Any:
         return None

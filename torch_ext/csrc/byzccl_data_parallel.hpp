@@ -111,8 +111,8 @@ struct DataParallelOptions {
   bool isolates_non_finite = false;
   /// Whether backward() ends by replacing the buffers with their medians over all ranks. Elements
   /// that are not finite are first reset to their last medians. If false, each rank keeps its own.
-  /// With nullopt, as against attackers, only running statistics are reset, and each rank keeps its
-  /// own without `enforce`, or after a warning where no median can be taken.
+  /// With nullopt, as against attackers, nothing is reset, and each rank keeps its own without
+  /// `enforce`, or after a warning where no median can be taken.
   std::optional<bool> robust_buffers = false;
   /// The run log, which the lowest rank writes and `byzccl report` shows. If the path is empty,
   /// BYZCCL_LOG gives it.

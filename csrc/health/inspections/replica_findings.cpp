@@ -54,6 +54,11 @@ Findings ReplicaFindings::accept(const Monitor& monitor, const Check& check) {
   std::set<std::pair<std::string, int>> known = std::exchange(lasting_, {});
   for (const int rank : rounded_) known.emplace("rounding", rank);
   const std::map<int, std::int64_t> before = std::exchange(damaged_since_, {});
+  // A fault changes one parameter of equal replicas. A healthy program may let them drift apart,
+  // as with stochastic rounding, or with a layer that each rank initializes from its first batch.
+  if (check.unequal.empty() || !were_equal_.has_value())
+    were_equal_ = check.unequal.empty() || check.is_final;
+  const bool is_like_fault = were_equal_ == true && check.unequal.size() == 1 && !check.has_bypass;
   Findings found;
   if (check.is_partial) found.emplace_back(NotCovered{kUncomparedTensors});
   for (const Difference& difference : check.differences) {
@@ -71,8 +76,7 @@ Findings ReplicaFindings::accept(const Monitor& monitor, const Check& check) {
       if (kind == "damaged") failed.ranks.push_back(rank);
       found.emplace_back(std::move(failed));
     }
-    bool is_ruin =
-        kind == "tie" && (!check.has_bypass || monitor.settings().counts_unproven_damage());
+    bool is_ruin = kind == "tie" && (is_like_fault || monitor.settings().counts_unproven_damage());
     if (kind == "damaged") {
       const std::int64_t since = damaged_since_[rank] =
           before.contains(rank) ? before.at(rank) : step;

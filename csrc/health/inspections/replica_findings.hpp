@@ -5,6 +5,7 @@
 
 #include <cstdint>
 #include <map>
+#include <optional>
 #include <set>
 #include <string>
 #include <tuple>
@@ -46,6 +47,8 @@ class ReplicaFindings {
  private:
   std::set<std::pair<std::string, int>> lasting_;  // the last check's kinds with their ranks
   std::set<int> rounded_;
+  // In some check. If the first one is final, nothing says that they ever were not.
+  std::optional<bool> were_equal_;
   // By rank: the first of the checks in a row that have found its replica damaged.
   std::map<int, std::int64_t> damaged_since_;
 };

@@ -30,9 +30,9 @@ bool Saves::Calls::are_frequent(std::int64_t now) {
 
 void Saves::before_save(Monitor& monitor, const Save& save,
                         const std::function<std::optional<Damage>()>& search) {
-  if (monitor.settings().on_fault == OnFault::kWarn || monitor.has_stopped())
-    return monitor.warn_of_save();
-  monitor.stop_if_damaged();
+  const bool is_told = monitor.has_refused_save() || (monitor.has_stopped() && save.may_be_load);
+  if (monitor.settings().on_fault == OnFault::kWarn || is_told) return monitor.warn_of_save();
+  monitor.stop_if_damaged(/*is_save=*/true);
   monitor.warn_of_save();
   // Damage that is on record by now is damage that the program has accepted.
   if (monitor.record().damage().count(kFiniteValues) > 0) return;

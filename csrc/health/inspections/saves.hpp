@@ -24,11 +24,13 @@ class Saves {
     Part part = Part::kModel;
     std::int64_t step = 0;    ///< the next one
     std::int64_t update = 0;  ///< It grows by one with each update of the model.
+    /// Whether the program may be reading the state dict into which it will load a checkpoint.
+    bool may_be_load = false;
   };
 
   /// Applies OnFault to the damage that is known, or that `search` finds. It throws at most once
-  /// between two steps, and not after a stop. So the program can store the model for debugging, or
-  /// read the state dict into which it loads a checkpoint.
+  /// between two steps, so the program can store the model for debugging. After a stop it does not
+  /// throw for what may be a load, so the program can roll back.
   /// @throws FaultyDeviceError
   void before_save(Monitor& monitor, const Save& save,
                    const std::function<std::optional<Damage>()>& search);

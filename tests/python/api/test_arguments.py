@@ -192,7 +192,7 @@ def test_groups_and_options():
     refused(lambda: functional.all_reduce(SIX, "mean", "g" * LARGE), "there is no process group")
     for value in (None, torch.randn(LARGE), Wide()):
         for name in ("algorithm", "chunk_bytes"):
-            if value is None and name == "chunk_bytes":
+            if value is None:
                 continue  # None is the default.
             refused(
                 lambda name=name, value=value: byzccl.Communicator(**{name: value}),
@@ -207,5 +207,5 @@ def test_groups_and_options():
     refused(lambda: injected(deceit="tamper" * LARGE), "characters")
     refused(lambda: byzccl.Communicator().abort(Wide()), "reason must be text")
     ddp = DistributedDataParallel(torch.nn.Linear(2, 2))
-    for rule in NO_RULES:
+    for rule in NO_RULES[1:]:  # None is the default.
         refused(lambda rule=rule: byzccl.ddp.robustify(ddp, rule), RULE)

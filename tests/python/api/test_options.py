@@ -313,7 +313,9 @@ def test_hsdp_takes_a_mesh_sketches_enforce_and_weights(rank):
     for algorithm, enforce in (("sharded", False), ("sketched", False), ("sketched", True)):
         net = shards.sharded(mesh=mesh["shard"])
         with inject(tamper=lambda gradient: gradient.mul_(64 if rank >= 4 else 1)):
-            robust = byzccl.robustify(net, mesh=mesh, enforce=enforce, **seeded(algorithm))
+            robust = byzccl.robustify(
+                net, "guarded_mean(f=1)", mesh=mesh, enforce=enforce, **seeded(algorithm)
+            )
         shards.once(net, rank, 0)
         torch.testing.assert_close(shards.gradients(net), x[: 2 if enforce else 3].mean(0))
         report = robust.report()

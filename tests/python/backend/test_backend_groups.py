@@ -91,6 +91,13 @@ def test_groups_beside_a_default_one_of_another_backend(rank):
         assert is_robust(summed(rank, mesh.get_group("dp")))
 
 
+@on_ranks(8)
+def test_the_default_rule_tolerates_a_quarter_of_the_ranks(rank):
+    mine = torch.full((20,), 1e6 if rank < 2 else float(rank))
+    dist.all_reduce(mine, dist.ReduceOp.AVG, dist.new_group(backend="byzccl"))
+    assert torch.equal(mine, torch.full((20,), 4.5))
+
+
 @on_ranks(N)
 def test_mistakes_are_reported_when_the_group_is_made():
     for options, said in (

@@ -121,7 +121,7 @@ def test_what_sketches_cannot_do_is_refused_on_all_ranks_and_at_set_up():
             robust = byzccl.robustify(wrapped, algorithm="sketched")
             with pytest.raises(byzccl.InvalidArgument, match="sketched"):
                 robust.rule = "median"
-            assert robust.rule.startswith("guarded_mean")
+            assert robust.rule.startswith("clipped_mean")
         assert_close(sketched(torch.ones(4), "mean")[0], torch.ones(4))
 
     run(3, body)

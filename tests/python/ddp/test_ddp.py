@@ -43,9 +43,8 @@ def test_selection_is_made_over_the_whole_gradient():
 def test_tamper_and_the_counts_of_exclusion(rank):
     ddp = model()
     with inject(tamper=flip if rank == 2 else None):
-        robust = byzccl.ddp.robustify(ddp)
+        robust = byzccl.ddp.robustify(ddp, "guarded_mean(f=1)")
     train(ddp, rank, 4)
-    assert robust.rule == "guarded_mean(f=1)"
     assert robust.excluded == (0, 0, 4, 0, 0)
     assert robust.report().flagged == (2,)
     state = robust.state_dict()
@@ -241,7 +240,7 @@ def test_reports_that_are_read_late():
     def body(rank):
         ddp = model()
         with inject(tamper=flip if rank == slander else None):
-            robust = byzccl.ddp.robustify(ddp)
+            robust = byzccl.ddp.robustify(ddp, "guarded_mean(f=1)", verify_every=0)
         robust._hook.read_reports_late(True)
         most = 0
         for _ in range(steps):

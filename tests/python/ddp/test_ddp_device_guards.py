@@ -59,7 +59,7 @@ def test_a_hook_that_keeps_the_launch_order_has_sent_each_bucket_before_the_next
 @on_ranks(1)
 def test_a_model_is_not_saved_once_a_failed_reduction_has_left_nan_in_it(rank):
     ddp = model()
-    robust = byzccl.robustify(ddp, "mean")
+    robust = byzccl.robustify(ddp, "mean", on_fault="warn")
     checkpoints.guard(ddp.module, robust)
     robust._hook.read_reports_late(True)
     once(ddp, rank, 0)

@@ -187,7 +187,9 @@ def test_a_resume_continues_with_the_same_bits(rank, tmp_path):
     def start():
         job = Job(mesh)
         with inject(tamper=(lambda gradient: gradient.mul_(-500)) if rank == 3 else None):
-            return job, byzccl.robustify(job.model, momentum=0.5, compress="bf16")
+            return job, byzccl.robustify(
+                job.model, "guarded_mean(f=1)", momentum=0.5, compress="bf16"
+            )
 
     job, robust = start()
     state = job.model.state_dict()

@@ -177,7 +177,7 @@ def test_a_ceiling_that_cannot_apply_is_refused(rank):
         with pytest.raises(byzccl.InvalidArgument, match="ceiling must be"):
             byzccl.robustify(ddp(), against="faults", ceiling=ceiling)
     for options in (
-        {},
+        {"rule": RULE},
         {"against": "faults", "rule": RULE},
         {"against": "attackers", "momentum": 0.5},
     ):

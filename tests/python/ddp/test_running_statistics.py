@@ -87,6 +87,19 @@ def test_data_that_has_changed_for_good_loses_one_update_even_in_a_rarely_used_l
     assert torch.equal(statistics(guarded), statistics(plain))
 
 
+@pytest.mark.parametrize("steps", [1, SETTLED])
+def test_a_huge_batch_is_undone_early_after_a_resume_and_in_several_passes(steps):
+    _, plain = guarded_and_plain(steps=steps)
+    guard(resumed := nn.BatchNorm1d(6), enforces=True)
+    resumed.load_state_dict(plain.state_dict())
+    for _ in range(4):
+        resumed(1e9 * batch(50))
+    assert torch.equal(statistics(resumed), statistics(plain))
+    for each in resumed, plain:  # By now the data have changed for good.
+        each(1e9 * batch(51))
+    assert torch.equal(statistics(resumed), statistics(plain))
+
+
 def test_large_data_resets_loads_and_silent_layers_are_no_damage():
     guarded, plain = guarded_and_plain(steps=0)
     large = {name: 1e9 * x for name, x in plain.state_dict().items() if "running" in name}

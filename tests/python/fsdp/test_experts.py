@@ -87,6 +87,7 @@ def test_the_rule_fits_the_number_of_replicas():
         (2, {"against": "attackers"}, "arc+nnm+geometric_median(f=1)"),
         (3, {"against": "attackers"}, "mean"),
         (3, {}, "mean"),
+        (3, {"algorithm": "sharded"}, "mean"),
     ]:
         robust = byzccl.robustify(model := mixture(experts), **options)
         assert train(model, range(2)).isfinite().all()
@@ -154,7 +155,7 @@ def test_all_ranks_learn_of_a_wrong_sum_of_experts(rank, tmp_path, cli):
         with DefectiveCollectives(0, "byzccl", kind=kind) as link:
             rates = []
             with inject(tamper=lambda _, due=rates: setattr(link, "rate", due.pop() if due else 0)):
-                robust = byzccl.robustify(model, against="faults", verify_every=4, log=log)
+                robust = byzccl.robustify(model, verify_every=4, log=log, on_fault="warn")
             train(model, range(6))
             rates.append(rank == BAD)
             assert train(model, range(6, 15)).isfinite().all()
@@ -171,7 +172,7 @@ def test_all_ranks_learn_of_a_wrong_sum_of_experts(rank, tmp_path, cli):
 @on_ranks(N, limit=120)
 def test_a_faulty_device_is_excluded_from_its_experts_too(rank):
     with DefectiveKernels(rank == BAD, kind="scale"):
-        robust = byzccl.robustify(model := mixture(rare=0.5), against="faults", verify_every=1)
+        robust = byzccl.robustify(model := mixture(rare=0.5), verify_every=1, on_fault="warn")
         train(model, range(7))
     assert [(each.job_rank, each.outcome) for each in robust.verdicts()] == [(BAD, "device")]
     assert list(robust.reports()["expert"].participating) == ([0, 2] if rank % 2 else [0, 1, 2])

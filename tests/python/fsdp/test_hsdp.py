@@ -145,9 +145,9 @@ def test_a_mesh_whose_ranks_do_not_ascend(rank):
     compare("plain", rank, mesh)
     model = sharded(mesh=mesh)
     with inject(tamper=(lambda gradient: gradient.mul_(-50)) if rank == 4 else None):
-        robust = byzccl.robustify(model)
+        robust = byzccl.robustify(model, "guarded_mean(f=1)")
     train(model, rank, 3)
-    assert robust.rule == "guarded_mean(f=1)" and robust.excluded == (0, 3, 0)
+    assert robust.excluded == (0, 3, 0)
     assert str(*robust.suspects()).startswith("replica 1 (ranks 1, 4 on ")
 
 
@@ -222,7 +222,7 @@ def test_a_rank_that_dies_is_named_by_the_other_replicas(rank):
 def test_refusals():
     mesh = mesh_of(2, 2)
     with pytest.raises(byzccl.InvalidArgument, match="n = 2, f = 1"):
-        byzccl.robustify(sharded(mesh=mesh))
+        byzccl.robustify(sharded(mesh=mesh), "guarded_mean(f=1)")
     model = sharded(mesh=mesh["shard"])
     other = DeviceMesh("cpu", [[0, 2], [1, 3]], mesh_dim_names=("replicate", "shard"))
     with pytest.raises(byzccl.InvalidArgument, match="but the mesh has replicas on"):

@@ -149,7 +149,7 @@ def test_a_resume_continues_with_the_same_bits(rank, sizes, tmp_path):
     def start():
         model = model_on(mesh)
         with inject(tamper=(lambda gradient: gradient.mul_(-50)) if rank == 3 else None):
-            return model, byzccl.robustify(model)
+            return model, byzccl.robustify(model, "guarded_mean(f=1)")
 
     model, robust = start()
     train(model, rank // 2, 2)

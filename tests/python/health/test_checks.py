@@ -237,7 +237,7 @@ def test_a_resumed_job_keeps_the_momentum_that_each_rank_had_after_a_join(rank):
 
 @on_ranks(2, limit=150)
 def test_two_ranks_heal_only_a_faulty_device():
-    ddp, robust = started("verify_every", 1)
+    ddp, robust = started("verify_every", 1, on_fault="warn")
     flip(ddp.module[0].weight, rank=1)
     with fault("verify_every", ddp.module, rank=0):
         optimizer = train(ddp, 3)
@@ -487,7 +487,7 @@ def test_a_parameter_that_one_rank_keeps_is_still_healed_on_another(rank):
 
 @on_ranks(3, limit=150, fresh=True)
 def test_probes_return_after_a_slow_loader(rank):
-    ddp, robust = started("probe_every", 2)
+    ddp, robust = started("probe_every", 2, verify_every=0)
     store_meeting.PATIENCE = 0.001
     for step in range(12):
         if rank == 1 and step >= 2:

@@ -194,7 +194,7 @@ def test_damage_in_one_stage_stops_all_stages_together(rank):
     (job := Pipeline()).monitored("robustify", 4, **POLICY)
     job.train(9)
     if rank >= 3:
-        job.net.average[0] = nan
+        job.optimizer.state[job.net[2].bias]["exp_avg_sq"][0] = torch.inf
     code = "non-finite-model" if rank >= 3 else "other-group-failed"
     return steps_until(DamagedModelError, code, job, 20)
 

@@ -156,7 +156,8 @@ def test_a_few_values_of_flat_master_weights_may_be_padding(count, clean, caplog
 @on_ranks(3, limit=120)
 def test_a_job_that_has_stopped_learning_is_told_without_a_check(rank, has_scaler):
     ddp, said = DistributedDataParallel(mlp()), listen()
-    robust, optimizer = byzccl.robustify(ddp, against="faults"), torch.optim.SGD(ddp.parameters())
+    robust = byzccl.robustify(ddp, verify_every=0, on_fault="warn")
+    optimizer = torch.optim.SGD(ddp.parameters())
     scaler = torch.amp.GradScaler("cpu", 1.0, backoff_factor=0.999, enabled=has_scaler)
 
     def codes_after(factors):

@@ -76,7 +76,7 @@ def test_all_ranks_stop_for_a_ruined_shard(rank, call, entry, tmp_path, cli):
 @on_ranks(3, limit=120)
 def test_a_job_that_only_warns_goes_on_and_an_older_check_does_not_clear_it(rank, entry):
     job, said = Fsdp(), listen()
-    owner, close = job.monitored(entry, 4)
+    owner, close = job.monitored(entry, 4, on_fault="warn")
     job.train(5)
     if rank == 1:
         to_local(job.state()[job.net[2].bias]["exp_avg_sq"])[0] = torch.inf

@@ -202,7 +202,7 @@ def test_writes_are_repeated_after_a_full_disk(tmp_path):
     def body(_):
         said = listen()
         resource.setrlimit(resource.RLIMIT_FSIZE, (size, -1))
-        health = record([1, 17], log, exclude_file=hosts)
+        health = record([1, 17], log, exclude_file=hosts, on_fault="warn")
         health.failed(5, {1: DEVICE})
         health.act()
         resource.setrlimit(resource.RLIMIT_FSIZE, (-1, -1))

@@ -46,7 +46,7 @@ def test_a_ranks_own_state_survives_the_repair_of_its_parameter(rank):
 
 @on_ranks(N, limit=150)
 def test_damage_is_healed_again_after_a_split_has_ended(rank):
-    said, (ddp, robust, optimizer, weight) = listen(), started()
+    said, (ddp, robust, optimizer, weight) = listen(), started(on_fault="warn")
     train(ddp, 3, optimizer=optimizer)
     weight.data += rank // 2 / 100
     train(ddp, 6, optimizer=optimizer)

@@ -85,7 +85,7 @@ def job(tmp_path):
 def test_a_wrong_collective_warns_twice_and_blames_no_host(job, caplog, cli):
     called, hosts = [], job.folder / "hosts"
     wrong = dict.fromkeys((20, 30, 40), "collective")
-    health = job.run(0, 60, wrong, on_fault=called.append, exclude_file=hosts)
+    health = job.run(0, 60, wrong, on_fault=called.append, exclude_file=hosts, enforce=False)
     health.act()
     assert not called and not hosts.exists() and len(caplog.messages) == 2
     (verdict,) = health.record.verdicts()
@@ -112,7 +112,7 @@ def test_a_wrong_collective_that_has_reached_the_model_stops_the_job(job, policy
 
 
 def test_no_step_is_clean_after_a_checkpoint_with_wrong_data(job, caplog, cli):
-    state = job.run(0, 30, {20: "collective"}).state_dict()
+    state = job.run(0, 30, {20: "collective"}, on_fault="warn").state_dict()
     assert "is saving may be damaged" in caplog.text
     job.log.unlink()
     health = job.run(30, 60, state=state, on_fault="raise")

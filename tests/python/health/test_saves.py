@@ -4,7 +4,9 @@
 import copy
 import io
 import json
+import sys
 import time
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -113,6 +115,20 @@ def test_a_save_refuses_a_weight_that_has_jumped(wrapper, dtype):
     with pytest.raises(byzccl.DamagedModelError, match="parameter-jumped"):
         job.state_dict()
     job.state_dict()
+    with pytest.raises(byzccl.DamagedModelError):  # A loop that retries its save must not succeed.
+        job.robust.watch.close()
+
+
+@on_ranks(N)
+def test_a_save_after_the_stop_raises_too_if_it_cannot_be_part_of_a_rollback():
+    job = Job().train(2)
+    job.ruin()
+    with pytest.raises(byzccl.DamagedModelError):
+        job.train(12)
+    with patch.dict(sys.modules), pytest.raises(byzccl.DamagedModelError):
+        del sys.modules[dcp.load.__module__]
+        job.net.state_dict()
+    assert job.net.state_dict()["2.weight"].isnan().any()
     job.robust.watch.close()
 
 
@@ -178,7 +194,8 @@ def test_nan_in_a_buffer_of_metrics_stops_nothing_and_hides_no_damage(rank):
     job.ruin()
     with pytest.raises(byzccl.DamagedModelError, match=r"2\.weight"):
         job.net.state_dict()
-    job.robust.watch.close()
+    with pytest.raises(byzccl.DamagedModelError):
+        job.robust.watch.close()
 
 
 @on_ranks(N, fresh=True)

@@ -45,7 +45,7 @@ def test_a_loss_that_caches_gradients_is_verified(rank, layout, parts):
     else:
         model = fully_shard(mlp().bfloat16(), mesh=init_device_mesh("cpu", (3,)))
         model.register_forward_pre_hook(lambda _, inputs: inputs[0].bfloat16())
-    said, robust = listen(), byzccl.robustify(model, against="faults", verify_every=3 * parts)
+    said, robust = listen(), byzccl.robustify(model, verify_every=3 * parts, on_fault="warn")
     optimizer = train(model, 6, lambda step: cached_loss(model, step, parts))
     assert clean_step(robust) == 3 * parts and said == []
     with DefectiveKernels(rank == 1, kind="scale"):
@@ -94,7 +94,7 @@ def test_an_unreadable_tensor_is_only_not_covered(rank, entry):
 @on_ranks(3, limit=150)
 def test_local_sgd_has_no_clean_step_while_an_optimizer_holds_nan(rank):
     said, model = listen(), mlp()
-    averager = RobustModelAverager(model, period=1, against="faults", verify_every=3)
+    averager = RobustModelAverager(model, period=1, verify_every=3, on_fault="warn")
     optimizer = torch.optim.AdamW(model.parameters())
     for step in range(12):
         if (rank, step) == (1, 5):

@@ -37,14 +37,14 @@ def test_every_layout_is_cleared_in_place_or_counted_as_unreadable():
 
 @pytest.mark.parametrize("kind", [Ddp, Fsdp])
 @on_ranks(3, limit=120)
-def test_the_recipes_guard_unless_told_otherwise(rank, kind):
+def test_every_rule_guards_unless_told_otherwise(rank, kind):
     said = listen()
     for options, is_guarded, count in (
-        ({"against": "faults"}, True, 1),
+        ({}, True, 1),
         ({"against": "attackers"}, True, 1),
         ({"against": "faults", "enforce": False}, False, 1),
-        ({"against": "faults", "discard_non_finite": False}, False, None),
-        ({"rule": "median"}, False, None),
+        ({"discard_non_finite": False, "on_fault": "warn"}, False, None),
+        ({"rule": "median"}, True, 1),
     ):
         robust = byzccl.robustify((job := kind()).model, **options)
         said.clear()

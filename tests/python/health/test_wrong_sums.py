@@ -54,7 +54,7 @@ def test_the_check_can_only_report_or_be_off(wrapper):
 @on_ranks(N)
 def test_later_steps_are_clean_only_if_the_sum_was_discarded(rank, kind, code, title, tmp_path):
     log, lines = tmp_path / "run.jsonl", listen()
-    with trainer(kind, **FAULTS, verify_every=4, log=log) as job:
+    with trainer(kind, **FAULTS, verify_every=4, log=log, on_fault="warn") as job:
         for step in range(16):
             job.backward(is_damaged=step == 7)
             assert count(code, lines) == (rank == 0 and step > 7) or step == 7

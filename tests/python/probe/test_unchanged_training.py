@@ -93,7 +93,9 @@ def restless_training(every, passes, no_sync, reentrant, scaled, options):
     rank = dist.get_rank()
     net = Restless()
     ddp = DistributedDataParallel(net, **options)
-    robust = byzccl.robustify(ddp, "clipped_mean(f=1)", probe_every=every, momentum=0.5)
+    robust = byzccl.robustify(
+        ddp, "clipped_mean(f=1)", probe_every=every, momentum=0.5, verify_every=0
+    )
     optimizer = torch.optim.AdamW(net.parameters(), 1e-2)
     scaler = torch.amp.GradScaler("cpu", growth_interval=2, enabled=scaled)
     seed_all(rank)
@@ -138,9 +140,7 @@ def restless_training(every, passes, no_sync, reentrant, scaled, options):
 )
 @on_ranks(N, limit=150)
 def test_probes_keep_the_bits_of_a_model_that_changes_its_own_state(setting):
-    broadcasts = setting[-1].get("broadcast_buffers", True)
-    warns = pytest.warns(match="DDP broadcasts") if broadcasts else contextlib.nullcontext()
-    with logged(logging.INFO) as said, warns:
+    with logged(logging.INFO) as said:
         assert restless_training(1, *setting) == restless_training(0, *setting)
     assert {line.partition(": ")[2] for line in said} == {"a probe finds 4 of 4 ranks healthy."}
     assert len(said) >= STEPS

@@ -241,6 +241,35 @@ class Pruned(Practice):
         super().passes(update)
 
 
+class StochasticRounding(Practice):
+    """Each rank rounds its updates with a seed of its own, so DDP's replicas drift apart."""
+
+    @property
+    def has_alarm(self):
+        return self.wrapper == "DDP"
+
+    warnings = ("replicas-split",)
+
+    def update(self):
+        super().update()
+        self.count = getattr(self, "count", 0) + 1
+        seeded = torch.Generator().manual_seed(100 * self.count + dist.get_rank())
+        for each in self.net.parameters():
+            values = to_local(each.data)
+            values.mul_(1 + 2**-8 * (torch.rand(values.shape, generator=seeded) - 0.5))
+
+
+class InitializedFromData(StochasticRounding):
+    """As with ActNorm, each rank sets a parameter from its first batch."""
+
+    update = Practice.update
+
+    def passes(self, update):
+        if update == 0:
+            to_local(self.net.logits.data)[0] += 0.1 * dist.get_rank()
+        super().passes(update)
+
+
 class AfterDivergedTrials(Practice):
     """Two trials of a sweep with the same seed and log have diverged with larger rates."""
 
@@ -295,5 +324,6 @@ class RestartedOnSameStore(Practice):
 PRACTICES = (
     LayerOutsideOptimizer, CleanedNan, GrowingAccumulation, ClippedForFusedOptimizer,
     GradientsKeptInPlace, SavedBetweenChecks, Subgroups, WeightNoise, SharpnessAware, Pruned,
-    MovingAverage, AfterDivergedTrials, OnReleasedHost, RestartedOnSameStore,
+    MovingAverage, StochasticRounding, InitializedFromData, AfterDivergedTrials, OnReleasedHost,
+    RestartedOnSameStore,
 )  # fmt: skip

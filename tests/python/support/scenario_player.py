@@ -4,7 +4,7 @@
 import gc
 import json
 import os
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from unittest.mock import patch
 
 import torch
@@ -158,7 +158,8 @@ class Job:
         except byzccl.FaultyDeviceError as stop:
             error = type(stop).__name__
         if error:
-            self.robust.watch.close()
+            with suppress(byzccl.DamagedModelError):  # It does after a refused save.
+                self.robust.watch.close()
         return {"error": error, "step": step, **self.health(), **self.model()}
 
     def health(self):

@@ -32,7 +32,6 @@ def healthy(name, *events, options=CHECKS | RAISE, program=None, clean=10):
 HEALTHY = [
     row("defaults", LOG, run(103, clean=100)),
     row("defaults-in-bfloat16", LOG, run(13, clean=0), program=Program(dtype="bfloat16")),
-    row("nan-metric", CHECKS, run(13, Event("nan_metric", 3), Event("save", 7), clean=10)),
     healthy("against-faults"),
     healthy("against-attackers", options=ATTACKERS | RAISE),
     healthy("not-enforced", options=CHECKS | RAISE | {"enforce": False}),
@@ -228,6 +227,13 @@ DAMAGED_MODELS = [
             stop=damaged(13),
             stop_in_cpp=damaged(12),  # step() acts on its confirmation; a Python hook defers that.
             are_equal=False,
+        ),
+    ),
+    row(
+        "nan-metric-stops-nothing",
+        CHECKS,
+        run(
+            13, Event("nan_metric", 3), Event("save", 7), warnings={"non-finite-model": ()}, clean=0
         ),
     ),
     row("huge-weight", CHECKS | WARN, ruined("flip_weight", clean=5)),

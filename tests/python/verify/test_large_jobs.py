@@ -177,7 +177,7 @@ def test_only_the_ends_of_a_wrong_link_between_stages_post_their_messages(rank):
         return {key.split("/")[-3] for key in keys if "messages/details/" in key}
 
     job = Pipeline()
-    robust, close = job.monitored("robustify", 10)
+    robust, close = job.monitored("robustify", 10, on_fault="warn")
     steps = until(lambda: on_all_ranks(clean() >= 10), lambda: job.train(1))
     assert posting_ranks() == set()
     with DefectiveCollectives(rank == 1, "send", kind="tail"):

@@ -67,7 +67,7 @@ def test_the_rank_with_the_faulty_kernel_is_named(kind):
         compiled = Job(model, compiles="nothing")
         compiled.train(2)  # DDP then has its final buckets.
         compiled.check_healthy(seed=rank)
-        robust = byzccl.robustify(model, against="faults", verify_every=1)
+        robust = byzccl.robustify(model, verify_every=1, on_fault="warn")
         with defect(0, 2 if rank == BAD else 10**9):
             compiled.train(6, seed=rank)
         return outcomes(robust)

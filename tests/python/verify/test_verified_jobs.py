@@ -51,7 +51,7 @@ def test_a_job_keeps_its_bits_until_a_defect_is_named(form, wrapper, n, tmp_path
             guard(form, model, 0)
         take_steps(model, optimizer, 7)
         expected, (model, optimizer) = state_of(model), job(wrapper)
-        owner = guard(form, model, 4, exclude_file=tmp_path / "hosts")
+        owner = guard(form, model, 4, exclude_file=tmp_path / "hosts", on_fault="warn")
         said = listen()
         take_steps(model, optimizer, 7)
         assert state_of(model) == expected and said == []

@@ -206,7 +206,8 @@ def test_against_leaves_every_given_keyword_as_it_is():
     given = {"integrity": "none", "history": False}
     assert chosen(against="attackers", **given) == (rule, "sharded", "none", False)
     released = ("guarded_mean(f=1)", "sharded", "none", False)
-    assert chosen() == chosen(None, released[0], against="faults", algorithm="sharded") == released
+    assert chosen(None, released[0], against="faults", algorithm="sharded") == released
+    assert chosen(None, released[0]) == released and chosen() == chosen(against="faults")
     assert chosen(against="faults", sketch_seed=1)[1] == "sketched"
     with pytest.raises(byzccl.InvalidArgument, match='"faults" or "attackers", got "bugs"'):
         chosen(against="bugs")

@@ -328,7 +328,9 @@ def test_a_host_name_stays_text(tmp_path, cli, monkeypatch):
 def test_the_log_goes_on_when_rank_0_is_lost(shared, tmp_path):
     def body(rank):
         ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
-        robust = byzccl.robustify(ddp, "guarded_mean(f=1)", survive=True, timeout=20)
+        robust = byzccl.robustify(
+            ddp, "guarded_mean(f=1)", survive=True, timeout=20, verify_every=0
+        )
         byzccl.watch(robust, log=tmp_path / f"{1 if shared else rank}.jsonl")
         for step in range(8):
             if (rank, step) == (0, 5):

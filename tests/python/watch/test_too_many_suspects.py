@@ -127,7 +127,7 @@ def test_every_rank_stops_in_the_same_step_and_may_go_on(late):
         f"[too-many-suspects] step 19: 2 ranks are suspects, and {RULE} tolerates 1: "
     )
     assert re.search(f"rank 1 {why.format(9)}.*; rank 3 {why.format(19)}", said)
-    assert 'add on_exceed="warn" to byzccl.watch(robust, ...)' in said
+    assert 'byzccl.watch(robust, policy="warn", on_exceed="warn")' in said
 
 
 @on_ranks(N, limit=90)

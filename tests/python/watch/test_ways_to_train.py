@@ -133,7 +133,8 @@ def test_a_recipe_learns_what_plain_pytorch_learns(name, wrapper, recipe):
 
         if way.has_outliers:
             late = [step for step in guarded.altered if step >= WARM_UP]
-            assert len(late) <= math.ceil((way.steps - WARM_UP) / 100)
+            # A rank that is ahead of the others in its outliers must wait for them.
+            assert len(late) <= math.ceil((way.steps - WARM_UP) / 25)
         elif (name, wrapper, recipe) == ("text, layer drop", "fsdp2", "attackers"):
             # One rank alone uses a layer in these steps, and nothing bounds its gradient yet.
             assert guarded.altered == [0, 1]

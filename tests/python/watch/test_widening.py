@@ -271,7 +271,7 @@ def test_rare_samples_pass_and_a_fault_does_not_while_a_grad_scaler_changes_its_
 @pytest.mark.parametrize("scale", [1, 1024])
 def test_the_first_nan_that_makes_no_suspect_is_logged(scale):
     def body(rank):
-        job, usual = Job(), dict.fromkeys(range(4), scale)
+        job, usual = Job(verify_every=0), dict.fromkeys(range(4), scale)
         job.step(dict.fromkeys(range(4), math.inf))
         lines, warnings = listen(logging.INFO), listen()
         for bad in ({}, {1: math.nan}, {}, {1: math.nan}, {2: 30 * scale}):

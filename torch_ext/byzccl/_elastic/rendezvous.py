@@ -43,7 +43,7 @@ class Rendezvous:
     """Forms the process group of a training job, at the start and whenever a process rejoins.
 
         rendezvous = byzccl.Rendezvous(store, rank, size)
-        rendezvous.train(model, optimizer, take_step, steps, "guarded_mean(f=1)")
+        rendezvous.train(model, optimizer, take_step, steps)
 
     A restarted process runs the same program. A program with its own training loop calls join()
     instead. docs/guide/operations.md has an example, and docs/reference/operations.md the limits.

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import traceback
 import weakref
@@ -23,7 +24,7 @@ from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.tensors import is_capturing
 
 _LOADER = "torch.distributed.checkpoint.state_dict_loader"
-"""Its load() reads the state dict of each Stateful object, and then overwrites the tensors."""
+"""Its load() overwrites the tensors of a state dict, which it or the program has read before."""
 
 
 class _Hook:
@@ -110,7 +111,8 @@ class Saves(Source):
             return
         step = self._steps if self._next_step is None else self._next_step()
         update = monitor.optimizers.updates_before(step) or step
-        self._core.before_save(monitor.core, is_model, step, update, partial(self._search, monitor))
+        search = partial(self._search, monitor)
+        self._core.before_save(monitor.core, is_model, step, update, _LOADER in sys.modules, search)
 
     def _search(self, monitor: Monitor) -> _C.Damage | None:
         """The verifier observes only the thread that trains, which another one must not pause."""

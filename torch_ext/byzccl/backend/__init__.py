@@ -17,7 +17,7 @@ from byzccl._inputs.arguments import integer_of, text_of, type_name
 from byzccl._messages import warn_in_python
 from byzccl._torch import c10d
 from byzccl.errors import InvalidArgument
-from byzccl.options import BackendKeywords, CommunicatorOptions, complete, shows
+from byzccl.options import LEAST_MAJORITY, BackendKeywords, CommunicatorOptions, complete, shows
 from byzccl.rule import RuleLike, core_rule
 
 NAME = "byzccl"
@@ -41,7 +41,8 @@ class Options(_C.BackendOptions):
     `assume_gradients`.
 
     Args:
-        rule: computes the sums. With None all sums are plain.
+        rule: computes the sums. "auto" is guarded_mean with the f of the recipe against faults,
+            or with f=1 if the voters are nodes. With None all sums are plain.
         inner: the backends that do everything else, in the notation of torch.distributed. The
             default is "cpu:gloo,cuda:nccl", or "cpu:gloo" without a GPU.
         min_numel: a sum of fewer elements is plain, unless it is a recognized gradient. By default
@@ -62,7 +63,7 @@ class Options(_C.BackendOptions):
     @shows(BackendKeywords, unsupported=True)
     def __init__(
         self,
-        rule: RuleLike | None = "guarded_mean(f=1)",
+        rule: RuleLike | None = "auto",
         *,
         inner: str | None = None,
         min_numel: int = 2,
@@ -82,6 +83,8 @@ class Options(_C.BackendOptions):
             raise WrongType(
                 f"assume_gradients must be True, False or None, got {type_name(assume_gradients)}"
             )
+        self._is_auto, self._ranks_per_voter = rule == "auto", options.ranks_per_voter
+        rule = _auto_rule(LEAST_MAJORITY) if self._is_auto else rule
         super().__init__(
             None if rule is None else core_rule(rule),
             integer_of(min_numel, "min_numel"),
@@ -90,6 +93,11 @@ class Options(_C.BackendOptions):
             assume_gradients,
         )
         self.inner = None if inner is None else text_of(inner, "inner")
+
+
+def _auto_rule(voters: int) -> str:
+    recipe = core_rule(_C.rule_against("faults", max(voters, LEAST_MAJORITY)))
+    return f"guarded_mean(f={recipe.terms[0][1]['f']})"
 
 
 def register() -> None:
@@ -106,6 +114,8 @@ def _make(opts: c10d.BackendArguments, given: object) -> c10d.BackendBase:
     if not isinstance(chosen, _C.BackendOptions):
         raise InvalidArgument(f"pg_options must be byzccl.Options, got {type_name(chosen)}")
     rule = None if chosen.rule is None else core_rule(chosen.rule)
+    if isinstance(chosen, Options) and chosen._is_auto and chosen._ranks_per_voter != "node":
+        rule = core_rule(_auto_rule(opts.group_size // chosen._ranks_per_voter))
     if rule is not None:
         rule.check_ranks(opts.group_size, chosen.communicator)
     backends = _inner(getattr(chosen, "inner", None))

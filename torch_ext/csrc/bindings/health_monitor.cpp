@@ -727,14 +727,14 @@ void bind_monitor(py::module_& m) {
       .def(py::init<>())
       .def(
           "before_save",
-          [](Saves& saves, Monitor& x, bool is_model, Step step, Step update,
+          [](Saves& saves, Monitor& x, bool is_model, Step step, Step update, bool may_be_load,
              const py::object& search) {
             const Saves::Part part = is_model ? Saves::Part::kModel : Saves::Part::kState;
             const auto found = [&] { return search().cast<std::optional<Damage>>(); };
-            may_stop(x, [&] { saves.before_save(x, {part, step, update}, found); });
+            may_stop(x, [&] { saves.before_save(x, {part, step, update, may_be_load}, found); });
           },
           py::arg("monitor"), py::arg("is_model"), py::arg("step"), py::arg("update"),
-          py::arg("search"));
+          py::arg("may_be_load"), py::arg("search"));
   m.def(
       "resolve_settings",
       [](std::optional<Step> verify_every, const py::object& on_fault, bool enforces) {

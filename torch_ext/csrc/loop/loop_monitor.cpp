@@ -1,11 +1,15 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/loop/loop_monitor.hpp"
 
+#include <unistd.h>
+
 #include <c10/util/Type.h>
 #include <torch/optim/optimizer.h>
 
 #include <algorithm>
 #include <atomic>
+#include <cstdio>
+#include <cstdlib>
 #include <limits>
 #include <numeric>
 #include <typeinfo>
@@ -34,6 +38,19 @@ bool is_exiting() {
     ~Sentinel() { has_begun = true; }
   } kSentinel;
   return has_begun;
+}
+
+/// The process in which a replica has ended with damage, and could not throw. Otherwise it is 0.
+std::atomic<pid_t>& failed_process() {
+  static std::atomic<pid_t> process = 0;
+  return process;
+}
+
+/// It runs after the program's exit handlers and static destructors, so it cuts none of them off.
+[[gnu::destructor]] void exit_for_damage() {
+  if (failed_process() != getpid()) return;
+  static_cast<void>(std::fflush(nullptr));
+  std::_Exit(FaultyDeviceError::kExitCode);
 }
 
 Warning failure_of(const std::exception& error, const health::Ranks& ranks) {
@@ -478,9 +495,9 @@ void LoopMonitor::close(bool may_stop, bool has_failed) {
     error = health::make_warning("step-failed",
                                  {{"error", "an exception has ended the training loop"}});
   }
+  // After a failure, the device may be waiting for a collective that never ends.
+  const bool may_wait = !has_failed && !replica_.hook.error() && !is_exiting();
   try {
-    // After a failure, the device may be waiting for a collective that never ends.
-    const bool may_wait = !has_failed && !replica_.hook.error() && !is_exiting();
     if (may_wait && passes_ > 0 && !is_capturing(replica_.communicator.device())) {
       checks_.finish();
       take_steps(/*all=*/true);
@@ -491,7 +508,12 @@ void LoopMonitor::close(bool may_stop, bool has_failed) {
     monitor_.close(failure_of(thrown, monitor_.ranks()), /*is_stop=*/false, /*may_stop=*/false);
     throw;
   }
-  monitor_.close(error, is_stop, may_stop);
+  try {
+    monitor_.close(error, is_stop, may_stop || may_wait);
+  } catch (const FaultyDeviceError&) {
+    if (may_stop) throw;
+    failed_process() = getpid();
+  }
 }
 
 /// It compares no replicas, because one rank may have loaded other weights to test them.

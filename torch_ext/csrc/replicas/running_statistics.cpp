@@ -31,6 +31,11 @@ constexpr std::string_view kVarianceSuffix = "running_var";
 /// The first updates move the statistics from their initial values to those of the data.
 constexpr std::int64_t kSettlingUpdates = 10;
 constexpr double kRuinousGrowth = 10;
+/// It applies during those updates, and after a growth, which may be a lasting change of the data.
+constexpr double kAbsurdGrowth = 1000;
+/// A step may pass one bad batch through a layer several times, as for two views of a picture.
+constexpr std::int64_t kMostRefusals = 4;
+constexpr double kInfinity = std::numeric_limits<double>::infinity();
 /// The variance of a layer without input decays to 0. Its return to the initial 1 is no damage.
 constexpr double kLeastScale = 1 / kRuinousGrowth;
 
@@ -103,8 +108,11 @@ class RunningStatistics::Layers {
     const std::int64_t layers = std::ssize(views_) / width;
     layer_of_ = tensor_of_.div(width, "floor");
     updates_ = at::zeros({layers}, integers);
-    is_settled_ = at::zeros({layers}, integers.dtype(at::kBool));
+    refusals_ = at::zeros({layers}, integers);
     scales_ = at::zeros({layers, width}, integers.dtype(at::toOpMathType(kept_.scalar_type())));
+    growth_ = at::full({layers, 1}, kInfinity, scales_.options());
+    initial_ = at::zeros({width}, scales_.options());
+    initial_.narrow(0, 0, 1).fill_(1);
   }
 
   bool has_shapes_of(const StatisticsGroup& group) const {
@@ -119,13 +127,18 @@ class RunningStatistics::Layers {
   void take_over(const Layers& old) {
     kept_.copy_(old.kept_);
     updates_.copy_(old.updates_);
-    is_settled_.copy_(old.is_settled_);
+    refusals_.copy_(old.refusals_);
+    growth_.copy_(old.growth_);
     scales_.copy_(old.scales_);
   }
 
   void remember(const StatisticsGroup& group) {
     kept_.copy_(at::flatten_dense_tensors(group.tensors));
-    if (has_pairs_) at::ge_out(is_settled_, updates_, kSettlingUpdates);
+    if (!has_pairs_) return;
+    growth_.view(-1)
+        .fill_(kRuinousGrowth)
+        .masked_fill_(updates_ < kSettlingUpdates, kAbsurdGrowth)
+        .masked_fill_(refusals_ >= kMostRefusals, kInfinity);
   }
 
   void undo_damage(const StatisticsGroup& group, bool limits_growth) {
@@ -147,7 +160,6 @@ class RunningStatistics::Layers {
   /// Returns each layer's largest standard deviation and mean, with infinity for NaN. A single
   /// channel says too little, because healthy ones fall silent and return.
   at::Tensor scales_of(const at::Tensor& flat) const {
-    constexpr double kInfinity = std::numeric_limits<double>::infinity();
     const at::Tensor sizes = flat.abs().to(scales_.scalar_type()).nan_to_num_(kInfinity, kInfinity);
     at::Tensor scales = at::zeros_like(scales_);
     scales.view(-1).scatter_reduce_(0, tensor_of_, sizes, "amax");
@@ -160,12 +172,14 @@ class RunningStatistics::Layers {
     const at::Tensor is_broken = after.isinf().any(1) > before.isinf().any(1);
     // Statistics that the program has reset may return to their earlier scale at once.
     const at::Tensor usual = at::maximum(before, scales_).clamp_min_(kLeastScale);
-    const at::Tensor limit = at::maximum(usual, usual.narrow(1, 0, 1)).mul_(kRuinousGrowth);
-    const at::Tensor has_grown = (after > limit).any(1).logical_and_(is_settled_) > is_broken;
+    const at::Tensor limit = at::maximum(usual, usual.narrow(1, 0, 1)).mul_(growth_);
+    const at::Tensor knows_data = (before != initial_).any(1);
+    const at::Tensor has_grown = (after > limit).any(1).logical_and_(knows_data) > is_broken;
     if (!limits_growth) has_grown.zero_();
     // Only the passes that update a layer count for it, because a model may use it rarely.
-    updates_.add_((after != before).any(1) > is_broken);
-    updates_.masked_fill_(has_grown, kSettlingUpdates - 1);
+    const at::Tensor is_updated = (after != before).any(1) > is_broken;
+    updates_.add_(is_updated).masked_fill_(has_grown, kSettlingUpdates - 1);
+    refusals_.add_(has_grown).masked_fill_(is_updated > has_grown, 0);
     at::Tensor is_ruined = is_broken.logical_or(has_grown);
     at::where_out(scales_, is_ruined.unsqueeze(1), before, after);
     return is_ruined;
@@ -177,7 +191,9 @@ class RunningStatistics::Layers {
   at::Tensor tensor_of_;           // [elements]
   at::Tensor layer_of_;            // [elements]
   at::Tensor updates_;             // [layers]; after a growth, it lacks one to be settled
-  at::Tensor is_settled_;          // [layers] at the start of the pass
+  at::Tensor refusals_;            // [layers] the growths in a row that were undone
+  at::Tensor growth_;              // [layers, 1] the largest that this pass may cause
+  at::Tensor initial_;             // [tensors of a layer] the scales of a new layer
   at::Tensor scales_;              // [layers, tensors of a layer] after the last pass
 };
 

@@ -21,9 +21,10 @@ struct StatisticsGroup;
 
 /// Guards the running statistics of one model on one rank. One thread at a time may use it.
 ///
-/// A layer gets its previous values back if they were finite and no longer are. After ten updates
-/// it also does if its largest standard deviation or mean has grown tenfold and beyond 1, but not
-/// twice in a row, because the data may have changed for good.
+/// A layer gets its previous values back if they were finite and no longer are. Once it has seen
+/// data, it also does if its largest standard deviation or mean has grown tenfold and beyond 1. In
+/// its first ten updates and after such a growth, that factor is 1,000. The fifth growth in a row
+/// stays, because the data have changed for good.
 ///
 /// It neither communicates nor waits for a device, and its number of operators does not depend on
 /// the number of layers. A CUDA graph can capture it, and autograd does not see its writes.
