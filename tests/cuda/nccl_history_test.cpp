@@ -29,7 +29,7 @@ TEST_CASE("on a device, the history filter clips a vector and then leaves it out
   std::ranges::fill(record.noise, 25);
   record.distances[rules::pair_index(0, 2, kRanks)] = 78;
   record.distances[rules::pair_index(1, 2, kRanks)] = 81;
-  state.insert(state.begin(), -2);
+  state.insert(state.begin(), -3);
 
   const auto body = [&](test::NcclRank& rank) {
     Communicator communicator(rank.transport, options);

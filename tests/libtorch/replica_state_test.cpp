@@ -310,11 +310,11 @@ TEST_CASE("a resumed run has the bits and the counts of an unbroken one") {
   const std::string setting = GENERATE("faults", "attackers", "krum", "momentum", "clipping");
   const double scale = GENERATE(1.0, -5.0, -50.0);
   // The history filter saves no sketches, and their seed is secret, so no decision after the save
-  // may be close. Its outliers are therefore large, and three of them precede the save. Rank 3 is
+  // may be close. Its outliers are therefore large, and seven of them precede the save. Rank 3 is
   // then biased, and only the loaded state can exclude its next gradient, which is no outlier.
   const bool has_filter = setting == "attackers";
   const double outlier = has_filter && scale == -5 ? -500 : scale;
-  const int steps_before = has_filter ? 10 : 5;
+  const int steps_before = has_filter ? 22 : 5;
   CAPTURE(setting, outlier);
   Texts saved(5);
   const auto start = [&](Worker& worker) {

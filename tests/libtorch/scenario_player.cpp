@@ -167,7 +167,7 @@ class Job {
     int step = run.at("first");
     try {
       for (; step < run.at("end"); ++step) take_step(step, events_of(run, world_.rank, step));
-      replica_->close();
+      if (program_.at("closes")) replica_->close();
     } catch (const byzccl::CollectiveError&) {
       error = "CollectiveError";
     } catch (const byzccl::DamagedModelError&) {
@@ -176,7 +176,7 @@ class Job {
       error = "FaultyDeviceError";
     }
     try {
-      replica_->close();
+      if (!error.empty()) replica_->close();
     } catch (const byzccl::DamagedModelError&) {  // It does after a refused save.
       error = "DamagedModelError";
     }

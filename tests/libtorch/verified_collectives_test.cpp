@@ -399,6 +399,7 @@ TEST_CASE("RobustDataParallel verifies its own all-reduce and the program's") {
     options.rule = Rule::parse("mean");
     if (rank == 0) options.communicator.warn = [&](const auto& text) { warnings.push_back(text); };
     options.verify = VerifierOptions{.every = 4};
+    options.on_fault = OnFault::kWarn;
     RobustDataParallel replica({{"weight", weight}}, {}, group, options);
     for (int step = 0; step < 14; ++step) {
       loses_input = rank == 1 && step >= 3;

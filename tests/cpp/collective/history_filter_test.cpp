@@ -82,7 +82,7 @@ void train(const Rule& rule, const CommunicatorOptions& options, const std::vect
 
 /// A group of four in which the bad rank fills its record with `claim`.
 test::Transports with_false_records(double claim) {
-  constexpr std::size_t kRecordBytes = (2 + 7 * 4 + 6) * sizeof(double);
+  constexpr std::size_t kRecordBytes = (4 + 10 * 4 + 6) * sizeof(double);
   return test::scripted_group(4, [=](int rank) -> test::Script {
     if (rank != kBad) return {};
     return {.before_send = [=](test::Message& message) {

@@ -100,7 +100,9 @@ def test_an_optimizer_with_parameters_outside_the_model(rank, build, caplog):
 def test_optimizers_that_cause_no_warning(case, caplog):
     def body(rank):
         model, scale = DistributedDataParallel(net()), torch.nn.Parameter(torch.ones(3))
-        byzccl.robustify(model, "mean")
+        # The guard and the checks would break the graph of a compiled step, and so see it.
+        unseen = {"discard_non_finite": False, "verify_every": 0} if case == "compiled" else {}
+        byzccl.robustify(model, "mean", **unseen)
         optimizer = torch.optim.SGD([*model.parameters(), scale], lr=0.5)
         step = optimizer.step
         scale.grad = torch.ones(3)

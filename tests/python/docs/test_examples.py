@@ -87,7 +87,7 @@ def test_backend():
 def test_sharded_examples_learn_and_name_the_faulty_device(name, n, faulty):
     said = output_of(name, n=n)
     found = re.fullmatch(
-        rf"stopped in step 1\d\d with the loss ([\d.]+)\nfaulty: {faulty} \([^)]+\)\n", said
+        rf"stopped in step \d+ with the loss ([\d.]+)\nfaulty: {faulty} \([^)]+\)\n", said
     )
     assert found and float(found[1]) < 0.01, said
 

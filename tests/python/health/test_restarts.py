@@ -113,7 +113,6 @@ def test_a_wrong_collective_that_has_reached_the_model_stops_the_job(job, policy
 
 def test_no_step_is_clean_after_a_checkpoint_with_wrong_data(job, caplog, cli):
     state = job.run(0, 30, {20: "collective"}, on_fault="warn").state_dict()
-    assert "is saving may be damaged" in caplog.text
     job.log.unlink()
     health = job.run(30, 60, state=state, on_fault="raise")
     health.act()

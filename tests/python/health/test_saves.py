@@ -125,9 +125,10 @@ def test_a_save_after_the_stop_raises_too_if_it_cannot_be_part_of_a_rollback():
     job.ruin()
     with pytest.raises(byzccl.DamagedModelError):
         job.train(12)
-    with patch.dict(sys.modules), pytest.raises(byzccl.DamagedModelError):
-        del sys.modules[dcp.load.__module__]
-        job.net.state_dict()
+    with patch.dict(sys.modules):
+        del sys.modules["torch.distributed.checkpoint.state_dict_loader"]
+        with pytest.raises(byzccl.DamagedModelError):
+            job.net.state_dict()
     assert job.net.state_dict()["2.weight"].isnan().any()
     job.robust.watch.close()
 
@@ -218,4 +219,5 @@ def test_every_save_is_searched_unless_most_steps_have_one():
     job.ruin()
     with pytest.raises(byzccl.DamagedModelError):
         job.optimizer.state_dict()
-    job.robust.watch.close()
+    with pytest.raises(byzccl.DamagedModelError):
+        job.robust.watch.close()

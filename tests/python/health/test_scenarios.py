@@ -4,9 +4,9 @@
 import pytest
 import scenario_player
 import torch
-from scenario import RANKS
+from scenario import RANKS, Event, Program
 from scenario_results import LIMIT, NEEDS_CPP_PLAYER, check_outcomes, play_in_cpp, runs_of
-from scenario_table import HEALTHY, TABLE
+from scenario_table import CHECKS, HEALTHY, TABLE, row, run
 
 import ranks
 
@@ -59,3 +59,24 @@ def test_a_healthy_job_trains_the_model_of_the_plain_mean(folder, plain, scenari
     tolerance = 2**-5 if scenario.program.dtype == "bfloat16" else 1e-4
     for found, wanted in zip(runs_of(scenario, folder), runs_of(scenario, plain), strict=True):
         torch.testing.assert_close(found.weights(), wanted.weights(), rtol=0, atol=tolerance)
+
+
+@pytest.mark.parametrize(
+    "play", [play_in_python, pytest.param(play_in_cpp, marks=NEEDS_CPP_PLAYER)]
+)
+def test_a_refused_save_leaves_the_last_checkpoint(play, tmp_path):
+    """It is no row of the table, because the ranks race to log what each has seen alone."""
+    ruined = run(13, Event("save", 5), Event("nan_weight", 7), Event("save", 7))
+    scenario = row("refused", CHECKS, ruined, run(13, Event("load", 5), first=5))
+    play([scenario], tmp_path)
+    first, resumed = (each.outcome() for each in runs_of(scenario, tmp_path))
+    assert (first.stop, first.clean) == (("DamagedModelError", 7), 5)
+    assert (resumed.stop, resumed.clean, resumed.learns) == (None, 10, True)
+
+
+@NEEDS_CPP_PLAYER
+def test_a_cpp_program_that_just_ends_with_a_damaged_model_fails(tmp_path):
+    ruined = run(13, Event("flip_weight", 12))
+    play_in_cpp(
+        [row("ends", CHECKS, ruined, program=Program(closes=False))], tmp_path, exit_code=86
+    )

@@ -57,7 +57,7 @@ def test_every_rule_guards_unless_told_otherwise(rank, kind):
             job.train(4)
         robust.watch.close()
         expected = ["non-finite-update"] if rank == 0 and count == 1 else []
-        if not is_guarded:  # Closing finds the ruined model.
+        if not is_guarded and rank == 0:  # Closing finds the ruined model.
             expected.append("non-finite-model")
         assert codes(said) == expected
 

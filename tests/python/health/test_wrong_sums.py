@@ -62,6 +62,7 @@ def test_later_steps_are_clean_only_if_the_sum_was_discarded(rank, kind, code, t
         assert last_clean >= 12 if kind == "bit" else last_clean == 4
         assert [(each.step, each.outcome) for each in job.robust.verdicts()] == [(7, "collective")]
         state, sums = job.robust.state_dict(), job.sums()
+        assert count("saving-after-fault", lines) == (rank == 0 and kind != "bit")
     with trainer(kind, **FAULTS, verify_every=4) as resumed:
         resumed.robust.load_state_dict(state)
         assert resumed.sums() == sums == (1, kind == "bit")

@@ -94,6 +94,8 @@ class Program:
     wraps_only_head: bool = False
     steps_directly: bool = False
     """Whether C++ calls optimizer.step() instead of replica.step(optimizer)."""
+    closes: bool = True
+    """Whether C++ calls close() before it destroys the replica."""
 
 
 @dataclass(frozen=True)

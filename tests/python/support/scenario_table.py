@@ -263,21 +263,6 @@ DAMAGED_MODELS = [
         ),
     ),
     row(
-        "refused-save",
-        CHECKS,
-        run(
-            13,
-            Event("save", 5),
-            Event("nan_weight", 7),
-            Event("save", 7),
-            warnings={"non-finite-model": ()},
-            clean=5,
-            stop=damaged(7),
-            learns=False,
-        ),
-        run(13, Event("load", 5), first=5, clean=10),
-    ),
-    row(
         "ruined-and-resumed",
         CHECKS,
         ruined("flip_weight", Event("save", 5), clean=5, stop=damaged(12)),

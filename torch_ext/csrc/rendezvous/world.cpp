@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <bit>
 #include <byzccl/error.hpp>
 #include <byzccl/launcher.hpp>
 #include <byzccl/nodes.hpp>
@@ -22,7 +23,6 @@
 #include <vector>
 
 #include "csrc/environment.hpp"
-#include "csrc/transport/socket_interface.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/byzccl_world.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
@@ -39,14 +39,14 @@ bool stays_on_loopback(const Launch& launch) {
 
 /// Returns a socket for a TCPStore, which by itself would listen on all interfaces.
 int listen_on_loopback(std::uint16_t port) {
-  ::byzccl::transport::HostAddress address = {};
-  address.v4.sin_family = AF_INET;
-  address.v4.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
-  address.v4.sin_port = htons(port);
+  const auto address = std::bit_cast<sockaddr>(sockaddr_in{.sin_family = AF_INET,
+                                                           .sin_port = htons(port),
+                                                           .sin_addr = {htonl(INADDR_LOOPBACK)},
+                                                           .sin_zero = {}});
   const int made = ::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
   const int on = 1;  // The closed connections of the previous run must not keep the port.
   if (made >= 0 && ::setsockopt(made, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on) == 0 &&
-      ::bind(made, &address.any, sizeof address.v4) == 0 && ::listen(made, SOMAXCONN) == 0)
+      ::bind(made, &address, sizeof address) == 0 && ::listen(made, SOMAXCONN) == 0)
     return made;
   const int reason = errno;
   if (made >= 0) ::close(made);
