@@ -37,7 +37,10 @@ struct Loop {
     model->bias.data().zero_();
     model->to(world.device);
     auto options = bt::DataParallelOptions::against(byzccl::Threat::kFaults, model, world.group);
-    if (verify_every > 0) options.verify = {.every = verify_every};
+    if (verify_every > 0) {
+      options.verify = {.every = verify_every};
+      options.on_fault = bt::OnFault::kWarn;
+    }
     options.communicator.on_warning = [this](const auto& warning) { codes.insert(warning.code); };
     replica.emplace(model, world.group, options);
     for (int each = 0; each < kWarmUp; ++each) step();

@@ -21,6 +21,7 @@ NEEDS_THREE_GPUS = pytest.mark.skipif(0 < torch.cuda.device_count() < 3, reason=
 REPLAYED_LOOP = LOOP.parents[1] / "tests/replayed_loop"
 SAMPLE = [
     "against-faults",
+    "defaults-in-bfloat16",
     "nan-batch-on-two-ranks",
     "nan-sample-in-batch-norm",
     "attacker-in-the-ring",
@@ -57,7 +58,7 @@ def test_a_graph_replays_the_steps_of_a_loop(tmp_path):
     path = tmp_path / "results.json"  # With NCCL_DEBUG, NCCL writes to stdout too.
     subprocess.run([*launcher(), REPLAYED_LOOP, path], check=True, timeout=LIMIT)
     results = json.loads(path.read_text())
-    assert results["healthy"] == {"is_equal": True, "codes": []}
+    assert results["healthy"] == {"is_equal": True, "codes": ["replays-unseen"]}
     assert results["beside"] == {"non_finite_updates": 3, "is_finite": True}
     lost = results["lost"]
     assert "updates-lost" in lost["codes"]

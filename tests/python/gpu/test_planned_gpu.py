@@ -91,7 +91,8 @@ def test_a_repeated_call_or_step_only_launches(path):
         assert only_launches("backend", lambda: dist.all_reduce(x, group=group)) == 0
 
         for kind, model, selections in (("DDP", small_buckets(), 1), ("FSDP2", sharded(), 3)):
-            robust, step = byzccl.robustify(model, RULE, **options), step_of(model)
+            # The suspect would make the next steps checks, which allocate.
+            robust, step = byzccl.robustify(model, RULE, verify_every=0, **options), step_of(model)
             steps = DDP_WARM_UP if kind == "DDP" else 4  # The watch names the suspect meanwhile.
             for _ in range(steps):
                 step()
@@ -105,10 +106,38 @@ def test_a_repeated_call_or_step_only_launches(path):
     on_gpus(N, body, nccl=True)
 
 
+def test_with_the_defaults_a_step_only_launches_and_undoes_ruined_statistics():
+    def body(rank):
+        torch.manual_seed(0)
+        norm = torch.nn.BatchNorm1d(8)
+        layers = torch.nn.Sequential(torch.nn.Linear(8, 8), norm, torch.nn.Linear(8, 1)).cuda()
+        model = DistributedDataParallel(layers, broadcast_buffers=False)
+        byzccl.robustify(model)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        torch.manual_seed(1 + rank)
+        batches = list(torch.randn(20, 64, 8).cuda())
+
+        def step():
+            optimizer.zero_grad()
+            model(batches.pop()).square().mean().backward()
+            optimizer.step()
+
+        for _ in range(DDP_WARM_UP + 8):  # The results of the first check arrive meanwhile.
+            step()
+            torch.cuda.synchronize()
+            dist.barrier()
+        before = norm.running_var.clone()
+        batches[-1].mul_(torch.nan if rank == 0 else 1)
+        only_launches("defaults", step, reads=True)
+        assert torch.equal(norm.running_var, before) == (rank == 0)
+
+    on_gpus(N, body, nccl=True)
+
+
 def test_a_ddp_step_with_a_previous_output_only_launches():
     def body(rank):
         model = small_buckets()
-        robust = byzccl.robustify(model, "centered_clipping(tau=1)", planned=True)
+        robust = byzccl.robustify(model, "centered_clipping(tau=1)", planned=True, verify_every=0)
         step = step_of(model)
         for _ in range(DDP_WARM_UP):
             step()
