@@ -54,7 +54,7 @@ def test_probes_keep_the_bits_under_fsdp(way):
         net = nn.Sequential(mlp(), Block(way))
         for module in (net[1], net):
             fully_shard(module, mesh=init_device_mesh("cpu", (N,)))
-        robust = byzccl.robustify(net, "mean", probe_every=every)
+        robust = byzccl.robustify(net, "mean", probe_every=every, on_fault="warn")
         if every:  # Nothing has been gathered yet.
             assert outcomes(robust.probe(net, batch(0))) == only("healthy")
         for step in range(4):

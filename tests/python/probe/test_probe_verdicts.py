@@ -71,7 +71,7 @@ def test_a_confirmed_device_is_logged_ignored_and_excluded(enforce, tmp_path):
     def body(rank):
         net = mlp()
         ddp = DistributedDataParallel(net)
-        options = {"against": "faults", "exclude_file": hosts, "enforce": enforce}
+        options = {"verify_every": 0, "on_fault": "warn", "exclude_file": hosts, "enforce": enforce}
         robust = byzccl.robustify(ddp, probe_every=3, **options)
         byzccl.watch(robust, log=log)
         corrupt(net[2], slightly)
@@ -184,7 +184,7 @@ class Tempered(nn.Sequential):
 @pytest.mark.nightly
 @on_ranks(N, limit=150)
 def test_software_that_differs_gets_its_own_words(rank):
-    net, ddp, robust = started(Tempered(), robust_buffers=True)
+    net, ddp, robust = started(Tempered(), robust_buffers=True, enforce=False)  # No repair.
     ddp.output_device = rank  # On GPUs it differs between the ranks of a host.
     changes = {
         "the training flag; look for a model.eval()": lambda on: net.train(not on),

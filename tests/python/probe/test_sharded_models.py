@@ -84,7 +84,7 @@ def build(kind, policy=None, **options):
 @pytest.mark.parametrize("kind", RANKS)
 def test_a_device_is_named_and_its_replica_no_longer_counts(kind):
     def body(rank):
-        net, model, robust, loss = build(kind, against="faults", probe_every=2)
+        net, model, robust, loss = build(kind, probe_every=2, on_fault="warn")
         optimizer = torch.optim.SGD(getattr(model, "_module_parameters", model.parameters()), 0.1)
         with logged() as said:
             train(model, 3, loss, optimizer)
@@ -140,7 +140,7 @@ def test_probes_keep_the_bits_with_accumulation_and_mixed_precision(kind):
 
 @on_ranks(6, limit=150)
 def test_replicas_whose_shards_differ_are_software(rank):
-    net, model, robust, _ = build("HSDP")
+    net, model, robust, _ = build("HSDP", enforce=False)  # No repair.
     model(batch(0)).sum().backward()
     if rank == 3:
         net.first.weight.to_local().data.add_(1e-3)

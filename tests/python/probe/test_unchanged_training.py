@@ -220,7 +220,8 @@ def test_probes_keep_the_buffers_of_a_scripted_module():
         torch.manual_seed(0)
         net = torch.jit.script(nn.Sequential(nn.BatchNorm1d(16), nn.Linear(16, 4)))
         ddp = DistributedDataParallel(net, broadcast_buffers=False)
-        byzccl.robustify(ddp, probe_every=every)
+        # TorchScript reorders the gradients once it is warm, which changes a sum under sketched.
+        byzccl.robustify(ddp, "guarded_mean(f=1)", probe_every=every)
         train(ddp, 3)
         return bits(net)[0]
 

@@ -320,7 +320,7 @@ def test_a_fault_that_the_replay_cannot_repeat_is_not_called_data(rank):
     job = Job(rank, robust={"momentum": 0.9}).train(1)
     job.fault.change = once(lambda gradient: 1e4 * gradient) if rank == BAD else None
     found = job.train(4).outcomes()
-    job = Job(rank, ddp={"broadcast_buffers": False})
+    job = Job(rank, ddp={"broadcast_buffers": False}, robust={"enforce": False})  # The NaN stays.
     norm, poison = job.ddp.module[1], once(lambda x: math.nan * x if rank == BAD else x)
     norm.register_forward_pre_hook(lambda _, args: poison(args[0]))
     norm.register_forward_hook(lambda _, args, output: output + norm.running_mean.clone())
