@@ -79,7 +79,8 @@ def test_an_adapter_equals_its_framework_and_guards_it(name, tmp_path):
 @pytest.mark.parametrize("name", [name for name, each in ADAPTERS.items() if not each.is_variant])
 def test_verification_keeps_the_bits_and_names_a_defective_device(name):
     verifying = FAULTS | {"verify_every": 1}
-    jobs = [Job(FAULTS), Job(verifying), Job(verifying, is_defective=True)]
+    warning = verifying | {"on_fault": "warn"}  # A verdict that stops the job takes 12 checks.
+    jobs = [Job(FAULTS | {"verify_every": 0}), Job(verifying), Job(warning, is_defective=True)]
     plain, healthy, defective = ADAPTERS[name].run(N, jobs)
     assert torch.equal(healthy.parameters, plain.parameters)
     assert (healthy.said, healthy.verdicts) == ([], {})

@@ -148,7 +148,7 @@ def test_models_that_share_a_config_wrap_its_function_once():
 
 def test_each_bucket_has_a_report_and_the_watch_needs_no_zero_grad_buffer():
     def body(rank):
-        robust = robustify(model := model_of(**OVERLAP))
+        robust = robustify(model := model_of(**OVERLAP), "guarded_mean(f=1)")
         model.zero_grad_buffer = partial(type(model).zero_grad_buffer, model)
         train(model, factor=-1000)
         assert sorted(robust.reports()) == ["bucket 0", "bucket 1"]

@@ -137,7 +137,7 @@ def test_probes_keep_the_bits_and_name_a_faulty_device(train, mode, tmp_path):
             probed, robust = run(probe_every=1)
         assert probed == plain and said == []
         assert [verdict.outcome for verdict in robust.probe()] == ["healthy"] * N
-        _, robust = run(lambda layer: corrupt(layer, slightly), probe_every=2)
+        _, robust = run(lambda layer: corrupt(layer, slightly), probe_every=2, on_fault="warn")
         return [record.rank for record in robust.watch.ranks() if record.verdict == "device"]
 
     assert torchrun(body, limit=240) == [[BAD]] * N

@@ -293,7 +293,7 @@ def test_the_watch_ignores_a_suspect_and_begins_again_after_a_restart(tmp_path):
     def body(group):
         def start():
             manager = manager_of(group)
-            robust = robustify(manager, "trimmed_mean(f=1)")
+            robust = robustify(manager, "trimmed_mean(f=1)", verify_every=0)
             options = {"policy": "ignore", "measure_every": 1, "log": tmp_path / "log"}
             return manager, robust, byzccl.watch(robust, **options)
 
@@ -393,7 +393,7 @@ def test_a_spare_is_no_vote(how):
 def test_a_first_step_of_one_vote_is_refused():
     def body(group):
         with pytest.raises(byzccl.InvalidArgument, match="use_async_quorum=False"):
-            robustify(manager_of(group, use_async_quorum=True))
+            robustify(manager_of(group, use_async_quorum=True), "guarded_mean(f=1)")
 
     groups(body)
 
@@ -403,7 +403,7 @@ def test_sketches_stop_and_name_a_bad_group_with_the_traffic_of_an_all_reduce():
 
     def body(group):
         manager = manager_of(group)
-        robust = robustify(manager, algorithm="sketched")
+        robust = robustify(manager, "guarded_mean(f=1)", algorithm="sketched")
         for _ in range(3):
             manager.start_quorum()
             strided = (x[group] * (100 if group == BAD else 1)).T

@@ -3,7 +3,6 @@
 
 from dataclasses import replace
 from functools import partial
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -71,8 +70,8 @@ def test_the_trainer_of_the_example(monkeypatch, tmp_path):
             dcp.save({"train_state": state}, checkpoint_id=tmp_path / str(passes))
             dcp.load({"train_state": resumed}, checkpoint_id=tmp_path / str(passes))
             assert resumed.robust[0].state_dict()["passes"] == passes
-        trainer.model_parts[0].register_state_dict_pre_hook(Mock(side_effect=byzccl.Error("NaN")))
-        with pytest.raises(byzccl.Error, match="NaN"):  # On a GPU, robustify adds such a hook.
+        next(trainer.model_parts[0].parameters()).data.mul_(torch.nan)
+        with pytest.raises(byzccl.DamagedModelError):  # torchtitan caches the model's state dict.
             trainer.state_dict()
         return trainer.robust[0].rule, trainer.robust[0].report().step
 

@@ -34,11 +34,12 @@ class Counts:
         is_small = tensor.numel() <= (_MAX_COUNTS if is_sum else 1)
         if not (is_small or is_sum):
             return False
-        found = self._on_heap if self._model is None else self._model.parameters()
-        gradients = (p.grad for p in found if type(p.grad) is torch.Tensor)
-        if any(not g.is_sparse and g.data_ptr() == tensor.data_ptr() for g in gradients):
+        if self._is_gradient(tensor):
             return False
         if not is_small:
+            vars(self).pop("_on_heap", None)  # Its parameter may have had no gradient before.
+            if self._is_gradient(tensor):
+                return False
             raise InvalidArgument(
                 f"byzccl cannot tell whether this sum of shape {list(tensor.shape)} is a gradient. "
                 "If it is, pass reduce_op=ReduceOp.AVG. If it holds counts, use an integer dtype, "
@@ -46,8 +47,13 @@ class Counts:
             )
         return True
 
+    def _is_gradient(self, tensor: torch.Tensor) -> bool:
+        found = self._on_heap if self._model is None else self._model.parameters()
+        gradients = (p.grad for p in found if type(p.grad) is torch.Tensor)
+        return any(not g.is_sparse and g.data_ptr() == tensor.data_ptr() for g in gradients)
+
     @functools.cached_property
     def _on_heap(self) -> list[torch.Tensor]:
-        """A Manager does not know its model, nor a gradient its parameter. This searches once."""
+        """A Manager does not know its model, nor a gradient its parameter."""
         found = (each for each in gc.get_objects() if issubclass(type(each), torch.nn.Parameter))
-        return [parameter for parameter in found if parameter.data.numel() <= _MAX_COUNTS]
+        return [each for each in found if each.data.numel() <= _MAX_COUNTS or each.grad is not None]
