@@ -114,7 +114,7 @@ def _make(opts: c10d.BackendArguments, given: object) -> c10d.BackendBase:
     if not isinstance(chosen, _C.BackendOptions):
         raise InvalidArgument(f"pg_options must be byzccl.Options, got {type_name(chosen)}")
     rule = None if chosen.rule is None else core_rule(chosen.rule)
-    if isinstance(chosen, Options) and chosen._is_auto and chosen._ranks_per_voter != "node":
+    if isinstance(chosen, Options) and chosen._is_auto and isinstance(chosen._ranks_per_voter, int):
         rule = core_rule(_auto_rule(opts.group_size // chosen._ranks_per_voter))
     if rule is not None:
         rule.check_ranks(opts.group_size, chosen.communicator)
