@@ -79,7 +79,7 @@ auto parsed(const std::optional<std::string>& text, Parse parse) {
 /// Takes and returns Python's keywords, of which None is an omitted one.
 py::dict setting_of(int ranks, bool has_gpus, int ranks_per_node, int ranks_per_voter,
                     const py::kwargs& given) {
-  const auto get = [&]<class Value>(const char* name, Value) {
+  const auto get = [&]<class Value>(const char* name, const Value&) {
     return given.contains(name) ? given[name].cast<std::optional<Value>>() : std::nullopt;
   };
   const auto [setting, against] =
