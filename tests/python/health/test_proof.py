@@ -125,9 +125,10 @@ def test_a_split_beside_the_noise_stops_the_job(rank):
 def test_a_split_stops_a_job_whose_updates_are_not_seen(rank):
     (job := Ddp()).monitored("robustify", 4, **POLICY)
     job.update = lambda: None
+    job.train(2)  # The first check finds the replicas equal.
     job.net[0].weight.data[0, 0] += rank
     with pytest.raises(DamagedModelError, match="replicas-split"):
-        job.train(260)
+        job.train(264)
 
 
 def fill(job, rows, value):
