@@ -78,7 +78,8 @@ bool finds_defect(int rank, const example::Store& store) {
       byzccl::torch::make_process_group(store, rank, kRanks, std::chrono::seconds(20));
   torch::nn::Linear model(16, 16);
   byzccl::torch::RobustDataParallel replica(model, group);
-  for (int step = 0; step < 8; ++step) replica.backward(model(torch::randn({64, 16})).relu().sum());
+  for (int step = 0; step < 20; ++step)  // The verdict takes 12 failed checks.
+    replica.backward(model(torch::randn({64, 16})).relu().sum());
   const auto& verdicts = replica.verdicts();
   return verdicts.size() == 2 && verdicts[0].outcome == "transient" &&
          verdicts[1].rank == kByzantineRank && verdicts[1].outcome == "device" &&
