@@ -55,7 +55,7 @@ def _images_of(rng: Generator, labels: Array, is_test: bool) -> Array:
 @dataclass
 class Task(ABC):
     sizes: tuple[int, int, int]
-    """Of the input, the hidden layer and the output."""
+    """These are the widths of the input, the hidden layer and the output."""
     rates: tuple[float, float]
     """The learning rates of SGD and of AdamW."""
 
