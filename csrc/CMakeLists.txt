@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: MIT
 find_package(Threads REQUIRED)
+find_package(ZLIB REQUIRED)  # for the rotated parts of a run log; Debian has it as zlib1g-dev
 # For SHA-256. The archive where there is one: then a wheel needs no libcrypto.so, of which Python
-# loads its own. Not by FindOpenSSL, which would ask for zlib and all else that other parts need.
+# loads its own. Not by FindOpenSSL, which would ask for all that its other parts need.
 find_library(CRYPTO_LIBRARY NAMES libcrypto.a crypto)
 find_path(CRYPTO_INCLUDE_DIR openssl/sha.h)
 if(NOT CRYPTO_LIBRARY OR NOT CRYPTO_INCLUDE_DIR)
@@ -17,7 +18,7 @@ list(REMOVE_ITEM sources ${health_sources})
 add_library(byzccl_health OBJECT ${health_sources})
 target_include_directories(byzccl_health PRIVATE ${PROJECT_SOURCE_DIR} ${PROJECT_SOURCE_DIR}/include)
 target_compile_options(byzccl_health PRIVATE $<$<CONFIG:Release>:-O1>)  # It computes little.
-target_link_libraries(byzccl_health PRIVATE byzccl_flags byzccl_json)
+target_link_libraries(byzccl_health PRIVATE byzccl_flags byzccl_json ZLIB::ZLIB)
 add_library(byzccl SHARED ${sources} $<TARGET_OBJECTS:byzccl_health>)
 add_library(byzccl::byzccl ALIAS byzccl)
 target_include_directories(byzccl
@@ -25,7 +26,8 @@ target_include_directories(byzccl
   PRIVATE ${PROJECT_SOURCE_DIR})
 target_include_directories(byzccl SYSTEM PRIVATE ${HWY_INCLUDE_DIR} ${CRYPTO_INCLUDE_DIR})
 target_link_libraries(byzccl
-  PRIVATE $<BUILD_INTERFACE:byzccl_flags> ${HWY_LIBRARY} ${CRYPTO_LIBRARY} Threads::Threads ${CMAKE_DL_LIBS})
+  PRIVATE $<BUILD_INTERFACE:byzccl_flags> ${HWY_LIBRARY} ${CRYPTO_LIBRARY} $<BUILD_INTERFACE:ZLIB::ZLIB>
+    Threads::Threads ${CMAKE_DL_LIBS})
 # Our copy stays hidden: it neither replaces another OpenSSL in the process nor is replaced by one.
 target_link_options(byzccl PRIVATE LINKER:--exclude-libs,libcrypto.a)
 target_compile_features(byzccl PUBLIC cxx_std_20)
@@ -46,6 +48,9 @@ set_target_properties(byzccl_attack PROPERTIES EXPORT_NAME attack SOVERSION ${BY
 byzccl_unity_build(16 byzccl byzccl_health)
 # Optimizing the code that fills the table would take longer than it ever runs.
 set_source_files_properties(health/message_table.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON COMPILE_OPTIONS -O0)
+# This one parses each number of a run log.
+set_source_files_properties(health/history/entries.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON
+  COMPILE_OPTIONS $<$<CONFIG:Release>:-O2>)
 set_target_properties(byzccl_health PROPERTIES UNITY_BUILD_MODE GROUP)
 foreach(source ${health_sources})
   cmake_path(GET source PARENT_PATH folder)

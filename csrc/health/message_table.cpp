@@ -45,7 +45,9 @@ const std::string kDiffer =
     "the replicas differ in the values of the parameter {parameter} (ranks {groups})";
 const std::string kDevice = "{who} has a faulty device (verdict \"device\"). Evidence: {reason}";
 const Wording::Cases kDeviceActions = {
-    {"excluded", "Its gradient is excluded from now on, but later checkpoints may be damaged"},
+    {"excluded",
+     "Its gradient is excluded from now on. Steps are clean again once the other ranks pass a "
+     "periodic check with equal replicas"},
     {"kept", "None, because the rule can exclude no more ranks. Its gradient is still used"},
     {"observed", "None, so the rank stays in the job, and later checkpoints may be damaged"},
     {"elsewhere",
@@ -121,8 +123,8 @@ std::vector<Message> device_messages() {
            "{machine} was confirmed as faulty at step {since}, and is still in this job, running "
            "{who}",
        .action =
-           {"No step is clean until it is released. Where byzccl can tell its rank and exclude a "
-            "gradient, it does so after the first check"},
+           {"Where byzccl can tell its rank and exclude a gradient, it does so after the first "
+            "check. Otherwise no step is clean until it is released"},
        .advice = {kRelease},
        .repeat = Repeat::kOnce,
        .alarm = "Faulty host in the job"},
@@ -136,7 +138,8 @@ std::vector<Message> device_messages() {
        .alarm = "Faulty host in the job"},
       {.code = "excluded-host-present",
        .seen = "{hosts} is still in this job, although {path} lists it as faulty",
-       .action = {"No step is clean until it is released"},
+       .action = {"No step is clean until it is released, unless the run log names its faulty "
+                  "device, and that gradient is excluded"},
        .advice = {"Remove the host from the job or, if it was repaired, from the file"},
        .alarm = "Faulty host in the job"},
       {.code = "probe-summary",
@@ -883,6 +886,13 @@ std::vector<Message> file_messages() {
        .action = {"It is loaded, but no step of this run is clean"},
        .advice = {"{restart}"},
        .alarm = "The loaded checkpoint may be damaged"},
+      {.code = "resumed-from-damage",
+       .seen = "{path} shows that the checkpoint from which this run has resumed may be damaged",
+       .action = {"The job trains on, but its checkpoints count as damaged too"},
+       .advice =
+           {"Resume from newest_clean_checkpoint(). If you trust this checkpoint, start a new "
+            "run log"},
+       .alarm = "The loaded checkpoint may be damaged"},
       {.code = "state-absent",
        .seen = "{checkpoint} holds no state of byzccl{place}",
        .action = {"Only the rest is loaded, and byzccl counts its steps from 0 again"},
@@ -918,6 +928,17 @@ std::vector<Message> file_messages() {
        .seen = "no checkpoint is known to be clean, because {path} has no run",
        .action = {"All checkpoints count as unchecked"},
        .advice = {"Give all runs of the job this file as log="}},
+      {.code = "log-incomplete",
+       .seen = "the run log {path} has a gap: {gap}",
+       .action = {.cases = {{"choice", "The checkpoints in the gap count as damaged"},
+                            {"start",
+                             "The job starts, but trusts any device that only the missing entries "
+                             "have confirmed as faulty"}}},
+       .advice = {"Restore the missing entries, or keep the log's rotated parts for longer"}},
+      {.code = "log-overlap",
+       .seen = "several runs have written {path} at once, and only some vouch for {newest}",
+       .action = {"It is not chosen, because any of them may have saved it"},
+       .advice = {"If they are separate jobs, give each a log of its own"}},
       {.code = "log-not-written",
        .seen = "{path} cannot be written: {error}",
        .action = {kRetries},

@@ -164,7 +164,9 @@ void Monitor::distrust(const std::string& source, const Distrusted& found) {
         !(settings_.enforces && settings_.trusts_ranks && host_.exclude(rank / ranks_.per_row));
   const Notice notice{"distrusted-device", found.step, {{"who", ranks_.name(found.ranks)}}};
   if (is_kept || finds_shards()) return take_damage(source, {found.step, notice});
-  record_.note(source, Failed{found.step});
+  // The other ranks' checks vouch for a job in which all such gradients are excluded.
+  const bool is_excluded = found.identified.size() == found.ranks.size();
+  record_.note(source, is_excluded ? Evidence(Passed{found.step}) : Evidence(Failed{found.step}));
 }
 
 bool Monitor::finds_shards() {
@@ -338,7 +340,9 @@ Saved Monitor::saved() const {
 void Monitor::warn_of_save() {
   const bool speaks = ranks_.speaks();
   const bool is_affected = is_faulty(ranks_.own) || (has_shards_ && speaks);
-  const bool has_device = is_affected && !record_.faulty().empty();
+  const std::int64_t clean = record_.clean().value_or(Moment{-1}).step;
+  const auto is_recent = [&](const Verdict& each) { return each.step >= clean; };
+  const bool has_device = is_affected && std::ranges::any_of(record_.faulty(), is_recent);
   const bool is_wrong = record_.wrong_since() && speaks;
   const bool is_damaged = !record_.damage().empty() && speaks;
   if (!(has_device || is_wrong || is_damaged) || std::exchange(has_warned_of_save_, true)) return;
@@ -366,8 +370,15 @@ void Monitor::warn_of_load(const Saved& saved) {
   }
 }
 
+void Monitor::load(std::int64_t step, const Saved& saved) {
+  record_.resume(saved, /*has_other_ranks=*/false);
+  log_load(step,
+           saved);  // first, because an entry with a step would tell where the run has resumed
+  warn_of_load(saved);
+  resume(saved, /*has_other_ranks=*/false);
+}
+
 void Monitor::resume(const Saved& saved, bool has_other_ranks) {
-  record_.resume(saved, has_other_ranks);
   checked_.reset();
   host_.resume(saved.counters, /*has_loaded=*/!has_other_ranks);
   warn_of_present(saved.faulty);
@@ -376,7 +387,9 @@ void Monitor::resume(const Saved& saved, bool has_other_ranks) {
 void Monitor::regroup(Ranks ranks) {
   std::swap(ranks_, ranks);  // The old functions end last, because that may run Python.
   release_collective();
-  resume(saved(), /*has_other_ranks=*/true);
+  const Saved state = saved();
+  record_.resume(state, /*has_other_ranks=*/true);
+  resume(state, /*has_other_ranks=*/true);
 }
 
 }  // namespace byzccl::health

@@ -7,6 +7,8 @@
 #include <utility>
 
 #include "csrc/health/claim.hpp"
+#include "csrc/health/inspections/damage.hpp"
+#include "csrc/health/inspections/replica_findings.hpp"
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {
@@ -14,11 +16,6 @@ namespace {
 
 /// At most so many steps have ended that the monitor has not got yet.
 constexpr std::int64_t kMostLag = 2;
-
-bool is_later_entry(const Json& entry, const Json& other) {
-  const Json& time = field(entry, "time");
-  return time.is_number() && field(other, "time").is_number() && time > field(other, "time");
-}
 
 }  // namespace
 
@@ -50,19 +47,11 @@ void Monitor::open_log(const std::optional<std::filesystem::path>& path) {
 
 /// A clean checkpoint predates the log's faulty devices.
 void Monitor::read_earlier_runs() {
-  const auto last = [&](const char* event) {
-    Json entry;
-    use_log([&] { entry = log_->last(event); });
-    return entry;
-  };
-  try {
-    logged_faults_ = last("check").get<Saved>().faulty;
-  } catch (const InvalidArgument&) {  // A damaged entry names no device.
-  }
+  History history;
+  block([&] { history = log_->history(); });
+  logged_faults_ = history.faulty_devices();
   warn_of_present(logged_faults_);
-  if (settings_.on_fault != OnFault::kThrowIfDamaged) return;
-  const Json attempt = last("attempt");
-  last_attempt_ = is_later_entry(last("released"), attempt) ? Json() : attempt;
+  if (settings_.on_fault == OnFault::kThrowIfDamaged) last_attempt_ = history.last_attempt();
 }
 
 void Monitor::start_log() {
@@ -94,7 +83,27 @@ void Monitor::write_start() {
     log_->cancel_start();
     throw;
   }
+  if (const Json load = std::exchange(unlogged_load_, {}); !load.is_null()) write("loaded", load);
   repeat_verdicts();
+}
+
+void Monitor::log_load(std::int64_t step, const Saved& saved) {
+  Json fields{{"step", step}, {"last_clean_time", saved.clean ? saved.clean->time : std::nullopt}};
+  if (!record_.causes(OnFault::kThrowIfDamaged).empty() || record_.wrong_since())
+    fields["failed"] = true;
+  // The entry must not begin the run, because byzccl.watch() may still replace the log.
+  if (log_->has_started()) return write("loaded", fields);
+  unlogged_load_ = std::move(fields);
+}
+
+void Monitor::note_judged(std::int64_t step, bool has_passed) {
+  // An inspection sees no error of a device or a collective.
+  const auto is_inspection = [](const std::string& x) {
+    return x == kFiniteValues || x == kReplicas;
+  };
+  const bool is_sound = has_passed && std::ranges::all_of(record_.failing(), is_inspection) &&
+                        record_.causes(OnFault::kThrowIfDamaged).empty() && !record_.wrong_since();
+  if (log_->has_started()) write("judged", {{"step", step}, {"sound", is_sound}});
 }
 
 void Monitor::begin_findings(std::int64_t step) {
@@ -133,7 +142,7 @@ void Monitor::take_over_log(std::int64_t step) {
 
 void Monitor::use_log(const std::function<void()>& work) {
   block(work);
-  if (const std::optional<Warning> error = log_->take_error()) say(*error);
+  for (const Warning& error : log_->take_errors()) say(error);
 }
 
 void Monitor::write(const std::string& event, const Json& fields) {
@@ -281,7 +290,7 @@ void Monitor::tell_own_damage(Notice notice) {
   try {
     block([&] {
       if (log_->shares_file())
-        append_entry(log_->path().value(), message_of(notice.code).event, fields);
+        append_entry(log_->path().value(), entry_of(message_of(notice.code).event, {}, fields));
     });
   } catch (const std::filesystem::filesystem_error&) {  // This rank has logged the message.
   }
@@ -298,7 +307,7 @@ void Monitor::log_last_error(const Warning& error) {
     const auto period = static_cast<std::int64_t>(unix_time()) / kRepeatPause.count();
     if (log_->shares_file() &&
         keys->put_first(concat("last-error/", period), concat(own)) == concat(own)) {
-      append_entry(log_->path().value(), "warning", warning_fields(error, own, 1));
+      append_entry(log_->path().value(), entry_of("warning", {}, warning_fields(error, own, 1)));
     }
   };
   try {

@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "csrc/health/history/reader.hpp"
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {
@@ -52,10 +53,8 @@ void Monitor::recall_faults(const std::optional<std::filesystem::path>& log) {
     if (hosts && std::filesystem::is_regular_file(*hosts) &&
         ::access(hosts->c_str(), R_OK | W_OK) == 0)
       listed_hosts_ = read_hosts(*hosts);
-    Json check;
-    if (log && std::filesystem::is_regular_file(*log))
-      block([&] { check = last_entry(*log, "check"); });
-    logged_faults_ = check.get<Saved>().faulty;
+    if (log && (std::filesystem::is_regular_file(*log) || !std::filesystem::exists(*log)))
+      block([&] { logged_faults_ = read_history(*log, /*is_strict=*/false).faulty_devices(); });
   } catch (const std::filesystem::filesystem_error&) {
   } catch (const InvalidArgument&) {
   }
@@ -124,7 +123,8 @@ std::vector<Verdict> Monitor::publish(std::int64_t step, const Diagnoses& diagno
       withdraw(step, job_rank);
       tell({"device-cleared", step, {{"who", among.name({rank})}}});
     }
-    if (outcome == "transient" || outcome == "device")
+    // A further error of a confirmed device says nothing about the steps without its gradient.
+    if ((outcome == "transient" || outcome == "device") && record_.outcome(job_rank) != "device")
       record_.note_error(job_rank, /*is_confirmed=*/outcome == "device");
     const bool is_notable = outcome != "healthy" && !diagnosis.is_quiet;
     const bool is_new =

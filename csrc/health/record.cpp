@@ -105,8 +105,14 @@ std::vector<std::string> Record::failing() const {
 }
 
 Record::Outcome Record::conclude(const std::vector<std::string>& required) {
-  // A faulty device may pass by chance.
-  if (!failing().empty() || wrong_since_ || !faulty().empty()) return Outcome::kFailed;
+  if (!failing().empty() || wrong_since_) return Outcome::kFailed;
+  // A faulty device may pass by chance, so only the steps without its gradient can be clean.
+  std::int64_t confirmed = -1;
+  for (const auto& [rank, each] : standing_) {
+    if (each.verdict.outcome != "device") continue;
+    if (each.is_damage) return Outcome::kFailed;
+    if (each.resumption == resumptions_) confirmed = std::max(confirmed, each.verdict.step);
+  }
   std::optional<std::int64_t> step;
   for (const std::string& source : required) {
     const auto found = evidence_.find(source);
@@ -116,6 +122,7 @@ Record::Outcome Record::conclude(const std::vector<std::string>& required) {
     step = std::min(passed->step, step.value_or(passed->step));
   }
   if (!step) return Outcome::kNotCovered;
+  if (*step <= confirmed) return Outcome::kFailed;
   go_to(moment_at(*step));
   return Outcome::kPassed;
 }
@@ -257,6 +264,7 @@ bool Record::uphold(int job_rank, Standing standing) {
     if (old.is_damage == standing.is_damage ? old.stops : old.is_damage) return false;
   }
   if (standing.verdict.outcome == "healthy") return false;
+  standing.resumption = resumptions_;
   standing_[job_rank] = std::move(standing);
   return true;
 }

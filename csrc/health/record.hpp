@@ -44,6 +44,7 @@ struct Standing {
   std::string said;
   bool stops = false;      ///< whether OnFault::kThrow stops the job for it
   bool is_damage = false;  ///< whether only a checkpoint can help
+  int resumption = 0;      ///< Record::resumptions() then. A load renumbers the steps.
 };
 
 /// Only the monitor changes it. It is the same on all ranks.

@@ -1,15 +1,25 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/health/run_log.hpp"
 
+#include <unistd.h>
+
 #include <byzccl/error.hpp>
+#include <random>
+#include <tuple>
 
 #include "csrc/health/advice.hpp"
+#include "csrc/health/history/reader.hpp"
 #include "csrc/health/messages.hpp"
 
 namespace byzccl::health {
 namespace {
 
 constexpr std::chrono::seconds kReadPause{1};
+
+std::string new_run_id() {
+  std::random_device device;
+  return concat(std::hex, std::uniform_int_distribution(1ULL << 44, (1ULL << 48) - 1)(device));
+}
 
 }  // namespace
 
@@ -77,9 +87,14 @@ bool RunLog::request_mail(bool is_urgent) {
   return was_idle;
 }
 
-std::optional<Warning> RunLog::take_error() {
+std::vector<Warning> RunLog::take_errors() {
   const std::lock_guard lock(mutex_);
-  return std::exchange(error_, std::nullopt);
+  return std::exchange(errors_, {});
+}
+
+void RunLog::add_error(Warning error) {
+  const std::lock_guard lock(mutex_);
+  errors_.push_back(std::move(error));
 }
 
 template <class Work>
@@ -89,8 +104,8 @@ void RunLog::with_file(const Work& work) {
   work(*file_);
   has_unwritten_ = file_->has_unwritten();
   if (const std::optional<std::string> error = file_->take_error()) {
-    const std::lock_guard lock(mutex_);
-    error_ = make_warning("log-not-written", {{"path", file_->path().string()}, {"error", *error}});
+    add_error(
+        make_warning("log-not-written", {{"path", file_->path().string()}, {"error", *error}}));
   }
 }
 
@@ -107,8 +122,59 @@ void RunLog::begin_run(const std::optional<std::filesystem::path>& path) {
 void RunLog::open(State state) {
   const std::lock_guard file_lock(file_mutex_);
   file_.emplace(path().value());
+  read_earlier_runs();
+  run_.clear();
+  serial_ = 0;
+  began_damaged_ = false;
+  if (state == State::kStarted && history_) std::tie(run_, serial_) = history_->newest_id();
+  if (run_.empty()) run_ = new_run_id();
   written_at_ = std::chrono::steady_clock::now();
   state_ = state;
+}
+
+/// A log that cannot be read must not stop the job.
+void RunLog::read_earlier_runs() {
+  const std::filesystem::path& path = file_->path();
+  history_.reset();
+  const bool is_readable =
+      std::filesystem::is_regular_file(path) && ::access(path.c_str(), R_OK) == 0;
+  if (!is_readable && std::filesystem::exists(path)) return;  // It may be a pipe.
+  std::string gap;
+  try {
+    history_ = read_history(path, /*is_strict=*/false);
+    gap = history_->judge(unix_time()).gap;
+  } catch (const InvalidArgument& error) {
+    gap = error.what();
+  } catch (const std::filesystem::filesystem_error& error) {
+    gap = error_text(error);
+  }
+  if (gap.empty()) return;
+  add_error(
+      make_warning("log-incomplete", {{"path", path.string()}, {"gap", gap}, {"case", "start"}}));
+}
+
+Json RunLog::next_entry(const std::string& event, const Json& fields) {
+  if (event != "start" && event != "step") ++serial_;
+  Json entry = entry_of(event, {{"run", run_}, {"serial", serial_}}, fields);
+  try {
+    if (history_ && event == "step") {
+      LoggedStep step;
+      step.run = run_;
+      step.serial = serial_;
+      step.step = logged::integer(field(entry, "step"));
+      step.time = logged::number(field(entry, "time"));
+      history_->add_step(0, step);
+    } else if (const auto run = history_ ? history_->add(0, entry) : std::nullopt) {
+      const bool is_load = event == "loaded" || event == "resumed";
+      if (!is_load && event != "check") return entry;
+      const bool is_damaged = history_->began_damaged(*run);
+      entry["began_damaged"] = is_damaged;
+      if (!std::exchange(began_damaged_, is_damaged) && is_damaged)
+        add_error(make_warning("resumed-from-damage", {{"path", file_->path().string()}}));
+    }
+  } catch (const MalformedEntry&) {  // Another rank has forwarded it, and the readers report it.
+  }
+  return entry;
 }
 
 void RunLog::open_mailbox() {
@@ -128,18 +194,23 @@ bool RunLog::shares_file() const {
   }
 }
 
-Json RunLog::last(const std::string& event) {
-  Json entry;
-  with_file([&](LogFile& file) { entry = file.last(event); });
-  return entry;
+History RunLog::history() {
+  const std::lock_guard file_lock(file_mutex_);
+  return history_.value_or(History());
 }
 
 void RunLog::start(const std::filesystem::path& path, const Json& header) {
   with_file([&](LogFile& file) {
     if (state_ != State::kStarting) return;
-    if (path != file.path()) file.move_to(path);
-    file.write("start", header);
-    for (const auto& [event, fields] : std::exchange(before_start_, {})) file.write(event, fields);
+    if (path != file.path()) {
+      file.move_to(path);
+      read_earlier_runs();
+    }
+    // The name of the run before lets a reader notice if that is missing.
+    const std::string before = history_ ? history_->newest_id().first : "";
+    file.write(next_entry("start", before.empty() ? header : joined(header, {{"after", before}})));
+    for (const auto& [event, fields] : std::exchange(before_start_, {}))
+      file.write(next_entry(event, fields));
     written_at_ = std::chrono::steady_clock::now();
     state_ = State::kStarted;
   });
@@ -148,7 +219,7 @@ void RunLog::start(const std::filesystem::path& path, const Json& header) {
 void RunLog::write(const std::string& event, const Json& fields) {
   with_file([&](LogFile& file) {
     written_at_ = std::chrono::steady_clock::now();
-    if (state_ == State::kStarted) return file.write(event, fields);
+    if (state_ == State::kStarted) return file.write(next_entry(event, fields));
     if (is_open()) before_start_.emplace_back(event, fields);
   });
 }
@@ -185,7 +256,7 @@ void RunLog::close(bool has_failed) {
   bool has_end = false;
   with_file([&](LogFile& file) {
     has_end = state_ == State::kStarted;
-    if (has_end) file.write("end", {{"outcome", has_failed ? "failed" : "finished"}});
+    if (has_end) file.write(next_entry("end", {{"outcome", has_failed ? "failed" : "finished"}}));
     file.close();
   });
   state_ = has_end ? State::kEnded : State::kNone;
@@ -193,7 +264,7 @@ void RunLog::close(bool has_failed) {
 
 void RunLog::amend(const std::string& event, const Json& fields) {
   with_file([&](LogFile& file) {
-    if (has_ended()) file.amend(event, fields);
+    if (has_ended()) file.amend(next_entry(event, fields));
   });
 }
 

@@ -15,6 +15,7 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/health/history/history.hpp"
 #include "csrc/health/json.hpp"
 #include "csrc/health/log_file.hpp"
 #include "csrc/health/mailbox.hpp"
@@ -53,18 +54,20 @@ class RunLog {
   bool forward_entry(const std::string& event, const Json& fields);
   /// Asks for the other ranks' warnings, at most once in a second unless it `is_urgent`.
   bool request_mail(bool is_urgent);
-  /// Returns the warning "log-not-written", if that is due.
-  std::optional<Warning> take_error();
+  /// Returns the warnings about the log that are due.
+  std::vector<Warning> take_errors();
 
   /// Begins a run, after close() has ended the last one.
   void begin_run(const std::optional<std::filesystem::path>& path);
+  /// Opens the file, and reads the earlier runs.
   /// @param state  kOpen, or kStarting like claim_start(), or kStarted to continue another rank's
   /// @throws std::filesystem::filesystem_error
   void open(State state);
   void open_mailbox();
   /// Whether this rank sees the file in which another one has begun this run.
   bool shares_file() const;
-  Json last(const std::string& event);
+  /// Returns what the log says so far. It is empty if the file cannot be read.
+  History history();
   /// Writes the start entry, to `path` from now on.
   void start(const std::filesystem::path& path, const Json& header);
   void write(const std::string& event, const Json& fields);
@@ -74,7 +77,7 @@ class RunLog {
   void deliver_mail();
   /// A run that has a start must get an end, or else it looks as if it was killed.
   void close(bool has_failed);
-  /// Adds an entry to the run that has ended, unless the file may have a newer one.
+  /// Adds an entry to the run that has ended.
   void amend(const std::string& event, const Json& fields);
 
  private:
@@ -82,6 +85,10 @@ class RunLog {
   void with_file(const Work& work);
   std::shared_ptr<Mailbox> mailbox() const;
   void receive(const std::string& text);
+  // These need `file_mutex_`.
+  void read_earlier_runs();
+  Json next_entry(const std::string& event, const Json& fields);
+  void add_error(Warning error);
 
   std::atomic<State> state_ = State::kNone;
   std::atomic<bool> has_unwritten_ = false;
@@ -92,13 +99,18 @@ class RunLog {
   std::mutex file_mutex_;  // It is held during I/O. Lock it before `mutex_`.
   std::optional<LogFile> file_;
   std::vector<std::pair<std::string, Json>> before_start_;  // other threads' entries
+  /// It also gets this run's entries, to tell whether a loaded checkpoint may be damaged.
+  std::optional<History> history_;
+  std::string run_;          // It tells this run's entries from those of other jobs and models.
+  std::int64_t serial_ = 0;  // It counts those that are no steps, so that a reader misses none.
+  bool began_damaged_ = false;
 
   mutable std::mutex mutex_;
   std::optional<std::filesystem::path> path_;
   double began_at_ = 0;
   std::shared_ptr<Mailbox> mailbox_;
   std::optional<std::chrono::steady_clock::time_point> read_at_;
-  std::optional<Warning> error_;
+  std::vector<Warning> errors_;
 };
 
 }  // namespace byzccl::health

@@ -27,7 +27,8 @@ SECTIONS = {
         integrations.flower.RobustStrategy""",
     "Finding bad ranks": """
         verify Verifier Verified declare_pure declare_pure_kernels
-        Verdict newest_clean_checkpoint watch Watch
+        Verdict newest_clean_checkpoint list_checkpoints deletable_checkpoints Checkpoint
+        watch Watch
         RankRecord Replay""",
     "Replica checks and fault tolerance": "check_replicas Drift Rendezvous",
     "Vectors in one process": "aggregate explain pre_aggregate Report report.CheckedResult",

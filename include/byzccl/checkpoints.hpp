@@ -5,12 +5,27 @@
 #pragma once
 
 #include <byzccl/warning.hpp>
+#include <cstdint>
 #include <filesystem>
 #include <functional>
 #include <optional>
 #include <string>
+#include <vector>
 
 namespace byzccl {
+
+/// What the run log says about a checkpoint, from the best to the worst.
+enum class CheckpointStatus : std::uint8_t {
+  kClean,        ///< A later check has passed, for all models of the job.
+  kUnchecked,    ///< No check covers it, and the log has neither a finding nor a gap.
+  kMayBeDamaged  ///< A finding or a gap concerns it, or the checkpoint that its run has loaded.
+};
+
+struct Checkpoint {
+  std::filesystem::path path;
+  double time = 0;  ///< the Unix time at which its last file was written
+  CheckpointStatus status = CheckpointStatus::kUnchecked;
+};
 
 struct CheckpointOptions {
   /// A glob below the folder, such as "step-*", that matches the checkpoints, which are files or
@@ -21,8 +36,8 @@ struct CheckpointOptions {
   /// Also accepts a checkpoint about which no check says anything, such as the last one of a
   /// healthy run. A job then loses no steps in an ordinary restart.
   bool allow_unchecked = false;
-  /// It is called if newer checkpoints are passed over, or if the log has no run. By default, the
-  /// warning goes to stderr.
+  /// It is called if newer checkpoints are passed over, or if the log has a gap or no run. By
+  /// default, the warning goes to stderr.
   std::function<void(const Warning&)> warn = {};
 };
 
@@ -31,13 +46,31 @@ struct CheckpointOptions {
 /// A checkpoint is clean if it was saved before a check that all ranks passed, by a run that did
 /// not resume from a damaged one. Only the times of the files are read, so a copy must keep them.
 /// The call changes no file and does not communicate. Before a job's first run, the folder and the
-/// log need not exist. Python's function of the same name makes the same choice.
-/// @param log  the file that all runs of the job were given as their log. Its rotated parts are
-///             read too, and damaged lines are skipped.
+/// log need not exist. If it returns nothing although list_checkpoints() finds some, a job should
+/// stop, and not begin anew.
+/// @param log  the file that all runs of the job were given as their log. Its rotated parts and the
+///             logs of the job's other models are read too.
 /// @throws InvalidArgument if `log` is no run log, or the pattern is empty or absolute
 /// @throws std::filesystem::filesystem_error if a file cannot be read
 std::optional<std::filesystem::path> newest_clean_checkpoint(const std::filesystem::path& folder,
                                                              const std::filesystem::path& log,
                                                              const CheckpointOptions& options = {});
+
+/// Returns the checkpoints in `folder`, the newest first. There are none before a job's first run.
+/// @param pattern  as in CheckpointOptions
+/// @throws as newest_clean_checkpoint()
+std::vector<Checkpoint> list_checkpoints(const std::filesystem::path& folder,
+                                         const std::filesystem::path& log,
+                                         const std::optional<std::string>& pattern = std::nullopt);
+
+/// Returns the checkpoints that no restart needs, the newest first. It deletes nothing.
+///
+/// It leaves out the newest `keep`, the newest clean one, and the one that a restart would take if a
+/// fault were found now. Call it on one rank, after a save.
+/// @param pattern  as in CheckpointOptions. It has no default, which would also match other files.
+/// @throws as newest_clean_checkpoint(), and InvalidArgument if `keep` is negative
+std::vector<std::filesystem::path> deletable_checkpoints(const std::filesystem::path& folder,
+                                                         const std::filesystem::path& log,
+                                                         const std::string& pattern, int keep);
 
 }  // namespace byzccl

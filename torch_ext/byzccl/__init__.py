@@ -45,7 +45,12 @@ from byzccl._verify.declared_operators import declare_pure
 from byzccl._verify.launches import declare_pure_kernels
 from byzccl._verify.verified import Verified
 from byzccl._verify.verifier import Verifier, verify
-from byzccl._views.checkpoints import newest_clean_checkpoint
+from byzccl._views.checkpoints import (
+    Checkpoint,
+    deletable_checkpoints,
+    list_checkpoints,
+    newest_clean_checkpoint,
+)
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import RankRecord
 from byzccl._watch.watching import watch
@@ -86,6 +91,7 @@ if TYPE_CHECKING:
     from byzccl import fsdp
 
 __all__ = [
+    "Checkpoint",
     "Collected",
     "CollectiveError",
     "Communicator",
@@ -133,10 +139,12 @@ __all__ = [
     "ddp",
     "declare_pure",
     "declare_pure_kernels",
+    "deletable_checkpoints",
     "explain",
     "forget",
     "fsdp",
     "functional",
+    "list_checkpoints",
     "newest_clean_checkpoint",
     "pre_aggregate",
     "robustify",

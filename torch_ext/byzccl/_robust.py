@@ -399,7 +399,7 @@ class Robust(ABC):
             self._job.align(counts.passes)
             self._job.exclusions.count_from(counts.steps)
             self._job.optimizers.resume(None if self._job.is_replayed else updates)
-            self._job.monitor.load_state_dict(state)
+            self._job.monitor.load_state_dict(state, self._job.next_step())
 
     @abstractmethod
     def _load(self, state: Mapping[str, Any]) -> None:

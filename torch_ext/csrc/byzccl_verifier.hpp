@@ -119,7 +119,8 @@ struct VerifierResults {
   std::vector<OperatorVerdict> verdicts;  ///< those that have changed
   /// The latest step that all ranks have verified, if that is new.
   std::optional<std::int64_t> step;
-  bool passed = false;  ///< whether every rank verified operators then, and found no error
+  /// Whether every rank without the verdict "device" verified operators then, and found no error.
+  bool passed = false;
   std::string problem;  ///< why results are missing, or empty
   std::vector<WrongCollective> collectives = {};  ///< the first wrong one of each new check
   /// The results of MergeAttachments, with their steps.

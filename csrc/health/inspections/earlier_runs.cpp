@@ -102,10 +102,14 @@ Json KnownFaults::merge(const Monitor& monitor, const ReportsByRank& reports,
     const std::vector<Machine> machines =
         all_machines ? all_machines() : machines_by_rank(monitor.ranks());
     std::map<Machine, int> sharers;
-    for (const Machine& each : machines) ++sharers[each];
+    std::set<std::string> unexplained = hosts;  // A faulty device is why its host is listed.
+    for (const Machine& each : machines) {
+      ++sharers[each];
+      if (devices.contains(each)) unexplained.erase(each.host);
+    }
     for (int rank = 0; rank < std::ssize(machines); ++rank) {
       const Machine& own = machines[rank];
-      if (devices.contains(own) || hosts.contains(own.host)) ranks.push_back(rank);
+      if (devices.contains(own) || unexplained.contains(own.host)) ranks.push_back(rank);
       if (devices.contains(own) && sharers[own] == 1) identified.push_back(rank);
     }
   }

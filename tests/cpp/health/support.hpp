@@ -7,6 +7,7 @@
 
 #include <atomic>
 #include <filesystem>
+#include <fstream>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -130,10 +131,11 @@ class Folder {
 /// Returns the entries of a run log with that event.
 inline std::vector<Json> entries_of(const std::filesystem::path& log, const std::string& event) {
   std::vector<Json> entries;
-  for_each_line(log, [&](std::string_view line) {
+  std::ifstream file(log);
+  for (std::string line; std::getline(file, line);) {
     if (Json entry = parse_json(line); field(entry, "event") == event)
       entries.push_back(std::move(entry));
-  });
+  }
   return entries;
 }
 

@@ -194,7 +194,7 @@ def test_suspects_and_where_their_log_is_shown(tmp_path, monkeypatch):
 
     (steps,) = ranks.run(1, show, init=False)  # A fork keeps its threads out of pytest.
     assert steps == [list(range(30)), [0, 1, 2]]  # Rank 4 is ignored after step 2.
-    with RunFiles(Path("run.jsonl")) as files:
-        values = {each.name: [x.value for x in each.samples] for each in gauges(files.view())}
+    view = RunFiles(Path("run.jsonl")).view()
+    values = {each.name: [x.value for x in each.samples] for each in gauges(view)}
     assert values["byzccl_left_out"] == [1] and values["byzccl_faulty_devices"] == [0]
     assert len(values["byzccl_times_farther"]) == RANKS

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Python and C++ choose the same checkpoint, also from old and from damaged logs."""
+"""The choice of a checkpoint, from old logs, damaged logs and those of several models."""
 
 import gzip
 import json
@@ -7,10 +7,9 @@ import os
 from pathlib import Path
 
 import pytest
-from both_choices import newest_clean_checkpoint
 
 import byzccl
-from byzccl import _C
+from byzccl import newest_clean_checkpoint
 
 RELEASED = Path(__file__).parents[2] / "released"
 INCIDENT = RELEASED / "7d41283" / "incident.jsonl"
@@ -26,7 +25,7 @@ def save(path, time):
 
 
 def status(folder, log, time):
-    """Returns what both languages make of a single checkpoint of that time."""
+    """Returns what the choice makes of a single checkpoint of that time."""
     save(folder / "1.pt", time)
     if newest_clean_checkpoint(folder, log):
         return "clean"
@@ -121,13 +120,11 @@ def test_an_unfinished_file_is_no_checkpoint(tmp_path, pattern, expected):
         {"event": "start", "time": 1},
     ],
 )
-def test_a_malformed_entry_is_an_error_in_both_languages(tmp_path, entry):
+def test_a_malformed_entry_is_an_error(tmp_path, entry):
     log = tmp_path / "run.jsonl"
     log.write_text(INCIDENT.read_text() + json.dumps(entry) + "\n")
-    with pytest.raises(byzccl.InvalidArgument, match="cannot be read: no entry of a watch"):
-        byzccl.newest_clean_checkpoint(tmp_path, log)
     with pytest.raises(byzccl.InvalidArgument, match="cannot be read: byzccl has not written"):
-        _C.checkpoint_choice_of_cpp(tmp_path, log, None, False)
+        newest_clean_checkpoint(tmp_path, log)
 
 
 def test_a_folder_that_cannot_be_listed_is_an_os_error():

@@ -23,8 +23,8 @@ import byzccl
 from byzccl import _C
 from byzccl._distributed import store_meeting
 from byzccl._inputs.arguments import to_local
-from byzccl._views.run_view import follow
 from ranks import await_events, die, listen, mark, on_ranks
+from views import follow
 
 each_check = pytest.mark.parametrize("check", ["probe_every", "verify_every"])
 probes_nightly = pytest.mark.parametrize(

@@ -12,9 +12,9 @@ from probed import mlp, train
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._views.run_view import follow
 from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from ranks import listen, on_ranks
+from views import follow
 
 
 @on_ranks(RANKS, limit=240)

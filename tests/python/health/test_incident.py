@@ -14,7 +14,6 @@ import pytest
 import torch
 import torch.distributed.checkpoint.state_dict
 import torch.distributed.fsdp
-from both_choices import newest_clean_checkpoint
 from torch import nn
 from torch.distributed import run as torchrun
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
@@ -22,6 +21,7 @@ from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
 import byzccl
 import ranks
+from byzccl import newest_clean_checkpoint
 from pages import ROOT
 
 STEPS, FIRST_BAD_STEP = 40, 13

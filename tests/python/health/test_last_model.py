@@ -11,12 +11,11 @@ from unittest.mock import patch
 import pytest
 import torch
 import torch.distributed as dist
-from both_choices import newest_clean_checkpoint
 from job_kinds import Ddp, Fsdp, Hsdp
 from torch import nan
 
 import byzccl
-from byzccl import _C, DamagedModelError
+from byzccl import _C, DamagedModelError, newest_clean_checkpoint
 from byzccl._inputs.arguments import to_local
 from byzccl._verify import meetings
 from ranks import listen, on_ranks

@@ -27,7 +27,6 @@ from byzccl._health.monitor import Source, Step
 from byzccl._health.replica_comparison import ReplicaComparison
 from byzccl._health.verdict import Diagnosis
 from byzccl._views.files import RunFiles
-from byzccl._views.run_view import follow
 from byzccl.machine import Machine, node_name
 from ranks import listen, run
 
@@ -162,7 +161,7 @@ def test_a_source_warns_stops_the_job_ends_the_clean_steps_and_keeps_its_count(t
         health.act()
     health.close()
     resumed.add(Sums())
-    resumed.load_state_dict(health.state_dict())
+    resumed.load_state_dict(health.state_dict(), 0)
     resumed.passed(10)
     assert (resumed.last_clean_step, resumed.metrics()["byzccl/wrong"]) == (3, 3)
 
@@ -177,7 +176,7 @@ def test_bad_options_and_states_are_refused():
         {"faulty_devices": [(1, "", 1)]},
     ):
         with pytest.raises(byzccl.InvalidArgument, match=next(iter(state))):
-            record().load_state_dict(state)
+            record().load_state_dict(state, 0)
 
 
 def test_a_node_has_the_name_that_its_scheduler_knows(monkeypatch, tmp_path, caplog):
@@ -246,14 +245,13 @@ def test_a_rotated_log_keeps_its_verdict(rotation, tmp_path, cli):
     for step in range(10):
         health.passed(step)
     health.failed(10, {2: DEVICE})
-    with RunFiles(log) as files:
-        live = follow(files.entries())
-        if rotation != "delete":
-            (tmp_path / "run.jsonl.1.gz").write_bytes(gzip.compress(log.read_bytes()))
-        log.write_text("") if rotation == "truncate" else log.unlink()
-        health.missed(20, "the store was silent")
-        health.close()
-        live = follow(files.entries(), live)
+    (files := RunFiles(log)).view()
+    if rotation != "delete":
+        (tmp_path / "run.jsonl.1.gz").write_bytes(gzip.compress(log.read_bytes()))
+    log.write_text("") if rotation == "truncate" else log.unlink()
+    health.missed(20, "the store was silent")
+    health.close()
+    live = files.view()
     assert (live.run, live.step, len(live.history)) == (1, 20, 2)
     shown = json.loads(cli("top", log, "--json")[1])
     assert shown["ranks"][2]["state"] == "faulty since step 10" and len(shown["said"]) == 1

@@ -8,11 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 import torch.distributed.checkpoint as dcp
-from both_choices import newest_clean_checkpoint
 from monitors import Scripted
 
 import byzccl
-from byzccl import CollectiveError
+from byzccl import CollectiveError, newest_clean_checkpoint
 from byzccl._health.advice import Moment
 from byzccl._health.findings import Failed, Notice
 from byzccl._health.verdict import Diagnosis
@@ -29,14 +28,14 @@ class Job:
         self.folder, self.log, self.now = folder, folder / "run.jsonl", START
         self.times = []
 
-    def run(self, first, end, faults=(), hosts="abc", state=None, **options):
+    def run(self, first, end, faults=(), hosts="abc", state=None, is_killed=False, **options):
         """`faults` has the outcome of each check that fails."""
         machines, faults = [Machine(host, "") for host in hosts], dict(faults)
         health = Scripted(machines, self.log, verify_every=10, **options)
         self.checks = Checks(health)
         health.take(self.checks.name, self.checks.finish(health))
         health.add(self.checks)
-        health.load_state_dict(state or {})
+        health.load_state_dict(state or {}, first)
         for step in range(first, end):
             if step % 10 == 0 or step == first:
                 health.note_check(Moment(step, self.now))
@@ -46,6 +45,8 @@ class Job:
             if (step + 1) % 5 == 0:
                 (path := self.folder / f"{step + 1}.pt").touch()
                 os.utime(path, (self.now - 1, self.now - 1))
+        if not is_killed:
+            health.note_judged(end, has_passed=False)
         health.close()
         self._note_time()
         entries = zip(map(json.loads, self.log.read_text().splitlines()), self.times, strict=True)
@@ -157,6 +158,12 @@ def test_a_later_run_vouches_only_for_a_checkpoint_that_it_has_continued(job, re
     job.run(0, 15)
     job.run(resumed, resumed + 2)
     assert job.choices() == expected
+
+
+def test_a_later_run_cannot_vouch_for_steps_whose_findings_were_outstanding(job):
+    job.run(0, 15, is_killed=True)
+    job.run(15, 17)
+    assert job.choices() == (10, 15)
 
 
 def test_a_check_that_proves_nothing_costs_no_checkpoint(job):

@@ -20,10 +20,10 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from both_choices import newest_clean_checkpoint
 from job_kinds import RANKS
 from single_faults import SITES, check_single_fault
 
+from byzccl import newest_clean_checkpoint
 from byzccl._inputs.arguments import to_local
 from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from ranks import listen, run

@@ -10,11 +10,11 @@ import time
 import pytest
 import torch
 import torch.distributed as dist
-from both_choices import newest_clean_checkpoint
 from probed import batch, mlp, train
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
+from byzccl import newest_clean_checkpoint
 from ranks import listen, on_ranks, run
 
 each_form = pytest.mark.parametrize("form", ["robustify", "verify"])

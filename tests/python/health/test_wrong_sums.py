@@ -9,9 +9,9 @@ import torch
 import byzccl
 from bad_link import BAD, FAULTS, N, check_that_only_the_damaged_step_is_lost, net, trainer
 from byzccl._views.answer import answer
-from byzccl._views.run_view import follow
 from ranks import listen, on_ranks
 from shards import unreduced
+from views import follow
 
 ALL_KINDS = ("nan", "bit", "nan_in_result", "bit_in_result")
 WAYS = {

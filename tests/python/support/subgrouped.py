@@ -8,8 +8,7 @@ import torch.distributed as dist
 
 import byzccl
 from bad_link import BAD, FAULTS, net, trainer
-from byzccl._views.entries import entries
-from byzccl._views.run_view import follow
+from byzccl._views.files import RunFiles
 from ranks import await_events, die, mark
 from shards import unreduced
 
@@ -73,8 +72,7 @@ def check_outlier(wrapper, device, log, **options):
         dist.all_reduce(done := torch.zeros(1, device=device))
         done.item()
     if rank == 0:
-        with open(log, "rb") as file:
-            view = follow(entries(file))
+        view = RunFiles(log).view()
         assert [k for k, each in enumerate(view.ranks) if each.suspicion] == [voter]
         assert ("ranks 2 to 3" if wrapper == "hsdp" else f"rank {OUTLIER} ") in view.said[0]
         assert list(view.alarms) == [("suspect-rank", voter)]

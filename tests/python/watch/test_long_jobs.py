@@ -9,7 +9,6 @@ import pytest
 
 from byzccl._views.files import RunFiles
 from byzccl._views.page import read
-from byzccl._views.run_view import follow
 
 
 def write(log, steps, n=64):
@@ -27,16 +26,13 @@ def test_a_longer_log_takes_no_more_memory_and_keeps_its_one_outlier(tmp_path):
     peaks = []
     for steps in 600, 2400:
         write(log := tmp_path / "run.jsonl", steps)
-        with RunFiles(log) as files:
-            tracemalloc.start()
-            try:
-                view, (run,) = read(files)
-                peaks.append(tracemalloc.get_traced_memory()[1])
-            finally:
-                tracemalloc.stop()
+        tracemalloc.start()
+        try:
+            view, (run,) = read(RunFiles(log))
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
         assert (view.ranks[0].farthest, view.ranks[-1].waited) == (50, steps / 2)
         assert list(np.flatnonzero(run.columns()[:, 0] > 1)) == [len(run.columns()) // 2]
-        with RunFiles(log) as files:
-            bare = follow(files.entries(has_ranks=False))
-        assert (bare.steps, bare.step, bare.life) == (steps, steps - 1, view.life)
+        assert (view.steps, view.step) == (steps, steps - 1)
     assert peaks[1] < 1.2 * peaks[0]

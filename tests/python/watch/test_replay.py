@@ -19,8 +19,8 @@ from torch.distributed._composable.replicate import replicate
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._views.run_view import follow
 from ranks import on_ranks, same_on_all
+from views import follow
 
 N, BAD = 4, 2
 

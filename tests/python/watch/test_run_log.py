@@ -18,12 +18,13 @@ from byzccl._C import Suspicion, start_fields, step_fields
 from byzccl._health.monitor import Monitor, Source
 from byzccl._health.ranks import Ranks
 from byzccl._training.voters import Voters
-from byzccl._views.entries import Damage, entries
+from byzccl._views.files import RunFiles
 from byzccl._watch.rank_watch import Watch
 from byzccl._watch.suspicion import Limits
 from byzccl.machine import Machine
 from byzccl.report import Healed
 from ranks import run
+from views import entries_of
 
 N = 7
 MACHINES = [Machine(f"node-{rank}", f"GPU-{rank:08d}-0000") for rank in range(N)]
@@ -55,6 +56,7 @@ def write(path, steps: int, bad: int, rule: str = "krum(f=2)") -> None:
     """Logs a run in which one rank is an outlier from step 3 on, and non-finite once."""
     log = LogFile(path)
     log.write("start", **start_fields(rule, True, Limits(), VOTERS))
+    log.job.core.start_log()
     suspicion = Suspicion(N, Limits())
     for step in range(steps):
         stack = torch.randn(N, 50, generator=torch.Generator().manual_seed(step))
@@ -88,8 +90,7 @@ def test_a_result_that_was_healed_is_in_the_log(tmp_path):
     watch = Watch(source, source, VOTERS, log=path)
     watch.look()
     watch.close()
-    with path.open("rb") as file:
-        (healed,) = [entry for entry in entries(file) if entry["event"] == "healed"]
+    (healed,) = [entry for entry in entries_of(path) if entry["event"] == "healed"]
     assert (healed["step"], healed["owner"], healed["ranks"]) == (0, 2, [1, 3])
 
 
@@ -132,9 +133,8 @@ def test_top_and_report_say_that_a_rule_is_not_enforced(tmp_path, cli):
 def test_a_log_without_the_newer_fields_opens(tmp_path, cli):
     path = tmp_path / "run.jsonl"
     write(path, 6, bad=4)
-    newer = ("kind", "enforced", "flagged", "zeros")
-    with path.open("rb") as file:
-        older = [{k: v for k, v in entry.items() if k not in newer} for entry in entries(file)]
+    newer = ("kind", "enforced", "flagged", "zeros", "run", "serial")
+    older = [{k: v for k, v in entry.items() if k not in newer} for entry in entries_of(path)]
     path.write_text("".join(json.dumps(entry) + "\n" for entry in older))
     assert "krum(f=2), 7 ranks, step 5" in cli("top", path, "--once")[1]
     assert cli("report", path)[0] == 0
@@ -145,10 +145,9 @@ def test_a_line_that_is_being_written_is_left_for_later(tmp_path):
     write(path, 2, bad=1)
     whole = path.read_bytes()
     path.write_bytes(b"cut off by a crash\n" + whole[:-9])
-    with path.open("rb") as file:
-        assert [entry["event"] for entry in entries(file)] == ["start", "step"]
-        path.write_bytes(b"cut off by a crash\n" + whole)
-        assert [entry["step"] for entry in entries(file)] == [1]
+    assert (files := RunFiles(path)).view().steps == 1
+    path.write_bytes(b"cut off by a crash\n" + whole)
+    assert (files.view().steps, files.view().step, files.damage.count) == (2, 1, 1)
 
 
 def test_top_and_report_count_damaged_lines(tmp_path, cli):
@@ -174,19 +173,19 @@ def test_top_and_report_count_damaged_lines(tmp_path, cli):
 
 
 def test_damage_is_counted_once_while_a_log_grows(tmp_path):
-    path, damage = tmp_path / "run.jsonl", Damage()
-    with path.open("wb", buffering=0) as writer, path.open("rb") as file:
-        for more, events, count in (
-            (b'{"event":"a"}\n\n{"eve', "a", 0),
-            (b'nt":"b"}', "b", 0),
-            (b'\ncut{"event":', "", 1),
-            (b'"c"}cut\n', "c", 1),
-            (b"cut\n", "", 2),
+    write(path := tmp_path / "run.jsonl", 0, bad=1)
+    files = RunFiles(path)
+    with path.open("ab", buffering=0) as writer:
+        for more, step, count in (
+            (b'{"event":"alive","step":1}\n\n{"eve', 1, 0),
+            (b'nt":"alive","step":2}', 2, 0),
+            (b'\ncut{"event":', 2, 1),
+            (b'"alive","step":3}cut\n', 3, 1),
+            (b"cut\n", 3, 2),
         ):
             writer.write(more)
-            assert "".join(entry["event"] for entry in entries(file, damage)) == events
-            assert damage.count == count
-    assert damage.first == 4
+            assert (files.view().step, files.damage.count) == (step, count)
+    assert files.damage.first == 5
 
 
 def test_report_makes_a_page_that_needs_no_other_file(tmp_path, cli):
@@ -214,7 +213,7 @@ def test_what_cannot_be_read_is_reported_in_a_line(tmp_path, cli):
     path = tmp_path / "other.jsonl"
     path.write_text('{"event": "start"}\n')
     code, _, said = cli("report", path)
-    assert code == 2 and "no entry of a watch" in said
+    assert code == 2 and "line 1 of" in said and 'it lacks "ranks"' in said
     path.write_text("")
     code, _, said = cli("report", path)
     assert code == 2 and "has no step" in said
@@ -278,8 +277,13 @@ def test_a_log_may_come_through_a_pipe(tmp_path, cli):
     ("change", "message"),
     [
         (lambda text: text.replace('farther":[', 'farther":[1,'), "8 ranks, but its run started"),
-        (lambda text: text + text.partition("\n")[0], "the newest run in"),
+        (
+            lambda text: text + text.partition("\n")[0].replace('"run":"', '"run":"b'),
+            "the newest run in",
+        ),
         (lambda text: "[" * 100_000 + "\n", "has no step"),
+        (lambda text: '{"event":' + "[" * 100_000 + "]" * 100_000 + "}\n", "has no step"),
+        (lambda text: json.dumps(dict.fromkeys(["event", *range(300_000)], "a")), "has no step"),
         (lambda text: "x" * (17 << 20), "a line exceeds 16 MiB"),
     ],
 )
@@ -340,8 +344,8 @@ def test_the_log_goes_on_when_rank_0_is_lost(shared, tmp_path):
         robust.watch.close()
 
     run(5, body, lost={0}, limit=60)
-    with (tmp_path / "1.jsonl").open("rb") as file:
-        logged = list(entries(file))
+    logged = entries_of(tmp_path / "1.jsonl")
+    assert len({entry["run"] for entry in logged}) == 1
     steps = [entry["step"] for entry in logged if entry["event"] == "step"]
     before = [0, 1, 2, 3] if shared else []
     # Step 4 may not have been logged.

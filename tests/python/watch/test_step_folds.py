@@ -1,18 +1,14 @@
 # SPDX-License-Identifier: MIT
-"""Steps that C++ adds up give the views what they get from single entries."""
+"""The reader adds up the steps of a log for the views."""
 
-import io
 import json
 import random
-from dataclasses import asdict
 
 import numpy as np
 import pytest
 
-from byzccl import _C
-from byzccl._views.entries import Damage, entries, fold_of
-from byzccl._views.page import Run
-from byzccl._views.run_view import follow
+from byzccl._views.files import RunFiles
+from byzccl._views.page import read
 
 N = 6
 STEP = (
@@ -50,62 +46,40 @@ def random_log(draw, subgroups):
             }  # fmt: skip
 
 
-def shown(text, folds):
-    runs = []
-
-    def keep(view, entry):
-        if not runs:
-            runs.append(Run(view, entry["step"]))
-        runs[0].add(entry)
-
-    damage = Damage()
-    found = list(entries(io.BytesIO(text.encode()), damage, folds=folds))
-    assert any(fold_of(entry) for entry in found) == folds
-    with np.errstate(over="ignore"):
-        view = follow(found, on_step=keep)
-    (run,) = runs
-    return (
-        [asdict(rank) for rank in view.ranks], view.steps, view.step, view.first_step, view.times,
-        view.life, view.history, view.metrics, view.not_finite, damage.content(), run.first,
-        run.last, np.nan_to_num(run.columns(), nan=-1).tolist(),
-    )  # fmt: skip
-
-
-@pytest.mark.parametrize(("subgroups", "separators"), [(1, (",", ":")), (2, (", ", ": "))])
-def test_a_view_is_the_same_with_folds(subgroups, separators):
-    log = random_log(random.Random(subgroups), subgroups)
-    lines = [json.dumps(entry, separators=separators) + "\n" for entry in log]
-    lines[40] = lines[40][:70] + "\n"
-    text = "".join(lines) + lines[-1][:-9]
-    expected = shown(text, folds=False)
-    assert shown(text, folds=True) == expected
-    assert expected[0][3]["left_out"] and expected[1] == 999
+@pytest.mark.parametrize(("subgroups", "sort_keys"), [(1, False), (2, True)])
+def test_a_view_has_the_sums_of_the_steps(tmp_path, subgroups, sort_keys):
+    entries = list(random_log(random.Random(subgroups), subgroups))
+    (log := tmp_path / "run.jsonl").write_text(
+        "".join(json.dumps(entry, sort_keys=sort_keys) + "\n" for entry in entries)
+    )
+    view, (run,) = read(RunFiles(log))
+    steps = [entry for entry in entries if entry["event"] == "step"]
+    times = [entry["time"] for entry in steps]
+    assert (view.steps, view.first_step, view.step, run.last) == (1000, 0, 999, 999)
+    assert list(view.times) == times[-50:] and view.life.longest_pause == max(np.diff([1, *times]))
+    assert view.metrics == {"byzccl/suspects": 700} and view.ranks[3].left_out
+    assert [view.ranks[k].lost_at for k in (0, 2, 4)] == [None, 700, 850]
+    for k, rank in enumerate(view.ranks[::subgroups]):
+        assert rank.times_farther == steps[-1]["times_farther"][k]
+        assert rank.farthest == max(each["times_farther"][k] or 0 for each in steps)
+        assert rank.waited == sum(each["waited"][k] for each in steps)
+        assert rank.not_finite == sum(k in each["not_finite"] for each in steps)
+        assert rank.flagged == sum(k in each["flagged"] for each in steps)
+        left_out = range(501, 1000) if k * subgroups == 3 else ()
+        assert rank.excluded == sum(k in x["excluded"] or x["step"] in left_out for x in steps)
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
+    ("old", "new", "message"),
     [
-        ("1.25", "1."), ("1.25", "01"), ("1.25", "-1"), ("1.25", "1e999"), ("1.25", '"1"'),
-        ("1.25,", ""), ("0.0004", "null"), ("1.5", "null"), (":7", ":7.5"), (":7", ":" + "9" * 19),
-        ("[0,1]", "[0,2]"), ("[0,1]", "[1,1]"), ("[0,1]", "[0,]"), ('"not_finite":[1],', ""),
-        ('"zeros"', '"repeated"'), ("}\n", "}"), ("}\n", "}\n{"), ('"step",', '"check",'),
+        ("0.0004", "null", "line 2 of"),
+        ("1.5", "null", "line 2 of"),
+        (":7", ":-7", "line 2 of"),
+        ("[0,1]", "[0,2]", "line 2 of"),
+        ("null]", "null,1]", "step 7 has 3 ranks, but its run started with 2"),
     ],
-)  # fmt: skip
-def test_a_fold_leaves_any_other_line_to_python(old, new):
-    fold = _C.StepFold()
-    assert fold.add(STEP.encode())
-    assert not fold.add(STEP.replace(old, new).encode())
-    assert (fold.steps, fold.excluded, fold.waited) == ([(7, 1.5)], [1, 1], [0, 0.0004])
-
-
-@pytest.mark.parametrize("text", ["0.1", "1798761600.123", "0.30000000000000004", "1e-05", "3e+40"])
-def test_a_fold_rounds_a_number_as_python_does(text):
-    fold = _C.StepFold()
-    assert fold.add(STEP.replace("1.25", text).encode())
-    assert fold.last_entry()["times_farther"] == [float(text), None]
-
-
-def test_a_step_with_another_number_of_ranks_is_still_an_error():
-    other = STEP.replace("null]", "null,1]").replace("4]", "4,0]").replace(":7", ":8")
-    with pytest.raises(ValueError, match="step 8 has 3 ranks, but its run started with 2"):
-        follow(entries(io.BytesIO((STEP + other).encode()), folds=True))
+)
+def test_a_step_with_invalid_values_is_an_error(tmp_path, old, new, message):
+    (log := tmp_path / "run.jsonl").write_text(STEP + STEP.replace(old, new))
+    with pytest.raises(ValueError, match=message):
+        RunFiles(log).view()

@@ -44,8 +44,7 @@ def test_the_page_has_none_either(log, cli):
 
 
 def test_prometheus_gets_only_what_holds_for_the_job(log):
-    with RunFiles(log) as files:
-        samples = {each.name: each.samples for each in gauges(files.view())}
+    samples = {each.name: each.samples for each in gauges(RunFiles(log).view())}
     assert [each.labels["rank"] for each in samples["byzccl_times_farther"]] == ["0", "2", "4"]
     assert samples["byzccl_suspects"][0].value == samples["byzccl_checks"][0].value == 1
     assert "byzccl_altered_gradients" not in samples

@@ -51,8 +51,7 @@ def warnings_in(log):
 
 
 def scraped(log):
-    with RunFiles(log) as files:
-        text = generate_latest(SimpleNamespace(collect=lambda: gauges(files.view()))).decode()
+    text = generate_latest(SimpleNamespace(collect=lambda: gauges(RunFiles(log).view()))).decode()
     samples = (x for family in text_string_to_metric_families(text) for x in family.samples)
     return {(x.name, *dict(sorted(x.labels.items())).values()): x.value for x in samples}
 
@@ -112,8 +111,7 @@ def test_a_python_warning_reaches_the_log(job, log):
 def test_a_run_that_is_replaced_does_not_look_killed(job, log):
     job.open_log(log)
     job.passed(1)
-    with RunFiles(log) as files:
-        view = files.view()
+    view = RunFiles(log).view()
     assert view.run == 2 and "killed" not in str(view.history)
 
 

@@ -18,11 +18,11 @@ import replicas
 import shards
 from byzccl import _C
 from byzccl._training.voters import Voters
-from byzccl._views.run_view import follow
 from byzccl._watch.rank_watch import Watch
 from byzccl.attack import inject
 from byzccl.machine import Machine
 from ranks import on_ranks, run
+from views import follow
 
 N = 4
 RULE = "guarded_mean(f=1)"

@@ -34,6 +34,7 @@ from byzccl._health.findings import (
 )
 from byzccl._health.interrupts import is_interrupt
 from byzccl._health.model import WeakModel
+from byzccl._health.optimizer_loads import OptimizerLoads
 from byzccl._health.optimizers import Optimizers
 from byzccl._health.process_end import identity_of
 from byzccl._health.ranks import Ranks
@@ -278,7 +279,8 @@ class Monitor:
         """The sources of these ranks share it."""
         self._host = _Host(self, ranks, gradients)
         self.core = _C.Monitor(self._host)
-        self.record = self.core.record
+        self.record, self._log = self.core.record, self.core.log
+        self._loads = OptimizerLoads(self._log_optimizer_load)
         self._process = os.getpid()
         self._handled: Hashable = None
         """The exception in whose handler the last step has begun, as after a missing checkpoint."""
@@ -353,6 +355,8 @@ class Monitor:
             with source.containing_errors():
                 self.take(source.name, source.after_step(self, step))
         self.core.end_findings(step.number)
+        if self._log.is_open:
+            self._loads.follow(self.optimizers.all())
 
     def before_close(self) -> None:
         for source in self._host.all_sources():
@@ -488,11 +492,16 @@ class Monitor:
             source.before_save(self)
         return self.core.saved()
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Takes a state of any number of ranks. Verdicts stay. Raises InvalidArgument."""
-        valid = Saved.read(state).write()
-        self.core.warn_of_load(valid)
-        self.core.resume(valid)
+    def load_state_dict(self, state: Mapping[str, Any], step: int) -> None:
+        """Takes a state of any number of ranks, which was saved before `step`. Verdicts stay.
+
+        Raises InvalidArgument.
+        """
+        self.core.load(step, Saved.read(state).write())
+
+    def _log_optimizer_load(self) -> None:
+        if os.getpid() == self._process:
+            self.core.write("optimizer_loaded")
 
     def note_load(self) -> None:
         for each in self.inspections(all=True):

@@ -3,8 +3,6 @@
 
 MIB = 1 << 20
 
-MAX_LINE_BYTES = 16 * MIB
-"""The limit for one line of a run log."""
 MAX_TEXT_BYTES = 64 * MIB
 """The limit for a text file that is read whole. The edges of the largest complete graph fit."""
 MAX_TOML_BYTES = 4 * MIB

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import codecs
 import gzip
-import io
 import os
 import zlib
 from collections.abc import Iterator
@@ -59,16 +58,6 @@ def open_bytes(path: Path) -> Iterator[BinaryIO]:
                 yield cast(BinaryIO, unpacked)
         except (EOFError, gzip.BadGzipFile, zlib.error) as error:
             raise ValueError(f"{path} is not a whole gzip file: {error}") from None
-
-
-@contextmanager
-def open_lines(path: Path) -> Iterator[BinaryIO]:
-    """Works like open_bytes(), for text of any length. UTF-16 is converted to UTF-8."""
-    with open_bytes(path) as file:
-        if cast(io.BufferedReader, file).peek(2).startswith(_UTF16):
-            yield io.BytesIO(_text(file, path, MAX_TEXT_BYTES).encode())
-        else:
-            yield file
 
 
 def read_text(path: Path, most: int = MAX_TEXT_BYTES) -> str:

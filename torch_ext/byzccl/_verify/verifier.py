@@ -248,7 +248,7 @@ class Verifier:
         if not isinstance(state, Mapping):
             raise WrongType(f"state must be a dict, got {type_name(state)}")
         step = count_of(state.get("step"), "step")
-        self._monitor.load_state_dict(state)
+        self._monitor.load_state_dict(state, step)
         self._steps.restart(step)
         self._restart(step)
         if self._checks is not None:

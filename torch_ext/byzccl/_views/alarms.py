@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import operator
 import time
 from dataclasses import dataclass, field
 
@@ -95,13 +96,18 @@ class Liveness:
             if not self._is_repeated:  # A rotation has taken the entries in between.
                 self.longest_pause = max(self.longest_pause, now - (self.last_time or now))
             self.last_time, self._is_repeated = now, "repeated" in entry
-        if event in ("step", "bare step", "check", "alive", "continued", "released"):
+        if event in ("step", "check", "alive", "continued", "released"):
             self.has_error, self.outcome = False, ""  # An earlier writer may have ended late.
             self._least_silence = _LEAST_SILENCE
         elif event == "stopped" or entry.get("code") == "step-failed":
             self.has_error = True
         elif event == "end":
             self.outcome = "finished" if entry["outcome"] == "finished" else "failed"
+
+    def add_steps(self, times: list[float]) -> None:
+        self.add({"event": "step", "time": times[0]})
+        self.longest_pause = max([self.longest_pause, *map(operator.sub, times[1:], times)])
+        self.last_time = max(self.last_time, *times)
 
     def age(self) -> float:
         """Returns the seconds since the last entry."""

@@ -23,7 +23,9 @@ _ADVICE = {
 def _of_fault(view: RunView, fault: Fault) -> Notice:
     who = f"rank {fault.rank} ({fault.machine.text.strip()})"
     when, evidence = f"step {fault.step}, {_C.date_of(fault.time)}", f"Evidence: {fault.reason}."
-    restart = _C.restart_advice(_moment(fault))
+    # The steps without its gradient are clean again.
+    has_recovered = fault.run == view.run and (view.last_clean_step or 0) > fault.step
+    restart = _C.restart_advice(_moment(view if has_recovered else fault))
     action = f"To do: Drain {fault.machine.host}. {restart}{fault.unit}{_C.caveat(fault.unseen)}."
     if fault.run == view.run:
         now = (
@@ -38,14 +40,15 @@ def _of_fault(view: RunView, fault: Fault) -> Notice:
         what = "It" if fault.machine.gpu else "Its host"
         return Notice(title, [evidence, f"{what} is still in the job.", action], bad=True)
     gone = ["It is no longer in the job."] if view.devices else []
-    return _of_earlier_run(title, [evidence, *gone], fault)
+    return _of_earlier_run(view, title, [evidence, *gone], fault)
 
 
 def _of_collectives(view: RunView, wrong: WrongCollectives) -> Notice:
     count = "1 check" if wrong.checks == 1 else f"{wrong.checks} checks"
     when, evidence = f"step {wrong.step}, {_C.date_of(wrong.time)}", f"Evidence: {wrong.reason}."
     if wrong.run != view.run:
-        return _of_earlier_run(f"Wrong collective in run {wrong.run}, at {when}", [evidence], wrong)
+        title = f"Wrong collective in run {wrong.run}, at {when}"
+        return _of_earlier_run(view, title, [evidence], wrong)
     now = "The job has stopped." if view.has_stopped else "No later step is clean."
     restart = _C.restart_advice(_moment(wrong), has_device=False)
     action = f"To do: {SELFTEST}. {restart}{wrong.unit}{_C.caveat(view.unseen)}."
@@ -53,11 +56,13 @@ def _of_collectives(view: RunView, wrong: WrongCollectives) -> Notice:
     return Notice(f"Wrong collective: in {count} since {when}", lines, bad=True)
 
 
-def _of_earlier_run(title: str, lines: list[str], incident: Fault | WrongCollectives) -> Notice:
+def _of_earlier_run(
+    view: RunView, title: str, lines: list[str], incident: Fault | WrongCollectives
+) -> Notice:
     if incident.resumed_at is None:
         return Notice(title, lines)
     clean = incident.last_clean_step
-    is_late = clean is not None and incident.resumed_at > clean
+    is_late = view.began_damaged and clean is not None and incident.resumed_at > clean
     lines.append(f"The job resumed at step {incident.resumed_at}.")
     if is_late:
         lines.append(
@@ -120,8 +125,7 @@ def state_of(view: RunView) -> str:
     }[view.life.state()]
 
 
-def answer(view: RunView) -> list[Notice]:
-    """Returns a few notices, the most urgent first."""
+def _findings(view: RunView) -> list[Notice]:
     notices = [_of_fault(view, fault) for fault in reversed(view.faults)]
     notices += [_of_collectives(view, wrong) for wrong in reversed(view.collectives)]
     if view.wrong_collective_step is not None and not any(notice.bad for notice in notices):
@@ -141,6 +145,17 @@ def answer(view: RunView) -> list[Notice]:
     if view.failed_at is not None and not any(notice.bad for notice in notices):
         title = f"The newest check, at step {view.failed_at}, has not passed"
         notices.append(Notice(title, [_of_checks(view)], bad=True))
+    return notices
+
+
+def answer(view: RunView) -> list[Notice]:
+    """Returns a few notices, the most urgent first."""
+    notices = _findings(view)
+    for other in view.others:
+        source = f"Run {other.run}" if other.log == view.log else other.log.name
+        told = [notice.lines[:1] for notice in notices if other.log == view.log]
+        found = (x for x in _findings(other) if x.bad and x.lines[:1] not in told)
+        notices += [Notice(f"{source}: {x.title}", x.lines, bad=True) for x in found]
     if (state := view.life.state()) == "silent":
         cause = "It hangs, was killed, or cannot write its log. To do: Ask the scheduler about it."
         lines = [state_of(view), cause, _of_checks(view)]
@@ -150,6 +165,9 @@ def answer(view: RunView) -> list[Notice]:
     if not any(notice.bad for notice in notices):
         title = "No faulty device and no suspect" + " in the newest run" * (view.run > 1)
         notices.insert(0, Notice(title, [_of_checks(view)]))
+    if view.gap:
+        lines = [f"It counts as a failed check, because {view.gap}."]
+        notices.append(Notice("The log has a gap", lines))
     run, earlier = view.earlier_alarms
     if earlier:
         notices.append(Notice(f"Alarms in run {run}", [f"[{x.code}] {x.said}" for x in earlier]))

@@ -40,7 +40,7 @@ def _of_run(view: RunView) -> Iterator[Gauge]:
         states.add_metric([state], state == now)
     yield states
     counts = Counter[str]()
-    for alarm in view.alarms.values():
+    for alarm in (x for each in (view, *view.others) for x in each.alarms.values()):
         counts[alarm.code] += alarm.count
     yield Gauge("byzccl_alarms", "The number of codes with an alarm.", len(counts))
     alarms = Gauge("byzccl_alarm", "The logged occurrences in the run.", labels=["code", "title"])
@@ -87,12 +87,12 @@ def serve(path: Path, address: tuple[str, int], silent_after: float | None) -> i
     """Serves until it is interrupted. Raises OSError and ValueError."""
     collector, registry = _Collector(), CollectorRegistry()
     registry.register(collector)
-    with RunFiles(path, silent_after) as files:
-        collector.view = files.view()
-        server, _ = start_http_server(address[1], address[0], registry)
-        host = f"[{address[0]}]" if ":" in address[0] else address[0]
-        print(f"The metrics are at http://{host}:{server.server_port}/metrics", file=sys.stderr)
-        while True:
-            time.sleep(_REFRESH)
-            with collector.lock:
-                collector.view = files.view()
+    files = RunFiles(path, silent_after)
+    collector.view = files.view()
+    server, _ = start_http_server(address[1], address[0], registry)
+    host = f"[{address[0]}]" if ":" in address[0] else address[0]
+    print(f"The metrics are at http://{host}:{server.server_port}/metrics", file=sys.stderr)
+    while True:
+        time.sleep(_REFRESH)
+        with collector.lock:
+            collector.view = files.view()

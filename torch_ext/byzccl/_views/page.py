@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from dataclasses import asdict
 from pathlib import Path
 
@@ -19,9 +20,8 @@ from byzccl._inputs.user_input import printable
 from byzccl._page import Cell, Notice, Picture, Section, Table, html, literal, picture
 from byzccl._views.answer import answer, state_of
 from byzccl._views.checkpoints import Checkpoint, checkpoints_in
-from byzccl._views.entries import Entry, fold_of
 from byzccl._views.files import RunFiles
-from byzccl._views.run_view import RunView, far, follow
+from byzccl._views.run_view import RunView, far
 
 COLUMNS = 400
 """The maximum number of columns in the heat map. In a longer run several steps share one."""
@@ -41,19 +41,9 @@ class Run:
         self._worst = np.full((COLUMNS, len(view.ranks)), np.nan, np.float32)
         self._steps, self._width = 0, 1
 
-    def add(self, entry: Entry) -> None:
-        if (fold := fold_of(entry)) is not None:
-            self._add_steps(np.frombuffer(fold.scores()).reshape(len(fold), -1))
-            self.last = self.view.step
-            return
-        scores = np.array([entry["times_farther"]], np.float64)
-        for rank in entry["not_finite"]:
-            scores[0, rank] = math.inf
-        self._add_steps(scores)
-        self.last = entry["step"]
-
-    def _add_steps(self, scores: NDArray[np.float64]) -> None:
-        """Takes [steps, measured ranks]."""
+    def add(self, steps: _C.StepFold) -> None:
+        self.last = steps.last_step
+        scores = np.frombuffer(steps.scores()).reshape(-1, len(steps.last_scores))
         while len(scores):
             if self._steps == COLUMNS * self._width:
                 self._worst[: COLUMNS // 2] = np.fmax(self._worst[::2], self._worst[1::2])
@@ -178,7 +168,8 @@ def checkpoint_notice(folder: Path, found: list[Checkpoint], clean: Checkpoint |
 
 def log_in(folder: Path) -> Path:
     """Returns the run log of a job's folder. Raises ValueError."""
-    if len(logs := list(folder.glob("*.jsonl"))) != 1:
+    logs = [x for x in folder.glob("*.jsonl") if not re.search(r"\.(model|rank)\d+$", x.stem)]
+    if len(logs) != 1:
         raise ValueError(
             f"{folder} is a directory with {len(logs)} files *.jsonl: give the run log, and the "
             "directory as --checkpoints"
@@ -188,17 +179,19 @@ def log_in(folder: Path) -> Path:
 
 def read(files: RunFiles) -> tuple[RunView | None, list[Run]]:
     """Returns the view, with the steps of the newest run and of the last one with a fault."""
-    runs: list[Run] = []
+    runs: dict[Path, list[Run]] = {}
 
-    def keep(view: RunView, entry: Entry) -> None:
-        if not runs or runs[-1].view is not view:
+    def keep(view: RunView, steps: _C.StepFold) -> None:
+        own = runs.setdefault(view.log, [])
+        if not own or (own[-1].view is not view and own[-1].view.run <= view.run):
             faulty = {fault.run for fault in view.faults if fault.run != view.run}
-            kept = [run for run in runs if run.view.run in faulty][-1:]
-            runs[:] = [*kept, Run(view, entry["step"])]
-        runs[-1].add(entry)
+            own[:] = [*[x for x in own if x.view.run in faulty][-1:], Run(view, steps.first_step)]
+        if own[-1].view is view:  # An earlier run may still be writing.
+            own[-1].add(steps)
 
     with np.errstate(over="ignore"):  # A value beyond float32 is drawn like infinity.
-        return follow(files.entries(), on_step=keep), runs
+        view = files.view(keep)
+    return view, [] if view is None else runs.get(view.log, [])
 
 
 def report(
@@ -222,17 +215,16 @@ def report(
     out = out or log.with_suffix(".html")
     if out.exists() and out.samefile(log):
         raise ValueError(f"the page would replace the log {log}: give another --out")
-    with RunFiles(log) as files:
-        (view, runs), damage = read(files), files.damage
+    files = RunFiles(log, silent_after)
+    (view, runs), damage = read(files), files.damage
     if view is None:
         raise ValueError(f"{log} has no step of a run: a log has one JSON object in each line")
-    view.life.silent_after = silent_after
     notices = answer(view)
     has_alarm = any(notice.bad for notice in notices)
     if view.first_step is None and not (view.faults or has_alarm):
         raise ValueError(f"the newest run in {log} has no step yet")
     measured = [run for run in runs if not np.isnan(run.columns()).all()]
-    found = [] if folder is None else checkpoints_in(folder, pattern, view)
+    found = [] if folder is None else checkpoints_in(folder, pattern, files.reader)
     clean = next((each for each in found if each.status == "clean"), None)
     chosen = [] if folder is None else [checkpoint_notice(folder, found, clean)]
     sections = [

@@ -3,10 +3,11 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections import deque
-from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import NamedTuple
 
 from byzccl import _C
@@ -14,7 +15,7 @@ from byzccl._health.advice import Moment
 from byzccl._health.saved import clean_fields
 from byzccl._messages import MESSAGES
 from byzccl._views.alarms import Alarm, Alarms, Liveness
-from byzccl._views.entries import Entry, fold_of
+from byzccl._views.entries import Entry
 from byzccl.machine import Machine
 
 ELSEWHERE = -1
@@ -22,8 +23,6 @@ ELSEWHERE = -1
 
 _MOST_EVENTS = 10_000
 """At least so many of the newest events are kept."""
-_BATCH = 16_384
-"""The values of steps are added up in batches of this size, which is faster than one by one."""
 
 _STATES = {
     "device": "faulty since step {}",
@@ -167,8 +166,8 @@ class RunView:
     last_clean_optimizer_step: int | None = None
     wrong_collective_step: int | None = None
     """It may come from the checkpoint that the run has loaded."""
-    checks: _C.RunChecks = field(default_factory=_C.RunChecks)
-    """The views of all runs of a log share it."""
+    began_damaged: bool = False
+    """Whether it has resumed from a checkpoint that may be damaged."""
     failed_at: int | None = None
     """The step of the newest check, if that has failed."""
     alarms: Alarms = field(default_factory=Alarms)
@@ -180,7 +179,8 @@ class RunView:
     not_finite: list[int] = field(default_factory=list)
     """The rows whose gradient was not finite in the newest step."""
     _left_out: set[int] = field(default_factory=set)
-    _batch: list[Entry] = field(default_factory=list)
+    _break: Event | None = None
+    """It is in `history` from the start of the next run, until this one writes again."""
     unseen: str = ""
     """What some checks have not seen."""
     has_stopped: bool = False
@@ -194,6 +194,11 @@ class RunView:
     """False if the run began in a file that was rotated away."""
     subgroups: int = 1
     """The entries of steps cover the first subgroup, which is `ranks[::subgroups]`."""
+    log: Path = field(default_factory=Path)
+    others: list[RunView] = field(default_factory=list)
+    """The current runs of the job's other models and groups, and of other jobs in this file."""
+    gap: str = ""
+    """What is missing from the log, if the newest checkpoints may be damaged for that reason."""
 
     def worst_first(self) -> list[tuple[int, RankView]]:
         return sorted(enumerate(self.ranks), key=lambda pair: pair[1].badness(), reverse=True)
@@ -242,13 +247,30 @@ class RunView:
 
         return [each for each in self.alarms.values() if not is_described(each)]
 
+    def follow(self, before: RunView, number: int) -> None:
+        """Takes over what the earlier runs of the file have shown."""
+        self.run, self.faults, self.history = number, before.faults, before.history
+        self.collectives, self.earlier_alarms = before.collectives, before.earlier_alarms
+        if number == before.run:
+            return
+        if alarms := before.other_alarms():
+            self.earlier_alarms = before.run, alarms
+        if before.life.writes_end and not before.life.outcome:
+            said = "the log of this run breaks off, so it was killed or has crashed"
+            before._break = Event(before.run, before.life.last_time, before.step, said)
+            self.history.append(before._break)
+
+    def _go_on(self) -> None:
+        if self._break is not None and self._break in self.history:
+            self.history.remove(self._break)
+        self._break = None
+
     def add(self, entry: Entry) -> None:
+        self._go_on()
         self.life.add(entry)
         if "metrics" in entry:
             self.metrics = dict(entry["metrics"])
         match entry["event"]:
-            case "step" | "bare step":
-                self._add_step(entry)
             case "watch":
                 self.policy = str(entry["policy"])
             case "alive":
@@ -274,7 +296,6 @@ class RunView:
         self.unseen = str(entry.get("unseen", self.unseen))
         if self.first_step is None:
             self._begin(entry)
-        self.checks.add(entry)
         seen = str(entry.get("seen", said))
         if entry.get("failed"):
             self.failed_at = step
@@ -372,29 +393,25 @@ class RunView:
         rank.left_out |= bool(facts["left_out"])
         if rank.left_out and row != ELSEWHERE:
             self._left_out.add(row)
-        clean = self._last_clean(entry)
+        clean = _last_clean(entry)
         self.faults.append(Fault(
             self.run, row, number, machine, entry["step"], float(entry["time"]), entry["reason"],
             is_left_out=bool(facts["left_out"]), owns_shard=bool(facts["owns_shard"]),
-            unit=self.checks.remark_on(entry), unseen=self.unseen, **clean_fields(clean),
+            unit=entry["remark"], unseen=self.unseen, **clean_fields(clean),
         ))  # fmt: skip
 
     def _add_collective(self, entry: Entry) -> None:
         if not self.collectives or self.collectives[-1].run != self.run:
-            clean = self._last_clean(entry)
+            clean = _last_clean(entry)
             self.collectives.append(WrongCollectives(
                 self.run, entry["step"], float(entry["time"]), entry["reason"],
-                entry["differing_ranks"], unit=self.checks.remark_on(entry), **clean_fields(clean),
+                entry["differing_ranks"], unit=entry["remark"], **clean_fields(clean),
             ))  # fmt: skip
         wrong = self.collectives[-1]
         if entry.get("said") and "rare_fault" in entry:
-            wrong.unit = self.checks.remark_on(entry)
+            wrong.unit = entry["remark"]
         wrong.checks += entry["step"] != wrong.last_step
         wrong.last_step = entry["step"]
-
-    def _last_clean(self, verdict: Entry) -> Moment | None:
-        clean = self.checks.last_clean(verdict)
-        return None if clean is None else Moment(*clean)
 
     def _release(self, row: int) -> None:
         rank, width = self.ranks[row], len(self.devices) // len(self.ranks)
@@ -409,72 +426,46 @@ class RunView:
             if not (each.row == row if each.run == self.run else each.machine in own)
         ]
 
-    def _add_step(self, entry: Entry) -> None:
-        self.step = int(entry["step"])
-        if self.first_step is None:
-            self._begin(entry)
-        self.checks.add_step(self.step, float(entry["time"]))
-        self.steps += 1
-        if entry["event"] == "bare step":
-            return
+    def add_steps(self, steps: _C.StepFold) -> None:
+        """Raises ValueError if they have another number of ranks than the run."""
+        self._go_on()
+        times, newest = steps.times, steps.last_scores
+        first = {"event": "step", "time": times[0], "step": steps.first_step}
         rows = range(0, len(self.ranks), self.subgroups)
-        if (count := len(entry["times_farther"])) != len(rows):
+        if len(newest) != len(rows):
             raise ValueError(
-                f"step {entry['step']} has {count} ranks, but its run started with "
+                f"step {steps.first_step} has {len(newest)} ranks, but its run started with "
                 f"{len(rows)}: a start entry is lost, or two jobs write to this log"
             )
-        self.times.append(entry["time"])
-        self.not_finite = [rows[k] for k in entry["not_finite"]]
-        for k in entry.get("lost", ()):
-            if self.ranks[k].lost_at is None:
-                self.ranks[k].lost_at = self.step
-                self._note(entry, f"{self.kind} {k} ({self.ranks[k].machine}) is lost")
-        if (fold := fold_of(entry)) is not None:
-            self._add_fold(fold, entry["times_farther"], rows)
-            return
-        self._batch.append(entry)
-        if len(self._batch) * count >= _BATCH:
-            self.add_up()
-        for k in self.not_finite:
-            self.ranks[k].not_finite += 1
-        for k in self._left_out.union(map(rows.__getitem__, entry["excluded"])):
-            self.ranks[k].excluded += 1
-        for k in entry.get("flagged", ()):
-            self.ranks[rows[k]].flagged += 1
-
-    def _add_fold(self, fold: _C.StepFold, newest: list[float | None], rows: range) -> None:
-        """Adds the numbers of all its steps, of which the first has already been counted."""
-        self.add_up()
-        for step, time in fold.steps[1:]:
-            self.add({"event": "bare step", "time": time, "step": step})
-            self.times.append(time)
-        totals = newest, fold.farthest, fold.waited, fold.not_finite, fold.excluded, fold.flagged
-        for k, times, farthest, waited, not_finite, excluded, flagged in zip(
-            rows, *totals, strict=True
+        self.life.add_steps(times)
+        if self.first_step is None:
+            self._begin(first)
+        for k in steps.lost:
+            if k in range(len(self.ranks)) and self.ranks[k].lost_at is None:
+                self.ranks[k].lost_at = steps.first_step
+                self._note(first, f"{self.kind} {k} ({self.ranks[k].machine}) is lost")
+        self.step, self.steps = steps.last_step, self.steps + len(times)
+        self.times += times
+        self.metrics = steps.metrics or self.metrics
+        self.not_finite = [rows[k] for k in steps.last_not_finite]
+        totals = steps.farthest, steps.waited, steps.not_finite, steps.excluded, steps.flagged
+        for k, score, farthest, waited, not_finite, excluded, flagged in zip(
+            rows, newest, *totals, strict=True
         ):
             rank = self.ranks[k]
-            rank.times_farther = times
+            rank.times_farther = None if math.isnan(score) else score
             rank.farthest = max(rank.farthest, farthest)
             rank.waited += waited
             rank.not_finite += not_finite
             rank.excluded += 0 if k in self._left_out else excluded
             rank.flagged += flagged
         for k in self._left_out:
-            self.ranks[k].excluded += len(fold)
+            self.ranks[k].excluded += len(times)
 
-    def add_up(self) -> None:
-        """Brings the distances and waits of `ranks` up to date. Raises ValueError."""
-        batch, self._batch = self._batch, []
-        try:
-            distances = zip(*(entry["times_farther"] for entry in batch), strict=True)
-            waits = zip(*(entry["waited"] for entry in batch), strict=True)
-            ranks = self.ranks[:: self.subgroups]
-            for rank, times, waited in zip(ranks, distances, waits, strict=bool(batch)):
-                rank.times_farther = times[-1]
-                rank.farthest = max(rank.farthest, max(filter(None, times), default=0.0))
-                rank.waited = sum(waited, rank.waited)
-        except (KeyError, TypeError, ValueError, OverflowError) as error:
-            raise ValueError(f"no entry of a watch: a step up to {self.step}") from error
+
+def _last_clean(fault: Entry) -> Moment | None:
+    """The reader adds this field, and "remark"."""
+    return None if fault["last_clean"] is None else Moment(*fault["last_clean"])
 
 
 def _is_alarm(entry: Entry) -> bool:
@@ -497,10 +488,9 @@ def _machine(fields: Entry) -> Machine:
     return Machine(str(fields["host"]), str(fields["gpu"]))
 
 
-def _started(entry: Entry, before: RunView | None) -> RunView:
+def started(entry: Entry, before: RunView | None) -> RunView:
+    """Returns the view of the run with that start entry, which follows `before` in its file."""
     machines, is_repeated = list(map(_machine, entry["ranks"])), "repeated" in entry
-    if before is not None and is_repeated and before.began == entry["time"]:
-        return before
     view = RunView(entry["rule"], entry["policy"], list(map(RankView, machines)))
     # Logs of earlier versions lack these two fields, and "flagged" in their steps.
     view.kind, view.enforced = entry.get("kind", "rank"), entry.get("enforced", True)
@@ -511,52 +501,14 @@ def _started(entry: Entry, before: RunView | None) -> RunView:
     view.life.add(entry)
     places = range(len(view.devices))
     view.places = dict(zip(entry.get("job_ranks", places), places, strict=False))
-    if before is not None and not (is_repeated and before.began is None):
-        view.run, view.faults, view.history = before.run + 1, before.faults, before.history
-        view.collectives = before.collectives
-        view.checks = before.checks
-        before.add_up()
-        alarms = before.other_alarms()
-        view.earlier_alarms = (before.run, alarms) if alarms else before.earlier_alarms
-        if before.life.writes_end and not before.life.outcome:
-            said = "the log of this run breaks off, so it was killed or has crashed"
-            view.history.append(Event(before.run, before.life.last_time, before.step, said))
-    view.checks.start(entry)
+    if before is not None:
+        view.follow(before, before.run + 1)
     return view
 
 
-def _without_start(step: Entry) -> RunView:
-    ranks = [RankView(Machine.parse("")) for _ in step["times_farther"]]
-    return RunView("unknown rule", "unknown", ranks, is_whole=False)
-
-
-def follow(
-    entries: Iterable[Entry],
-    view: RunView | None = None,
-    on_step: Callable[[RunView, Entry], object] = lambda view, entry: None,
-) -> RunView | None:
-    """Adds the entries to `view` and returns it; None if no run has started yet.
-
-    A file may hold several runs in sequence, and each start entry begins a new view. Raises
-    ValueError for entries that no watch has written.
-    """
-    waiting: list[Entry] = []
-    for entry in entries:
-        try:
-            if entry["event"] == "start":
-                view, waiting = _started(entry, view), []
-                continue
-            if view is None and entry["event"] == "step":
-                view = _without_start(entry)
-            # After a rotation, the job repeats what a reader of the older part already has.
-            if not ("repeated" in entry and view is not None and (view.is_whole or view.steps)):
-                waiting.append(entry)
-            while view is not None and waiting:
-                view.add(waiting.pop(0))
-            if view is not None and entry["event"] == "step":
-                on_step(view, entry)
-        except (KeyError, IndexError, TypeError, OverflowError) as error:
-            raise ValueError(f"no entry of a watch: {str(entry)[:80]}") from error
-    if view is not None:
-        view.add_up()
+def without_start(steps: _C.StepFold, before: RunView | None) -> RunView:
+    ranks = [RankView(Machine.parse("")) for _ in steps.last_scores]
+    view = RunView("unknown rule", "unknown", ranks, is_whole=False)
+    if before is not None:
+        view.follow(before, before.run + 1)
     return view

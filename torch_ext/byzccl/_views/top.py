@@ -93,18 +93,18 @@ def content(view: RunView) -> dict[str, Any]:
 
 def show(path: Path, once: bool, as_json: bool, silent_after: float | None = None) -> int:
     """Shows the log live until interrupted; only once with `once`, `as_json` or no terminal."""
-    with RunFiles(path, silent_after) as files:
-        view, damage = files.view(), files.damage
-        if as_json:
-            print(json.dumps(content(view) | damage.content() if view else None))
-            return 0
-        console = Console()
-        if once or not console.is_terminal:
-            console.print(screen(view, path, damage))
-            return 0
-        first = screen(view, path, damage)
-        with Live(first, console=console, auto_refresh=False, screen=True) as live:
-            while True:
-                time.sleep(REFRESH)
-                view = files.view()
-                live.update(screen(view, path, damage), refresh=True)
+    files = RunFiles(path, silent_after)
+    view, damage = files.view(), files.damage
+    if as_json:
+        print(json.dumps(content(view) | damage.content() if view else None))
+        return 0
+    console = Console()
+    if once or not console.is_terminal:
+        console.print(screen(view, path, damage))
+        return 0
+    first = screen(view, path, damage)
+    with Live(first, console=console, auto_refresh=False, screen=True) as live:
+        while True:
+            time.sleep(REFRESH)
+            view = files.view()
+            live.update(screen(view, path, damage), refresh=True)

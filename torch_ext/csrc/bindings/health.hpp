@@ -21,6 +21,8 @@ namespace py = pybind11;
 /// As json.dumps() would, but it keeps NaN, takes a dataclass for an object, and str() of the rest.
 health::Json json_of(py::handle value);
 py::object python_of(const health::Json& json);
+/// Passes a message to Python's logger.
+void announce(const Warning& warning);
 /// Calls a class of Python with the members of `fields` as keywords. Arrays become tuples.
 py::object construct(const char* module, const char* name, const health::Json& fields);
 

@@ -502,7 +502,6 @@ void bind_files(py::module_& m) {
         return py::make_tuple(py::set(python_of(Json(list.hosts))), Json(list.invalid));
       },
       py::arg("content"));
-  m.def("rotated_parts", &rotated_parts, py::arg("path"), ReleasingGil());
   m.def(
       "compare_variables",
       [](TimedStore& store, int job_rank, int size) {
@@ -530,8 +529,7 @@ void bind_files(py::module_& m) {
               const py::gil_scoped_release release;
               log.amend("warning", entry);
             }
-            if (const std::optional<Warning> error = log.take_error())
-              class_of("byzccl._messages", "announce")(python_warning(*error));
+            for (const Warning& error : log.take_errors()) announce(error);
           },
           py::arg("warning"), py::arg("job_rank"));
 }
@@ -714,11 +712,10 @@ void bind_monitor(py::module_& m) {
            })
       .def("saved", [](const Monitor& x) { return python_with(x.saved(), /*has_tuples=*/true); })
       .def(
-          "warn_of_load", [](Monitor& x, const Json& state) { x.warn_of_load(state.get<Saved>()); },
-          py::arg("state"))
-      .def(
-          "resume", [](Monitor& x, const Json& state) { x.resume(state.get<Saved>()); },
-          py::arg("state"))
+          "load",
+          [](Monitor& x, Step step, const Json& state) { x.load(step, state.get<Saved>()); },
+          py::arg("step"), py::arg("state"))
+      .def("note_judged", &Monitor::note_judged, py::arg("step"), py::arg("has_passed"))
       .def("regroup",
            [](Monitor& x) { x.regroup(static_cast<PythonMonitor&>(x).PythonHost::ranks()); })
       .def("align", &Monitor::align, py::arg("has_resumed"))
@@ -751,6 +748,10 @@ void bind_monitor(py::module_& m) {
 health::Json json_of(py::handle value) { return json_at_depth(value, 0); }
 
 py::object python_of(const health::Json& json) { return python_with(json, /*has_tuples=*/false); }
+
+void announce(const Warning& warning) {
+  class_of("byzccl._messages", "announce")(python_warning(warning));
+}
 
 py::object construct(const char* module, const char* name, const health::Json& members) {
   return class_of(module, name)(**python_with(members, /*has_tuples=*/true));

@@ -478,8 +478,7 @@ void LoopMonitor::load(std::int64_t steps, const health::Json& state) {
   first_report_ = steps - replica_.hook.take_steps_for_monitor(/*all=*/false).second;
   updates_.resume(steps,
                   health::field(state, "optimizer_steps").get<std::optional<std::int64_t>>());
-  monitor_.warn_of_load(saved);
-  monitor_.resume(saved);
+  monitor_.load(steps, saved);
   if (health::field(state, "has_optimizer") == true) checks_.expect_optimizer();
   if (!is_closed_) checks_.begin_step(steps);
 }

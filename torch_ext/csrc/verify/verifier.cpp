@@ -190,7 +190,9 @@ struct Verifier::State {
       // An optimizer may have an empty shard, or kernels of its own. That must fail no other check.
       if (is_empty && checks.front()->is_rest) continue;
       own.step = checks.front()->step;
-      if (has_failed || is_empty) own.failed_step = own.step;
+      const bool is_confirmed =
+          verdicts.contains(rank) && verdicts.at(rank).verdict.outcome == "device";
+      if ((has_failed || is_empty) && !is_confirmed) own.failed_step = own.step;
     }
   }
 

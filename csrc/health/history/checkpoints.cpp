@@ -1,11 +1,10 @@
 // SPDX-License-Identifier: MIT
-#include "csrc/health/checkpoint_choice.hpp"
+#include "csrc/health/history/checkpoints.hpp"
 
 #include <fnmatch.h>
 #include <sys/stat.h>
 
 #include <algorithm>
-#include <byzccl/checkpoints.hpp>
 #include <cerrno>
 #include <cstdio>
 #include <set>
@@ -14,7 +13,7 @@
 #include <system_error>
 #include <tuple>
 
-#include "csrc/health/log_reader.hpp"
+#include "csrc/health/history/reader.hpp"
 #include "csrc/health/messages.hpp"
 
 namespace byzccl::health {
@@ -151,15 +150,13 @@ std::set<Path> usual_names_in(const Path& folder) {
 
 std::vector<Checkpoint> checkpoints_in(const std::filesystem::path& folder,
                                        const std::optional<std::string>& pattern,
-                                       const RunChecks* checks) {
+                                       const History& history) {
   const std::set<std::filesystem::path> paths =
       pattern ? saved_files::matches_of(folder, *pattern) : saved_files::usual_names_in(folder);
   std::vector<Checkpoint> found;
   for (const std::filesystem::path& path : paths) {
-    if (const std::optional<double> time = saved_files::time_of(path)) {
-      found.push_back(
-          {path, *time, checks == nullptr ? CheckpointStatus::kUnchecked : checks->status(*time)});
-    }
+    if (const std::optional<double> time = saved_files::time_of(path))
+      found.push_back({path, *time, history.judge(*time).status});
   }
   std::ranges::sort(found, [](const Checkpoint& a, const Checkpoint& b) {
     return std::tie(a.time, a.path) > std::tie(b.time, b.path);
@@ -167,28 +164,46 @@ std::vector<Checkpoint> checkpoints_in(const std::filesystem::path& folder,
   return found;
 }
 
-CheckpointChoice choose_checkpoint(const std::vector<Checkpoint>& found, const RunChecks* checks,
-                                   const std::filesystem::path& log, bool allow_unchecked) {
-  CheckpointChoice choice;
-  if (found.empty()) return choice;
-  if (checks == nullptr) choice.messages.push_back({"log-empty", {{"path", log.string()}}});
-  const auto accepted = std::ranges::find_if(found, [&](const Checkpoint& each) {
-    return each.status == CheckpointStatus::kClean ||
-           (allow_unchecked && each.status == CheckpointStatus::kUnchecked);
-  });
-  if (accepted != found.end()) choice.chosen = accepted->path;
-  const std::string remarks = checks == nullptr ? "" : checks->remarks();
-  Json values = {{"chosen", choice.chosen.value_or("None").string()}, {"remarks", remarks}};
-  if (accepted != found.begin()) {
-    const Checkpoint& newest = found.front();
-    values["newest"] = newest.path.string();
-    values["status"] =
-        newest.status == CheckpointStatus::kUnchecked ? "is unchecked" : name_of(newest.status);
-    choice.messages.push_back({"checkpoint-skipped", values});
-  } else if (!remarks.empty()) {
-    choice.messages.push_back({"checkpoint-chosen", values});
+std::optional<std::filesystem::path> choose_checkpoint(const std::filesystem::path& folder,
+                                                       const std::filesystem::path& log,
+                                                       const CheckpointOptions& options) {
+  if (!std::filesystem::exists(folder)) return std::nullopt;
+  const History history = read_history(log);
+  const std::vector<Checkpoint> found = checkpoints_in(folder, options.pattern, history);
+  if (found.empty()) return std::nullopt;
+  const CheckpointStatus worst =
+      options.allow_unchecked ? CheckpointStatus::kUnchecked : CheckpointStatus::kClean;
+  const auto accepted =
+      std::ranges::find_if(found, [&](const Checkpoint& each) { return each.status <= worst; });
+  std::optional<std::filesystem::path> chosen;
+  if (accepted != found.end()) chosen = accepted->path;
+
+  const Checkpoint& newest = found.front();
+  const History::Judgement judgement = history.judge(newest.time);
+  const std::string remarks = history.remarks();
+  const auto say = [&](const char* code) {
+    const bool is_unchecked = newest.status == CheckpointStatus::kUnchecked;
+    options.warn(
+        make_warning(code, {{"path", log.string()},
+                            {"newest", newest.path.string()},
+                            {"status", is_unchecked ? "is unchecked" : name_of(newest.status)},
+                            {"chosen", chosen.value_or("None").string()},
+                            {"remarks", remarks},
+                            {"gap", judgement.gap},
+                            {"case", "choice"}}));
+  };
+  if (!judgement.gap.empty()) {
+    say("log-incomplete");
+  } else if (!history.has_runs()) {
+    say("log-empty");
   }
-  return choice;
+  if (accepted != found.begin()) {
+    if (judgement.is_shared) say("log-overlap");
+    say("checkpoint-skipped");
+  } else if (!remarks.empty()) {
+    say("checkpoint-chosen");
+  }
+  return chosen;
 }
 
 }  // namespace byzccl::health
@@ -198,22 +213,39 @@ namespace byzccl {
 std::optional<std::filesystem::path> newest_clean_checkpoint(const std::filesystem::path& folder,
                                                              const std::filesystem::path& log,
                                                              const CheckpointOptions& options) {
-  if (!std::filesystem::exists(folder)) return std::nullopt;
-  const std::optional<health::RunChecks> read = health::read_checks(log);
-  const health::RunChecks* checks = read ? &*read : nullptr;
-  const health::CheckpointChoice choice =
-      health::choose_checkpoint(health::checkpoints_in(folder, options.pattern, checks), checks,
-                                log, options.allow_unchecked);
-  for (const auto& [code, values] : choice.messages) {
-    if (health::message_of(code).level < health::Level::kWarning) continue;
-    const Warning warning = health::make_warning(code, values);
-    if (options.warn) {
-      options.warn(warning);
-    } else {
-      std::fprintf(stderr, "byzccl: %s\n", warning.text().c_str());
-    }
+  const auto warn = [&](const Warning& warning) {
+    if (health::message_of(warning.code).level < health::Level::kWarning) return;
+    if (options.warn) return options.warn(warning);
+    std::fprintf(stderr, "byzccl: %s\n", warning.text().c_str());
+  };
+  return health::choose_checkpoint(folder, log, {options.pattern, options.allow_unchecked, warn});
+}
+
+std::vector<Checkpoint> list_checkpoints(const std::filesystem::path& folder,
+                                         const std::filesystem::path& log,
+                                         const std::optional<std::string>& pattern) {
+  if (!std::filesystem::exists(folder)) return {};
+  return health::checkpoints_in(folder, pattern, health::read_history(log));
+}
+
+std::vector<std::filesystem::path> deletable_checkpoints(const std::filesystem::path& folder,
+                                                         const std::filesystem::path& log,
+                                                         const std::string& pattern, int keep) {
+  BYZCCL_CHECK(keep >= 0, "keep must not be negative, got ", keep);
+  if (!std::filesystem::exists(folder)) return {};
+  const health::History history = health::read_history(log);
+  const std::vector<Checkpoint> found = health::checkpoints_in(folder, pattern, history);
+  const auto clean = std::ranges::find(found, CheckpointStatus::kClean, &Checkpoint::status);
+  const auto fallback =
+      std::ranges::find_if(found, [worse = history.after_fault()](const Checkpoint& each) {
+        return worse.judge(each.time).status != CheckpointStatus::kMayBeDamaged;
+      });
+  std::vector<std::filesystem::path> others;
+  for (auto each = found.begin(); each != found.end(); ++each) {
+    if (each - found.begin() >= keep && each != clean && each != fallback)
+      others.push_back(each->path);
   }
-  return choice.chosen;
+  return others;
 }
 
 }  // namespace byzccl

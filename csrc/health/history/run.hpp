@@ -1,0 +1,135 @@
+// SPDX-License-Identifier: MIT
+// What one run's own entries say about its model, from its start or a load until the next load.
+
+#pragma once
+
+#include <byzccl/checkpoints.hpp>
+#include <byzccl/health.hpp>
+#include <cstdint>
+#include <deque>
+#include <limits>
+#include <map>
+#include <memory>
+#include <optional>
+#include <set>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "csrc/health/history/fields.hpp"
+
+namespace byzccl::health {
+
+inline constexpr double kNever = std::numeric_limits<double>::infinity();
+inline constexpr double kLongAgo = -kNever;
+
+/// History links the runs, and judges what only other runs can tell.
+struct Run {
+  /// A run may have taken this many steps more than its log shows, because entries come late.
+  static constexpr std::int64_t kUnloggedSteps = 3;
+
+  /// The beginning of a step.
+  struct Point {
+    double time = kLongAgo;
+    std::int64_t step = -1;
+  };
+
+  /// It holds the checkpoints after `from`, up to and including `to`.
+  struct Span {
+    Point from;
+    Point to;
+  };
+
+  /// Runs on the same devices share them, which saves memory in a large job.
+  struct Devices {
+    std::vector<Machine> in_order;
+    std::set<Machine> all;
+    std::int64_t in_row = 1;
+  };
+
+  /// A device that was confirmed as faulty, and has not been released.
+  struct Fault {
+    std::int64_t job_rank = 0;
+    std::optional<std::int64_t> row;
+    std::string remark;
+  };
+
+  /// A load changes none of this.
+  struct Writer {
+    std::size_t first = 0;  ///< the index of the run that its start has begun
+    std::string id;         ///< It is empty up to 0.8.0.
+    std::int64_t serial = 0;
+    std::optional<double> start_time;  ///< It is absent until the start is read.
+    bool is_whole = false;             ///< whether that start was no repetition
+    bool has_steps = false;
+    std::shared_ptr<const Devices> devices = std::make_shared<Devices>();
+    std::int64_t unlogged = kUnloggedSteps;
+    std::set<Machine> confirmed;
+    std::set<Machine> listed;  ///< the faulty devices of its last check
+    std::vector<Fault> faults;
+    std::optional<std::string> remark_on_collective;
+    std::string unseen;
+  };
+
+  void add_step(std::int64_t step, double time);
+  void add_check(std::int64_t step, const Json& entry);
+  /// Takes an entry after which the model may be damaged.
+  void add_failure(const Json& entry);
+  /// Takes an entry "judged".
+  void add_judgement(std::int64_t step, const Json& entry);
+  /// Takes the load of an unknown checkpoint. No later check has seen the values before it.
+  void add_unknown_load();
+  /// Assumes that the device of the first error has been confirmed, which voids all later checks.
+  void fail_since_first_error();
+  void lose_entries(const std::string& what);
+
+  /// Returns nothing for a checkpoint after the last check, unless the run has failed.
+  std::optional<CheckpointStatus> status(double saved) const;
+  /// The same for the checkpoint from which another run has resumed at `step`.
+  std::optional<CheckpointStatus> status_of_step(std::int64_t step) const;
+
+  std::size_t index = 0;
+  std::size_t latest = 0;  ///< for a writer's first run, the index of its last one
+  std::size_t log = 0;
+  Writer writer;
+  /// Whether it stands for runs of which the log has no entry.
+  bool is_unknown = false;
+
+  // It may have saved the checkpoints from `began` on, and before `until`.
+  double began = kLongAgo;
+  double until = kNever;
+  double last_time = kLongAgo;  ///< of its entries
+  bool has_end = false;
+
+  std::optional<std::int64_t> first_logged_step;
+  std::optional<std::int64_t> first_step;  ///< It changes if the run loads a checkpoint.
+  std::int64_t last_step = 0;
+  bool has_trained = false;
+  std::optional<std::size_t> parent;  ///< the run from whose checkpoint this one has resumed
+  bool began_damaged = false;
+
+  std::optional<Point> clean;  ///< the last one among this run's own checks
+  std::optional<std::int64_t> clean_optimizer_step;
+  /// Each `last_clean_time` that a state of this run may have. They tell which run has saved one.
+  std::vector<double> clean_times;
+  bool has_passed = false;
+  std::int64_t judged = -1;  ///< No finding about an earlier step was outstanding.
+
+  /// Another rank may have logged that before rank 0 has logged its last check.
+  bool has_ended_damaged = false;
+  std::optional<Point> failed_since;  ///< the last clean one, while the model may be damaged
+  std::int64_t failed_at = 0;         ///< `last_step` at the last failure
+  std::vector<Span> failures;         ///< those that have ended
+  std::vector<Span> abandoned;        ///< the steps before each add_unknown_load()
+  std::string gap;                    ///< the last one, also in the run that it has resumed from
+
+  /// When the checks began. Logs of 0.4.0 show that only by their entries for steps.
+  std::map<std::int64_t, double> check_times;
+  std::deque<std::pair<std::int64_t, double>> recent_steps;
+
+ private:
+  void fail(Point since);
+  void recover(Point at);
+};
+
+}  // namespace byzccl::health
