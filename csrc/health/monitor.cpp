@@ -371,14 +371,13 @@ void Monitor::warn_of_load(const Saved& saved) {
 }
 
 void Monitor::load(std::int64_t step, const Saved& saved) {
-  record_.resume(saved, /*has_other_ranks=*/false);
-  log_load(step,
-           saved);  // first, because an entry with a step would tell where the run has resumed
+  log_load(step, saved);  // first, because any entry with a step would place the run elsewhere
   warn_of_load(saved);
-  resume(saved, /*has_other_ranks=*/false);
+  resume(saved);
 }
 
 void Monitor::resume(const Saved& saved, bool has_other_ranks) {
+  record_.resume(saved, has_other_ranks);
   checked_.reset();
   host_.resume(saved.counters, /*has_loaded=*/!has_other_ranks);
   warn_of_present(saved.faulty);
@@ -387,9 +386,7 @@ void Monitor::resume(const Saved& saved, bool has_other_ranks) {
 void Monitor::regroup(Ranks ranks) {
   std::swap(ranks_, ranks);  // The old functions end last, because that may run Python.
   release_collective();
-  const Saved state = saved();
-  record_.resume(state, /*has_other_ranks=*/true);
-  resume(state, /*has_other_ranks=*/true);
+  resume(saved(), /*has_other_ranks=*/true);
 }
 
 }  // namespace byzccl::health

@@ -174,8 +174,9 @@ class Monitor {
   Saved saved() const;
   /// Warns, at most once between two steps, if what this rank saves now may be damaged.
   void warn_of_save();
-  /// Takes a state of any number of ranks, which was saved before `step`, and warns if its
-  /// checkpoint may be damaged. Verdicts stay.
+  /// Takes a state of any number of ranks. Verdicts stay, unless the job `has_other_ranks`.
+  void resume(const Saved& saved, bool has_other_ranks = false);
+  /// Resumes from a checkpoint that was saved before `step`, and warns if it may be damaged.
   void load(std::int64_t step, const Saved& saved);
   /// Records that the findings of all ranks about the steps before `step` have been taken.
   /// @param has_passed  whether the model has just passed an inspection, after any repair
@@ -207,7 +208,6 @@ class Monitor {
   [[noreturn]] void stop(const std::vector<Standing>& causes, bool is_save);
   void warn_of_present(const FaultyDevices& faulty);
   void warn_of_load(const Saved& saved);
-  void resume(const Saved& saved, bool has_other_ranks);
   void log_load(std::int64_t step, const Saved& saved);
   void read_earlier_runs();
   void take_over_log(std::int64_t step);
@@ -252,7 +252,7 @@ class Monitor {
   FaultyDevices logged_faults_;  // Only the log's writer knows them, so checkpoints lack them.
   std::set<std::string> listed_hosts_;
   Json last_attempt_;
-  Json unlogged_load_;  // the entry for a load before the start
+  Json unlogged_load_;                     // the entry for a load before the start
   std::optional<std::int64_t> failed_at_;  // the last step before an exception
   std::atomic<bool> has_steps_ = false;
   std::atomic<bool> has_ended_ = false;  // The store may then have gone.

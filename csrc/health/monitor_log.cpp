@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "csrc/health/claim.hpp"
+#include "csrc/health/history/history.hpp"
 #include "csrc/health/inspections/damage.hpp"
 #include "csrc/health/inspections/replica_findings.hpp"
 #include "csrc/health/monitor.hpp"
@@ -89,8 +90,12 @@ void Monitor::write_start() {
 
 void Monitor::log_load(std::int64_t step, const Saved& saved) {
   Json fields{{"step", step}, {"last_clean_time", saved.clean ? saved.clean->time : std::nullopt}};
-  if (!record_.causes(OnFault::kThrowIfDamaged).empty() || record_.wrong_since())
+  // A load ends neither a wrong collective nor the errors of a device.
+  const auto is_damage = [](const auto& each) { return each.second.is_damage; };
+  if (saved.wrong_collective_step || record_.wrong_since() ||
+      std::ranges::any_of(record_.standing(), is_damage)) {
     fields["failed"] = true;
+  }
   // The entry must not begin the run, because byzccl.watch() may still replace the log.
   if (log_->has_started()) return write("loaded", fields);
   unlogged_load_ = std::move(fields);

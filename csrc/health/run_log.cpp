@@ -141,7 +141,7 @@ void RunLog::read_earlier_runs() {
   if (!is_readable && std::filesystem::exists(path)) return;  // It may be a pipe.
   std::string gap;
   try {
-    history_ = read_history(path, /*is_strict=*/false);
+    history_ = std::make_shared<History>(read_history(path, /*is_strict=*/false));
     gap = history_->judge(unix_time()).gap;
   } catch (const InvalidArgument& error) {
     gap = error.what();
@@ -196,7 +196,7 @@ bool RunLog::shares_file() const {
 
 History RunLog::history() {
   const std::lock_guard file_lock(file_mutex_);
-  return history_.value_or(History());
+  return history_ ? *history_ : History();
 }
 
 void RunLog::start(const std::filesystem::path& path, const Json& header) {

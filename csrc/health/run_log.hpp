@@ -15,13 +15,14 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/health/history/history.hpp"
 #include "csrc/health/json.hpp"
 #include "csrc/health/log_file.hpp"
 #include "csrc/health/mailbox.hpp"
 #include "csrc/health/warning_entries.hpp"
 
 namespace byzccl::health {
+
+class History;
 
 /// Whether only one subgroup knows of such entries, so that its first rank forwards them whole.
 bool is_event_of_subgroup(const std::string& event);
@@ -100,7 +101,7 @@ class RunLog {
   std::optional<LogFile> file_;
   std::vector<std::pair<std::string, Json>> before_start_;  // other threads' entries
   /// It also gets this run's entries, to tell whether a loaded checkpoint may be damaged.
-  std::optional<History> history_;
+  std::shared_ptr<History> history_;
   std::string run_;          // It tells this run's entries from those of other jobs and models.
   std::int64_t serial_ = 0;  // It counts those that are no steps, so that a reader misses none.
   bool began_damaged_ = false;

@@ -35,6 +35,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 
 FEATURES, CLASSES, BATCH = 64, 10, 256
+NAMES = "checkpoint-*"
 
 
 def parse() -> argparse.Namespace:
@@ -131,6 +132,8 @@ def main() -> int:
     model = nn.Sequential(nn.Linear(FEATURES, 256), nn.GELU(), nn.Linear(256, CLASSES)).to(device)
     log = args.out / "run.jsonl"
     saved = byzccl.newest_clean_checkpoint(args.out, log, allow_unchecked=True)
+    if saved is None and byzccl.list_checkpoints(args.out, log):
+        raise SystemExit(f"All checkpoints in {args.out} may be damaged. Move them to begin anew.")
     if args.fsdp:
         fully_shard(model, mesh=init_device_mesh(device.type, (dist.get_world_size(),)))
     parallel = model if args.fsdp else DistributedDataParallel(model)
@@ -162,6 +165,8 @@ def main() -> int:
                 path = args.out / f"checkpoint-{done}{'' if args.fsdp else '.pt'}"
                 save(path, model, optimizer, {"byzccl": robust.state_dict(), "step": done})
                 if dist.get_rank() == 0:
+                    for old in byzccl.deletable_checkpoints(args.out, log, pattern=NAMES, keep=3):
+                        shutil.rmtree(old) if old.is_dir() else old.unlink()
                     print(f"step {done}: loss {loss:.3f}, altered {robust.altered}", flush=True)
         robust.watch.close()  # It reads the last reports, and inspects the model once more.
     except byzccl.FaultyDeviceError as error:

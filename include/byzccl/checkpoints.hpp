@@ -65,8 +65,8 @@ std::vector<Checkpoint> list_checkpoints(const std::filesystem::path& folder,
 
 /// Returns the checkpoints that no restart needs, the newest first. It deletes nothing.
 ///
-/// It leaves out the newest `keep`, the newest clean one, and the one that a restart would take if a
-/// fault were found now. Call it on one rank, after a save.
+/// It leaves out the newest `keep`, the newest clean one, and the one that a restart would take if
+/// a fault were found now. Call it on one rank, after a save.
 /// @param pattern  as in CheckpointOptions. It has no default, which would also match other files.
 /// @throws as newest_clean_checkpoint(), and InvalidArgument if `keep` is negative
 std::vector<std::filesystem::path> deletable_checkpoints(const std::filesystem::path& folder,

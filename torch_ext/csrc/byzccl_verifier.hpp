@@ -121,7 +121,7 @@ struct VerifierResults {
   std::optional<std::int64_t> step;
   /// Whether every rank without the verdict "device" verified operators then, and found no error.
   bool passed = false;
-  std::string problem;  ///< why results are missing, or empty
+  std::string problem;                            ///< why results are missing, or empty
   std::vector<WrongCollective> collectives = {};  ///< the first wrong one of each new check
   /// The results of MergeAttachments, with their steps.
   std::vector<std::pair<std::int64_t, std::string>> attachments = {};

@@ -73,11 +73,17 @@ void void_checks_before_loads(std::vector<Run>& runs, const Run& run) {
   }
 }
 
+void lose_entries(std::vector<Run>& runs, Run& run, const std::string& what) {
+  run.lose_entries(what);
+  if (run.writer.has_device_errors) void_checks_before_loads(runs, run);
+}
+
 /// @param last  the number of the last entry that the run has written before the present one
-void count_entries(Run& run, std::int64_t last) {
+void count_entries(std::vector<Run>& runs, Run& run, std::int64_t last) {
   if (last <= run.writer.serial) return;
-  run.lose_entries(concat("it lacks the entries ", run.writer.serial + 1, " to ", last,
-                          " of the run ", run.writer.id));
+  lose_entries(runs, run,
+               concat("it lacks the entries ", run.writer.serial + 1, " to ", last, " of the run ",
+                      run.writer.id));
   run.writer.serial = last;
 }
 
@@ -183,7 +189,7 @@ std::size_t History::add_step(std::size_t log, const LoggedStep& step) {
   run.last_time = std::max(run.last_time, step.time);
   reopen(run);
   reach(run, step.step);
-  count_entries(run, step.serial);
+  count_entries(runs_, run, step.serial);
   run.add_step(step.step, step.time);
   return first;
 }
@@ -213,8 +219,8 @@ std::optional<std::size_t> History::add(std::size_t log, const Json& entry) {
   run->has_end = event == "end" || (run->has_end && !trains);
   if (trains) reopen(*run);
   const bool is_load = is_finding && (event == "loaded" || event == "resumed");
-  if (is_finding && !is_load) reach(*run, step);
-  count_entries(*run, serial - 1);
+  if (is_finding && !is_load && event != "judged") reach(*run, step);
+  count_entries(runs_, *run, serial - 1);
   run->writer.serial = std::max(run->writer.serial, serial);
   if (is_load) {
     if (event == "loaded" && (run->has_trained || run->failed_since))
@@ -237,7 +243,7 @@ std::optional<std::size_t> History::add(std::size_t log, const Json& entry) {
 void History::note_gap(std::size_t log, const std::string& what, bool is_one_entry) {
   if (logs_[log].open.empty() && !is_one_entry) append(log, kLongAgo).is_unknown = true;
   for (const std::size_t each : logs_[log].open) {
-    if (!is_one_entry || !runs_[each].writer.id.empty()) runs_[each].lose_entries(what);
+    if (!is_one_entry || !runs_[each].writer.id.empty()) lose_entries(runs_, runs_[each], what);
   }
 }
 
@@ -255,7 +261,7 @@ void History::apply_markers(std::size_t log, double until) {
       unknown.writer.id = id;
       run = logs_[log].runs_by_id[id] = unknown.index;
     }
-    latest(*run).lose_entries(concat("the run ", id, " could not write its last entries"));
+    lose_entries(runs_, latest(*run), concat("the run ", id, " could not write its last entries"));
   }
 }
 
@@ -338,6 +344,7 @@ void History::note_devices(Run& run, const Json& entry, std::int64_t step) {
   const Json& event = field(entry, "event");
   const auto rank = logged::integer_if_any(field(entry, "rank"));
   const auto job_rank = logged::integer_if_any(field(entry, "job_rank"));
+  writer.has_device_errors |= event == "verdict" && field(entry, "outcome") == "transient";
   if (event == "check" && entry.contains("faulty_devices")) {
     const std::set<Machine> before = std::exchange(writer.listed, {});
     for (const Json& row : field(entry, "faulty_devices")) {

@@ -77,7 +77,8 @@ void Run::fail_since_first_error() {
 
 void Run::lose_entries(const std::string& what) {
   if (gap.empty() || !failed_since) gap = what;
-  fail_since_first_error();
+  fail(clean.value_or(Point()));
+  if (writer.has_device_errors) fail_since_first_error();
 }
 
 void Run::fail(Point since) {

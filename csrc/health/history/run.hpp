@@ -64,6 +64,7 @@ struct Run {
     bool has_steps = false;
     std::shared_ptr<const Devices> devices = std::make_shared<Devices>();
     std::int64_t unlogged = kUnloggedSteps;
+    bool has_device_errors = false;  ///< whether further ones could confirm a device
     std::set<Machine> confirmed;
     std::set<Machine> listed;  ///< the faulty devices of its last check
     std::vector<Fault> faults;
@@ -81,6 +82,7 @@ struct Run {
   void add_unknown_load();
   /// Assumes that the device of the first error has been confirmed, which voids all later checks.
   void fail_since_first_error();
+  /// Assumes the worst of some missing entries.
   void lose_entries(const std::string& what);
 
   /// Returns nothing for a checkpoint after the last check, unless the run has failed.

@@ -79,7 +79,7 @@ void print_result(Model& model, const example::Pictures& test, RobustDataParalle
 }
 
 void train(const example::Arguments& arguments, const example::Data& data, const World& world) {
-  const example::RunFolder folder(arguments.folder, world);
+  example::RunFolder folder(arguments.folder, world);
   example::Drill drill(arguments, world);
   Model model = make_model(world.device);
   torch::optim::SGD optimizer(model->parameters(), torch::optim::SGDOptions(0.02).momentum(0.9));
@@ -88,7 +88,7 @@ void train(const example::Arguments& arguments, const example::Data& data, const
   folder.resume(*model, optimizer, replica);
 
   const std::int64_t end = (replica.steps() / arguments.steps + 1) * arguments.steps;
-  for (std::int64_t step = replica.steps(); step < end; ++step) {
+  for (std::int64_t step = replica.steps(); step < end; step = replica.steps()) {
     drill.before_step(step, *model);
     const auto [x, y] = batch_of(data.train, step, world);
     optimizer.zero_grad();
@@ -98,6 +98,7 @@ void train(const example::Arguments& arguments, const example::Data& data, const
     if (step % kPeriod == 0 && world.rank == 0)
       std::cout << "step " << step << ": loss " << loss.item() << std::endl;
     if ((step + 1) % kPeriod == 0 || step + 1 == end) folder.save(*model, optimizer, replica);
+    if (drill.has_loss_spike(step)) folder.roll_back(*model, optimizer, replica);
   }
   replica.close();
   if (world.rank == 0) print_result(model, data.test, replica, world.device);

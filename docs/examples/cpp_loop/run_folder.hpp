@@ -29,9 +29,7 @@ class RunFolder {
     if (is_regular_file(path_))
       throw std::invalid_argument(path_.string() + " is a file, but the checkpoints need a folder");
     create_directories(path_);
-    byzccl::CheckpointOptions options{.allow_unchecked = true};
-    if (world_.rank != 0) options.warn = [](const byzccl::Warning&) {};
-    chosen_ = byzccl::newest_clean_checkpoint(path_, log(), options);
+    choose(/*allow_unchecked=*/true);
   }
 
   std::filesystem::path log() const { return path_.empty() ? path_ : path_ / "run.jsonl"; }
@@ -47,6 +45,16 @@ class RunFolder {
     if (world_.rank == 0) std::cout << "resumed from " << chosen_->string() << std::endl;
   }
 
+  /// Goes back to the newest clean checkpoint, as after a spike of the loss. All ranks call it.
+  void roll_back(torch::nn::Module& model, torch::optim::Optimizer& optimizer,
+                 byzccl::torch::RobustDataParallel& replica) {
+    if (path_.empty()) return;
+    world_.group->barrier()->wait();  // Rank 0 writes no entry while the others read.
+    choose(/*allow_unchecked=*/false);
+    world_.group->barrier()->wait();
+    resume(model, optimizer, replica);
+  }
+
   /// All ranks call it. Their replicas are equal, so only one writes the file.
   void save(const torch::nn::Module& model, const torch::optim::Optimizer& optimizer,
             byzccl::torch::RobustDataParallel& replica) const {
@@ -58,9 +66,19 @@ class RunFolder {
     const std::string file = path_ / ("step-" + std::to_string(replica.steps()) + ".pt");
     archive.save_to(file + ".new");
     std::filesystem::rename(file + ".new", file);  // A crash leaves no partial checkpoint.
+    for (const auto& old : byzccl::deletable_checkpoints(path_, log(), "step-*.pt", /*keep=*/2))
+      std::filesystem::remove(old);
   }
 
  private:
+  void choose(bool allow_unchecked) {
+    byzccl::CheckpointOptions options{.allow_unchecked = allow_unchecked};
+    if (world_.rank != 0) options.warn = [](const byzccl::Warning&) {};
+    chosen_ = byzccl::newest_clean_checkpoint(path_, log(), options);
+    if (!chosen_ && !byzccl::list_checkpoints(path_, log()).empty())
+      throw std::runtime_error("no checkpoint in " + path_.string() + " is known to be sound");
+  }
+
   const std::filesystem::path path_;
   const byzccl::torch::World world_;
   std::optional<std::filesystem::path> chosen_;

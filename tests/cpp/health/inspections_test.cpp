@@ -161,7 +161,7 @@ TEST_CASE("in a stall, all ranks learn of one rank's damage in the same step") {
 
 TEST_CASE("a device that an earlier run has confirmed is distrusted until its release") {
   Job job(3);
-  job.monitor.load(0, {.faulty = {{Machine{"node-1"}, 7}}});
+  job.monitor.resume({.faulty = {{Machine{"node-1"}, 7}}});
   const Json report = KnownFaults::report(job.monitor);
   const Json merged = KnownFaults::merge(job.monitor, {{0, &report}});
   const auto found = std::get<Distrusted>(KnownFaults::judge(job.monitor, 0, merged).back());

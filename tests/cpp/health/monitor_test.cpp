@@ -78,13 +78,13 @@ TEST_CASE("a restarted job learns of a faulty device from the state, and from th
 
   Job second;
   if (GENERATE(true, false)) {
-    second.monitor.load(21, parse_json(state).get<Saved>());
+    second.monitor.resume(parse_json(state).get<Saved>());
     CHECK(second.monitor.record().clean()->step == 10);
   } else {
     second.monitor.open_log(folder / "run.jsonl");
   }
   CHECK(second.monitor.known_faults() == std::set{Machine{"node-2"}});
-  CHECK(second.host.codes().back() == "faulty-device-present");
+  CHECK(second.host.codes() == Codes{"faulty-device-present"});
 }
 
 TEST_CASE("a malformed state is refused") {

@@ -11,7 +11,6 @@
 #include <byzccl/checkpoints.hpp>
 #include <cmath>
 #include <csignal>
-#include <deque>
 #include <fstream>
 #include <random>
 
@@ -69,7 +68,7 @@ class Model {
                            return Machine{concat("node-", first_host + rank)};
                          }}) {
     host_.most_excluded = can_exclude ? 1 : 0;
-    monitor_.configure({.verify_every = kPeriod, .on_fault = OnFault::kWarn, .enforces = true});
+    monitor_.configure({.on_fault = OnFault::kWarn, .verify_every = kPeriod, .enforces = true});
     monitor_.open_log(log);
   }
 
@@ -300,7 +299,7 @@ class Simulation {
   static constexpr int kTurns = 120;
 
   struct Job {
-    std::deque<Model> models;
+    std::vector<std::unique_ptr<Model>> models;
     std::vector<Save> saves;
     int first_host = 0;
   };
@@ -314,11 +313,11 @@ class Simulation {
   void play(Job& job) {
     if (job.models.empty()) return start(job);
     const std::size_t index = below(job.models.size());
-    Model& model = job.models[index];
+    Model& model = *job.models[index];
     if (chance(0.2)) {
       tell(job, concat("save#", job.saves.size()));
       Save& save = job.saves.emplace_back();
-      for (Model& each : job.models) save.models.push_back(each.save());
+      for (const auto& each : job.models) save.models.push_back(each->save());
       save.time = distinct_time();
     } else if (chance(0.06)) {
       end(job);
@@ -337,7 +336,7 @@ class Simulation {
     } else {
       train(job, index);
     }
-    for (Model& each : job.models) note_findings(each);
+    for (const auto& each : job.models) note_findings(*each);
   }
 
   void note_findings(Model& model) {
@@ -371,12 +370,13 @@ class Simulation {
     if (chance(0.3) || !confirmed_.empty()) job.first_host = hosts_ += kRanks;
     const bool can_exclude = chance(0.5);
     for (std::size_t index = 0; index < logs_.size(); ++index) {
-      Model& model = job.models.emplace_back(logs_[index], job.first_host, can_exclude);
+      Model& model = *job.models.emplace_back(
+          std::make_unique<Model>(logs_[index], job.first_host, can_exclude));
       if (save != nullptr) model.load(*save->models[index]);
     }
-    for (Model& each : job.models) each.monitor().start_log();
-    for (Model& each : job.models) each.train(true);
-    for (Model& each : job.models) note_findings(each);
+    for (const auto& each : job.models) each->monitor().start_log();
+    for (const auto& each : job.models) each->train(true);
+    for (const auto& each : job.models) note_findings(*each);
   }
 
   void roll_back(Job& job) {
@@ -385,7 +385,7 @@ class Simulation {
     if (save == nullptr) return;
     tell(job, concat(has_state ? "load#" : "weights#", save - job.saves.data()));
     for (std::size_t index = 0; index < logs_.size(); ++index) {
-      Model& model = job.models[index];
+      Model& model = *job.models[index];
       has_state ? model.load(*save->models[index]) : model.load_without_state(*save->models[index]);
       if (has_state) model.train(true);
     }
@@ -395,7 +395,7 @@ class Simulation {
     const fs::path& log = logs_[index];
     const std::uintmax_t before = size_of(log);
     tell(job, concat("step/", index));
-    job.models[index].train(chance(0.7));
+    job.models[index]->train(chance(0.7));
     if (!has_bad_storage_ || size_of(log) < before + 2 || !chance(0.03)) return;
     // A kill between two entries is like one before the step's findings, which end() plays.
     const std::uintmax_t cut = before + 1 + below(size_of(log) - before - 1);
@@ -413,9 +413,9 @@ class Simulation {
   void end(Job& job) {
     const bool closes = chance(0.5);
     tell(job, closes ? "close" : "killed");
-    for (Model& each : job.models) {
-      if (closes) each.close();
-      note_findings(each);
+    for (const auto& each : job.models) {
+      if (closes) each->close();
+      note_findings(*each);
     }
     job.models.clear();
   }

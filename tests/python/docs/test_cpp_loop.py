@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: MIT
 """The C++ loop survives each of its faults, and `byzccl report` shows them from its run log."""
 
+import re
 import shutil
 
 import pytest
@@ -58,6 +59,27 @@ def test_a_ruined_job_restarts_by_itself_and_ends_like_a_healthy_one(tmp_path, h
     page = (tmp_path / "run.html").read_text()
     assert "Alarms in run 1" in page and "[parameter-jumped]" in page
     assert "steps 25 to 74" in page
+
+
+def test_a_job_goes_through_a_flip_a_ruin_and_a_rollback(tmp_path, report):
+    def train(name):
+        arguments = "faults", "cpu", tmp_path / name, f"--fault={name}", "--steps=200"
+        return run_loop(torchrun(3, restarts=1), *arguments)
+
+    output = train("all")
+    assert "[replica-mismatch]" in output and "[parameter-jumped]" in output
+    assert re.findall(r"resumed from \S+step-(\d+)", output) == ["100", "150"]
+    assert accuracy_in(output) > accuracy_in(train("none")) - 0.02
+    assert "The job finished" in report(tmp_path / "all", has_alarm=False)
+    assert sorted(x.name for x in (tmp_path / "all").glob("*.pt")) == ["step-175.pt", "step-200.pt"]
+
+
+def test_a_job_does_not_begin_anew_beside_rejected_checkpoints(tmp_path, healthy):
+    folder = shutil.copytree(healthy[0], tmp_path / "copy")
+    log = folder / "run.jsonl"
+    log.write_text(log.read_text().splitlines(keepends=True)[0] + '{"event":"che')
+    output = run_loop([], "faults", "cpu", folder, status=1)
+    assert "[log-incomplete]" in output and "is known to be sound" in output
 
 
 @NEEDS_MPI

@@ -69,7 +69,7 @@ def test_a_restart_warns_only_if_the_device_is_still_there(memory, tmp_path, cap
     for nodes in ([0, 1, 3], [2, 3]):
         caplog.clear()
         second = record(nodes, **options)
-        second.load_state_dict(first.state_dict() if memory == "state" else {})
+        second.load_state_dict(first.state_dict() if memory == "state" else {}, 6)
         second.close()
         assert ("still in this job" in caplog.text) == (2 in nodes)
         assert ("checkpoint may be damaged" in caplog.text) == (memory == "state")
@@ -89,6 +89,7 @@ def test_the_log_remembers_a_device_until_it_is_released(is_rotated, tmp_path, c
         assert ("still in this job" in caplog.text) == (restart < 2)
         if restart:
             health.release(2)
+            health.write("released", step=0, rank=2)
         health.passed(10)
         assert health.state_dict()["faulty_devices"] == ()
     health.close()

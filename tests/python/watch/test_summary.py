@@ -119,7 +119,8 @@ def test_a_closed_monitor_adds_nothing_to_a_newer_run(job, log):
     job.close()
     Scripted(MACHINES, log).close()
     job.tell(Notice("watch-closed", 1))
-    assert "watch-closed" not in log.read_text()
+    view = RunFiles(log).view()
+    assert "watch-closed" in log.read_text() and (view.run, view.alarms, view.others) == (2, {}, [])
 
 
 def test_many_ranks_forward_one_entry_and_healthy_ones_leave_the_store_alone(log):

@@ -280,7 +280,7 @@ class Robust(_robust.Robust):
         self._job.optimizers.resume(step)
         # Only some ranks of the new group may have loaded a state.
         if saved is not None:
-            self._job.monitor.core.load(step, saved.write())
+            self._job.monitor.core.resume(saved.write())
         self._job.monitor.core.align(has_resumed=saved is not None)
 
     def _before_forward(self, args: tuple[object, ...], kwargs: dict[str, object]) -> None:

@@ -715,6 +715,9 @@ void bind_monitor(py::module_& m) {
           "load",
           [](Monitor& x, Step step, const Json& state) { x.load(step, state.get<Saved>()); },
           py::arg("step"), py::arg("state"))
+      .def(
+          "resume", [](Monitor& x, const Json& state) { x.resume(state.get<Saved>()); },
+          py::arg("state"))
       .def("note_judged", &Monitor::note_judged, py::arg("step"), py::arg("has_passed"))
       .def("regroup",
            [](Monitor& x) { x.regroup(static_cast<PythonMonitor&>(x).PythonHost::ranks()); })
