@@ -5,6 +5,7 @@
 #pragma once
 
 #include <byzccl/warning.hpp>
+#include <cstddef>
 #include <cstdint>
 #include <optional>
 #include <string>
@@ -58,7 +59,11 @@ const Message* find_message(std::string_view code);
 /// @throws InvalidArgument for an unknown code
 const Message& message_of(std::string_view code);
 
-/// Fills in a message's texts from the object `values`.
+/// Returns the first `most_letters` of a text, with "?" for those that could forge or hide the text
+/// of a log, such as line breaks and a terminal's escapes.
+std::string printable(std::string_view text, std::size_t most_letters = std::string_view::npos);
+
+/// Fills in a message's texts from the object `values`, which it makes printable().
 /// @throws InvalidArgument if the code, a value or the case is unknown
 Warning make_warning(std::string_view code, const Json& values,
                      std::optional<std::int64_t> step = std::nullopt,
