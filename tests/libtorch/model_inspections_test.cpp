@@ -125,7 +125,7 @@ struct Replicas {
     std::deque<ReplicaInspection::Report> sent;
     health::ReportsByRank reports;
     for (Rank& each : ranks) {
-      sent.push_back(each.inspection.report(each.job.monitor, step, each.held, false));
+      sent.push_back(each.inspection.report(each.job.monitor, step, each.held, {}));
       reports[each.job.monitor.ranks().own] = &sent.back().hashes;
     }
     const auto fetch = [&](int rank) -> std::optional<std::string_view> {

@@ -354,6 +354,44 @@ TEST_CASE("check_model() repairs a replica without periodic checks, also after a
   check_contains(loops[0].warnings.back(), "[replica-mismatch]");
 }
 
+TEST_CASE("a repair covers master weights and ruined statistics, and no rank's own values") {
+  const bool is_periodic = GENERATE(false, true);
+  const Loops loops = on_ranks([&](Loop& loop) {
+    const at::Tensor mean = loop.model->register_buffer("running_mean", at::zeros({4}));
+    loop.model->to(at::kBFloat16);
+    const std::vector<at::Tensor> weights{loop.parameter("0.weight"), loop.parameter("1.weight"),
+                                          loop.parameter("1.bias")};
+    std::vector<at::Tensor> masters = weights;
+    for (at::Tensor& each : masters) each = each.detach().to(at::kFloat);
+    ::torch::optim::SGD optimizer(masters, ::torch::optim::SGDOptions(0.1).momentum(0.9));
+    DataParallelOptions options = recipe();
+    options.verify = VerifierOptions{.every = 4};
+    options.robust_buffers = false;
+    loop.start(options);
+    mean.copy_(wave({4}, loop.rank));
+    for (; loop.step < 10; ++loop.step) {
+      loop.model->zero_grad();
+      loop.replica->backward(loop.loss());
+      for (int i = 0; i < 3; ++i) masters[i].mutable_grad() = weights[i].grad().to(at::kFloat);
+      loop.replica->step(optimizer);
+      for (int i = 0; i < 3; ++i) weights[i].detach().copy_(masters[i]);
+      if (loop.rank != 1 || loop.step != (is_periodic ? 1 : 9)) continue;
+      *masters[0].data_ptr<float>() += 0.05F;
+      mean[0].fill_(1e4);
+    }
+    if (!is_periodic) loop.replica->check_model();
+    if (loop.replica->last_clean_step() != 8) loop.error = "step 8 is not clean";
+    if (mean.equal(wave({4}, loop.rank).to(at::kBFloat16)) == (loop.rank == 1) ||
+        mean.abs().max().item<float>() > 1)
+      loop.error = "the rank has the wrong statistics";
+    loop.parameter("0.weight").set_data(masters[0]);  // for the comparison
+  });
+  check_equal(loops);
+  CAPTURE(loops[0].warnings);
+  REQUIRE(loops[0].warnings.size() == 1);
+  check_contains(loops[0].warnings.front(), "[replica-mismatch]");
+}
+
 TEST_CASE("a resumed step is not clean, because its check cannot know the optimizer's state") {
   const Loops loops = on_ranks([](Loop& loop) {
     const auto train = [&loop](int steps) {

@@ -5,13 +5,15 @@ from __future__ import annotations
 
 import weakref
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import torch
 from torch.optim import Optimizer
 
-from byzccl._elastic.replica_repair import Repair
+from byzccl import _C
+from byzccl._elastic.replica_repair import Buffers, Repair
 from byzccl._health.checksums import checksums_of, values_of
 from byzccl._health.findings import Finding
 from byzccl._health.interrupts import tolerating_errors
@@ -21,11 +23,22 @@ from byzccl._health.optimizers import Listener, listen, parameters_of
 from byzccl._health.replica_comparison import Held, ReplicaComparison, renormed_ids
 from byzccl._health.replica_vote import Outcome
 from byzccl._torch.autograd import is_in_backward, version_of
+from byzccl._torch.modules import saved_tensors
 from byzccl._torch.optim import is_zero_redundancy, steps_of
 from byzccl._torch.tensors import is_capturing, without_torch_function
 from byzccl._training import coverage
 from byzccl._watch.job import Job
 from byzccl.communicator import Communicator
+
+
+def _without_shards(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
+    """Leaves out the inner optimizers of ZeRO, which step other parameters on each rank."""
+    sharded = [getattr(each, "optim", None) for each in filter(is_zero_redundancy, optimizers)]
+    return [each for each in optimizers if each not in sharded]
+
+
+def _readable(tensors: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    return {name: values for name, each in tensors if (values := values_of(each)) is not None}
 
 
 class ModelReplicas(ReplicaComparison, Listener):
@@ -57,9 +70,17 @@ class ModelReplicas(ReplicaComparison, Listener):
         if torch.is_grad_enabled() and not (is_in_backward() or is_capturing()):
             self._has_origins = True
             with tolerating_errors():
-                named = self._model().parameters
-                self._began_with = dict(zip(named, checksums_of([*named.values()]), strict=True))
+                self._began_with = {}
+                self._note_origins({**self._model().parameters, **self._stand_ins()})
         return ()
+
+    def _note_origins(self, named: Mapping[str, torch.Tensor]) -> None:
+        new = {key: each for key, each in named.items() if key not in self._began_with}
+        self._began_with |= zip(new, checksums_of([*new.values()]), strict=True)
+
+    def _stand_ins(self) -> dict[str, torch.Tensor]:
+        """Returns the tensors that optimizers may be stepping in place of the model's."""
+        return {}
 
     def before_call(self, optimizer: Optimizer) -> None:
         """DDP broadcasts the parameters, so only an optimizer may show that one rank resumed."""
@@ -73,12 +94,13 @@ class ModelReplicas(ReplicaComparison, Listener):
                     lambda loading: flags.update({loading: True})
                 )
                 weakref.finalize(optimizer, weakref.finalize(self, hook.remove).detach)
+                self._note_origins(self._stand_ins())
             if optimizer.state or has_loaded:
                 self._note_state(optimizer)
 
     def _note_state(self, optimizer: Optimizer) -> None:
         """It marks all parameters, because each rank of a sharded optimizer steps other ones."""
-        own = set(map(id, self._model().parameters.values()))
+        own = set(map(id, [*self._model().parameters.values(), *self._stand_ins().values()]))
         if not own.isdisjoint(map(id, parameters_of(optimizer))):
             self._before_load, steps = set(self._reported), steps_of(optimizer)
             self._began_with = {k: hash((x, steps)) for k, x in self._began_with.items()}
@@ -112,11 +134,12 @@ class ModelReplicas(ReplicaComparison, Listener):
 
 
 class ReplicaGuard(ModelReplicas):
-    """Heals a parameter together with the state that the optimizers of its replicas share."""
+    """Heals a parameter with its master weights, their shared state and the ruined buffers."""
 
     def __init__(
         self, model: Callable[[], Model], communicator: Communicator, has_masters: bool = False
     ) -> None:
+        """`has_masters` if the parameters of `model` include the master weights."""
         super().__init__(model, communicator.rank % communicator._options.parts)
         self._communicator, self._has_masters = communicator, has_masters
         self._repair: Repair | None = None
@@ -130,17 +153,60 @@ class ReplicaGuard(ModelReplicas):
         self, name: str, parameter: torch.Tensor, optimizers: list[Optimizer]
     ) -> dict[str, torch.Tensor]:
         found = dict[str, torch.Tensor | None]()
-        sharded = [getattr(each, "optim", None) for each in filter(is_zero_redundancy, optimizers)]
-        for optimizer in (each for each in optimizers if each not in sharded):
+        for optimizer in _without_shards(optimizers):
             # Use get(), because indexing this defaultdict would create an entry.
             if isinstance(state := optimizer.state.get(parameter), Mapping):
                 found |= {str(k): values_of(x) for k, x in state.items() if torch.is_tensor(x)}
         own = self._own_state
         return {k: x for k, x in sorted(found.items()) if x is not None and (name, k) not in own}
 
+    def _stepped(self) -> dict[int, torch.Tensor]:
+        """Returns the tensors of all optimizers of the process, by their ids."""
+        optimizers = _without_shards(list(self._has_loaded))
+        return {id(each): each for optimizer in optimizers for each in parameters_of(optimizer)}
+
+    def _stand_ins(self) -> dict[str, torch.Tensor]:
+        """The keys do not depend on tensors of other shapes, which only some ranks may have."""
+        (root, parameters, _), stepped = self._model(), self._stepped()
+        reduced = (id(each) for name, each in parameters.items() if name in self._reduced)
+        if self._has_masters or stepped.keys() >= set(reduced):
+            return {}
+        inside = coverage.trained_ids().union(map(id, [*parameters.values(), *root.parameters()]))
+        found, seen = {}, Counter[torch.Size]()
+        for each in (each for key, each in stepped.items() if key not in inside):
+            if (values := values_of(each)) is not None:
+                seen[values.shape] += 1
+                found[f"master weights {seen[values.shape]} {list(values.shape)}"] = each
+        return found
+
     def _held(self, monitor: Monitor) -> dict[str, Held]:
         """A rank that has run out of data keeps older values until the end of the Join."""
-        return {} if self._has_joined else super()._held(monitor)
+        if self._has_joined:
+            return {}
+        held = super()._held(monitor)
+        if not (stand_ins := self._stand_ins()):
+            return held
+        stepped, optimizers = self._stepped(), list(self._has_loaded)
+        idle = _readable(
+            (name, x.parameter)
+            for name, x in held.items()
+            if x.label and name in self._reduced and id(x.parameter) not in stepped
+        )
+        keys, values = list(stand_ins), _readable(stand_ins.items())
+        for index in (masters := _C.find_master_weights([*values.values()], [*idle.values()])):
+            each, name = stand_ins[key := keys[index]], f"{index} of the master weights"
+            state = self._state(key, each, optimizers)
+            held[key] = Held(name, each, f"part {self._part}", True, state, is_master=True)
+        return held | {name: held[name]._replace(is_trained=True) for name in idle if masters}
+
+    def _buffers(self) -> Buffers:
+        root, _, ddp = self._model()
+        own = () if ddp is None else ddp.parameters_to_ignore
+        saved = ((k, x) for k, x in saved_tensors(root) if not isinstance(x, torch.nn.Parameter))
+        return list(_readable((name, x) for name, x in saved if name not in own).items())
+
+    def _ruined(self, monitor: Monitor) -> str:
+        return _C.find_ruined_statistic(self._buffers()) if monitor.settings.enforces else ""
 
     def _progress(self) -> tuple[int, int | None]:
         return self._skipped, self._agreements if self._has_seen_join else None
@@ -186,9 +252,11 @@ class ReplicaGuard(ModelReplicas):
             name: {"": values}
             | {k: x for k, x in each.state.items() if k not in out.own_state.get(name, ())}
             for name, each in held.items()
-            if each.label and (values := values_of(each.parameter)) is not None
+            if each.label and "" not in out.own_state.get(name, ())
+            if (values := values_of(each.parameter)) is not None
         }
         # Until the repair, damage spreads between a parameter and its master weights.
-        also = [name for name in tensors if self._has_masters and name not in out.unequal]
+        has_masters = self._has_masters or any(each.is_master for each in held.values())
+        also = [name for name in tensors if has_masters and name not in out.unequal]
         is_behind = self._checked <= self._last_skipped < step
-        self._repair.attempt(step, has_met, None if is_behind else tensors, also)
+        self._repair.attempt(step, has_met, None if is_behind else tensors, also, self._buffers())

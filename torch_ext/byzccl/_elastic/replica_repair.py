@@ -18,6 +18,7 @@ from byzccl.options import CommunicatorOptions
 
 Tensors = Mapping[str, Mapping[str, torch.Tensor]]
 """For each parameter, its values under "", and its state."""
+Buffers = Sequence[tuple[str, torch.Tensor]]
 
 _TRIES = 3
 """If the ranks do not meet before so many steps, the repair waits for the next check."""
@@ -35,10 +36,12 @@ class Repair:
         self._tried: set[int] = set()
         self.is_over = False
 
-    def attempt(self, step: int, has_met: bool, own: Tensors | None, also: Sequence[str]) -> None:
+    def attempt(
+        self, step: int, has_met: bool, own: Tensors | None, also: Sequence[str], buffers: Buffers
+    ) -> None:
         """Call it on all replicas. `own` is None on a rank that has fallen behind since the check.
 
-        All damaged ranks get the parameters in `also` too.
+        All damaged ranks get the parameters in `also` too, and new values for ruined `buffers`.
         """
         if step in self._tried:
             return
@@ -52,14 +55,14 @@ class Repair:
             self.is_over = has_met or len(self._tried) == _TRIES
             if not has_met:
                 raise Error("the ranks did not begin a step at about the same time")
-            self._run(own, also)
+            self._run(own, also, buffers)
         except (Error, torch.OutOfMemoryError) as error:
             if self.is_over and self._is_damaged:
                 say("repair-failed", job_ranks=[job._job_ranks[job.rank]], error=error)
         if interrupts:
             raise interrupts[0]
 
-    def _run(self, own: Tensors | None, also: Sequence[str]) -> None:
+    def _run(self, own: Tensors | None, also: Sequence[str], buffers: Buffers) -> None:
         job, stack = self._job, ExitStack()
 
         def connect(team: list[int]) -> _C.Communicator:
@@ -78,4 +81,4 @@ class Repair:
 
         self._plan.also = list(also)
         with stack:
-            _C.repair(job._open(), job.store, self._plan, own, connect)
+            _C.repair(job._open(), job.store, self._plan, own, buffers, connect)

@@ -40,6 +40,8 @@ class Held(NamedTuple):
     is_trained: bool
     state: Mapping[str, torch.Tensor]
     gradient: torch.Tensor | None = None
+    is_master: bool = False
+    """As in Row."""
 
 
 def short_hash(value: object) -> str:
@@ -140,6 +142,10 @@ class ReplicaComparison(Inspection):
         """Returns the `position` and the `agreements` of a Report."""
         return 0, None
 
+    def _ruined(self, monitor: Monitor) -> str:
+        """Returns the `ruined` of a Report."""
+        return ""
+
     def _compare(self, holders: Holders, out: Outcome) -> set[tuple[int, ...]]:
         """Judges the ranks of one label, unless all have the same bits. Returns their groups."""
         if len(holders.ranks) == 1:
@@ -181,9 +187,11 @@ class ReplicaComparison(Inspection):
         }
         self._total = len({id(each.parameter) for each in every.values()})
         saved = {id(x) for root in monitor.modules() for _, x in saved_tensors(root)}
-        read = {id(x.parameter): x.parameter for k, x in held.items() if values[k] is not None}
-        # Master weights are plain tensors, and must not count in place of a module's buffers.
-        of_modules = sum(isinstance(each, torch.nn.Parameter) for each in read.values())
+        read = {id(x.parameter): x for k, x in held.items() if values[k] is not None}
+        # Master weights must not count in place of a module's buffers.
+        of_modules = sum(
+            isinstance(x.parameter, torch.nn.Parameter) and not x.is_master for x in read.values()
+        )
         is_partial = len(read) < self._total or of_modules < len(saved)
         of_gradient = iter(checksums_of([held[key].gradient for key in dense]))
         states = [in_memory_order(x) for key in dense for x in held[key].state.values()]
@@ -194,17 +202,19 @@ class ReplicaComparison(Inspection):
         self._reported[step] = {k: (held[k].name, x) for k, x in versions.items()}
         self._before_load.discard(step)
         for key, checksum, sketch in zip(dense, sums, sketches([*dense.values()]), strict=False):
-            name, _, label, is_trained, state, _ = held[key]
+            name, _, label, is_trained, state, _, is_master = held[key]
             writes = versions[key] - self._agreed_versions.setdefault(key, versions[key])
             tables[label][key] = Row(
                 name, dense[key].numel(), checksum, next(of_gradient), sketch,
                 {each: next(of_state) for each in state}, writes if is_trained else None,
-                self._began_with.setdefault(key, checksum),
+                self._began_with.setdefault(key, checksum), is_master,
             )  # fmt: skip
-        hashes, details = {}, dict[str, str]()
+        hashes, details, ruined = {}, dict[str, str](), self._ruined(monitor)
         for each, rows in tables.items():
-            bits = short_hash([(key, row.checksum, row.state) for key, row in rows.items()])
-            hashes[each] = bits, pack(Report(rows, *self._progress()), details)
+            bits = short_hash(
+                [ruined, *((key, row.checksum, row.state) for key, row in rows.items())]
+            )
+            hashes[each] = bits, pack(Report(rows, *self._progress(), ruined=ruined), details)
         return {
             # The reports of the other replicas stay equal, so that they are parsed only once.
             "nonce": os.urandom(8).hex() if monitor.ranks.speaks() else "",

@@ -26,6 +26,8 @@ class Row(NamedTuple):
     """The in-place operations since the replicas last agreed on it. None if it is not trained."""
     origin: int
     """It is equal on replicas that have once had the same values, and loaded no others since."""
+    is_master: bool = False
+    """Whether only its shape says that it has replicas."""
 
 
 class Report(NamedTuple):
@@ -36,6 +38,8 @@ class Report(NamedTuple):
     """Under Join, the checks since the last restart in which this replica equalled most."""
     copies: Sequence[int] = ()
     """The higher ranks that have reported the same. Only the merging rank fills this in."""
+    ruined: str = ""
+    """The name of a running statistic with a value that no data explain."""
 
 
 @dataclass
@@ -56,7 +60,7 @@ class Outcome:
     split: list[str] = field(default_factory=list)
     """No majority agrees on these."""
     own_state: dict[str, list[str]] = field(default_factory=dict)
-    """The state that differs although its parameter is equal."""
+    """The state that differs although its parameter is equal. "" is a rank's own master weight."""
     alone: list[str] = field(default_factory=list)
     """The names of the parameters that have changed, and have stayed equal on no two ranks."""
     is_partial: bool = False

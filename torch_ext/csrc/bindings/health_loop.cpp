@@ -40,11 +40,12 @@ void bind_health_loop(py::module_& m) {
       "repair",
       [](const Communicator& job, const c10::intrusive_ptr<c10d::Store>& store,
          const RepairPlan& plan, const std::optional<replicas::RepairedTensors>& own,
-         const decltype(replicas::RepairHost::connect)& connect) {
-        replicas::repair_or_throw(job, store, plan, own ? &*own : nullptr, {connect, see_signals});
+         const NamedTensors& buffers, const decltype(replicas::RepairHost::connect)& connect) {
+        replicas::repair_or_throw(job, store, plan, own ? &*own : nullptr, buffers,
+                                  {connect, see_signals});
       },
-      py::arg("job"), py::arg("store"), py::arg("plan"), py::arg("own"), py::arg("connect"),
-      NoGil());
+      py::arg("job"), py::arg("store"), py::arg("plan"), py::arg("own"), py::arg("buffers"),
+      py::arg("connect"), NoGil());
 }
 
 }  // namespace byzccl::torch

@@ -12,6 +12,8 @@
 #include "torch_ext/csrc/elastic/drift.hpp"
 #include "torch_ext/csrc/elastic/membership.hpp"
 #include "torch_ext/csrc/elastic/newcomers.hpp"
+#include "torch_ext/csrc/replicas/master_weights.hpp"
+#include "torch_ext/csrc/replicas/ruined_buffers.hpp"
 #include "torch_ext/csrc/replicas/running_statistics.hpp"
 #include "torch_ext/csrc/replicas/vote.hpp"
 
@@ -125,13 +127,15 @@ replicas::Replica read_replica(py::handle report) {
   using Count = std::optional<std::int64_t>;
   replicas::Replica replica{.position = report.attr("position").cast<std::int64_t>(),
                             .agreements = report.attr("agreements").cast<Count>(),
-                            .copies = report.attr("copies").cast<replicas::Ranks>()};
+                            .copies = report.attr("copies").cast<replicas::Ranks>(),
+                            .ruined = report.attr("ruined").cast<std::string>()};
   for (const auto& [key, row] : py::dict(report.attr("rows"))) {
     replica.rows.push_back(
         {key.cast<std::string>(), row.attr("name").cast<std::string>(),
          row.attr("checksum").cast<std::int64_t>(), row.attr("sketch").cast<replicas::Sketch>(),
          row.attr("state").cast<std::map<std::string, std::int64_t>>(),
-         row.attr("writes").cast<Count>(), row.attr("origin").cast<std::int64_t>()});
+         row.attr("writes").cast<Count>(), row.attr("origin").cast<std::int64_t>(),
+         row.attr("is_master").cast<bool>()});
   }
   return replica;
 }
@@ -140,6 +144,9 @@ void bind_vote(py::module_& m) {
   using replicas::ReplicaVote;
   m.def("sketches", &replicas::sketches, py::arg("tensors"), NoGil());
   m.def("is_rounding", &replicas::is_rounding, py::arg("own"), py::arg("usual"));
+  m.def("find_master_weights", &replicas::find_master_weights, py::arg("stepped"),
+        py::arg("parameters"));
+  m.def("find_ruined_statistic", &replicas::find_ruined_statistic, py::arg("buffers"), NoGil());
   py::class_<ReplicaVote>(m, "ReplicaVote")
       .def(py::init<>())
       .def("remember", &ReplicaVote::remember, py::arg("unequal"), py::arg("split"))

@@ -6,7 +6,11 @@
 
 #include <algorithm>
 #include <mutex>
-#include <unordered_map>
+
+#include "torch_ext/csrc/replicas/master_weights.hpp"
+#include "torch_ext/csrc/replicas/measurements.hpp"
+#include "torch_ext/csrc/tensor/digests.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -53,6 +57,24 @@ bool LoopModel::is_unreduced(const at::Tensor& parameter) const {
   return !wrapped_parameters().all.contains(parameter.unsafeGetTensorImpl());
 }
 
+std::vector<at::Tensor> LoopModel::unstepped(const NamedTensors& parameters,
+                                             const ::torch::optim::Optimizer* further) const {
+  std::unordered_set<const void*> stepped;
+  for (std::size_t i = 0; further != nullptr && i < further->param_groups().size(); ++i) {
+    for (const at::Tensor& each : further->param_groups()[i].params())
+      stepped.insert(each.unsafeGetTensorImpl());
+  }
+  for (const KnownOptimizer& optimizer : optimizers_) {
+    for (const OptimizedParameter& each : optimizer.parameters)
+      stepped.insert(each.parameter.unsafeGetTensorImpl());
+  }
+  std::vector<at::Tensor> others;
+  for (const auto& [name, tensor] : parameters) {
+    if (!stepped.contains(tensor.unsafeGetTensorImpl())) others.push_back(tensor);
+  }
+  return others;
+}
+
 replicas::HeldParameters LoopModel::held() {
   std::unordered_set<const void*> compared;
   for (const auto& [name, tensor] : reducer_.replicated())
@@ -64,6 +86,7 @@ replicas::HeldParameters LoopModel::held() {
     if (tensor.defined() && places.try_emplace(key, all.size()).second)
       all.push_back({name, tensor, compared.contains(key), compared.contains(key)});
   }
+  const std::size_t of_module = all.size();
   for (KnownOptimizer& optimizer : optimizers_) {
     for (std::size_t i = 0; i < optimizer.parameters.size(); ++i) {
       const OptimizedParameter& each = optimizer.parameters[i];
@@ -77,7 +100,38 @@ replicas::HeldParameters LoopModel::held() {
       }
     }
   }
+  std::vector<at::Tensor> outside;
+  for (std::size_t i = of_module; i < all.size(); ++i) outside.push_back(all[i].parameter);
+  const std::vector<at::Tensor> replicated = unstepped(reducer_.replicated());
+  for (const std::size_t index : replicas::find_master_weights(outside, replicated)) {
+    replicas::HeldParameter& master = all[of_module + index];
+    master.name = concat(index, " of the master weights");
+    master.is_compared = master.is_trained = master.is_master = true;
+    const auto origin = origins_.find(master.parameter.unsafeGetTensorImpl());
+    if (origin != origins_.end()) master.origin = origin->second;
+  }
   return all;
+}
+
+void LoopModel::note_origins(const KnownOptimizer& optimizer) {
+  std::vector<const void*> keys;
+  std::vector<at::Tensor> values;
+  for (const OptimizedParameter& each : optimizer.parameters) {
+    const at::Tensor& tensor = each.parameter;
+    if (!is_unreduced(tensor) || !replicas::has_plain_values(tensor)) continue;
+    if (is_capturing(tensor.device())) return;
+    keys.push_back(tensor.unsafeGetTensorImpl());
+    values.push_back(replicas::in_memory_order(tensor.variable_data()));
+  }
+  if (keys.empty()) return;
+  const at::Tensor checksums = digests(values);
+  for (std::size_t i = 0; i < keys.size(); ++i)
+    origins_[keys[i]] = checksums.const_data_ptr<std::int64_t>()[i];
+}
+
+void LoopModel::forget_optimizers() {
+  optimizers_.clear();
+  origins_.clear();
 }
 
 bool LoopModel::knows(const ::torch::optim::Optimizer& optimizer) const {
@@ -116,6 +170,7 @@ bool LoopModel::after_update(::torch::optim::Optimizer& optimizer) {
              return a.parameter.is_same(b.parameter);
            });
   });
+  if (known == optimizers_.end()) note_origins(now);
   KnownOptimizer& place = known == optimizers_.end() ? optimizers_.emplace_back() : *known;
   place = std::move(now);
   place.last_call = ++calls_;
@@ -127,13 +182,19 @@ bool LoopModel::after_update(::torch::optim::Optimizer& optimizer) {
 
 std::vector<std::string> LoopModel::unreduced(const ::torch::optim::Optimizer& optimizer) const {
   std::vector<std::string> names;
+  std::vector<at::Tensor> outside;
   for (std::size_t group = 0; group < optimizer.param_groups().size(); ++group) {
     const std::vector<at::Tensor>& tensors = optimizer.param_groups()[group].params();
     for (std::size_t place = 0; place < tensors.size(); ++place) {
-      if (is_unreduced(tensors[place]) && tensors[place].grad().defined())
-        names.push_back(name_in_optimizer(group, place));
+      if (!is_unreduced(tensors[place]) || !tensors[place].grad().defined()) continue;
+      names.push_back(name_in_optimizer(group, place));
+      outside.push_back(tensors[place]);
     }
   }
+  if (outside.empty()) return {};
+  const std::vector<at::Tensor> reduced = unstepped(reducer_.managed(), &optimizer);
+  for (const std::size_t index : replicas::find_copies(outside, reduced)) names[index].clear();
+  std::erase(names, "");
   return names;
 }
 

@@ -6,6 +6,7 @@
 
 #include <cstdint>
 #include <string>
+#include <unordered_map>
 #include <unordered_set>
 #include <vector>
 
@@ -27,8 +28,9 @@ class LoopModel {
   LoopModel& operator=(const LoopModel&) = delete;
 
   const NamedTensors& parameters() const { return parameters_; }
-  bool has_buffers() const { return !buffers_.empty(); }
-  /// It includes the parameters of the optimizers that belong to no replica.
+  const NamedTensors& buffers() const { return buffers_; }
+  /// It includes the parameters of the optimizers that belong to no replica. Of those, only master
+  /// weights are compared.
   replicas::HeldParameters held();
   replicas::SavedModel saved() { return replicas::saved_model(held(), buffers_); }
 
@@ -36,13 +38,13 @@ class LoopModel {
   void before_update(::torch::optim::Optimizer& optimizer);
   /// Takes the optimizer's present state. Returns whether it is the last of those still in use.
   bool after_update(::torch::optim::Optimizer& optimizer);
-  /// Returns the names of the optimizer's parameters that have a gradient, and belong to no
-  /// replica.
+  /// Returns the names of the optimizer's parameters that have a gradient, belong to no replica,
+  /// and are no copies of this one's.
   std::vector<std::string> unreduced(const ::torch::optim::Optimizer& optimizer) const;
   bool knows(const ::torch::optim::Optimizer& optimizer) const;
   bool has_optimizer() const { return !optimizers_.empty(); }
   /// Call it when a checkpoint was loaded, because the optimizers may then have other tensors.
-  void forget_optimizers() { optimizers_.clear(); }
+  void forget_optimizers();
   /// Call it after a repair, which may have written to the result of held().
   void note_repair();
 
@@ -61,13 +63,18 @@ class LoopModel {
   };
 
   bool is_unreduced(const at::Tensor& parameter) const;
+  /// Returns those of the parameters that neither a known optimizer nor the `further` one holds.
+  std::vector<at::Tensor> unstepped(const NamedTensors& parameters,
+                                    const ::torch::optim::Optimizer* further = nullptr) const;
+  void note_origins(const KnownOptimizer& optimizer);
 
   const NamedTensors& parameters_;
   const NamedTensors& buffers_;
   const ModuleReducer& reducer_;
-  std::unordered_set<const void*> own_;     // the parameters at construction
-  std::vector<KnownOptimizer> optimizers_;  // in the order of their first steps
-  std::int64_t calls_ = 0;                  // of after_update()
+  std::unordered_set<const void*> own_;                    // the parameters at construction
+  std::vector<KnownOptimizer> optimizers_;                 // in the order of their first steps
+  std::int64_t calls_ = 0;                                 // of after_update()
+  std::unordered_map<const void*, std::int64_t> origins_;  // as in HeldParameter
 };
 
 }  // namespace byzccl::torch

@@ -5,7 +5,9 @@
 
 #include <ATen/core/Tensor.h>
 
+#include <cstdint>
 #include <map>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -19,6 +21,10 @@ struct HeldParameter {
   bool is_trained = true;
   /// The tensors that optimizers keep for it, such as "exp_avg". Give a count of steps as "step".
   std::map<std::string, at::Tensor> state = {};
+  bool is_master = false;  ///< as in Row
+  /// A checksum from its first update, if the first check comes too late to tell damage from ranks
+  /// that have begun differently.
+  std::optional<std::int64_t> origin = std::nullopt;
 };
 using HeldParameters = std::vector<HeldParameter>;
 

@@ -18,7 +18,10 @@
 #include "csrc/store/gather.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/elastic/drift.hpp"
+#include "torch_ext/csrc/replicas/buffer_medians.hpp"
+#include "torch_ext/csrc/replicas/ruined_buffers.hpp"
 #include "torch_ext/csrc/store/timed_store.hpp"
+#include "torch_ext/csrc/verify/fields.hpp"
 
 namespace byzccl::torch::replicas {
 namespace {
@@ -111,9 +114,15 @@ class RepairKeys {
   const std::string left_;
 };
 
-std::vector<TensorName> tensors_to_compare(const RepairPlan& plan, const RepairedTensors& own) {
-  std::set<std::string> names(plan.also.begin(), plan.also.end());
+std::set<std::string> wanted_by_any(const RepairPlan& plan) {
+  std::set<std::string> names;
   for (const auto& [rank, wanted] : plan.wanted) names.insert(wanted.begin(), wanted.end());
+  return names;
+}
+
+std::vector<TensorName> tensors_to_compare(const RepairPlan& plan, const RepairedTensors& own) {
+  std::set<std::string> names = wanted_by_any(plan);
+  names.insert(plan.also.begin(), plan.also.end());
   std::vector<TensorName> listed;
   for (const auto& [name, tensors] : own) {
     if (!names.contains(name)) continue;
@@ -139,20 +148,33 @@ at::Tensor find_tensor(const RepairedTensors& own, const TensorName& wanted) {
 
 /// The vote runs on a copy, so a failure leaves the tensor whole, and no donor is overwritten.
 void repair_tensor(ReductionSequence& votes, const TensorName& name, const at::Tensor& tensor,
-                   bool takes) {
+                   bool takes, bool is_required) {
   const bool is_state = !name.second.empty();
   const at::Tensor copy = tensor.clone(at::MemoryFormat::Contiguous);
   // State is a rank's own if others lack it, disagree on it, or keep zeros instead.
   try {
     check_replicas(votes, {{name.first, copy, [](const at::Tensor&) {}}}, /*heal=*/true);
   } catch (const MismatchError&) {
-    if (is_state) return;
+    if (is_state || !is_required) return;
     throw;
   } catch (const DriftError&) {
-    if (is_state) return;
+    if (is_state || !is_required) return;
     throw;
   }
   if (takes && (!is_state || copy.view(-1).view(at::kByte).any().item<bool>())) tensor.copy_(copy);
+}
+
+/// Buffers are each rank's own if their names, shapes or dtypes differ.
+void repair_buffers(Communicator& team, bool is_donor, const NamedTensors& own, bool takes) {
+  verify::FieldWriter kinds;
+  for (const auto& [name, buffer] : own)
+    kinds << concat(name, " ", buffer.scalar_type(), " ", buffer.sizes());
+  const at::Tensor hash = at::full({1}, verify::hash_of_text(kinds.bytes), at::kLong);
+  if (ReductionSequence(team).differ(hash).item<bool>() || own.empty()) return;
+  NamedTensors usual = own;
+  for (auto& [name, buffer] : usual) buffer = buffer.clone(at::MemoryFormat::Contiguous);
+  BufferMedians(/*resets=*/false).exchange(team, usual, /*step=*/0, is_donor);
+  if (takes) replace_ruined_buffers(own, usual);
 }
 
 std::shared_ptr<Communicator> connect_team(const Communicator& job,
@@ -177,7 +199,8 @@ std::shared_ptr<Communicator> connect_team(const Communicator& job,
 std::string RepairPlan::key() const { return concat("repair/", nonce, "/", donors.at(0)); }
 
 void repair_or_throw(const Communicator& job, const c10::intrusive_ptr<c10d::Store>& store,
-                     const RepairPlan& given, const RepairedTensors* own, const RepairHost& host) {
+                     const RepairPlan& given, const RepairedTensors* own,
+                     const NamedTensors& buffers, const RepairHost& host) {
   const RepairPlan plan = with_trusted_donors(given, job);
   const std::vector<int> ranks = ranks_of_part(job);
   const std::vector<int> team = team_of(plan, ranks);
@@ -189,26 +212,34 @@ void repair_or_throw(const Communicator& job, const c10::intrusive_ptr<c10d::Sto
 
   const at::NoGradGuard no_grad;
   const std::shared_ptr<Communicator> among = host.connect(team);
-  ReductionSequence votes(*among, std::ranges::count(plan.donors, job.rank()) > 0);
+  const bool is_donor = std::ranges::count(plan.donors, job.rank()) > 0;
+  ReductionSequence votes(*among, is_donor);
   const at::Tensor is_behind = at::full({1}, own == nullptr, at::kBool);
   if (votes.anybody(is_behind).item<bool>() || own == nullptr)
     throw Error("a rank has run out of data");
   const std::set<std::string> taken = parameters_to_take(plan, job.rank());
+  const std::set<std::string> required = wanted_by_any(plan);
   for (const TensorName& name : keys.agree_on(tensors_to_compare(plan, *own))) {
     keys.show_progress(name);
-    repair_tensor(votes, name, find_tensor(*own, name), taken.contains(name.first));
+    repair_tensor(votes, name, find_tensor(*own, name), taken.contains(name.first),
+                  required.contains(name.first));
+  }
+  for (const bool are_statistics : {true, false}) {
+    repair_buffers(*among, is_donor, replaceable_buffers(buffers, are_statistics),
+                   plan.wanted.contains(job.rank()));
   }
 }
 
 std::optional<std::string> repair(const Communicator& job,
                                   const c10::intrusive_ptr<c10d::Store>& store,
-                                  const RepairPlan& plan, const RepairedTensors& own) {
+                                  const RepairPlan& plan, const RepairedTensors& own,
+                                  const NamedTensors& buffers) {
   const auto connect = [&](const std::vector<int>& team) {
     return connect_team(job, c10::make_intrusive<c10d::PrefixStore>(plan.key() + "/team", store),
                         team);
   };
   try {
-    repair_or_throw(job, store, plan, &own, {connect});
+    repair_or_throw(job, store, plan, &own, buffers, {connect});
     return std::nullopt;
   } catch (const std::exception& error) {
     return message_of(error);

@@ -16,6 +16,7 @@
 #include <string>
 #include <vector>
 
+#include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
 
 namespace byzccl::torch::replicas {
@@ -29,7 +30,8 @@ struct RepairPlan {
   std::vector<int> donors;  ///< the ranks with the right values; at least one
   /// Each of these ranks is to get those parameters, as most of the donors hold them.
   std::map<int, std::vector<std::string>> wanted;
-  std::vector<std::string> also = {};  ///< All ranks in `wanted` get these too.
+  /// All ranks in `wanted` get these too, as far as the donors agree on them.
+  std::vector<std::string> also = {};
 
   /// Returns the prefix of the repair's keys in the store.
   std::string key() const;
@@ -38,14 +40,16 @@ struct RepairPlan {
 /// Overwrites the wanted tensors of `own`. Call it between two steps on all ranks of `job` that are
 /// not lost, or with `parts` on those that hold the donors' part. It makes no call of `job`.
 ///
-/// State stays as it is if other ranks lack it, disagree on it, or keep zeros instead.
+/// State stays as it is if other ranks lack it, disagree on it, or keep zeros instead. A rank
+/// in `wanted` also gets the donors' median for those of its `buffers` that are ruined.
 ///
 /// @param store  is shared by exactly the ranks of `job`. No key remains if all ranks return.
 /// @return why the repair has failed on this rank, if it has. The job can continue either way. A
 ///         rank in `wanted` should then log "repair-failed", with the text as "error".
 std::optional<std::string> repair(const Communicator& job,
                                   const c10::intrusive_ptr<c10d::Store>& store,
-                                  const RepairPlan& plan, const RepairedTensors& own);
+                                  const RepairPlan& plan, const RepairedTensors& own,
+                                  const NamedTensors& buffers = {});
 
 /// What Python does in its own way.
 struct RepairHost {
@@ -60,6 +64,7 @@ struct RepairHost {
 /// @param own  null on a rank that has fallen behind since the check, which fails the repair
 /// @throws Error, or what torch or the host throws
 void repair_or_throw(const Communicator& job, const c10::intrusive_ptr<c10d::Store>& store,
-                     const RepairPlan& given, const RepairedTensors* own, const RepairHost& host);
+                     const RepairPlan& given, const RepairedTensors* own,
+                     const NamedTensors& buffers, const RepairHost& host);
 
 }  // namespace byzccl::torch::replicas

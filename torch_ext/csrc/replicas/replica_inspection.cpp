@@ -10,6 +10,7 @@
 
 #include "csrc/health/monitor.hpp"
 #include "torch_ext/csrc/common/as_real.hpp"
+#include "torch_ext/csrc/replicas/ruined_buffers.hpp"
 #include "torch_ext/csrc/tensor/digests.hpp"
 #include "torch_ext/csrc/verify/fields.hpp"
 
@@ -46,13 +47,14 @@ std::int64_t first_origin(const Row& row) {
 }
 
 Json json_of_row(const Row& row) {
-  return Json::array(
-      {row.key, row.name, row.checksum, row.sketch, row.state, row.writes, row.origin});
+  return Json::array({row.key, row.name, row.checksum, row.sketch, row.state, row.writes,
+                      row.origin, row.is_master});
 }
 
 Replica replica_in(std::string_view details) {
-  Replica replica;
-  for (const Json& fields : health::parse_json(details)) {
+  const Json parsed = health::parse_json(details);
+  Replica replica{.ruined = parsed.at("ruined").get<std::string>()};
+  for (const Json& fields : parsed.at("rows")) {
     Row& row = replica.rows.emplace_back();
     fields.at(0).get_to(row.key);
     fields.at(1).get_to(row.name);
@@ -63,6 +65,7 @@ Replica replica_in(std::string_view details) {
     fields.at(4).get_to(row.state);
     row.writes = fields.at(5).get<std::optional<std::int64_t>>();
     fields.at(6).get_to(row.origin);
+    fields.at(7).get_to(row.is_master);
   }
   return replica;
 }
@@ -114,13 +117,13 @@ std::map<std::string, at::Tensor> ReplicaInspection::shared_state(const std::str
 ReplicaInspection::Report ReplicaInspection::report(const health::Monitor& monitor,
                                                     std::int64_t step,
                                                     const HeldParameters& parameters,
-                                                    bool has_buffers) {
+                                                    const NamedTensors& buffers) {
   const Keys keys = keys_of(parameters);
   std::vector<Row> rows;
   std::vector<at::Tensor> values;
   std::vector<at::Tensor> summed;  // each parameter, followed by its state
   Numbers versions;
-  bool is_partial = has_buffers;
+  bool is_partial = !buffers.empty();
   for (std::size_t i = 0; i < keys.size(); ++i) {
     const HeldParameter& held = parameters[i];
     if (!held.parameter.defined() || held.parameter.numel() == 0) continue;
@@ -128,7 +131,9 @@ ReplicaInspection::Report ReplicaInspection::report(const health::Monitor& monit
       is_partial = true;
       continue;
     }
-    Row& row = rows.emplace_back(Row{keys[i], held.name});
+    Row& row =
+        rows.emplace_back(Row{.key = keys[i], .name = held.name, .is_master = held.is_master});
+    if (held.origin) origins_.try_emplace(row.key, *held.origin);
     const std::int64_t version = versions[row.key] = version_of(held.parameter);
     const std::int64_t agreed = agreed_versions_.try_emplace(row.key, version).first->second;
     if (held.is_trained) row.writes = version - agreed;
@@ -142,7 +147,9 @@ ReplicaInspection::Report ReplicaInspection::report(const health::Monitor& monit
   const std::int64_t* next_checksum = checksums.const_data_ptr<std::int64_t>();
   std::vector<Sketch> all = sketches(values);
   Json listed = Json::array();
+  const std::string ruined = monitor.settings().enforces ? find_ruined_statistic(buffers) : "";
   verify::FieldWriter bits;
+  bits << ruined;
   for (std::size_t i = 0; i < rows.size(); ++i) {
     Row& row = rows[i];
     row.checksum = *next_checksum++;
@@ -158,7 +165,8 @@ ReplicaInspection::Report ReplicaInspection::report(const health::Monitor& monit
   }
   reported_[step] = std::move(versions);
   before_load_.erase(step);
-  std::string details = health::json_text(listed);
+  has_masters_ = std::ranges::any_of(rows, &Row::is_master);
+  std::string details = health::json_text({{"rows", std::move(listed)}, {"ruined", ruined}});
   // The reports of the other replicas stay equal, so that they can be parsed only once.
   Json hashes = {{"nonce", monitor.ranks().speaks() ? draw_nonce() : ""},
                  {"bits", verify::hash_of_text(bits.bytes)},
@@ -222,12 +230,15 @@ health::Findings ReplicaInspection::judge(const health::Monitor& monitor, std::i
   merged.at("own_state").get_to(out.own_state);
   // The values that were loaded since the check need no repair.
   const bool may_repair = monitor.settings().enforces && !before_load_.contains(step);
-  note_agreement(step, out);
-  note_own_state(out);
   for (const auto& [donors, wanted] : out.repairs) {
     if (!may_repair || donors.at(0) % parts_ != monitor.ranks().own % parts_) continue;
-    repair_ = {step, merged.at("nonce").get<std::string>(), donors, {wanted.begin(), wanted.end()}};
+    repair_ = {merged.at("nonce").get<std::string>(),
+               donors,
+               {wanted.begin(), wanted.end()},
+               spread_to(step, out)};
   }
+  note_agreement(step, out);
+  note_own_state(out);
   vote_.remember(out.unequal, out.split);
   health::Findings found =
       findings_.accept(monitor, {.step = step,
@@ -239,6 +250,15 @@ health::Findings ReplicaInspection::judge(const health::Monitor& monitor, std::i
                                  .has_bypass = merged.at("bypass").get<bool>()});
   damaged_replicas_ += findings_.damaged_replicas();
   return found;
+}
+
+/// Until the repair, damage spreads between a parameter and its master weights.
+Keys ReplicaInspection::spread_to(std::int64_t step, const Outcome& outcome) {
+  Keys equal;
+  for (const auto& [key, version] : reported_[step]) {
+    if (has_masters_ && !outcome.unequal.contains(key)) equal.push_back(key);
+  }
+  return equal;
 }
 
 void ReplicaInspection::note_agreement(std::int64_t step, const Outcome& outcome) {
@@ -268,15 +288,16 @@ void ReplicaInspection::after_load() {
   repair_.reset();
 }
 
-ReplicaInspection::Tensors ReplicaInspection::repairable(const HeldParameters& parameters) const {
+RepairedTensors ReplicaInspection::repairable(const HeldParameters& parameters) const {
   const Keys keys = keys_of(parameters);
-  Tensors tensors;
+  RepairedTensors tensors;
   for (std::size_t i = 0; i < keys.size(); ++i) {
     if (!is_comparable(parameters[i])) continue;
     auto& own = tensors[keys[i]] = shared_state(keys[i], parameters[i]);
+    own[""] = parameters[i].parameter.variable_data();
     if (const auto differing = last_own_state_.find(keys[i]); differing != last_own_state_.end())
       std::erase_if(own, [&](const auto& each) { return differing->second.contains(each.first); });
-    own[""] = parameters[i].parameter.variable_data();
+    if (!own.contains("")) tensors.erase(keys[i]);
   }
   return tensors;
 }

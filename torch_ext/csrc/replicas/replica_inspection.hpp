@@ -13,6 +13,7 @@
 #include "csrc/health/inspections/replica_findings.hpp"
 #include "torch_ext/csrc/byzccl_verifier.hpp"
 #include "torch_ext/csrc/replicas/held_parameter.hpp"
+#include "torch_ext/csrc/replicas/repair.hpp"
 #include "torch_ext/csrc/replicas/vote.hpp"
 
 namespace byzccl::torch::replicas {
@@ -27,25 +28,14 @@ class ReplicaInspection {
     health::Json hashes;  ///< for merge()
     std::string details;  ///< what FetchDetails must return for this rank
   };
-  /// What the last outcome asks of the replicas of this rank's part. It is the same on all of them.
-  struct Repair {
-    std::int64_t step = 0;  ///< that of the check
-    /// It tells the store's keys of this check from those of any other, also of an earlier run.
-    std::string nonce;
-    Ranks donors;                ///< up to three ranks with the right values
-    std::map<int, Keys> wanted;  ///< the parameters that each other rank gets
-  };
-  /// By key: the parameter under "", and its state under the names of HeldParameter::state.
-  using Tensors = std::map<std::string, std::map<std::string, at::Tensor>>;
 
   /// Counts the in-place operations on the parameters from now on.
   /// @param parts  as in CommunicatorOptions; ranks with the same part are replicas
   ReplicaInspection(const HeldParameters& parameters, int parts);
 
   /// It waits for the tensors' devices, and throws what torch throws.
-  /// @param has_buffers  whether a checkpoint would hold tensors besides these
   Report report(const health::Monitor& monitor, std::int64_t step, const HeldParameters& parameters,
-                bool has_buffers);
+                const NamedTensors& buffers);
   /// Fetches details only if the hashes of replicas differ.
   health::Json merge(const health::Monitor& monitor, const health::ReportsByRank& reports,
                      const FetchDetails& fetch) const;
@@ -55,11 +45,12 @@ class ReplicaInspection {
   /// The model may have got other values, so it also drops the repair.
   void after_load();
 
-  /// Returns the repair of the last outcome once. There is none unless the monitor enforces.
-  std::optional<Repair> take_repair() { return std::exchange(repair_, std::nullopt); }
+  /// Returns once what the last outcome asks of the replicas of this rank's part. That is nothing
+  /// unless the monitor enforces.
+  std::optional<RepairPlan> take_repair() { return std::exchange(repair_, std::nullopt); }
   /// Returns what a repair copies, without the state that is each rank's own. A write to these
   /// aliases does not count as one of the program.
-  Tensors repairable(const HeldParameters& parameters) const;
+  RepairedTensors repairable(const HeldParameters& parameters) const;
   /// The metric "damaged_replicas".
   std::int64_t damaged_replicas() const { return damaged_replicas_; }
 
@@ -68,6 +59,7 @@ class ReplicaInspection {
 
   std::map<std::string, at::Tensor> shared_state(const std::string& key,
                                                  const HeldParameter& held) const;
+  Keys spread_to(std::int64_t step, const Outcome& outcome);
   void note_agreement(std::int64_t step, const Outcome& outcome);
   void note_own_state(const Outcome& outcome);
 
@@ -81,7 +73,8 @@ class ReplicaInspection {
   Numbers origins_;  // That of a parameter is 0 once the replicas have agreed on it.
   std::map<std::string, std::set<std::string>> last_own_state_;
   std::set<std::pair<std::string, std::string>> own_state_;  // It is no longer compared.
-  std::optional<Repair> repair_;
+  bool has_masters_ = false;                                 // in the last report
+  std::optional<RepairPlan> repair_;
   std::int64_t damaged_replicas_ = 0;
 };
 

@@ -114,6 +114,13 @@ bool compare_rows(const RowsByRank& rows, const ReplicasByRank& by_rank, const R
   return 2 * count_with_copies(most, by_rank) + (has_near && has_far ? 1 : 0) > voting;
 }
 
+/// If such master weights have really split, so do the parameters after the next update.
+bool are_own_masters(const RowsByRank& rows, const ReplicasByRank& by_rank, const Ranks& voters) {
+  std::map<int, Unequal> odd;
+  Outcome out;
+  return rows.begin()->second->is_master && !compare_rows(rows, by_rank, voters, odd, out);
+}
+
 /// Whether a finite tensor differs from another in most of its cells, and not just in one place.
 bool differs_throughout(const Sketch& own, const Sketch& usual) {
   constexpr std::size_t kFirstCell = 2;  // The limits for rounding precede the cells.
@@ -148,7 +155,12 @@ void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<in
   std::map<int, Unequal> odd;
   std::set<std::string> split, unequal;
   for (const auto& [key, rows] : table) {
-    if (!compare_rows(rows, by_rank, voters, odd, out)) split.insert(key);
+    if (are_own_masters(rows, by_rank, voters)) {
+      out.own_state[key].insert("");
+      std::erase(keys, key);
+    } else if (!compare_rows(rows, by_rank, voters, odd, out)) {
+      split.insert(key);
+    }
   }
   for (const auto& [rank, own] : odd) {
     for (const auto& [key, is_far] : own) unequal.insert(key);
@@ -184,10 +196,15 @@ void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<in
     find(is_far ? "tie" : "rounding", groups, tied);
   }
   std::vector<std::pair<int, Keys>> repairs;
-  const Ranks listed = with_copies(donors, by_rank, kListed);
+  const Ranks sound = those_of(donors, [&](int rank) { return by_rank.at(rank).ruined.empty(); });
+  const bool are_most_sound = are_most(sound);
+  const auto is_ruined = [&](const Replica& each) {
+    return are_most_sound && !each.ruined.empty();
+  };
+  const Ranks listed = with_copies(are_most_sound ? sound : donors, by_rank, kListed);
   std::map<int, int> firsts;  // For each outvoted rank, it has the one whose report stands for it.
   for (const auto& [rank, replica] : by_rank) {
-    if (outvoted(rank).empty()) continue;
+    if (outvoted(rank).empty() && !is_ruined(replica)) continue;
     firsts[rank] = rank;
     for (const int copy : replica.copies) firsts[copy] = rank;
   }
@@ -199,11 +216,13 @@ void ReplicaVote::judge(const std::map<int, Replica>& by_rank, const std::set<in
     const auto is_left = [&](const auto& key) { return std::ranges::count(taken, key) == 0; };
     const std::vector<Ranks> groups{Ranks{rank}, listed};
     find("damaged", groups, those_of(taken, is_far));
+    if (is_ruined(replica) && std::ranges::none_of(taken, is_far))
+      out.findings.emplace_back("damaged", groups, replica.ruined);
     find("differs", groups, those_of(those_of(keys, is_far), is_left));
     if (!is_beyond_rounding(own))
       find("rounding", groups, those_of(keys, [&](const auto& key) { return own.contains(key); }));
     if (!are_most(donors)) taken = those_of(taken, is_far);
-    if (!taken.empty()) repairs.emplace_back(rank, std::move(taken));
+    if (!taken.empty() || is_ruined(replica)) repairs.emplace_back(rank, std::move(taken));
   }
   if (!repairs.empty()) out.repairs.emplace_back(first_of(listed, kDonors), std::move(repairs));
 }
@@ -214,7 +233,7 @@ Keys ReplicaVote::to_overwrite(const Replica& own, const Replica& usual, const U
   if (own.position != usual.position) return {};
   Keys all, unexplained;
   std::size_t trained = 0, replaced = 0, loaded = 0;
-  bool has_other_state = false;
+  bool has_other_state = false, has_loaded_master = false;
   for (const Row& row : own.rows) {
     if (row.writes) ++trained;
     if (!unequal.contains(row.key)) continue;
@@ -225,6 +244,7 @@ Keys ReplicaVote::to_overwrite(const Replica& own, const Replica& usual, const U
     const bool is_replaced = is_far && differs_throughout(row.sketch, right->sketch);
     if (row.origin != right->origin || (is_replaced && more_writes > 0)) {
       ++loaded;  // This is what load_state_dict() leaves.
+      has_loaded_master |= row.is_master;
       continue;
     }
     if (is_replaced && !row.state.empty() && row.state == right->state) ++replaced;
@@ -236,6 +256,7 @@ Keys ReplicaVote::to_overwrite(const Replica& own, const Replica& usual, const U
   }
   if (is_faulty) return all;
   if (2 * loaded > trained) return {};  // A repair of the rest would mix two models.
+  if (has_loaded_master) return {};     // The next update would undo it.
   // A fault reaches most parameters only through their gradients, and so changes their state too.
   if (replaced > 1 && 2 * replaced > trained) return {};
   if (own.agreements) {  // A Join before a restart has left no position.

@@ -34,6 +34,9 @@ struct Row {
   std::optional<std::int64_t> writes = std::nullopt;
   /// It is equal on replicas that have once had the same values, and have loaded no others since.
   std::int64_t origin = 0;
+  /// Whether only its shape says that it has replicas (master_weights.hpp). Without a majority, it
+  /// counts as each rank's own.
+  bool is_master = false;
 };
 
 struct Replica {
@@ -43,6 +46,7 @@ struct Replica {
   std::optional<std::int64_t> agreements = std::nullopt;
   /// The higher ranks that have reported the same. They must be faulty if and only if this one is.
   Ranks copies = {};
+  std::string ruined = {};  ///< find_ruined_statistic(), if a repair may follow
 };
 
 struct Outcome {
@@ -52,7 +56,8 @@ struct Outcome {
   std::vector<std::pair<Ranks, std::vector<std::pair<int, Keys>>>> repairs = {};
   Unequal unequal = {};
   std::set<std::string> split = {};  ///< No majority agrees on these.
-  /// The state that differs although its parameter is equal.
+  /// The state that differs although its parameter is equal, and "" for master weights that are
+  /// each rank's own.
   std::map<std::string, std::set<std::string>> own_state = {};
 };
 

@@ -1,0 +1,27 @@
+// SPDX-License-Identifier: MIT
+// Recognizes the tensors that an optimizer steps in place of a model's parameters.
+//
+// Only shapes count, so that a damaged rank comes to the same result as the others.
+
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include <cstddef>
+#include <vector>
+
+namespace byzccl::torch::replicas {
+
+/// Returns the indices of the tensors in `stepped` that stand for some of the `parameters`. That is
+/// all if both have as many elements, as with flat copies. Otherwise it is those with a parameter's
+/// shape, unless more tensors than parameters have it.
+/// @param stepped     what optimizers hold outside of the model
+/// @param parameters  those that are equal on all replicas, and that no optimizer holds
+std::vector<std::size_t> find_copies(const std::vector<at::Tensor>& stepped,
+                                     const std::vector<at::Tensor>& parameters);
+
+/// Like find_copies(), but returns nothing if those may be this rank's shard of all copies.
+std::vector<std::size_t> find_master_weights(const std::vector<at::Tensor>& stepped,
+                                             const std::vector<at::Tensor>& parameters);
+
+}  // namespace byzccl::torch::replicas
