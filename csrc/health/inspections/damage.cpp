@@ -9,13 +9,12 @@
 #include <limits>
 #include <utility>
 
+#include "csrc/health/inspections/replica_findings.hpp"
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {
 namespace {
 
-/// A replica is repaired within so many steps after the result of a check has arrived.
-constexpr std::int64_t kStepsUntilRepair = 8;
 /// ZeRO-3's parameters are empty, so nothing can be read until its optimizer has stepped. A job may
 /// accumulate so many gradients before that.
 constexpr std::int64_t kStepsUntilFirstUpdate = 256;
@@ -57,6 +56,12 @@ bool is_failing(const Monitor& monitor) {
   return std::ranges::count(monitor.record().failing(), kFiniteValues) > 0;
 }
 
+/// Each group of experts has a source of its own.
+bool have_replicas_failed(const Monitor& monitor) {
+  return std::ranges::any_of(monitor.record().failing(),
+                             [](const std::string& each) { return each.starts_with(kReplicas); });
+}
+
 struct ProspectOfDamage {
   std::string name;           // the case of the message
   std::int64_t patience = 0;  // the steps within which the damage may still go
@@ -69,23 +74,27 @@ ProspectOfDamage prospect_of(const Monitor& monitor, const Damage& damage,
   constexpr std::int64_t kForEver = std::numeric_limits<std::int64_t>::max();
   if (damage.place == Damage::Place::kMask) return {"mask", kForEver};
   if (!damage.can_last(monitor)) return {"untrained", kForEver};
-  if (damage.place == Damage::Place::kBuffer && std::ssize(ranks) < size) return {"buffer", 1};
+  // Damaged state shows in its parameter, and so gets a repair, by the next check.
+  const std::int64_t until_repair =
+      monitor.settings().verify_every + monitor.longest_delay() + kStepsUntilRepair;
+  if (damage.place == Damage::Place::kBuffer && std::ssize(ranks) < size)
+    return {"buffer", repairs && have_replicas_failed(monitor) ? until_repair : 1};
   std::set<int> rows;
   for (const int rank : ranks) rows.insert(rank / width);
   const bool is_minority = 2 * std::ssize(rows) < size / width;
   if (damage.place != Damage::Place::kTrained || !is_minority || !repairs) return {"lasting", 0};
-  // Damaged state shows in its parameter, and so gets a repair, by the next check.
-  return {"replica", monitor.settings().verify_every + monitor.longest_delay() + kStepsUntilRepair};
+  return {"replica", until_repair};
 }
 
 }  // namespace
 
 Notice Damage::notice(std::int64_t step, const std::string& who,
                       const std::string& prospect) const {
-  return {.code = size != 0 ? "parameter-jumped" : "non-finite-model",
-          .step = step,
-          .values = {{"who", who}, {"tensors", tensors}, {"size", size}, {"case", prospect}},
-          .fields = {{"failed", true}}};
+  return {
+      .code = size != 0 ? "parameter-jumped" : "non-finite-model",
+      .step = step,
+      .values = {{"who", who}, {"tensors", tensors}, {"size", size}, {"case", prospect}},
+      .fields = {{"failed", true}, {"may_heal", prospect == "replica" || prospect == "buffer"}}};
 }
 
 bool Damage::can_last(const Monitor& monitor) const {

@@ -20,8 +20,11 @@ namespace byzccl::health {
 inline constexpr const char* kReplicas = "replicas";
 inline constexpr const char* kUncomparedTensors =
     "damage to stored tensors that are compared with no replica, such as shards and buffers";
+/// A replica is repaired within so many steps after the result of a check has arrived.
+inline constexpr std::int64_t kStepsUntilRepair = 8;
 
-/// Reports each difference once while it lasts. It is the same on all ranks.
+/// Reports each difference once while it lasts, and the outcome of each repair. It is the same on
+/// all ranks.
 class ReplicaFindings {
  public:
   /// A kind ("damaged", "differs", "tie" or "rounding"), groups of ranks, and a place.
@@ -45,12 +48,26 @@ class ReplicaFindings {
   std::int64_t damaged_replicas() const { return std::ssize(damaged_since_); }
 
  private:
+  /// The repairs of one replica since it has last trained and stayed equal to the others.
+  struct Repairs {
+    int count = 0;
+    std::int64_t announced = 0;  ///< the step of the check that has led to the last one
+    std::int64_t last_seen = 0;  ///< that of the last check that has found the damage
+    bool lacks_outcome = false;
+  };
+  enum class Repair : std::uint8_t { kKnown, kNew, kInVain };
+
+  Repair note_repair(const Monitor& monitor, const Check& check, int rank);
+  Findings conclude_repairs(const Monitor& monitor, std::int64_t step);
+
   std::set<std::pair<std::string, int>> lasting_;  // the last check's kinds with their ranks
   std::set<int> rounded_;
   // In some check. If the first one is final, nothing says that they ever were not.
   std::optional<bool> were_equal_;
   // By rank: the first of the checks in a row that have found its replica damaged.
   std::map<int, std::int64_t> damaged_since_;
+  std::map<int, Repairs> repairs_;  // by rank
+  int resumptions_ = 0;             // as in Record
 };
 
 }  // namespace byzccl::health

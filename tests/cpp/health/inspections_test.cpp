@@ -194,7 +194,7 @@ TEST_CASE("a difference between replicas is reported once, and is damage unless 
   const bool can_repair = GENERATE(false, true);
   Job job(4, {.enforces = true});
   ReplicaFindings replicas;
-  for (const std::int64_t step : {0, 10}) {
+  for (const std::int64_t step : {0, 5}) {
     const ReplicaFindings::Check check{
         step, {{"damaged", {{2}, {0, 1, 3}}, "w"}}, {{"w", true}}, false, can_repair};
     job.monitor.take_all(kReplicas, replicas.accept(job.monitor, check));
@@ -203,6 +203,29 @@ TEST_CASE("a difference between replicas is reported once, and is damage unless 
   CHECK(job.host.codes() == Codes{"replica-mismatch"});
   CHECK(replicas.damaged_replicas() == 1);
   CHECK(ends_with<Passed>(replicas.accept(job.monitor, {20})));
+}
+
+TEST_CASE("a replica that needs a third repair without having trained soundly is damage") {
+  Job job(4, {.enforces = true});
+  ReplicaFindings replicas;
+  const auto check = [&](std::int64_t step, bool is_damaged) {
+    ReplicaFindings::Check found{.step = step, .can_repair = true};
+    if (is_damaged) found.differences = {{"damaged", {{2}, {0, 1, 3}}, "w\n\x1b[2J"}};
+    job.monitor.take_all(kReplicas, replicas.accept(job.monitor, found));
+    return job.monitor.record().damage().empty();
+  };
+  for (const std::int64_t step : {0, 1, 2, 10}) REQUIRE(check(step, true));
+  SECTION("check_model() has passed right after the second") {
+    REQUIRE(check(10, false));
+    REQUIRE_FALSE(check(20, true));
+    CHECK(job.host.codes(Level::kInfo) ==
+          Codes{"replica-mismatch", "replica-mismatch", "repair-held", "repair-undone"});
+    CHECK(job.monitor.record().damage().at(kReplicas).verdict.reason.ends_with(" w??[2J"));
+  }
+  SECTION("a later check has passed") {
+    REQUIRE(check(11, false));
+    CHECK(check(20, true));
+  }
 }
 
 TEST_CASE("one rank warns of a guarded update, and is blamed only if the lowest has none") {

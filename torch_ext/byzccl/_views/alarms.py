@@ -34,6 +34,8 @@ class Alarm:
     job_ranks: list[int] = field(default_factory=list)
     reported_by: int | None = None
     """The job rank that saw it first, unless all ranks have."""
+    may_heal: bool = False
+    """Whether it tells of values that the repair of a replica replaces."""
 
     @property
     def title(self) -> str:
@@ -57,6 +59,7 @@ class Alarms(dict[tuple[str, int | None], Alarm]):
         is_copy = (first.reported_by, first.step, entry.get("said"), entry.get("count")) == known
         if entry.get("said") and not (alarm.said and event == "warning"):
             alarm.step, alarm.time, alarm.said = first.step, first.time, str(entry["said"])
+        alarm.may_heal = bool(entry.get("may_heal"))
         alarm.count = max(alarm.count + (not is_copy), int(entry.get("count", 0)))
         named = [entry.get("job_rank"), *entry.get("job_ranks", ())]
         ranks = {int(rank) for rank in named if rank is not None and rank >= 0}
@@ -65,6 +68,14 @@ class Alarms(dict[tuple[str, int | None], Alarm]):
     def take_back(self, row: int | None, event: str | None = None) -> None:
         for key, alarm in list(self.items()):
             if alarm.row == row and event in (None, alarm.event):
+                del self[key]
+
+    def note_repair(self, job_rank: int) -> None:
+        """Takes back what the repair has ended. Any damage that lasts gets a new entry."""
+        for key, alarm in list(self.items()):
+            if alarm.code == "repair-failed" and job_rank in alarm.job_ranks:
+                alarm.job_ranks.remove(job_rank)
+            if alarm.may_heal or (alarm.code == "repair-failed" and not alarm.job_ranks):
                 del self[key]
 
     def withdraw(self, row: int, job_rank: int) -> None:
