@@ -343,6 +343,19 @@ std::vector<Message> model_messages() {
        .action = {"That check will try the repair again"},
        .advice = {"Discard the checkpoints that this rank saves until then"},
        .alarm = "Damaged replica"},
+      {.code = "repair-held",
+       .seen = "the replica of {who} was repaired, and equals the others again",
+       .event = "repaired",
+       .level = Level::kInfo},
+      {.code = "repair-undone",
+       .seen = "the repair of the replica of {who} does not hold: it differs from most again in "
+               "{parameter}",
+       .action = {kNotClean},
+       .advice = {"Stop the job. {restart}. Remove that host, unless the program changes the "
+                  "values on that rank, or copies them from tensors that byzccl does not see. " +
+                  kDeclare},
+       .event = "unsound",
+       .alarm = "The model is damaged"},
       {.code = "unmatched-declaration",
        .seen =
            "{keyword} has {entry}, which matches none of this rank's parameters, such as {example}",

@@ -179,7 +179,7 @@ BAD_GRADIENTS = [
 
 
 def repaired(kind, rank):
-    warnings = {"parameter-jumped": (), "replica-mismatch": (rank,)}
+    warnings = {"parameter-jumped": (), "replica-mismatch": (rank,), "repair-held": (rank,)}
     return run(24, Event(kind, 7, (rank,)), **suspect(rank, warnings), excluded={rank: 3}, clean=20)
 
 
@@ -191,7 +191,10 @@ def ruined(kind, *events, at=7, end=18, warnings=None, **outcome):
 
 
 SHIFTED_REPLICA = run(
-    23, Event("shift_weight", 7, (1,), value=0.01), warnings={"replica-mismatch": (1,)}, clean=20
+    23,
+    Event("shift_weight", 7, (1,), value=0.01),
+    warnings={"replica-mismatch": (1,), "repair-held": (1,)},
+    clean=20,
 )
 REPEATED = {"repeated-failure": ()}
 
@@ -211,7 +214,7 @@ DAMAGED_MODELS = [
             13,
             Event("flip_weight", 7, (0,)),
             Event("check_model", 7),
-            warnings={"parameter-jumped": (), "replica-mismatch": (0,)},
+            warnings={"parameter-jumped": (), "replica-mismatch": (0,), "repair-held": (0,)},
         ),
     ),
     row("repair-under-a-named-rule", CHECKS | {"rule": "guarded_mean(f=1)"}, SHIFTED_REPLICA),

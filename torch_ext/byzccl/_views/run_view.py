@@ -65,6 +65,7 @@ class RankView:
     """Whether its gradient is left out, because its device is faulty."""
     lost_at: int | None = None
     damaged_at: int | None = None
+    is_repaired: bool = False
     named_in: str = ""
     """The code of an alarm that names it, perhaps as only one end of a link."""
 
@@ -73,7 +74,7 @@ class RankView:
         """The worst that is known of it; empty for a healthy rank."""
         judged = _STATES.get(self.verdict, "").format(self.verdict_step)
         if not judged and self.damaged_at is not None:
-            judged = f"replica damaged at step {self.damaged_at}"
+            judged = f"replica damaged at step {self.damaged_at}" + ", repaired" * self.is_repaired
         lost = "" if self.lost_at is None else f"lost at step {self.lost_at}"
         return judged if self.verdict == "device" else lost or self.suspicion or judged
 
@@ -324,6 +325,10 @@ class RunView:
             case "damaged":
                 rank = self.ranks[row := entry["rank"]]
                 rank.damaged_at, rank.evidence = step, rank.evidence or seen
+                rank.is_repaired = False
+            case "repaired":
+                self.ranks[entry["rank"]].is_repaired = True
+                self.alarms.note_repair(entry["job_ranks"][0])
             case "discarded" if said:
                 self.said.append(line)
             case "stopped":

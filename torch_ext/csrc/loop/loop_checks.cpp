@@ -147,7 +147,7 @@ Json LoopChecks::report(std::int64_t step, const std::vector<std::string>& inspe
       if (name == health::LostUpdates::kName) reports[name] = lost_updates_.report();
       if (name == health::kKnownFaults) reports[name] = health::KnownFaults::report(monitor_);
       if (name != health::kReplicas) continue;
-      auto own = replicas_.report(monitor_, step, model_.held(), model_.has_buffers());
+      auto own = replicas_.report(monitor_, step, model_.held(), model_.buffers());
       reports[name] = std::move(own.hashes);
       details = std::move(own.details);
     }
@@ -418,11 +418,10 @@ Json LoopChecks::meet(std::int64_t step, const std::vector<std::string>& inspect
 }
 
 void LoopChecks::repair() {
-  const std::optional<replicas::ReplicaInspection::Repair> wanted = replicas_.take_repair();
+  const std::optional<replicas::RepairPlan> wanted = replicas_.take_repair();
   if (!wanted) return;
   const std::optional<std::string> error = replicas::repair(
-      communicator_, repair_store_, {wanted->nonce, wanted->donors, wanted->wanted},
-      replicas_.repairable(model_.held()));
+      communicator_, repair_store_, *wanted, replicas_.repairable(model_.held()), model_.buffers());
   model_.note_repair();
   if (error && wanted->wanted.contains(communicator_.rank()))
     monitor_.say("repair-failed", {{"error", *error}}, {monitor_.ranks().own_job_rank()});
