@@ -81,20 +81,21 @@ void LogFile::flush(bool may_be_late) {
     }
     has_failed_ = false;
   });
-  if (is_regular_ && !run_.empty() && is_marked_ == unwritten_.empty()) mark(!unwritten_.empty());
+  if (is_regular_ && !run_.empty()) update_marker();
 }
 
 /// The next flush tries again after a failure.
-void LogFile::mark(bool is_incomplete) {
+void LogFile::update_marker() {
   std::error_code error;
-  if (is_incomplete) {
-    is_marked_ = std::ofstream(marker_of(path_, run_)).is_open();
-    // Readers compare this time with those of the entries, and the storage has a clock of its own.
-    fs::last_write_time(marker_of(path_, run_), fs::file_time_type::clock::now(), error);
-  } else {
-    fs::remove(marker_of(path_, run_), error);
-    is_marked_ = static_cast<bool>(error);
+  if (unwritten_.empty()) {
+    if (!marker_.empty()) fs::remove(marker_, error);
+    if (!error) marker_.clear();
+    return;
   }
+  if (marker_.empty()) marker_ = marker_of(path_, run_, unix_time());
+  std::ofstream(marker_).close();
+  // Readers compare this time with those of the entries, and the storage has a clock of its own.
+  fs::last_write_time(marker_, fs::file_time_type::clock::now(), error);
 }
 
 /// Follows a rotation, by renaming or by truncation, and replaces a stale handle.

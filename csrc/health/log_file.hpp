@@ -47,7 +47,7 @@ class LogFile {
 
  private:
   void reopen();
-  void mark(bool is_incomplete);
+  void update_marker();
   void tolerating(const std::function<void()>& work);
 
   std::filesystem::path path_;
@@ -60,7 +60,7 @@ class LogFile {
   std::optional<std::chrono::steady_clock::time_point> looked_at_;
   bool has_failed_ = false;
   std::string run_;
-  bool is_marked_ = false;
+  std::filesystem::path marker_;  // It is empty while all entries are written.
   std::optional<std::string> error_;
 };
 

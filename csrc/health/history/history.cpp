@@ -3,6 +3,7 @@
 
 #include <algorithm>
 #include <charconv>
+#include <functional>
 #include <string_view>
 #include <utility>
 
@@ -113,10 +114,15 @@ Run& History::append(std::size_t log, double began) {
   return run;
 }
 
-/// The earlier runs have ended, unless they write again.
+/// The earlier runs have ended, unless they write again, or try to.
 std::size_t History::begin(std::size_t log, const std::string& id, double time) {
   Log& own = logs_[log];
-  for (const std::size_t each : std::exchange(own.open, {})) runs_[each].until = time;
+  std::erase_if(own.open, [&](std::size_t each) {
+    const auto marker = own.markers.find(runs_[each].writer.id);
+    const bool has_ended = marker == own.markers.end() || marker->second.last < time;
+    if (has_ended) runs_[each].until = time;
+    return has_ended;
+  });
   Run& run = append(log, time);
   run.writer.id = id;
   if (!id.empty()) own.runs_by_id[id] = run.index;
@@ -247,20 +253,21 @@ void History::note_gap(std::size_t log, const std::string& what, bool is_one_ent
   }
 }
 
-void History::note_markers(std::size_t log, std::map<std::string, double> incomplete) {
-  logs_[log].markers = std::move(incomplete);
+void History::note_markers(std::size_t log, Markers markers) {
+  logs_[log].markers = std::move(markers);
 }
 
 void History::apply_markers(std::size_t log, double until) {
-  for (const auto& [id, time] : logs_[log].markers) {
-    if (time > until) continue;
+  for (const auto& [id, marker] : logs_[log].markers) {
+    if (marker.first > until) continue;
     std::optional<std::size_t> run = find(log, id);
     if (!run) {
-      Run& unknown = append(log, time);
+      Run& unknown = append(log, marker.first);
       unknown.is_unknown = true;
       unknown.writer.id = id;
       run = logs_[log].runs_by_id[id] = unknown.index;
     }
+    latest(*run).last_time = std::max(latest(*run).last_time, marker.last);
     lose_entries(runs_, latest(*run), concat("the run ", id, " could not write its last entries"));
   }
 }
@@ -284,31 +291,34 @@ void History::find_parent(Run& run, std::int64_t step, std::optional<double> cle
   };
   const bool is_time_known = !std::ranges::all_of(earlier, lacks_time);
   if (is_time_known) std::erase_if(earlier, lacks_time);
-  // Several runs may have saved this step, and the newest has replaced the others' files.
-  const auto reached = std::find_if(earlier.rbegin(), earlier.rend(), [&](const Run* each) {
+  const auto has_reached = [&](const Run* each) {
     return step <= each->last_step + each->writer.unlogged;
-  });
+  };
+  const bool is_reached = std::ranges::any_of(earlier, has_reached);
+  if (is_reached) std::erase_if(earlier, std::not_fn(has_reached));
+  // Without a time to tell them apart, the newest is taken to have replaced the others' files.
+  std::ranges::reverse(earlier);
+  if (!is_time_known && !earlier.empty()) earlier.resize(1);
 
   run.first_step = step;
   run.first_logged_step = run.first_logged_step.value_or(step);
   run.last_step = std::max(run.last_step, step);
   if (clean_time) run.clean_times.push_back(*clean_time);
-  run.parent.reset();
+  run.parents.clear();
   run.began_damaged = false;
-  if (!earlier.empty()) {
-    const Run& parent = reached == earlier.rend() ? *earlier.back() : **reached;
-    const std::optional<CheckpointStatus> status = parent.status_of_step(step);
-    run.parent = parent.index;
-    run.began_damaged =
-        (status ? *status : after_checks(parent)) == CheckpointStatus::kMayBeDamaged;
-    if (run.began_damaged && run.gap.empty()) run.gap = parent.gap;
+  for (const Run* const parent : earlier) {
+    const std::optional<CheckpointStatus> status = parent->status_of_step(step);
+    if ((status ? *status : after_checks(*parent)) != CheckpointStatus::kMayBeDamaged) continue;
+    run.began_damaged = true;
+    if (run.gap.empty()) run.gap = parent->gap;
   }
+  for (const Run* const parent : earlier) run.parents.push_back(parent->index);
   // The entries about the checkpoint may be the missing ones.
   for (const Run& each : runs_) {
     if (step == 0 || each.log != run.log || &each == &run || each.gap.empty()) continue;
     const bool has_time =
         clean_time && !is_time_known && each.began <= *clean_time && *clean_time < each.until;
-    if (has_time || (each.is_unknown && reached == earlier.rend())) {
+    if (has_time || (each.is_unknown && !is_reached)) {
       run.began_damaged = true;
       run.gap = each.gap;
     }
@@ -431,11 +441,13 @@ CheckpointStatus History::after_checks(const Run& run) const {
   std::set<std::size_t> heirs{run.index};
   for (std::size_t index = run.index + 1; index < runs_.size(); ++index) {
     const Run& later = runs_[index];
-    if (!later.parent || !heirs.contains(*later.parent) || later.clean) continue;
-    if (runs_[*later.parent].status_of_step(later.first_step.value_or(0)) ==
-        CheckpointStatus::kClean)
-      continue;
-    if (later.failed_since && later.writer.confirmed.empty() && !later.writer.id.empty())
+    const auto has_passed_on = [&](std::size_t parent) {
+      return heirs.contains(parent) &&
+             runs_[parent].status_of_step(later.first_step.value_or(0)) != CheckpointStatus::kClean;
+    };
+    if (later.clean || std::ranges::none_of(later.parents, has_passed_on)) continue;
+    const bool is_explained = !later.writer.confirmed.empty() && !later.has_found_damage;
+    if (later.failed_since && !is_explained && !later.writer.id.empty())
       return CheckpointStatus::kMayBeDamaged;
     heirs.insert(index);
   }
@@ -443,20 +455,22 @@ CheckpointStatus History::after_checks(const Run& run) const {
   for (std::size_t index = run.index + 1; index < runs_.size(); ++index) {
     const Run& later = runs_[index];
     if (later.log != run.log) continue;
+    const std::set<Machine>& confirmed = latest(later.writer.first).writer.confirmed;
+    const auto was_used = [&](const Machine& each) { return used.contains(each); };
+    if (later.has_failed_at_once() && std::ranges::any_of(confirmed, was_used))
+      return CheckpointStatus::kMayBeDamaged;
     if (later.clean) {
       // A run that has resumed from an older checkpoint has not seen the newer values, and none can
       // see an error of the past.
       const std::int64_t step = later.first_step.value_or(0);
-      const bool has_continued = later.parent == run.index && step > run.last_step &&
+      const bool has_continued = later.parents == std::vector{run.index} && step > run.last_step &&
                                  (run.writer.id.empty() || step <= run.judged);
       const bool is_checked =
           has_continued && run.has_passed && std::ranges::includes(later.writer.devices->all, used);
       return is_checked ? CheckpointStatus::kClean : CheckpointStatus::kUnchecked;
     }
-    const std::set<Machine>& confirmed = later.writer.confirmed;
-    const std::set<Machine>& suspects = confirmed.empty() ? later.writer.devices->all : confirmed;
-    const auto was_used = [&](const Machine& each) { return used.contains(each); };
-    if (later.failed_since && std::ranges::any_of(suspects, was_used))
+    if (later.failed_since && confirmed.empty() &&
+        std::ranges::any_of(later.writer.devices->all, was_used))
       return CheckpointStatus::kMayBeDamaged;
   }
   return CheckpointStatus::kUnchecked;
@@ -496,8 +510,8 @@ std::optional<Moment> History::last_clean(std::size_t run, const Json& fault) co
   const Json& step = field(fault, "last_clean_step");
   Moment clean;
   if (!step.is_null()) clean.step = logged::integer(step);
-  if (own.parent && clean.step < own.first_logged_step.value_or(0)) {
-    const Run& parent = runs_[*own.parent];
+  if (!own.parents.empty() && clean.step < own.first_logged_step.value_or(0)) {
+    const Run& parent = runs_[own.parents.front()];
     if (parent.clean &&
         parent.status_of_step(own.first_step.value_or(0)) == CheckpointStatus::kClean) {
       clean.step = parent.clean->step;

@@ -18,6 +18,7 @@
 
 #include "csrc/health/advice.hpp"
 #include "csrc/health/history/entries.hpp"
+#include "csrc/health/history/parts.hpp"
 #include "csrc/health/history/run.hpp"
 #include "csrc/health/json.hpp"
 #include "csrc/health/record.hpp"
@@ -44,8 +45,8 @@ class History {
   std::size_t add_step(std::size_t log, const LoggedStep& step);
   /// @param is_one_entry  whether just one entry is cut off. Up to 0.8.0 that is ignored.
   void note_gap(std::size_t log, const std::string& what, bool is_one_entry = false);
-  /// Takes LogParts::incomplete, ahead of the entries.
-  void note_markers(std::size_t log, std::map<std::string, double> incomplete);
+  /// Takes the markers ahead of the entries.
+  void note_markers(std::size_t log, Markers markers);
   /// Lets the markers up to that time count as gaps. Each start does that too.
   void apply_markers(std::size_t log, double until = kNever);
 
@@ -86,7 +87,7 @@ class History {
     std::optional<std::size_t> newest;  ///< the run that has started last
     std::set<std::size_t> open;         ///< the elements of `runs_` whose `until` is kNever
     std::map<std::string, std::size_t> runs_by_id;
-    std::map<std::string, double> markers;
+    Markers markers;
     std::map<Machine, Confirmed> faulty;
   };
 

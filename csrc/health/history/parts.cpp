@@ -2,8 +2,9 @@
 #include "csrc/health/history/parts.hpp"
 
 #include <algorithm>
+#include <byzccl/error.hpp>
 #include <cstdint>
-#include <iterator>
+#include <cstdlib>
 #include <optional>
 #include <string_view>
 #include <utility>
@@ -37,10 +38,28 @@ std::optional<std::int64_t> place_of_part(std::string_view ending) {
   return std::nullopt;
 }
 
+/// @param ending  what follows the log's name
+std::optional<Markers::value_type> marker_in(const std::filesystem::path& file,
+                                             std::string_view ending) {
+  if (!ending.starts_with('.') || !ending.ends_with(kMarkerSuffix)) return std::nullopt;
+  const std::filesystem::path run_and_time = file.stem();
+  const std::string run = run_and_time.stem().extension().string();
+  if (run.empty() || ending != concat(run, run_and_time.extension().string(), kMarkerSuffix))
+    return std::nullopt;
+  const double first =
+      std::strtod(run_and_time.extension().string().substr(1).c_str(), nullptr) / 1e6;
+  try {
+    return {{run.substr(1), {first, modified_at(file)}}};
+  } catch (const std::filesystem::filesystem_error&) {  // The run has just written its entries.
+    return std::nullopt;
+  }
+}
+
 }  // namespace
 
-std::filesystem::path marker_of(const std::filesystem::path& log, const std::string& run) {
-  return std::filesystem::path(log).concat("." + run).concat(kMarkerSuffix);
+std::filesystem::path marker_of(const std::filesystem::path& log, const std::string& run,
+                                double first) {
+  return concat(log.string(), ".", run, ".", static_cast<std::int64_t>(first * 1e6), kMarkerSuffix);
 }
 
 std::vector<LogParts> parts_of_log(const std::filesystem::path& log) {
@@ -63,14 +82,8 @@ std::vector<LogParts> parts_of_log(const std::filesystem::path& log) {
       logs.try_emplace(own);
     } else if (const std::optional<std::int64_t> place = place_of_part(ending)) {
       rotated.emplace(*place, std::pair(own, log.parent_path() / name));
-    } else if (ending.starts_with('.') && ending.substr(1).ends_with(kMarkerSuffix)) {
-      const std::string run(ending.substr(1, ending.size() - 1 - kMarkerSuffix.size()));
-      try {
-        const double time = modified_at(file.path());
-        logs[own].incomplete[run] = time;
-      } catch (const fs::filesystem_error&) {
-        continue;  // The run has just written its entries.
-      }
+    } else if (const auto marker = marker_in(file.path(), ending)) {
+      logs[own].markers.insert(*marker);
     }
   }
   for (const auto& [place, part] : rotated) logs[part.first].older.push_back(part.second);

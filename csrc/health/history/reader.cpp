@@ -100,7 +100,7 @@ void LogReader::read(const Listener* listener) {
     const auto known = std::ranges::find(logs_, parts.path, &Log::path);
     const bool is_new = known == logs_.end();
     Log& log = is_new ? logs_.emplace_back(Log{logs_.size(), parts.path}) : *known;
-    history_.note_markers(log.index, parts.incomplete);
+    history_.note_markers(log.index, parts.markers);
     for (const std::filesystem::path& part : is_new ? parts.older : decltype(parts.older)()) {
       read_part(log, part, listener);
       end_text(log, listener);

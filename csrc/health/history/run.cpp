@@ -52,6 +52,7 @@ void Run::add_check(std::int64_t step, const Json& entry) {
 
 void Run::add_failure(const Json& entry) {
   fail(clean.value_or(Point()));
+  has_found_damage |= field(entry, "event") != "verdict";
   has_ended_damaged |= logged::is_true(field(entry, "is_last"));
   // A verdict may void earlier checks, and the run may be killed before the next check says so.
   if (writer.id.empty() || !entry.contains("last_clean_step")) return;
@@ -117,6 +118,12 @@ std::optional<CheckpointStatus> Run::status_of_step(std::int64_t step) const {
   }
   if (clean && step <= clean->step) return CheckpointStatus::kClean;
   return failed_since ? std::optional(CheckpointStatus::kMayBeDamaged) : std::nullopt;
+}
+
+bool Run::has_failed_at_once() const {
+  const auto is_early = [&](const Point& since) { return since.step < first_step.value_or(0); };
+  return (failed_since && is_early(*failed_since)) ||
+         std::ranges::any_of(failures, is_early, &Span::from);
 }
 
 }  // namespace byzccl::health

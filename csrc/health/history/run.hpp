@@ -89,6 +89,8 @@ struct Run {
   std::optional<CheckpointStatus> status(double saved) const;
   /// The same for the checkpoint from which another run has resumed at `step`.
   std::optional<CheckpointStatus> status_of_step(std::int64_t step) const;
+  /// Whether it has failed before any check that still counts.
+  bool has_failed_at_once() const;
 
   std::size_t index = 0;
   std::size_t latest = 0;  ///< for a writer's first run, the index of its last one
@@ -107,7 +109,8 @@ struct Run {
   std::optional<std::int64_t> first_step;  ///< It changes if the run loads a checkpoint.
   std::int64_t last_step = 0;
   bool has_trained = false;
-  std::optional<std::size_t> parent;  ///< the run from whose checkpoint this one has resumed
+  /// The runs from whose checkpoint this one may have resumed, the most probable first.
+  std::vector<std::size_t> parents;
   bool began_damaged = false;
 
   std::optional<Point> clean;  ///< the last one among this run's own checks
@@ -119,6 +122,7 @@ struct Run {
 
   /// Another rank may have logged that before rank 0 has logged its last check.
   bool has_ended_damaged = false;
+  bool has_found_damage = false;      ///< whether it has failed for more than a device's errors
   std::optional<Point> failed_since;  ///< the last clean one, while the model may be damaged
   std::int64_t failed_at = 0;         ///< `last_step` at the last failure
   std::vector<Span> failures;         ///< those that have ended

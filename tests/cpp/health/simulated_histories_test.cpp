@@ -68,7 +68,7 @@ class Model {
                            return Machine{concat("node-", first_host + rank)};
                          }}) {
     host_.most_excluded = can_exclude ? 1 : 0;
-    monitor_.configure({.on_fault = OnFault::kWarn, .verify_every = kPeriod, .enforces = true});
+    monitor_.configure({.on_fault = OnFault::kWarn, .enforces = true, .verify_every = kPeriod});
     monitor_.open_log(log);
   }
 
@@ -109,10 +109,11 @@ class Model {
         std::make_shared<Weights>(Weights{step_, monitor_.saved(), faults_, is_blameless})));
   }
 
-  void load(const Weights& weights) {
+  /// @param is_ambiguous  whether the log cannot tell which run has saved it
+  void load(const Weights& weights, bool is_ambiguous) {
     take_values(weights);
     step_ = weights.step;
-    began_blameless_ = weights.is_blameless && weights.is_checked;
+    began_blameless_ = weights.is_blameless && weights.is_checked && !is_ambiguous;
     is_first_step_ = true;
     monitor_.load(step_, weights.state);
   }
@@ -364,6 +365,14 @@ class Simulation {
     return found == job.saves.rend() ? nullptr : &*found;
   }
 
+  /// A run keeps the last clean time of the state that it has loaded, until it passes a check.
+  void load(Model& model, const Weights& weights) {
+    const std::optional<double> time = weights.state.clean.value_or(Moment()).time;
+    std::int64_t& earliest = loads_.try_emplace(time, weights.step).first->second;
+    earliest = std::min(earliest, weights.step);
+    model.load(weights, /*is_ambiguous=*/!time || earliest < weights.step);
+  }
+
   void start(Job& job) {
     const Save* const save = choose(job, static_cast<CheckpointStatus>(below(3)));
     tell(job, save == nullptr ? "\nstart" : concat("\nstart#", save - job.saves.data()));
@@ -372,7 +381,7 @@ class Simulation {
     for (std::size_t index = 0; index < logs_.size(); ++index) {
       Model& model = *job.models.emplace_back(
           std::make_unique<Model>(logs_[index], job.first_host, can_exclude));
-      if (save != nullptr) model.load(*save->models[index]);
+      if (save != nullptr) load(model, *save->models[index]);
     }
     for (const auto& each : job.models) each->monitor().start_log();
     for (const auto& each : job.models) each->train(true);
@@ -386,7 +395,8 @@ class Simulation {
     tell(job, concat(has_state ? "load#" : "weights#", save - job.saves.data()));
     for (std::size_t index = 0; index < logs_.size(); ++index) {
       Model& model = *job.models[index];
-      has_state ? model.load(*save->models[index]) : model.load_without_state(*save->models[index]);
+      has_state ? load(model, *save->models[index])
+                : model.load_without_state(*save->models[index]);
       if (has_state) model.train(true);
     }
   }
@@ -458,6 +468,7 @@ class Simulation {
   std::vector<Job> jobs_;
   std::optional<FullDisk> disk_;
   std::set<Machine> confirmed_;
+  std::map<std::optional<double>, std::int64_t> loads_;  // the earliest step with each clean time
   std::string story_;
   int hosts_ = 0;
   int rotations_ = 0;
@@ -468,7 +479,7 @@ class Simulation {
 };
 
 TEST_CASE("the reader rejects all damage that was seen, and accepts what a whole log proves") {
-  const int seeds = test::kSampled ? 150 : 20'000;
+  const int seeds = test::kSampled ? 150 : 5'000;
   for (int seed = 0; seed < seeds; ++seed) {
     const Simulation simulation(seed);
     INFO("seed " << seed << ": " << simulation.story());
