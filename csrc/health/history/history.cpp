@@ -155,12 +155,12 @@ std::optional<std::size_t> History::add_start(std::size_t log, const std::string
 
   const std::optional<std::size_t> before = logs_[log].newest;
   if (!known) {  // Otherwise the start describes the steps that precede it in a new file.
-    const auto marker = logs_[log].markers.extract(id);
-    apply_markers(log, time);
-    if (marker) logs_[log].markers[id] = marker.mapped();
     const Json& after = field(entry, "after");
     if (after.is_string() && !find(log, after.get<std::string>()))
       note_gap(log, "it lacks the run " + after.get<std::string>());
+    const auto marker = logs_[log].markers.extract(id);
+    apply_markers(log, time);
+    if (marker) logs_[log].markers[id] = marker.mapped();
     known = begin(log, id, time);
   }
   Run::Writer& writer = latest(*known).writer;
@@ -307,10 +307,10 @@ void History::find_parent(Run& run, std::int64_t step, std::optional<double> cle
   run.parents.clear();
   run.began_damaged = false;
   for (const Run* const parent : earlier) {
-    const std::optional<CheckpointStatus> status = parent->status_of_step(step);
-    if ((status ? *status : after_checks(*parent)) != CheckpointStatus::kMayBeDamaged) continue;
+    const Judgement judgement = with_later_runs(*parent, parent->status_of_step(step));
+    if (judgement.status != CheckpointStatus::kMayBeDamaged) continue;
     run.began_damaged = true;
-    if (run.gap.empty()) run.gap = parent->gap;
+    run.inherited_gap = judgement.gap;
   }
   for (const Run* const parent : earlier) run.parents.push_back(parent->index);
   // The entries about the checkpoint may be the missing ones.
@@ -320,7 +320,7 @@ void History::find_parent(Run& run, std::int64_t step, std::optional<double> cle
         clean_time && !is_time_known && each.began <= *clean_time && *clean_time < each.until;
     if (has_time || (each.is_unknown && !is_reached)) {
       run.began_damaged = true;
-      run.gap = each.gap;
+      run.inherited_gap = each.gap;
     }
   }
 }
@@ -422,55 +422,67 @@ History::Judgement History::judge(double saved) const {
   std::map<std::size_t, CheckpointStatus> by_log;
   for (const Run& run : runs_) {
     if (saved < run.began || saved >= end_of(run)) continue;
-    const std::optional<CheckpointStatus> own = run.status(saved);
-    const CheckpointStatus status = own ? *own : after_checks(run);
+    const auto [status, gap, is_shared] = with_later_runs(run, run.status(saved));
     // A model that was closed without a finding no longer changes. Without this, one that a job has
     // trained only at first would leave all later checkpoints unchecked.
     if (run.has_end && saved > run.last_time && status == CheckpointStatus::kUnchecked) continue;
     if (!worst) worst = {status};
     worst->status = std::max(worst->status, status);
     worst->is_shared |= by_log.try_emplace(run.log, status).first->second != status;
-    if (status == CheckpointStatus::kMayBeDamaged && !run.gap.empty()) worst->gap = run.gap;
+    if (!gap.empty()) worst->gap = gap;
   }
   return worst.value_or(Judgement());
 }
 
-/// Judges the steps after a run's last clean check, by the next check of its devices.
-CheckpointStatus History::after_checks(const Run& run) const {
-  // A run that fails at once may have loaded the damage, on whichever devices it runs.
+/// @param own  what the run itself says about one of its checkpoints
+History::Judgement History::with_later_runs(const Run& run,
+                                            std::optional<CheckpointStatus> own) const {
+  constexpr CheckpointStatus kDamaged = CheckpointStatus::kMayBeDamaged;
+  if (own == CheckpointStatus::kClean) return {*own};
+  if (own == kDamaged) return {*own, run.gap.empty() ? run.inherited_gap : run.gap};
+  const CheckpointStatus next = by_next_check(run);
+  if (next == kDamaged) return {next};
+  const bool is_continued = !own && next == CheckpointStatus::kClean;
   std::set<std::size_t> heirs{run.index};
   for (std::size_t index = run.index + 1; index < runs_.size(); ++index) {
     const Run& later = runs_[index];
+    if (later.log != run.log || (later.writer.id.empty() && !later.is_unknown)) continue;
+    // The missing entries may tell of a run that has loaded the checkpoint, and has found damage.
+    if (!is_continued && !later.gap.empty()) return {kDamaged, later.gap};
+    const std::set<Machine>& confirmed = latest(later.writer.first).writer.confirmed;
+    if (!is_continued && later.has_failed_at_once() && run.has_used_any(confirmed))
+      return {kDamaged};
+    // A run that fails at once may have loaded the damage, on whichever devices it runs.
     const auto has_passed_on = [&](std::size_t parent) {
       return heirs.contains(parent) &&
              runs_[parent].status_of_step(later.first_step.value_or(0)) != CheckpointStatus::kClean;
     };
-    if (later.clean || std::ranges::none_of(later.parents, has_passed_on)) continue;
-    const bool is_explained = !later.writer.confirmed.empty() && !later.has_found_damage;
-    if (later.failed_since && !is_explained && !later.writer.id.empty())
-      return CheckpointStatus::kMayBeDamaged;
-    heirs.insert(index);
+    if (std::ranges::none_of(later.parents, has_passed_on)) continue;
+    const bool is_explained = !confirmed.empty() && !later.has_found_damage;
+    if (later.has_failed_at_once() && !later.clean && !is_explained) return {kDamaged};
+    if (!later.clean || !later.abandoned.empty()) heirs.insert(index);
   }
-  const std::set<Machine>& used = run.writer.devices->all;
+  return {is_continued ? CheckpointStatus::kClean : CheckpointStatus::kUnchecked};
+}
+
+/// Judges the steps after a run's last clean check, by the next check of its devices.
+CheckpointStatus History::by_next_check(const Run& run) const {
   for (std::size_t index = run.index + 1; index < runs_.size(); ++index) {
     const Run& later = runs_[index];
     if (later.log != run.log) continue;
-    const std::set<Machine>& confirmed = latest(later.writer.first).writer.confirmed;
-    const auto was_used = [&](const Machine& each) { return used.contains(each); };
-    if (later.has_failed_at_once() && std::ranges::any_of(confirmed, was_used))
-      return CheckpointStatus::kMayBeDamaged;
+    const std::set<Machine>& devices = later.writer.devices->all;
     if (later.clean) {
       // A run that has resumed from an older checkpoint has not seen the newer values, and none can
       // see an error of the past.
       const std::int64_t step = later.first_step.value_or(0);
       const bool has_continued = later.parents == std::vector{run.index} && step > run.last_step &&
                                  (run.writer.id.empty() || step <= run.judged);
-      const bool is_checked =
-          has_continued && run.has_passed && std::ranges::includes(later.writer.devices->all, used);
+      const bool is_checked = has_continued && run.has_passed && !later.has_failed_at_once() &&
+                              std::ranges::includes(devices, run.writer.devices->all);
       return is_checked ? CheckpointStatus::kClean : CheckpointStatus::kUnchecked;
     }
-    if (later.failed_since && confirmed.empty() &&
-        std::ranges::any_of(later.writer.devices->all, was_used))
+    const std::set<Machine>& confirmed = later.writer.confirmed;
+    if (later.failed_since && run.has_used_any(confirmed.empty() ? devices : confirmed))
       return CheckpointStatus::kMayBeDamaged;
   }
   return CheckpointStatus::kUnchecked;

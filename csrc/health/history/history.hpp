@@ -106,7 +106,8 @@ class History {
   void note_devices(Run& run, const Json& entry, std::int64_t step);
   void release(const Run& run, const Machine& machine);
   double end_of(const Run& run) const;
-  CheckpointStatus after_checks(const Run& run) const;
+  Judgement with_later_runs(const Run& run, std::optional<CheckpointStatus> own) const;
+  CheckpointStatus by_next_check(const Run& run) const;
 
   /// Each start and each load of a state begins an element. A `run` is the index of its first one.
   std::vector<Run> runs_;

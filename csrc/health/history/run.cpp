@@ -116,6 +116,7 @@ std::optional<CheckpointStatus> Run::status_of_step(std::int64_t step) const {
       (std::ranges::any_of(failures, covers) || (failed_since && step > failed_since->step))) {
     return CheckpointStatus::kMayBeDamaged;
   }
+  if (std::ranges::any_of(abandoned, covers)) return CheckpointStatus::kUnchecked;
   if (clean && step <= clean->step) return CheckpointStatus::kClean;
   return failed_since ? std::optional(CheckpointStatus::kMayBeDamaged) : std::nullopt;
 }
@@ -124,6 +125,11 @@ bool Run::has_failed_at_once() const {
   const auto is_early = [&](const Point& since) { return since.step < first_step.value_or(0); };
   return (failed_since && is_early(*failed_since)) ||
          std::ranges::any_of(failures, is_early, &Span::from);
+}
+
+bool Run::has_used_any(const std::set<Machine>& machines) const {
+  return std::ranges::any_of(machines,
+                             [&](const Machine& x) { return writer.devices->all.contains(x); });
 }
 
 }  // namespace byzccl::health

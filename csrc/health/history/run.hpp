@@ -91,6 +91,7 @@ struct Run {
   std::optional<CheckpointStatus> status_of_step(std::int64_t step) const;
   /// Whether it has failed before any check that still counts.
   bool has_failed_at_once() const;
+  bool has_used_any(const std::set<Machine>& machines) const;
 
   std::size_t index = 0;
   std::size_t latest = 0;  ///< for a writer's first run, the index of its last one
@@ -127,7 +128,8 @@ struct Run {
   std::int64_t failed_at = 0;         ///< `last_step` at the last failure
   std::vector<Span> failures;         ///< those that have ended
   std::vector<Span> abandoned;        ///< the steps before each add_unknown_load()
-  std::string gap;                    ///< the last one, also in the run that it has resumed from
+  std::string gap;                    ///< what is missing from its entries
+  std::string inherited_gap;          ///< the same, if that is why it `began_damaged`
 
   /// When the checks began. Logs of 0.4.0 show that only by their entries for steps.
   std::map<std::int64_t, double> check_times;

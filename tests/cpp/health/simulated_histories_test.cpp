@@ -115,6 +115,7 @@ class Model {
     step_ = weights.step;
     began_blameless_ = weights.is_blameless && weights.is_checked && !is_ambiguous;
     is_first_step_ = true;
+    has_wrong_sum_ |= weights.state.wrong_collective_step.has_value();
     monitor_.load(step_, weights.state);
   }
 
