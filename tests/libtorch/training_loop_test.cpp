@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: MIT
 // RobustDataParallel and the operator in programs without Python. The ranks are threads.
 
+#include <sys/wait.h>
 #include <torch/csrc/autograd/autograd.h>
 #include <torch/nn/modules/container/sequential.h>
 #include <torch/nn/modules/linear.h>
 #include <torch/optim/sgd.h>
 #include <torch/serialize.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <atomic>
@@ -13,6 +15,8 @@
 #include <byzccl/local_transport.hpp>
 #include <byzccl_data_parallel.hpp>
 #include <cmath>
+#include <filesystem>
+#include <fstream>
 #include <future>
 #include <latch>
 #include <list>
@@ -352,6 +356,59 @@ TEST_CASE("check_model() repairs a replica without periodic checks, also after a
   REQUIRE(loops[0].warnings.size() == 2);
   check_contains(loops[0].warnings.front(), "did not join");
   check_contains(loops[0].warnings.back(), "[replica-mismatch]");
+}
+
+/// A run log that lasts as long as this object.
+struct Log {
+  ~Log() {
+    std::error_code ignored;
+    std::filesystem::remove(path, ignored);
+  }
+  std::string text() const { return (std::ostringstream() << std::ifstream(path).rdbuf()).str(); }
+
+  std::string path = std::filesystem::temp_directory_path() / concat("byzccl-loop-", getpid());
+};
+
+TEST_CASE("check_model() and close() take in the check of the last step, and end no later one") {
+  const Log log;
+  const Loops loops = on_ranks([&](Loop& loop) {
+    DataParallelOptions options{.verify = VerifierOptions{.every = 2}};
+    options.log = log.path;
+    loop.start(options);
+    for (int step = 0; step < 4; ++step) {
+      loop.train(1);
+      if (!loop.replica->check_model() || loop.replica->last_clean_step() != step - step % 2)
+        loop.error = concat("step ", step, " was not judged");
+    }
+    loop.train(1);
+    loop.replica->close();
+  });
+  check_equal(loops);
+  for (const Loop& loop : loops) CHECK(loop.replica->last_clean_step() == 4);
+  CHECK(loops[0].replica->metrics().at("byzccl/checks") == 3);
+  check_contains(log.text(), R"("step":4,"sound":true)");
+  check_contains(log.text(), R"("step":5,"sound":false)");
+}
+
+TEST_CASE("a forked child that destroys its replica leaves the log alone") {
+  const Log log;
+  Loops loops = on_ranks([&](Loop& loop) {
+    DataParallelOptions options;
+    options.log = log.path;
+    loop.start(options);
+    loop.train(3);
+  });
+  const pid_t child = fork();
+  if (child == 0) {
+    loops[0].replica->close();
+    loops[0].replica.reset();
+    _exit(0);
+  }
+  int status = -1;
+  waitpid(child, &status, 0);
+  CHECK(status == 0);
+  check_contains(log.text(), R"("event":"start")");
+  CHECK(log.text().find(R"("event":"end")") == std::string::npos);
 }
 
 TEST_CASE("a resumed step is not clean, because its check cannot know the optimizer's state") {

@@ -26,7 +26,9 @@ from byzccl._health.verdict import Verdict
 from byzccl._inputs.timeouts import Timeout
 from byzccl._messages import say
 from byzccl._probe.prober import NEEDS, Prober
+from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
+from byzccl._torch.tensors import is_capturing
 from byzccl._training import robust_state
 from byzccl._training.voters import Voters
 from byzccl._verify.confirmation import Confirmation
@@ -112,11 +114,14 @@ class Robust(ABC):
         job = weakref.proxy(self._job)
         self._meetings = Meetings(lambda: job.voters.lost_ranks())
         self._job.monitor.add(Confirmation(self._job, self._meetings))
-        self._model_check = ModelCheck(values, self._meetings)
+        self._model_check = ModelCheck(values, self._meetings, job.nesting)
         self._model_check.has_ended = lambda: job.has_ended
         self._job.monitor.add(self._model_check)
-        saves = Saves(job.monitor, values, self._meetings.unverified, lambda: job.next_step())
-        self._job.monitor.add(saves)
+        self._saves = Saves(job.monitor, values, self._meetings.unverified, lambda: job.next_step())
+        owner = job.owner
+        self._saves.take_in = lambda: owner().watch._take_in()
+        self._saves.untaken = lambda wait: () if (x := owner()) is None else x.watch._untaken(wait)
+        self._job.monitor.add(self._saves)
 
     @property
     def rule(self) -> str:
@@ -314,6 +319,7 @@ class Robust(ABC):
                 self._verification = WatchedChecks(self._job)
                 self._stalls.check_now = self._verification.follow_suspect
                 self._meetings.pause = self._verification.core.pause
+                self._model_check.checks = self._verification
                 self._job.monitor.add(self._verification)
                 for each in self._communicators[:1]:
                     if each.size < dist.get_world_size():
@@ -337,15 +343,19 @@ class Robust(ABC):
     def _health_state(self) -> dict[str, Any]:
         if self._watch is None:
             return Saved(None, {}).write() | {"optimizer_steps": None}
-        return self._job.monitor.state_dict() | {"optimizer_steps": self._job.optimizers.count()}
+        state = self._job.monitor.state_dict()
+        if state["wrong_collective_step"] is None:
+            state["wrong_collective_step"] = self._saves.wrong_step
+        return state | {"optimizer_steps": self._job.optimizers.count()}
 
     @outside_compiler
     def check_model(self, timeout: Timeout = TIMEOUT) -> bool:
         """Inspects the model now, and returns whether it is sound.
 
-        It searches the model and its optimizers for NaN, infinity and absurd values, compares the
-        replicas, and repairs a damaged one where a periodic check would. A save alone compares and
-        repairs nothing. It verifies no operator, so it makes no step clean. Call it on every rank,
+        It takes in the reports and the checks of all steps so far. It then searches the model and
+        its optimizers for NaN, infinity and absurd values, compares the replicas, and repairs a
+        damaged one where a periodic check would. A save alone compares and repairs nothing. It
+        verifies no operator, so it does not make the current step clean. Call it on every rank,
         between the same two steps. It waits for a CUDA device, and for the other ranks for up to
         `timeout`, in seconds or as a timedelta.
 
@@ -353,8 +363,9 @@ class Robust(ABC):
         Error if a rank is late or cannot read its model. Raises InvalidArgument in a backward pass,
         and if parameters are sharded over different groups of ranks.
         """
-        self.watch._take_in()
-        return self._model_check.run(self._job.monitor, self._job.next_step(), timeout)
+        watch, job = self.watch, self._job
+        watch._take_in(all=not (is_in_backward() or is_capturing()))
+        return self._model_check.run(job.monitor, job.next_step(), timeout, job.is_watched)
 
     def probe(
         self, loss: Callable[[Any], object] | None = None, batch: object = None

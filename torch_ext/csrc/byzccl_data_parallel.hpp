@@ -225,8 +225,8 @@ class RobustDataParallel {
   /// The calls of backward() that have begun a reduction, including those before a loaded state.
   std::int64_t steps() const;
 
-  /// Inspects the model now, and compares and repairs the replicas as a verified step would. Call
-  /// it on all ranks between two steps, before you save a model that no later check will see.
+  /// Takes in the results of all steps so far, inspects the model, and compares and repairs the
+  /// replicas as a verified step would. Call it on all ranks between two steps, before a save.
   /// Returns whether nothing speaks against the model. It waits for the device.
   /// @throws FaultyDeviceError as `on_fault` says
   /// @throws Error             if another rank does not make the call within `timeout`. With
@@ -234,10 +234,11 @@ class RobustDataParallel {
   ///                           timeout.
   bool check_model(std::chrono::milliseconds timeout = std::chrono::minutes(10));
   /// Inspects the model for the last time, and ends the run in the log. With checks or an
-  /// `on_fault` that throws, it waits for up to 2 s for the other ranks, so that all stop alike. No
-  /// step may follow. The destructor does the same, but neither waits nor throws. Call it before
-  /// you make another replica with the same log.
-  /// @throws FaultyDeviceError if the model is damaged, as `on_fault` says
+  /// `on_fault` that throws, it waits for up to 2 s for the other ranks, so that all take in the
+  /// last check and stop alike. No step may follow. The destructor does the same, but neither waits
+  /// nor throws. Call it before you make another replica with the same log. In a forked child, both
+  /// do nothing.
+  /// @throws FaultyDeviceError as `on_fault` says
   void close();
   /// Takes in the steps that a CUDA graph has replayed. Call it on all ranks between the same two
   /// replays, of which it keeps 128. It waits for the device. Replays do not count in steps().
@@ -260,7 +261,8 @@ class RobustDataParallel {
   /// program. Give each replica of a process an archive of its own, which may be a nested one. It
   /// waits for the device, and needs no other rank. Only the momentum differs between the ranks.
   ///
-  /// It first searches this rank's model for damage, so call it before the archive is written.
+  /// It first searches this rank's model for damage, and the last reductions for a wrong sum. So
+  /// call it before the archive is written.
   /// @throws FaultyDeviceError once for such damage, as `on_fault` says. A second call stores it.
   void save(::torch::serialize::OutputArchive& archive);
   /// Continues from a save(). Call it on all ranks between two steps. It warns if the archive has
@@ -337,18 +339,19 @@ class RobustDataParallel {
 
   const bool find_unused_parameters_;
   const int exceptions_ = std::uncaught_exceptions();  // More mean that one ends the loop.
-  const std::unique_ptr<LoopJob> job_;
+  const int process_;
+  std::unique_ptr<LoopJob> job_;
   const std::shared_ptr<Communicator> communicator_;
   Tensors tensors_;
   const Refresh refresh_;
-  const std::unique_ptr<ModuleReducer> reducer_;
-  const std::unique_ptr<ModuleBuffers> buffers_;
+  std::unique_ptr<ModuleReducer> reducer_;
+  std::unique_ptr<ModuleBuffers> buffers_;
   bool has_tamper_thrown_ = false;  // in the current step
   const std::shared_ptr<ReducerHook> hook_;
   const bool needs_previous_;
   const bool has_momentum_;
   const at::Device device_;
-  const std::unique_ptr<BackwardPasses> passes_;
+  std::unique_ptr<BackwardPasses> passes_;
   bool has_local_update_ = false;  // before the last call of backward()
   bool replicas_differ_ = false;   // after local updates
   bool has_warned_of_bypass_ = false;

@@ -133,6 +133,14 @@ struct VerifierResults {
   bool has_ended = false;
 };
 
+/// What one rank has of the steps for which it has called Verifier::collect(). The greatest value
+/// of all ranks holds for the job.
+enum class Outstanding : std::uint8_t {
+  kNothing,  ///< All ranks have taken in its results.
+  kMissed,   ///< Some results cannot be taken in now.
+  kResults,  ///< Verifier::collect_posted() can take in more.
+};
+
 /// One rank's verifier. It observes the thread that calls begin_step(), and its backward passes.
 ///
 ///     Verifier verifier({.every = 100});
@@ -143,7 +151,8 @@ struct VerifierResults {
 ///       for (const OperatorVerdict& verdict : verifier.collect(step).verdicts) report(verdict);
 ///     }
 ///
-/// Only the constructor and connect() throw. The class is thread-safe.
+/// Only the constructor and connect() throw. The class is thread-safe, and holds no lock while it
+/// calls a function of the caller.
 class Verifier {
  public:
   /// @throws InvalidArgument
@@ -184,15 +193,25 @@ class Verifier {
 
   /// Reads the results of all ranks but the `lost` ones. Call it for every step on every rank, best
   /// after all have begun that step, and all get the same answer. One rank merges the results (see
-  /// `most_waiting_ranks`). Within this call, it calls `merge` for each step with attachments. That
-  /// function must not use the verifier, and the check fails if it throws. The same holds for
-  /// `share`, which it calls first.
+  /// `most_waiting_ranks`). Within this call, it calls `merge` for each step with attachments. The
+  /// check fails if that throws. The same holds for `share`, which it calls first.
   VerifierResults collect(std::int64_t step, const std::vector<int>& lost = {},
                           const MergeAttachments& merge = {}, const ShareMessages& share = {});
   /// The same, for attach_with_details().
   VerifierResults collect_with_details(std::int64_t step, const std::vector<int>& lost,
                                        const MergeDetails& merge, const ShareMessages& share = {},
                                        const StopsForDevice& stops = {});
+  /// Ends the checks of the steps for which collect() was called, waits for the device, and posts
+  /// their results. The check of a later step goes on.
+  Outstanding post_collected();
+  /// Reads those results without a further step. Call it on every rank once all have returned from
+  /// post_collected(), and repeat both while any rank gets kResults.
+  VerifierResults collect_posted(const std::vector<int>& lost = {}, const MergeDetails& merge = {},
+                                 const ShareMessages& share = {}, const StopsForDevice& stops = {});
+  /// Like post_collected(), but it changes nothing, and waits for nothing.
+  Outstanding outstanding() const;
+  /// Returns the latest step with an error of this rank that the ranks have not taken in.
+  std::optional<std::int64_t> unshared_error() const;
   /// Verifies the next steps too, because a rank is a suspect. Call it on every rank.
   void follow_suspect();
   /// Forgets the errors of `rank`. Call it on every rank.

@@ -5,9 +5,12 @@
 
 #include <array>
 #include <byzccl/clock.hpp>
+#include <byzccl/report.hpp>
 #include <cstdint>
 #include <functional>
 #include <optional>
+#include <utility>
+#include <vector>
 
 #include "csrc/health/inspections/damage.hpp"
 
@@ -28,12 +31,19 @@ class Saves {
     bool may_be_load = false;
   };
 
-  /// Applies OnFault to the damage that is known, or that `search` finds. It throws at most once
-  /// between two steps, so the program can store the model for debugging. After a stop it does not
-  /// throw for what may be a load, so the program can roll back.
+  /// The tests of the reductions that the monitor has not got yet, with their steps. They reach its
+  /// record only when they do on all ranks, or a rank that saves alone would act before the others.
+  using Sums = std::vector<std::pair<std::int64_t, CheckedResult>>;
+
+  /// Applies OnFault to the damage that is known, or that `search` or `sums` finds. It throws at
+  /// most once between two steps, so the program can store the model for debugging. After a stop it
+  /// does not throw for what may be a load, so the program can roll back.
+  /// @param sums  gets whether it may wait for the device
+  /// @return the first step among `sums` whose wrong result the model has got
   /// @throws FaultyDeviceError
-  void before_save(Monitor& monitor, const Save& save,
-                   const std::function<std::optional<Damage>()>& search);
+  std::optional<std::int64_t> before_save(Monitor& monitor, const Save& save,
+                                          const std::function<std::optional<Damage>()>& search,
+                                          const std::function<Sums(bool may_wait)>& sums);
 
  private:
   /// The recent calls for one Part.

@@ -271,7 +271,8 @@ def test_errors_in_the_last_step_reach_the_log(way, log, cli):
 
     run(3, body)
     alarms = shown(cli, log)[1]
-    assert "[unshared-errors]" in alarms and "Wrong result: rank 0" in alarms
+    assert "of its results wrong" in alarms and "Wrong result: rank 0" in alarms
+    assert '"code":"unshared-errors"' in log.read_text()
 
 
 def test_a_last_update_that_is_not_finite_on_one_rank_reaches_the_log(log):

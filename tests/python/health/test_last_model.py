@@ -48,8 +48,9 @@ def test_check_model_changes_nothing_in_a_healthy_job(kind, entry):
             assert not is_checked or owner.check_model()
             steps.append(clean(owner))
         close()
-        outcomes.append((steps, owner.metrics(), job.checkpoint()))
-    assert outcomes[0] == outcomes[1] and steps[-1] == 8 and said == []
+        outcomes.append((steps[-1], owner.metrics(), job.checkpoint()))
+    assert outcomes[0] == outcomes[1] and said == []
+    assert steps[4:] == [4] * 4 + [8] * 4  # Each check arrives right after its step.
 
 
 @pytest.mark.parametrize("entry", ENTRIES)

@@ -82,7 +82,7 @@ def test_a_callback_neither_repeats_nor_loses_the_other_steps_of_a_batch(kind, t
         factor = (1, 1.1, 1000)[rank]
         with capturing():
             step(kind, model, factor)
-        with patch.object(watch, "_take_in"):
+        with patch.object(watch, "_take_due"):
             for _ in range(3):
                 step(kind, model, factor)
         assert [suspect.rank for suspect in robust.suspects()] == seen == [2]

@@ -21,7 +21,7 @@ class CopyBack:
     def __init__(self, target: torch.Tensor, dense: torch.Tensor) -> None:
         self._tensors: tuple[torch.Tensor, torch.Tensor] | None = (target, dense)
         self._stream: torch.cuda.Stream | None = None
-        self._lock = threading.Lock()  # Several threads may wait.
+        self._lock = threading.RLock()  # Several threads may wait, and a signal handler.
         self.is_captured = target.is_cuda and is_capturing()
 
     def run(self) -> None:

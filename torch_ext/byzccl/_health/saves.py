@@ -8,8 +8,8 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 
 import torch
@@ -22,6 +22,7 @@ from byzccl._inputs.user_input import error_line
 from byzccl._messages import say
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.tensors import is_capturing
+from byzccl.errors import Error
 
 _LOADER = "torch.distributed.checkpoint.state_dict_loader"
 """Its load() overwrites the tensors of a state dict, which it or the program has read before."""
@@ -67,6 +68,12 @@ class Saves(Source):
         """Without `next_step`, a save follows the last step that the monitor has got."""
         self._monitor, self._values, self._unverified = weakref.ref(monitor), values, unverified
         self._next_step = next_step
+        self.take_in: Callable[[], None] = lambda: None
+        """Gives the monitor the steps that it gets on all ranks before the next one."""
+        self.untaken: Callable[[bool], Sequence[tuple[int, _C.Report]]] = lambda may_wait: ()
+        """Returns the reports that the monitor has yet to get, with their steps."""
+        self.wrong_step: int | None = None
+        """The first of those whose wrong sum the model has got, at the last save of the state."""
         self._core = _C.Saves()
         self._hooked = weakref.WeakSet[object]()
         self._process, self._thread = os.getpid(), threading.get_ident()
@@ -100,19 +107,33 @@ class Saves(Source):
                 self._hooked.add(module)
 
     def before_save(self, monitor: Monitor) -> None:
-        self.inspect(is_model=False)
+        self.wrong_step = self.inspect(is_model=False, is_own=True)
 
-    def inspect(self, is_model: bool) -> None:
-        """Raises FaultyDeviceError if `on_fault` keeps the model from being saved."""
+    def inspect(self, is_model: bool, is_own: bool = False) -> int | None:
+        """Raises FaultyDeviceError if `on_fault` keeps the model from being saved.
+
+        `is_own` for byzccl's state, which is read between steps, and has waited for the device.
+        """
         if torch.compiler.is_compiling() or is_in_backward() or is_capturing():
-            return
+            return None
         monitor = self._monitor()
         if monitor is None or not self._has_run or os.getpid() != self._process or _is_loading():
-            return
+            return None
+        if is_own and threading.get_ident() == self._thread:
+            self.take_in()
         step = self._steps if self._next_step is None else self._next_step()
         update = monitor.optimizers.updates_before(step) or step
         search = partial(self._search, monitor)
-        self._core.before_save(monitor.core, is_model, step, update, _LOADER in sys.modules, search)
+
+        def reports(may_wait: bool) -> Sequence[tuple[int, _C.Report]]:
+            with suppress(Error):  # The next step raises it.
+                return self.untaken(may_wait or is_own)
+            return ()
+
+        may_be_load = _LOADER in sys.modules
+        return self._core.before_save(
+            monitor.core, is_model, step, update, may_be_load, search, reports
+        )
 
     def _search(self, monitor: Monitor) -> _C.Damage | None:
         """The verifier observes only the thread that trains, which another one must not pause."""

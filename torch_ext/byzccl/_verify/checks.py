@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from enum import IntEnum
 from typing import Any
 
 from torch.optim import Optimizer
@@ -49,6 +50,14 @@ _FILE_CLOCK_LAG = 0.02
 """Linux takes the times of files from a coarse clock, which is behind by less than this."""
 
 
+class Outstanding(IntEnum):
+    """As in byzccl_verifier.hpp."""
+
+    NOTHING = 0
+    MISSED = 1
+    RESULTS = 2
+
+
 class Checks(Source):
     """One rank's verifier. It follows the optimizers of the thread that begins the steps."""
 
@@ -79,6 +88,7 @@ class Checks(Source):
         self._attached: dict[str, Any] = {}
         """What the merge gets from this rank about the step that has begun last."""
         self._unseen = Unseen(self._is_default)
+        self._begun = 0
         self._is_check = False
         """Whether that step is verified from its beginning."""
         self._passes: Verified | None = None
@@ -121,7 +131,7 @@ class Checks(Source):
         self._thread = os.getpid(), threading.get_ident()
         with self.containing_errors():
             self._report_check()
-        self._attached, self._passes = {}, None
+        self._attached, self._passes, self._begun = {}, None, step
         self._is_check = self.core.begin_step(step)
         if self._is_check:
             self._lacks_optimizer = True
@@ -226,7 +236,8 @@ class Checks(Source):
     def metrics(self) -> dict[str, float]:
         return {"wrong_collectives": self._wrong_collectives}
 
-    def _collect(self, monitor: Monitor, step: int) -> _C.VerifierResults:
+    def _collect(self, monitor: Monitor, step: int | None) -> _C.VerifierResults:
+        """Without a step, it reads what all ranks have posted in post_before()."""
         messages, lone_ends = self.messages, dict[int, bytes]()
 
         def merge(
@@ -245,10 +256,35 @@ class Checks(Source):
 
     def after_step(self, monitor: Monitor, step: Step) -> Iterator[Finding]:
         """Takes in the results of all ranks."""
-        found = self._collect(monitor, step.number)
+        yield from self._take(monitor, step, self._collect(monitor, step.number))
+
+    def post_before(self, step: int) -> Outstanding:
+        """Ends the checks before `step`, and posts their results. That of `step` goes on."""
+        if self._begun < step:
+            self.end_step()
+            with self.containing_errors():
+                self._report_check()
+            self._is_check, self._attached = False, {}
+        return self._with_messages(self.core.post_collected())
+
+    def take_posted(self, monitor: Monitor, step: int) -> None:
+        """Call it on every rank, once all have returned from post_before()."""
+        with self.containing_errors():
+            found = self._collect(monitor, None)
+            monitor.take(self.name, self._take(monitor, Step(step - 1), found))
+
+    def outstanding(self) -> Outstanding:
+        return self._with_messages(self.core.outstanding())
+
+    def _with_messages(self, own: int) -> Outstanding:
+        """No rank waits for another group, so only later steps can compare their messages."""
+        is_open = self.messages is not None and not self.messages.are_judged()
+        return max(Outstanding(own), Outstanding.MISSED if is_open else Outstanding.NOTHING)
+
+    def _take(self, monitor: Monitor, step: Step, found: _C.VerifierResults) -> Iterator[Finding]:
         if found.has_ended:
             yield self._end(self._missed(step.number, found.problem))
-            yield from self._own_errors(monitor)
+            _C.tell_own_errors(monitor.core, self.core)
         else:
             yield from self._findings(monitor, step, found)
 
@@ -296,7 +332,7 @@ class Checks(Source):
             yield CheckEnded(checked, devices)
         if found.problem:
             yield self._missed(step.number, found.problem)
-            yield from self._own_errors(monitor)
+            _C.tell_own_errors(monitor.core, self.core)
 
     def _missed(self, step: int, problem: str) -> Missed:
         return _C.missed_check(step, problem)
@@ -306,29 +342,22 @@ class Checks(Source):
         self._wrong_collectives += 1
         return _C.wrong_collective(wrong)
 
-    def finish(self, monitor: Monitor) -> Iterator[Finding]:
+    def finish(self, monitor: Monitor) -> tuple[()]:
         self._listener = None
-        yield from self._last_errors(monitor)
+        self._tell_last_errors(monitor)
         self._thread = None
+        return ()
 
-    def before_close(self, monitor: Monitor) -> Iterator[Finding]:
+    def before_close(self, monitor: Monitor) -> tuple[()]:
         if not is_in_backward():  # No step can end there.
-            yield from self._last_errors(monitor)
+            self._tell_last_errors(monitor)
+        return ()
 
-    def _last_errors(self, monitor: Monitor) -> Iterator[Notice]:
+    def _tell_last_errors(self, monitor: Monitor) -> None:
         """Waits for the last results, which the other ranks may no longer be there to read."""
-        if self._thread is None or self._thread[0] != os.getpid():
-            return
-        self.end_step(wait=not is_capturing())
-        if not monitor.core.is_faulty(monitor.ranks.own):
-            yield from self._own_errors(monitor)
-
-    def _own_errors(self, monitor: Monitor) -> Iterator[Notice]:
-        if failed := (verified := self.verified()).failed:
-            who, evidence = monitor.ranks.name([monitor.ranks.own]), verified.evidence[min(failed)]
-            values = {"who": who, "count": sum(failed.values()), "evidence": evidence}
-            own = monitor.ranks.job_ranks[monitor.ranks.own]
-            yield Notice("unshared-errors", None, values, is_local=True, job_ranks=[own])
+        if self._thread is not None and self._thread[0] == os.getpid():
+            self.end_step(wait=not is_capturing())
+            _C.tell_own_errors(monitor.core, self.core)
 
 
 class _BeforeUpdate(Listener):

@@ -236,5 +236,5 @@ class _Listener:
 
 
 _CURRENT = threading.local()
-_LOCK = threading.Lock()
+_LOCK = threading.RLock()  # A signal handler may launch a kernel too.
 _HOOKS = LaunchHooks(_Listener())

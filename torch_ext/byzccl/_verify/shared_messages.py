@@ -150,6 +150,11 @@ class SharedMessages:
         asked = sorted(missing.intersection(self._job_ranks))
         return _Comparison(step, keys, *found[:5], fields, reason, bool(missing), asked)
 
+    def are_judged(self) -> bool:
+        """Returns whether the latest check that this group has shared was compared."""
+        last = self._judged.get(self.shared[-1][0]) if self.shared else _Comparison(0)
+        return last is not None and not last.lacks_details
+
     def compared_until(self, clean: Moment | None) -> Moment | None:
         """Returns the group's `clean` step, or an earlier one while compare() lacks details."""
         if clean is None:

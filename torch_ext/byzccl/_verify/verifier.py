@@ -8,6 +8,7 @@ import os
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +54,7 @@ from byzccl._verify.stalls import ObservedStalls
 from byzccl._verify.steps import StepEnd, Steps
 from byzccl._verify.updates import Updates
 from byzccl._verify.verified import Verified
+from byzccl._watch.nesting import Nesting
 from byzccl.errors import Error, FaultyDeviceError, InvalidArgument
 from byzccl.machine import Machine, this_machine, with_index
 
@@ -144,7 +146,10 @@ class Verifier:
         inspections = KeptSums(), values, self._lost_updates, KnownFaults(), self._replicas
         meetings = Meetings(lambda: checks.absent)
         meetings.pause = checks.core.pause
-        self._model_check = ModelCheck(values, meetings)
+        self._nesting = Nesting()
+        self._model_check = ModelCheck(values, meetings, self._nesting)
+        self._model_check.checks, this = checks, weakref.proxy(self)
+        self._model_check.knows_ranks = lambda: not this._are_ranks_due
         saves = Saves(self._monitor, values, meetings.unverified)
         for source in *inspections, checks, self._stalls, self._model_check, saves:
             self._monitor.add(source)
@@ -203,8 +208,7 @@ class Verifier:
         if is_in_backward():
             raise InvalidArgument("step() cannot be called in a backward pass")
         if not is_capturing():
-            is_new_group = self._follow_group()
-            self._end_step(StepEnd(self._step + 1), is_new_group)
+            self._advance(lambda: self._end_step(StepEnd(self._step + 1), self._follow_group()))
 
     @property
     def verifies_next_step(self) -> bool:
@@ -269,9 +273,12 @@ class Verifier:
         """Inspects the model, and stops verifying.
 
         It waits for a CUDA device, and for up to 2 s for the other ranks to close, so that all
-        learn of damage on any. Raises FaultyDeviceError if the model is damaged, and `on_fault` has
-        not stopped the job before.
+        take in the last check and learn of damage on any. Raises FaultyDeviceError as `on_fault`
+        says, unless that has stopped the job before. If a signal handler has interrupted byzccl's
+        work on a step, the call returns at once, and takes effect after that.
         """
+        if self._nesting.defers(self.close):
+            return
         checks, updates, self._checks, self._updates = self._checks, self._updates, None, None
         if checks is None or os.getpid() != self._process:
             return
@@ -281,15 +288,26 @@ class Verifier:
         self._ignore_joins()
         self._ignore_skips()
         self._follow_rank()
+        checks.end_step()
+        error = ending_error()
+        try:
+            # It comes first, because the check of the step that has not ended must stay unposted.
+            self._monitor.take(
+                self._model_check.name, self._model_check.before_close(self._monitor)
+            )
+        finally:
+            self._finish(
+                checks, error, "" if self._is_manual or updates is None else updates.cause()
+            )
+
+    def _finish(self, checks: Checks, error: BaseException | None, cause: str) -> None:
         checks.end_step(wait=not is_capturing())
         if self.verified().failed and len(self._monitor.ranks.machines) == 1 and not self._store:
             self._collect(self._step)
-        error = ending_error()
         if (error is not None or self.verified().failed) and self._may_begin_run():
             self._open_log_early()  # The log would otherwise still show the previous run.
         self._monitor.finish()
-        self._monitor.take(self._model_check.name, self._model_check.before_close(self._monitor))
-        self._report_end("" if self._is_manual or updates is None else updates.cause())
+        self._report_end(cause)
         self._monitor.close(error, may_stop=True)
 
     def _close_at_end(self) -> None:
@@ -369,20 +387,29 @@ class Verifier:
         if self._resumption is not None:
             self._resumption.note(optimizer)
 
+    def _advance(self, work: Callable[[], bool]) -> None:
+        """`work` returns whether a step has ended. The function `on_fault` may call anything."""
+        if self._nesting.run(work) and self._checks is not None:
+            self._act()
+
     def _after_update(self, optimizer: Optimizer, has_pass: bool) -> None:
+        self._advance(partial(self._take_update, optimizer, has_pass))
+
+    def _take_update(self, optimizer: Optimizer, has_pass: bool) -> bool:
         if self._checks is None or self._updates is None:
-            return
+            return False
         self._stalls.after_update(optimizer, self._step)
         if not self._is_manual:
             is_new_group = self._follow_group()
             if (end := self._steps.after_update(optimizer, has_pass)) is not None:
-                self._end_step(end, is_new_group)
-            elif not self._has_stepped and self._updates.has_communicated():
+                return self._end_step(end, is_new_group)
+            if not self._has_stepped and self._updates.has_communicated():
                 self._checks.end_step()  # The steps until the ranks agree need no verification.
         elif not self._has_stepped:
             self._unended += 1
             if self._unended == _MOST_UNENDED:
                 self._warn("manual_steps is set, and the program does not call step()")
+        return False
 
     def _around_join(self, have_all_joined: bool) -> None:
         if not have_all_joined:
@@ -419,9 +446,10 @@ class Verifier:
             if self._attempt_looks < _ATTEMPT_LOOKS:
                 self._attempt = attempt
 
-    def _end_step(self, end: StepEnd, is_new_group: bool) -> None:
+    def _end_step(self, end: StepEnd, is_new_group: bool) -> bool:
+        """Returns False if the count of the steps has started again instead."""
         if (checks := self._checks) is None:
-            return
+            return False
         ended, self._step, self._has_stepped = self._step, end.steps, True
         if checks.is_checking() or ended.bit_count() == 1:
             self._repeat_machines()
@@ -436,7 +464,7 @@ class Verifier:
             self._monitor.core.rewind(self._step - 1 if resumed <= self._step else None)
             self._restart(self._steps.count())
             checks.begin_step(self._step)
-            return
+            return False
         self._replicas.note_update(self._step)
         checks.attach(checks.inspect(ended))
         checks.begin_step(self._step)
@@ -444,7 +472,7 @@ class Verifier:
             self._core.collect(ended, ())  # No results can be there before the next step.
         else:
             self._collect(ended)
-        self._act()
+        return True
 
     def _resumed_step(self) -> int:
         if self._resumption is None or (optimizer := self._steps.optimizer()) is None:

@@ -24,7 +24,7 @@ from byzccl._torch.c10d import resolve_group
 from byzccl._torch.compiler import check_callbacks
 from byzccl._torch.optim import has_shards, is_zero_redundancy
 from byzccl._torch.tensors import is_capturing
-from byzccl._verify.checks import Checks
+from byzccl._verify.checks import Checks, Outstanding
 from byzccl._watch.job import Job, Suspects
 
 _LATE_STEPS = 16
@@ -193,6 +193,10 @@ class WatchedChecks(Checks):
         yield from super().after_step(monitor, step)
         if self._suspects - before:
             self.follow_suspect()
+
+    def post_before(self, step: int) -> Outstanding:
+        self._follow_record()
+        return super().post_before(step)
 
     def _follow_record(self) -> None:
         record, ranks = self._monitor.record, self._monitor.ranks

@@ -16,6 +16,7 @@ from byzccl._health.monitor import Monitor
 from byzccl._health.optimizers import ModelOptimizers
 from byzccl._messages import failure
 from byzccl._training.voters import Voters
+from byzccl._watch.nesting import Nesting
 
 Suspects: TypeAlias = set[tuple[int, int | None]]
 """The suspects without the verdict "device", each with the step at which it became one."""
@@ -135,6 +136,7 @@ class Job:
         self.first = 0
         """The job's number of the step that the reducer numbers 0."""
         self.suspects: Callable[[], Suspects] = set
+        self.nesting = Nesting()
         self.is_watched = False
         """Whether a watch gives the steps to the monitor."""
         self.has_ended = False

@@ -25,7 +25,7 @@ from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
 from byzccl._training import capture
 from byzccl._training.voters import Voters
-from byzccl._watch.job import Job, Reductions
+from byzccl._watch.job import Job, Reduction, Reductions
 from byzccl._watch.outliers import Outliers
 from byzccl._watch.rule_traits import blindness, tolerated
 from byzccl._watch.suspicion import Limits, RankRecord
@@ -162,10 +162,10 @@ class Watch:
         """
         if not self._closed:
             self._look()
-        self._monitor.before_step()
+        self._job.nesting.run(self._monitor.before_step)
 
     def _look(self) -> None:
-        self._take_in()
+        self._take_due()
         is_training = torch.is_grad_enabled() or is_in_backward()  # One rank may evaluate alone.
         if is_training and self._job.starts_log_early:
             self._monitor.core.start_log()
@@ -183,9 +183,9 @@ class Watch:
         Only here can all ranks raise: at the time of look(), those ranks wait in a collective.
         """
         if has_joined:
-            self._take_in()
+            self._take_due()
             if self._monitor.settings.verify_every:
-                self._monitor.before_step()
+                self._job.nesting.run(self._monitor.before_step)
         if self._closed:
             return
         self._monitor.act()
@@ -236,9 +236,10 @@ class Watch:
         """Processes the last steps, inspects the model, and stops watching.
 
         It waits for a CUDA device. With `verify_every`, or an `on_fault` that raises, it also waits
-        for up to 2 s for the other ranks to close, so that all learn of damage on any. Raises
-        FaultyDeviceError if the model is damaged, and `on_fault` has not stopped the job before.
-        Ignored ranks stay ignored until they are released.
+        for up to 2 s for the other ranks to close, so that all take in the last check and learn of
+        damage on any. Raises FaultyDeviceError as `on_fault` says, unless that has stopped the job
+        before. Ignored ranks stay ignored until they are released. If a signal handler has
+        interrupted byzccl's work on a step, the call returns at once, and takes effect after that.
         """
         self._close(ending_error())
 
@@ -249,15 +250,24 @@ class Watch:
     def _close(self, error: BaseException | None, restarts: bool = False) -> None:
         if self._closed or os.getpid() != self._maker:
             return
+        # No step follows the end of the owner, so that close cannot wait for one.
+        if not self._job.has_ended and self._job.nesting.defers(
+            partial(self._close, error, restarts)
+        ):
+            return
         self._job.last_error()
         with self._lock:
-            self._take_in(all=True)
+            self._take_due(all=True)
+            if self._closed:  # on_suspect or a signal handler has done that meanwhile.
+                return
             self._closed, self._job.is_watched = True, False
         self._end.detach()
         self.source.watch(False)
-        if not restarts:
-            self._monitor.before_close()
-        self._monitor.close(error, may_stop=not restarts)
+        try:
+            if not restarts:
+                self._monitor.before_close()
+        finally:
+            self._monitor.close(error, may_stop=not restarts)
 
     def _close_at_end(self, is_collected: bool = True) -> None:
         self._job.has_ended = True
@@ -306,6 +316,19 @@ class Watch:
         return [self._suspicion.record(row, self.voters.machines[row], False) for row, _ in rows]
 
     def _take_in(self, all: bool = False) -> None:
+        """Serves the program's calls, which a signal handler may make in the middle of a step."""
+        if not self._job.nesting.is_inside() and (all or not is_in_backward()):
+            self._take_due(all)
+
+    def _untaken(self, all: bool) -> list[tuple[int, _C.Report]]:
+        """Returns the reports that the monitor has yet to get, with their steps."""
+        if self._closed or self._job.nesting.is_inside():
+            return []
+        first = self._job.first
+        steps = self.source.steps(self._suspicion.next_step - first, all)
+        return [(first + each.step, each.report) for each in steps]
+
+    def _take_due(self, all: bool = False) -> None:
         # The garbage collector would close the watch in the middle of a step if it freed the owner.
         owner = self._job.owner()
         with self._lock:
@@ -327,14 +350,17 @@ class Watch:
             self._is_in_callback = False
 
     def _process_steps(self, all: bool) -> None:
-        monitor, outliers, first = self._monitor, self._outliers.core, self._job.first
-        # A signal handler may have interrupted the last call.
-        outliers.count_lasting(monitor.core)
+        nesting, outliers, first = self._job.nesting, self._outliers.core, self._job.first
+        # A signal handler may have raised in the last call.
+        nesting.run(partial(outliers.count_lasting, self._monitor.core))
         steps = self.source.steps(self._suspicion.next_step - first, all)
         for number, reductions in groupby(steps, lambda reduction: first + reduction.step):
-            if self._closed:  # on_suspect has closed it.
-                return
-            monitor.after_step(Step(number, list(reductions)))
+            nesting.run(partial(self._process_step, number, list(reductions)))
             for record in iter(outliers.take_new_suspect, None):
                 if self._on_suspect:
                     self._call_back(self._on_suspect, record)
+
+    def _process_step(self, number: int, reductions: list[Reduction]) -> None:
+        # on_suspect or a signal handler may have closed the watch, or have taken in this step.
+        if not self._closed and number >= self._suspicion.next_step:
+            self._monitor.after_step(Step(number, reductions))

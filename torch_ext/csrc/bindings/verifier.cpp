@@ -3,6 +3,7 @@
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 #include "torch_ext/csrc/byzccl_verifier.hpp"
+#include "torch_ext/csrc/replicas/own_errors.hpp"
 #include "torch_ext/csrc/verify/message_records.hpp"
 #include "torch_ext/csrc/verify/observer.hpp"
 #include "torch_ext/csrc/verify/operators.hpp"
@@ -49,9 +50,10 @@ struct BoundFetch {
   std::weak_ptr<FetchDetails> fetch;
 };
 
-VerifierResults collect_results(Verifier& verifier, std::int64_t step, const std::vector<int>& lost,
-                                const py::object& merge, const py::object& share,
-                                const py::object& stops) {
+/// Without a step, it calls Verifier::collect_posted().
+VerifierResults collect_results(Verifier& verifier, std::optional<std::int64_t> step,
+                                const std::vector<int>& lost, const py::object& merge,
+                                const py::object& share, const py::object& stops) {
   const MergeDetails with_gil = [&](std::int64_t checked, const auto& by_rank,
                                     const FetchDetails& fetch) {
     const py::gil_scoped_acquire gil;
@@ -68,9 +70,11 @@ VerifierResults collect_results(Verifier& verifier, std::int64_t step, const std
     const py::gil_scoped_acquire gil;
     return !stops.is_none() && stops().cast<bool>();
   };
+  const MergeDetails merges = merge.is_none() ? nullptr : with_gil;
+  const ShareMessages shares = share.is_none() ? nullptr : share_with_gil;
   const py::gil_scoped_release release;
-  return verifier.collect_with_details(step, lost, merge.is_none() ? nullptr : with_gil,
-                                       share.is_none() ? nullptr : share_with_gil, stops_with_gil);
+  return step ? verifier.collect_with_details(*step, lost, merges, shares, stops_with_gil)
+              : verifier.collect_posted(lost, merges, shares, stops_with_gil);
 }
 
 py::tuple judged_messages(const std::string& records, const py::function& read) {
@@ -92,7 +96,7 @@ std::set<std::string> groups_that_summed(const std::vector<at::Tensor>& tensors)
   return names;
 }
 
-/// Another thread may hold the verifier's lock while it needs the GIL.
+/// Another thread may hold the verifier's lock while it waits for a store that needs the GIL.
 template <class Result>
 Result without_gil(const Verifier& verifier, Result (Verifier::*get)() const) {
   const py::gil_scoped_release release;
@@ -198,6 +202,12 @@ void bind_verifier(py::module_& m) {
       .def("collect", &collect_results, py::arg("step"), py::arg("lost"),
            py::arg("merge") = py::none(), py::arg("share") = py::none(),
            py::arg("stops") = py::none())
+      .def(
+          "post_collected", [](Verifier& x) { return static_cast<int>(x.post_collected()); },
+          NoGil())
+      .def(
+          "outstanding", [](const Verifier& x) { return static_cast<int>(x.outstanding()); },
+          NoGil())
       .def("follow_suspect", &Verifier::follow_suspect, NoGil())
       .def("release", &Verifier::release, py::arg("rank"), NoGil())
       .def("restart", &Verifier::restart, NoGil())
@@ -221,6 +231,7 @@ void bind_verifier(py::module_& m) {
       py::arg("arguments") = std::vector<std::string>());
   m.def("judge_shared_messages", &judged_messages, py::arg("records"), py::arg("read"));
   m.def("groups_that_summed", &groups_that_summed, py::arg("tensors"));
+  m.def("tell_own_errors", &replicas::tell_own_errors, py::arg("monitor"), py::arg("verifier"));
   m.def("is_observed", &verify::is_observed);
   m.def("note_unseen", &verify::note_unseen, py::arg("kind"));
 }

@@ -1,12 +1,15 @@
 // SPDX-License-Identifier: MIT
 #include <ATen/ATen.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <charconv>
 #include <cstddef>
+#include <new>
 #include <optional>
 #include <string>
+#include <tuple>
 #include <utility>
 
 #include "csrc/environment.hpp"
@@ -180,6 +183,7 @@ RobustDataParallel::RobustDataParallel(DataParallelOptions options,
                                        const c10::intrusive_ptr<c10d::ProcessGroup>& group,
                                        Tensors& tensors, Refresh refresh)
     : find_unused_parameters_(options.find_unused_parameters),
+      process_(getpid()),
       job_(std::make_unique<LoopJob>(group, options, device_of(tensors.parameters))),
       // The communicator meets the others first, because it identifies a rank that does not arrive.
       communicator_(communicator_for(group, options, *job_, device_of(tensors.parameters))),
@@ -218,6 +222,13 @@ RobustDataParallel::RobustDataParallel(DataParallelOptions options,
 }
 
 RobustDataParallel::~RobustDataParallel() {
+  if (getpid() != process_) {
+    // A forked child lacks the threads that these would join, and shares the log and the sockets.
+    new (std::nothrow)
+        std::tuple(std::move(job_), communicator_, std::move(reducer_), std::move(buffers_), hook_,
+                   std::move(passes_), std::move(monitor_));
+    return;
+  }
   // The device may have failed, and `warn` may throw.
   try {
     check_last_update();
@@ -230,6 +241,7 @@ RobustDataParallel::~RobustDataParallel() {
 }
 
 void RobustDataParallel::close() {
+  if (getpid() != process_) return;
   check_last_update();
   monitor_->close(/*may_stop=*/true, /*has_failed=*/false);
   job_->warnings()->rethrow();

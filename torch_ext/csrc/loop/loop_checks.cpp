@@ -7,6 +7,7 @@
 
 #include "csrc/health/inspections/earlier_runs.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
+#include "torch_ext/csrc/replicas/own_errors.hpp"
 #include "torch_ext/csrc/replicas/repair.hpp"
 
 namespace byzccl::torch {
@@ -76,11 +77,14 @@ LoopChecks::Pause::~Pause() {
 
 LoopChecks::LoopChecks(health::Monitor& monitor, const LoopJob& job,
                        const Communicator& communicator, LoopModel& model,
-                       health::LostUpdates& lost_updates)
+                       health::LostUpdates& lost_updates, std::function<bool()> can_exclude,
+                       std::function<void(const WrongCollective&)> note_wrong)
     : monitor_(monitor),
       communicator_(communicator),
       model_(model),
       lost_updates_(lost_updates),
+      can_exclude_(std::move(can_exclude)),
+      note_wrong_(std::move(note_wrong)),
       repair_store_(job.store("repair")),
       is_default_(job.settings().verifies_by_default),
       meetings_(job.timed_store("meeting", kMeetingStoreTimeout), communicator),
@@ -242,27 +246,31 @@ std::string LoopChecks::merge_attachments(const std::map<int, std::string>& text
   return health::json_text(merged);
 }
 
-std::vector<WrongCollective> LoopChecks::collect(std::int64_t step,
-                                                 const std::function<bool()>& can_exclude) {
-  if (!verifier_) return {};
+void LoopChecks::collect(std::int64_t step) {
+  if (!verifier_) return;
+  read_results(step, /*posted=*/false);
+  repair();
+}
+
+void LoopChecks::read_results(std::int64_t step, bool posted) {
   const auto stops = [&] {
     // An observer has that policy only if the program has asked for it.
     const health::Settings& settings = monitor_.settings();
-    return settings.enforces && settings.on_fault == OnFault::kThrowIfDamaged && !can_exclude();
+    return settings.enforces && settings.on_fault == OnFault::kThrowIfDamaged && !can_exclude_();
   };
-  const VerifierResults results = verifier_->collect_with_details(
-      step, communicator_.lost(),
-      [this](std::int64_t, const auto& texts, const auto& fetch) {
-        return merge_attachments(texts, fetch);
-      },
-      nullptr, stops);
+  const auto merge_texts = [this](std::int64_t, const auto& texts, const auto& fetch) {
+    return merge_attachments(texts, fetch);
+  };
+  const std::vector<int> lost = communicator_.lost();
+  const VerifierResults results =
+      posted ? verifier_->collect_posted(lost, merge_texts, nullptr, stops)
+             : verifier_->collect_with_details(step, lost, merge_texts, nullptr, stops);
   try {
     take_results(step, results);
   } catch (const std::exception& error) {
     verifier_->give_up("a check has failed: " + message_of(error));
   }
-  repair();
-  return results.collectives;
+  for (const WrongCollective& wrong : results.collectives) note_wrong_(wrong);
 }
 
 void LoopChecks::take_results(std::int64_t step, const VerifierResults& results) {
@@ -301,7 +309,7 @@ void LoopChecks::take_results(std::int64_t step, const VerifierResults& results)
   if (!results.problem.empty()) {
     take(results.has_ended ? health::Finding(replicas::ended_checks(step, results.problem))
                            : replicas::missed_check(step, results.problem));
-    warn_of_own_errors();
+    replicas::tell_own_errors(monitor_, *verifier_);
   }
   if (unconfirmed_ && step - unconfirmed_->since >= kMostUnconfirmedSteps)
     confirm(unconfirmed_->merged);
@@ -443,13 +451,49 @@ bool LoopChecks::check_model(std::int64_t step, std::chrono::milliseconds timeou
   // A rank that has died since the last step is dropped only in the next one.
   if (communicator_.survival())
     timeout = std::min<std::chrono::milliseconds>(timeout, communicator_.options().timeout);
+  bool is_judged = false;
+  try {
+    is_judged = await_results(step, timeout);
+  } catch (const Error& error) {
+    replicas::tell_own_errors(monitor_, *verifier_);
+    fail_check(step, error.what());
+    return false;
+  }
+  if (!is_judged) replicas::tell_own_errors(monitor_, *verifier_);
+  repair();
   std::optional<bool> has_passed = inspect_now(step, timeout, /*is_final=*/!repairs());
   if (repairs() && has_passed == false) {
     repair();
     has_passed = inspect_now(step, timeout, /*is_final=*/true);
   }
-  monitor_.stop_if_damaged();
-  return has_passed == true && monitor_.record().causes(OnFault::kThrowIfDamaged).empty();
+  const bool is_sound =
+      has_passed == true && monitor_.record().causes(OnFault::kThrowIfDamaged).empty();
+  if (is_judged && has_passed.has_value()) write_judged(step, is_sound);
+  return is_sound;
+}
+
+void LoopChecks::fail_check(std::int64_t step, const std::string& reason) {
+  if (!communicator_.survival()) throw Error("check_model() has failed, because " + reason);
+  monitor_.take(health::kFiniteValues, health::Missed{step, reason});
+}
+
+void LoopChecks::write_judged(std::int64_t step, bool is_sound) {
+  monitor_.write("judged", {{"step", step}, {"sound", is_sound}});
+}
+
+bool LoopChecks::await_results(std::int64_t step, std::chrono::milliseconds timeout) {
+  const auto greatest = [](const std::map<int, std::string>& posts) {
+    return std::ranges::max_element(posts, {}, [](const auto& x) { return x.second; })->second;
+  };
+  const auto text_of = [](Outstanding value) { return concat(static_cast<int>(value)); };
+  const std::string occasion = concat(restarts_, "/", step, "/", health::kFiniteValues);
+  while (verifier_) {
+    const std::string all =
+        meetings_.gather(occasion, text_of(verifier_->post_collected()), greatest, timeout);
+    if (all != text_of(Outstanding::kResults)) return all == text_of(Outstanding::kNothing);
+    read_results(step - 1, /*posted=*/true);
+  }
+  return true;
 }
 
 /// It verifies no device, so it makes no step clean.
@@ -458,12 +502,10 @@ std::optional<bool> LoopChecks::inspect_now(std::int64_t step, std::chrono::mill
   std::vector<std::string> inspections{health::kFiniteValues};
   if (communicator_.size() > 1) inspections.emplace_back(health::kReplicas);
   const Json merged = meet(step, inspections, timeout);
-  if (merged.is_string() && communicator_.survival()) {
-    monitor_.take(health::kFiniteValues, health::Missed{step, merged.get<std::string>()});
+  if (merged.is_string()) {
+    fail_check(step, merged.get<std::string>());
     return std::nullopt;
   }
-  if (merged.is_string())
-    throw Error("check_model() has failed, because " + merged.get<std::string>());
   const Json& values = merged.at(health::kFiniteValues);
   if (is_final)
     monitor_.take_all(health::kFiniteValues, replicas::FiniteValues::ruin(monitor_, step, values));
@@ -476,14 +518,17 @@ std::optional<bool> LoopChecks::inspect_now(std::int64_t step, std::chrono::mill
   return has_passed;
 }
 
-bool LoopChecks::search_together(std::int64_t step) {
-  const Pause pause(*this);
+bool LoopChecks::meet_at_close(std::int64_t step) {
   try {
     const auto ignore = [](const std::map<int, std::string>&) { return std::string(); };
     meetings_.gather(concat(restarts_, "/", step, "/close"), "here", ignore, kClosingTime);
   } catch (const Error&) {
     return false;
   }
+  return true;
+}
+
+bool LoopChecks::search_together(std::int64_t step) {
   const Json merged = meet(step, {health::kFiniteValues}, kSearchTime);
   if (merged.is_string()) return false;
   monitor_.take_all(health::kFiniteValues,
@@ -500,22 +545,32 @@ void LoopChecks::release(int rank, std::int64_t step) {
   begin_step(step);
 }
 
-void LoopChecks::finish() {
-  if (!verifier_) return;
-  is_verified_ = false;
-  verifier_->end_step(/*wait=*/true);
-  if (!monitor_.is_faulty(communicator_.rank())) warn_of_own_errors();
-}
-
-void LoopChecks::warn_of_own_errors() {
-  const VerifiedOperators own = verifier_->operators();
-  if (own.failed.empty()) return;
-  monitor_.tell({.code = "unshared-errors",
-                 .values = {{"who", monitor_.ranks().name({communicator_.rank()})},
-                            {"count", count_calls(own.failed)},
-                            {"evidence", own.evidence.at(own.failed.begin()->first)}},
-                 .is_local = true,
-                 .job_ranks = {monitor_.ranks().own_job_rank()}});
+/// It compares and repairs no replicas, because one rank may have loaded other weights to test
+/// them.
+bool LoopChecks::close(std::int64_t step, bool may_meet) {
+  const Pause pause(*this);
+  const auto is_ruined = [&] {
+    return monitor_.record().damage().count(health::kFiniteValues) > 0;
+  };
+  const health::Settings& settings = monitor_.settings();
+  const bool should_agree = settings.verify_every > 0 || settings.on_fault != OnFault::kWarn;
+  bool has_met = may_meet && should_agree && !is_ruined() && meet_at_close(step);
+  bool is_judged = !verifier_ || verifier_->outstanding() == Outstanding::kNothing;
+  try {
+    if (has_met || communicator_.size() == 1) is_judged = await_results(step, kSearchTime);
+  } catch (const Error&) {
+    has_met = is_judged = false;
+  }
+  if (verifier_) {
+    is_verified_ = false;
+    verifier_->end_step(/*wait=*/true);
+    replicas::tell_own_errors(monitor_, *verifier_);
+  }
+  if (!is_ruined() && !(has_met && search_together(step))) {
+    if (const auto damage = search(/*is_last=*/true)) damage->report_last(monitor_, step);
+  }
+  if (is_judged) write_judged(step, /*is_sound=*/false);
+  return has_met;
 }
 
 }  // namespace byzccl::torch

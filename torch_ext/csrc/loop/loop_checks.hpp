@@ -40,8 +40,11 @@ class LoopChecks {
   };
 
   /// The arguments must outlive it. Without LoopJob::verify(), it has no periodic checks.
+  /// @param can_exclude  whether the rule could leave out the gradient of one more faulty device
+  /// @param note_wrong   gets each wrong collective
   LoopChecks(health::Monitor& monitor, const LoopJob& job, const Communicator& communicator,
-             LoopModel& model, health::LostUpdates& lost_updates);
+             LoopModel& model, health::LostUpdates& lost_updates, std::function<bool()> can_exclude,
+             std::function<void(const WrongCollective&)> note_wrong);
 
   /// It is null without periodic checks.
   Verifier* verifier() const { return verifier_.get(); }
@@ -56,9 +59,8 @@ class LoopChecks {
   /// Inspects the model if that is due. Call it after the reduction of a step.
   /// @param began  the beginning of its backward pass
   void inspect(const health::Moment& began);
-  /// Takes in the results of all ranks, and repairs what they show. Returns the wrong collectives.
-  /// @param can_exclude  whether the rule could leave out the gradient of one more faulty device
-  std::vector<WrongCollective> collect(std::int64_t step, const std::function<bool()>& can_exclude);
+  /// Takes in the results of all ranks, and repairs what they show.
+  void collect(std::int64_t step);
   /// Compares the replicas again if they have differed in a pass. Call it after a whole update.
   void after_update();
   /// Verifies the next steps. The first also inspects the model, which may be the cause.
@@ -68,19 +70,18 @@ class LoopChecks {
   /// Returns the damage that this rank can tell without the others, and nothing after an error.
   /// @param is_last  whether no check follows, so that an error needs a warning
   std::optional<health::Damage> search(bool is_last = false);
-  /// Searches the models of all ranks before `step`, if they all call it at about this time.
-  /// Returns whether it has done so.
-  bool search_together(std::int64_t step);
   /// Forgets the errors of a rank's device. All ranks call it before `step`.
   void release(int rank, std::int64_t step);
-  /// Implements RobustDataParallel::check_model(), between `step` and the one before it.
+  /// Implements RobustDataParallel::check_model(), between `step` and the one before it. The caller
+  /// applies OnFault.
   bool check_model(std::int64_t step, std::chrono::milliseconds timeout);
   /// Makes the next step due, after a state was loaded.
   void restart();
   /// The loaded state had an optimizer, which the next check cannot know yet.
   void expect_optimizer() { expects_optimizer_ = true; }
-  /// Waits for this rank's last results, and warns of errors that the others have not seen.
-  void finish();
+  /// Ends the checks before `step`, and searches the model for the last time. With `may_meet`, the
+  /// ranks do that together if they all call it at about this time. Returns whether they have.
+  bool close(std::int64_t step, bool may_meet);
 
  private:
   /// A difference between the replicas that a program may have made for only one pass.
@@ -92,7 +93,14 @@ class LoopChecks {
 
   std::vector<std::string> names() const;
   void attach_reports(const health::Moment& began);
+  /// Unless the results are `posted`, they are those that a step brings.
+  void read_results(std::int64_t step, bool posted);
   void take_results(std::int64_t step, const VerifierResults& results);
+  /// Takes in the results of all checks before `step`, and returns whether none is missing.
+  /// @throws Error if another rank does not call it within `timeout`
+  bool await_results(std::int64_t step, std::chrono::milliseconds timeout);
+  /// Tells the log that all ranks have taken in everything before `step`.
+  void write_judged(std::int64_t step, bool is_sound);
   /// Returns the reports on these inspections, or why there are none. It also sets `details`.
   health::Json report(std::int64_t step, const std::vector<std::string>& inspections,
                       std::string& details);
@@ -110,13 +118,20 @@ class LoopChecks {
   /// Returns whether the model has passed, or nothing if a rank of a surviving job has not come.
   std::optional<bool> inspect_now(std::int64_t step, std::chrono::milliseconds timeout,
                                   bool is_final);
+  /// Throws Error, or only warns in a surviving job.
+  void fail_check(std::int64_t step, const std::string& reason);
+  /// Returns whether all ranks have come to close at about this time.
+  bool meet_at_close(std::int64_t step);
+  /// Returns whether it has searched the models of all ranks.
+  bool search_together(std::int64_t step);
   void repair();
-  void warn_of_own_errors();
 
   health::Monitor& monitor_;
   const Communicator& communicator_;
   LoopModel& model_;
   health::LostUpdates& lost_updates_;
+  const std::function<bool()> can_exclude_;
+  const std::function<void(const WrongCollective&)> note_wrong_;
   const c10::intrusive_ptr<c10d::Store> repair_store_;
   const bool is_default_;
   Meetings meetings_;

@@ -21,6 +21,7 @@
 #include "csrc/recovery/members.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/ddp/step_statistics.hpp"
+#include "torch_ext/csrc/ddp/watch_schedule.hpp"
 #include "torch_ext/csrc/tensor/digests.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 
@@ -88,7 +89,10 @@ LoopMonitor::LoopMonitor(const Replica& replica, const DataParallelOptions& opti
       monitor_(*this, ranks_of_job()),
       model_(replica.parameters, replica.buffers, replica.reducer),
       updates_(monitor_, replica.hook, replica.parameters, enforce_, !options.discards_non_finite),
-      checks_(monitor_, replica.job, replica.communicator, model_, updates_.lost_updates()),
+      checks_(
+          monitor_, replica.job, replica.communicator, model_, updates_.lost_updates(),
+          [this] { return can_exclude(); },
+          [this](const WrongCollective& wrong) { wrong_collectives_.push_back(wrong); }),
       outliers_(outliers_job(options.momentum),
                 health::checked_options(options.watch, replica.hook.rule())) {
   const LoopJob& job = replica.job;
@@ -255,11 +259,15 @@ void LoopMonitor::before_backward(bool captures) {
   act();
 }
 
-void LoopMonitor::act() {
+void LoopMonitor::handle_faulty_devices() {
   for (const health::Verdict& verdict : monitor_.before_action()) {
     monitor_.note_handled(verdict);
     if (on_faulty_device_) on_faulty_device_(verdict);
   }
+}
+
+void LoopMonitor::act() {
+  handle_faulty_devices();
   monitor_.take_all(health::RepeatedFailures::kName, failures_.before_action(monitor_));
   monitor_.act();
   outliers_.act(monitor_);
@@ -285,8 +293,7 @@ void LoopMonitor::after_backward(bool captures) {
     const health::Settings& settings = monitor_.settings();
     take_steps(is_captured_ && (settings.verify_every > 0 || settings.on_fault != OnFault::kWarn ||
                                 outliers_.options().throws_on_excess));
-    for (WrongCollective& wrong : checks_.collect(step, [this] { return can_exclude(); }))
-      wrong_collectives_.push_back(std::move(wrong));
+    checks_.collect(step);
     if (checks_.verifier() != nullptr && monitor_.ranks().subgroups == 1) {
       const auto before = std::exchange(suspects_, outliers_.unconfirmed(monitor_));
       if (!std::ranges::includes(before, suspects_)) checks_.follow_suspect();
@@ -299,11 +306,17 @@ void LoopMonitor::after_backward(bool captures) {
   }
 }
 
-void LoopMonitor::take_steps(bool all) {
+void LoopMonitor::fetch_steps(bool all) {
   const auto [reductions, count] = replica_.hook.take_steps_for_monitor(all);
   // A failed step has no report, and the program may have loaded other counts into the hook.
   if (!is_captured_) first_report_ = steps() - count;
-  for (const auto& reduction : reductions) take_step(first_report_ + reduction->step, *reduction);
+  for (const auto& each : reductions) untaken_.emplace_back(first_report_ + each->step, each);
+}
+
+void LoopMonitor::take_steps(bool all) {
+  static_assert(WatchSchedule::kUnreadSteps == 1, "all that a save has read must be due by now");
+  fetch_steps(all);
+  for (const auto& [number, reduction] : std::exchange(untaken_, {})) take_step(number, *reduction);
   last_taken_ = std::max<std::int64_t>(steps() - 1, 0);
 }
 
@@ -448,16 +461,28 @@ bool LoopMonitor::check_model(std::chrono::milliseconds timeout) {
                "check_model() cannot run in a CUDA graph's capture");
   const LoopChecks::Pause pause(checks_);
   take_steps(/*all=*/true);
-  return checks_.check_model(steps(), timeout);
+  const bool is_sound = checks_.check_model(steps(), timeout);
+  handle_faulty_devices();
+  monitor_.stop_if_damaged();
+  return is_sound;
 }
 
 std::string LoopMonitor::state() {
   const std::int64_t update = updates_.count().value_or(steps());
-  saves_.before_save(monitor_, {health::Saves::Part::kState, steps(), update},
-                     [this] { return checks_.search(/*is_last=*/true); });
+  const auto sums = [this](bool /*may_wait*/) {  // The rest of the state needs that wait too.
+    fetch_steps(/*all=*/true);
+    health::Saves::Sums all;
+    for (const auto& [number, each] : untaken_) all.emplace_back(number, each->report.check);
+    return all;
+  };
+  const std::optional<std::int64_t> wrong = saves_.before_save(
+      monitor_, {health::Saves::Part::kState, steps(), update},
+      [this] { return checks_.search(/*is_last=*/true); }, sums);
+  health::Saved saved = monitor_.saved();
+  if (!saved.wrong_collective_step) saved.wrong_collective_step = wrong;
   const health::Json updates = is_captured_ ? health::Json() : health::Json(updates_.count());
   return health::json_text(health::joined(
-      monitor_.saved(), {{"optimizer_steps", updates}, {"has_optimizer", model_.has_optimizer()}}));
+      saved, {{"optimizer_steps", updates}, {"has_optimizer", model_.has_optimizer()}}));
 }
 
 health::Json LoopMonitor::parse_state(const std::optional<std::string>& state) {
@@ -475,6 +500,7 @@ void LoopMonitor::load(std::int64_t steps, const health::Json& state) {
   const auto saved = state.get<health::Saved>();
   first_step_ = steps - replica_.hook.begun();
   last_taken_ = steps;
+  untaken_.clear();
   first_report_ = steps - replica_.hook.take_steps_for_monitor(/*all=*/false).second;
   updates_.resume(steps,
                   health::field(state, "optimizer_steps").get<std::optional<std::int64_t>>());
@@ -499,10 +525,10 @@ void LoopMonitor::close(bool may_stop, bool has_failed) {
   const bool may_wait = !has_failed && !replica_.hook.error() && !is_exiting();
   try {
     if (may_wait && passes_ > 0 && !is_capturing(replica_.communicator.device())) {
-      checks_.finish();
+      const LoopChecks::Pause pause(checks_);
       take_steps(/*all=*/true);
       updates_.before_close();
-      inspect_at_close(/*may_meet=*/may_stop);
+      if (checks_.close(steps(), /*may_meet=*/may_stop)) handle_faulty_devices();
     }
   } catch (const std::exception& thrown) {
     monitor_.close(failure_of(thrown, monitor_.ranks()), /*is_stop=*/false, /*may_stop=*/false);
@@ -514,15 +540,6 @@ void LoopMonitor::close(bool may_stop, bool has_failed) {
     if (may_stop) throw;
     failed_process() = getpid();
   }
-}
-
-/// It compares no replicas, because one rank may have loaded other weights to test them.
-void LoopMonitor::inspect_at_close(bool may_meet) {
-  if (monitor_.record().damage().count(health::kFiniteValues) > 0) return;
-  const health::Settings& settings = monitor_.settings();
-  const bool should_agree = settings.verify_every > 0 || settings.on_fault != OnFault::kWarn;
-  if (may_meet && should_agree && checks_.search_together(steps())) return;
-  if (const auto damage = checks_.search(/*is_last=*/true)) damage->report_last(monitor_, steps());
 }
 
 }  // namespace byzccl::torch

@@ -12,6 +12,7 @@
 #include <mutex>
 #include <optional>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "csrc/health/inspections/earlier_runs.hpp"
@@ -97,13 +98,15 @@ class LoopMonitor final : private health::Host {
   /// Whether the gradient of a further faulty device could be left out.
   bool can_exclude() const;
   void check_open() const;
+  /// Moves the hook's reports to `untaken_`.
+  void fetch_steps(bool all);
   void take_steps(bool all);
   void take_step(std::int64_t number, const StepReport& reduction);
   void note_wrong_sum(std::int64_t step, const Report& report);
   void act();
+  void handle_faulty_devices();
   void note_capture();
   void note_optimizer(::torch::optim::Optimizer& optimizer);
-  void inspect_at_close(bool may_meet);
 
   const Replica replica_;
   const bool enforce_;
@@ -122,6 +125,8 @@ class LoopMonitor final : private health::Host {
   health::RepeatedFailures failures_;
   health::RepeatedFailures::Start start_;
   std::vector<WrongCollective> wrong_collectives_;
+  /// The reports that a save has read, with their steps. The other ranks take them with the next.
+  std::vector<std::pair<std::int64_t, std::shared_ptr<StepReport>>> untaken_;
   std::map<int, std::int64_t> suspects_;  // those without a verdict, after the last step
   std::int64_t first_step_ = 0;           // It makes steps() continue after load().
   std::int64_t first_report_ = 0;         // the step of the report that the hook numbers 0

@@ -66,8 +66,8 @@ StoreGather SummaryStore::gather_of(const std::string& topic) const {
   return {*store_, concat(prefix_, "/", topic), rank_, size_};
 }
 
-StoreGather SummaryStore::answer_of(std::int64_t step) const {
-  return gather_of(concat("step/", dropped_, "/", step));
+StoreGather SummaryStore::answer_of(std::int64_t step, int round) const {
+  return gather_of(concat("step/", dropped_, "/", step, round == 0 ? "" : concat("+", round)));
 }
 
 /// The prefix changes if this rank has been there before rank 0.
@@ -93,17 +93,22 @@ void SummaryStore::remove_later(StoreGather answer) {
   written_.pop_front();
 }
 
-MergedChecks SummaryStore::merge_now(const CheckMerge::Scope& scope, const Finish& finish) {
+MergedChecks SummaryStore::merge_now(const CheckMerge::Scope& scope, const Finish& finish,
+                                     int round, bool reads_details) {
   if (!store_) {
-    CheckMerge merge(scope, std::vector(scope.ranks.size(), post_), [&](int) { return details_; });
+    CheckMerge merge(scope, std::vector(scope.ranks.size(), post_),
+                     [details = details_](int) { return details; });
     return finish(merge);
   }
   send();
-  StoreGather answer = answer_of(scope.step);
+  StoreGather answer = answer_of(scope.step, round);
   std::optional<std::string> text;
   if (answer.claim()) {
+    const CheckMerge::ReadDetails read = [details = gather_of("details")](int rank) {
+      return read_posts(details, {rank}).front();
+    };
     CheckMerge merge(scope, read_posts(gather_of("rank"), scope.ranks),
-                     [&](int rank) { return read_posts(gather_of("details"), {rank}).front(); });
+                     reads_details ? read : nullptr);
     text = answer.publish(finish(merge).text());
     remove_later(answer);
   } else {

@@ -36,7 +36,11 @@ class SummaryStore {
   void publish(std::string post, std::string details = "");
 
   /// The first rank to call it merges, and the others wait for that.
-  MergedChecks merge_now(const CheckMerge::Scope& scope, const Finish& finish);
+  /// @param finish        It may use the object, or let another thread use it.
+  /// @param round         tells apart the merges of one step
+  /// @param reads_details  Without it, the details that the posts lack become requests.
+  MergedChecks merge_now(const CheckMerge::Scope& scope, const Finish& finish, int round = 0,
+                         bool reads_details = true);
 
   /// Starts a thread that merges, unless this rank's last merge has yet to reach all ranks.
   void begin_merge(const CheckMerge::Scope& scope);
@@ -54,7 +58,7 @@ class SummaryStore {
  private:
   void send();
   StoreGather gather_of(const std::string& topic) const;
-  StoreGather answer_of(std::int64_t step) const;
+  StoreGather answer_of(std::int64_t step, int round = 0) const;
   void remove_later(StoreGather answer);
   void offer_answer(std::int64_t step, const Finish& finish);
 

@@ -10,6 +10,8 @@
 #include <byzccl/error.hpp>
 #include <chrono>
 #include <deque>
+#include <limits>
+#include <memory>
 #include <mutex>
 #include <set>
 #include <utility>
@@ -38,6 +40,8 @@ constexpr std::int64_t kStoreAttempts = 3;
 constexpr std::int64_t kLateSteps = 16;
 /// The steps for which a large job awaits a merge. Its ranks keep as many checks.
 constexpr std::int64_t kLongestMerge = 256;
+/// The merges between two steps. Those checks fill 16 posts, whose details may each take some more.
+constexpr int kMostRounds = 64;
 
 /// The steps that are verified after an error, and for a suspect. All ranks verify them: they would
 /// wait for the one anyway, and only their results can show that a kernel is flaky everywhere.
@@ -49,6 +53,19 @@ constexpr std::int64_t kReserve = 200, kRefillEvery = 50;
 /// They also take at most this share of the job's time, beyond VerifierOptions::extra_seconds.
 constexpr double kExtraShare = 0.05;
 constexpr int kPercentForSuspects = 50;
+
+/// Releases a locked mutex while it lives. Whatever may run Python needs that, because a signal
+/// handler can then call the verifier.
+class Unlocked {
+ public:
+  explicit Unlocked(std::mutex& mutex) : mutex_(mutex) { mutex_.unlock(); }
+  ~Unlocked() { mutex_.lock(); }
+  Unlocked(const Unlocked&) = delete;
+  Unlocked& operator=(const Unlocked&) = delete;
+
+ private:
+  std::mutex& mutex_;
+};
 
 }  // namespace
 
@@ -70,6 +87,14 @@ struct Verifier::State {
     }
   };
 
+  /// The arguments of a collect().
+  struct Collection {
+    const std::vector<int>& lost;
+    const MergeDetails& attachments;
+    const ShareMessages& share;
+    const StopsForDevice& stops;
+  };
+
   bool is_large() const { return size > options.most_waiting_ranks; }
 
   bool begins_period(std::optional<std::int64_t> previous, std::int64_t step) const {
@@ -86,9 +111,14 @@ struct Verifier::State {
   }
 
   void end_step() {
-    if (const auto ended = std::exchange(observed, nullptr)) ended->collectives.end();
+    if (auto ended = std::exchange(observed, nullptr)) {
+      std::unique_ptr<verify::Observer> ending = std::move(observer);
+      const Unlocked unlocked(mutex);  // This frees tensors and futures of the program.
+      ended->collectives.end();
+      ending.reset();
+      ended.reset();
+    }
     has_messages |= messages && !messages->is_empty();
-    observer.reset();
     if (const auto begin = std::exchange(extra_begin, {})) extra_time += Clock::now() - *begin;
   }
 
@@ -121,7 +151,7 @@ struct Verifier::State {
   void observe(const std::shared_ptr<verify::StepCheck>& check) {
     check->messages = messages;
     observed = check;
-    observer.emplace(check);
+    observer = std::make_unique<verify::Observer>(check);
   }
 
   void begin_check(std::int64_t step) {
@@ -162,9 +192,9 @@ struct Verifier::State {
     }
   }
 
-  void take_results(bool wait) {
-    end_step();
-    for (; !checks.empty(); checks.pop_front()) {
+  /// Takes those of the ended checks up to step `last`.
+  void take_ended(bool wait, std::int64_t last = std::numeric_limits<std::int64_t>::max()) {
+    for (; !checks.empty() && (outdated > 0 || checks.front()->step <= last); checks.pop_front()) {
       const std::optional<VerifiedOperators> results = checks.front()->results(wait);
       if (!results) return;
       if (outdated == 0) {
@@ -179,19 +209,41 @@ struct Verifier::State {
       verify::operator+=(operators, *results);
       history.add(checks.front()->checked_calls());
       is_published = false;
+      is_exhausted = false;
+      const bool has_failed = !results->failed.empty();
       if (outdated > 0) {
+        if (has_failed) unshared = 0;
         --outdated;
         continue;
       }
       while (std::ssize(details) > (is_large() ? kLongestMerge : kLateSteps))
         details.erase(details.begin());
-      const bool has_failed = !results->failed.empty();
       const bool is_empty = !has_failed && verify::total(results->verified) == 0;
       // An optimizer may have an empty shard, or kernels of its own. That must fail no other check.
       if (is_empty && checks.front()->is_rest) continue;
       own.step = checks.front()->step;
-      if (has_failed || is_empty) own.failed_step = own.step;
+      if (!checks.front()->is_rest) last_whole = own.step;
+      // The ranks may have taken in the first part of a step before its rest has ended.
+      if (has_failed || is_empty) own.failed_step = std::max(own.step, complete + 1);
+      if (has_failed) unshared = own.failed_step;
     }
+  }
+
+  void take_results(bool wait) {
+    end_step();
+    take_ended(wait);
+  }
+
+  Outstanding outstanding() const {
+    if (has_ended) return Outstanding::kMissed;
+    const std::int64_t last = collected.value_or(-1);
+    const auto is_unread = [&](std::int64_t step) { return complete < step && step <= last; };
+    if (!checks.empty() && (outdated > 0 || checks.front()->step <= last))
+      return Outstanding::kResults;
+    const bool lacks_merge = has_given_up() || unshared || is_unread(last_whole);
+    if (!is_exhausted && (lacks_merge || is_unread(own.step))) return Outstanding::kResults;
+    // The rest of a step stays unread if it was empty on some rank. It has had no error, though.
+    return lacks_merge || has_skipped ? Outstanding::kMissed : Outstanding::kNothing;
   }
 
   bool begin_step(std::int64_t step) {
@@ -234,7 +286,7 @@ struct Verifier::State {
     if (has_given_up() && !std::exchange(has_posted_breakdown, true)) is_published = false;
     if (std::exchange(is_published, true)) return;
     verify::Post post{own_summary(), last_wrong};
-    if (!post.summary.breakdown.empty()) return store.publish(post.text());
+    if (!post.summary.breakdown.empty()) return store->publish(post.text());
     verify::PartTexts unasked;
     details.erase(details.begin(), details.upper_bound(complete));
     std::int64_t posted = 0;
@@ -248,15 +300,15 @@ struct Verifier::State {
       }
     }
     has_backlog = post.summary.step < own.step;
-    store.publish(post.text(), text_of_parts(unasked));
+    store->publish(post.text(), text_of_parts(unasked));
   }
 
-  /// Returns nothing while a large job's merge is under way.
-  std::optional<MergedChecks> merge(std::int64_t step, const std::vector<int>& lost,
-                                    const MergeDetails& attachments, const ShareMessages& share) {
-    const std::set<int> gone(lost.begin(), lost.end());
+  /// Returns nothing while a large job's merge is under way. In a `round` after 0, all ranks wait.
+  std::optional<MergedChecks> merge(std::int64_t step, int round, const Collection& given) {
+    const std::set<int> gone(given.lost.begin(), given.lost.end());
     const auto scope = [&] {
-      verify::CheckMerge::Scope all{.step = step, .complete = complete, .shares = bool(share)};
+      verify::CheckMerge::Scope all{
+          .step = step, .complete = complete, .shares = bool(given.share)};
       for (int other = 0; other < size; ++other) {
         if (gone.contains(other)) continue;
         all.ranks.push_back(other);
@@ -265,26 +317,40 @@ struct Verifier::State {
       return all;
     };
     const auto finish = [&](verify::CheckMerge& begun_merge) {
+      const Unlocked unlocked(mutex);
       std::string failure;
-      MergedChecks merged = begun_merge.finish(attachments, share, [&](const auto& error) {
-        failure = message_of(error);
-        if (options.on_error) options.on_error(error);
-      });
+      MergedChecks merged =
+          begun_merge.finish(given.attachments, given.share, [&](const auto& error) {
+            failure = message_of(error);
+            if (options.on_error) options.on_error(error);
+          });
       if (options.is_default && merged.summary.breakdown.empty())
         merged.summary.breakdown = failure.substr(0, failure.find('\n'));
       return merged;
     };
-    if (!is_large()) return store.merge_now(scope(), finish);
+    const std::shared_ptr<verify::SummaryStore> kept = store;  // `finish` may let connect() in.
+    if (!is_large() || round > 0) return kept->merge_now(scope(), finish, round, !is_large());
 
     int merger = size - 1;  // Rank 0 writes the log, and often serves the store.
     while (gone.contains(merger)) --merger;
     const std::int64_t waited = step - awaited.front();
-    auto merged = waited > 1 ? store.poll(step, rank == merger, finish) : std::nullopt;
+    auto merged = waited > 1 ? kept->poll(step, rank == merger, finish) : std::nullopt;
     // While this rank's device lags behind, those of the others probably do too.
     if (!merged && rank == merger &&
         (own.step > complete || has_given_up() || waited >= kLateSteps))
-      store.begin_merge(scope());
+      kept->begin_merge(scope());
     return merged;
+  }
+
+  bool needs_proof(const Summary& all, const StopsForDevice& stops) {
+    if (options.is_default || all.entries.empty() || !stops) return options.is_default;
+    const Unlocked unlocked(mutex);
+    try {
+      return stops();
+    } catch (const std::exception& error) {
+      if (options.on_error) options.on_error(error);
+      return true;
+    }
   }
 
   /// A collective that the verifier misjudges fails on all ranks, or from its first check on.
@@ -337,21 +403,25 @@ struct Verifier::State {
     publish();
   }
 
-  VerifierResults exchange(std::int64_t step, const std::vector<int>& lost,
-                           const MergeDetails& attachments, const ShareMessages& share,
-                           const StopsForDevice& stops) {
+  VerifierResults exchange(std::int64_t step, int round, const Collection& given) {
     publish();
     VerifierResults results;
-    if (std::optional<MergedChecks> merged = merge(step, lost, attachments, share)) {
+    const std::int64_t began_in = epoch;
+    if (std::optional<MergedChecks> merged = merge(step, round, given)) {
+      const bool wants_proof = needs_proof(merged->summary, given.stops);
+      if (epoch != began_in) return {};
       if (!merged->failure.empty()) throw Error(merged->failure);
       failures = 0;
       if (!merged->summary.breakdown.empty()) return end_checks(merged->summary.breakdown);
-      take_merged(*merged, size - static_cast<int>(lost.size()), bool(share), stops, results);
+      take_merged(*merged, size - static_cast<int>(given.lost.size()), bool(given.share),
+                  wants_proof, results);
+      if (round > 0) is_exhausted = !results.step && merged->requests.empty();
       if (is_large()) answer_requests(*merged);
     }
     if (!awaited.empty() && step - awaited.front() >= kLongestMerge) {
       results.problem = concat("its results have not been merged within ", kLongestMerge, " steps");
       complete = awaited.back();  // A backlog would make all later checks late too.
+      has_skipped = true;
       is_published = false;
       awaited.clear();
     }
@@ -385,7 +455,7 @@ struct Verifier::State {
     return results;
   }
 
-  void take_merged(MergedChecks& merged, int ranks, bool shares, const StopsForDevice& stops,
+  void take_merged(MergedChecks& merged, int ranks, bool shares, bool wants_proof,
                    VerifierResults& results) {
     Summary& all = merged.summary;
     std::erase_if(all.entries, [&](auto& each) { return each.rank < 0 || each.rank >= size; });
@@ -400,6 +470,8 @@ struct Verifier::State {
       results.passed = all.failed_step <= complete;
       for (const MergedChecks::Check& check : merged.checks) take_outcome(check, shares, results);
       complete = all.step;
+      has_skipped = false;
+      if (unshared <= complete) unshared.reset();
     }
     std::erase_if(awaited, [&](std::int64_t each) { return each <= complete; });
     if (!awaited.empty() && awaited.front() <= overdue && !is_under_way) {
@@ -407,20 +479,19 @@ struct Verifier::State {
       awaited.clear();
     }
     // A rank that cannot reach the store would not follow a verdict.
-    if (!options.is_default || results.step)
-      judge(all, ranks, options.is_default || (!all.entries.empty() && stops && stops()), results);
+    if (!options.is_default || results.step) judge(all, ranks, wants_proof, results);
     // The clocks differ, so only the merged summary can end the extra checks on all ranks at once.
     spent_percent = all.spent_percent;
     if (spent_percent >= 100) error_until = collective_until = -1;
     if (spent_percent >= kPercentForSuspects) suspect_until = -1;
   }
 
-  void judge(const Summary& all, int ranks, bool needs_proof, VerifierResults& results) {
+  void judge(const Summary& all, int ranks, bool wants_proof, VerifierResults& results) {
     bool is_open = false;
     auto before = std::exchange(known_errors, {});
     for (const Summary::Entry& entry : all.entries) known_errors[entry.rank] += entry.errors;
     const auto has_new_errors = [&](int other) { return known_errors[other] > before[other]; };
-    const std::map<int, verify::RankVerdict> latest = verify::verdicts_of(all, ranks, needs_proof);
+    const std::map<int, verify::RankVerdict> latest = verify::verdicts_of(all, ranks, wants_proof);
     std::set<std::string> explained;  // A device that keeps failing has made these look flaky.
     for (const auto& [other, found] : latest) {
       if (found.verdict.outcome == "device" && has_new_errors(other))
@@ -444,15 +515,16 @@ struct Verifier::State {
 
   VerifierOptions options;
   std::mutex mutex;
-  verify::SummaryStore store;
+  std::shared_ptr<verify::SummaryStore> store = std::make_shared<verify::SummaryStore>();
   std::vector<int> job_ranks;
   int rank = 0, size = 1;
+  std::int64_t epoch = 0;  ///< It grows with each call that outdates a merge under way.
 
   // This rank's own checks.
   std::optional<std::int64_t> begun;
   std::deque<std::shared_ptr<verify::StepCheck>> checks;  ///< those whose results have not arrived
   std::size_t outdated = 0;  ///< how many of them began before the last restart
-  std::optional<verify::Observer> observer;
+  std::unique_ptr<verify::Observer> observer;
   std::shared_ptr<verify::StepCheck> observed;
   std::shared_ptr<verify::MessageLog> messages;  ///< of this step, while all of it is observed
   verify::FirstMessages first_messages;
@@ -462,6 +534,9 @@ struct Verifier::State {
   Summary own;                                   ///< without the entries, which `operators` holds
   std::map<std::string, std::int64_t> since;     ///< as in Summary::Entry
   std::map<std::int64_t, CheckDetails> details;  ///< by step
+  std::int64_t last_whole = -1;          ///< the latest check with results that is not only a rest
+  std::optional<std::int64_t> unshared;  ///< as Verifier::unshared_error() returns it
+  bool is_exhausted = false;             ///< whether collect_posted() can take in no more
   bool is_published = true, has_posted_breakdown = false;
   bool has_backlog = false;   ///< whether its post has had no room for the latest checks
   std::int64_t failures = 0;  ///< of the store, since the last answer
@@ -476,7 +551,9 @@ struct Verifier::State {
   int spent_percent = 0;
   std::optional<std::int64_t> collected;
   std::deque<std::int64_t> awaited;  ///< the verified steps for which summaries are missing
+  int rounds = 0;                    ///< the calls of collect_posted() since that step
   std::int64_t complete = -1;
+  bool has_skipped = false;  ///< whether `complete` has passed checks that were never merged
   std::int64_t error_until = -1, suspect_until = -1, collective_until = -1, reserve = kReserve;
   VerifiedCollectives collectives;
   bool had_wrong_collective = false, was_undecided = false;
@@ -499,7 +576,7 @@ Verifier::Verifier(VerifierOptions options) : state_(std::make_unique<State>()) 
 }
 
 // A program must not exit while the merging thread uses the store.
-Verifier::~Verifier() { state_->store.await_thread(); }
+Verifier::~Verifier() { state_->store->await_thread(); }
 
 void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size,
                        std::vector<int> job_ranks) {
@@ -507,9 +584,12 @@ void Verifier::connect(c10::intrusive_ptr<c10d::Store> store, int rank, int size
   BYZCCL_CHECK(store || size == 1, "several ranks need a store");
   BYZCCL_CHECK(job_ranks.empty() || std::ssize(job_ranks) == size, "job_ranks must have ", size,
                " entries, got ", job_ranks.size());
+  auto other = size > 1 ? std::make_shared<verify::SummaryStore>(std::move(store), rank, size)
+                        : std::make_shared<verify::SummaryStore>();
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
-  s.store = size > 1 ? verify::SummaryStore(std::move(store), rank, size) : verify::SummaryStore();
+  s.store.swap(other);  // The old store ends after the lock, because it may belong to Python.
+  ++s.epoch;
   s.job_ranks = std::move(job_ranks);
   s.rank = rank;
   s.size = size;
@@ -565,7 +645,7 @@ void Verifier::end_step(bool wait) {
   if (wait) {
     state_->give_up_on_error([&] { state_->take_results(true); });
     state_->messages.reset();
-    state_->store.await_thread();
+    state_->store->await_thread();
   } else if (state_->observed && !state_->observed->only_records_messages) {
     state_->end_step();
     state_->record_messages_for_next_step();
@@ -603,6 +683,8 @@ VerifierResults Verifier::collect_with_details(std::int64_t step, const std::vec
   const std::lock_guard lock(state_->mutex);
   State& s = *state_;
   if (s.has_ended) return {};
+  s.rounds = 0;
+  s.is_exhausted = false;
   // Without other ranks, the results can be read as soon as they have arrived.
   const bool is_due =
       !s.awaited.empty() || (s.size == 1 && (s.own.step > s.complete || s.has_given_up()));
@@ -612,10 +694,61 @@ VerifierResults Verifier::collect_with_details(std::int64_t step, const std::vec
   if (!is_periodic && s.is_followed(step)) --s.reserve;
   if (!is_due) return {};
   try {
-    return s.exchange(step, lost, merge, share, stops);
+    return s.exchange(step, 0, {lost, merge, share, stops});
   } catch (const std::exception& error) {
     return s.after_failed_exchange(step, "the store has failed: " + message_of(error));
   }
+}
+
+Outstanding Verifier::post_collected() {
+  const std::lock_guard lock(state_->mutex);
+  State& s = *state_;
+  const std::int64_t last = s.collected.value_or(-1);
+  s.give_up_on_error([&] {
+    if (s.observed && !s.observed->only_records_messages && s.observed->step <= last) {
+      s.end_step();
+      s.record_messages_for_next_step();
+    }
+    s.take_ended(/*wait=*/true, last);
+  });
+  s.give_up_on_error([&] { s.publish(); });
+  return std::min(s.outstanding(),
+                  s.rounds < kMostRounds ? Outstanding::kResults : Outstanding::kMissed);
+}
+
+VerifierResults Verifier::collect_posted(const std::vector<int>& lost, const MergeDetails& merge,
+                                         const ShareMessages& share, const StopsForDevice& stops) {
+  const std::lock_guard lock(state_->mutex);
+  State& s = *state_;
+  s.is_exhausted = true;
+  ++s.rounds;
+  if (s.has_ended || !s.collected) return {};
+  if (s.is_large()) {
+    s.store->await_thread();
+    s.store->drop_merge();
+  }
+  const bool awaits_check = !s.awaited.empty();
+  try {
+    VerifierResults results = s.exchange(*s.collected, s.rounds, {lost, merge, share, stops});
+    // The rest of a step is no check of its own, so it can only fail.
+    if (results.passed && !awaits_check && results.attachments.empty()) {
+      results.step.reset();
+      results.passed = false;
+    }
+    return results;
+  } catch (const std::exception&) {  // The next step tries again, and reports a lasting failure.
+    return {};
+  }
+}
+
+Outstanding Verifier::outstanding() const {
+  const std::lock_guard lock(state_->mutex);
+  return state_->outstanding();
+}
+
+std::optional<std::int64_t> Verifier::unshared_error() const {
+  const std::lock_guard lock(state_->mutex);
+  return state_->unshared;
 }
 
 void Verifier::follow_suspect() {
@@ -632,7 +765,8 @@ void Verifier::release(int rank) {
   State& s = *state_;
   s.verdicts.erase(rank);
   s.awaited.clear();  // The store may still hold the rank's errors.
-  if (s.is_large()) s.store.drop_merge();
+  ++s.epoch;
+  if (s.is_large()) s.store->drop_merge();
   if (rank != s.rank) return;
   s.give_up_on_error([&] { s.take_results(true); });
   s.messages.reset();
@@ -640,6 +774,7 @@ void Verifier::release(int rank) {
   s.operators.unrepeatable.clear();
   s.operators.evidence.clear();
   s.history.forget_errors();
+  s.unshared.reset();
   s.is_published = false;
 }
 
@@ -648,11 +783,15 @@ void Verifier::restart() {
   State& s = *state_;
   s.end_step();
   s.messages.reset();
-  s.store.restart();
+  s.store->restart();
+  ++s.epoch;
   s.details.clear();
   s.last_wrong = {-1, ""};
   s.outdated = s.checks.size();
   s.own = {};
+  s.last_whole = -1;
+  s.has_skipped = false;
+  if (s.unshared) s.unshared = 0;  // Any later check shares it.
   s.since.clear();
   s.is_published = false;
   s.complete = s.error_until = s.suspect_until = s.collective_until = -1;
