@@ -157,7 +157,9 @@ class ModelCheck(Source):
             return
         has_met = values.name not in monitor.record.damage and self._meet(monitor)
         is_judged = self.checks is None or self.checks.outstanding() == Outstanding.NOTHING
-        if has_met or len(monitor.ranks.machines) == 1:
+        if monitor.core.has_stopped:  # The run has had its verdict.
+            is_judged = False
+        elif has_met or len(monitor.ranks.machines) == 1:
             try:
                 is_judged = self._await_results(monitor, "close", step, _SEARCH_SECONDS)
             except Error as error:

@@ -146,7 +146,7 @@ class Verifier:
         inspections = KeptSums(), values, self._lost_updates, KnownFaults(), self._replicas
         meetings = Meetings(lambda: checks.absent)
         meetings.pause = checks.core.pause
-        self._nesting = Nesting()
+        self._nesting, self._is_action_due = Nesting(), False
         self._model_check = ModelCheck(values, meetings, self._nesting)
         self._model_check.checks, this = checks, weakref.proxy(self)
         self._model_check.knows_ranks = lambda: not this._are_ranks_due
@@ -387,29 +387,30 @@ class Verifier:
         if self._resumption is not None:
             self._resumption.note(optimizer)
 
-    def _advance(self, work: Callable[[], bool]) -> None:
-        """`work` returns whether a step has ended. The function `on_fault` may call anything."""
-        if self._nesting.run(work) and self._checks is not None:
+    def _advance(self, work: Callable[[], None]) -> None:
+        """`on_fault` follows the `work` that may end a step, as a function may call close()."""
+        self._is_action_due = False
+        self._nesting.run(work)
+        if self._is_action_due and self._checks is not None:
             self._act()
 
     def _after_update(self, optimizer: Optimizer, has_pass: bool) -> None:
         self._advance(partial(self._take_update, optimizer, has_pass))
 
-    def _take_update(self, optimizer: Optimizer, has_pass: bool) -> bool:
+    def _take_update(self, optimizer: Optimizer, has_pass: bool) -> None:
         if self._checks is None or self._updates is None:
-            return False
+            return
         self._stalls.after_update(optimizer, self._step)
         if not self._is_manual:
             is_new_group = self._follow_group()
             if (end := self._steps.after_update(optimizer, has_pass)) is not None:
-                return self._end_step(end, is_new_group)
-            if not self._has_stepped and self._updates.has_communicated():
+                self._end_step(end, is_new_group)
+            elif not self._has_stepped and self._updates.has_communicated():
                 self._checks.end_step()  # The steps until the ranks agree need no verification.
         elif not self._has_stepped:
             self._unended += 1
             if self._unended == _MOST_UNENDED:
                 self._warn("manual_steps is set, and the program does not call step()")
-        return False
 
     def _around_join(self, have_all_joined: bool) -> None:
         if not have_all_joined:
@@ -446,10 +447,9 @@ class Verifier:
             if self._attempt_looks < _ATTEMPT_LOOKS:
                 self._attempt = attempt
 
-    def _end_step(self, end: StepEnd, is_new_group: bool) -> bool:
-        """Returns False if the count of the steps has started again instead."""
+    def _end_step(self, end: StepEnd, is_new_group: bool) -> None:
         if (checks := self._checks) is None:
-            return False
+            return
         ended, self._step, self._has_stepped = self._step, end.steps, True
         if checks.is_checking() or ended.bit_count() == 1:
             self._repeat_machines()
@@ -464,7 +464,7 @@ class Verifier:
             self._monitor.core.rewind(self._step - 1 if resumed <= self._step else None)
             self._restart(self._steps.count())
             checks.begin_step(self._step)
-            return False
+            return
         self._replicas.note_update(self._step)
         checks.attach(checks.inspect(ended))
         checks.begin_step(self._step)
@@ -472,7 +472,7 @@ class Verifier:
             self._core.collect(ended, ())  # No results can be there before the next step.
         else:
             self._collect(ended)
-        return True
+        self._is_action_due = True
 
     def _resumed_step(self) -> int:
         if self._resumption is None or (optimizer := self._steps.optimizer()) is None:

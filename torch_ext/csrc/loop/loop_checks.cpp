@@ -555,9 +555,11 @@ bool LoopChecks::close(std::int64_t step, bool may_meet) {
   const health::Settings& settings = monitor_.settings();
   const bool should_agree = settings.verify_every > 0 || settings.on_fault != OnFault::kWarn;
   bool has_met = may_meet && should_agree && !is_ruined() && meet_at_close(step);
-  bool is_judged = !verifier_ || verifier_->outstanding() == Outstanding::kNothing;
+  const bool is_over = monitor_.has_stopped();  // The run has had its verdict.
+  bool is_judged = !is_over && (!verifier_ || verifier_->outstanding() == Outstanding::kNothing);
   try {
-    if (has_met || communicator_.size() == 1) is_judged = await_results(step, kSearchTime);
+    if (!is_over && (has_met || communicator_.size() == 1))
+      is_judged = await_results(step, kSearchTime);
   } catch (const Error&) {
     has_met = is_judged = false;
   }
