@@ -81,6 +81,8 @@ recorders: weakref.WeakValueDictionary[int, Recorder] = weakref.WeakValueDiction
 """The open monitors of this process, by their id()."""
 unrecorded: deque[Logged] = deque(maxlen=16)
 """The next monitor takes these warnings, which were logged while its job was set up."""
+relaying: set[int] = set()
+"""The threads that are logging a warning of the C++ library, which may hold its locks then."""
 _muted: set[int] = set()
 
 
@@ -133,8 +135,13 @@ def warn_in_python(text: str, category: type[Warning], stacklevel: int) -> None:
 
 def relay(code: str, seen: str, job_ranks: Sequence[int] = ()) -> None:
     """Like say(), for a warning of a communicator, which says in its own words what it has seen."""
-    if threading.get_ident() not in _muted:
+    if (thread := threading.get_ident()) in _muted:
+        return
+    try:
+        relaying.add(thread)
         announce(_C.with_advice(Logged(code, None, "", seen, job_ranks)))
+    finally:
+        relaying.discard(thread)
 
 
 @contextmanager

@@ -348,4 +348,5 @@ def test_the_log_goes_on_when_rank_0_is_lost(shared, tmp_path):
     assert [step for step in steps if step != 4] == [*before, 5, 6, 7]
     assert "ranks-lost" in [entry.get("code") for entry in logged]
     others = [(x["event"], x.get("rank")) for x in logged if x["event"] not in ("step", "warning")]
-    assert others == [("start", None), *[("altered", None)] * shared, ("suspect", 3), ("end", None)]
+    ending = ("judged", None), ("end", None)
+    assert others == [("start", None), *[("altered", None)] * shared, ("suspect", 3), *ending]

@@ -267,11 +267,9 @@ class Checks(Source):
             self._is_check, self._attached = False, {}
         return self._with_messages(self.core.post_collected())
 
-    def take_posted(self, monitor: Monitor, step: int) -> None:
+    def take_posted(self, monitor: Monitor, step: int) -> Iterator[Finding]:
         """Call it on every rank, once all have returned from post_before()."""
-        with self.containing_errors():
-            found = self._collect(monitor, None)
-            monitor.take(self.name, self._take(monitor, Step(step - 1), found))
+        yield from self._take(monitor, Step(step - 1), self._collect(monitor, None))
 
     def outstanding(self) -> Outstanding:
         return self._with_messages(self.core.outstanding())

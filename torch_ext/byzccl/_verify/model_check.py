@@ -119,8 +119,8 @@ class ModelCheck(Source):
             greatest = self._meetings.gather(monitor, turn, own, lambda x: max(x.values()), seconds)
             if (outstanding := Outstanding(int(greatest))) != Outstanding.RESULTS:
                 return outstanding == Outstanding.NOTHING
-            with self._meetings.unverified():
-                checks.take_posted(monitor, step)
+            with self._meetings.unverified(), checks.containing_errors():
+                monitor.take(checks.name, checks.take_posted(monitor, step))
 
     def _inspect(self, monitor: Monitor, step: int, seconds: float, is_final: bool) -> bool:
         """It verifies no device, so it makes no step clean."""

@@ -3,22 +3,13 @@
 
 from __future__ import annotations
 
-import inspect
 import threading
 from collections.abc import Callable
 from typing import TypeVar
 
-from byzccl._messages import relay
+from byzccl._messages import relaying
 
 _Result = TypeVar("_Result")
-
-
-def _is_in_warning() -> bool:
-    """The C++ library may hold its locks while Python logs one of its warnings."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code is not relay.__code__:
-        frame = frame.f_back
-    return frame is not None
 
 
 class Nesting:
@@ -30,7 +21,7 @@ class Nesting:
 
     def is_inside(self) -> bool:
         """Returns whether the caller has interrupted such work."""
-        return threading.get_ident() in self._threads or _is_in_warning()
+        return (thread := threading.get_ident()) in self._threads or thread in relaying
 
     def defers(self, call: Callable[[], None]) -> bool:
         """Returns is_inside(), and in that case leaves `call` to the next end of run()."""
