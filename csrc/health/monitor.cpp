@@ -48,8 +48,9 @@ void Monitor::stop_if_damaged(bool is_save) {
   if (!causes.empty()) stop(causes, is_save);
 }
 
-void Monitor::stop_save(Notice notice) {
-  const Standing cause = standing_of_damage(notice.step.value_or(step_), notice);
+void Monitor::stop_save(Notice notice, const char* outcome) {
+  Standing cause = standing_of_damage(notice.step.value_or(step_), notice);
+  cause.verdict.outcome = outcome;
   tell_own_damage(std::move(notice));
   stop({cause}, /*is_save=*/true);
 }

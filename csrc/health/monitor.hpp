@@ -92,13 +92,13 @@ class Monitor {
   void stop_if_damaged(bool is_save = false);
   /// Stops a save for damage that this rank has found alone. The record stays equal on all ranks,
   /// so a job that catches the error goes on until a check finds the damage.
-  [[noreturn]] void stop_save(Notice notice);
+  [[noreturn]] void stop_save(Notice notice, const char* outcome = "damage");
   /// Whether the program has got the error of a stop since its last step, other than from a save.
   bool has_stopped() const { return has_stopped_; }
   /// The same for a save. A loop may just retry that, so it does not keep close() from throwing.
   bool has_refused_save() const { return has_refused_save_; }
   /// Ends the run, because of `error` if there is one. open_log() may begin another. With
-  /// `may_stop`, it calls stop_if_damaged() unless the job has failed or stopped already.
+  /// `may_stop`, it applies OnFault unless the job has failed or stopped already.
   /// @param is_stop  whether `error` is a FaultyDeviceError, which has its own entry
   void close(const std::optional<Warning>& error, bool is_stop, bool may_stop);
 
@@ -109,6 +109,8 @@ class Monitor {
   void take_all(const std::string& source, const Findings& findings, bool is_of_subgroup = false);
   /// Takes damage that this rank has found alone, when the log's writer may have ended.
   void take_last_damage(const std::string& source, Notice notice, bool is_lasting);
+  /// Logs that the run has failed for what only this rank knows. It does not change the record.
+  void tell_own_damage(Notice notice);
   /// Logs a message and writes its entry, with `more` fields. Returns whether it was due.
   bool tell(const Notice& notice, Json more = {});
   /// Logs a message on this rank, whichever it is, and passes it to record_warning().
@@ -190,7 +192,6 @@ class Monitor {
  private:
   void take_damage(const std::string& source, const Damaged& damage);
   Standing standing_of_damage(std::int64_t step, const Notice& notice) const;
-  void tell_own_damage(Notice notice);
   void distrust(const std::string& source, const Distrusted& found);
   void take_wrong_result(const WrongResult& wrong);
   void miss(const Missed& missed);

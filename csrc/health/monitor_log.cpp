@@ -253,7 +253,8 @@ bool Monitor::has_failed() const {
 
 void Monitor::close(const std::optional<Warning>& error, bool is_stop, bool may_stop) {
   try {
-    if (may_stop && !error && !has_stopped_) stop_if_damaged();
+    const std::vector<Standing> causes = record_.causes(settings_.on_fault);
+    if (may_stop && !error && !has_stopped_ && !causes.empty()) stop(causes, /*is_save=*/false);
   } catch (...) {
     end_run(error, is_stop);
     throw;

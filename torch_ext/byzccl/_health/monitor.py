@@ -367,20 +367,21 @@ class Monitor:
             self.take(source.name, source.finish(self))
 
     def act(self) -> None:
-        """Applies `on_fault`. Call it on all ranks before each step. Raises FaultyDeviceError.
-
-        A function gets only confirmed devices, because it may drain a host or leave out a rank.
-        """
+        """Applies `on_fault`. Call it on all ranks before each step. Raises FaultyDeviceError."""
         self._handled = identity_of(sys.exc_info()[1])
-        on_fault, function = self.settings.on_fault, self.settings.on_faulty_device
-        while (confirmed := self.core.before_action()) and function is not None:
-            self.core.note_handled(confirmed[0])
-            function(confirmed[0])
-        sources = self._host.all_sources()
+        self.handle_faulty_devices()
+        on_fault, sources = self.settings.on_fault, self._host.all_sources()
         for source in sources:
             self.take(source.name, source.before_action(self))
         must_wait = self.record.stops(on_fault) and any(each.delays_stop() for each in sources)
         self.core.act(may_stop=not must_wait)
+
+    def handle_faulty_devices(self) -> None:
+        """A function gets only confirmed devices, as it may drain a host or leave out a rank."""
+        function = self.settings.on_faulty_device
+        while (confirmed := self.core.before_action()) and function is not None:
+            self.core.note_handled(confirmed[0])
+            function(confirmed[0])
 
     def is_failure(self, error: BaseException | None) -> bool:
         """Returns False for an exception in whose handler the program has trained."""

@@ -627,6 +627,7 @@ void bind_monitor(py::module_& m) {
           py::arg("error"), py::arg("is_stop"), py::arg("may_stop"))
       .def("take", &Monitor::take, py::arg("source"), py::arg("finding"),
            py::arg("is_of_subgroup") = false)
+      .def_property_readonly("has_stopped", &Monitor::has_stopped)
       .def_property_readonly("has_seen_bypass", &Monitor::has_seen_bypass)
       .def(
           "tell",
@@ -728,13 +729,25 @@ void bind_monitor(py::module_& m) {
       .def(
           "before_save",
           [](Saves& saves, Monitor& x, bool is_model, Step step, Step update, bool may_be_load,
-             const py::object& search) {
+             const py::object& search, const py::object& reports) {
             const Saves::Part part = is_model ? Saves::Part::kModel : Saves::Part::kState;
             const auto found = [&] { return search().cast<std::optional<Damage>>(); };
-            may_stop(x, [&] { saves.before_save(x, {part, step, update, may_be_load}, found); });
+            const auto sums = [&](bool may_wait) {
+              Saves::Sums all;
+              for (const auto& [number, report] :
+                   reports(may_wait).cast<std::vector<std::pair<Step, py::object>>>()) {
+                all.emplace_back(number, CoreReports(py::make_tuple(report)).all.front()->check);
+              }
+              return all;
+            };
+            std::optional<Step> wrong;
+            may_stop(x, [&] {
+              wrong = saves.before_save(x, {part, step, update, may_be_load}, found, sums);
+            });
+            return wrong;
           },
           py::arg("monitor"), py::arg("is_model"), py::arg("step"), py::arg("update"),
-          py::arg("may_be_load"), py::arg("search"));
+          py::arg("may_be_load"), py::arg("search"), py::arg("reports"));
   m.def(
       "resolve_settings",
       [](std::optional<Step> verify_every, const py::object& on_fault, bool enforces) {
