@@ -4,8 +4,10 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <array>
 #include <byzccl/error.hpp>
 #include <cctype>
+#include <map>
 #include <optional>
 
 #include "csrc/health/file.hpp"
@@ -15,7 +17,9 @@ namespace byzccl::health {
 namespace {
 
 constexpr std::size_t kMostHosts = 1 << 18;
+constexpr std::size_t kMostLetters = 255;  ///< of a host, as in DNS
 constexpr std::size_t kMostShownLetters = 78;
+constexpr std::size_t kMostWarnings = 8;  ///< of one kind
 
 enum class Encoding : std::uint8_t { kUtf8, kUtf16Little, kUtf16Big };
 
@@ -97,70 +101,120 @@ std::string simplified(std::string_view text) {
 }
 
 /// White space, commas, semicolons and quotes separate the entries, except within brackets.
-std::vector<std::string> entries_in(const std::string& text) {
-  std::vector<std::string> entries(1);
-  for (std::size_t i = 0; i < text.size(); ++i) {
-    const std::size_t end = text[i] == '[' ? text.find_first_of("[]\n", i + 1) : std::string::npos;
-    if (end != std::string::npos && text[end] == ']') {
-      entries.back() += text.substr(i, end + 1 - i);
-      i = end;
-    } else if (std::string_view(" \t\n\v\f,;\"'").find(text[i]) == std::string_view::npos) {
-      entries.back() += text[i];
-    } else {
-      entries.emplace_back();
+std::vector<std::string_view> entries_in(std::string_view line) {
+  std::vector<std::string_view> entries;
+  for (std::size_t i = 0, start = 0; i <= line.size(); ++i) {
+    if (i == line.size() ||
+        std::string_view(" \t\v\f,;\"'").find(line[i]) != std::string_view::npos) {
+      if (i > start) entries.push_back(line.substr(start, i - start));
+      start = i + 1;
+    } else if (line[i] == '[') {
+      const std::size_t end = line.find_first_of("[]", i + 1);
+      if (end != std::string_view::npos && line[end] == ']') i = end;
     }
   }
-  std::erase(entries, "");
   return entries;
 }
 
+/// Returns an empty text unless `text` is a number.
 std::string digits_in(std::string_view text) {
   constexpr std::size_t kMostDigits = 18;
   text.remove_prefix(std::min(text.find_first_not_of(" \t"), text.size()));
   text = text.substr(0, text.find_last_not_of(" \t") + 1);
-  BYZCCL_CHECK(!text.empty() && text.size() <= kMostDigits &&
-                   text.find_first_not_of("0123456789") == std::string_view::npos,
-               "a number is needed");
-  return std::string(text);
+  const bool is_number =
+      text.size() <= kMostDigits && text.find_first_not_of("0123456789") == std::string_view::npos;
+  return std::string(is_number ? text : "");
 }
 
-/// Expands a list such as "01-03,07", which may give at most `most` numbers.
-std::vector<std::string> numbers_in(std::string_view list, std::size_t most) {
-  std::vector<std::string> numbers;
-  for (std::size_t start = 0; start <= list.size();) {
-    const std::string_view span = list.substr(start, list.find(',', start) - start);
-    start += span.size() + 1;
-    const std::size_t dash = span.find('-');
-    const std::string first = digits_in(span.substr(0, dash));
-    const std::size_t low = std::stoull(first);
-    const std::size_t high = std::stoull(digits_in(span.substr(dash + 1)));
-    BYZCCL_CHECK(low <= high && numbers.size() + high - low <= most, "the range is invalid");
-    for (std::size_t number = low; number <= high; ++number) {
-      const std::string text = std::to_string(number);
-      numbers.push_back(std::string(std::max(first.size(), text.size()) - text.size(), '0') + text);
-    }
+/// A host list of Slurm, such as rack[1-2]-node[01-03,07]. It is measured before it is expanded.
+class HostPattern {
+ public:
+  /// An entry that is malformed or too large stands for its own text.
+  explicit HostPattern(std::string_view entry) : is_valid_(parse(entry)) {
+    if (is_valid_) return;
+    parts_ = {{.text = entry}};
+    count_ = 1;
   }
-  return numbers;
-}
 
-/// Expands a host list of Slurm, such as rack[1-2]-node[01-03,07]. @throws InvalidArgument
-std::vector<std::string> expanded(std::string_view entry) {
-  std::vector<std::string> hosts(1);
-  while (!entry.empty()) {
-    const std::size_t end = entry.find_first_of("[]", 1);
-    std::vector<std::string> endings{std::string(entry.substr(0, end))};
-    if (entry.front() == '[' || entry.front() == ']') {
-      BYZCCL_CHECK(entry.front() == '[' && end < entry.size() && entry[end] == ']', "unbalanced");
-      endings = numbers_in(entry.substr(1, end - 1), kMostHosts / hosts.size());
-      entry.remove_prefix(end + 1);
-    } else {
-      entry.remove_prefix(endings.front().size());
+  bool is_valid() const { return is_valid_; }
+  std::size_t count() const { return count_; }
+
+  std::vector<std::string> hosts() const {
+    std::vector<std::string> hosts(1);
+    for (const Part& part : parts_) {
+      for (std::string& host : hosts) host += part.text;
+      if (part.ranges.empty()) continue;
+      for (const std::string& host : std::exchange(hosts, {})) {
+        for (const Range& range : part.ranges) {
+          for (std::size_t number = range.low; number <= range.high; ++number) {
+            const std::string digits = std::to_string(number);
+            hosts.emplace_back(host)
+                .append(std::max(range.width, digits.size()) - digits.size(), '0')
+                .append(digits);
+          }
+        }
+      }
     }
-    for (const std::string& host : std::exchange(hosts, {})) {
-      for (const std::string& ending : endings) hosts.push_back(host + ending);
-    }
+    return hosts;
   }
-  return hosts;
+
+ private:
+  struct Range {
+    std::size_t low, high, width;
+  };
+  /// A text, and the brackets after it.
+  struct Part {
+    std::string_view text;
+    std::vector<Range> ranges = {};
+  };
+
+  bool parse(std::string_view entry) {
+    while (!entry.empty() && letters_ <= kMostLetters) {
+      const std::size_t open = entry.find_first_of("[]");
+      letters_ += parts_.emplace_back(Part{.text = entry.substr(0, open)}).text.size();
+      if (open == std::string_view::npos) break;
+      const std::size_t close = entry.find(']', open);
+      if (entry[open] != '[' || close == std::string_view::npos) return false;
+      if (!parse_ranges(entry.substr(open + 1, close - open - 1))) return false;
+      entry.remove_prefix(close + 1);
+    }
+    return letters_ <= kMostLetters;
+  }
+
+  /// Takes a list such as "01-03,07".
+  bool parse_ranges(std::string_view list) {
+    std::size_t numbers = 0, widest = 0;
+    for (std::size_t start = 0; start <= list.size();) {
+      const std::string_view span = list.substr(start, list.find(',', start) - start);
+      start += span.size() + 1;
+      const std::size_t dash = span.find('-');
+      const std::string low = digits_in(span.substr(0, dash));
+      const std::string high = digits_in(span.substr(dash + 1));
+      if (low.empty() || high.empty()) return false;
+      const Range range{std::stoull(low), std::stoull(high), low.size()};
+      numbers += range.high - range.low + 1;
+      if (range.low > range.high || numbers > kMostHosts / count_) return false;
+      widest = std::max({widest, low.size(), high.size()});
+      parts_.back().ranges.push_back(range);
+    }
+    count_ *= numbers;
+    letters_ += widest;
+    return true;
+  }
+
+  std::vector<Part> parts_;
+  std::size_t count_ = 1;
+  std::size_t letters_ = 0;
+  bool is_valid_;  ///< last, because parse() fills the others
+};
+
+/// Calls `visit` with the entries of each line of `text`.
+void for_each_line(std::string_view text, const auto& visit) {
+  for (std::size_t start = 0; start < text.size();) {
+    const std::string_view line = text.substr(start, text.find('\n', start) - start);
+    start += line.size() + 1;
+    visit(entries_in(line));
+  }
 }
 
 /// Returns the entry in quotes, printable and of a limited length.
@@ -168,8 +222,6 @@ std::string shown(const std::string& entry) {
   const std::string text = json_text(entry.substr(0, kMostShownLetters));
   return "'" + text.substr(1, text.size() - 2) + (entry.size() > kMostShownLetters ? "...'" : "'");
 }
-
-}  // namespace
 
 bool is_host_name(std::string_view text) {
   // In UTF-8, the bytes from C3 to DF begin the letters of alphabets, and E3 to ED those of Asia.
@@ -186,20 +238,73 @@ bool is_host_name(std::string_view text) {
     const bool is_mark = i > 0 && std::string_view(".:@+-").find(text[i]) != std::string_view::npos;
     if (!is_word && !is_mark) return false;
   }
-  return !text.empty();
+  return !text.empty() && !text.ends_with(':');
 }
 
-HostList hosts_in(std::string_view content) {
-  HostList list;
-  for (const std::string& entry : entries_in(simplified(decoded(content).first))) {
-    std::vector<std::string> hosts{entry};
-    try {
-      hosts = expanded(entry);
-    } catch (const InvalidArgument&) {  // It is then no host name either.
-    }
-    list.hosts.insert(hosts.begin(), hosts.end());
-    if (!is_host_name(hosts.front())) list.invalid.push_back(entry);
+/// Returns the names that a job heeds. @throws InvalidArgument
+std::set<std::string> names_in(std::string_view content) {
+  HostList list = hosts_in(content);
+  list.hosts.merge(list.doubtful);
+  return std::move(list.hosts);
+}
+
+/// Whether a line with this name is read as that host alone, whichever encoding a file has.
+bool reads_back(const std::string& host) {
+  if (host.size() > kMostLetters || host.find('[') != std::string::npos) return false;
+  return std::ranges::all_of(
+      std::array{Encoding::kUtf8, Encoding::kUtf16Little}, [&](Encoding encoding) {
+        return names_in(encoded("\ufeff" + host + "\n", encoding)) == std::set{host};
+      });
+}
+
+std::string lower_case(std::string text) {
+  for (char& each : text) {
+    if (each >= 'A' && each <= 'Z') each += 'a' - 'A';
   }
+  return text;
+}
+
+/// Returns the entry that differs from `host` only in its case, or by what follows a dot or a colon
+/// in one of them. The keys of `entries` are in lower case.
+const std::string* nearly(const std::string& host,
+                          const std::map<std::string, const std::string*>& entries) {
+  const std::string name = lower_case(host);
+  for (const std::string& same : {name, name.substr(0, name.find_first_of(".:"))}) {
+    if (const auto found = entries.find(same); found != entries.end()) return found->second;
+  }
+  for (const std::string& start : {name + ".", name + ":"}) {
+    const auto found = entries.lower_bound(start);
+    if (found != entries.end() && found->first.starts_with(start)) return found->second;
+  }
+  return nullptr;
+}
+
+/// One byte beyond the limit is enough for a refusal.
+std::string content_of(const File& file) { return file.read_from(0, kMostExcludeFileBytes + 1); }
+
+}  // namespace
+
+HostList hosts_in(std::string_view content) {
+  BYZCCL_CHECK(content.size() <= kMostExcludeFileBytes, "it has more than ", kMostExcludeFileBytes,
+               " bytes");
+  const std::string text = simplified(decoded(content).first);
+  std::size_t count = 0;
+  for_each_line(text, [&](const std::vector<std::string_view>& entries) {
+    for (const std::string_view entry : entries) count += HostPattern(entry).count();
+  });
+  BYZCCL_CHECK(count <= kMostHosts, "it has more than ", kMostHosts, " hosts");
+  HostList list;
+  for_each_line(text, [&](const std::vector<std::string_view>& entries) {
+    bool is_prose = false;  // as in "node-3: ECC errors"
+    for (const std::string_view entry : entries) {
+      const HostPattern pattern(entry);
+      const std::vector<std::string> hosts = pattern.hosts();
+      const bool is_valid = !is_prose && pattern.is_valid() && is_host_name(hosts.front());
+      (is_valid ? list.hosts : list.doubtful).insert(hosts.begin(), hosts.end());
+      if (!is_valid) (is_prose ? list.invalid.back() += ' ' : list.invalid.emplace_back()) += entry;
+      is_prose = is_prose || entry.ends_with(':');
+    }
+  });
   return list;
 }
 
@@ -214,35 +319,73 @@ std::set<std::string> ExcludeFile::hosts(std::vector<Warning>& warnings) const {
     if (::access(nearest.c_str(), W_OK) != 0 || fs::is_directory(nearest) == fs::exists(path_))
       warn("exclude-file-unusable", "problem", "written");
     if (!fs::is_regular_file(path_)) return {};
-    HostList list = hosts_in(File(path_, File::Mode::kRead).read_from(0));
-    if (!list.invalid.empty()) warn("host-list-invalid", "entry", shown(list.invalid.front()));
+    HostList list = hosts_in(content_of(File(path_, File::Mode::kRead)));
+    list.invalid.resize(std::min(list.invalid.size(), kMostWarnings));
+    for (const std::string& entry : list.invalid) warn("host-list-invalid", "entry", shown(entry));
+    list.hosts.merge(list.doubtful);
     return std::move(list.hosts);
   } catch (const fs::filesystem_error& error) {
     warn("exclude-file-unusable", "problem", "read: " + error_text(error));
-    return {};
+  } catch (const InvalidArgument& error) {
+    warn("exclude-file-unusable", "problem", concat("read: ", error.what()));
+  }
+  return {};
+}
+
+void ExcludeFile::check_names(const std::set<std::string>& of_job,
+                              const std::set<std::string>& listed,
+                              std::vector<Warning>& warnings) const {
+  if (const auto host = std::ranges::find_if_not(of_job, reads_back); host != of_job.end()) {
+    warnings.push_back(
+        make_warning("node-name-invalid", {{"host", shown(*host)}, {"path", path_.string()}}));
+  }
+  std::map<std::string, const std::string*> entries;
+  for (const std::string& entry : listed) {
+    if (!of_job.contains(entry)) entries.emplace(lower_case(entry), &entry);
+  }
+  std::size_t count = 0;
+  for (const std::string& host : of_job) {
+    const std::string* const entry = listed.contains(host) ? nullptr : nearly(host, entries);
+    if (entry == nullptr) continue;
+    if (++count > kMostWarnings) break;
+    warnings.push_back(
+        make_warning("host-nearly-listed",
+                     {{"path", path_.string()}, {"entry", shown(*entry)}, {"host", shown(host)}}));
   }
 }
 
 void ExcludeFile::flush(std::vector<Warning>& warnings) {
+  for (const std::string& host : std::set(pending_)) {
+    if (reads_back(host)) continue;
+    pending_.erase(host);
+    warnings.push_back(
+        make_warning("host-not-listable", {{"host", shown(host)}, {"path", path_.string()}}));
+  }
+  if (pending_.empty()) return;
+  const auto warn = [&](const std::string& error) {
+    if (std::exchange(has_warned_, true)) return;
+    warnings.push_back(
+        make_warning("host-not-listed", {{"hosts", join({pending_.begin(), pending_.end()}, ", ")},
+                                         {"path", path_.string()},
+                                         {"error", error}}));
+  };
   try {
     append();
     pending_.clear();
     has_warned_ = false;
   } catch (const std::filesystem::filesystem_error& error) {
-    if (std::exchange(has_warned_, true)) return;
-    warnings.push_back(
-        make_warning("host-not-listed", {{"hosts", join({pending_.begin(), pending_.end()}, ", ")},
-                                         {"path", path_.string()},
-                                         {"error", error_text(error)}}));
+    warn(error_text(error));
+  } catch (const InvalidArgument& error) {
+    warn(concat("with them, ", error.what()));
   }
 }
 
 void ExcludeFile::append() const {
   std::filesystem::create_directories(std::filesystem::absolute(path_).parent_path());
   File file(path_, File::Mode::kReadAndAppend);
-  const std::string content = file.read_from(0);
+  const std::string content = content_of(file);
+  const std::set<std::string> listed = names_in(content);
   const auto [text, encoding] = decoded(content);
-  const std::set<std::string> listed = hosts_in(content).hosts;
   std::string lines;
   for (const std::string& host : pending_) {
     if (!listed.contains(host)) lines += host + "\n";
@@ -250,6 +393,7 @@ void ExcludeFile::append() const {
   if (lines.empty()) return;
   if (!text.empty() && !text.ends_with('\n') && !text.ends_with('\r')) lines.insert(0, "\n");
   lines = encoded(lines, encoding);
+  hosts_in(content + lines);  // Beyond its limits, the file would lose all its hosts.
   if (file.write_some(lines) == lines.size()) return;
   file.truncate(std::ssize(content));  // A part of "node-17" may be the name of a healthy node.
   throw std::filesystem::filesystem_error("", std::make_error_code(std::errc::no_space_on_device));

@@ -13,14 +13,18 @@
 
 namespace byzccl::health {
 
+constexpr std::size_t kMostExcludeFileBytes = 1 << 20;
+
 struct HostList {
-  /// An invalid entry is among these too, as BYZCCL_NODE_NAME can give a node any name.
   std::set<std::string> hosts;
-  std::vector<std::string> invalid;  ///< the entries that are no valid host lists
+  /// The entries that are no valid host lists. One that ends in a colon has the rest of its line.
+  std::vector<std::string> invalid;
+  /// The names in those entries. A job heeds them too, as BYZCCL_NODE_NAME can be any name.
+  std::set<std::string> doubtful;
 };
 
-bool is_host_name(std::string_view text);
 /// Parses the bytes of an exclude file, in UTF-8 or UTF-16.
+/// @throws InvalidArgument if it has too many bytes or hosts
 HostList hosts_in(std::string_view content);
 
 /// No error of the file ends the training. Each method adds its warnings to `warnings`.
@@ -30,9 +34,13 @@ class ExcludeFile {
 
   /// Returns the listed hosts. It warns if no host could be added later.
   std::set<std::string> hosts(std::vector<Warning>& warnings) const;
+  /// Warns of the hosts of a job that could not be added, and of those that are nearly `listed`.
+  void check_names(const std::set<std::string>& of_job, const std::set<std::string>& listed,
+                   std::vector<Warning>& warnings) const;
   void add(const std::string& host) { pending_.insert(host); }
   const std::set<std::string>& pending() const { return pending_; }
   /// Appends the hosts of add() that the file lacks. After a failure, the next call tries again.
+  /// It drops a name that would be read back as another.
   void flush(std::vector<Warning>& warnings);
 
  private:

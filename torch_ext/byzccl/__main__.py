@@ -18,6 +18,7 @@ from byzccl._inputs.arguments import shortened
 from byzccl._inputs.parser import Parser
 from byzccl._inputs.user_input import error_line, user_path
 from byzccl._run import command as run_command
+from byzccl.errors import InvalidArgument
 
 _DESCRIPTION = (
     "byzccl is the gradient all-reduce that survives bad ranks. It protects distributed PyTorch "
@@ -75,13 +76,17 @@ def list_rules(width: int) -> int:
 def print_excluded_hosts(file: Path, as_json: bool) -> int:
     """Prints the valid hosts even if other entries are not, so that a script still avoids those."""
     try:
-        hosts, invalid = _C.hosts_in(file.read_bytes())
+        with file.open("rb") as opened:
+            hosts, invalid = _C.hosts_in(opened.read(_C.most_exclude_file_bytes + 1))
     except FileNotFoundError:  # A job creates the file with its first faulty device.
         hosts, invalid = _C.hosts_in(b"")
     except OSError as error:
         print(f"excluded-hosts: {error_line(error)}", file=sys.stderr)
         return 2
-    valid = sorted(filter(_C.is_host_name, hosts))
+    except InvalidArgument as error:
+        print(f"excluded-hosts: {file} cannot be read: {error}", file=sys.stderr)
+        return 2
+    valid = sorted(hosts)
     print(json.dumps({"hosts": valid, "invalid": invalid}) if as_json else ",".join(valid))
     if invalid:
         entry = shortened(repr(invalid[0]))

@@ -9,10 +9,11 @@ from contextlib import closing
 import pytest
 import torch
 import torch.distributed as dist
-from monitors import list_hosts, listed_hosts
+from monitors import Scripted, list_hosts, listed_hosts
 
 import byzccl
 from bad_link import FAULTS, wrapped
+from byzccl.machine import Machine
 from ranks import listen, on_ranks, run
 
 TEXT = "# uzel č. 1, 节点\nnode-01\nnode-[02-03]\n"
@@ -48,12 +49,41 @@ def test_a_host_is_added_in_the_encoding_of_the_file(tmp_path):
     assert path.read_text("utf-16") == "node-01\nnode-17\n"
 
 
-@pytest.mark.parametrize("entry", ["node-{02..03}", "node-*", "hosts=node-02", "node-[3-2]"])
+@pytest.mark.parametrize(
+    "entry", ["node-{02..03}", "node-*", "hosts=node-02", "node-[3-2]", "node-3: ECC errors"]
+)
 def test_an_entry_that_is_no_host_list_is_named(tmp_path, caplog, entry):
     path = tmp_path / "bad_hosts"
     path.write_text(f"node-01\n{entry}\n")
-    assert "node-01" in listed_hosts(path)
+    assert listed_hosts(path) == {"node-01"}
     assert "[host-list-invalid]" in caplog.text and entry in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("entry", "host", "code"),
+    [
+        ("node-3.cluster.local", "node-3", "host-nearly-listed"),
+        ("node-3", "node-3.cluster.local", "host-nearly-listed"),
+        ("NODE-3", "node-3", "host-nearly-listed"),
+        ("node-30", "node-3", None),
+        ("10.0.0.1", "10.0.0.2", None),
+        ("repaired: node-3", "node-3", "excluded-host-present"),
+    ],
+)
+def test_an_entry_that_nearly_names_a_host_of_the_job_is_named(tmp_path, caplog, entry, host, code):
+    (path := tmp_path / "bad_hosts").write_text(entry)
+    Scripted([Machine("other"), Machine(host)], exclude_file=path).close()
+    assert [each.code for each in caplog.records[-1:]] == ([code] if code else [])
+    assert code is None or entry in caplog.text
+
+
+@pytest.mark.parametrize("name", ["node-1#b", '"node-1"', "node-[1]", "node-1,2", "unknown host"])
+def test_a_name_that_would_be_read_as_another_is_not_written(tmp_path, caplog, name):
+    path = tmp_path / "bad_hosts"
+    Scripted([Machine("other"), Machine(name)], exclude_file=path).close()
+    list_hosts(path, name, "node-17")
+    assert path.read_text() == "node-17\n"
+    assert [each.code for each in caplog.records] == ["node-name-invalid", "host-not-listable"]
 
 
 def test_the_command_prints_the_hosts_for_slurm(tmp_path, cli):
