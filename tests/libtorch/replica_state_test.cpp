@@ -433,6 +433,7 @@ TEST_CASE("a malformed state, or that of another model, is refused and changes n
   const at::Tensor momentum = replica.hook().momentum().front().second;
   const std::vector<std::pair<std::string, std::string>> edits{
       {"{", "["},
+      {"{", std::string(1 << 24, ' ') + "{"},
       {R"("version":1)", R"("version":2)"},
       {R"("steps":3)", R"("steps":-3)"},
       {R"("excluded":[)", R"("excluded":[0,)"},
@@ -443,7 +444,7 @@ TEST_CASE("a malformed state, or that of another model, is refused and changes n
       {R"("byzccl_momentum":["0.bias")", R"("byzccl_momentum":["0.weight")"},
       {R"("byzccl_previous_outputs":["0.bias")", R"("byzccl_previous_outputs":["other")"}};
   for (const auto& [old, replacement] : edits) {
-    INFO(replacement);
+    INFO(replacement.substr(0, 80));
     InputArchive archive = archive_in(edited(bytes, old, replacement));
     CHECK_THROWS_AS(replica.load(archive), InvalidArgument);
     CHECK(replica.steps() == 1);

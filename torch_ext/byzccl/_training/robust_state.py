@@ -83,12 +83,21 @@ def write(rule: str, state: State) -> dict[str, Any]:
     }
 
 
+def empty(size: int, rank: int, updates: int | None) -> dict[str, Any]:
+    """Returns a state of `size` voters that has only the number of updates, if that is known."""
+    counts = {"steps": 0, "excluded": [0] * size, "broken": [0] * size, "passes": updates or 0}
+    rest = {"version": _VERSION, "parameters": {}, "optimizer_steps": updates}
+    return counts | rest | owned_by(rank, [])
+
+
 def read(state: object, size: int) -> State:
     """Reads a state of `size` voters.
 
-    Raises InvalidArgument if the state is malformed, or has another version or number of voters.
+    Raises InvalidArgument if the state is malformed or too large, or has another version or number
+    of voters.
     """
     entries = _mapping(state, "state")
+    _C.check_state_size(dict(entries))
     version = entries.get("version")
     if version != _VERSION:
         got = version if isinstance(version, int) else type_name(version)

@@ -12,6 +12,7 @@
 
 #include "csrc/health/inspections/saves.hpp"
 #include "csrc/health/monitor.hpp"
+#include "csrc/health/state_limits.hpp"
 #include "csrc/health/variables.hpp"
 #include "torch_ext/csrc/store/timed_store.hpp"
 
@@ -34,8 +35,9 @@ std::string text_of(py::handle value) {
   return py::str(value).attr("encode")("utf-8", "backslashreplace").cast<std::string>();
 }
 
+constexpr int kMostDepth = 64;
+
 Json json_at_depth(py::handle value, int depth) {
-  constexpr int kMostDepth = 64;
   BYZCCL_CHECK(depth < kMostDepth, "a value is nested too deeply");
   if (value.is_none()) return {};
   if (py::isinstance<py::bool_>(value)) return value.cast<bool>();
@@ -62,6 +64,62 @@ Json json_at_depth(py::handle value, int depth) {
   Json array = Json::array();
   for (const py::handle each : value) array.push_back(json_at_depth(each, depth + 1));
   return array;
+}
+
+/// Limits a state. A small file can hold a huge one, whose tuples share their elements.
+class StateLimit {
+ public:
+  StateLimit(const char* name, std::size_t most) : name_(name), most_(most) {}
+
+  /// Counts the values and characters in the containers that a file can have.
+  void count(py::handle value, int depth = 0) {
+    BYZCCL_CHECK(depth < kMostDepth, name_, " is nested more than ", kMostDepth, " deep");
+    const bool is_text = py::isinstance<py::str>(value) || py::isinstance<py::bytes>(value);
+    size_ += 1 + (is_text ? py::len(value) : 0);
+    BYZCCL_CHECK(size_ <= most_, name_, " has more than ", most_, " values and characters");
+    if (py::isinstance<py::dict>(value)) {
+      for (const auto& [key, each] : py::reinterpret_borrow<py::dict>(value)) {
+        count(key, depth + 1);
+        count(each, depth + 1);
+      }
+    } else if (is_array(value) || py::isinstance<py::anyset>(value)) {
+      for (const py::handle each : value) count(each, depth + 1);
+    }
+  }
+
+  static bool is_array(py::handle value) {
+    return py::isinstance<py::tuple>(value) || py::isinstance<py::list>(value);
+  }
+
+ private:
+  const char* name_;
+  std::size_t most_;
+  std::size_t size_ = 0;
+};
+
+/// A record of health has only numbers, texts and arrays. All else becomes an empty object, which
+/// no entry accepts, so that nothing is converted that StateLimit has not counted.
+Json record_entry(py::handle value) {
+  if (StateLimit::is_array(value)) {
+    Json array = Json::array();
+    for (const py::handle each : value) array.push_back(record_entry(each));
+    return array;
+  }
+  if (value.is_none() || py::isinstance<py::str>(value) || py::isinstance<py::bool_>(value) ||
+      py::isinstance<py::float_>(value)) {
+    return json_of(value);
+  }
+  const Py_ssize_t number = PyNumber_AsSsize_t(value.ptr(), PyExc_OverflowError);
+  if (PyErr_Occurred() == nullptr) return number;
+  PyErr_Clear();
+  return Json::object();
+}
+
+Saved checked_record(const py::dict& entries) {
+  StateLimit("the state's record of health", kMostRecordSize).count(entries);
+  Json record = Json::object();
+  for (const auto& [name, value] : entries) record[text_of(name)] = record_entry(value);
+  return record.get<Saved>();
 }
 
 py::object python_with(const Json& json, bool has_tuples) {
@@ -474,7 +532,11 @@ void bind_advice(py::module_& m) {
       py::arg("not_covered"));
   m.def(
       "checked_state",
-      [](const Json& state) { return python_with(state.get<Saved>(), /*has_tuples=*/true); },
+      [](const py::dict& state) { return python_with(checked_record(state), /*has_tuples=*/true); },
+      py::arg("state"));
+  m.def(
+      "check_state_size",
+      [](const py::object& state) { StateLimit("the state", kMostStateSize).count(state); },
       py::arg("state"));
   m.def(
       "evidence_of",
@@ -492,9 +554,7 @@ void bind_files(py::module_& m) {
         return Json(ranks_of(among).name(ranks));
       },
       py::arg("among"), py::arg("ranks"));
-  m.def(
-      "is_host_name", [](const py::str& text) { return is_host_name(text_of(text)); },
-      py::arg("text"));
+  m.attr("most_exclude_file_bytes") = kMostExcludeFileBytes;
   m.def(
       "hosts_in",
       [](const py::bytes& content) {

@@ -11,8 +11,10 @@
 #include <cstddef>
 #include <limits>
 #include <map>
+#include <set>
 #include <utility>
 
+#include "csrc/health/state_limits.hpp"
 #include "csrc/job_ranks.hpp"
 #include "torch_ext/csrc/common/as_real.hpp"
 #include "torch_ext/csrc/loop/module_reducer.hpp"
@@ -151,6 +153,9 @@ NamedTensors read_tensors(::torch::serialize::InputArchive& archive, const Json&
                    list.toTensorList().size() == names.size(),
                "byzccl's state in the archive is malformed: ", key, " must be a list of ",
                names.size(), " tensors");
+  // An archive stores a repeated tensor once, but each would be copied.
+  BYZCCL_CHECK(std::set(names.begin(), names.end()).size() == names.size(),
+               "byzccl's state in the archive is malformed: ", key, " repeats a name");
   NamedTensors tensors;
   for (const at::Tensor& tensor : list.toTensorVector()) {
     BYZCCL_CHECK(tensor.defined() && tensor.layout() == at::kStrided && !tensor.is_meta() &&
@@ -176,10 +181,13 @@ NamedTensors fitted_to(const NamedTensors& parameters, NamedTensors tensors) {
   return tensors;
 }
 
-std::string text_in(::torch::serialize::InputArchive& archive, const char* key) {
+std::string text_in(::torch::serialize::InputArchive& archive, const char* key, std::size_t most) {
   c10::IValue text;
   BYZCCL_CHECK(archive.try_read(key, text) && text.isString(),
                "byzccl's state in the archive is malformed: ", key, " must be a text");
+  BYZCCL_CHECK(text.toStringRef().size() <= most,
+               "byzccl's state in the archive is malformed: ", key, " has more than ", most,
+               " bytes");
   return text.toStringRef();
 }
 
@@ -189,7 +197,7 @@ SavedState read_whole(::torch::serialize::InputArchive& archive, const Json& sta
   BYZCCL_CHECK(version == kStateVersion, "state of version ", version, ", expected ",
                kStateVersion);
   SavedState saved{.steps = count_at(state, "steps"),
-                   .health = text_in(archive, kHealthKey),
+                   .health = text_in(archive, kHealthKey, health::kMostRecordSize),
                    .counts = read_counts(state.at("counts")),
                    .previous_outputs = read_tensors(archive, state, kOutputsKey),
                    .momentum = read_tensors(archive, state, kMomentumKey),
@@ -278,7 +286,7 @@ SavedState read_state(::torch::serialize::InputArchive& archive, const ReplicaSt
             .counts = no_counts(StateOwner(replica.communicator))};
   }
   const at::NoGradGuard no_grad;
-  const Json state = health::parse_json(text_in(archive, kStateKey));
+  const Json state = health::parse_json(text_in(archive, kStateKey, health::kMostStateSize));
   try {
     return for_replica(read_whole(archive, state), state, replica);
   } catch (const Json::exception& error) {
