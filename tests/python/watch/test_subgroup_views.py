@@ -8,6 +8,7 @@ import pytest
 
 from byzccl._views.files import RunFiles
 from byzccl._views.metrics import gauges
+from byzccl._views.top import screen
 
 
 @pytest.fixture
@@ -23,6 +24,13 @@ def log(tmp_path):
     path = tmp_path / "run.jsonl"
     path.write_text("".join(json.dumps(each | {"time": 1.0}) + "\n" for each in entries))
     return path
+
+
+def test_a_frame_has_only_the_worst_ranks_that_the_terminal_can_show(log):
+    with RunFiles(log) as files:
+        frame = screen(files.view(), log, files.damage, height=2)
+    (table,) = (each for each in frame.renderables if hasattr(each, "columns"))
+    assert list(table.columns[0].cells) == ["3", "2"]
 
 
 def test_top_has_no_numbers_for_other_subgroups(log, cli):

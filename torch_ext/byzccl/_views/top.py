@@ -31,7 +31,7 @@ def plain(text: str, style: str = "") -> Text:
     return Text(printable(text), style=style)
 
 
-def table(view: RunView) -> Table:
+def table(view: RunView, most: int | None = None) -> Table:
     shown = Table(box=None, pad_edge=False, collapse_padding=True)
     shown.add_column(plain(str(view.kind)), justify="right")
     shown.add_column("machine", overflow="fold")
@@ -39,7 +39,7 @@ def table(view: RunView) -> Table:
     heads = ("times farther", "at most", "not finite", "excluded", "altered", "ms waited")
     for head in heads if view.steps else ():
         shown.add_column(head.replace(" ", "\n"), justify="right", no_wrap=True)
-    for k, rank in view.worst_first():
+    for k, rank in view.worst_first()[:most]:
         numbers = [
             far(rank.times_farther), far(rank.farthest), str(rank.not_finite),
             f"{100 * rank.excluded / view.steps:.0f} %", f"{100 * rank.flagged / view.steps:.0f} %",
@@ -52,8 +52,11 @@ def table(view: RunView) -> Table:
     return shown
 
 
-def screen(view: RunView | None, path: Path, damage: Damage) -> Group:
-    """The terminal may cut off the end, so the answer and the worst ranks come first."""
+def screen(view: RunView | None, path: Path, damage: Damage, height: int | None = None) -> Group:
+    """The terminal may cut off the end, so the answer and the worst ranks come first.
+
+    Rich lays out all that it is given, so ranks beyond the terminal's `height` are left out.
+    """
     if view is None:
         return Group(plain(f"{path} has no step yet"))
     lines = []
@@ -69,7 +72,7 @@ def screen(view: RunView | None, path: Path, damage: Damage) -> Group:
         for each in view.history[-LINES:]
     ]
     note = [plain(view.unmeasured)] if view.unmeasured else []
-    return Group(*lines, "", head, *note, table(view), *events)
+    return Group(*lines, "", head, *note, table(view, height), *events)
 
 
 def content(view: RunView) -> dict[str, Any]:
@@ -102,9 +105,9 @@ def show(path: Path, once: bool, as_json: bool, silent_after: float | None = Non
         if once or not console.is_terminal:
             console.print(screen(view, path, damage))
             return 0
-        first = screen(view, path, damage)
+        first = screen(view, path, damage, console.height)
         with Live(first, console=console, auto_refresh=False, screen=True) as live:
             while True:
                 time.sleep(REFRESH)
                 view = files.view()
-                live.update(screen(view, path, damage), refresh=True)
+                live.update(screen(view, path, damage, console.height), refresh=True)
