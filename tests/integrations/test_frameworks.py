@@ -26,7 +26,8 @@ EXAMPLES = (
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_an_example_beats_its_attacker(name):
+def test_an_example_beats_its_attacker(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # An example resumes from the checkpoints that it finds.
     check_example(torchrun(lambda rank: output(name)))
 
 
@@ -180,6 +181,7 @@ def test_the_trainer_restarts_on_all_ranks_if_the_state_of_one_is_missing(tmp_pa
             if rank == 1:
                 (tmp_path / f"checkpoint-{steps}" / "byzccl_rank_1.pt").unlink()
             trainer.accelerator.wait_for_everyone()
+        assert callback.robust.state_dict()["optimizer_steps"] == 2
         return caplog.text.count("byzccl restarts its state"), callback.robust.excluded[-1]
 
     assert torchrun(body) == [(1, 1)] * N

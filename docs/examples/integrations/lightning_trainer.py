@@ -6,11 +6,13 @@ torchrun --nproc-per-node 4 docs/examples/integrations/lightning_trainer.py
 
 import lightning
 import torch
+from lightning.pytorch.callbacks import ModelCheckpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 from byzccl.integrations.lightning import RobustDDPStrategy
 
 BYZANTINE = 3
+OUT = "build/lightning"
 
 
 class Regression(lightning.LightningModule):
@@ -35,18 +37,18 @@ def data() -> TensorDataset:
 def main() -> None:
     lightning.seed_everything(0, verbose=False)
     model = Regression()
-    strategy = RobustDDPStrategy()
+    strategy = RobustDDPStrategy(options={"log": f"{OUT}/run.jsonl"})
     trainer = lightning.Trainer(
         strategy=strategy,
+        callbacks=[ModelCheckpoint(OUT, every_n_train_steps=8, save_last=True)],
         accelerator="cpu",
         devices=4,
         max_epochs=1,
         logger=False,
-        enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    trainer.fit(model, DataLoader(data(), batch_size=16))
+    trainer.fit(model, DataLoader(data(), batch_size=16), ckpt_path="last")
     if trainer.is_global_zero:
         print(f"weights {model.layer.weight.tolist()}")  # all of them should be 1
         print(f"suspects: {[record.rank for record in strategy.robust.suspects()]}")

@@ -5,6 +5,7 @@ torchrun --nproc-per-node 4 docs/examples/integrations/transformers_trainer.py
 """
 
 import os
+from pathlib import Path
 
 import torch
 from transformers import Trainer, TrainingArguments
@@ -12,6 +13,7 @@ from transformers import Trainer, TrainingArguments
 from byzccl.integrations.transformers import RobustCallback
 
 BYZANTINE = 3
+OUT = Path("build/transformers")
 
 
 class Regression(torch.nn.Module):
@@ -33,7 +35,7 @@ def main() -> None:
     torch.manual_seed(0)
     model = Regression()
     args = TrainingArguments(
-        "build/transformers",
+        str(OUT),
         use_cpu=True,
         num_train_epochs=1,
         per_device_train_batch_size=16,
@@ -41,15 +43,16 @@ def main() -> None:
         lr_scheduler_type="constant",
         optim="sgd",
         max_grad_norm=0,  # no clipping
-        save_strategy="no",
+        save_steps=8,
+        save_total_limit=2,
         logging_strategy="no",
         report_to="none",
         disable_tqdm=True,
     )
     trainer = Trainer(model, args, train_dataset=data())
-    callback = RobustCallback(trainer)
+    callback = RobustCallback(trainer, log=OUT / "run.jsonl")
     trainer.add_callback(callback)
-    trainer.train()
+    trainer.train(resume_from_checkpoint=any(OUT.glob("checkpoint-*")))
     if trainer.is_world_process_zero():
         print(f"weights {model.layer.weight.tolist()}")  # all of them should be 1
         print(f"suspects: {[record.rank for record in callback.robust.suspects()]}")

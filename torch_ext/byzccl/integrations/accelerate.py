@@ -3,7 +3,10 @@
 
 from __future__ import annotations
 
+import os
 import pickle
+import re
+import shutil
 import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -16,8 +19,10 @@ from byzccl._messages import say
 from byzccl._robust import Robust
 from byzccl._torch.requirements import require
 from byzccl._training import robust_state
+from byzccl.integrations import _checkpoints
 from byzccl.integrations._context_parallel import warn_of_split_sequences
 from byzccl.integrations._needs import needs
+from byzccl.integrations._wrapping import around
 from byzccl.integrations.local_sgd import RobustModelAverager
 from byzccl.models import _robustify
 from byzccl.rule import RuleLike
@@ -27,6 +32,13 @@ if TYPE_CHECKING:
 
 with needs("accelerate"):
     from accelerate import Accelerator, local_sgd
+
+_NUMBERED = "checkpoint_*[0-9]"
+"""The folders of `automatic_checkpoint_naming`."""
+
+
+def _number(checkpoint: Path) -> int:
+    return int(re.findall("[0-9]+", checkpoint.name)[0])
 
 
 def _read(file: Path) -> Any:
@@ -65,12 +77,83 @@ class _Checkpoints:
         self._robusts: list[weakref.ref[Robust]] = []
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._load)
+        self._has_loaded = False
+        # Those hooks run after Accelerate has read the model, deleted folders and chosen one.
+        around(accelerator, "save_state")(self._save_state)
+        around(accelerator, "load_state")(self._load_state)
+        around(accelerator, "end_training")(self._end_training)
 
     def add(self, robust: Robust) -> None:
         # free_memory() replaces this list before a retry, and Accelerate then counts from 0 again.
         if self._accelerator._models is not self._models:
             self._models, self._robusts = self._accelerator._models, []
         self._robusts.append(weakref.ref(robust))
+
+    def _living(self) -> list[Robust]:
+        return [robust for reference in self._robusts if (robust := reference()) is not None]
+
+    def _log(self) -> Path | None:
+        return next(filter(None, map(_checkpoints.log_of, self._living())), None)
+
+    def _folder(self) -> Path:
+        return Path(self._accelerator.project_dir, "checkpoints")
+
+    def _save_state(self, save: Any, *arguments: Any, **keywords: Any) -> Any:
+        config = self._accelerator.project_configuration
+        # In all other jobs, many programs call save_state() on the main process alone.
+        is_sharded = self._accelerator.distributed_type in ("FSDP", "DEEPSPEED")
+        if config.automatic_checkpoint_naming or is_sharded:
+            for robust in self._living():
+                _checkpoints.check_model(robust)
+        if not config.automatic_checkpoint_naming:
+            return save(*arguments, **keywords)
+        if (number := _checkpoints.from_first_rank(self._rotate)) is None:
+            return save(*arguments, **keywords)
+        limit, config.total_limit, config.iteration = config.total_limit, None, number
+        try:
+            return save(*arguments, **keywords)
+        finally:
+            config.total_limit = limit
+
+    def _rotate(self) -> int | None:
+        """Makes room as Accelerate would. Returns the next folder's number; None without a log."""
+        if (log := self._log()) is None:
+            return None
+        config, folder = self._accelerator.project_configuration, self._folder()
+        saved = sorted(folder.glob(_NUMBERED), key=_number)
+        excess = 0 if config.total_limit is None else len(saved) + 1 - config.total_limit
+        old = saved[: max(excess, 0)]
+        for each in set(old) - _checkpoints.protected(folder, log, _NUMBERED) if old else ():
+            shutil.rmtree(each)
+        # Accelerate overwrites none, and a checkpoint that was spared or passed over is in its way.
+        new = folder / f"checkpoint_{config.iteration}"
+        is_taken = new.exists() and (new in old or self._has_loaded)
+        return _number(saved[-1]) + 1 if is_taken else int(config.iteration)
+
+    def _load_state(self, load: Any, input_dir: Any = None, *more: Any, **keywords: Any) -> Any:
+        if input_dir is not None:
+            if self._accelerator.is_main_process:
+                _checkpoints.warn_if_doubtful(os.path.expanduser(input_dir), self._log())
+        elif self._accelerator.project_configuration.automatic_checkpoint_naming:
+            input_dir = _checkpoints.from_first_rank(self._latest)
+        self._has_loaded = True
+        return load(input_dir, *more, **keywords)
+
+    def _latest(self) -> Path | None:
+        log = self._log()
+        return log and _checkpoints.latest([self._folder()], log, _NUMBERED)
+
+    def _end_training(self, end: Any) -> None:
+        """Closing searches the model, but unlike check_model(), it compares no replicas.
+
+        By now, the main process has often converted its own for an export, or is the only one left.
+        """
+        try:
+            for robust in self._living():
+                if robust._watch is not None:
+                    robust.watch.close()
+        finally:
+            end()
 
     def _each(self, folder: str) -> Iterator[tuple[int, Robust, Path, Path]]:
         """Yields each Robust with its number, the file of rank 0's state, and this rank's file."""
@@ -106,9 +189,10 @@ class _Checkpoints:
                 robust.load_state_dict(robust_state.with_own_part(state, own_part))
             else:
                 say("state-absent", checkpoint=folder, place="")
+                _checkpoints.load_empty_state(robust, None)  # Accelerate counts no updates.
 
 
-_checkpoints: weakref.WeakKeyDictionary[Accelerator, _Checkpoints] = weakref.WeakKeyDictionary()
+_hooks: weakref.WeakKeyDictionary[Accelerator, _Checkpoints] = weakref.WeakKeyDictionary()
 
 
 def robustify(
@@ -125,13 +209,19 @@ def robustify(
     with each rank's own momentum, in files `byzccl_*.pt`. A checkpoint that was saved without
     byzccl, or by another number of ranks, loads with a warning. Under DeepSpeed, convert the latter
     with ds_to_universal, and put the result in place of its folder `pytorch_model`.
+
+    `save_state()` first calls `check_model()` where all ranks must save: under FSDP2 and DeepSpeed,
+    and with `automatic_checkpoint_naming`. With that naming and a run log, `total_limit` spares the
+    checkpoints that a restart may need, and `load_state()` without a folder takes the newest that
+    is clean or unchecked. It raises InvalidArgument if all may be damaged. A folder is obeyed, with
+    a warning if it may be damaged. `end_training()` closes `robust.watch`.
     """
     require(accelerator, "_custom_objects _models", "accelerate")
     warn_of_split_sequences(accelerator)
     robust = _robustify(model, rule, against=against, **options)
-    if accelerator not in _checkpoints:
-        _checkpoints[accelerator] = _Checkpoints(accelerator)
-    _checkpoints[accelerator].add(robust)
+    if accelerator not in _hooks:
+        _hooks[accelerator] = _Checkpoints(accelerator)
+    _hooks[accelerator].add(robust)
     return robust
 
 

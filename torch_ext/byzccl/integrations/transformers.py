@@ -3,8 +3,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import nullcontext
+import shutil
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,6 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
 from byzccl import ddp, fsdp
-from byzccl._messages import say
 from byzccl._torch.autograd import accumulation_hooks
 from byzccl._torch.fsdp_groups import groups_of
 from byzccl._torch.requirements import require
@@ -22,6 +22,7 @@ from byzccl._training.refusals import unsupported
 from byzccl._training.voters import MeshCommunicator
 from byzccl._watch import watching
 from byzccl.errors import FaultyDeviceError, InvalidArgument
+from byzccl.integrations import _checkpoints
 from byzccl.integrations._buckets import BucketReducer, joined
 from byzccl.integrations._context_parallel import warn_of_split_sequences
 from byzccl.integrations._needs import needs
@@ -33,6 +34,11 @@ from byzccl.rule import RuleLike
 
 with needs("transformers"):
     from transformers import Trainer, TrainerCallback
+    from transformers.trainer_utils import sort_checkpoints
+
+_STATE = "trainer_state.json"
+_WHOLE = f"checkpoint-*[0-9]/{_STATE}"
+"""The Trainer writes this file last, so it stands for a checkpoint whose save has ended."""
 
 
 class _ReplicatedParameters:
@@ -90,6 +96,122 @@ def _is_trainers_average(hook: object) -> bool:
     return "_sync_replicated_trainable_parameters" in getattr(hook, "__qualname__", "")
 
 
+class _Checkpoints:
+    """Checks the model before a Trainer saves, and lets the run log guide it among checkpoints.
+
+    The Trainer has no hook for any of this. Its methods act as before unless it has the callback.
+    """
+
+    def __init__(self, trainer: Trainer, callback: RobustCallback) -> None:
+        require(trainer, "_finalize_training _get_output_dir _save_checkpoint", "transformers")
+        self._trainer, self._callback = trainer, callback
+        self._limit: int | None = None
+        """`save_total_limit`, while the Trainer's own rotation is off."""
+        for name in ("train", "_save_checkpoint", "save_model", "_finalize_training"):
+            self._wrap(name, getattr(self, f"_{name.lstrip('_')}"))
+
+    def _wrap(self, name: str, own: Any) -> None:
+        @around(self._trainer, name)
+        def either(plain: Any, *arguments: Any, **keywords: Any) -> Any:
+            if self._callback in self._trainer.callback_handler.callbacks:
+                return own(plain, *arguments, **keywords)
+            return plain(*arguments, **keywords)
+
+    def _log(self) -> Path | None:
+        callback = self._callback
+        return _checkpoints.log_of(callback.robust, callback._watch, callback._options)
+
+    def _train(self, train: Any, *arguments: Any, **keywords: Any) -> Any:
+        name = "resume_from_checkpoint"
+        checkpoint = arguments[0] if arguments else keywords.get(name)
+        if checkpoint is True:
+            chosen = _checkpoints.from_first_rank(self._latest) or True
+            if arguments:
+                return train(chosen, *arguments[1:], **keywords)
+            keywords[name] = chosen
+        elif isinstance(checkpoint, (str, Path)) and self._trainer.is_world_process_zero():
+            _checkpoints.warn_if_doubtful(checkpoint, self._log())
+        return train(*arguments, **keywords)
+
+    def _latest(self) -> str | None:
+        folder, log = Path(self._trainer.args.output_dir), self._log()
+        found = log and _checkpoints.latest([folder], log, _WHOLE)
+        return found and str(found.parent)
+
+    def _save_checkpoint(self, save: Any, model: Any, trial: Any, **keywords: Any) -> None:
+        trainer = self._trainer
+        # All ranks get here, but after a signal, each at its own point of the step.
+        if trainer.control.should_save:
+            _checkpoints.check_model(self._callback.robust)
+        folder = Path(trainer._get_output_dir(trial))
+        if trainer.args.should_save:  # A damaged checkpoint that is half overwritten looks new.
+            (folder / f"checkpoint-{trainer.state.global_step}" / _STATE).unlink(missing_ok=True)
+        with self._own_rotation() as limit:
+            save(model, trial, **keywords)
+        if limit:
+            best = trainer.state.best_model_checkpoint
+            saved = sort_checkpoints(str(folder), use_mtime=True, best_model_checkpoint=best)
+            old = [each for each in saved[:-limit] if not best or Path(each) != Path(best)]
+            self._delete(folder, old, keep=1)
+
+    def _save_model(self, save: Any, *arguments: Any, **keywords: Any) -> Any:
+        """The Trainer stores its arguments with the model, so they must have the limit here."""
+        if self._limit is None:
+            return save(*arguments, **keywords)
+        self._trainer.args.save_total_limit = self._limit
+        try:
+            return save(*arguments, **keywords)
+        finally:
+            self._trainer.args.save_total_limit = None
+
+    def _finalize_training(self, finalize: Any, trial: Any, *more: Any, **keywords: Any) -> Any:
+        """With a limit of 1, the Trainer ends by deleting all but the best checkpoint."""
+        trainer = self._trainer
+        _checkpoints.check_model(self._callback.robust)
+        best = trainer.state.best_model_checkpoint
+        if trainer.args.save_total_limit != 1:
+            return finalize(trial, *more, **keywords)
+        with self._own_rotation() as limit:
+            output = finalize(trial, *more, **keywords)
+        if limit:
+            folder = Path(trainer._get_output_dir(trial))
+            saved = sort_checkpoints(str(folder)) if best else []
+            others = [each for each in saved if not Path(each).samefile(best)]
+            self._delete(folder, others, keep=0)
+        return output
+
+    @contextmanager
+    def _own_rotation(self) -> Iterator[int | None]:
+        """Turns the Trainer's rotation off if there is a log, and then yields its limit."""
+        args = self._trainer.args
+        limit, has_log = args.save_total_limit, self._log() is not None
+        if args.save_on_each_node:
+            has_log = _checkpoints.from_first_rank(lambda: has_log)
+        if not has_log or limit is None or limit <= 0:
+            yield None
+            return
+        self._limit, args.save_total_limit = limit, None
+        try:
+            yield limit
+        finally:
+            self._limit, args.save_total_limit = None, limit
+
+    def _delete(self, folder: Path, old: list[str], keep: int) -> None:
+        def needed() -> set[str]:
+            log = self._log()
+            files = _checkpoints.protected(folder, log, _WHOLE, keep) if log else ()
+            return {file.parent.name for file in files}
+
+        args = self._trainer.args
+        names = _checkpoints.from_first_rank(needed) if args.save_on_each_node else None
+        if not args.should_save:
+            return
+        names = needed() if names is None else names
+        for each in old:
+            if Path(each).name not in names:
+                shutil.rmtree(each, ignore_errors=True)
+
+
 class RobustCallback(TrainerCallback):
     """Replaces the mean of a Trainer's gradients by the robust aggregate of `rule`.
 
@@ -100,7 +222,12 @@ class RobustCallback(TrainerCallback):
     The Trainer wraps the model when training begins, and does not pass the wrapper to callbacks.
     That is why this callback takes the Trainer. Each rank adds the state of `robust` to the
     Trainer's checkpoints, in a file `byzccl_rank_N.pt`. If one is missing, the state restarts on
-    all ranks.
+    all ranks, at the Trainer's step.
+
+    `robust.check_model()` runs before each checkpoint, except that of a signal, and when training
+    ends. With a run log, `save_total_limit` spares the checkpoints that a restart may
+    need, and `resume_from_checkpoint=True` takes the newest that is clean or unchecked. It raises
+    InvalidArgument if all may be damaged. A path is obeyed, with a warning if it may be damaged.
 
     If tokens have labels, each rank's number of labels becomes its weight, and a rank whose labels
     are all masked does not participate. `robust.unguarded` counts the steps with fewer than three
@@ -141,6 +268,7 @@ class RobustCallback(TrainerCallback):
         self._tokens: TokenCounts | None = None
         self._replicated: _ReplicatedParameters | None = None
         self._checkpoint: str | None = None
+        self._checkpoints = _Checkpoints(trainer, self)
 
         # Callbacks are not told the folder of a checkpoint, but all ranks call these two methods.
         @around(trainer, "_save_rng_state")
@@ -188,7 +316,7 @@ class RobustCallback(TrainerCallback):
             self._wrap_backward(self._accelerator)
         checkpoint, self._checkpoint = self._checkpoint, None
         if checkpoint is not None:
-            self._restore(self.robust, self._file(checkpoint))
+            self._restore(self.robust, self._file(checkpoint), state.global_step)
 
     def on_substep_end(self, args: object, state: object, control: object, **event: Any) -> None:
         if self._tokens is not None:
@@ -231,14 +359,14 @@ class RobustCallback(TrainerCallback):
     def _file(self, checkpoint: str) -> Path:
         return Path(checkpoint) / f"byzccl_rank_{self._trainer.args.process_index}.pt"
 
-    def _restore(self, robust: ddp.Robust | fsdp.Robust, file: Path) -> None:
+    def _restore(self, robust: ddp.Robust | fsdp.Robust, file: Path, step: int) -> None:
         """Either all ranks load or none does, because the rule's memory must be equal on all."""
         accelerator = self._trainer.accelerator
         missing = torch.tensor(int(not file.exists()), device=accelerator.device)
         if accelerator.reduce(missing, "sum"):
-            say("state-unusable", reason=f"{file.parent} lacks that of a rank")
+            _checkpoints.restart_state(robust, f"{file.parent} lacks that of a rank", step)
             return
         try:
             robust.load_state_dict(torch.load(file, "cpu", weights_only=True))
         except InvalidArgument as error:  # The model may have changed.
-            say("state-unusable", reason=error)
+            _checkpoints.restart_state(robust, error, step)
