@@ -27,8 +27,8 @@ def log(tmp_path):
 
 
 def test_a_frame_has_only_the_worst_ranks_that_the_terminal_can_show(log):
-    with RunFiles(log) as files:
-        frame = screen(files.view(), log, files.damage, height=2)
+    files = RunFiles(log)
+    frame = screen(files.view(), log, files.damage, height=2)
     (table,) = (each for each in frame.renderables if hasattr(each, "columns"))
     assert list(table.columns[0].cells) == ["3", "2"]
 
@@ -52,8 +52,7 @@ def test_the_page_has_none_either(log, cli):
 
 
 def test_prometheus_gets_only_what_holds_for_the_job(log):
-    with RunFiles(log) as files:
-        samples = {each.name: each.samples for each in gauges(files.view())}
+    samples = {each.name: each.samples for each in gauges(RunFiles(log).view())}
     assert [each.labels["rank"] for each in samples["byzccl_times_farther"]] == ["0", "2", "4"]
     assert samples["byzccl_suspects"][0].value == samples["byzccl_checks"][0].value == 1
     assert "byzccl_altered_gradients" not in samples
