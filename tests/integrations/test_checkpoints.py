@@ -232,11 +232,11 @@ def unattended_job(folder):
         weight.data += 1
         trainer.control.should_training_stop = True
 
-    events = {4: flip, 17: ruin} if is_first else {25: spike}
-    trainer = trainer_of(folder, 30, events)
+    events = {4: flip, 27: ruin} if is_first else {35: spike}
+    trainer = trainer_of(folder, 40, events)
     trainer.train(resume_from_checkpoint=any(folder.glob("checkpoint-*")))
     firsts = [trainer._initial_global_step]
-    trainer.train(resume_from_checkpoint=str(folder / "checkpoint-20"))
+    trainer.train(resume_from_checkpoint=str(folder / "checkpoint-30"))
     firsts.append(trainer._initial_global_step)
     loss = trainer.evaluate()["eval_loss"]
     if trainer.is_world_process_zero():
@@ -245,7 +245,7 @@ def unattended_job(folder):
 
 def test_the_trainer_ends_with_the_healthy_loss_after_a_flip_a_ruin_and_a_rollback(tmp_path):
     def healthy(rank):
-        trainer = trainer_of(tmp_path / "healthy", 30, {}, save_strategy="no")
+        trainer = trainer_of(tmp_path / "healthy", 40, {}, save_strategy="no")
         trainer.train()
         return trainer.evaluate()["eval_loss"]
 
@@ -260,7 +260,7 @@ def test_the_trainer_ends_with_the_healthy_loss_after_a_flip_a_ruin_and_a_rollba
     log = tmp_path / "run.jsonl"
     ranks.run(1, agent, init=False, limit=240)
     firsts, loss = json.loads((tmp_path / "result").read_text())
-    assert firsts == [EVERY, 20] and loss == torchrun(healthy, n=N)[0]
+    assert firsts == [20, 30] and loss == torchrun(healthy, n=N)[0]
     assert "replica-mismatch" in log.read_text() and "non-finite-model" in log.read_text()
 
 

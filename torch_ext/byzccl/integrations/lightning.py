@@ -96,7 +96,7 @@ class _LogsMetrics(Strategy):
 class _StartedElsewhere:
     """Stands in for the launcher that ModelParallelStrategy omits under torchrun or srun."""
 
-    is_interactive_compatible = False
+    is_interactive_compatible = True
 
     def launch(self, function: Any, *arguments: Any, trainer: object, **keywords: Any) -> Any:
         return function(*arguments, **keywords)
@@ -109,7 +109,7 @@ class _GuardsCheckpoints(Strategy):
     """Checks the model before a save, and lets the run log guide Lightning among checkpoints."""
 
     robust: Robust | fsdp.Robust | None = None
-    _options: Mapping[str, Any]
+    _options: dict[str, Any]
     _watch: Mapping[str, Any] | None
     _is_training = False
     _wants_latest = False
@@ -160,7 +160,7 @@ class _GuardsCheckpoints(Strategy):
         # The state of ModelCheckpoint in that checkpoint may list it as the best, by its old name.
         if chosen and not chosen.with_name(name := _KEPT.sub("", chosen.name)).exists():
             chosen = _rename(chosen, name)
-        return chosen and str(chosen)
+        return None if chosen is None else str(chosen)
 
     def on_train_start(self) -> None:
         super().on_train_start()

@@ -136,7 +136,7 @@ class _Checkpoints:
     def _latest(self) -> str | None:
         folder, log = Path(self._trainer.args.output_dir), self._log()
         found = log and _checkpoints.latest([folder], log, _WHOLE)
-        return found and str(found.parent)
+        return None if found is None else str(found.parent)
 
     def _save_checkpoint(self, save: Any, model: Any, trial: Any, **keywords: Any) -> None:
         trainer = self._trainer
