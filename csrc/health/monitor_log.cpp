@@ -108,7 +108,7 @@ void Monitor::note_judged(std::int64_t step, bool has_passed) {
   };
   const bool is_sound = has_passed && std::ranges::all_of(record_.failing(), is_inspection) &&
                         record_.causes(OnFault::kThrowIfDamaged).empty() && !record_.wrong_since();
-  if (log_->has_started()) write("judged", {{"step", step}, {"sound", is_sound}});
+  if (log_->has_started() && misses_ == 0) write("judged", {{"step", step}, {"sound", is_sound}});
 }
 
 void Monitor::begin_findings(std::int64_t step) {

@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <iterator>
 #include <utility>
 
 #include "csrc/health/history/reader.hpp"
@@ -26,11 +27,12 @@ void Monitor::configure(Settings settings) {
   if (!path || !ranks_.speaks()) return;
   if (is_unknown_node()) say("node-name-unknown", {{"path", path->string()}});
   const std::set<std::string> listed = read_hosts(*path);
-  std::set<std::string> present;
-  for (int rank = 0; rank < ranks_.size() && !listed.empty(); ++rank) {
-    if (const Machine machine = ranks_.machine(rank); listed.contains(machine.host))
-      present.insert(machine.host);
-  }
+  std::set<std::string> of_job, present;
+  for (int rank = 0; rank < ranks_.size(); ++rank) of_job.insert(ranks_.machine(rank).host);
+  std::vector<Warning> warnings;
+  ExcludeFile(*path).check_names(of_job, listed, warnings);
+  for (const Warning& warning : warnings) say(warning);
+  std::ranges::set_intersection(of_job, listed, std::inserter(present, present.end()));
   if (present.empty()) return;
   listed_hosts_ = present;
   tell({"excluded-host-present",

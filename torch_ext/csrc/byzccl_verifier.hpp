@@ -132,6 +132,8 @@ struct VerifierResults {
   std::map<std::int64_t, std::string> own_messages = {};
   /// Whether the checks have just ended for good. `problem` says why, and nothing else is set.
   bool has_ended = false;
+  /// Whether the check has not passed only because a rank has verified nothing, as under Join.
+  bool is_incomplete = false;
 };
 
 /// What one rank has of the steps for which it has called Verifier::collect(). The greatest value

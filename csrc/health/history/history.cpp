@@ -240,7 +240,8 @@ std::optional<std::size_t> History::add(std::size_t log, const Json& entry) {
   if (event == "optimizer_loaded") run->add_unknown_load();
   if (log == 0 && (event == "attempt" || event == "released"))
     last_attempt_ = event == "attempt" ? entry : Json();
-  if (is_finding) add_finding(*run, entry, step);
+  if (is_finding || (event != "warning" && entry.contains("failed")))
+    add_finding(*run, entry, step);
   return first;
 }
 

@@ -45,15 +45,17 @@ void Run::add_check(std::int64_t step, const Json& entry) {
   const bool has_failed = !is_passed && !logged::is_true(field(entry, "inconclusive"));
   if (has_wrong_data || has_ended_damaged || has_failed) {
     fail(clean.value_or(Point()));
-  } else if (clean && (clean->step == step || clean->step > failed_at)) {
-    recover(*clean);  // In a job with several groups, the clean step lags behind.
+    failed_at = std::max(failed_at, step - 1);  // A second comparison may let this check pass.
+  } else if (clean && (writer.id.empty() ? clean->step == step : clean->step > failed_at)) {
+    recover(*clean);
   }
 }
 
 void Run::add_failure(const Json& entry) {
   fail(clean.value_or(Point()));
   has_found_damage |= field(entry, "event") != "verdict";
-  has_ended_damaged |= logged::is_true(field(entry, "is_last"));
+  failed_at = std::max(failed_at, logged::integer_if_any(field(entry, "step")).value_or(last_step));
+  has_ended_damaged |= writer.id.empty() && logged::is_true(field(entry, "is_last"));
   // A verdict may void earlier checks, and the run may be killed before the next check says so.
   if (writer.id.empty() || !entry.contains("last_clean_step")) return;
   fail({logged::number_if_any(field(entry, "last_clean_time")).value_or(kLongAgo),
@@ -62,7 +64,7 @@ void Run::add_failure(const Json& entry) {
 
 void Run::add_judgement(std::int64_t step, const Json& entry) {
   judged = step;
-  if (logged::is_true(field(entry, "sound")) && !has_ended_damaged) recover({last_time, step - 1});
+  if (logged::is_true(field(entry, "sound"))) recover({last_time, step - 1});
 }
 
 void Run::add_unknown_load() {
@@ -79,13 +81,13 @@ void Run::fail_since_first_error() {
 void Run::lose_entries(const std::string& what) {
   if (gap.empty() || !failed_since) gap = what;
   fail(clean.value_or(Point()));
+  failed_at = std::max(failed_at, last_step - 1);
   if (writer.has_device_errors) fail_since_first_error();
 }
 
 void Run::fail(Point since) {
   const Point before = failed_since.value_or(since);
   failed_since = {std::min(before.time, since.time), std::min(before.step, since.step)};
-  failed_at = last_step;
 }
 
 void Run::recover(Point at) {

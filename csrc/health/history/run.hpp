@@ -121,15 +121,16 @@ struct Run {
   bool has_passed = false;
   std::int64_t judged = -1;  ///< No finding about an earlier step was outstanding.
 
-  /// Another rank may have logged that before rank 0 has logged its last check.
+  /// Up to 0.8.0, it lasts. Another rank may have logged it before rank 0 logs its last check.
   bool has_ended_damaged = false;
   bool has_found_damage = false;      ///< whether it has failed for more than a device's errors
   std::optional<Point> failed_since;  ///< the last clean one, while the model may be damaged
-  std::int64_t failed_at = 0;         ///< `last_step` at the last failure
-  std::vector<Span> failures;         ///< those that have ended
-  std::vector<Span> abandoned;        ///< the steps before each add_unknown_load()
-  std::string gap;                    ///< what is missing from its entries
-  std::string inherited_gap;          ///< the same, if that is why it `began_damaged`
+  /// Only the check of a later step can end the failure. Results may arrive out of order.
+  std::int64_t failed_at = -1;
+  std::vector<Span> failures;   ///< those that have ended
+  std::vector<Span> abandoned;  ///< the steps before each add_unknown_load()
+  std::string gap;              ///< what is missing from its entries
+  std::string inherited_gap;    ///< the same, if that is why it `began_damaged`
 
   /// When the checks began. Logs of 0.4.0 show that only by their entries for steps.
   std::map<std::int64_t, double> check_times;

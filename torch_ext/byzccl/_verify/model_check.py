@@ -104,7 +104,7 @@ class ModelCheck(Source):
                 has_passed = self._inspect(monitor, step, seconds, is_final=True)
         is_sound = has_passed and not monitor.record.stops("raise_if_damaged")
         if is_judged:
-            _write_judged(monitor, step, is_sound)
+            monitor.core.note_judged(step, is_sound)
         return is_sound
 
     def _await_results(self, monitor: Monitor, purpose: str, step: int, seconds: float) -> bool:
@@ -177,7 +177,7 @@ class ModelCheck(Source):
             if not has_read_all and values.name not in monitor.record.damage:
                 self._inspect_alone(monitor, step)
         if is_judged and not self._has_loaded:
-            _write_judged(monitor, step, is_sound=False)
+            monitor.core.note_judged(step, has_passed=False)
         if has_met or (len(monitor.ranks.machines) == 1 and not self.has_ended()):
             monitor.handle_faulty_devices()
 
@@ -200,8 +200,3 @@ class ModelCheck(Source):
     def _inspect_alone(self, monitor: Monitor, step: int) -> None:
         if (damage := self._values.last_search(monitor)) is not None:
             damage.report_last(monitor.core, step)
-
-
-def _write_judged(monitor: Monitor, step: int, is_sound: bool) -> None:
-    """Tells the log that all ranks have taken in everything before `step`."""
-    monitor.core.write("judged", step=step, sound=is_sound)

@@ -467,17 +467,13 @@ bool LoopChecks::check_model(std::int64_t step, std::chrono::milliseconds timeou
   }
   const bool is_sound =
       has_passed == true && monitor_.record().causes(OnFault::kThrowIfDamaged).empty();
-  if (is_judged && has_passed.has_value()) write_judged(step, is_sound);
+  if (is_judged && has_passed.has_value()) monitor_.note_judged(step, is_sound);
   return is_sound;
 }
 
 void LoopChecks::fail_check(std::int64_t step, const std::string& reason) {
   if (!communicator_.survival()) throw Error("check_model() has failed, because " + reason);
   monitor_.take(health::kFiniteValues, health::Missed{step, reason});
-}
-
-void LoopChecks::write_judged(std::int64_t step, bool is_sound) {
-  monitor_.write("judged", {{"step", step}, {"sound", is_sound}});
 }
 
 bool LoopChecks::await_results(std::int64_t step, std::chrono::milliseconds timeout) {
@@ -570,7 +566,7 @@ bool LoopChecks::close(std::int64_t step, bool may_meet) {
   if (!is_ruined() && !(has_met && search_together(step))) {
     if (const auto damage = search(/*is_last=*/true)) damage->report_last(monitor_, step);
   }
-  if (is_judged) write_judged(step, /*is_sound=*/false);
+  if (is_judged) monitor_.note_judged(step, /*has_passed=*/false);
   return has_met;
 }
 

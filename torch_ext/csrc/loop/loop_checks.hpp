@@ -99,8 +99,6 @@ class LoopChecks {
   /// Takes in the results of all checks before `step`, and returns whether none is missing.
   /// @throws Error if another rank does not call it within `timeout`
   bool await_results(std::int64_t step, std::chrono::milliseconds timeout);
-  /// Tells the log that all ranks have taken in everything before `step`.
-  void write_judged(std::int64_t step, bool is_sound);
   /// Returns the reports on these inspections, or why there are none. It also sets `details`.
   health::Json report(std::int64_t step, const std::vector<std::string>& inspections,
                       std::string& details);

@@ -73,8 +73,9 @@ std::vector<health::Evidence> evidence_on_devices(const VerifierResults& results
   if (results.passed && has_seen_passes) {
     evidence.emplace_back(health::Passed{checked});
   } else if (results.step && results.verdicts.empty()) {
-    evidence.push_back(results.passed ? health::Evidence(health::NotCovered{.blocks = true})
-                                      : health::Evidence(health::Failed{checked}));
+    evidence.push_back(results.passed || results.is_incomplete
+                           ? health::Evidence(health::NotCovered{.blocks = true})
+                           : health::Evidence(health::Failed{checked}));
   }
   return evidence;
 }

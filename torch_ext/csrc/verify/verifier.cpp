@@ -224,11 +224,15 @@ struct Verifier::State {
       own.step = checks.front()->step;
       if (!checks.front()->is_rest) last_whole = own.step;
       // The checks of the other ranks vouch for a job that has excluded a confirmed device.
-      if (verdicts.contains(rank) && verdicts.at(rank).verdict.outcome == "device") continue;
+      if (is_confirmed(rank)) continue;
       // The ranks may have taken in the first part of a step before its rest has ended.
       if (has_failed || is_empty) own.failed_step = std::max(own.step, complete + 1);
       if (has_failed) unshared = own.failed_step;
     }
+  }
+
+  bool is_confirmed(int other) const {
+    return verdicts.contains(other) && verdicts.at(other).verdict.outcome == "device";
   }
 
   void take_results(bool wait) {
@@ -377,12 +381,12 @@ struct Verifier::State {
     collectives.in_part += counts.in_part;
     collectives.not_finite += counts.not_finite;
     if (is_undecided) {
-      results.passed = false;
+      results.passed = results.is_incomplete = false;
       if (!std::exchange(was_undecided, true)) follow(collective_until, kStepsToDecide);
     }
     if (improbable && !wrong) {
       results.improbable_sums.emplace_back(std::move(*improbable)).step = step;
-      results.passed = false;
+      results.passed = results.is_incomplete = false;
     }
     if (!wrong) return;
     last_wrong = {step, check.outcome};
@@ -392,7 +396,7 @@ struct Verifier::State {
     collective_until = -1;
     if (!wrong->recurs) follow(collective_until, kStepsAfterError);
     results.collectives.push_back(std::move(*wrong));
-    results.passed = false;
+    results.passed = results.is_incomplete = false;
   }
 
   void answer_requests(const MergedChecks& merged) {
@@ -462,6 +466,9 @@ struct Verifier::State {
     Summary& all = merged.summary;
     std::erase_if(all.entries, [&](auto& each) { return each.rank < 0 || each.rank >= size; });
     history.read(all);
+    const bool has_errors = std::ranges::any_of(all.entries, [&](const Summary::Entry& each) {
+      return each.errors > 0 && !is_confirmed(each.rank);
+    });
     // Until the others have reported that step, a faulty kernel would look like a faulty device.
     const std::int64_t overdue = merged.began - kLateSteps;
     std::erase_if(all.entries,
@@ -470,6 +477,7 @@ struct Verifier::State {
     if (all.step > complete) {
       results.step = all.step;
       results.passed = all.failed_step <= complete;
+      results.is_incomplete = !results.passed && !has_errors;
       for (const MergedChecks::Check& check : merged.checks) take_outcome(check, shares, results);
       complete = all.step;
       has_skipped = false;
