@@ -151,6 +151,8 @@ Evidence evidence_of(std::int64_t step, const Diagnoses& diagnoses);
 
 /// The names of the sources that the monitor itself refers to.
 inline constexpr const char* kDevices = "devices";
+inline constexpr const char* kFiniteValues = "finite values";
+inline constexpr const char* kReplicas = "replicas";
 inline constexpr const char* kKnownFaults = "known faults";
 
 void to_json(Json& json, const Diagnosis& diagnosis);

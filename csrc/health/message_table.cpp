@@ -964,7 +964,8 @@ std::vector<Message> file_messages() {
                             {"start",
                              "The job starts, but trusts any device that only the missing entries "
                              "have confirmed as faulty"}}},
-       .advice = {"Restore the missing entries, or keep the log's rotated parts for longer"}},
+       .advice = {"Restore the missing entries if you can. To trust the checkpoints all the same, "
+                  "give the job a log with another name"}},
       {.code = "log-overlap",
        .seen = "several runs have written {path} at once, and only some vouch for {newest}",
        .action = {"It is not chosen, because any of them may have saved it"},

@@ -120,6 +120,10 @@ void Monitor::take(const std::string& source, const Finding& finding, bool is_of
         const int own = ranks_.speaks() ? 0 : kNoRank;
         const Ranks among{std::vector(found.rank + 1, found.job_rank), own,
                           [&](int) { return found.machine; }};
+        // This group may have passed the step in which the other one has had the error.
+        if (std::holds_alternative<Failed>(
+                evidence_of(found.step, {{found.rank, found.diagnosis}})))
+          correct_clean([&] { record_.revoke(found.step); });
         publish(found.step, {{found.rank, found.diagnosis}}, {}, among);
       },
       [&](const Withdrawn& withdrawn) { withdraw(withdrawn.step, withdrawn.job_rank); },

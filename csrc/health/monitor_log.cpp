@@ -8,8 +8,6 @@
 
 #include "csrc/health/claim.hpp"
 #include "csrc/health/history/history.hpp"
-#include "csrc/health/inspections/damage.hpp"
-#include "csrc/health/inspections/replica_findings.hpp"
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {
@@ -288,15 +286,17 @@ void Monitor::tell_own_damage(Notice notice) {
   notice.is_local = true;
   notice.job_ranks = {own};
   tell(notice, {{"failed", true}});
-  if (log_->is_open() || first_in_store(*this, "ruin", concat(own)) != concat(own)) return;
+  bool is_shared = false;
+  if (!log_->is_open()) block([&] { is_shared = log_->shares_file(); });
+  const std::string key = concat("ruin/", record_.resumptions(), "/", step);
+  if (!is_shared || first_in_store(*this, key, concat(own)) != concat(own)) return;
   const Warning warning = worded(notice);
   const Json fields{{"step", step},         {"code", warning.code}, {"said", warning.said},
                     {"seen", warning.seen}, {"failed", true},       {"job_ranks", notice.job_ranks},
                     {"is_last", true}};
   try {
     block([&] {
-      if (log_->shares_file())
-        append_entry(log_->path().value(), entry_of(message_of(notice.code).event, {}, fields));
+      append_entry(log_->path().value(), entry_of(message_of(notice.code).event, {}, fields));
     });
   } catch (const std::filesystem::filesystem_error&) {  // This rank has logged the message.
   }

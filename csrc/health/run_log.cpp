@@ -21,6 +21,12 @@ std::string new_run_id() {
   return concat(std::hex, std::uniform_int_distribution(1ULL << 44, (1ULL << 48) - 1)(device));
 }
 
+/// A restarted container may have the same process number.
+std::string process_id() {
+  static const auto kNonce = std::random_device()();
+  return concat(std::hex, kNonce, "-", ::getpid());
+}
+
 }  // namespace
 
 bool is_event_of_subgroup(const std::string& event) {
@@ -206,9 +212,13 @@ void RunLog::start(const std::filesystem::path& path, const Json& header) {
       file.move_to(path);
       read_earlier_runs();
     }
-    // The name of the run before lets a reader notice if that is missing.
-    const std::string before = history_ ? history_->newest_id().first : "";
-    file.write(next_entry("start", before.empty() ? header : joined(header, {{"after", before}})));
+    // It lets a reader notice if the run before is missing, or the end of that.
+    Json links{{"process", process_id()}};
+    if (const auto [run, serial] =
+            history_ ? history_->newest_id() : std::pair<std::string, std::int64_t>();
+        !run.empty())
+      links["after"] = {{"run", run}, {"serial", serial}};
+    file.write(next_entry("start", joined(header, links)));
     for (const auto& [event, fields] : std::exchange(before_start_, {}))
       file.write(next_entry(event, fields));
     written_at_ = std::chrono::steady_clock::now();

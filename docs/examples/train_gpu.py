@@ -35,7 +35,6 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 
 FEATURES, CLASSES, BATCH = 64, 10, 256
-NAMES = "checkpoint-*"
 
 
 def parse() -> argparse.Namespace:
@@ -52,6 +51,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--fsdp", action="store_true", help="use FSDP2 instead of DDP")
     parser.add_argument("--verify-every", type=int, default=100, help="default: %(default)s")
     parser.add_argument("--save-every", type=int, default=500, help="default: %(default)s")
+    parser.add_argument("--keep", type=int, default=3, help="newest checkpoints; default: 3")
     return parser.parse_args()
 
 
@@ -80,6 +80,11 @@ def save(
     if dist.get_rank() == 0:
         shutil.rmtree(path, ignore_errors=True)  # An earlier run may have saved a damaged one.
         partial.replace(path)
+
+
+def delete_old(folder: Path, log: Path, keep: int) -> None:
+    for old in byzccl.deletable_checkpoints(folder, log, pattern="checkpoint-*", keep=keep):
+        shutil.rmtree(old) if old.is_dir() else old.unlink()
 
 
 def load(
@@ -165,8 +170,7 @@ def main() -> int:
                 path = args.out / f"checkpoint-{done}{'' if args.fsdp else '.pt'}"
                 save(path, model, optimizer, {"byzccl": robust.state_dict(), "step": done})
                 if dist.get_rank() == 0:
-                    for old in byzccl.deletable_checkpoints(args.out, log, pattern=NAMES, keep=3):
-                        shutil.rmtree(old) if old.is_dir() else old.unlink()
+                    delete_old(args.out, log, args.keep)
                     print(f"step {done}: loss {loss:.3f}, altered {robust.altered}", flush=True)
         robust.watch.close()  # It reads the last reports, and inspects the model once more.
     except byzccl.FaultyDeviceError as error:

@@ -193,8 +193,13 @@ void add_parts(std::string_view piece, bool has_ranks, std::vector<LinePart>& pa
 }  // namespace
 
 std::vector<LinePart> parse_line(std::string_view line, bool has_ranks) {
+  constexpr std::size_t kMostParts = 1 << 17;  // Real entries would exceed the limit of a line.
   std::vector<LinePart> parts;
   for (std::size_t start = line.find_first_not_of(kPadding); start != std::string_view::npos;) {
+    if (parts.size() >= kMostParts) {
+      parts.emplace_back(Unreadable{Unreadable::Kind::kUnknown, line.substr(start)});
+      break;
+    }
     const std::size_t next = line.find(kEntryStart, start + 1);
     add_parts(line.substr(start, next - start), has_ranks, parts);
     start = next;

@@ -49,7 +49,8 @@ inline bool is_true(const Json& value) {
 inline double number(const Json& value) {
   if (value.is_number()) return value.get<double>();
   if (value.is_boolean()) return value.get<bool>() ? 1 : 0;
-  if (value.is_string()) {
+  constexpr std::size_t kMostDigits = 32;
+  if (value.is_string() && value.get_ref<const std::string&>().size() <= kMostDigits) {
     const Json quoted = parse_json(value.get_ref<const std::string&>());
     if (quoted.is_number()) return quoted.get<double>();
   }

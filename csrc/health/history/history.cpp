@@ -109,17 +109,17 @@ Run& History::append(std::size_t log, double began) {
   Run& run = runs_.emplace_back();
   run.index = run.latest = run.writer.first = runs_.size() - 1;
   run.log = log;
-  run.began = run.last_time = began;
+  run.began = run.last_time = run.last_training = began;
   logs_[log].open.insert(run.index);
   return run;
 }
 
-/// The earlier runs have ended, unless they write again, or try to.
+/// The earlier runs have ended, unless they write again. After a full disk, their entries may be
+/// newer than this start.
 std::size_t History::begin(std::size_t log, const std::string& id, double time) {
   Log& own = logs_[log];
   std::erase_if(own.open, [&](std::size_t each) {
-    const auto marker = own.markers.find(runs_[each].writer.id);
-    const bool has_ended = marker == own.markers.end() || marker->second.last < time;
+    const bool has_ended = id.empty() || runs_[each].last_training <= time;
     if (has_ended) runs_[each].until = time;
     return has_ended;
   });
@@ -127,7 +127,7 @@ std::size_t History::begin(std::size_t log, const std::string& id, double time) 
   run.writer.id = id;
   if (!id.empty()) own.runs_by_id[id] = run.index;
   own.newest = run.index;
-  starts_.emplace(time, log);
+  starts_.emplace(time, run.index);
   return run.index;
 }
 
@@ -155,9 +155,15 @@ std::optional<std::size_t> History::add_start(std::size_t log, const std::string
 
   const std::optional<std::size_t> before = logs_[log].newest;
   if (!known) {  // Otherwise the start describes the steps that precede it in a new file.
-    const Json& after = field(entry, "after");
-    if (after.is_string() && !find(log, after.get<std::string>()))
-      note_gap(log, "it lacks the run " + after.get<std::string>());
+    if (const Json& after = field(entry, "after"); after.is_object()) {
+      const std::string other = logged::text(logged::required(after, "run"));
+      const std::int64_t serial = logged::integer(logged::required(after, "serial"));
+      if (const std::optional<std::size_t> run = find(log, other)) {
+        count_entries(runs_, latest(*run), serial);
+      } else {
+        note_gap(log, "it lacks the run " + other);
+      }
+    }
     const auto marker = logs_[log].markers.extract(id);
     apply_markers(log, time);
     if (marker) logs_[log].markers[id] = marker.mapped();
@@ -166,6 +172,7 @@ std::optional<std::size_t> History::add_start(std::size_t log, const std::string
   Run::Writer& writer = latest(*known).writer;
   writer.start_time = time;
   writer.is_whole = !is_repeated;
+  if (entry.contains("process")) writer.process = logged::text(field(entry, "process"));
   if (entry.contains("verify_every"))
     writer.unlogged += logged::integer(field(entry, "verify_every"));
   if (before) writer.devices = latest(*before).writer.devices;
@@ -188,11 +195,17 @@ Run& History::split(std::size_t run, double time) {
   return next;
 }
 
-std::size_t History::add_step(std::size_t log, const LoggedStep& step) {
+std::optional<std::size_t> History::add_step(std::size_t log, const LoggedStep& step) {
   const std::optional<std::size_t> known = find(log, step.run);
   const std::size_t first = known ? *known : begin_without_start(log, step.run, step.time);
   Run& run = latest(first);
+  const bool is_old =
+      step.serial < run.writer.serial ||
+      (!run.recent_steps.empty() && step.step < run.recent_steps.back().first &&
+       step.serial == run.writer.serial && step.time <= run.recent_steps.back().second);
+  if (!step.run.empty() && is_old && step.time <= run.last_time) return std::nullopt;
   run.last_time = std::max(run.last_time, step.time);
+  run.last_training = std::max(run.last_training, step.time);
   reopen(run);
   reach(run, step.step);
   count_entries(runs_, run, step.serial);
@@ -214,16 +227,21 @@ std::optional<std::size_t> History::add(std::size_t log, const Json& entry) {
   if (!known && !trains) return std::nullopt;
   const std::size_t first = known ? *known : begin_without_start(log, id, time.value_or(kLongAgo));
 
-  // After a rotation, the job repeats what a reader of the older part already has.
+  // After a rotation, the job repeats what a reader of the older part already has. A copy of a part
+  // repeats all of it.
   Run* run = &latest(first);
   const std::int64_t serial = logged::integer_if_any(field(entry, "serial")).value_or(0);
   const bool is_old =
       id.empty() ? run->writer.is_whole || run->writer.has_steps : serial <= run->writer.serial;
-  if (is_old && entry.contains("repeated")) return std::nullopt;
+  const bool is_copy = time && is_old && !id.empty() && *time <= run->last_time;
+  if (is_copy || (is_old && entry.contains("repeated"))) return std::nullopt;
 
   run->last_time = std::max(run->last_time, time.value_or(kLongAgo));
   run->has_end = event == "end" || (run->has_end && !trains);
-  if (trains) reopen(*run);
+  if (trains) {
+    run->last_training = run->last_time;
+    reopen(*run);
+  }
   const bool is_load = is_finding && (event == "loaded" || event == "resumed");
   if (is_finding && !is_load && event != "judged") reach(*run, step);
   count_entries(runs_, *run, serial - 1);
@@ -268,7 +286,7 @@ void History::apply_markers(std::size_t log, double until) {
       unknown.writer.id = id;
       run = logs_[log].runs_by_id[id] = unknown.index;
     }
-    latest(*run).last_time = std::max(latest(*run).last_time, marker.last);
+    latest(*run).last_training = std::max(latest(*run).last_training, marker.last);
     lose_entries(runs_, latest(*run), concat("the run ", id, " could not write its last entries"));
   }
 }
@@ -299,7 +317,8 @@ void History::find_parent(Run& run, std::int64_t step, std::optional<double> cle
   if (is_reached) std::erase_if(earlier, std::not_fn(has_reached));
   // Without a time to tell them apart, the newest is taken to have replaced the others' files.
   std::ranges::reverse(earlier);
-  if (!is_time_known && !earlier.empty()) earlier.resize(1);
+  constexpr std::size_t kMostParents = 16;
+  earlier.resize(std::min(earlier.size(), is_time_known ? kMostParents : 1));
 
   run.first_step = step;
   run.first_logged_step = run.first_logged_step.value_or(step);
@@ -319,7 +338,7 @@ void History::find_parent(Run& run, std::int64_t step, std::optional<double> cle
     if (step == 0 || each.log != run.log || &each == &run || each.gap.empty()) continue;
     const bool has_time =
         clean_time && !is_time_known && each.began <= *clean_time && *clean_time < each.until;
-    if (has_time || (each.is_unknown && !is_reached)) {
+    if (has_time || (each.is_unknown && !is_reached && (!clean_time || is_time_known))) {
       run.began_damaged = true;
       run.inherited_gap = each.gap;
     }
@@ -410,11 +429,18 @@ FaultyDevices History::faulty_devices() const {
 
 // Judging
 
-/// A restarted job need not have the same models, so a start in another log also ends a run.
+/// A restarted job need not have the same models, so a start in another log also ends a run. But a
+/// process that adds a model may go on saving its damaged one.
 double History::end_of(const Run& run) const {
-  if (run.until != kNever || run.last_time == kLongAgo) return run.until;
-  const auto next = std::find_if(starts_.upper_bound(run.last_time), starts_.end(),
-                                 [&](const auto& start) { return start.second != run.log; });
+  if (run.until != kNever || run.last_training == kLongAgo) return run.until;
+  const bool is_damaged = run.failed_since || run.began_damaged;
+  const auto ends_run = [&](const auto& start) {
+    const Run& other = runs_[start.second];
+    const std::string& process = run.writer.process;
+    return other.log != run.log &&
+           !(is_damaged && !process.empty() && other.writer.process == process);
+  };
+  const auto next = std::find_if(starts_.upper_bound(run.last_training), starts_.end(), ends_run);
   return next == starts_.end() ? kNever : next->first;
 }
 
@@ -426,7 +452,8 @@ History::Judgement History::judge(double saved) const {
     const auto [status, gap, is_shared] = with_later_runs(run, run.status(saved));
     // A model that was closed without a finding no longer changes. Without this, one that a job has
     // trained only at first would leave all later checkpoints unchecked.
-    if (run.has_end && saved > run.last_time && status == CheckpointStatus::kUnchecked) continue;
+    if (run.has_end && saved > run.last_training && status == CheckpointStatus::kUnchecked)
+      continue;
     if (!worst) worst = {status};
     worst->status = std::max(worst->status, status);
     worst->is_shared |= by_log.try_emplace(run.log, status).first->second != status;
@@ -459,8 +486,8 @@ History::Judgement History::with_later_runs(const Run& run,
              runs_[parent].status_of_step(later.first_step.value_or(0)) != CheckpointStatus::kClean;
     };
     if (std::ranges::none_of(later.parents, has_passed_on)) continue;
-    const bool is_explained = !confirmed.empty() && !later.has_found_damage;
-    if (later.has_failed_at_once() && !later.clean && !is_explained) return {kDamaged};
+    const bool is_device = later.clean || !confirmed.empty();
+    if (later.has_failed_at_once() && (later.has_found_damage || !is_device)) return {kDamaged};
     if (!later.clean || !later.abandoned.empty()) heirs.insert(index);
   }
   return {is_continued ? CheckpointStatus::kClean : CheckpointStatus::kUnchecked};

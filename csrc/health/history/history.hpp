@@ -42,7 +42,7 @@ class History {
 
   /// Returns the entry's run, or nothing if it only repeats an earlier one. @throws MalformedEntry
   std::optional<std::size_t> add(std::size_t log, const Json& entry);
-  std::size_t add_step(std::size_t log, const LoggedStep& step);
+  std::optional<std::size_t> add_step(std::size_t log, const LoggedStep& step);
   /// @param is_one_entry  whether just one entry is cut off. Up to 0.8.0 that is ignored.
   void note_gap(std::size_t log, const std::string& what, bool is_one_entry = false);
   /// Takes the markers ahead of the entries.
@@ -112,7 +112,7 @@ class History {
   /// Each start and each load of a state begins an element. A `run` is the index of its first one.
   std::vector<Run> runs_;
   std::map<std::size_t, Log> logs_;
-  std::multimap<double, std::size_t> starts_;  // the log of each, by its time
+  std::multimap<double, std::size_t> starts_;  // the runs, by the time of their start
   std::map<Machine, double> releases_;         // the time of the last one
   Json last_attempt_;
 };

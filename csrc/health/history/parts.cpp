@@ -81,6 +81,8 @@ std::vector<LogParts> parts_of_log(const std::filesystem::path& log) {
     if (ending.empty()) {
       logs.try_emplace(own);
     } else if (const std::optional<std::int64_t> place = place_of_part(ending)) {
+      // The original stays until gzip has written all of its copy.
+      if (ending.ends_with(".gz") && fs::exists(fs::path(file).replace_extension())) continue;
       rotated.emplace(*place, std::pair(own, log.parent_path() / name));
     } else if (const auto marker = marker_in(file.path(), ending)) {
       logs[own].markers.insert(*marker);

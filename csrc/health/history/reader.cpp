@@ -31,7 +31,7 @@ class LogReader::Text {
 
   /// Returns false at the end.
   bool read_more() {
-    constexpr unsigned kPiece = 1 << 20;
+    constexpr unsigned kPiece = 1 << 19;
     if (is_broken_gzip_) return false;
     const std::size_t before = unused_.size();
     unused_.resize(before + kPiece);
@@ -161,7 +161,7 @@ void LogReader::end_text(Log& log, const Listener* listener) {
 }
 
 void LogReader::take_lines(Log& log, std::string_view text, const Listener* listener) {
-  constexpr std::size_t kBytesOfThread = 64 << 10;
+  constexpr std::size_t kBytesOfThread = 32 << 10;
   constexpr std::size_t kMostThreads = 8;
   using Lines = std::vector<std::vector<LinePart>>;
   const auto parse = [has_ranks = listener != nullptr](std::string_view rest) {
@@ -198,8 +198,8 @@ void LogReader::take_lines(Log& log, std::string_view text, const Listener* list
 void LogReader::take(Log& log, const LinePart& part, const Listener* listener) {
   if (const auto* const text = std::get_if<Unreadable>(&part)) return skip(log, text->kind);
   if (const auto* const step = std::get_if<LoggedStep>(&part)) {
-    const std::size_t run = history_.add_step(log.index, *step);
-    if (listener != nullptr) listener->step(run, *step);
+    const std::optional<std::size_t> run = history_.add_step(log.index, *step);
+    if (run && listener != nullptr) listener->step(*run, *step);
     return;
   }
   const Json& entry = std::get<Json>(part);

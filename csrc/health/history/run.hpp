@@ -58,6 +58,7 @@ struct Run {
   struct Writer {
     std::size_t first = 0;  ///< the index of the run that its start has begun
     std::string id;         ///< It is empty up to 0.8.0.
+    std::string process;
     std::int64_t serial = 0;
     std::optional<double> start_time;  ///< It is absent until the start is read.
     bool is_whole = false;             ///< whether that start was no repetition
@@ -103,7 +104,8 @@ struct Run {
   // It may have saved the checkpoints from `began` on, and before `until`.
   double began = kLongAgo;
   double until = kNever;
-  double last_time = kLongAgo;  ///< of its entries
+  double last_time = kLongAgo;      ///< of its entries
+  double last_training = kLongAgo;  ///< the same, without those that a process writes as it exits
   bool has_end = false;
 
   std::optional<std::int64_t> first_logged_step;

@@ -19,7 +19,6 @@
 
 namespace byzccl::health {
 
-inline constexpr const char* kFiniteValues = "finite values";
 inline constexpr const char* kHugeConstants =
     "huge values that the program may have set, as in masks";
 

@@ -17,7 +17,6 @@
 
 namespace byzccl::health {
 
-inline constexpr const char* kReplicas = "replicas";
 inline constexpr const char* kUncomparedTensors =
     "damage to stored tensors that are compared with no replica, such as shards and buffers";
 /// A replica is repaired within so many steps after the result of a check has arrived.

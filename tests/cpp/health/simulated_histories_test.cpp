@@ -385,8 +385,13 @@ class Simulation {
       if (save != nullptr) load(model, *save->models[index]);
     }
     for (const auto& each : job.models) each->monitor().start_log();
-    for (const auto& each : job.models) each->train(true);
-    for (const auto& each : job.models) note_findings(*each);
+    // Another job goes on meanwhile. If it wrote nothing more, it would count as ended.
+    for (const Job& running : jobs_) {
+      for (const auto& each : running.models) {
+        each->train(true);
+        note_findings(*each);
+      }
+    }
   }
 
   void roll_back(Job& job) {

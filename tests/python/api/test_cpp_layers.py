@@ -32,7 +32,8 @@ MAY_INCLUDE = {
     "communicator": "scheduler rule device path pipeline transport faults integrity collective",
     "c_api": "scheduler rule device device/cuda path transport transport/nccl communicator",
     "watch": "",
-    "health": "transport store",
+    "health": "transport store health/history",
+    "health/history": "transport store health",
     "health/inspections": "transport store health",
     "health/suspects": "rule transport store watch health",
     "attack": "rule device device/cpu pipeline transport communicator",
@@ -206,7 +207,8 @@ def test_the_extension_includes_only_public_headers_and_the_modules_that_serve_i
     # Both libraries read variables, name ranks, advise and choose defaults in the same way.
     names = ("environment", "job_ranks", "rank_lists", "advisable_error", "rule/job_setting")
     shared = [f"csrc/{name}.hpp" for name in names]
-    serving = ("path", "store", "recovery", "health", "health/inspections", "health/suspects")
+    serving = ("path", "store", "recovery", "health")
+    serving += ("health/history", "health/inspections", "health/suspects")
     for file, header in direct("torch_ext"):
         is_private = header.startswith(("csrc/", "kernels/")) and header not in shared
         assert not is_private or module_of(header) in serving, (file, header)

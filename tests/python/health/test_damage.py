@@ -219,10 +219,11 @@ def test_a_faulty_device_stops_only_a_sharded_job_and_stays_distrusted(rank, kin
     robust, _ = (job := kind()).monitored("robustify", 4, **options)
     with stops("distrusted-device"):
         job.train(11)
-    assert clean(robust) == -1 and (kind is Fsdp or robust.report().weights[1] == 0)
+    assert clean(robust) == (-1 if kind is Fsdp else 8)
+    assert kind is Fsdp or robust.report().weights[1] == 0
     robust.watch.release(1)
     job.train(8)
-    assert clean(robust) > 0 and robust.report().weights[1] > 0
+    assert clean(robust) > (0 if kind is Fsdp else 8) and robust.report().weights[1] > 0
 
 
 def test_an_observer_distrusts_a_listed_host_until_it_is_released(tmp_path):

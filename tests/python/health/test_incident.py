@@ -70,7 +70,7 @@ def submit(folder, nodes, flags, program=ON_A_CLUSTER, restarts=False):
     folder.mkdir(exist_ok=True)
     (script := folder / "job.py").write_text(program)
     launch = f"--nproc-per-node={len(nodes)} --start-method=fork "
-    job = f"--cpu --steps={STEPS} --verify-every=10 --save-every=5 {flags}"
+    job = f"--cpu --steps={STEPS} --verify-every=10 --save-every=5 --keep={STEPS} {flags}"
     environment = {"NODES": " ".join(nodes)}
     if restarts:
         command = r"export (\w+)=(\w+)\ntorchrun (.*--max-restarts \d+)"
@@ -183,6 +183,8 @@ def test_ddp_and_fsdp_resume_from_each_others_checkpoints(tmp_path):
         assert submit(tmp_path, ["a", "b", "c"], flags) == 0
     names = sorted(each.name for each in (tmp_path / "run").glob("checkpoint-*"))
     assert names == ["checkpoint-10", "checkpoint-15.pt", "checkpoint-5.pt"]
-    assert submit(tmp_path / "whole", ["a", "b", "c"], "--steps=15") == 0
+    assert submit(tmp_path / "whole", ["a", "b", "c"], "--steps=15 --keep=1") == 0
+    kept = sorted(each.name for each in (tmp_path / "whole/run").glob("checkpoint-*"))
+    assert kept == ["checkpoint-10.pt", "checkpoint-15.pt"]  # the clean one, and the newest
     resumed, whole = (loss_of(x / "run/checkpoint-15") for x in (tmp_path, tmp_path / "whole"))
     assert resumed == pytest.approx(whole, rel=1e-3)

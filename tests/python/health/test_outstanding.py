@@ -10,11 +10,10 @@ from unittest.mock import patch
 
 import pytest
 import torch.distributed as dist
-from both_choices import newest_clean_checkpoint
 from job_kinds import Accumulation, Ddp, Fsdp
 
 import byzccl
-from byzccl import _C
+from byzccl import _C, newest_clean_checkpoint
 from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from ranks import listen, on_ranks
 

@@ -256,7 +256,8 @@ def test_a_rotated_log_keeps_its_verdict(rotation, tmp_path, cli):
     assert (live.run, live.step, len(live.history)) == (1, 20, 2)
     shown = json.loads(cli("top", log, "--json")[1])
     assert shown["ranks"][2]["state"] == "faulty since step 10" and len(shown["said"]) == 1
-    assert shown["answer"][-1]["title"] == "Checks are missing"
+    titles = [each["title"] for each in shown["answer"]]
+    assert titles[1:] == ["Checks are missing", *["The log has a gap"] * (rotation == "delete")]
 
 
 def test_the_exception_of_any_signal_handler_is_recognized():

@@ -207,7 +207,9 @@ def test_bad_arguments_are_refused(job):
 def test_the_facts_of_a_log_do_not_depend_on_its_wording(job, cli):
     job.run(0, 21, {20: "device"})
     logged = map(json.loads, job.log.read_text().splitlines())
-    *entries, verdict, _ = (each for each in logged if each["event"] not in ("warning", "end"))
+    *entries, verdict, _ = (
+        each for each in logged if each["event"] not in ("warning", "judged", "end")
+    )
     fields = {"left_out": True, "owns_shard": True, "reductions": 4}
     old = {name: value for name, value in verdict.items() if name not in fields}
     old["said"] = (

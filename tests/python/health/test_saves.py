@@ -145,7 +145,7 @@ def test_a_rollback_may_read_the_damaged_state_into_which_it_loads(wrapper, noti
             job.train(10)
         state = job.state_dict()
         dcp.load({"job": state}, checkpoint_id=tmp_path)
-        job.load_state_dict(state, 0)
+        job.load_state_dict(state)
     else:
         dcp.load({"job": job}, checkpoint_id=tmp_path)
     assert job.train(8).is_finite()

@@ -86,8 +86,8 @@ class Played:
         """Returns the facts in the run log, without the wording and the measurements.
 
         LibTorch has no hooks for optimizers, so C++ sees one only in step(). That leaves out the
-        step of a warning about an optimizer, the check just after a load, and the count of the
-        updates in a loop without step().
+        step of a warning about an optimizer, its loads, the check just after a load, and the count
+        of the updates in a loop without step().
         """
         keys = ["code", "outcome", "passed", "failed", "last_clean_step"]
         if not self.scenario.program.steps_directly:
@@ -97,7 +97,7 @@ class Played:
         for entry in self.entries()[1:]:
             event, step = entry["event"], entry.get("step")
             is_after_load = event == "check" and step in loaded
-            if event in ("step", "alive") or is_after_load:
+            if event in ("step", "alive", "optimizer_loaded") or is_after_load:
                 continue
             if step is None or entry.get("code") in _CODES_ABOUT_OPTIMIZERS:
                 step = -1

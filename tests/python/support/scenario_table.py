@@ -302,10 +302,10 @@ DISCARDED = {"sum-discarded": ()}
 STILL_PRESENT = {"faulty-device-present": ()}
 
 
-def faulty_device(**outcome):
+def faulty_device(clean=5, **outcome):
     events = Event("save", 5), Event("faulty_device", 7, (2,), until=99)
     warnings = {"transient-error": (2,), "faulty-device": (2,)}
-    return run(18, *events, warnings=warnings, clean=5, **outcome)
+    return run(18, *events, warnings=warnings, clean=clean, **outcome)
 
 
 BAD_HARDWARE = [
@@ -330,13 +330,13 @@ BAD_HARDWARE = [
     row(
         "faulty-device-and-restart",
         CHECKS | EXCLUDES,
-        faulty_device(excluded={2: 3}, left_out=1, listed=("node2",)),
+        faulty_device(clean=15, excluded={2: 3}, left_out=1, listed=("node2",)),
         run(
             13,
             Event("load", 5),
             first=5,
             warnings=STILL_PRESENT | {"excluded-host-present": ()},
-            clean=0,
+            clean=10,
             left_out=1,
             listed=("node2",),
         ),
@@ -357,7 +357,7 @@ BAD_HARDWARE = [
     row(
         "faulty-device-calls-a-function",
         CHECKS | {"on_fault": "function"},
-        faulty_device(excluded={2: 3}, left_out=1, called_for=(2,)),
+        faulty_device(clean=15, excluded={2: 3}, left_out=1, called_for=(2,)),
     ),
     row(
         "faulty-device-is-only-reported",

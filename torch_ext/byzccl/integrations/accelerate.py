@@ -35,6 +35,8 @@ with needs("accelerate"):
 
 _NUMBERED = "checkpoint_*[0-9]"
 """The folders of `automatic_checkpoint_naming`."""
+_WHOLE = f"{_NUMBERED}/random_states_0.pkl"
+"""Accelerate writes this file after the models and optimizers."""
 
 
 def _number(checkpoint: Path) -> int:
@@ -123,12 +125,13 @@ class _Checkpoints:
         saved = sorted(folder.glob(_NUMBERED), key=_number)
         excess = 0 if config.total_limit is None else len(saved) + 1 - config.total_limit
         old = saved[: max(excess, 0)]
-        for each in set(old) - _checkpoints.protected(folder, log, _NUMBERED) if old else ():
+        needed = _checkpoints.protected(folder, log, _WHOLE) if old else ()
+        for each in set(old).difference(file.parent for file in needed):
             shutil.rmtree(each)
         # Accelerate overwrites none, and a checkpoint that was spared or passed over is in its way.
         new = folder / f"checkpoint_{config.iteration}"
-        is_taken = new.exists() and (new in old or self._has_loaded)
-        return _number(saved[-1]) + 1 if is_taken else int(config.iteration)
+        must_follow = saved and (self._has_loaded or new in old)
+        return max(int(config.iteration), _number(saved[-1]) + 1 if must_follow else 0)
 
     def _load_state(self, load: Any, input_dir: Any = None, *more: Any, **keywords: Any) -> Any:
         if input_dir is not None:
@@ -141,7 +144,8 @@ class _Checkpoints:
 
     def _latest(self) -> Path | None:
         log = self._log()
-        return log and _checkpoints.latest([self._folder()], log, _NUMBERED)
+        found = log and _checkpoints.latest([self._folder()], log, _WHOLE)
+        return None if found is None else found.parent
 
     def _end_training(self, end: Any) -> None:
         """Closing searches the model, but unlike check_model(), it compares no replicas.

@@ -130,6 +130,7 @@ class _GuardsCheckpoints(Strategy):
         self._launcher = launcher
 
     def _launch(self, launch: Any, function: Any, *arguments: Any, **keywords: Any) -> Any:
+        require(keywords["trainer"], "_checkpoint_connector", "lightning")
         connector = keywords["trainer"]._checkpoint_connector
         require(connector, "_ckpt_path _user_managed", "lightning")
         given = inspect.signature(function).bind_partial(*arguments).arguments.get("ckpt_path")

@@ -141,14 +141,14 @@ class _Checkpoints:
     def _save_checkpoint(self, save: Any, model: Any, trial: Any, **keywords: Any) -> None:
         trainer = self._trainer
         # All ranks get here, but after a signal, each at its own point of the step.
-        if trainer.control.should_save:
+        if is_joint := trainer.control.should_save:
             _checkpoints.check_model(self._callback.robust)
         folder = Path(trainer._get_output_dir(trial))
         if trainer.args.should_save:  # A damaged checkpoint that is half overwritten looks new.
             (folder / f"checkpoint-{trainer.state.global_step}" / _STATE).unlink(missing_ok=True)
-        with self._own_rotation() as limit:
+        with self._own_rotation(is_joint) as limit:
             save(model, trial, **keywords)
-        if limit:
+        if limit and is_joint:
             best = trainer.state.best_model_checkpoint
             saved = sort_checkpoints(str(folder), use_mtime=True, best_model_checkpoint=best)
             old = [each for each in saved[:-limit] if not best or Path(each) != Path(best)]
@@ -181,12 +181,12 @@ class _Checkpoints:
         return output
 
     @contextmanager
-    def _own_rotation(self) -> Iterator[int | None]:
+    def _own_rotation(self, is_joint: bool = True) -> Iterator[int | None]:
         """Turns the Trainer's rotation off if there is a log, and then yields its limit."""
         args = self._trainer.args
         limit, has_log = args.save_total_limit, self._log() is not None
-        if args.save_on_each_node:
-            has_log = _checkpoints.from_first_rank(lambda: has_log)
+        if args.save_on_each_node:  # Without the other ranks, it must assume that rank 0 has one.
+            has_log = not is_joint or _checkpoints.from_first_rank(lambda: has_log)
         if not has_log or limit is None or limit <= 0:
             yield None
             return
