@@ -104,7 +104,10 @@ void Monitor::note_judged(std::int64_t step, bool has_passed) {
   const auto is_inspection = [](const std::string& x) {
     return x == kFiniteValues || x == kReplicas;
   };
+  const std::int64_t clean = record_.clean().value_or(Moment{-1}).step;
+  const auto is_overcome = [&](const Verdict& each) { return each.step < clean; };
   const bool is_sound = has_passed && std::ranges::all_of(record_.failing(), is_inspection) &&
+                        std::ranges::all_of(record_.faulty(), is_overcome) &&
                         record_.causes(OnFault::kThrowIfDamaged).empty() && !record_.wrong_since();
   if (log_->has_started() && misses_ == 0) write("judged", {{"step", step}, {"sound", is_sound}});
 }

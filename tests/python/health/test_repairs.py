@@ -16,8 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from byzccl._inputs.arguments import to_local
 from byzccl._views.answer import answer
-from byzccl._views.run_view import follow
 from ranks import listen, on_ranks
+from views import follow
 
 
 class Job:

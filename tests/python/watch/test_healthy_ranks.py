@@ -157,7 +157,7 @@ def test_against_faults_runs_on_any_number_of_ranks_and_says_what_it_chose(n):
 
     chosen = 'uses clipped_mean(f=1,centered=1), algorithm="sketched"'
     # A single rank also takes in its first check when it closes.
-    lines = [line for line in run(n, body)[0] if n > 1 or "operators were verified" not in line]
+    lines = [line for line in run(n, body)[0] if n > 1 or "] step 0:" not in line]
     assert len(lines) == 2
     assert all(
         line.endswith(f"{chosen}.") if n == 4 else "[too-few-voters]" in line for line in lines
