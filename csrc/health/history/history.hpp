@@ -42,6 +42,7 @@ class History {
 
   /// Returns the entry's run, or nothing if it only repeats an earlier one. @throws MalformedEntry
   std::optional<std::size_t> add(std::size_t log, const Json& entry);
+  /// The same for a step.
   std::optional<std::size_t> add_step(std::size_t log, const LoggedStep& step);
   /// @param is_one_entry  whether just one entry is cut off. Up to 0.8.0 that is ignored.
   void note_gap(std::size_t log, const std::string& what, bool is_one_entry = false);
@@ -103,7 +104,10 @@ class History {
   void reach(Run& run, std::int64_t step);
   void find_parent(Run& run, std::int64_t step, std::optional<double> clean_time);
   void add_finding(Run& run, const Json& entry, std::int64_t step);
-  void note_devices(Run& run, const Json& entry, std::int64_t step);
+  void lose_entries(Run& run, const std::string& what);
+  void count_entries(Run& run, std::int64_t last);
+  void void_checks_before_loads(const Run& run);
+  void note_incident(Run& run, const Json& entry, std::int64_t step);
   void release(const Run& run, const Machine& machine);
   double end_of(const Run& run) const;
   Judgement with_later_runs(const Run& run, std::optional<CheckpointStatus> own) const;
