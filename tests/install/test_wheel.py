@@ -35,7 +35,7 @@ LIBRARIES = {"_C.so", f"libbyzccl.{SO}", f"libbyzccl_attack.{SO}", "libbyzccl_to
 if extension_has_cuda():
     LIBRARIES |= {f"libbyzccl_cuda.{SO}", "libbyzccl_torch_cuda.so"}
 # Libraries that every Linux system has, or that `import torch` loads before ours.
-FROM_SYSTEM = {"libc.so.6", "libm.so.6", "libstdc++.so.6", "libgcc_s.so.1"}
+FROM_SYSTEM = {"libc.so.6", "libm.so.6", "libstdc++.so.6", "libgcc_s.so.1", "libz.so.1"}
 FROM_SYSTEM |= {"ld-linux-x86-64.so.2", "ld-linux-aarch64.so.1"}
 FROM_TORCH = {"libc10.so", "libtorch_cpu.so", "libtorch_python.so"}
 # The libraries that are linked to CUDA, and loaded only with a CUDA tensor.
