@@ -60,7 +60,8 @@ struct Damaged {
   std::string source = {};  ///< the source that can show that the damage has gone, if it is another
 };
 
-/// An earlier run has confirmed a faulty device among these ranks. The check does not pass.
+/// An earlier run has confirmed a faulty device among these ranks. The check passes only if all
+/// their gradients are excluded.
 struct Distrusted {
   std::int64_t step = 0;
   std::vector<int> ranks;

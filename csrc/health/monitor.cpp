@@ -269,6 +269,8 @@ bool Monitor::take_inspection(const std::string& source, std::int64_t step,
     const bool is_pass = passed != nullptr && passed->step == step;
     has_passed |= is_pass;
     if (!is_extra || !is_pass) take(source, finding);
+    if (std::holds_alternative<Distrusted>(finding))
+      has_passed |= std::ranges::count(record_.failing(), source) == 0;
   }
   return has_passed;
 }

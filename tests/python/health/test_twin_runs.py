@@ -132,13 +132,15 @@ def test_a_recommended_checkpoint_is_the_twins(kind, entry, fault, first, bad, t
         assert "[non-finite-update]" in str(outcomes[0].warnings) and answer[0]["bad"]
     elif wrong and wrong == discarded:
         assert any("[sum-discarded]" in str(each.warnings) for each in outcomes)
-    elif outcomes[0].metrics.get("byzccl/left_out") and advised > first:
+    elif outcomes[bad].metrics.get("byzccl/left_out") and advised > first:
         # The steps without the device's gradient count, although they are not the twin's.
         (verdict, *_) = json.loads(cli("top", log, "--json")[1])["faults"]
         assert is_sound(verdict["last_clean_optimizer_step"]) and answer[0]["bad"]
         assert verdict["step"] < outcomes[0].metrics["byzccl/last_clean_step"]
         assert is_sound(int(chosen.stem) if chosen else 0) or int(chosen.stem) > advised - EVERY
-        assert all(x.checkpoints[advised] == outcomes[0].checkpoints[advised] for x in outcomes)
+        replicas = [k for k in range(RANKS) if twin[k].checkpoints == twin[bad].checkpoints]
+        held = [outcomes[k].checkpoints[advised] for k in replicas]
+        assert len(held) > 1 and held == held[:1] * len(held)
     else:
         assert is_sound(advised) and is_sound(int(chosen.stem) if chosen else 0)
         assert outcomes[0].warnings and answer[0]["bad"]

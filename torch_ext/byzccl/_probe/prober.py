@@ -345,9 +345,10 @@ class Prober:
                 site, model, work, evidence.confirmed, max_bytes, self._interrupts
             )
             findings, gradients = self._run_batches(examination, sources)
-            self._has_passed = is_sound and all(
-                each.outcome == "healthy" for each in findings.values()
-            )
+            # The record knows whether a confirmed device's gradient is excluded.
+            faulty = {x.job_rank for x in self._monitor.record.verdicts() if x.outcome == "device"}
+            others = (x for k, x in findings.items() if self._ranks.job_ranks[k] not in faulty)
+            self._has_passed = is_sound and all(each.outcome == "healthy" for each in others)
             return findings, gradients
         stopped = Diagnosis("inconclusive", self._why_stopped, is_quiet=True)
         return dict.fromkeys(range(size), stopped) | evidence.confirmed, {}
