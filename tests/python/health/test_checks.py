@@ -67,9 +67,12 @@ def test_all_outputs_know_of_a_faulty_device(rank, check, tmp_path):
     assert metrics.keys() == keys and all(map(math.isfinite, metrics.values()))
     assert metrics["byzccl/faulty_devices"] == metrics["byzccl/left_out"] == 1
     ddp.module[0].state_dict()
-    assert any("is saving may be damaged" in line for line in said) == (rank == BAD)
+    # Probes confirm the device sooner, so that the others have passed a later one without it.
+    is_clean_again = check == "probe_every"
+    warns = rank == BAD and not is_clean_again
+    assert any("is saving may be damaged" in line for line in said) == warns
     state = robust.state_dict()
-    assert state["last_clean_step"] == 3
+    assert state["last_clean_step"] == (12 if is_clean_again else 3)
     assert robust.excluded[BAD] == state["excluded"][BAD] == left_out > 0
     if rank == 0:
         entries = [json.loads(line) for line in log.read_text().splitlines()]
