@@ -79,7 +79,7 @@ class Damaged:
 
 @dataclass(frozen=True)
 class Distrusted:
-    """An earlier run has confirmed a faulty device among these ranks. The check does not pass."""
+    """An earlier run has confirmed a faulty device among these ranks."""
 
     step: int
     ranks: Sequence[int]
