@@ -192,13 +192,13 @@ class _GuardsCheckpoints(Strategy):
 
     def remove_checkpoint(self, filepath: _Path) -> None:
         if not self._keep_if_needed(filepath):
-            self._remove_own_part(filepath)
             super().remove_checkpoint(filepath)
         elif self.is_global_zero:
             self._remove(Path(filepath))
 
-    def _remove_own_part(self, filepath: _Path) -> None:
-        pass
+    def _log_for(self, filepath: _Path) -> Path | None:
+        """Returns the run log if that decides about the checkpoint, so that rank 0 acts for all."""
+        return self._log() if self._is_training and _is_followed(filepath) else None
 
     def _remove(self, checkpoint: Path) -> None:
         for file in _with_own_files(checkpoint):
@@ -206,8 +206,8 @@ class _GuardsCheckpoints(Strategy):
 
     def _keep_if_needed(self, filepath: _Path) -> bool:
         """Renames a checkpoint that is about to go if a restart may need it, and deletes those
-        that none needs any more. Returns whether the log decides, and so rank 0 acts for all."""
-        if not self._is_training or not _is_followed(filepath) or (log := self._log()) is None:
+        that none needs any more. Returns whether the log decides."""
+        if (log := self._log_for(filepath)) is None:
             return False
         if not self.is_global_zero:
             return True
@@ -289,9 +289,10 @@ class RobustDDPStrategy(_strategy.Arguments, _GuardsCheckpoints, _LogsMetrics, D
         self._loaded = state, own, checkpoint.get("global_step", 0)
         return checkpoint
 
-    def _remove_own_part(self, filepath: _Path) -> None:
-        if self._has_own_file():
+    def remove_checkpoint(self, filepath: _Path) -> None:
+        if self._has_own_file() and self._log_for(filepath) is None:
             self.checkpoint_io.remove_checkpoint(_own_file(filepath, self.global_rank))
+        super().remove_checkpoint(filepath)
 
     def _has_own_file(self) -> bool:
         has_momentum = self.robust is not None and self.robust._has_momentum
