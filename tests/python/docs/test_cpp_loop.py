@@ -55,7 +55,8 @@ def test_a_ruined_job_restarts_by_itself_and_ends_like_a_healthy_one(tmp_path, h
     output = run_loop(torchrun(3, restarts=1), "faults", "cpu", tmp_path, "--fault=ruin", STEPS)
     assert f"resumed from {tmp_path}/step-25.pt" in output
     assert accuracy_in(output) == accuracy_in(healthy[1])
-    assert "The job finished" in report(tmp_path, has_alarm=False)
+    summary = report(tmp_path, has_alarm=False)
+    assert "The job finished" in summary and "Alarms in run 1" in summary
     page = (tmp_path / "run.html").read_text()
     assert "Alarms in run 1" in page and "[parameter-jumped]" in page
     assert "steps 25 to 74" in page

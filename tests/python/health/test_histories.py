@@ -84,7 +84,7 @@ def test_a_gap_counts_as_a_failed_check_and_is_named(tmp_path, job, caplog, cli,
     caplog.clear()
     assert byzccl.newest_clean_checkpoint(tmp_path, log, allow_unchecked=True).name == "5.pt"
     assert caplog.messages[0].startswith("[log-incomplete]") and gap in caplog.messages[0]
-    assert gap in json.dumps(json.loads(cli("top", log, "--json")[1])["answer"])
+    assert gap in cli("report", log)[1]
     caplog.clear()
     Scripted(MACHINES, log).close()
     assert "trusts any device" in caplog.text and gap in caplog.text

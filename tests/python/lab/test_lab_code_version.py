@@ -62,6 +62,14 @@ def test_files_that_the_settings_name_count(tmp_path: Path):
     assert code_version.version_of(settings) != before
 
 
+def test_a_module_counts_once_however_many_settings_name_it():
+    def version(**settings):
+        return code_version.version_of(settings, lambda name: name.partition(":")[0].encode())
+
+    once = version(model="mine:model")
+    assert version(model="mine:model", rule="mine:rule") == once != version(model="other:model")
+
+
 def test_a_module_that_is_not_there_is_reported():
     with pytest.raises(ValueError, match="No module named 'no_such_module'"):
         code_version.version_of({"model": "no_such_module:function"})

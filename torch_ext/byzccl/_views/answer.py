@@ -165,10 +165,16 @@ def answer(view: RunView) -> list[Notice]:
     if not any(notice.bad for notice in notices):
         title = "No faulty device and no suspect" + " in the newest run" * (view.run > 1)
         notices.insert(0, Notice(title, [_of_checks(view)]))
+    return sorted(notices + remarks(view), key=lambda notice: not notice.bad)
+
+
+def remarks(view: RunView) -> list[Notice]:
+    """Returns the last notices of answer(), which even a short summary has."""
+    notices = []
     if view.gap:
         lines = [f"It counts as a failed check, because {view.gap}."]
         notices.append(Notice("The log has a gap", lines))
     run, earlier = view.earlier_alarms
     if earlier:
         notices.append(Notice(f"Alarms in run {run}", [f"[{x.code}] {x.said}" for x in earlier]))
-    return sorted(notices, key=lambda notice: not notice.bad)
+    return notices

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from byzccl import _C
 from byzccl._inputs.user_input import printable
 from byzccl._page import Cell, Notice, Picture, Section, Table, html, literal, picture
-from byzccl._views.answer import answer, state_of
+from byzccl._views.answer import answer, remarks, state_of
 from byzccl._views.checkpoints import Checkpoint, checkpoints_in
 from byzccl._views.files import RunFiles
 from byzccl._views.run_view import RunView, far
@@ -265,7 +265,7 @@ def report(
             content["checkpoints"] = [each._asdict() | {"path": str(each.path)} for each in found]
         print(json.dumps({**content, **damage.content(), "answer": list(map(asdict, notices))}))
         return status
-    for notice in *shown, *chosen:
+    for notice in *shown, *remarks(view), *chosen:
         print(*map(printable, (notice.title, *notice.lines)), sep="\n  ")
     print(state_of(view))
     print(f"{view.steps} steps: {out}" if view.steps else f"{span}: {out}")

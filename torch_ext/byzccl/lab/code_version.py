@@ -85,18 +85,18 @@ def version_of(settings: Mapping[str, Any], code_of: Callable[[str], bytes] = ow
     and formatting are ignored. Raises ValueError if a module does not exist. For many experiments,
     pass a cached own_code() as `code_of`.
     """
-    digest = hashlib.sha256(library().encode())
-    for name, value in sorted(settings.items()):
+    files = set[bytes]()  # Several settings may name one module.
+    for name, value in settings.items():
         if not isinstance(value, str):
             continue
         kind, _, place = value.partition(":")
         if name == "graph":
             if kind == "file" and user_path(place).is_file():
-                digest.update(read_text(user_path(place)).encode())
+                files.add(read_text(user_path(place)).encode())
         # mnist:data names a folder, although it looks like module:function.
         elif named.is_function(value) and not (name == "data" and kind in data.IN_FOLDERS):
-            digest.update(code_of(value))
-    return digest.hexdigest()[:16]
+            files.add(code_of(value))
+    return hashlib.sha256(b"".join([library().encode(), *sorted(files)])).hexdigest()[:16]
 
 
 @cache
