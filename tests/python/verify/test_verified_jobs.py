@@ -60,8 +60,9 @@ def test_a_job_keeps_its_bits_until_a_defect_is_named(form, wrapper, n, tmp_path
         rate, operators = (0.5, ["gelu"]) if n > 1 else (1, ["gelu", "_log_softmax"])
         with DefectiveKernels(rate if rank == n - 1 else 0, operators):
             take_steps(model, optimizer, 7)
-        is_excluded = form == "robustify" and n == 3  # The checks of the others then count.
-        assert owner.metrics()["byzccl/last_clean_step"] == (12 if is_excluded else 4)
+        # The others' checks count once the device is excluded, unless it owns a shard.
+        is_harmless = (form, wrapper, n) == ("robustify", "ddp", 3)
+        assert owner.metrics()["byzccl/last_clean_step"] == (12 if is_harmless else 4)
         assert owner.verdicts()[0].last_clean_step == 4
         return owner.verdicts(), said
 
