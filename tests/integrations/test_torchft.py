@@ -324,6 +324,7 @@ def test_the_watch_ignores_a_suspect_and_begins_again_after_a_restart(tmp_path):
         ("suspect", 2),
         ("end", None),
         ("start", None),
+        ("judged", 6),
         ("end", None),
     ]
     assert [number for event, number in events if event == "step"] == list(range(6))
