@@ -60,7 +60,7 @@ const Message* find_message(std::string_view code);
 const Message& message_of(std::string_view code);
 
 /// Returns the first `most_letters` of a text, with "?" for those that could forge or hide the text
-/// of a log, such as line breaks and a terminal's escapes.
+/// of a log, such as line breaks and escape sequences.
 std::string printable(std::string_view text, std::size_t most_letters = std::string_view::npos);
 
 /// Fills in a message's texts from the object `values`, which it makes printable().

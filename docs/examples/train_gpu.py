@@ -138,7 +138,7 @@ def main() -> int:
     log = args.out / "run.jsonl"
     saved = byzccl.newest_clean_checkpoint(args.out, log, allow_unchecked=True)
     if saved is None and byzccl.list_checkpoints(args.out, log):
-        raise SystemExit(f"All checkpoints in {args.out} may be damaged. Move them to begin anew.")
+        raise SystemExit("All checkpoints may be damaged. Use another --out to start from scratch.")
     if args.fsdp:
         fully_shard(model, mesh=init_device_mesh(device.type, (dist.get_world_size(),)))
     parallel = model if args.fsdp else DistributedDataParallel(model)

@@ -47,7 +47,7 @@ struct CheckpointOptions {
 /// not resume from a damaged one. Only the times of the files are read, so a copy must keep them.
 /// The call changes no file and does not communicate. Before a job's first run, the folder and the
 /// log need not exist. If it returns nothing although list_checkpoints() finds some, a job should
-/// stop, and not begin anew.
+/// stop instead of starting from scratch.
 /// @param log  the file that all runs of the job were given as their log. Its rotated parts and the
 ///             logs of the job's other models are read too.
 /// @throws InvalidArgument if `log` is no run log, or the pattern is empty or absolute

@@ -152,7 +152,7 @@ std::optional<LinePart> parse_object(std::string_view text, bool has_ranks) {
   return std::optional<LinePart>(std::in_place, std::in_place_type<Json>, std::move(entry));
 }
 
-/// Up to 0.6.0, a name that was no UTF-8 was written with lone surrogates, which the parser
+/// Earlier releases wrote a name that is not UTF-8 with lone surrogates, which the parser
 /// refuses.
 std::string without_surrogates(std::string_view text) {
   std::string plain;

@@ -75,7 +75,7 @@ def test_a_job_goes_through_a_flip_a_ruin_and_a_rollback(tmp_path, report):
     assert sorted(x.name for x in (tmp_path / "all").glob("*.pt")) == ["step-175.pt", "step-200.pt"]
 
 
-def test_a_job_does_not_begin_anew_beside_rejected_checkpoints(tmp_path, healthy):
+def test_a_job_does_not_start_from_scratch_beside_rejected_checkpoints(tmp_path, healthy):
     folder = shutil.copytree(healthy[0], tmp_path / "copy")
     log = folder / "run.jsonl"
     log.write_text(log.read_text().splitlines(keepends=True)[0] + '{"event":"che')

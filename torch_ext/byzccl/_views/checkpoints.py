@@ -54,7 +54,7 @@ def newest_clean_checkpoint(
     not resume from a damaged one. Only the times of the files are read, so a copy must keep them.
     The call changes no file and does not communicate. It logs a warning if it passes over newer
     checkpoints. Before a job's first run, the folder and the log need not exist. If it returns None
-    although list_checkpoints() finds some, a job should stop, and not begin anew.
+    although list_checkpoints() finds some, a job should stop instead of starting from scratch.
 
     Raises InvalidArgument for invalid types and values, and if `log` is no run log. Raises OSError
     if a file cannot be read.

@@ -80,7 +80,7 @@ def latest(folders: Sequence[Path], log: Path, pattern: str) -> Path | None:
     if found:
         raise InvalidArgument(
             f"every checkpoint in {folders[0]} may be damaged; `byzccl report {log}` says why. To "
-            "resume from one all the same, give its path. To start anew, move them away"
+            "resume from one all the same, give its path. To start from scratch, move them away"
         )
     return None
 
