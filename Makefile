@@ -85,14 +85,14 @@ SEEDS :=
 FUZZ_SECONDS := 120
 # Of `make nightly`: PARTS=soak does that one, as the workflow does on machines of their own.
 PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations test-aarch64 \
-         asan-whole tsan-whole schedules simulate source-install-test ptx simulate-losses battery \
+         asan-whole tsan-whole schedules simulate source-install-test slurm-test ptx simulate-losses battery \
          soak stalls fuzz tidy gpu-report gpu-oldest
 
 .PHONY: docs-setup reference help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
         slow-test slow-ctest slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
         tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
         asan-build asan-whole tsan tsan-build tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
-        models bench wheel wheel-aarch64 gpu-build gpu-oldest gpu-bundle gpu-suite gpu-report clean
+        slurm-test models bench wheel wheel-aarch64 gpu-build gpu-oldest gpu-bundle gpu-suite gpu-report clean
 
 help:
 	@echo 'Usual targets'
@@ -309,6 +309,12 @@ install-test: build
 source-install-test: package
 	$(call stage,Installs from a source distribution and from git)
 	@$(PYTEST) tests/install/from_sources.py
+
+slurm-test: build
+	$(call stage,Programs under Slurm)
+	@.ci/setup slurmctld slurmd slurm-client iproute2 openmpi-bin mpich
+	@$(BUILD) torch_on_cpu
+	@$(PYTEST) tests/install/under_slurm*.py
 
 docs-setup: setup
 	@$(BIN)/python -m pip install -q --disable-pip-version-check -r docs/requirements.txt

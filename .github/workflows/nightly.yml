@@ -27,6 +27,7 @@ jobs:
           - torch-suite
           - test-integrations
           - source-install-test
+          - slurm-test
           - asan-whole
           - tsan-whole
           - schedules
@@ -51,6 +52,9 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0  # `make tidy` compares with earlier commits
+      - name: Allow the user namespace in which the test's Slurm runs
+        if: matrix.part == 'slurm-test'
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run nightly PARTS=${{ matrix.part }}
 
   aarch64:
