@@ -156,8 +156,7 @@ class GroupReduceScatter(RobustReduceScatter):
             held.restore_earlier()
 
     def _is_ordinary(self, whole: torch.Tensor) -> bool:
-        is_isolated = self._isolation.expects(self._group)
-        return not is_isolated and not whole.is_complex() and self._selections.is_ordinary()
+        return not self._isolation.expects(self._group) and not whole.dtype.is_complex
 
     def _may_overlap(self, op: _ReduceOp) -> bool:
         group = self._group
@@ -175,17 +174,18 @@ class GroupReduceScatter(RobustReduceScatter):
         op: _ReduceOp,
         async_op: bool = False,
     ) -> None:
-        if not self._may_overlap(op):
-            self._selections.begin(input_tensor)
-            if self._is_ordinary(input_tensor):
-                factor = _factor(op, self._selections.n)
-                self._selections.scatter(
-                    self._name, self._communicator, input_tensor, factor, output_tensor, self._index
-                )
-            else:
-                self._start(output_tensor, input_tensor, group.rank(), op)()
+        selections, index = self._selections, self._index
+        ballot = selections.ordinary_ballot(index, input_tensor)
+        if ballot is not None and self._is_ordinary(input_tensor):
+            factor = _factor(op, selections.n)
+            selections.scatter(
+                self._name, self._communicator, input_tensor, factor, output_tensor, index, ballot
+            )
             return
-        self._selections.begin(input_tensor)
+        selections.begin(input_tensor)
+        if not self._may_overlap(op):
+            self._start(output_tensor, input_tensor, group.rank(), op)()
+            return
         shard = torch.empty_like(output_tensor)  # FSDP reads its output in the meantime.
         held = self._held = HeldGradient(self._group, output_tensor.zero_(), None)
         start = partial(self._start, shard, input_tensor, group.rank(), op)
@@ -203,7 +203,7 @@ class GroupReduceScatter(RobustReduceScatter):
             if stream is not None:  # This stream reuses the input, and reads the gradients.
                 torch.cuda.current_stream(shard.device).wait_stream(stream)
 
-        self._selections.passes.defer(finish)
+        selections.passes.defer(finish)
 
 
 class SplitReduceScatter(GroupReduceScatter):

@@ -52,6 +52,8 @@ class Selections:
         self._compared = range(voter % subgroups, n, subgroups)
         self._is_captured = False
         self.step = step
+        self._ordinary: dict[int, _C.Ballot | None] = {}
+        """What ordinary_ballot() has returned in this step, for each communicator."""
         self.rule = ""
         """The rule's canonical text."""
         self.use_rule(core_rule(rule))
@@ -85,6 +87,7 @@ class Selections:
         if self._is_captured and rule.text != self.rule:
             raise capture.unchangeable("the rule")
         self.rule, self.parsed_rule = rule.text, rule
+        self._ordinary.clear()
 
     @property
     def may_isolate(self) -> bool:
@@ -102,6 +105,7 @@ class Selections:
         if self._is_captured and step != self.step:
             raise capture.unchangeable("weights and participating")
         self.step = step
+        self._ordinary.clear()
 
     def report(self) -> _C.Report | None:
         return self.tally.last()
@@ -145,6 +149,7 @@ class Selections:
         """Makes the next selection the first of its step. A step that never ends has no limit."""
         self.watched.end_step()
         self.of_step.clear()
+        self._ordinary.clear()
         for budget in self.budgets:
             budget.begin_step()
         for series in self._series.values():
@@ -229,9 +234,19 @@ class Selections:
         if gradient.is_cuda and not self._options.planned:
             ballot.set_layout(self._series[index].add(gradient, result.dtype, self.may_narrow))
 
-    def is_ordinary(self) -> bool:
-        """Returns whether the next selection is neither measured nor captured by a CUDA graph."""
-        return self.watched.measuring() is None and not capture.is_capturing(self._device)
+    def ordinary_ballot(self, index: int, gradient: torch.Tensor) -> _C.Ballot | None:
+        """Returns the ballot for scatter(), or None if this step needs begin() and start().
+
+        It decides once in each step, for the communicator of that index.
+        """
+        if index not in self._ordinary:
+            ballot, self._device = None, gradient.device
+            is_special = self.waits_for_hosts or self.is_tampered or self.watched.measuring()
+            if not is_special and not capture.is_capturing(self._device):
+                ballot = self.ballot(index)
+                ballot.discards_input = True
+            self._ordinary[index] = ballot
+        return self._ordinary[index]
 
     def scatter(
         self,
@@ -241,14 +256,13 @@ class Selections:
         factor: float,
         shard: torch.Tensor,
         index: int,
+        ballot: _C.Ballot,
     ) -> None:
-        """Does what start() and its Wait do for FSDP's own buffers, if is_ordinary().
+        """Does what start() and its Wait do for FSDP's own buffers, with an ordinary_ballot().
 
         It runs for each group in each step, so it leaves out what only other calls need.
         """
         try:
-            ballot = self.ballot(index, name)
-            ballot.discards_input = True
             self._announce_series(ballot, index, gradient, shard)
             pending = communicator._reduce_scatter_buffers(
                 shard, gradient, self.parsed_rule, ballot
