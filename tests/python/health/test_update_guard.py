@@ -2,11 +2,14 @@
 """An optimizer applies no gradient that is not finite, and all else behaves as without byzccl."""
 
 import copy
+import cProfile
+import pstats
 
 import pytest
 import torch
 from job_kinds import Ddp, Fsdp
 from torch import inf, nan, nn
+from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl import _C
@@ -125,6 +128,31 @@ def test_the_programs_hook_and_other_models_keep_their_nan():
     torch.optim.SGD(other.parameters()).step()
     job.update()
     assert seen[0].isnan().all() and is_finite(job.net) and not is_finite(other)
+
+
+def calls_of_small_optimizers(layers):
+    """Returns the function calls for each optimizer in the first update and in a later one."""
+    model = DistributedDataParallel(nn.Sequential(*(nn.BatchNorm1d(4) for _ in range(layers))))
+    optimizers = [torch.optim.SGD([each], 1e-3) for each in model.parameters()]
+    byzccl.robustify(model, against="faults")
+    calls, last = [], model.module[-1].bias
+    for step in range(4):
+        model.zero_grad()
+        (model(torch.randn(8, 4)) * torch.randn(8, 4)).sum().backward()
+        last.grad[0], before = nan if step == 2 else 1, last.clone()
+        with cProfile.Profile() as profile:
+            for optimizer in optimizers:
+                optimizer.step()
+        assert torch.equal(last, before) == (step == 2)
+        calls.append(pstats.Stats(profile).total_calls / len(optimizers))
+    return calls[0], calls[-1]
+
+
+@on_ranks(3)
+def test_an_optimizer_for_each_parameter_is_guarded_without_a_walk_of_the_model():
+    calls_of_small_optimizers(1)  # The first step of a process imports modules.
+    small, large = calls_of_small_optimizers(4), calls_of_small_optimizers(32)
+    assert large[0] <= small[0] and large[1] <= 1.05 * small[1]
 
 
 class Descent(torch.optim.Optimizer):

@@ -19,7 +19,7 @@ from byzccl._health.findings import Finding
 from byzccl._health.interrupts import tolerating_errors
 from byzccl._health.model import Model
 from byzccl._health.monitor import Monitor
-from byzccl._health.optimizers import Listener, listen, parameters_of
+from byzccl._health.optimizers import Listener, ParameterIds, listen, parameters_of
 from byzccl._health.replica_comparison import Held, ReplicaComparison, renormed_ids
 from byzccl._health.replica_vote import Outcome
 from byzccl._torch.autograd import is_in_backward, version_of
@@ -57,6 +57,7 @@ class ModelReplicas(ReplicaComparison, Listener):
         self._has_origins = False
         self._has_loaded = weakref.WeakKeyDictionary[Optimizer, bool]()
         """For each optimizer that has stepped, whether it has loaded a state since then."""
+        self._own_ids = ParameterIds(lambda: set(map(id, model().parameters.values())))
         listen(self)
 
     def after_load(self) -> None:
@@ -65,6 +66,7 @@ class ModelReplicas(ReplicaComparison, Listener):
 
     def before_step(self, monitor: Monitor) -> Sequence[Finding]:
         """The first probe comes too late to tell damage from ranks that have begun differently."""
+        self._own_ids.forget()
         if self._has_origins or monitor.settings.verify_every:
             return ()
         if torch.is_grad_enabled() and not (is_in_backward() or is_capturing()):
@@ -89,21 +91,25 @@ class ModelReplicas(ReplicaComparison, Listener):
         flags = self._has_loaded
         flags[optimizer] = False
         with tolerating_errors():
+            are_own = self._own_ids.match(optimizer)
             if has_loaded is None:
                 hook = optimizer.register_load_state_dict_post_hook(
                     lambda loading: flags.update({loading: True})
                 )
                 weakref.finalize(optimizer, weakref.finalize(self, hook.remove).detach)
-                self._note_origins(self._stand_ins())
-            if optimizer.state or has_loaded:
+                if not all(are_own):
+                    self._note_origins(self._stand_ins())
+            if (optimizer.state or has_loaded) and (any(are_own) or self._has_stand_in(optimizer)):
                 self._note_state(optimizer)
+
+    def _has_stand_in(self, optimizer: Optimizer) -> bool:
+        ids = set(map(id, self._stand_ins().values()))
+        return not ids.isdisjoint(map(id, parameters_of(optimizer)))
 
     def _note_state(self, optimizer: Optimizer) -> None:
         """It marks all parameters, because each rank of a sharded optimizer steps other ones."""
-        own = set(map(id, [*self._model().parameters.values(), *self._stand_ins().values()]))
-        if not own.isdisjoint(map(id, parameters_of(optimizer))):
-            self._before_load, steps = set(self._reported), steps_of(optimizer)
-            self._began_with = {k: hash((x, steps)) for k, x in self._began_with.items()}
+        self._before_load, steps = set(self._reported), steps_of(optimizer)
+        self._began_with = {k: hash((x, steps)) for k, x in self._began_with.items()}
 
     def applies(self, monitor: Monitor) -> bool:
         return len(monitor.ranks.machines) > 1

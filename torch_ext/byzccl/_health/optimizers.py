@@ -7,6 +7,7 @@ import os
 import weakref
 from collections import Counter
 from collections.abc import Callable
+from typing import TypeAlias
 
 import torch
 from torch.optim import Optimizer
@@ -28,8 +29,10 @@ class Listener:
         pass
 
 
-_listeners: dict[weakref.ref[Listener], int] = {}
+_Listeners: TypeAlias = dict[weakref.ref[Listener], int]
 """Each has the id of its process, because a forked child inherits them."""
+_told_before: _Listeners = {}
+_told_after: _Listeners = {}
 
 
 class _GraphBreaks:
@@ -53,11 +56,20 @@ def listen(listener: Listener, owner: object = None, *, breaks_graphs: bool = Fa
 
     Listeners see a step() under torch.compile only while one of them `breaks_graphs`.
     """
-    _listeners[weakref.ref(listener, lambda gone: _listeners.pop(gone, None))] = os.getpid()
+    reference = weakref.ref(listener, _forget)
+    if type(listener).before_call is not Listener.before_call:
+        _told_before[reference] = os.getpid()
+    if type(listener).after_call is not Listener.after_call:
+        _told_after[reference] = os.getpid()
     _hooks.keep_for(listener if owner is None else owner)
     if breaks_graphs:
         _breaks.add(1)
         weakref.finalize(listener, _breaks.add, -1)
+
+
+def _forget(reference: weakref.ref[Listener]) -> None:
+    _told_before.pop(reference, None)
+    _told_after.pop(reference, None)
 
 
 def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
@@ -72,9 +84,14 @@ def found_inf_of(optimizer: Optimizer) -> torch.Tensor | None:
 
 @outside_compiler
 def _tell(optimizer: Optimizer, has_ended: bool) -> None:
-    for reference, process in _listeners.copy().items():
-        if process == os.getpid() and (listener := reference()) is not None:
-            (listener.after_call if has_ended else listener.before_call)(optimizer)
+    own = os.getpid()
+    for reference, process in (_told_after if has_ended else _told_before).copy().items():
+        if process != own or (listener := reference()) is None:
+            continue
+        if has_ended:
+            listener.after_call(optimizer)
+        else:
+            listener.before_call(optimizer)
 
 
 @constant_in_compiler
@@ -95,6 +112,26 @@ def _after(optimizer: Optimizer, *_: object) -> None:
 
 
 _hooks = StepHooks(_before, _after)
+
+
+class ParameterIds:
+    """Finds a model's parameters in optimizers, of which there may be one for each parameter."""
+
+    def __init__(self, find: Callable[[], set[int]]) -> None:
+        """`find` walks the model. It runs only for a parameter that is not known to be in it."""
+        self.find = find
+        self._known: set[int] = set()
+
+    def forget(self) -> None:
+        """Call it in each step, because another tensor may get the id of a replaced parameter."""
+        self._known = set()
+
+    def match(self, optimizer: Optimizer) -> list[bool]:
+        """Returns whether the model has each parameter of the optimizer."""
+        ids = [*map(id, parameters_of(optimizer))]
+        if not self._known.issuperset(ids):
+            self._known = self.find()
+        return [each in self._known for each in ids]
 
 
 class Optimizers:
@@ -164,7 +201,7 @@ class ModelOptimizers(Optimizers, Listener):
     def __init__(self, reductions: Callable[[], int]) -> None:
         super().__init__()
         self.reductions = reductions
-        self._ids: Callable[[], set[int]] = set
+        self._ids = ParameterIds(set)
         self._has_own = False
         self._updates = self._updated_at = self._resumed_at = 0
         self._gaps = Counter[int]()
@@ -173,7 +210,7 @@ class ModelOptimizers(Optimizers, Listener):
 
     def follow(self, owner: object, ids: Callable[[], set[int]]) -> None:
         """Counts while `owner` lives. `ids` gives those of the model's parameters."""
-        self._ids = ids
+        self._ids = ParameterIds(ids)
         listen(self, owner)
 
     def note(self, optimizer: Optimizer) -> None:
@@ -185,7 +222,7 @@ class ModelOptimizers(Optimizers, Listener):
                 self._gaps.clear()
 
     def holds_parameters(self, optimizer: Optimizer) -> bool:
-        return not self._ids().isdisjoint(map(id, parameters_of(optimizer)))
+        return any(self._ids.match(optimizer))
 
     def updates_model(self, optimizer: Optimizer) -> bool:
         """Returns whether it holds the model's parameters, or master weights in their place.
@@ -196,11 +233,12 @@ class ModelOptimizers(Optimizers, Listener):
         if self._has_own:
             return self._stepped[optimizer]
         has_copies = not all(isinstance(x, torch.nn.Parameter) for x in parameters_of(optimizer))
-        return self.reductions() > 0 and (has_copies or self._ids is set)
+        return self.reductions() > 0 and (has_copies or self._ids.find is set)
 
     def after_call(self, optimizer: Optimizer) -> None:
         self.note(optimizer)
-        if self._stepped[optimizer] == self._has_own and self.reductions() != self._updated_at:
+        if self.reductions() != self._updated_at and self._stepped[optimizer] == self._has_own:
+            self._ids.forget()
             self._gaps[self.reductions() - self._updated_at] += 1
             self._updates, self._updated_at = self._updates + 1, self.reductions()
 

@@ -48,14 +48,20 @@ def _guard_call(optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> _Arg
         guard.apply(optimizer)
     if not callable(closure):
         return None
-    guarded = _GuardedClosure(closure, partial(guard.apply, optimizer))
+    guarded = _GuardedClosure(closure, partial(_guard_after_closure, guard, optimizer))
     if "closure" in kwargs:
         return args, kwargs | {"closure": guarded}
     return (args[0], guarded, *args[2:]), kwargs
 
 
+@outside_compiler
+def _guard_after_closure(guard: UpdateGuard, optimizer: Optimizer) -> None:
+    guard.apply(optimizer)
+
+
 def _guard_of(optimizer: Optimizer) -> UpdateGuard | None:
-    return _guards[optimizer]() if optimizer in _guards else None
+    guard = _guards.get(optimizer)
+    return None if guard is None else guard()
 
 
 class _GuardedClosure:
@@ -109,19 +115,18 @@ class UpdateGuard(Source, Listener):
     def has_new_gradients(self) -> bool:
         return self._optimizers.reductions() != self._guarded_at
 
-    @outside_compiler
     def apply(self, optimizer: Optimizer) -> None:
-        groups = optimizer.param_groups
-        first = next((each for group in groups for each in group["params"]), optimizer)
+        """It may run for each parameter, so it avoids keywords, which pybind11 matches slowly."""
+        reductions, is_replayed = self._optimizers.reductions(), self._is_replayed()
         unreadable = self._core.apply(
             local_gradients(optimizer),
-            first_parameter=id(first),
-            has_new_gradients=self.has_new_gradients(),
-            is_replayed=self._is_replayed(),
-            found_inf=found_inf_of(optimizer),
-            lasting=self._describe_lasting(optimizer) if self._lasting else None,
+            id(next(iter(parameters_of(optimizer)), optimizer)) if is_replayed else 0,
+            reductions != self._guarded_at,
+            is_replayed,
+            found_inf_of(optimizer),
+            self._describe_lasting(optimizer) if self._lasting else None,
         )
-        self._guarded_at = self._optimizers.reductions()
+        self._guarded_at = reductions
         if unreadable and not self._has_warned:
             self._has_warned = True
             say("update-not-guarded", count=unreadable)

@@ -63,13 +63,15 @@ class _Stepped:
 
 # These are shared by all calls of robustify, because each may guard one part of a model. They do
 # not refer to tensors: a weak reference would make torch.utils.swap_tensors fail.
-_guarded = WeakIdKeyDictionary()
-"""A _Guarded for each Reducer or engine, which keeps the parameters alive. The newest is last."""
+_guarded: dict[int, _Guarded] = {}
+"""By the id of each Reducer or engine, which keeps the parameters alive. The newest is last.
+
+The garbage collector may remove an entry at any time, so iterate over a copy.
+"""
 _names = WeakIdKeyDictionary()
 """The names of the guarded parameters of each module under FSDP, which swaps the tensors."""
 _coverages: weakref.WeakSet[Coverage] = weakref.WeakSet()
-_stepped = WeakIdKeyDictionary()
-"""A _Stepped for each optimizer."""
+_stepped = weakref.WeakKeyDictionary[torch.optim.Optimizer, _Stepped]()
 _strays = WeakIdKeyDictionary()
 """The ids of each optimizer's parameters that a warning has named."""
 _backend_guards = False
@@ -89,7 +91,8 @@ def guard(
     """
     ids = set(map(id, parameters))
     counter = None if reductions is None else weakref.WeakMethod(reductions)
-    _guarded[reducer] = _Guarded(ids, ids.union(map(id, copies)), counter)
+    _guarded[id(reducer)] = _Guarded(ids, ids.union(map(id, copies)), counter)
+    weakref.finalize(reducer, _guarded.pop, id(reducer), None).atexit = False
     listen(_listener, reducer)
 
 
@@ -99,7 +102,7 @@ def before_pass(reducer: object, module: torch.nn.Module, *, is_reduced: bool) -
     If a pass under no_sync() follows the reduction of a step, hooks note the gradients that it
     changes. Other passes get no hooks, so their backward passes run no Python.
     """
-    guarded = _guarded[reducer]
+    guarded = _guarded[id(reducer)]
     count = None if is_reduced or guarded.has_warned else guarded.reductions()
     if count is not None and count in (guarded.stepped_at, guarded.hooked_at):
         return
@@ -121,7 +124,7 @@ def trained_ids() -> set[int]:
 
 
 def _guarded_ids() -> list[set[int]]:
-    return [each.ids for each in _guarded.values()]
+    return [each.ids for each in _guarded.copy().values()]
 
 
 def guard_by_name(module: torch.nn.Module, name: str) -> None:
@@ -184,7 +187,8 @@ def _has_peers() -> bool:
 
 def _before_step(optimizer: torch.optim.Optimizer) -> None:
     """Checks an optimizer in its first step, and whenever its trainable parameters change."""
-    stepped = _stepped.setdefault(optimizer, _Stepped())
+    if (stepped := _stepped.get(optimizer)) is None:
+        stepped = _stepped[optimizer] = _Stepped()
     stepped.is_stepping = True
     ids = [id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
     if ids != stepped.ids:
@@ -197,18 +201,17 @@ def _before_step(optimizer: torch.optim.Optimizer) -> None:
 def _warn_of_opacus(optimizer: torch.optim.Optimizer) -> None:
     """Opacus replaces `grad` by a plain all-reduce of what it keeps in `summed_grad`."""
     private = {id(each) for each in parameters_of(optimizer) if "summed_grad" in vars(each)}
-    if any(each.counter and not each.ids.isdisjoint(private) for each in _guarded.values()):
+    if any(each.counter and not each.ids.isdisjoint(private) for each in _guarded.copy().values()):
         say("gradients-replaced", optimizer=type(optimizer).__name__, by="Opacus")
 
 
 def _after_step(optimizer: torch.optim.Optimizer) -> None:
     """Looks for a bypass. That must wait until after the step, whose closure may run the rule."""
-    stepped = _stepped.get(optimizer)
-    counts = {each: each.reductions() for each in _guarded.values()}
-    if stepped is None or all(count is None for count in counts.values()):
+    counts = {each: each.reductions() for each in _guarded.copy().values()}
+    if {*counts.values()} <= {None} or (stepped := _stepped.get(optimizer)) is None:
         return
-    ours = set[int]().union(*(each.stepped_ids for each in counts))
-    parameters = [p for group in optimizer.param_groups for p in group["params"] if id(p) in ours]
+    own = parameters_of(optimizer)
+    parameters = [p for each in counts for p in own if id(p) in each.stepped_ids]
     # The hooks run twice for a step() that calls that of its base class.
     if stepped.is_stepping:
         for each, count in counts.items():
@@ -292,6 +295,8 @@ def warn_of_late_pass() -> None:
 def warn_of_strays(optimizer: object, groups: Sequence[Sequence[torch.Tensor]]) -> None:
     """Warns if some of the parameters are in a robustified model, and others are in none."""
     ids = {id(parameter) for group in groups for parameter in group if parameter.requires_grad}
+    if len(ids) < 2 or any(ids <= each for each in _guarded_ids()):  # It spares a walk.
+        return
     # A Coverage itself warns of the unguarded parameters in its modules.
     inside = trainable_ids(root for each in _coverages for root in each.roots()).union(
         *_guarded_ids()

@@ -15,7 +15,7 @@ from functools import partial
 import torch
 
 from byzccl import _C
-from byzccl._health.optimizers import Listener, listen
+from byzccl._health.optimizers import Listener, listen, parameters_of
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.isolation import is_isolated
@@ -55,6 +55,8 @@ class RunningStatistics(Listener):
         self._is_in_pass = False
         self._thread: int | None = None
         """That of the last pass. Any other might meet the statistics in the middle of an update."""
+        self._until_look = 0
+        """The parameters that optimizers step before the next look at the layers."""
         if self._layers:
             self._core.remember(self._buffers())  # It allocates, which a CUDA graph must not.
             listen(self, root)
@@ -74,6 +76,7 @@ class RunningStatistics(Listener):
         if not self._layers or is_in_backward() or is_isolated():
             return
         self._catch_up()
+        self._until_look = 0
         self._is_in_pass, self._thread = self._is_training(), threading.get_ident()
         if self._is_in_pass:
             self._core.remember(self._buffers())
@@ -84,7 +87,11 @@ class RunningStatistics(Listener):
             self._core.undo_damage(self._buffers(), may_have_loaded=False)
 
     def before_call(self, optimizer: torch.optim.Optimizer) -> None:
-        self._catch_up()
+        """Small optimizers share a look, which would take longer than the step of each."""
+        self._until_look -= len(parameters_of(optimizer))
+        if self._until_look <= 0:
+            self._until_look = len(self._layers)
+            self._catch_up()
 
     def _catch_up(self) -> None:
         """Covers layers that the backward pass has run again, and a pass that skipped the hook."""

@@ -147,11 +147,13 @@ class WatchedChecks(Checks):
     def _find_replaced_gradients(self, optimizer: Optimizer) -> None:
         """A sum within one voter, as for tensor parallelism, undoes no decision of the rule."""
         monitor = self._monitor
+        stepped = {id(x): x.grad for x in parameters_of(optimizer) if x.grad is not None}
+        if not _C.groups_that_summed([*stepped.values()]):  # It spares a walk of the model.
+            return
         if monitor.model is None or (model := monitor.model()).ddp is None:
             return
-        guarded = set(map(id, model.parameters.values()))
-        stepped = (each.grad for each in parameters_of(optimizer) if id(each) in guarded)
-        for name in _C.groups_that_summed([each for each in stepped if each is not None]):
+        guarded = [stepped[key] for key in map(id, model.parameters.values()) if key in stepped]
+        for name in _C.groups_that_summed(guarded):
             rows = map(monitor.ranks.row_of, get_process_group_ranks(resolve_group(name)))
             if len(set(rows) - {None}) > 1:
                 values = {"optimizer": type(optimizer).__name__, "by": "an all-reduce of torch"}
