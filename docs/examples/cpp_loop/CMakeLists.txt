@@ -5,9 +5,10 @@ project(cpp_loop LANGUAGES CXX)
 if(NOT TARGET byzccl::torch)  # byzccl's own tests include this project.
   find_package(byzccl 0.8 REQUIRED COMPONENTS torch)
 endif()
+find_package(ZLIB REQUIRED GLOBAL)  # The pictures come in compressed files.
 
 add_executable(cpp_loop main.cpp)
-target_link_libraries(cpp_loop PRIVATE byzccl::torch)
+target_link_libraries(cpp_loop PRIVATE byzccl::torch ZLIB::ZLIB)
 
 # This library registers torch's CUDA operators. The program uses none of its symbols, so the linker
 # must be told to keep it.

@@ -4,15 +4,19 @@
 
 #pragma once
 
+#include <c10/util/safe_numerics.h>
 #include <torch/types.h>
+#include <zlib.h>
 
+#include <algorithm>
 #include <array>
+#include <cerrno>
 #include <cstdint>
-#include <cstdio>
 #include <filesystem>
 #include <memory>
 #include <stdexcept>
 #include <string>
+#include <system_error>
 #include <vector>
 
 namespace example {
@@ -25,32 +29,51 @@ struct Pictures {
 /// Where Debian's package dataset-fashion-mnist puts its files.
 const std::filesystem::path kDebian = "/usr/share/datasets/fashion-mnist";
 
-/// The bytes of an idx file behind its header, which is two zeros, the type 8, the number of sizes
-/// and the sizes. The file may be packed by gzip.
-inline std::vector<std::uint8_t> read_idx(const std::filesystem::path& folder, std::string name) {
-  if (!exists(folder / name)) name += ".gz";
-  if (!exists(folder / name)) {
-    throw std::runtime_error("there is no " + name + " in " + folder.string());
-  }
-  const std::string command = "cd '" + folder.string() + "' && gzip -dcf " + name;
-  const std::unique_ptr<FILE, int (*)(FILE*)> file(popen(command.c_str(), "r"), &pclose);
+/// Returns all bytes of a file, which may be compressed by gzip.
+inline std::vector<std::uint8_t> read_bytes(const std::filesystem::path& path) {
+  const std::unique_ptr<gzFile_s, int (*)(gzFile)> file(gzopen(path.c_str(), "rb"), &gzclose);
+  if (!file) throw std::system_error(errno, std::generic_category(), path.string());
   std::vector<std::uint8_t> bytes;
   std::array<std::uint8_t, 1 << 16> piece;
-  while (const std::size_t count = std::fread(piece.data(), 1, piece.size(), file.get())) {
-    bytes.insert(bytes.end(), piece.begin(), piece.begin() + static_cast<std::ptrdiff_t>(count));
+  for (int count = 0; (count = gzread(file.get(), piece.data(), piece.size())) > 0;) {
+    bytes.insert(bytes.end(), piece.begin(), piece.begin() + count);
   }
-  if (bytes.size() < 4 || bytes[2] != 8) throw std::runtime_error(name + " is no idx file");
-  bytes.erase(bytes.begin(), bytes.begin() + 4 + 4 * bytes[3]);
+  int status = Z_OK;
+  const char* const problem = gzerror(file.get(), &status);  // It begins with the path.
+  if (status != Z_OK) throw std::runtime_error(problem);
   return bytes;
+}
+
+/// Reads an idx file of bytes: two zeros, the type 8, the number of sizes, the sizes as big-endian
+/// 32-bit integers, and the values.
+inline torch::Tensor read_idx(std::filesystem::path path, std::uint8_t dimensions) {
+  if (!exists(path)) path += ".gz";
+  std::vector<std::uint8_t> bytes = read_bytes(path);
+  const std::array<std::uint8_t, 4> magic{0, 0, 8, dimensions};
+  const std::size_t header = 4 + 4 * std::size_t{dimensions};
+  if (bytes.size() < header || !std::equal(magic.begin(), magic.end(), bytes.begin())) {
+    throw std::runtime_error(path.string() + " has no valid idx header");
+  }
+  std::vector<std::int64_t> sizes(dimensions);
+  for (std::size_t i = 4; i < header; ++i) sizes[i / 4 - 1] = sizes[i / 4 - 1] * 256 + bytes[i];
+  std::uint64_t count = 0;
+  if (c10::safe_multiplies_u64(sizes, &count) || count != bytes.size() - header) {
+    throw std::runtime_error(c10::str(path.string(), " has ", bytes.size() - header,
+                                      " values, but its header says ", c10::IntArrayRef(sizes)));
+  }
+  return torch::from_blob(bytes.data() + header, sizes, torch::kUInt8).clone();
 }
 
 /// `part` is "train" or "t10k".
 inline Pictures read_pictures(const std::filesystem::path& folder, const std::string& part) {
-  auto x = read_idx(folder, part + "-images-idx3-ubyte");
-  auto y = read_idx(folder, part + "-labels-idx1-ubyte");
-  const auto count = static_cast<std::int64_t>(y.size());
-  return {torch::from_blob(x.data(), {count, 28 * 28}, torch::kUInt8).clone(),
-          torch::from_blob(y.data(), {count}, torch::kUInt8).to(torch::kInt64)};
+  const torch::Tensor x = read_idx(folder / (part + "-images-idx3-ubyte"), 3);
+  const torch::Tensor y = read_idx(folder / (part + "-labels-idx1-ubyte"), 1);
+  if (y.numel() == 0 || !x.sizes().equals({y.numel(), 28, 28}) || y.max().item<int>() > 9) {
+    throw std::runtime_error(
+        (folder / part).string() +
+        "-* must have pictures of 28 x 28 pixels, each with a label from 0 to 9");
+  }
+  return {x.flatten(1), y.to(torch::kInt64)};
 }
 
 /// Ten pictures of noise, and noise on top: for machines without any files.
