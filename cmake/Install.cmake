@@ -33,7 +33,8 @@ if(TARGET byzccl_torch)
   if(BYZCCL_TORCH_WITH_CUDA)
     install(TARGETS byzccl_torch_cuda LIBRARY DESTINATION ${CMAKE_INSTALL_LIBDIR})
   endif()
-  install(FILES torch_ext/csrc/byzccl_data_parallel.hpp torch_ext/csrc/byzccl_drift.hpp
+  install(FILES torch_ext/csrc/byzccl_data_parallel.hpp torch_ext/csrc/byzccl_defects.hpp
+    torch_ext/csrc/byzccl_drift.hpp
     torch_ext/csrc/byzccl_quorum.hpp torch_ext/csrc/byzccl_reducer.hpp
     torch_ext/csrc/byzccl_rendezvous.hpp torch_ext/csrc/byzccl_torch.hpp
     torch_ext/csrc/byzccl_verifier.hpp torch_ext/csrc/byzccl_world.hpp TYPE INCLUDE)

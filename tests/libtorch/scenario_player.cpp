@@ -6,7 +6,6 @@
 
 #include <ATen/CPUGeneratorImpl.h>
 #include <torch/cuda.h>
-#include <torch/library.h>
 #include <torch/nn/modules/batchnorm.h>
 #include <torch/nn/modules/linear.h>
 #include <torch/nn/utils/clip_grad.h>
@@ -18,6 +17,7 @@
 #include <byzccl/attack_transport.hpp>
 #include <byzccl/health.hpp>
 #include <byzccl_data_parallel.hpp>
+#include <byzccl_defects.hpp>
 #include <cmath>
 #include <cstdlib>
 #include <filesystem>
@@ -81,13 +81,6 @@ std::unique_ptr<torch::optim::Optimizer> optimizer_of(const json& kind,
                                                       const torch::nn::Module& module) {
   if (kind == "adam") return std::make_unique<torch::optim::Adam>(module.parameters(), 0.03);
   return std::make_unique<torch::optim::SGD>(module.parameters(), 0.5);
-}
-
-at::Tensor faulty_mm(const at::Tensor& a, const at::Tensor& b) {
-  at::Tensor result = a.new_empty({a.size(0), b.size(1)});
-  at::mm_out(result, a, b);
-  result[0][0].neg_();
-  return result;
 }
 
 void flip(const at::Tensor& tensor) {
@@ -276,9 +269,12 @@ class Job {
   }
 
   void compute_gradients(int step, const Events& events) {
-    const auto key = world_.device.is_cuda() ? c10::DispatchKey::CUDA : c10::DispatchKey::CPU;
-    torch::Library kernels(torch::Library::IMPL, "aten", key, __FILE__, __LINE__);
-    if (events.contains("faulty_device")) kernels.impl("mm", TORCH_FN(faulty_mm));
+    const byzccl::torch::DefectiveKernels kernels(
+        {.rate = 1,
+         .operators = {"mm"},
+         .kind = "stuck",
+         .device = world_.device.type(),
+         .is_deferred = !events.contains("faulty_device")});
     net_->zero_grad();
     const int passes = program_.at("passes");
     for (int index = 0; index < passes; ++index) {

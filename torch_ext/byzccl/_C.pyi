@@ -277,6 +277,22 @@ class Wire:
         captured_byte: int | None,
     ) -> None: ...
 
+class DefectiveKernels:
+    rate: float
+    strikes: int
+    def __init__(
+        self,
+        operators: list[str],
+        kind: str,
+        device: device,
+        seed: int,
+        max_strikes: int | None,
+    ) -> None: ...
+    @staticmethod
+    def default_operators() -> list[str]: ...
+    def install(self) -> None: ...
+    def uninstall(self) -> None: ...
+
 class Adversary:
     def __init__(self, attack: str) -> None: ...
     def craft(

@@ -21,7 +21,7 @@ namespace example {
 inline constexpr std::string_view kUsage = R"(
 usage: cpp_loop [faults|attackers|krum] [cpu|cuda] [FOLDER] [OPTION...]
   FOLDER         keeps the run log and the checkpoints, from which the next run resumes
-  --fault=NAME   attacker (the default), flip, ruin, all or none
+  --fault=NAME   attacker (the default), device, flip, ruin, all or none
   --steps=N      trains until the next multiple of N steps (300)
   --data=FOLDER  has the four idx files of Fashion-MNIST)";
 
@@ -56,7 +56,7 @@ inline Arguments parse_arguments(int argc, char** argv) {
   for (const std::string& word : std::vector<std::string>(argv + 1, argv + argc)) {
     const std::string value = word.substr(word.find('=') + 1);
     if (word.starts_with("--fault=")) {
-      arguments.fault = one_of(value, {"attacker", "flip", "ruin", "all", "none"});
+      arguments.fault = one_of(value, {"attacker", "device", "flip", "ruin", "all", "none"});
     } else if (word.starts_with("--steps=")) {
       arguments.steps = positive_number(value);
     } else if (word.starts_with("--data=")) {

@@ -6,7 +6,9 @@
 #include <torch/nn/module.h>
 
 #include <byzccl_data_parallel.hpp>
+#include <byzccl_defects.hpp>
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <utility>
 
@@ -15,6 +17,7 @@
 namespace example {
 
 /// - "attacker": the last rank sends -10 times its gradient, if two others can outvote it.
+/// - "device": the last rank computes wrong matrix products, after a quarter of the steps.
 /// - "flip": one bit of one weight flips on rank 0, after half of the steps.
 /// - "ruin": that bit flips on all ranks, so no replica can repair it.
 /// - "all": a flip after a quarter of the steps, a ruin after half, and a rollback after three
@@ -27,7 +30,10 @@ class Drill {
         flips_(has_all_ || arguments.fault == "ruin" ||
                (arguments.fault == "flip" && world.rank == 0)),
         is_first_rank_(world.rank == 0),
-        steps_(arguments.steps) {}
+        steps_(arguments.steps) {
+    if (arguments.fault == "device" && world.rank == world.size - 1)
+      defect_.emplace(byzccl::torch::DefectOptions{.rate = 0, .device = world.device.type()});
+  }
 
   byzccl::torch::DataParallelOptions with_attack(byzccl::torch::DataParallelOptions options) const {
     if (attacks_) options.tamper = [](const torch::Tensor& gradients) { gradients.mul_(-10); };
@@ -36,9 +42,10 @@ class Drill {
 
   /// The flip is transient, so it spares a run that has resumed from a checkpoint.
   void before_step(std::int64_t step, const torch::nn::Module& model) {
-    if (step == 0) has_begun_anew_ = true;
+    if (defect_ && step >= steps_ / 4) defect_->set_rate(0.5);
+    if (step == 0) is_first_run_ = true;
     const bool is_early_flip = has_all_ && is_first_rank_ && step == steps_ / 4 + 3;
-    if (!has_begun_anew_ || !(is_early_flip || (flips_ && step == steps_ / 2 + 3))) return;
+    if (!is_first_run_ || !(is_early_flip || (flips_ && step == steps_ / 2 + 3))) return;
     constexpr int kTopExponentBit = 1 << 30;
     // A change of data() leaves no trace in autograd, like a fault of the memory.
     const torch::Tensor weights = model.children().back()->named_parameters()["weight"].data();
@@ -57,7 +64,8 @@ class Drill {
   const bool is_first_rank_;
   const std::int64_t steps_;
   bool has_had_spike_ = false;
-  bool has_begun_anew_ = false;
+  bool is_first_run_ = false;
+  std::optional<byzccl::torch::DefectiveKernels> defect_;
 };
 
 }  // namespace example

@@ -1,8 +1,11 @@
 # SPDX-License-Identifier: MIT
 """The C++ loop survives each of its faults, and `byzccl report` shows them from its run log."""
 
+import gzip
 import re
 import shutil
+import struct
+from math import prod
 
 import pytest
 from cpp_loop import NEEDS_LOOP, accuracy_in, mpirun, run_loop, torchrun
@@ -41,6 +44,12 @@ def test_an_attacker_in_krums_ring_is_named(tmp_path, report):
     assert accuracy_in(output) > 0.7
     assert output.count("[suspect-rank]") == 1 and "rank 4 (" in output
     assert "Rank 4 (" in report(tmp_path, has_alarm=True)
+
+
+def test_a_faulty_device_is_named(tmp_path, report):
+    output = run_loop(torchrun(3), "faults", "cpu", tmp_path, "--fault=device", STEPS)
+    assert re.search(r"rank 2 \(.*\) has a faulty device", output)
+    assert "Faulty device: rank 2" in report(tmp_path, has_alarm=True)
 
 
 @NEEDS_MPI
@@ -103,3 +112,33 @@ def test_each_run_continues_where_the_last_has_ended(tmp_path):
 @pytest.mark.parametrize("word", ["fault", "--fault=fire", "--steps=0", "--steps=3x", "--help"])
 def test_a_bad_argument_is_refused(word):
     assert "usage: cpp_loop" in run_loop([], word, status=1)
+
+
+def idx(*sizes, value=1):
+    return struct.pack(f">I{len(sizes)}I", 0x800 + len(sizes), *sizes) + bytes([value]) * prod(
+        sizes
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "problem"),
+    [
+        ("images-idx3-ubyte.gz", gzip.compress(idx(8, 28, 28)), None),
+        ("images-idx3-ubyte.gz", gzip.compress(idx(8, 28, 28))[:-4], "unexpected end of file"),
+        ("images-idx3-ubyte", idx(8, 28, 28)[:-1], "6271 values, but its header says [8, 28, 28]"),
+        ("images-idx3-ubyte", idx(8, 28, 28)[:9], "no valid idx header"),
+        ("images-idx3-ubyte", idx(7, 28, 28), "each with a label"),
+        ("labels-idx1-ubyte", idx(8, value=10), "each with a label from 0 to 9"),
+    ],
+    ids=["whole", "cut archive", "cut values", "cut header", "few pictures", "unknown label"],
+)
+def test_only_whole_data_files_are_read_from_a_folder_of_any_name(tmp_path, name, content, problem):
+    (folder := tmp_path / "the lab's $data").mkdir()
+    for part in ("train", "t10k"):
+        (folder / f"{part}-images-idx3-ubyte.gz").write_bytes(gzip.compress(idx(8, 28, 28)))
+        (folder / f"{part}-labels-idx1-ubyte").write_bytes(idx(8))
+    (folder / f"train-{name}").write_bytes(content)
+    output = run_loop(
+        [], "faults", "cpu", "--steps=1", f"--data={folder}", status=int(bool(problem))
+    )
+    assert (problem or "accuracy after 1 steps") in output

@@ -8,7 +8,6 @@ import byzccl
 from bad_link import FAULTS, wrapped
 from bucket_cost import traced
 from byzccl import _C
-from byzccl.attack import DefectiveKernels
 from gpu import NEEDS_EMULATOR, by_itself, on_gpus
 from shards import batch
 from verified import verify_once
@@ -61,9 +60,15 @@ def test_the_tensors_of_a_list_share_the_launches_of_their_check():
             verified = verify_once(lambda: torch._foreach_mul_(tensors, 3.0))
         assert (verified.verified, verified.evidence) == ({"aten::_foreach_mul_": 1}, {})
         assert launches(calls) <= 7, calls
+        negate = torch.library.get_kernel("aten::_foreach_neg_", "CUDA")
         for wrong in (tensors[k] for k in (31, 32, 60, 61, 62)):
-            with DefectiveKernels(1, "_foreach_neg_", device="cuda") as kernels:
-                kernels._damage = lambda _, x=wrong: x.data[-1:].add_(1)
+
+            def faulty_negate(keys, operands, wrong=wrong):
+                negate.call_boxed(keys, operands)
+                wrong.data[-1:].add_(1)
+
+            with torch.library._scoped_library("aten", "IMPL") as kernels:
+                kernels.impl("_foreach_neg_", faulty_negate, "CUDA", with_keyset=True)
                 evidence = verify_once(lambda: torch._foreach_neg_(tensors)).evidence
             assert f"in 1 of {len(wrong)} elements" in evidence["aten::_foreach_neg_"]
 

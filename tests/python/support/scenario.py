@@ -23,7 +23,7 @@ class Event:
     | nan_weight, shift_weight | makes a weight NaN, or adds `value` times the rank to it |
     | nan_metric | makes a buffer NaN that the model does not use |
     | nan_gradient | makes an element of the gradient NaN after the reduction |
-    | faulty_device | gives one element of each result of aten::mm the wrong sign |
+    | faulty_device | gives four elements of each result of aten::mm the wrong sign |
     | bad_link | flips the top exponent bit of one element in each message of the reduction |
     | freeze, unfreeze | changes whether the first layer is trained |
     | save, load | writes or reads a checkpoint of the model, its optimizers and byzccl |

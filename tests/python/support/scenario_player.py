@@ -4,7 +4,7 @@
 import gc
 import json
 import os
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from unittest.mock import patch
 
 import torch
@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl.attack import DefectiveCollectives
+from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from ranks import forget_warnings
 
 WIDTH, CLASSES, BATCH = 16, 4, 64
@@ -48,12 +48,6 @@ def optimizer_of(kind, parameters):
     if kind == "adam":
         return torch.optim.Adam(parameters, 0.03, foreach=False)
     return torch.optim.SGD(parameters, 0.5, foreach=False)
-
-
-def faulty_mm(a, b):
-    result = torch.mm(a, b, out=a.new_empty(len(a), b.size(1)))
-    result[0, 0].neg_()
-    return result
 
 
 def flip(tensor):
@@ -131,10 +125,8 @@ class Job:
 
     def step(self, step, events):
         self.prepare(events)
-        with ExitStack() as stack:
-            if "faulty_device" in events:
-                kernels = stack.enter_context(torch.library._scoped_library("aten", "IMPL"))
-                kernels.impl("mm", faulty_mm, self.device.type.upper())
+        kernels = DefectiveKernels(1, "mm", kind="stuck", device=self.device)
+        with kernels if "faulty_device" in events else nullcontext():
             self.net.zero_grad()
             for index in range(passes := self.program.passes):
                 seed = 100 + (step * passes + index) * dist.get_world_size() + self.rank

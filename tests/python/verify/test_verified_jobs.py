@@ -3,7 +3,6 @@
 
 import os
 import time
-from contextlib import nullcontext
 
 import pytest
 import torch
@@ -125,7 +124,7 @@ def play(n, steps, defect, every=10, store=None, absent=(), **options):
             if core.begin_step(step):
                 verified.add(step)
                 kind, calls = defect(rank, step)
-                with Limited(calls, kind) if calls else nullcontext():
+                with DefectiveKernels(1, "mm", kind=kind, max_strikes=int(calls)):
                     x.mm(x)
             core.end_step(False)
         results = (core.collect(step, []) for core in cores.values())
@@ -134,16 +133,6 @@ def play(n, steps, defect, every=10, store=None, absent=(), **options):
         verdicts += [(step, rank, outcome) for rank, outcome, *_ in first[0]]
         problems += filter(None, [first[3]])
     return verdicts, verified, problems
-
-
-class Limited(DefectiveKernels):
-    def __init__(self, calls, kind):
-        super().__init__(calls > 0, "mm", kind=kind)
-        self.calls = calls
-
-    def _damage(self, x):
-        if self.strikes < self.calls:
-            super()._damage(x)
 
 
 def test_one_error_is_transient_and_is_followed_for_100_steps():

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Python bindings for adversaries, and for faults that a program injects into its own messages.
+// Python bindings for adversaries, and for faults that a program injects into its own messages
+// and kernels.
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
@@ -18,6 +19,7 @@
 #include <utility>
 #include <vector>
 
+#include "torch_ext/csrc/byzccl_defects.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/tensor/rows.hpp"
 
@@ -109,6 +111,24 @@ at::Tensor craft(Adversary& adversary, const at::Tensor& honest, const AttackCon
 }  // namespace
 
 void bind_attack(py::module_& m) {
+  py::class_<DefectiveKernels>(m, "DefectiveKernels")
+      .def(py::init([](std::vector<std::string> operators, std::string kind, at::Device device,
+                       std::uint64_t seed, std::optional<std::int64_t> max_strikes) {
+             return std::make_unique<DefectiveKernels>(
+                 DefectOptions{.operators = std::move(operators),
+                               .kind = std::move(kind),
+                               .device = device.type(),
+                               .seed = seed,
+                               .max_strikes = max_strikes,
+                               .is_deferred = true});
+           }),
+           py::arg("operators"), py::arg("kind"), py::arg("device"), py::arg("seed"),
+           py::arg("max_strikes"))
+      .def_static("default_operators", [] { return DefectOptions().operators; })
+      .def("install", &DefectiveKernels::install)
+      .def("uninstall", &DefectiveKernels::uninstall)
+      .def_property("rate", &DefectiveKernels::rate, &DefectiveKernels::set_rate)
+      .def_property("strikes", &DefectiveKernels::strikes, &DefectiveKernels::set_strikes);
   py::class_<Adversary>(m, "Adversary")
       .def(py::init([](const std::string& attack) { return Adversary(Attack::parse(attack)); }),
            py::arg("attack"))
