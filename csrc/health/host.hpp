@@ -23,6 +23,7 @@ class Host {
  public:
   virtual ~Host() = default;
 
+  virtual Language language() const { return Language::kCpp; }
   /// Shows a message to the user.
   virtual void log(const Warning& warning, Level level) = 0;
   /// Runs `work`, which may wait for a disk or the store. Python releases the GIL meanwhile.

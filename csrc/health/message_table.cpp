@@ -14,14 +14,16 @@ const std::string kNotClean =
 const std::string kRetries = "The write is tried again in each step";
 const std::string kRepairStorage = "Free some space, or correct the path or its permissions";
 const std::string kDeclare =
-    "If the parameter should differ between ranks, pass it to may_differ= or --may-differ";
+    "If the parameter should differ between ranks, pass it to "
+    "[[may_differ= or --may-differ|the option may_differ]]";
 const std::string kFreeze = "Freeze parameters that you do not train";
 const std::string kMissingState =
     "A restarted process probably lacks state that take_step uses, such as a GradScaler or a "
     "second optimizer. Pass it to Rendezvous.train() as `state`";
 const std::string kRelease =
     "Remove the host. If it was repaired, remove it from any exclude file, and call "
-    "robust.watch.release() or Verifier.release() with its rank, or start a new run log";
+    "[[robust.watch.release() or Verifier.release()|replica.release()]] with its rank, or start a "
+    "new run log";
 const Wording::Cases kDamageAdvice = {
     {"lasting",
      "Stop the job. {restart}. If the damage recurs, look for its cause in the data, the "
@@ -34,9 +36,11 @@ const Wording::Cases kDamageAdvice = {
      "model for debugging. {restart}"},
     {"untrained",
      "The job does not train these tensors, so it goes on. If the program has written the values, "
-     "keep them in a buffer that is not persistent. Otherwise stop the job. {restart}"},
+     "keep them in [[a buffer that is not persistent|a tensor that is no buffer of the module]]. "
+     "Otherwise stop the job. {restart}"},
     {"buffer",
-     "Wait for the next check, because DDP may overwrite the buffer with that of rank 0. "
+     "Wait for the next check, [[because DDP may overwrite the buffer with that of rank 0|because "
+     "the program may still overwrite the buffer]]. "
      "Another warning follows if the damage lasts"},
     {"mask",
      "If the program has written these values of -inf as a mask, let it do so before the first "
@@ -191,14 +195,15 @@ std::vector<Message> collective_messages() {
       {.code = "wrong-sum-kept",
        .seen =
            "the reduction of the gradients was wrong: {reason} (wrong sums so far: {wrong_sums})",
-       .action = {.cases = {{"small",
-                             "The optimizer got this result, because byzccl discards only errors "
-                             "that are larger than "
-                             "the norm of the terms. Later checkpoints may be damaged"},
-                            {"observed",
-                             "The optimizer got this result, because enforce is False. Later "
-                             "checkpoints may be "
-                             "damaged"}}},
+       .action =
+           {.cases = {{"small",
+                       "The optimizer got this result, because byzccl discards only errors "
+                       "that are larger than "
+                       "the norm of the terms. Later checkpoints may be damaged"},
+                      {"observed",
+                       "The optimizer got this result, because enforce is [[False|false]]. Later "
+                       "checkpoints may be "
+                       "damaged"}}},
        .advice = {kSelftest + ". {restart}"},
        .event = "collective",
        .repeat = Repeat::kTenfold,
@@ -206,7 +211,8 @@ std::vector<Message> collective_messages() {
       {.code = "non-finite-discarded",
        .seen = "too many ranks had a gradient that is not finite (discarded sums so far: "
                "{discarded_sums})",
-       .action = {"The result was replaced by zeros, as discard_non_finite=True asks"},
+       .action = {"The result was replaced by zeros, as "
+                  "[[discard_non_finite=True|discards_non_finite]] asks"},
        .advice = {"If this recurs, check the data and the learning rate"},
        .event = "discarded",
        .repeat = Repeat::kTenfold,
@@ -214,11 +220,12 @@ std::vector<Message> collective_messages() {
       {.code = "non-finite-update",
        .seen = "a gradient on {who} was not finite when the optimizer was about to apply it (such "
                "updates so far: {count})",
-       .action = {.cases = {{"enforced",
-                             "Each rank with such a gradient gave the optimizer zeros instead, and "
-                             "training continues"},
-                            {"observed",
-                             "The optimizer got this gradient, because enforce is False"}}},
+       .action =
+           {.cases = {{"enforced",
+                       "Each rank with such a gradient gave the optimizer zeros instead, and "
+                       "training continues"},
+                      {"observed",
+                       "The optimizer got this gradient, because enforce is [[False|false]]"}}},
        .advice =
            {"If this recurs, check the data and the learning rate, and test the hosts with `byzccl "
             "doctor --selftest`"},
@@ -226,20 +233,23 @@ std::vector<Message> collective_messages() {
        .alarm = "Gradients that are not finite"},
       {.code = "lasting-non-finite",
        .seen = "the gradient of {parameters} has not been finite in several updates in a row",
-       .action = {.cases = {{"isolated",
-                             "The other gradients are reduced without it, so they keep their "
-                             "updates and their "
-                             "protection. Their reduction is slower while this lasts"},
-                            {"rule",
-                             "None. The rule that you chose fails closed, so the other gradients "
-                             "of the same reduction "
-                             "are NaN too"},
-                            {"observed",
-                             "None, because enforce is False. The rule sees nothing else in the "
-                             "same reduction"}}},
+       .action =
+           {.cases =
+                {{"isolated",
+                  "The other gradients are reduced without it, so they keep their "
+                  "updates and their "
+                  "protection. Their reduction is slower while this lasts"},
+                 {"rule",
+                  "None. The rule that you chose fails closed, so the other gradients "
+                  "of the same reduction "
+                  "are NaN too"},
+                 {"observed",
+                  "None, because enforce is [[False|false]]. The rule sees nothing else in the "
+                  "same reduction"}}},
        .advice =
-           {"If you do not train a parameter, set its requires_grad to False before you wrap the "
-            "model, because nothing else clears its gradient. Otherwise, find the operation that "
+           {"If you do not train a parameter, [[set its requires_grad to False before you wrap the "
+            "model|call its requires_grad_(false) before you construct the replica]], because "
+            "nothing else clears its gradient. Otherwise, find the operation that "
             "gives NaN"}},
       {.code = "not-learning",
        .seen = "the job is not learning: {discarded} of the last {steps} steps had a discarded "
@@ -282,7 +292,8 @@ std::vector<Message> model_messages() {
                             {"third", "This attempt stops at its start"}}},
        .advice =
            {"Inspect the data and the learning rate before that step, or replace the hosts. To try "
-            "the same checkpoint there again, set on_fault=\"raise\" for one run"},
+            "the same checkpoint there again, set [[on_fault=\"raise\"|on_fault to "
+            "OnFault::kThrow]] for one run"},
        .alarm = "Restarts do not help"},
       {.code = "other-group-failed",
        .seen = "{who}, with another part of the model, failed the check of {source}",
@@ -300,16 +311,17 @@ std::vector<Message> model_messages() {
                              "Discard the checkpoints that this rank has saved since the last "
                              "check that passed. " +
                                  kDeclare},
-                            {"kept", kDeclare +
-                                         ". Otherwise repair it with byzccl.check_replicas(), or "
-                                         "stop the job. {restart}"}}},
+                            {"kept",
+                             kDeclare + ". Otherwise [[repair it with byzccl.check_replicas(), or "
+                                        "|]]stop the job. {restart}"}}},
        .event = "damaged",
        .alarm = "Damaged replica"},
       {.code = "replica-changed",
        .seen = kDiffer,
        .action =
            {"It is left alone, because the first of these ranks has begun with or loaded other "
-            "values, changes it, does not train it, or has taken other steps, as under Join. Its "
+            "values, changes it, does not train it, or has taken other steps[[, as under Join|]]. "
+            "Its "
             "copy "
             "may be the right one. " +
             kNotClean},
@@ -335,7 +347,7 @@ std::vector<Message> model_messages() {
        .event = "rounding",
        .repeat = Repeat::kOnce},
       {.code = "replica-repaired",
-       .seen = "check_replicas() has repaired {place} on {who}",
+       .seen = "[[check_replicas()|byzccl]] has repaired {place} on {who}",
        .event = "damaged",
        .level = Level::kInfo,
        .alarm = "Damaged replica"},
@@ -387,24 +399,26 @@ std::vector<Message> gradient_messages() {
       {.code = "too-many-suspects",
        .seen = kExcess,
        .action = {.cases = {{"warn", "The training continues"},
-                            {"raise", "All ranks raise SuspectError"}}},
+                            {"raise", "All ranks [[raise|throw]] SuspectError"}}},
        .advice =
            {.cases = {{"warn",
                        "Replace their hosts or correct their data, and resume from a checkpoint"},
                       {"raise",
-                       "Replace their hosts or correct their data. To train on, call "
-                       "byzccl.watch(robust, policy=\"warn\", on_exceed=\"warn\") on every rank"}}},
+                       "Replace their hosts or correct their data. To train on, [[call "
+                       "byzccl.watch(robust, policy=\"warn\", on_exceed=\"warn\")|set watch.policy "
+                       "to kWarn and watch.throws_on_excess to false]] on every rank"}}},
        .event = "exceeded",
        .alarm = "Too many suspects"},
       {.code = "outlier-gradient",
        .seen = kOutlier,
        .action =
            {"The outlier was clipped or excluded before it reached the model. Further outliers are "
-            "only counted, in robust.altered"},
+            "only counted, in [[robust.altered|replica.hook().counts().altered]]"},
        .advice = {.cases = {{"centered",
                              "Nothing. Another warning follows if one rank is often an outlier"},
                             {"uncentered",
-                             "If you accumulate gradients without no_sync(), give the rule "
+                             "If you accumulate gradients [[without no_sync()|with "
+                             "replica.backward() in every pass]], give the rule "
                              "centered=1: it otherwise "
                              "shrinks the earlier passes too"}}},
        .event = "altered"},
@@ -414,8 +428,8 @@ std::vector<Message> gradient_messages() {
        .advice = {"If it recurs, inspect the rank's data and host"},
        .event = "altered"},
       {.code = "non-finite-steps",
-       .seen = "the gradient was not finite in the last {count} steps, which a GradScaler's "
-               "overflows do "
+       .seen = "the gradient was not finite in the last {count} steps, which a [[GradScaler|loss "
+               "scaler]]'s overflows do "
                "not explain, so the job is not learning",
        .action = {"None, because byzccl cannot exclude the cause"},
        .advice =
@@ -426,7 +440,8 @@ std::vector<Message> gradient_messages() {
        .seen = "{rule} has altered {altered} of {steps} steps{place}, for outliers of {who}",
        .action = {kContinues},
        .advice =
-           {"If these ranks are healthy, set robust.weights to each rank's number of tokens, use "
+           {"If these ranks are healthy, [[set robust.weights to each rank's number of tokens|give "
+            "replica.hook().use_vote() each rank's number of tokens as its weight]], use "
             "larger batches, or raise the rule's threshold"},
        .event = "altered"},
       {.code = "equal-gradients",
@@ -463,7 +478,8 @@ std::vector<Message> gradient_messages() {
        .advice =
            {"Shuffle the data across the ranks. If they are shuffled already, inspect the ranks. "
             "If "
-            "they cannot be shuffled and you train with SGD under DDP, try byzccl's momentum=0.9"},
+            "they cannot be shuffled and you train with SGD[[ under DDP|]], try byzccl's "
+            "[[momentum=0.9|option momentum with 0.9]]"},
        .event = "unfiltered"},
       {.code = "too-many-above-ceiling",
        .seen = "the gradients were {factor:.2g} times as far apart as usual, so more ranks have "
@@ -484,11 +500,12 @@ std::vector<Message> gradient_messages() {
                              "one in the same step, "
                              "so the model does not learn from them"},
                             {"observed",
-                             "None, because of enforce=False. They would be clipped or excluded"}}},
+                             "None, because [[of enforce=False|enforce is false]]. They would be "
+                             "clipped or excluded"}}},
        .advice =
            {"Look for corrupt batches, because the other gradients show no sign that the mean "
             "lacks these. If they come from one very rare label among common ones, restart "
-            "with robustify(..., ceiling=1e6)"},
+            "with [[robustify(..., ceiling=1e6)|a ceiling of 1e6]]"},
        .event = "altered"},
   };
 }
@@ -563,8 +580,9 @@ std::vector<Message> coverage_messages() {
       {.code = "checks-ended",
        .seen = "no more steps are verified, because {reason}",
        .action = {"Training continues unchanged, and no later step counts as clean"},
-       .advice = {"If memory is short, free some. Otherwise report this message. Pass verify_every "
-                  "to skip a failing test instead, or 0 to turn the checks off"},
+       .advice = {"If memory is short, free some. Otherwise report this message. [[Pass "
+                  "verify_every|Set verify.every]] to skip a failing test instead, or [[0|set it "
+                  "to 0]] to turn the checks off"},
        .event = "ended",
        .repeat = Repeat::kOnce,
        .alarm = "Checks are missing"},
@@ -576,9 +594,8 @@ std::vector<Message> coverage_messages() {
       {.code = "nothing-inspected",
        .seen = "a check has found no parameter or buffer that it can read, on any rank",
        .action = {"Such a check does not make a step clean"},
-       .advice = {"Train dense floating-point tensors with a torch.optim.Optimizer, or pass the "
-                  "module as "
-                  "byzccl.verify(model=...)"},
+       .advice = {"Train dense floating-point tensors[[ with a torch.optim.Optimizer, or pass the "
+                  "module as byzccl.verify(model=...)|]]"},
        .event = "verified",
        .repeat = Repeat::kOnce},
       {.code = "checks-resumed", .seen = "the devices are checked again", .level = Level::kInfo},
@@ -930,7 +947,7 @@ std::vector<Message> file_messages() {
       {.code = "momentum-absent",
        .seen = "the state holds no momentum of rank {rank}",
        .action = {"That momentum restarts from its next gradient"},
-       .advice = {"To keep it, let every rank save and load its own state_dict()"}},
+       .advice = {"To keep it, let every rank save and load its own [[state_dict()|archive]]"}},
       {.code = "momentum-of-unknown-rank",
        .seen = "rank {rank} loads momentum from a state of byzccl 0.2.0, which does not record its "
                "rank",
@@ -957,7 +974,7 @@ std::vector<Message> file_messages() {
       {.code = "log-empty",
        .seen = "no checkpoint is known to be clean, because {path} has no run",
        .action = {"All checkpoints count as unchecked"},
-       .advice = {"Give all runs of the job this file as log="}},
+       .advice = {"Give all runs of the job this file as their run log"}},
       {.code = "log-incomplete",
        .seen = "the run log {path} has a gap: {gap}",
        .action = {.cases = {{"choice", "The checkpoints in the gap count as damaged"},
@@ -1088,18 +1105,18 @@ std::vector<Message> communicator_messages() {
        .advice = {kTestLinks},
        .alarm = "Altered messages"},
       {.code = "replicas-healed",
-       .seen = "check_replicas() has found replicas that differ",
+       .seen = "[[check_replicas()|byzccl]] has found replicas that differ",
        .action = {"They were overwritten with the majority's copy"},
        .advice =
            {"Discard the checkpoints that those ranks have saved since the last check that passed"},
        .alarm = "Damaged replica"},
       {.code = "ranks-lost",
-       .seen = "ranks are lost under survive=True",
+       .seen = "ranks are lost under [[survive=True|the option survive]]",
        .action = {kContinues},
        .advice = {"Inspect their hosts"},
        .alarm = "Lost ranks"},
       {.code = "reconnected",
-       .seen = "a connection between live ranks broke under survive=True",
+       .seen = "a connection between live ranks broke under [[survive=True|the option survive]]",
        .action = {"The ranks have reconnected, and no step is lost"},
        .advice = {"If it recurs, inspect the network between those hosts"}},
       {.code = "too-many-lost",

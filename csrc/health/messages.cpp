@@ -55,12 +55,13 @@ const std::string& chosen(const Wording& wording, const Json& values) {
   return found->second;
 }
 
-std::string said_with(const std::string& seen, const Message& message, const Json& values) {
+std::string said_with(const std::string& seen, const Message& message, const Json& values,
+                      Language language) {
   std::string said = seen + ".";
   if (const std::string& action = chosen(message.action, values); !action.empty())
-    said += " Action taken: " + filled(action, values) + ".";
+    said += " Action taken: " + filled(in_language(action, language), values) + ".";
   if (const std::string& advice = chosen(message.advice, values); !advice.empty())
-    said += " What to do: " + filled(advice, values) + ".";
+    said += " What to do: " + filled(in_language(advice, language), values) + ".";
   return said;
 }
 
@@ -114,16 +115,29 @@ std::string printable(std::string_view text, std::size_t most_letters) {
   return shown;
 }
 
-Warning make_warning(std::string_view code, const Json& values, std::optional<std::int64_t> step,
-                     std::vector<int> job_ranks) {
-  const Message& message = message_of(code);
-  const std::string seen = filled(message.seen, values);
-  return {message.code, seen, std::move(job_ranks), step, said_with(seen, message, values)};
+std::string in_language(std::string_view text, Language language) {
+  std::string result;
+  for (auto open = text.find("[["); open != std::string_view::npos; open = text.find("[[")) {
+    const std::size_t bar = text.find('|', open), close = text.find("]]", open);
+    result += text.substr(0, open);
+    result += language == Language::kPython ? text.substr(open + 2, bar - open - 2)
+                                            : text.substr(bar + 1, close - bar - 1);
+    text.remove_prefix(close + 2);
+  }
+  return result.append(text);
 }
 
-Warning with_advice(Warning warning) {
+Warning make_warning(std::string_view code, const Json& values, std::optional<std::int64_t> step,
+                     std::vector<int> job_ranks, Language language) {
+  const Message& message = message_of(code);
+  const std::string seen = filled(in_language(message.seen, language), values);
+  return {message.code, seen, std::move(job_ranks), step,
+          said_with(seen, message, values, language)};
+}
+
+Warning with_advice(Warning warning, Language language) {
   warning.seen = printable(warning.seen);
-  warning.said = said_with(warning.seen, message_of(warning.code), {});
+  warning.said = said_with(warning.seen, message_of(warning.code), {}, language);
   std::ranges::sort(warning.job_ranks);
   const auto repeated = std::ranges::unique(warning.job_ranks);
   warning.job_ranks.erase(repeated.begin(), repeated.end());

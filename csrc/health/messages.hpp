@@ -24,6 +24,9 @@ enum class Level : std::uint8_t { kSilent = 0, kInfo = 20, kWarning = 30, kError
 enum class Repeat : std::uint8_t { kAlways, kOnce, kTenfold };
 bool is_due(Repeat repeat, std::int64_t count);
 
+/// The language in which a job trains. Advice names the options and functions of that API.
+enum class Language : std::uint8_t { kCpp, kPython };
+
 /// One text, or several of which the value "case" selects one.
 struct Wording {
   using Cases = std::vector<std::pair<std::string, std::string>>;
@@ -34,6 +37,7 @@ struct Wording {
 
 /// In a text, "{name}" stands for a value, and "{name:.2g}" or "{name:.1f}" for a rounded number.
 /// The monitor supplies "restart", which says from which checkpoint to restart.
+/// "[[a|b]]" stands for a in Python and for b in C++.
 struct Message {
   std::string code;
   std::string seen;
@@ -63,13 +67,16 @@ const Message& message_of(std::string_view code);
 /// of a log, such as line breaks and escape sequences.
 std::string printable(std::string_view text, std::size_t most_letters = std::string_view::npos);
 
+/// Returns a text of the table with only that language's alternatives.
+std::string in_language(std::string_view text, Language language);
+
 /// Fills in a message's texts from the object `values`, which it makes printable().
 /// @throws InvalidArgument if the code, a value or the case is unknown
 Warning make_warning(std::string_view code, const Json& values,
                      std::optional<std::int64_t> step = std::nullopt,
-                     std::vector<int> job_ranks = {});
+                     std::vector<int> job_ranks = {}, Language language = Language::kCpp);
 /// Adds the table's action and advice to a communicator's warning, which has only `seen`.
-Warning with_advice(Warning warning);
+Warning with_advice(Warning warning, Language language = Language::kCpp);
 
 /// Joins texts with `between`.
 std::string join(const std::vector<std::string>& texts, std::string_view between);

@@ -230,7 +230,7 @@ bool Monitor::tell(const Notice& notice, Json more) {
 
 Warning Monitor::worded(const Notice& notice) const {
   return make_warning(notice.code, joined({{"restart", advice(false)}}, notice.values), notice.step,
-                      notice.job_ranks);
+                      notice.job_ranks, host_.language());
 }
 
 std::string Monitor::advice(bool has_device) const {

@@ -189,6 +189,9 @@ class Monitor {
   void align(bool has_resumed) { record_.align(has_resumed); }
   void rewind(std::optional<std::int64_t> step) { record_.rewind(step); }
 
+  /// Returns the text of a notice, in the host's language and with the advice on checkpoints.
+  Warning worded(const Notice& notice) const;
+
  private:
   void take_damage(const std::string& source, const Damaged& damage);
   Standing standing_of_damage(std::int64_t step, const Notice& notice) const;
@@ -197,7 +200,6 @@ class Monitor {
   void miss(const Missed& missed);
   void correct_clean(const std::function<void()>& change);
   bool finds_shards();
-  Warning worded(const Notice& notice) const;
   std::string advice(bool has_device) const;
   Json coverage() const;
   Verdict blank_verdict(std::int64_t step, const std::string& outcome,

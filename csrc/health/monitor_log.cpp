@@ -163,7 +163,7 @@ void Monitor::write(const std::string& event, const Json& fields) {
 }
 
 void Monitor::say(const std::string& code, const Json& values, std::vector<int> job_ranks) {
-  say(make_warning(code, values, std::nullopt, std::move(job_ranks)));
+  say(make_warning(code, values, std::nullopt, std::move(job_ranks), host_.language()));
 }
 
 void Monitor::say(const Warning& warning) {

@@ -171,7 +171,7 @@ std::vector<Verdict> Monitor::announce(std::int64_t step, const Diagnosis& diagn
     // The group of a device decides whether its errors still reach the model.
     is_damage = ranks_.row_of(verdicts.front().job_rank) && (has_shards_ || action != "excluded");
   }
-  Warning warning = make_warning(code, values, step);
+  Warning warning = make_warning(code, values, step, {}, host_.language());
   log_->warnings().note(code);
   for (const Verdict& verdict : verdicts) {
     const Standing standing{verdict, code, warning.said, is_device, is_damage};

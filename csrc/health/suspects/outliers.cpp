@@ -297,7 +297,7 @@ void Outliers::exceed(Monitor& monitor, const Reasons& bad) {
                    {"case", options_.throws_on_excess ? "raise" : "warn"}};
   notice.fields = {{"ranks", rows_of(indices)}, {"evidence", evidence}};
   if (options_.throws_on_excess) {
-    excess_.emplace(make_warning(notice.code, notice.values, notice.step).text(), rows_of(indices));
+    excess_.emplace(monitor.worded(notice).text(), rows_of(indices));
     notice.level = Level::kSilent;
   } else {
     warned_.merge(indices);

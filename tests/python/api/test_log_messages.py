@@ -11,6 +11,7 @@ from pathlib import Path
 from string import Formatter
 
 import byzccl
+from byzccl import _C
 from byzccl._messages import MESSAGES, SECTIONS, recorders, relay, warn_in_python
 
 NODES = [
@@ -43,6 +44,26 @@ def test_each_code_is_used_and_each_warning_says_what_to_do():
     assert MESSAGES.keys() - CPP_CODES <= {x.value for x in nodes if isinstance(x, ast.Constant)}
     warnings = {code: each for code, each in MESSAGES.items() if each.level >= logging.WARNING}
     assert [code for code, each in warnings.items() if not (each.action and each.advice)] == []
+
+
+def test_no_message_that_cpp_can_give_names_pythons_api():
+    python = re.compile(
+        r"\b(robust|byzccl|torch|nn|Verifier|Rendezvous)\.\w|[a-z](?<!centered)=|\b(True|False|DDP|Join)\b|--m"
+        r"|robustify|no_sync|GradScaler|state_dict|check_replicas|verify_every|persistent\.|\[\["
+    )
+    rows = {code: row for each in _C.message_table(True).values() for code, row in each.items()}
+    # Only Python's hosts choose these cases.
+    for case in ("no step", "messages"):
+        assert not re.search(rf'Missed\b[^;]*"{case}"', CPP)
+        del rows["check-missed"][2][case]
+    found = []
+    for code in CPP_CODES:
+        for part in rows[code][:3]:
+            cases = part if isinstance(part, dict) else {"": part}
+            texts = [cases["c++"]] if "c++" in cases else cases.values()
+            found += [(code, match[0]) for text in texts for match in python.finditer(text)]
+    assert "outlier-gradient" in CPP_CODES and found == []
+    assert "in robust.altered" in MESSAGES["outlier-gradient"].action
 
 
 def test_no_call_bypasses_the_table_or_lacks_a_value():

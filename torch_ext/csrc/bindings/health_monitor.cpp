@@ -379,6 +379,7 @@ class PythonHost : public Host {
     return ranks_through(host().attr("ranks"), [this] { return py::object(host().attr("ranks")); });
   }
 
+  Language language() const override { return Language::kPython; }
   void log(const Warning& warning, Level level) override {
     class_of("byzccl._messages", "emit")(python_warning(warning), static_cast<int>(level));
   }
@@ -467,35 +468,41 @@ void translate_health_error(std::exception_ptr thrown) {
   }
 }
 
-Json json_of_wording(const Wording& wording) {
+Json json_of_wording(const Wording& wording, Language language) {
   Json cases = Json::object();
-  for (const auto& [name, text] : wording.cases) cases[name] = text;
-  return cases.empty() ? Json(wording.text) : cases;
+  for (const auto& [name, text] : wording.cases) cases[name] = in_language(text, language);
+  return cases.empty() ? Json(in_language(wording.text, language)) : cases;
 }
 
 void bind_messages(py::module_& m) {
-  m.def("message_table", [] {
-    Json table;
-    for (const Section& section : message_table()) {
-      for (const Message& x : section.messages) {
-        table[section.title][x.code] =
-            Json::array({x.seen, json_of_wording(x.action), json_of_wording(x.advice), x.event,
-                         x.level, x.repeat, x.alarm});
-      }
-    }
-    return table;
-  });
+  m.def(
+      "message_table",
+      [](bool is_for_cpp) {
+        const Language language = is_for_cpp ? Language::kCpp : Language::kPython;
+        Json table;
+        for (const Section& section : message_table()) {
+          for (const Message& x : section.messages) {
+            table[section.title][x.code] = Json::array(
+                {in_language(x.seen, language), json_of_wording(x.action, language),
+                 json_of_wording(x.advice, language), x.event, x.level, x.repeat, x.alarm});
+          }
+        }
+        return table;
+      },
+      py::arg("is_for_cpp") = false);
   m.def(
       "make_warning",
       [](const std::string& code, const py::object& values, std::optional<std::int64_t> step,
          const py::object& job_ranks) {
-        return python_warning(
-            make_warning(code, values_of(values), step, as<std::vector<int>>(job_ranks)));
+        return python_warning(make_warning(code, values_of(values), step,
+                                           as<std::vector<int>>(job_ranks), Language::kPython));
       },
       py::arg("code"), py::arg("values"), py::arg("step"), py::arg("job_ranks"));
   m.def(
       "with_advice",
-      [](const py::object& warning) { return python_warning(with_advice(warning_of(warning))); },
+      [](const py::object& warning) {
+        return python_warning(with_advice(warning_of(warning), Language::kPython));
+      },
       py::arg("warning"));
   m.def(
       "warning_text", [](const py::object& warning) { return Json(warning_of(warning).text()); },
