@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: MIT
 # byzccl_find_torch_wheel() finds torch in the layout of its wheel or the LibTorch archive. It
-# defines the targets wheel::c10, wheel::torch_cpu, wheel::torch_python and, with CUDA,
-# wheel::c10_cuda. find_package(Torch) is avoided because it requires nvcc and changes global flags.
-# This file is also part of the installed package.
+# defines the targets wheel::c10, wheel::torch_cpu, wheel::torch_python, wheel::cuda_operators and,
+# with CUDA, wheel::c10_cuda. find_package(Torch) is avoided because it requires nvcc and changes
+# global flags. This file is also part of the installed package.
 
 # Sets `result` to the version ("2.11") of the torch in the folder `root`, or to "" if it has none.
 function(byzccl_torch_version root result)
@@ -111,6 +111,13 @@ function(byzccl_find_torch_wheel)
     target_include_directories(wheel::${name} SYSTEM INTERFACE ${root}/include
       ${root}/include/torch/csrc/api/include)
   endforeach()
+  # Without this library torch sees no GPU. A program uses none of its symbols, so the linker must be
+  # told to keep it, in one word, as CMake would part a flag from its library.
+  add_library(wheel::cuda_operators INTERFACE IMPORTED GLOBAL)
+  if(EXISTS ${root}/lib/libtorch_cuda.so)
+    target_link_libraries(wheel::cuda_operators INTERFACE
+      -Wl,--push-state,--no-as-needed,${root}/lib/libtorch_cuda.so,--pop-state)
+  endif()
   target_link_libraries(wheel::torch_cpu INTERFACE wheel::c10)
   target_link_libraries(wheel::torch_python INTERFACE wheel::torch_cpu)
   # The options that the wheel was built with: these change what its headers declare.

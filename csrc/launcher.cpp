@@ -1,14 +1,23 @@
 // SPDX-License-Identifier: MIT
 #include <byzccl/launcher.hpp>
 
+#include <fcntl.h>
+#include <unistd.h>
+
+#include <algorithm>
 #include <byzccl/error.hpp>
 #include <charconv>
-#include <cstdlib>
 #include <functional>
 #include <limits>
+#include <numeric>
+#include <set>
 #include <sstream>
 #include <string_view>
 #include <utility>
+
+#include "csrc/environment.hpp"
+#include "csrc/host_list.hpp"
+#include "csrc/host_name.hpp"
 
 namespace byzccl {
 namespace launcher {
@@ -42,21 +51,15 @@ T parse_number(std::string_view text, const char* name, T least, T most) {
   return number;
 }
 
-/// Returns gpu07-ib for "gpu[07-09,12]-ib,login". A name may have several ranges.
-std::string first_host(std::string_view nodes) {
-  std::string host;
-  for (std::size_t at = 0; at < nodes.size() && nodes[at] != ','; ++at) {
-    if (nodes[at] != '[') {
-      host += nodes[at];
-      continue;
-    }
-    const std::size_t close = nodes.find(']', at);
-    BYZCCL_CHECK(close != std::string_view::npos, "SLURM_STEP_NODELIST lacks a \"]\": \"",
-                 nodes.substr(0, 40), "\"");
-    host += nodes.substr(at + 1, nodes.find_first_of("-,]", at) - at - 1);
-    at = close;
+/// Returns the hosts of a list such as "gpu[07-09,12]-ib,login", or none if it is malformed.
+std::vector<std::string> hosts_of(std::string_view list) {
+  std::vector<std::string> hosts;
+  for (const std::string_view entry : host_list_entries(list)) {
+    const HostPattern pattern(entry);
+    if (!pattern.is_valid() || hosts.size() + pattern.count() > kMostHosts) return {};
+    for (std::string& host : pattern.hosts()) hosts.push_back(std::move(host));
   }
-  return host;
+  return hosts;
 }
 
 /// Returns the entry of `node` in a list such as "4(x2),3", which stands for 4, 4, 3.
@@ -78,30 +81,67 @@ int tasks_on_node(const std::string& list, int node) {
   throw InvalidArgument(concat("SLURM_STEP_TASKS_PER_NODE has no entry for SLURM_NODEID=", node));
 }
 
+bool has_controlling_terminal() {
+  const int terminal = ::open("/dev/tty", O_RDONLY | O_NONBLOCK | O_CLOEXEC);
+  if (terminal >= 0) ::close(terminal);
+  return terminal >= 0;
+}
+
 bool has_same_place(const Launch& one, const Launch& other) {
   return one.rank == other.rank && one.size == other.size;
 }
 
 class Reader {
  public:
+  /// Reads this process's environment.
+  Reader() : Reader(environment_variable, std::nullopt) {}
   /// `text` returns a variable's value, or "" if it is not set.
-  explicit Reader(std::function<std::string(const char*)> text) : text_(std::move(text)) {}
+  Reader(std::function<std::string(const char*)> text, std::optional<bool> has_terminal)
+      : text_(std::move(text)), has_terminal_(has_terminal) {}
 
   Launch read() const {
     Launch launch = innermost();
     if (launch.size == 1) launch.local_size = 1;
     if (launch.local_size == 1) launch.local_rank = launch.local_rank.value_or(0);
-    launch.master_address = text_("MASTER_ADDR");
-    if (launch.launcher == Launcher::kSlurm) {
-      if (launch.master_address.empty())
-        launch.master_address = first_host(text_("SLURM_STEP_NODELIST"));
-      launch.master_port = port_of_step();
-    }
-    if (launch.master_address.empty() && launch.local_size == launch.size)
-      launch.master_address = "127.0.0.1";
+    launch.master_address = has("MASTER_ADDR") ? text_("MASTER_ADDR") : default_address(launch);
+    if (launch.launcher == Launcher::kSlurm) launch.master_port = port_of_step(step_id());
+    // The ranks on mpirun's own node may be in no step, or in another one than the others.
+    if (launch.launcher == Launcher::kMpirun && do_all_know_the_job(launch))
+      launch.master_port = port_of_step(0);
     if (launch.launcher != Launcher::kNone)
       launch.master_port = number("MASTER_PORT", 1, 65'535).value_or(launch.master_port);
     return launch;
+  }
+
+  std::string node_name() const {
+    // mpirun, or a launcher that is no step, may copy the variables of its own node to all others.
+    const bool is_task = has("SLURM_STEP_ID") && !is_under_mpirun();
+    if (is_task || !has("SLURM_JOB_NUM_NODES") || text_("SLURM_JOB_NUM_NODES") == "1")
+      return text_("SLURMD_NODENAME");
+    const std::string host = host_name();
+    const std::string without_domain = host.substr(0, host.find('.'));
+    const std::vector<std::string> nodes = hosts_of(text_("SLURM_JOB_NODELIST"));
+    return std::ranges::find(nodes, without_domain) != nodes.end() ? without_domain : "";
+  }
+
+  /// All ranks must get the same number, because their default options depend on it.
+  int ranks_per_node() const {
+    if (const std::optional<int> given = number(kTorch.local_size, 1)) return *given;
+    const Launch launch = innermost();
+    const int own = launch.local_size.value_or(1);
+    if (launch.launcher == Launcher::kSlurm)  // Slurm joins equal counts, as in "8(x4)".
+      return text_("SLURM_STEP_TASKS_PER_NODE").find(',') == std::string::npos ? own : 1;
+    std::optional<int> nodes = number("OMPI_MCA_orte_num_nodes", 1);
+    if (!nodes && own != launch.size) nodes = number("SLURM_JOB_NUM_NODES", 1);
+    const int full_nodes = launch.size / own;
+    return launch.size % own == 0 && nodes.value_or(full_nodes) == full_nodes ? own : 1;
+  }
+
+  std::optional<int> node_index(int global_rank) const {
+    const std::optional<int> size = number(kTorch.local_size, 1);
+    if (!size) return std::nullopt;
+    // torchrun numbers its nodes, which is right even if they differ in size.
+    return number("GROUP_RANK", 0).value_or(global_rank / *size);
   }
 
  private:
@@ -132,19 +172,31 @@ class Reader {
     return launch;
   }
 
+  /// Whether mpirun has started this process, or one of its ancestors.
+  bool is_under_mpirun() const {
+    if (has(kOpenMpi.rank) || has(kMvapich.rank)) return true;
+    if (!has(kHydra.rank)) return false;
+    // `srun --mpi=pmi2` sets PMI's rank and size as well, but no local rank.
+    return has(kHydra.local_rank) || has(kPals.local_rank) ||
+           text_(kHydra.rank) != text_(kSrun.rank) || text_(kHydra.size) != text_(kSrun.size);
+  }
+
   std::optional<Launch> of_mpirun() const {
-    const Names& pmi = has(kPals.local_rank) ? kPals : kHydra;
-    for (const Names* const names : {&kOpenMpi, &kMvapich, &pmi}) {
-      std::optional<Launch> launch = place(Launcher::kMpirun, *names);
+    if (!is_under_mpirun()) return std::nullopt;
+    for (const Names& names : {kOpenMpi, kMvapich, has(kPals.local_rank) ? kPals : kHydra}) {
+      std::optional<Launch> launch = place(Launcher::kMpirun, names);
       if (!launch) continue;
-      if (names == &pmi && !launch->local_rank) {  // `srun --mpi=pmi2` sets these two as well.
-        const std::optional<Launch> step = of_srun();
-        if (step && has_same_place(*step, *launch)) return std::nullopt;
-      }
       launch->supports_mpi = true;
       return launch;
     }
     return std::nullopt;
+  }
+
+  /// Whether the shell of `srun --pty` or of salloc has started this process, which no other task
+  /// then runs. The tasks of a step that was started there inherit SLURM_PTY_PORT, but no terminal.
+  bool is_in_interactive_shell() const {
+    return has("SLURM_PTY_PORT") && text_("SLURM_TASK_PID") != std::to_string(::getpid()) &&
+           (has_terminal_ ? *has_terminal_ : has_controlling_terminal());
   }
 
   Launch innermost() const {
@@ -155,8 +207,8 @@ class Reader {
     if (own && is_torchrun) return *own;
     std::optional<Launch> outer = of_mpirun();
     if (!outer) outer = of_srun();
-    // Task 0 of `srun --pty bash` is an interactive shell, whose programs no other task runs.
-    if (outer && outer->launcher == Launcher::kSlurm && outer->rank == 0 && has("SLURM_PTY_PORT"))
+    if (outer && outer->launcher == Launcher::kSlurm && outer->rank == 0 &&
+        is_in_interactive_shell())
       return own.value_or(Launch{});
     if (!own && !outer) refuse_incomplete_sets();
     if (!own) return outer.value_or(Launch{});
@@ -190,34 +242,85 @@ class Reader {
     }
   }
 
+  std::string first_host(const char* list) const {
+    if (!has(list)) return "";
+    const std::vector<std::string> hosts = hosts_of(text_(list));
+    BYZCCL_CHECK(!hosts.empty(), list, " lacks the form of a host list: \"",
+                 text_(list).substr(0, 40), "\"");
+    return hosts.front();
+  }
+
+  std::string default_address(const Launch& launch) const {
+    if (launch.launcher == Launcher::kSlurm && has("SLURM_STEP_NODELIST"))
+      return first_host("SLURM_STEP_NODELIST");
+    if (launch.local_size == launch.size) return "127.0.0.1";
+    // The step is that of mpirun's daemons, and may lack the node of rank 0.
+    return launch.launcher == Launcher::kMpirun ? first_host("SLURM_JOB_NODELIST") : "";
+  }
+
+  /// Open MPI passes none of Slurm's variables to the hosts that it reaches over ssh. Such a job
+  /// needs MASTER_ADDR.
+  bool do_all_know_the_job(const Launch& launch) const {
+    return has("SLURM_JOB_ID") &&
+           (!has(kOpenMpi.rank) || !has("MASTER_ADDR") || launch.local_size == launch.size);
+  }
+
+  std::int64_t step_id() const {
+    return number("SLURM_STEP_ID", std::numeric_limits<std::int64_t>::min()).value_or(0);
+  }
+
   /// Steps that share a node get different ports, below those that Linux assigns by itself.
-  int port_of_step() const {
+  int port_of_step(std::int64_t step) const {
     const std::uint64_t job = number<std::uint64_t>("SLURM_JOB_ID", 0).value_or(0);
-    const auto step = static_cast<std::uint64_t>(
-        number("SLURM_STEP_ID", std::numeric_limits<std::int64_t>::min()).value_or(0));
-    return 15'000 + static_cast<int>((job + 101 * step) % 10'000);
+    return 15'000 + static_cast<int>((job + 101 * static_cast<std::uint64_t>(step)) % 10'000);
   }
 
   std::function<std::string(const char*)> text_;
+  std::optional<bool> has_terminal_;  ///< without a value, the system is asked
 };
 
 }  // namespace
 }  // namespace launcher
 
-Launch read_launch() {
-  const auto text = [](const char* name) {
-    const char* const value = std::getenv(name);
-    return std::string(value != nullptr ? value : "");
-  };
-  return launcher::Reader(text).read();
-}
+Launch read_launch() { return launcher::Reader().read(); }
 
-Launch read_launch(const std::map<std::string, std::string>& variables) {
+Launch read_launch(const std::map<std::string, std::string>& variables, bool has_terminal) {
   const auto text = [&](const char* name) {
     const auto found = variables.find(name);
     return found != variables.end() ? found->second : std::string();
   };
-  return launcher::Reader(text).read();
+  return launcher::Reader(text, has_terminal).read();
+}
+
+std::string slurm_node_name() { return launcher::Reader().node_name(); }
+
+int launched_ranks_per_node() {
+  try {
+    return launcher::Reader().ranks_per_node();
+  } catch (const InvalidArgument&) {
+    return 1;
+  }
+}
+
+std::optional<int> launched_node_index(int global_rank) {
+  return launcher::Reader().node_index(global_rank);
+}
+
+std::vector<int> assign_gpus(const std::vector<VisibleGpus>& ranks) {
+  std::vector<std::size_t> order(ranks.size());
+  std::iota(order.begin(), order.end(), 0);
+  // A rank that sees more GPUs must not take the only one of another.
+  std::ranges::stable_sort(order, {}, [&](std::size_t rank) { return ranks[rank].ids.size(); });
+  std::vector<int> indices(ranks.size(), -1);
+  std::set<std::string_view> taken;
+  for (const std::size_t rank : order) {
+    const auto& [ids, local_rank] = ranks[rank];
+    for (std::size_t tried = 0; tried < ids.size() && indices[rank] < 0; ++tried) {
+      const std::size_t index = (static_cast<std::size_t>(local_rank) + tried) % ids.size();
+      if (taken.insert(ids[index]).second) indices[rank] = static_cast<int>(index);
+    }
+  }
+  return indices;
 }
 
 }  // namespace byzccl

@@ -1,48 +1,25 @@
 // SPDX-License-Identifier: MIT
 #include <byzccl/nodes.hpp>
 
-#include <unistd.h>
-
 #include <algorithm>
-#include <array>
 #include <byzccl/error.hpp>
-#include <charconv>
+#include <byzccl/launcher.hpp>
 #include <optional>
 #include <set>
 #include <string_view>
 
-#include "csrc/environment.hpp"
+#include "csrc/host_name.hpp"
 #include "csrc/job_ranks.hpp"
 
 namespace byzccl {
-namespace {
-
-std::optional<int> number_in(const char* variable, int least) {
-  const std::string text = environment_variable(variable);
-  if (text.empty()) return std::nullopt;
-  int number = 0;
-  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), number);
-  BYZCCL_CHECK(error == std::errc() && end == text.data() + text.size() && number >= least,
-               variable, " must be an integer of at least ", least, ", got \"", text.substr(0, 40),
-               "\"");
-  return number;
-}
-
-std::string host_name() {
-  std::array<char, 256> name{};
-  gethostname(name.data(), name.size() - 1);
-  std::string word = name.data();
-  std::replace_if(word.begin(), word.end(), [](char c) { return c <= ' ' || c > '~'; }, '?');
-  return word;
-}
-
-}  // namespace
 
 std::string node_of(int global_rank) {
-  const std::optional<int> size = number_in("LOCAL_WORLD_SIZE", 1);
-  if (!size) return "host:" + host_name();
-  // torchrun numbers its nodes, which is right even if they differ in size.
-  return concat("node:", number_in("GROUP_RANK", 0).value_or(global_rank / *size));
+  if (const std::optional<int> index = launched_node_index(global_rank))
+    return concat("node:", *index);
+  std::string name = slurm_node_name();
+  if (name.empty()) name = host_name();
+  std::ranges::replace_if(name, [](char c) { return c <= ' ' || c > '~'; }, '?');
+  return "host:" + name;
 }
 
 int ranks_of_each_node(const std::vector<std::string>& nodes, const std::vector<int>& job_ranks) {

@@ -190,11 +190,10 @@ endif()
 if(TARGET byzccl_torch)
   add_subdirectory(${PROJECT_SOURCE_DIR}/docs/examples/cpp_loop ${PROJECT_BINARY_DIR}/cpp_loop)
   target_compile_options(cpp_loop PRIVATE -O0)  # The libraries do the work.
-  # Python tests run it and cpp_loop. It needs torch's CUDA operators in the same way.
+  # Python tests run it and cpp_loop.
   add_executable(scenario_player libtorch/scenario_player.cpp)
   target_include_directories(scenario_player PRIVATE ${PROJECT_SOURCE_DIR})
-  get_target_property(loop_libraries cpp_loop LINK_LIBRARIES)
-  target_link_libraries(scenario_player PRIVATE ${loop_libraries} byzccl_json byzccl_flags)
+  target_link_libraries(scenario_player PRIVATE byzccl_torch byzccl_json byzccl_flags)
   target_compile_options(scenario_player PRIVATE -O0)
   if(TARGET byzccl_torch_cuda)
     add_dependencies(scenario_player byzccl_torch_cuda)
@@ -219,7 +218,7 @@ if(TARGET byzccl_python AND TARGET wheel::c10_cuda AND NOT BYZCCL_SANITIZE)
     ${cuda_of_torch}/include ${packages}/triton/backends/nvidia/include)
 
   add_executable(replayed_loop EXCLUDE_FROM_ALL libtorch/replayed_loop.cpp)
-  target_link_libraries(replayed_loop PRIVATE ${loop_libraries} wheel::c10_cuda cuda_headers
+  target_link_libraries(replayed_loop PRIVATE byzccl_torch wheel::c10_cuda cuda_headers
     ${cuda_of_torch}/lib/libcudart.so.${BYZCCL_TORCH_CUDA_MAJOR} byzccl_json byzccl_flags)
   target_compile_options(replayed_loop PRIVATE -O0)
   add_dependencies(replayed_loop cpp_loop)  # That brings the library's CUDA part.

@@ -69,6 +69,13 @@ if(TARGET byzccl_cuda)
       "${CUDAToolkit_VERSION_MAJOR}, and torch has ${built}")
   endif()
 endif()
+# A module, such as Python's, names nothing of CUDA: beside another torch there may be none.
+set(in_module $<STREQUAL:$<TARGET_PROPERTY:TYPE>,MODULE_LIBRARY>)
+# Also without our kernels, so that a job can tell that it leaves GPUs unused. A sanitizer would
+# report on CUDA's libraries.
+if(NOT BYZCCL_SANITIZE)
+  target_link_libraries(byzccl_torch INTERFACE $<$<NOT:${in_module}>:wheel::cuda_operators>)
+endif()
 set(libraries byzccl_torch)
 if(BYZCCL_TORCH_WITH_CUDA)
   # A library of its own, which byzccl_torch loads when a CUDA tensor comes: without CUDA's libraries
@@ -82,10 +89,8 @@ if(BYZCCL_TORCH_WITH_CUDA)
   set_source_files_properties(csrc/tensor/has_cuda_part.cpp PROPERTIES
     COMPILE_DEFINITIONS BYZCCL_WITH_CUDA_PART)
   # A program names c10_cuda itself, used or not: what it finds torch by does not count for what its
-  # libraries ask for. In one word, as CMake would part a flag from its library. A module, such as
-  # Python's, names nothing of CUDA: beside another torch there may be none.
+  # libraries ask for. In one word, as CMake would part a flag from its library.
   set(c10_cuda -Wl,--push-state,--no-as-needed,$<TARGET_FILE:wheel::c10_cuda>,--pop-state)
-  set(in_module $<STREQUAL:$<TARGET_PROPERTY:TYPE>,MODULE_LIBRARY>)
   target_link_libraries(byzccl_torch INTERFACE $<$<NOT:${in_module}>:${c10_cuda}>)
   list(APPEND libraries byzccl_torch_cuda)
 endif()

@@ -12,12 +12,11 @@
 
 #include "csrc/health/file.hpp"
 #include "csrc/health/messages.hpp"
+#include "csrc/host_list.hpp"
 
 namespace byzccl::health {
 namespace {
 
-constexpr std::size_t kMostHosts = 1 << 18;
-constexpr std::size_t kMostLetters = 255;  ///< of a host, as in DNS
 constexpr std::size_t kMostShownLetters = 78;
 constexpr std::size_t kMostWarnings = 8;  ///< of one kind
 
@@ -100,120 +99,12 @@ std::string simplified(std::string_view text) {
   return plain;
 }
 
-/// White space, commas, semicolons and quotes separate the entries, except within brackets.
-std::vector<std::string_view> entries_in(std::string_view line) {
-  std::vector<std::string_view> entries;
-  for (std::size_t i = 0, start = 0; i <= line.size(); ++i) {
-    if (i == line.size() ||
-        std::string_view(" \t\v\f,;\"'").find(line[i]) != std::string_view::npos) {
-      if (i > start) entries.push_back(line.substr(start, i - start));
-      start = i + 1;
-    } else if (line[i] == '[') {
-      const std::size_t end = line.find_first_of("[]", i + 1);
-      if (end != std::string_view::npos && line[end] == ']') i = end;
-    }
-  }
-  return entries;
-}
-
-/// Returns an empty text unless `text` is a number.
-std::string digits_in(std::string_view text) {
-  constexpr std::size_t kMostDigits = 18;
-  text.remove_prefix(std::min(text.find_first_not_of(" \t"), text.size()));
-  text = text.substr(0, text.find_last_not_of(" \t") + 1);
-  const bool is_number =
-      text.size() <= kMostDigits && text.find_first_not_of("0123456789") == std::string_view::npos;
-  return std::string(is_number ? text : "");
-}
-
-/// A host list of Slurm, such as rack[1-2]-node[01-03,07]. It is measured before it is expanded.
-class HostPattern {
- public:
-  /// An entry that is malformed or too large stands for its own text.
-  explicit HostPattern(std::string_view entry) : is_valid_(parse(entry)) {
-    if (is_valid_) return;
-    parts_ = {{.text = entry}};
-    count_ = 1;
-  }
-
-  bool is_valid() const { return is_valid_; }
-  std::size_t count() const { return count_; }
-
-  std::vector<std::string> hosts() const {
-    std::vector<std::string> hosts(1);
-    for (const Part& part : parts_) {
-      for (std::string& host : hosts) host += part.text;
-      if (part.ranges.empty()) continue;
-      for (const std::string& host : std::exchange(hosts, {})) {
-        for (const Range& range : part.ranges) {
-          for (std::size_t number = range.low; number <= range.high; ++number) {
-            const std::string digits = std::to_string(number);
-            hosts.emplace_back(host)
-                .append(std::max(range.width, digits.size()) - digits.size(), '0')
-                .append(digits);
-          }
-        }
-      }
-    }
-    return hosts;
-  }
-
- private:
-  struct Range {
-    std::size_t low, high, width;
-  };
-  /// A text, and the brackets after it.
-  struct Part {
-    std::string_view text;
-    std::vector<Range> ranges = {};
-  };
-
-  bool parse(std::string_view entry) {
-    while (!entry.empty() && letters_ <= kMostLetters) {
-      const std::size_t open = entry.find_first_of("[]");
-      letters_ += parts_.emplace_back(Part{.text = entry.substr(0, open)}).text.size();
-      if (open == std::string_view::npos) break;
-      const std::size_t close = entry.find(']', open);
-      if (entry[open] != '[' || close == std::string_view::npos) return false;
-      if (!parse_ranges(entry.substr(open + 1, close - open - 1))) return false;
-      entry.remove_prefix(close + 1);
-    }
-    return letters_ <= kMostLetters;
-  }
-
-  /// Takes a list such as "01-03,07".
-  bool parse_ranges(std::string_view list) {
-    std::size_t numbers = 0, widest = 0;
-    for (std::size_t start = 0; start <= list.size();) {
-      const std::string_view span = list.substr(start, list.find(',', start) - start);
-      start += span.size() + 1;
-      const std::size_t dash = span.find('-');
-      const std::string low = digits_in(span.substr(0, dash));
-      const std::string high = digits_in(span.substr(dash + 1));
-      if (low.empty() || high.empty()) return false;
-      const Range range{std::stoull(low), std::stoull(high), low.size()};
-      numbers += range.high - range.low + 1;
-      if (range.low > range.high || numbers > kMostHosts / count_) return false;
-      widest = std::max({widest, low.size(), high.size()});
-      parts_.back().ranges.push_back(range);
-    }
-    count_ *= numbers;
-    letters_ += widest;
-    return true;
-  }
-
-  std::vector<Part> parts_;
-  std::size_t count_ = 1;
-  std::size_t letters_ = 0;
-  bool is_valid_;  ///< last, because parse() fills the others
-};
-
 /// Calls `visit` with the entries of each line of `text`.
 void for_each_line(std::string_view text, const auto& visit) {
   for (std::size_t start = 0; start < text.size();) {
     const std::string_view line = text.substr(start, text.find('\n', start) - start);
     start += line.size() + 1;
-    visit(entries_in(line));
+    visit(host_list_entries(line));
   }
 }
 
@@ -250,7 +141,7 @@ std::set<std::string> names_in(std::string_view content) {
 
 /// Whether a line with this name is read as that host alone, whichever encoding a file has.
 bool reads_back(const std::string& host) {
-  if (host.size() > kMostLetters || host.find('[') != std::string::npos) return false;
+  if (host.size() > kMostHostLetters || host.find('[') != std::string::npos) return false;
   return std::ranges::all_of(
       std::array{Encoding::kUtf8, Encoding::kUtf16Little}, [&](Encoding encoding) {
         return names_in(encoded("\ufeff" + host + "\n", encoding)) == std::set{host};

@@ -2,6 +2,7 @@
 #include "csrc/health/ranks.hpp"
 
 #include <algorithm>
+#include <byzccl/launcher.hpp>
 #include <cstdlib>
 #include <iterator>
 #include <sstream>
@@ -42,17 +43,13 @@ std::optional<int> Ranks::row_of(int job_rank) const {
 }
 
 std::string given_node_name() {
-  std::vector<const char*> names{"BYZCCL_NODE_NAME"};
-  // Without srun, a launcher may copy the variables of the batch script's node to all others.
-  if (is_variable_set("SLURM_STEP_ID") || !is_variable_set("SLURM_JOB_NUM_NODES") ||
-      environment_variable("SLURM_JOB_NUM_NODES") == "1") {
-    names.push_back("SLURMD_NODENAME");
+  std::vector<std::string> names{environment_variable("BYZCCL_NODE_NAME"), slurm_node_name()};
+  if (is_variable_set("KUBERNETES_SERVICE_HOST")) {  // Manifests often give spec.nodeName as these.
+    for (const char* const variable : {"NODE_NAME", "K8S_NODE_NAME", "MY_NODE_NAME"})
+      names.push_back(environment_variable(variable));
   }
-  if (is_variable_set(
-          "KUBERNETES_SERVICE_HOST"))  // Manifests commonly give spec.nodeName as these.
-    names.insert(names.end(), {"NODE_NAME", "K8S_NODE_NAME", "MY_NODE_NAME"});
-  for (const char* const name : names) {
-    std::istringstream value(environment_variable(name));
+  for (const std::string& name : names) {
+    std::istringstream value(name);
     const std::vector<std::string> words(std::istream_iterator<std::string>(value), {});
     if (!words.empty()) return join(words, "-");
   }

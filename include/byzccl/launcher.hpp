@@ -7,6 +7,7 @@
 #include <map>
 #include <optional>
 #include <string>
+#include <vector>
 
 namespace byzccl {
 
@@ -27,14 +28,21 @@ struct Launch {
   std::optional<int> local_rank = std::nullopt;
   std::optional<int> local_size = std::nullopt;
   /// The host of rank 0: MASTER_ADDR, or else the first node of srun's step, or else 127.0.0.1 if
-  /// all processes are on this host. It is empty if none of these applies.
+  /// all processes are on this host, or else the first node of the Slurm job in which mpirun runs.
+  /// It is empty if none of these applies.
   std::string master_address = {};
-  /// MASTER_PORT, or else a port that is derived from srun's job and step, or else 29500.
+  /// MASTER_PORT, or else a port that is derived from Slurm's job and step, or else 29500.
   int master_port = 29'500;
   /// Whether torchrun's agent listens at that port with its TCPStore. Otherwise rank 0 may listen.
   bool launcher_has_store = false;
   /// Whether the launcher serves MPI_Init(): it is mpirun, or srun with PMIx.
   bool supports_mpi = false;
+
+  /// Whether rank 0 may listen on the loopback interface alone. Its address does not tell, because
+  /// the ranks of other hosts may have another one.
+  bool stays_on_loopback() const {
+    return local_size == size && (master_address == "127.0.0.1" || master_address == "localhost");
+  }
 };
 
 /// Returns this process's Launch. An empty variable counts as unset.
@@ -47,6 +55,35 @@ struct Launch {
 Launch read_launch();
 
 /// The same for the given variables instead of the environment.
-Launch read_launch(const std::map<std::string, std::string>& variables);
+/// @param has_terminal  whether the process has a controlling terminal, which tells a program in
+/// the
+///                      shell of `srun --pty` from a task of a step that was started there
+Launch read_launch(const std::map<std::string, std::string>& variables, bool has_terminal = true);
+
+// The next three also serve a program that forms its group in its own way, so they accept variables
+// that read_launch() refuses.
+
+/// Returns Slurm's name for this node, or "" if no variable is known to belong to this node.
+std::string slurm_node_name();
+
+/// Returns LOCAL_WORLD_SIZE, or else the number of processes that srun or mpirun has started on
+/// each node. It is 1 if that number is unknown or invalid, or if the nodes are known to differ.
+int launched_ranks_per_node();
+
+/// Returns the number of this node if LOCAL_WORLD_SIZE is set: GROUP_RANK, or else what follows
+/// from the rank in the whole job.
+/// @throws InvalidArgument if one of these variables is invalid
+std::optional<int> launched_node_index(int global_rank);
+
+/// The GPUs that one rank sees. A launcher may show it all of its node, some, or only its own.
+struct VisibleGpus {
+  /// One text for each device index. Two ranks have the same text only for the same GPU.
+  std::vector<std::string> ids;
+  int local_rank = 0;
+};
+
+/// Returns a device index for each rank, so that no two share a GPU, or -1 if none is left for it.
+/// A rank gets its local rank modulo its number of GPUs, or else the next one that is free.
+std::vector<int> assign_gpus(const std::vector<VisibleGpus>& ranks);
 
 }  // namespace byzccl

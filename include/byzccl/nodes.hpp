@@ -10,7 +10,7 @@
 namespace byzccl {
 
 /// Returns a string that identifies the rank's node. It is derived from torchrun's LOCAL_WORLD_SIZE
-/// if that is set, and otherwise from the host name.
+/// if that is set, and otherwise from Slurm's name for the node or the host name.
 /// @param global_rank  the rank in the whole job, of which a group may be a part
 /// @throws InvalidArgument if LOCAL_WORLD_SIZE is not a positive number
 std::string node_of(int global_rank);

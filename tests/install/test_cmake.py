@@ -47,6 +47,9 @@ def test_a_stranger_builds_and_runs(prefix: Path, tmp_path: Path) -> None:
     run("cmake", "--build", tmp_path / "build", "-j", str(os.cpu_count()))
     assert run(tmp_path / "build" / "core") == "krum(f=1): 2\n"
     assert run(tmp_path / "build" / "tensors") == "mean: 2\n"
+    torch = Path(importlib.util.find_spec("torch").origin).parent
+    is_linked = "libtorch_cuda.so" in dynamic_section(tmp_path / "build" / "tensors")["NEEDED"]
+    assert is_linked == (torch / "lib" / "libtorch_cuda.so").exists()
     device = tmp_path / "build" / "device"
     assert device.exists() == has_cuda()
     if has_cuda():

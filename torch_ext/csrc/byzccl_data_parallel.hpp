@@ -40,8 +40,8 @@ struct ReplicaState;
 
 using health::OnFault;
 
-/// Describes the ranks of `group`, which train these parameters. The size of a node is torchrun's
-/// LOCAL_WORLD_SIZE, or else 1.
+/// Describes the ranks of `group`, which train these parameters. The size of a node is
+/// launched_ranks_per_node().
 /// @throws InvalidArgument if no parameter requires a gradient
 Cluster cluster_of(const NamedTensors& parameters,
                    const c10::intrusive_ptr<c10d::ProcessGroup>& group);

@@ -14,7 +14,7 @@ namespace byzccl::torch {
 
 struct WorldOptions {
   /// at::kCPU or at::kCUDA. Without a value, the ranks use GPUs if each has its own and
-  /// supports_cuda() is true for all.
+  /// supports_cuda() is true for all. Otherwise they use the CPU, and warn if any has seen a GPU.
   std::optional<c10::DeviceType> device = std::nullopt;
   /// How long a rank may keep the others waiting, here and in the collectives of the group.
   std::chrono::milliseconds timeout = std::chrono::minutes(5);

@@ -1,26 +1,44 @@
 // SPDX-License-Identifier: MIT
 // Tests the reading of the launchers' environment variables.
 
+#include <unistd.h>
+
 #include <byzccl/error.hpp>
 #include <byzccl/launcher.hpp>
+#include <byzccl/nodes.hpp>
 #include <cstdlib>
 #include <map>
 #include <sstream>
 #include <string>
+#include <vector>
 
+#include "csrc/host_name.hpp"
 #include "support/catch.hpp"
 
 namespace byzccl::launcher_test {
 namespace {
 
 /// `text` is a list of NAME=VALUE. A later value replaces an earlier one.
-Launch launch_of(const std::string& text) {
+std::map<std::string, std::string> variables_of(const std::string& text) {
   std::map<std::string, std::string> variables;
   std::istringstream words(text);
   for (std::string word; words >> word;) {
     variables[word.substr(0, word.find('='))] = word.substr(word.find('=') + 1);
   }
-  return read_launch(variables);
+  return variables;
+}
+
+Launch launch_of(const std::string& text, bool has_terminal = false) {
+  return read_launch(variables_of(text), has_terminal);
+}
+
+/// Calls `read` with these variables in the environment.
+auto with_variables(const std::string& text, const auto& read) {
+  const std::map<std::string, std::string> variables = variables_of(text);
+  for (const auto& [name, value] : variables) setenv(name.c_str(), value.c_str(), 1);
+  auto result = read();
+  for (const auto& [name, value] : variables) unsetenv(name.c_str());
+  return result;
 }
 
 std::string place_of(const std::string& text) {
@@ -50,6 +68,28 @@ const std::string kTorchrun =
     " RANK=3 WORLD_SIZE=4 LOCAL_RANK=1 LOCAL_WORLD_SIZE=2 MASTER_ADDR=head MASTER_PORT=1234 "
     "TORCHELASTIC_RUN_ID=none TORCHELASTIC_USE_AGENT_STORE=True ";
 
+// What Slurm 22.05, Open MPI 4.1 and MPICH 4.0 have set in `sbatch -N 2 --ntasks-per-node 2`.
+const std::string kScript =
+    " SLURM_JOB_ID=7 SLURM_JOB_NODELIST=node[1-2] SLURM_JOB_NUM_NODES=2 SLURMD_NODENAME=node1 "
+    "SLURM_NODEID=0 SLURM_PROCID=0 SLURM_LOCALID=0 ";
+const std::string kSrunRank3 =
+    kScript +
+    "SLURMD_NODENAME=node2 SLURM_NODEID=1 SLURM_PROCID=3 SLURM_LOCALID=1 SLURM_STEP_ID=2 "
+    "SLURM_STEP_NODELIST=node[1-2] SLURM_STEP_NUM_TASKS=4 SLURM_STEP_TASKS_PER_NODE=2(x2) ";
+const std::string kOpenMpiRank0 =
+    kScript +
+    "OMPI_COMM_WORLD_RANK=0 OMPI_COMM_WORLD_SIZE=4 OMPI_COMM_WORLD_LOCAL_RANK=0 "
+    "OMPI_COMM_WORLD_LOCAL_SIZE=2 OMPI_MCA_orte_num_nodes=2 ";
+const std::string kOpenMpiRank3 =
+    kOpenMpiRank0 +
+    "OMPI_COMM_WORLD_RANK=3 OMPI_COMM_WORLD_LOCAL_RANK=1 SLURMD_NODENAME=node2 SLURM_STEP_ID=1 "
+    "SLURM_STEP_NODELIST=node2 SLURM_STEP_NUM_TASKS=1 SLURM_STEP_TASKS_PER_NODE=1 ";
+const std::string kMpichRank3 =
+    kScript +
+    "PMI_RANK=3 PMI_SIZE=4 MPI_LOCALRANKID=1 MPI_LOCALNRANKS=2 SLURM_NODEID=1 SLURM_PROCID=1 "
+    "SLURM_STEP_ID=1 SLURM_STEP_NODELIST=node[1-2] SLURM_STEP_NUM_TASKS=2 "
+    "SLURM_STEP_TASKS_PER_NODE=1(x2) ";
+
 TEST_CASE("each launcher gives the process its place") {
   CHECK(place_of(kTorchrun) == "3/4 1/2 head:1234");
   CHECK(launch_of(kTorchrun).launcher_has_store);
@@ -63,8 +103,6 @@ TEST_CASE("each launcher gives the process its place") {
   CHECK(place_of("MV2_COMM_WORLD_RANK=1 MV2_COMM_WORLD_SIZE=2") == "1/2 -1/-1 :29500");
   CHECK(place_of(kStep) == "9/11 1/3 gpu07:15042");
   CHECK(place_of(kStep + "SLURM_NODEID=1 SLURM_STEP_ID=1") == "9/11 1/4 gpu07:15143");
-  CHECK(launch_of(kStep + "SLURM_PROCID=0 SLURM_PTY_PORT=41000").size == 1);
-  CHECK(launch_of(kStep + "SLURM_PTY_PORT=41000").size == 11);
   CHECK_FALSE(launch_of(kStep).supports_mpi);
   CHECK(launch_of(kStep + "PMIX_RANK=9").supports_mpi);
 }
@@ -77,13 +115,82 @@ TEST_CASE("a process is alone in a shell and in a batch script") {
   }
 }
 
+TEST_CASE("only the programs of an interactive shell are alone under srun --pty") {
+  const std::string first = kStep + "SLURM_PROCID=0 SLURM_PTY_PORT=41000 ";
+  CHECK(launch_of(first, true).launcher == Launcher::kNone);
+  CHECK(launch_of(first, false).size == 11);  // a step that was started from that shell
+  CHECK(launch_of(concat(first, "SLURM_TASK_PID=", getpid()), true).size == 11);  // no shell
+  CHECK(launch_of(kStep + "SLURM_PTY_PORT=41000", true).size == 11);
+  CHECK(launch_of(first + kMpirun, true).size == 8);
+}
+
+TEST_CASE("all ranks of mpirun in a Slurm job get one address") {
+  CHECK(place_of(kOpenMpiRank0) == "0/4 0/2 node1:15007");
+  CHECK(place_of(kOpenMpiRank3) == "3/4 1/2 node1:15007");
+  CHECK(place_of(kMpichRank3) == "3/4 1/2 node1:15007");
+  CHECK(place_of(kMpichRank3 + "MASTER_ADDR=a") == "3/4 1/2 a:15007");
+  CHECK(place_of(kOpenMpiRank0 + "OMPI_COMM_WORLD_SIZE=2") == "0/2 0/2 127.0.0.1:15007");
+  // Over ssh, the ranks of other hosts lack Slurm's variables.
+  CHECK(place_of(kOpenMpiRank0 + "MASTER_ADDR=a") == "0/4 0/2 a:29500");
+  CHECK(place_of(kMpirun + "MASTER_ADDR=a") == "5/8 1/4 a:29500");
+}
+
+TEST_CASE("a node never gets the name of another") {
+  const auto name = [](const std::string& text) { return with_variables(text, slurm_node_name); };
+  CHECK(name(kSrunRank3) == "node2");
+  CHECK(name(kSrunRank3 + "PMI_RANK=3 PMI_SIZE=4") == "node2");
+  CHECK(name(kSrunRank3 + kTorchrun) == "node2");
+  CHECK(name(kSrunRank3 + "WORLD_SIZE=x") == "node2");
+  CHECK(name(kMpichRank3 + "SLURM_JOB_NUM_NODES=1") == "node1");
+  const std::string host = host_name().substr(0, host_name().find('.'));
+  for (const std::string& copied : {kScript, kMpichRank3, kMpichRank3 + kTorchrun}) {
+    CHECK(name(copied + "SLURM_JOB_NODELIST=other[1-2]").empty());
+    CHECK(name(concat(copied, "SLURM_JOB_NODELIST=other[1-2],", host)) == host);
+  }
+  CHECK(with_variables(kSrunRank3, [] { return node_of(3); }) == "host:node2");
+  CHECK(with_variables(kSrunRank3 + kTorchrun, [] { return node_of(3); }) == "node:1");
+}
+
+TEST_CASE("all ranks get the same size of a node") {
+  const auto size = [](const std::string& text) {
+    return with_variables(text, launched_ranks_per_node);
+  };
+  for (const std::string& text : {kSrunRank3, kOpenMpiRank0, kOpenMpiRank3, kMpichRank3, kTorchrun})
+    CHECK(size(text) == 2);
+  CHECK(size(kMpirun) == 4);
+  CHECK(size("LOCAL_WORLD_SIZE=8") == 8);
+  for (const char* const unknown : {"", "LOCAL_WORLD_SIZE=x", "WORLD_SIZE=8"})
+    CHECK(size(unknown) == 1);
+  // One node has 4 ranks, and the other has 2.
+  for (const int own : {4, 2}) {
+    CHECK(size(concat(kSrunRank3, "SLURM_STEP_NUM_TASKS=6 SLURM_STEP_TASKS_PER_NODE=4,2 ",
+                      "SLURM_NODEID=", own == 4 ? 0 : 1)) == 1);
+    CHECK(size(concat(kOpenMpiRank0, "OMPI_COMM_WORLD_SIZE=6 OMPI_COMM_WORLD_LOCAL_SIZE=", own)) ==
+          1);
+    CHECK(size(concat(kMpichRank3, "PMI_SIZE=6 MPI_LOCALNRANKS=", own)) == 1);
+  }
+}
+
+TEST_CASE("each rank gets a GPU of its own, however they are bound") {
+  using Indices = std::vector<int>;
+  const std::vector<std::string> all{"a", "b", "c", "d"}, left{"a", "b"}, right{"c", "d"};
+  CHECK(assign_gpus({{all, 2}, {all, 0}, {all, 1}}) == Indices{2, 0, 1});
+  CHECK(assign_gpus({{all}, {all}, {all}}) == Indices{0, 1, 2});  // without local ranks
+  CHECK(assign_gpus({{{"a"}, 0}, {{"b"}, 1}, {{"c"}, 2}}) == Indices{0, 0, 0});
+  // The tasks alternate between two sockets, and see the GPUs of theirs.
+  CHECK(assign_gpus({{left, 0}, {right, 1}, {left, 2}, {right, 3}}) == Indices{0, 1, 1, 0});
+  CHECK(assign_gpus({{left, 0}, {{"a"}, 1}}) == Indices{1, 0});
+  CHECK(assign_gpus({{left, 0}, {left, 1}, {left, 2}}) == Indices{0, 1, -1});
+  CHECK(assign_gpus({{{}, 0}, {left, 1}}) == Indices{-1, 1});
+}
+
 TEST_CASE("the innermost launcher counts") {
   CHECK(place_of(concat(kStep, kMpirun, kTorchrun)) == "3/4 1/2 head:1234");
   CHECK(launch_of(kMpirun + kTorchrun).launcher == Launcher::kTorchrun);
   CHECK_FALSE(launch_of(kMpirun + kTorchrun).supports_mpi);
   // The step is that of mpirun's daemons, which leaves out the host of mpirun itself.
-  CHECK(place_of(kStep + kMpirun) == "5/8 1/4 :29500");
-  CHECK(place_of(kStep + "PMI_RANK=2 PMI_SIZE=4 MPI_LOCALRANKID=0") == "2/4 0/-1 :29500");
+  CHECK(place_of(kStep + kMpirun) == "5/8 1/4 :15042");
+  CHECK(place_of(kStep + "PMI_RANK=2 PMI_SIZE=4 MPI_LOCALRANKID=0") == "2/4 0/-1 :15042");
   CHECK(place_of(kStep + "RANK=20 WORLD_SIZE=32 MASTER_ADDR=a") == "20/32 -1/-1 a:29500");
 }
 
@@ -124,11 +231,8 @@ TEST_CASE("bad variables are refused by name") {
 }
 
 TEST_CASE("the variables come from the environment by default") {
-  const std::map<std::string, std::string> variables{
-      {"RANK", "2"}, {"WORLD_SIZE", "300"}, {"TORCHELASTIC_RUN_ID", "test"}};
-  for (const auto& [name, value] : variables) setenv(name.c_str(), value.c_str(), 1);
-  const Launch launch = read_launch();
-  for (const auto& [name, value] : variables) unsetenv(name.c_str());
+  const Launch launch = with_variables("RANK=2 WORLD_SIZE=300 TORCHELASTIC_RUN_ID=test",
+                                       [] { return read_launch(); });
   CHECK(launch.rank == 2);
   CHECK(launch.size == 300);
 }

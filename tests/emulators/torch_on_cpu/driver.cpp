@@ -4,6 +4,8 @@
 #include <cuda.h>
 #include <cuda_runtime_api.h>
 
+#include <cstdlib>
+#include <sstream>
 #include <string_view>
 
 #include "torch_on_cpu/runtime.hpp"
@@ -25,10 +27,23 @@ CUresult cuCtxGetCurrent(CUcontext* context) {
   return CUDA_SUCCESS;
 }
 
+/// Returns the device's entry in CUDA_VISIBLE_DEVICES, if it has one. CUDA_ON_CPU_DEVICES still
+/// gives the number of devices.
+static int number_on_host(int device) {
+  const char* const visible = std::getenv("CUDA_VISIBLE_DEVICES");
+  std::istringstream entries(visible != nullptr ? visible : "");
+  int number = device;
+  for (int index = 0; index <= device; ++index) {
+    if (!(entries >> number)) return device;
+    entries.ignore();
+  }
+  return number;
+}
+
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
   *properties = {};
   std::string_view("CUDA emulator").copy(properties->name, sizeof properties->name);
-  properties->uuid.bytes[0] = static_cast<char>(device + 1);
+  properties->uuid.bytes[0] = static_cast<char>(number_on_host(device) + 1);
   properties->major = 9;
   std::size_t free = 0;
   cudaMemGetInfo(&free, &properties->totalGlobalMem);

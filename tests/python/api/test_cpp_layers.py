@@ -52,7 +52,7 @@ EXTENSION_MAY_INCLUDE = {
     "replicas": "common store tensor elastic verify",
     "ddp": "common tensor rendezvous replicas",
     "transport": "common store",
-    "rendezvous": "common store transport",
+    "rendezvous": "common store tensor transport",
     "elastic": "common store tensor rendezvous",
     "backend": "common tensor transport rendezvous",
     "loop": "common store tensor rendezvous elastic ddp replicas",
@@ -205,7 +205,8 @@ def test_code_below_a_path_reads_no_option() -> None:
 def test_the_extension_includes_only_public_headers_and_the_modules_that_serve_it() -> None:
     assert len(sources("torch_ext")) > 10
     # Both libraries read variables, name ranks, advise and choose defaults in the same way.
-    names = ("environment", "job_ranks", "rank_lists", "advisable_error", "rule/job_setting")
+    names = ("environment", "host_name", "job_ranks", "rank_lists", "advisable_error")
+    names += ("rule/job_setting",)
     shared = [f"csrc/{name}.hpp" for name in names]
     serving = ("path", "store", "recovery", "health")
     serving += ("health/history", "health/inspections", "health/suspects")

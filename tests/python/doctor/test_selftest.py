@@ -16,7 +16,6 @@ import torch
 
 from byzccl import _C, aggregate
 from byzccl._doctor import doctor, links, paths, selftest, timing
-from byzccl._doctor.selftest import Job, first_host, job_of
 from byzccl.attack import DefectiveCollectives
 from ranks import free_port, listen, listeners_on, run
 
@@ -234,11 +233,11 @@ def test_gpus_that_are_not_tested_are_noted_once(with_gpu: tuple[int, ...]) -> N
 def test_too_many_ranks_get_one_message_before_they_connect() -> None:
     port = free_port()
 
-    def refuse(job: Job, timeout: timedelta) -> None:
+    def refuse(job: _C.Launch) -> None:
         raise RuntimeError("it tried to connect")
 
     def body(rank: int) -> list[tuple[int, str]]:
-        Job.store = refuse
+        selftest.connect_to_store = refuse
         results = []
         for size in (256, 257):
             start(rank, size, port)
@@ -283,8 +282,8 @@ def test_the_other_ranks_speak_for_themselves_without_rank_0(monkeypatch, port):
 
 def test_rank_0_of_a_local_job_listens_on_loopback():
     def body(rank):
-        job = job_of({"PMI_RANK": "0", "PMI_SIZE": "2", "MASTER_PORT": str(free_port())})
-        return listeners_on((_store := job.store(timedelta(seconds=30))).port)
+        job = _C.read_launch({"PMI_RANK": "0", "PMI_SIZE": "2", "MASTER_PORT": str(free_port())})
+        return listeners_on((_store := selftest.connect_to_store(job)).port)
 
     assert run(1, body, init=False) == [["127.0.0.1"]]
 
@@ -319,28 +318,21 @@ def test_alone_it_starts_a_few_processes(monkeypatch):
     assert re.search(r"sharded, voters of 2 +0.001 MB in", said)
 
 
-def test_jobs_are_known_by_their_launcher():
-    assert job_of({"SLURM_PROCID": "0", "SLURM_NTASKS": "8"}) is None  # a batch script
-    step = {
-        "SLURM_PROCID": "5",
-        "SLURM_STEP_NUM_TASKS": "8",
-        "SLURM_LOCALID": "1",
-        "SLURM_STEP_NODELIST": "gpu[07-09]",
-        "SLURM_JOB_ID": "1230042",
-    }
-    assert job_of(step) == Job(5, 8, 1, "gpu07", 15042, False)
-    assert job_of(step | {"MASTER_ADDR": "a", "MASTER_PORT": "7"}) == Job(5, 8, 1, "a", 7, False)
-    torchrun = {"RANK": "1", "WORLD_SIZE": "2", "TORCHELASTIC_USE_AGENT_STORE": "True"}
-    assert job_of(step | torchrun) == Job(1, 2, 0, "gpu07", 15042, True)
-    assert job_of({"PMI_RANK": "1", "PMI_SIZE": "2"}) == Job(
-        1, 2, 0, "127.0.0.1", 15000, False, True
-    )
-    first = {"RANK": "0", "WORLD_SIZE": "4", "MASTER_ADDR": "localhost"}
-    assert [job_of(first | {"LOCAL_WORLD_SIZE": n}).is_local for n in "24"] == [False, True]
-    for nodes, first in (
-        ("gpu[07-09,12]-ib,login", "gpu07-ib"),
-        ("a,b", "a"),
-        ("node3", "node3"),
-        ("", ""),
-    ):
-        assert first_host(nodes) == first
+def test_the_ranks_of_mpirun_in_a_step_of_slurm_are_one_job():
+    port = free_port()
+
+    def body(rank):
+        os.environ.update(SLURM_PROCID="0", SLURM_STEP_NUM_TASKS="1", MASTER_PORT=str(port))
+        os.environ.update(PMI_RANK=str(rank), PMI_SIZE="2")
+        os.environ.update(MPI_LOCALRANKID=str(rank), MPI_LOCALNRANKS="2")
+        return printed()
+
+    (status, said), other = run(2, body, init=False)
+    assert (status, other) == (0, (0, "")) and re.search(r"^ +rank 1 ", said, re.MULTILINE)
+
+
+def test_an_invalid_variable_of_the_launcher_is_named(monkeypatch):
+    monkeypatch.setenv("RANK", "2")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    [finding], is_broken = selftest.examine()
+    assert is_broken and finding.problem.startswith("RANK must be an integer from 0 to 1")

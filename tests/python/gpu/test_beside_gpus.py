@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""What `make demo` and `make test` leave must work although torch sees GPUs."""
+"""Programs choose a device that works, also with what `make demo` and `make test` leave."""
 
 import os
 import subprocess
@@ -79,6 +79,27 @@ def test_the_cpp_loop_chooses_the_cpu(torchrun):
     loop = "build/cpp_loop/cpp_loop", "--steps=5"
     said = torchrun(3, "--no-python", "env", f"LD_PRELOAD={libraries}", *loop)
     assert NO_CUDA in said and "on cpu, altered" in said
+    assert said.count("all ranks use the CPU, because this byzccl has no CUDA support") == 1
+
+
+def loop_with_gpus(visible, count):
+    """Runs three ranks of which each sees `count` GPUs. The shell expands `visible`."""
+    script = f'CUDA_VISIBLE_DEVICES={visible} CUDA_ON_CPU_DEVICES={count} exec "$@"'
+    script = f"LD_PRELOAD=$LD_PRELOAD:$TORCH_ON_CPU_WITHOUT_PYTHON {script}"
+    launcher = ["-m", "torch.distributed.run", "--nproc-per-node=3", "--no-python"]
+    launcher += ["--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+    loop = "build/cpp_loop/cpp_loop", "--steps=1", "--fault=none"
+    return output_of(*launcher, "sh", "-c", script, "sh", *loop)
+
+
+def test_the_cpp_loop_uses_the_one_gpu_that_each_rank_sees():
+    said = loop_with_gpus("$LOCAL_RANK", 1)
+    assert "trains on GPUs" in said and "on cuda:0" in said and "use the CPU" not in said
+
+
+def test_the_cpp_loop_warns_if_the_ranks_outnumber_the_gpus():
+    said = loop_with_gpus("0,1", 2)
+    assert said.count("all ranks use the CPU, because rank 2 has no GPU of its own") == 1
 
 
 def test_the_example_for_fsdp_stays_on_the_cpu(torchrun):

@@ -5,12 +5,11 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
@@ -57,68 +56,14 @@ UNTESTED_GPUS = Finding(
     "start one rank per GPU, and run python -m byzccl doctor on each machine",
 )
 
-# The variables for the rank, the world size and the local rank under torchrun, srun, Open MPI, and
-# MPICH or Intel MPI. For Slurm these are the step's variables, which are set only in the ranks; the
-# job's variables are also set in the batch script.
-_LAUNCHERS = (
-    ("RANK", "WORLD_SIZE", "LOCAL_RANK"),
-    ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID"),
-    ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK"),
-    ("PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID"),
-)
-_LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
 
-
-class Job(NamedTuple):
-    rank: int
-    size: int
-    local_rank: int
-    address: str
-    """The address of the store that all ranks share."""
-    port: int
-    has_store: bool
-    """Whether the launcher hosts the store; else rank 0 does."""
-    is_local: bool = False
-    """Whether all ranks are known to use this machine's loopback interface."""
-
-    def store(self, timeout: timedelta) -> TCPStore:
-        """Connects to the store. Raises torch's error if the store does not answer in time."""
-        hosts = self.rank == 0 and not self.has_store
-        if hosts and self.is_local:
-            return host_on_loopback(timeout, self.port)
-        return TCPStore(self.address, self.port, None, hosts, timeout, wait_for_workers=False)
-
-
-def first_host(nodes: str) -> str:
-    """Returns the first host of a Slurm node list: gpu07-ib for "gpu[07-09,12]-ib,login"."""
-    found = re.match(r"([^,\[]*)(?:\[(\d+)[^\]]*\]([^,\[]*))?", nodes)
-    return "".join(part or "" for part in found.groups()) if found else ""
-
-
-def job_of(environment: Mapping[str, str]) -> Job | None:
-    """Returns the job that this process belongs to, or None if no launcher started it.
-
-    The ranks rendezvous at MASTER_ADDR and MASTER_PORT. Without these they use the first node of
-    the Slurm step, or else this machine, and a port that is derived from the Slurm job ID.
-    """
-    known = [names for names in _LAUNCHERS if set(names[:2]) <= set(environment)]
-    if not known:
-        return None
-    rank, size, local = known[0]
-    nodes = environment.get("SLURM_STEP_NODELIST", "")
-    port = 15_000 + int(environment.get("SLURM_JOB_ID", 0)) % 10_000
-    address = environment.get("MASTER_ADDR") or first_host(nodes)
-    # Rank 0 may have a loopback address while the ranks of other machines have its real one.
-    is_all_here = any(environment.get(name) == environment[size] for name in _LOCAL_SIZES)
-    return Job(
-        int(environment[rank]),
-        int(environment[size]),
-        int(environment.get(local, 0)),
-        address or "127.0.0.1",
-        int(environment.get("MASTER_PORT", port)),
-        environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
-        not address or (address in ("127.0.0.1", "localhost") and is_all_here),
-    )
+def connect_to_store(job: _C.Launch) -> TCPStore:
+    """Uses this machine if no address is known. Raises torch's error if the store is silent."""
+    hosts = job.rank == 0 and not job.launcher_has_store
+    if hosts and (job.stays_on_loopback or not job.master_address):
+        return host_on_loopback(TIMEOUT, job.master_port)
+    address = job.master_address or "127.0.0.1"
+    return TCPStore(address, job.master_port, None, hosts, TIMEOUT, wait_for_workers=False)
 
 
 def answer(d: int) -> torch.Tensor:
@@ -223,16 +168,18 @@ def _reductions(ranks: Ranks, path: Path) -> Iterator[str]:
         yield problem and f"{case} on {ranks.device}, {path}: {problem}"
 
 
-def _own_gpu(store: Store, job: Job) -> torch.device | None:
+def _own_gpu(store: Store, job: _C.Launch) -> torch.device | None:
     """Returns this rank's GPU if NCCL is available and each rank has its own GPU; else None."""
     count = len(cuda.gpus()) if _C.build_info()["nccl"] else 0
-    device = torch.device("cuda", job.local_rank % count) if count else None
-    mine = str(torch.cuda.get_device_properties(device).uuid) if device else ""
-    known = set(Rounds(store, "gpu", job.rank, job.size, TIMEOUT).exchange(mine))
-    return device if len(known) == job.size and "" not in known else None
+    host = socket.gethostname()
+    ids = [f"{host} {torch.cuda.get_device_properties(index).uuid}" for index in range(count)]
+    rounds = Rounds(store, "gpu", job.rank, job.size, TIMEOUT)
+    posts = rounds.exchange(json.dumps([ids, job.local_rank or 0]))
+    indices = _C.assign_gpus([json.loads(post) for post in posts])
+    return None if -1 in indices else torch.device("cuda", indices[job.rank])
 
 
-def _devices(store: Store, job: Job) -> Iterator[torch.device]:
+def _devices(store: Store, job: _C.Launch) -> Iterator[torch.device]:
     yield torch.device("cpu")
     if gpu := _own_gpu(store, job):
         torch.cuda.set_device(gpu)
@@ -244,7 +191,7 @@ def _finding(rank: int, value: str, problem: str = "") -> Finding:
     return Finding("selftest", f"rank {rank}", value, said, REMEDY, broken=bool(problem))
 
 
-def _own_finding(store: Store, job: Job, devices: list[torch.device]) -> Finding:
+def _own_finding(store: Store, job: _C.Launch, devices: list[torch.device]) -> Finding:
     """Checks every path on every device, and appends the devices to `devices`."""
     start, count, kernels = time.monotonic(), 0, 0
     problems: list[str] = []
@@ -267,7 +214,7 @@ def _own_finding(store: Store, job: Job, devices: list[torch.device]) -> Finding
     return _finding(job.rank, value, problems[0] + more if problems else "")
 
 
-def _gather(store: Store, job: Job, topic: str) -> _C.StoreGather:
+def _gather(store: Store, job: _C.Launch, topic: str) -> _C.StoreGather:
     return _C.StoreGather(timed(store, TIMEOUT.total_seconds()), topic, job.rank, job.size)
 
 
@@ -285,13 +232,13 @@ def _of_all_ranks(posts: _C.StoreGather, size: int) -> tuple[list[Finding], list
     return sorted(dict.fromkeys(findings), key=lambda finding: finding.section != "selftest"), heard
 
 
-def _leave(store: Store, job: Job, awaited: list[int]) -> None:
+def _leave(store: Store, job: _C.Launch, awaited: list[int]) -> None:
     """The store may end with rank 0, so that rank waits briefly until the others have left."""
     (left := _gather(store, job, "left")).post("", confirm=False)
     wait_until(lambda: not left.missing(awaited), 5.0, job.size)
 
 
-def _take_part(job: Job, machine: Sequence[Finding]) -> tuple[list[Finding], bool]:
+def _take_part(job: _C.Launch, machine: Sequence[Finding]) -> tuple[list[Finding], bool]:
     mine, deadline = None, time.monotonic() + SECONDS
     who = f"rank {job.rank}, {socket.gethostname()}"
     faults = [
@@ -300,7 +247,7 @@ def _take_part(job: Job, machine: Sequence[Finding]) -> tuple[list[Finding], boo
         if f.broken
     ]
     try:
-        shared = PrefixStore("byzccl/selftest", job.store(TIMEOUT))
+        shared = PrefixStore("byzccl/selftest", connect_to_store(job))
         store = store_of_attempt(shared, job.rank, job.size)
         devices: list[torch.device] = []
         mine = _own_finding(store, job, devices)
@@ -331,7 +278,7 @@ def _take_part(job: Job, machine: Sequence[Finding]) -> tuple[list[Finding], boo
 
 
 @contextmanager
-def _local_job() -> Iterator[Job]:
+def _local_job() -> Iterator[_C.Launch]:
     """Starts a job of a few processes on this machine, with this process as rank 0."""
     store = host_on_loopback(TIMEOUT)
     gpus = torch.cuda.device_count() if _C.build_info()["nccl"] else 0
@@ -350,7 +297,7 @@ def _local_job() -> Iterator[Job]:
         for rank in map(str, range(1, size))
     ]
     try:
-        yield Job(0, size, 0, "127.0.0.1", store.port, has_store=True)
+        yield _C.read_launch(shared | {"RANK": "0", "LOCAL_RANK": "0"})
     finally:
         for process in others:
             with suppress(subprocess.TimeoutExpired):
@@ -364,8 +311,12 @@ def examine(machine: Sequence[Finding] = ()) -> tuple[list[Finding], bool]:
     Rank 0 prints the findings of all ranks. If it is lost, each other rank prints its own. They
     include the broken ones of `machine`, which describes this rank's machine.
     """
-    job = job_of(os.environ)
-    if job is None:
+    try:
+        job = _C.read_launch()
+    except InvalidArgument as error:
+        remedy = "correct the variables, or unset them to test this machine alone"
+        return [Finding("selftest", "launcher", "unknown", str(error), remedy, broken=True)], True
+    if not job.has_launcher:
         with _local_job() as job:
             return _take_part(job, machine)
     if job.size <= _C.most_vectors:

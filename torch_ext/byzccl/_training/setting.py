@@ -96,11 +96,10 @@ def resolved(
     if ranks is not None and arguments.get("ranks_per_voter") is not None:
         # The size of a node is known only after the rendezvous, when the caller chooses again.
         ranks_per_voter = max(0, core_ranks_per_voter(arguments["ranks_per_voter"]))
-    per_node = variable("LOCAL_WORLD_SIZE")
     chosen = _C.resolve_job(
         LEAST_MAJORITY if ranks is None else ranks,
         has_gpus=device is not None and device.type == "cuda",
-        ranks_per_node=int(per_node[:9]) if per_node.isdecimal() else 1,
+        ranks_per_node=_C.launched_ranks_per_node(),
         ranks_per_voter=ranks_per_voter,
         **given,
     )

@@ -1,12 +1,17 @@
 // SPDX-License-Identifier: MIT
-// Python bindings for blocking messages between ranks that have met, outside of any communicator.
+// Python bindings for what ranks use outside of any communicator: their launcher's variables, and
+// blocking messages once they have met.
 
 #include "torch_ext/csrc/bindings/bindings.hpp"
 
+#include <byzccl/launcher.hpp>
 #include <byzccl/transport.hpp>
 #include <chrono>
 #include <map>
 #include <memory>
+#include <optional>
+#include <string>
+#include <utility>
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_torch.hpp"
@@ -60,9 +65,39 @@ class Connections {
   std::chrono::milliseconds timeout_;
 };
 
+void bind_launch(py::module_& m) {
+  py::class_<Launch>(m, "Launch")
+      .def_property_readonly("has_launcher",
+                             [](const Launch& self) { return self.launcher != Launcher::kNone; })
+      .def_readonly("rank", &Launch::rank)
+      .def_readonly("size", &Launch::size)
+      .def_readonly("local_rank", &Launch::local_rank)
+      .def_readonly("master_address", &Launch::master_address)
+      .def_readonly("master_port", &Launch::master_port)
+      .def_readonly("launcher_has_store", &Launch::launcher_has_store)
+      .def_property_readonly("stays_on_loopback", &Launch::stays_on_loopback);
+  m.def(
+      "read_launch",
+      [](const std::optional<std::map<std::string, std::string>>& variables) {
+        return variables ? read_launch(*variables) : read_launch();
+      },
+      py::arg("variables") = py::none());
+  m.def("launched_ranks_per_node", &launched_ranks_per_node);
+  m.def(
+      "assign_gpus",
+      [](const std::vector<std::pair<std::vector<std::string>, int>>& ranks) {
+        std::vector<VisibleGpus> visible;
+        visible.reserve(ranks.size());
+        for (const auto& [ids, local_rank] : ranks) visible.push_back({ids, local_rank});
+        return assign_gpus(visible);
+      },
+      py::arg("ranks"));
+}
+
 }  // namespace
 
 void bind_connections(py::module_& m) {
+  bind_launch(m);
   py::class_<Connections, Holder<Connections>>(m, "Connections")
       .def(py::init<const MeetingTuple&, const c10::intrusive_ptr<c10d::Store>&, std::int64_t>(),
            py::arg("met"), py::arg("store"), py::arg("timeout_ms"))

@@ -4,7 +4,7 @@
 
 #include <algorithm>
 #include <byzccl/error.hpp>
-#include <charconv>
+#include <byzccl/launcher.hpp>
 #include <cstddef>
 #include <new>
 #include <optional>
@@ -12,7 +12,6 @@
 #include <tuple>
 #include <utility>
 
-#include "csrc/environment.hpp"
 #include "csrc/rule/job_setting.hpp"
 #include "torch_ext/csrc/byzccl_data_parallel.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
@@ -160,10 +159,9 @@ std::shared_ptr<HistoryFilter> history_for(const DataParallelOptions& options) {
 
 Cluster cluster_of(const NamedTensors& parameters,
                    const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
-  Cluster cluster{.ranks = group->getSize(), .has_gpus = device_of(parameters).is_cuda()};
-  const std::string size = environment_variable("LOCAL_WORLD_SIZE");
-  std::from_chars(size.data(), size.data() + size.size(), cluster.ranks_per_node);
-  return cluster;
+  return {.ranks = group->getSize(),
+          .has_gpus = device_of(parameters).is_cuda(),
+          .ranks_per_node = launched_ranks_per_node()};
 }
 
 RobustDataParallel::RobustDataParallel(const NamedTensors& parameters,

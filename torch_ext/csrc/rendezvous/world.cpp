@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: MIT
+#include <ATen/Context.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/tensor.h>
+#include <c10/util/Exception.h>
 #include <netinet/in.h>
 #include <sys/socket.h>
 #include <torch/cuda.h>
@@ -10,7 +12,6 @@
 #include <bit>
 #include <byzccl/error.hpp>
 #include <byzccl/launcher.hpp>
-#include <byzccl/nodes.hpp>
 #include <cerrno>
 #include <cstdint>
 #include <exception>
@@ -22,20 +23,16 @@
 #include <torch/csrc/distributed/c10d/TCPStore.hpp>
 #include <vector>
 
-#include "csrc/environment.hpp"
+#include "csrc/host_name.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/byzccl_world.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
+#include "torch_ext/csrc/tensor/has_cuda_part.hpp"
+#include "torch_ext/csrc/tensor/on_cuda.hpp"
 
 namespace byzccl::torch {
 namespace {
-
-/// The address alone does not tell, because the ranks of other hosts may have another one.
-bool stays_on_loopback(const Launch& launch) {
-  return launch.local_size == launch.size &&
-         (launch.master_address == "127.0.0.1" || launch.master_address == "localhost");
-}
 
 /// Returns a socket for a TCPStore, which by itself would listen on all interfaces.
 int listen_on_loopback(std::uint16_t port) {
@@ -64,7 +61,7 @@ c10::intrusive_ptr<c10d::Store> connect_to_store(const Launch& launch,
   options.waitWorkers = false;  // The rendezvous waits, and names a rank that does not arrive.
   options.timeout = timeout;
   try {
-    if (options.isServer && stays_on_loopback(launch))
+    if (options.isServer && launch.stays_on_loopback())
       options.masterListenFd = listen_on_loopback(options.port);
     return c10::make_intrusive<c10d::PrefixStore>(
         "byzccl/world", c10::make_intrusive<c10d::TCPStore>(launch.master_address, options));
@@ -76,54 +73,105 @@ c10::intrusive_ptr<c10d::Store> connect_to_store(const Launch& launch,
   }
 }
 
-/// Returns the `value` of each rank.
-std::vector<std::int64_t> gather_from_world(const World& world, std::int64_t value) {
-  std::vector<at::Tensor> own{at::tensor(value, at::kLong)};
-  const at::Tensor all = at::empty({world.size}, at::kLong);
-  std::vector<std::vector<at::Tensor>> parts{all.split(1)};
+using WorldRow = std::vector<std::int64_t>;
+
+/// Returns the `row` of each rank. All rows must have one length.
+std::vector<WorldRow> gather_from_world(const World& world, const WorldRow& row) {
+  std::vector<at::Tensor> own{at::tensor(row, at::kLong)};
+  std::vector<std::vector<at::Tensor>> parts{
+      at::empty({world.size, std::ssize(row)}, at::kLong).unbind()};
   try {
     world.group->allgather(parts, own)->wait();
   } catch (const std::exception& error) {
     throw TransportError(concat("the ranks could not choose their devices: ", message_of(error)));
   }
-  const auto* const values = all.const_data_ptr<std::int64_t>();
-  return {values, values + world.size};
+  std::vector<WorldRow> rows;
+  for (const at::Tensor& part : parts.front()) {
+    const auto* const values = part.const_data_ptr<std::int64_t>();
+    rows.emplace_back(values, values + row.size());
+  }
+  return rows;
 }
 
-/// Returns the index of the GPU that this rank would use. All ranks must call it.
-int own_gpu_index(const Launch& launch, const World& world, int gpus) {
-  const auto node = static_cast<std::int64_t>(std::hash<std::string>()(node_of(launch.rank)));
-  const std::vector<std::int64_t> nodes = gather_from_world(world, node);
-  // With --gpus-per-task, Slurm shows each process only its own GPUs.
-  const bool sees_only_own = launch.launcher == Launcher::kSlurm && gpus > 0 &&
-                             !environment_variable("SLURM_GPUS_PER_TASK").empty();
-  if (sees_only_own) return 0;
-  const auto earlier = std::count(nodes.begin(), nodes.begin() + world.rank, node);
-  return launch.local_rank.value_or(static_cast<int>(earlier));
+enum class CudaObstacle : std::uint8_t { kNone, kNoTorchCuda, kNoGpu, kNoSupport };
+
+/// What a rank knows before it has heard of the others' GPUs.
+struct RankWithGpus {
+  CudaObstacle obstacle = CudaObstacle::kNone;
+  std::int64_t gpus = 0;
+  int local_rank = 0;
+  /// Whether its user has reason to expect GPUs.
+  bool expects_gpus = false;
+};
+
+std::vector<RankWithGpus> ranks_with_gpus(const Launch& launch, const World& world) {
+  const int gpus = static_cast<unsigned char>(::torch::cuda::device_count());
+  CudaObstacle obstacle = CudaObstacle::kNone;
+  if (!at::Context::hasCUDART()) {
+    obstacle = CudaObstacle::kNoTorchCuda;
+  } else if (gpus == 0) {
+    obstacle = CudaObstacle::kNoGpu;
+  } else if (!supports_cuda()) {
+    obstacle = CudaObstacle::kNoSupport;
+  }
+  // Without its CUDA library, torch counts no GPU on any machine.
+  const bool expects_gpus = gpus > 0 || (obstacle == CudaObstacle::kNoTorchCuda && has_cuda_part());
+  const WorldRow own{static_cast<std::int64_t>(obstacle), gpus, launch.local_rank.value_or(0),
+                     expects_gpus ? 1 : 0};
+  std::vector<RankWithGpus> ranks;
+  for (const WorldRow& row : gather_from_world(world, own))
+    ranks.push_back(
+        {static_cast<CudaObstacle>(row[0]), row[1], static_cast<int>(row[2]), row[3] != 0});
+  return ranks;
 }
 
-enum class CudaObstacle : std::uint8_t { kNone, kNoGpu, kNoSupport };
+/// Returns "" if nothing is in the way.
+std::string obstacle_text(CudaObstacle obstacle, int rank) {
+  switch (obstacle) {
+    case CudaObstacle::kNoTorchCuda:
+      return concat("the program of rank ", rank, " does not link torch's libtorch_cuda.so");
+    case CudaObstacle::kNoGpu:
+      return concat("rank ", rank, " sees no GPU");
+    case CudaObstacle::kNoSupport:
+      return concat("this byzccl has no CUDA support on rank ", rank);
+    case CudaObstacle::kNone:
+      break;
+  }
+  return "";
+}
+
+/// Returns the GPUs of each rank. Like NCCL, it tells them apart by the host and the device.
+std::vector<VisibleGpus> visible_gpus(const World& world, const std::vector<RankWithGpus>& ranks) {
+  WorldRow own(std::ranges::max(ranks, {}, &RankWithGpus::gpus).gpus);
+  for (int index = 0; index < ranks[world.rank].gpus; ++index) {
+    const c10::Device device(c10::DeviceType::CUDA, static_cast<c10::DeviceIndex>(index));
+    const std::string uuid = cuda_part(device).uuid(device);
+    const std::string id = concat(host_name(), " ", uuid.empty() ? device.str() : uuid);
+    own[index] = static_cast<std::int64_t>(std::hash<std::string>()(id));
+  }
+  const std::vector<WorldRow> rows = gather_from_world(world, own);
+  std::vector<VisibleGpus> visible(ranks.size());
+  for (int rank = 0; rank < world.size; ++rank) {
+    visible[rank].local_rank = ranks[rank].local_rank;
+    for (int index = 0; index < ranks[rank].gpus; ++index)
+      visible[rank].ids.push_back(std::to_string(rows[rank][index]));
+  }
+  return visible;
+}
 
 /// Gives `world` this rank's GPU, or else the reason why the ranks cannot all have one.
-void choose_gpu(const Launch& launch, World& world) {
-  const int gpus = static_cast<unsigned char>(::torch::cuda::device_count());
-  const int index = own_gpu_index(launch, world, gpus);
-  CudaObstacle own = CudaObstacle::kNone;
-  if (index >= gpus) {
-    own = CudaObstacle::kNoGpu;
-  } else if (!supports_cuda()) {
-    own = CudaObstacle::kNoSupport;
-  }
-  const std::vector<std::int64_t> all = gather_from_world(world, static_cast<std::int64_t>(own));
+void choose_gpu(const std::vector<RankWithGpus>& ranks, World& world) {
   for (int rank = 0; rank < world.size; ++rank) {
-    const auto obstacle = static_cast<CudaObstacle>(all[rank]);
-    if (obstacle == CudaObstacle::kNone) continue;
-    world.why_not_cuda = obstacle == CudaObstacle::kNoGpu
-                             ? concat("rank ", rank, " has no GPU of its own")
-                             : concat("this byzccl has no CUDA support on rank ", rank);
+    world.why_not_cuda = obstacle_text(ranks[rank].obstacle, rank);
+    if (!world.why_not_cuda.empty()) return;
+  }
+  const std::vector<int> indices = assign_gpus(visible_gpus(world, ranks));
+  if (const auto without = std::ranges::find(indices, -1); without != indices.end()) {
+    world.why_not_cuda = concat("rank ", without - indices.begin(), " has no GPU of its own");
     return;
   }
-  world.device = c10::Device(c10::DeviceType::CUDA, static_cast<c10::DeviceIndex>(index));
+  world.device =
+      c10::Device(c10::DeviceType::CUDA, static_cast<c10::DeviceIndex>(indices[world.rank]));
 }
 
 }  // namespace
@@ -140,9 +188,15 @@ World init_process_group(const WorldOptions& options) {
   World world{.group = process_group_of(met, store_of_attempt(store, met.attempt)),
               .rank = launch.rank,
               .size = launch.size};
-  if (type == c10::DeviceType::CUDA) choose_gpu(launch, world);
-  BYZCCL_CHECK(!options.device || world.why_not_cuda.empty(), "CUDA was requested, but ",
-               world.why_not_cuda);
+  if (type == c10::DeviceType::CPU) return world;
+  const std::vector<RankWithGpus> ranks = ranks_with_gpus(launch, world);
+  choose_gpu(ranks, world);
+  if (world.why_not_cuda.empty()) return world;
+  BYZCCL_CHECK(!options.device, "CUDA was requested, but ", world.why_not_cuda);
+  if (world.rank == 0 && std::ranges::any_of(ranks, &RankWithGpus::expects_gpus)) {
+    TORCH_WARN("byzccl: all ranks use the CPU, because ", world.why_not_cuda,
+               ". If you intend that, give init_process_group() {.device = at::kCPU}.");
+  }
   return world;
 }
 

@@ -106,9 +106,11 @@ class LinkedCudaPart final : public CudaPart {
   }
 
   std::string uuid(at::Device device) const override {
-    const c10::cuda::CUDAGuard guard(device);
+    // Making the device current would create a context on it, and it may be another rank's.
+    const c10::DeviceIndex index =
+        device.has_index() ? device.index() : c10::cuda::current_device();
     cudaDeviceProp properties{};
-    if (cudaGetDeviceProperties(&properties, guard.current_device().index()) != cudaSuccess) {
+    if (cudaGetDeviceProperties(&properties, index) != cudaSuccess) {
       cudaGetLastError();  // The program's next kernel must not report it.
       return "";
     }
