@@ -31,7 +31,7 @@ CONFIGURE_DEFAULT = $(CONFIGURE) --preset default -DBYZCCL_CUDA=$(or $(BYZCCL_CU
 CONFIGURE_TEST = $(CONFIGURE) --preset test -DBYZCCL_CUDA=$(or $(BYZCCL_CUDA),$(if $(GPU),AUTO,OFF))
 BUILD := $(BIN)/cmake --build build --target
 EMULATE_GPUS := build/tests/emulators/torch_on_cpu/run
-TORCH_CUDA_TARGET := $(if $(GPU),byzccl_python cpp_loop scenario_player replayed_loop,torch_on_cpu)
+TORCH_CUDA_TARGET := $(if $(GPU),byzccl_python cpp_loop cpp_gpt scenario_player replayed_loop,torch_on_cpu)
 # $(call while_building,BUILD,COMMAND) gives BUILD the time in which COMMAND leaves a core idle. The
 # build has a process group of its own, so that a failure of COMMAND ends all of it.
 while_building = set -m; nice $(1) </dev/null >build/background-$@.log 2>&1 & build=$$!; set +m; \
@@ -177,7 +177,7 @@ test: setup
 slow-test: setup
 	$(call stage,Slow Python tests while the slow C++ tests build)
 	@$(CONFIGURE_TEST)
-	@$(BUILD) byzccl_python cpp_loop scenario_player
+	@$(BUILD) byzccl_python cpp_loop cpp_gpt scenario_player
 	@$(call while_building,$(BUILD) all,$(PYTHON_TESTS) -m slow)
 	@$(SUBMAKE) -o test-build slow-ctest
 	$(call stage,C++ archives of earlier releases)
@@ -276,7 +276,7 @@ pytest: test-package
 
 slow-pytest: test-package
 	$(call stage,Slow Python tests)
-	@$(BUILD) cpp_loop scenario_player
+	@$(BUILD) cpp_loop cpp_gpt scenario_player
 	@$(PYTHON_TESTS) -m slow
 
 nightly-pytest: test-package

@@ -190,7 +190,8 @@ endif()
 if(TARGET byzccl_torch)
   add_subdirectory(${PROJECT_SOURCE_DIR}/docs/examples/cpp_loop ${PROJECT_BINARY_DIR}/cpp_loop)
   target_compile_options(cpp_loop PRIVATE -O0)  # The libraries do the work.
-  # Python tests run it and cpp_loop.
+  target_compile_options(cpp_gpt PRIVATE -O0)
+  # Python tests run it and the examples.
   add_executable(scenario_player libtorch/scenario_player.cpp)
   target_include_directories(scenario_player PRIVATE ${PROJECT_SOURCE_DIR})
   target_link_libraries(scenario_player PRIVATE byzccl_torch byzccl_json byzccl_flags)
@@ -199,8 +200,8 @@ if(TARGET byzccl_torch)
     add_dependencies(scenario_player byzccl_torch_cuda)
   endif()
   set(libtorch_files libtorch/default_checks_test.cpp libtorch/model_inspections_test.cpp
-    libtorch/replica_state_test.cpp libtorch/training_loop_test.cpp
-    libtorch/verified_collectives_test.cpp)
+    libtorch/mixed_precision_test.cpp libtorch/optimizers_test.cpp libtorch/replica_state_test.cpp
+    libtorch/training_loop_test.cpp libtorch/verified_collectives_test.cpp)
   add_executable(libtorch_tests ${libtorch_files})
   byzccl_unity_build(8 libtorch_tests)
   target_link_libraries(libtorch_tests PRIVATE byzccl_torch byzccl_json test_support)

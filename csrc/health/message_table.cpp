@@ -311,9 +311,9 @@ std::vector<Message> model_messages() {
                              "Discard the checkpoints that this rank has saved since the last "
                              "check that passed. " +
                                  kDeclare},
-                            {"kept",
-                             kDeclare + ". Otherwise [[repair it with byzccl.check_replicas(), or "
-                                        "|]]stop the job. {restart}"}}},
+                            {"kept", kDeclare +
+                                         ". Otherwise [[repair it with byzccl.check_replicas(), or "
+                                         "|]]stop the job. {restart}"}}},
        .event = "damaged",
        .alarm = "Damaged replica"},
       {.code = "replica-changed",
@@ -667,8 +667,18 @@ std::vector<Message> protection_messages() {
        .advice = {"Let the loop skip a step whose gradient has a norm that is not finite"}},
       {.code = "non-finite-unguarded",
        .seen = "the gradient of a C++ loop was not finite, and the loop has not guarded its update",
-       .action = {"None. Unless the loop has skipped that update, the model is now not finite"},
+       .action = {"None. The model now has NaN"},
        .advice = {"Call replica.step(optimizer) in place of optimizer.step()"}},
+      {.code = "pass-not-scaled",
+       .seen = "a C++ loop in float16 has called loss.backward(), which has no loss scale",
+       .action = {"Its gradients are added, but small ones may have become zero"},
+       .advice = {"Call replica.accumulate(loss) for each pass of a step but the last"},
+       .repeat = Repeat::kOnce},
+      {.code = "optimizer-unreadable",
+       .seen = "the checks cannot read the state of {optimizer}, because {reason}",
+       .action = {"That state is neither inspected nor repaired, so no step is clean"},
+       .advice = {"Give the optimizer a save() that writes all of its state. If it has none, "
+                  "write any other value, such as a version"}},
       {.code = "replays-unseen",
        .seen =
            "a CUDA graph captures a step of a C++ loop, and its replays call nothing on the host",

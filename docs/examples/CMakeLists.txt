@@ -13,11 +13,9 @@ add_example(cpp_threads cpp_threads.cpp LIBRARIES byzccl::byzccl)
 add_example(nodes nodes.cpp LIBRARIES byzccl::byzccl)
 
 if(TARGET byzccl_torch)
-  foreach(example cpp_train cpp_servers cpp_recover)
+  foreach(example cpp_servers cpp_recover)
     add_example(${example} ${example}.cpp LIBRARIES byzccl_torch)
   endforeach()
-  find_package(ZLIB REQUIRED)
-  target_link_libraries(cpp_train PRIVATE ZLIB::ZLIB)
 endif()
 
 # The examples for GPUs run among four ranks of the emulator, and on the GPUs that there are. The

@@ -482,7 +482,7 @@ TEST_CASE("the state of an optimizer is listed in place, under the keys of Pytho
   optim::LBFGS other({parameter}, optim::LBFGSOptions().max_iter(1));
   other.step([&] { return parameter.sum(); });
   CHECK(!is_known(other));
-  CHECK(!parameters_of(other).at(0).is_known);
+  CHECK(parameters_of(other).at(0).state.empty());
   CHECK(type_name(other) == "torch::optim::LBFGS");
 }
 

@@ -8,7 +8,6 @@
 #include <torch/cuda.h>
 #include <torch/nn/modules/batchnorm.h>
 #include <torch/nn/modules/linear.h>
-#include <torch/nn/utils/clip_grad.h>
 #include <torch/optim/adam.h>
 #include <torch/optim/sgd.h>
 #include <torch/serialize/archive.h>
@@ -25,6 +24,7 @@
 #include <iostream>
 #include <map>
 #include <nlohmann/json.hpp>
+#include <set>
 #include <torch/csrc/distributed/c10d/FileStore.hpp>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 
@@ -83,6 +83,10 @@ std::unique_ptr<torch::optim::Optimizer> optimizer_of(const json& kind,
   return std::make_unique<torch::optim::SGD>(module.parameters(), 0.5);
 }
 
+at::ScalarType dtype_named(const json& name) {
+  return name == "bfloat16" ? at::kBFloat16 : name == "float16" ? at::kHalf : at::kFloat;
+}
+
 void flip(const at::Tensor& tensor) {
   tensor.data().view(-1).view(at::kInt)[5].bitwise_xor_(1 << 30);
 }
@@ -138,7 +142,7 @@ class Job {
   Job(const json& scenario, bt::World world)
       : program_(scenario.at("program")),
         world_(std::move(world)),
-        dtype_(program_.at("dtype") == "bfloat16" ? at::kBFloat16 : at::kFloat),
+        dtype_(dtype_named(program_.at("dtype"))),
         net_(std::make_shared<Net>(program_)) {
     net_->to(world_.device, dtype_);
     const json& kinds = program_.at("optimizers");
@@ -192,6 +196,10 @@ class Job {
         called_for_.push_back(verdict.rank);
       };
     options.find_unused_parameters = program_.at("finds_unused");
+    options.mixed_precision = {.compute = dtype_named(program_.at("autocast")),
+                               .growth_interval = program_.at("growth_interval")};
+    if (const double max_norm = program_.at("max_norm"); max_norm > 0)
+      options.mixed_precision.clip_norm = max_norm;
     options.communicator.timeout = kTimeout;
     options.communicator.on_warning = [](const byzccl::Warning&) {};  // The run log has them.
     return options;
@@ -259,7 +267,9 @@ class Job {
     const at::Tensor labels = labels_of(x).to(world_.device);
     x.mul_(events.contains("nan_batch") ? NAN : value_of(events, "scale_batch", 1));
     if (events.contains("nan_sample")) x[0].fill_(NAN);
-    const at::Tensor logits = net_->forward(x.to(world_.device, dtype_)).to(at::kFloat);
+    const at::Tensor logits =
+        replica_->autocast([&] { return net_->forward(x.to(world_.device, dtype_)); })
+            .to(at::kFloat);
     at::Tensor loss = at::cross_entropy_loss(logits, labels) * value_of(events, "scale_loss", 1);
     if (events.contains("bias")) {
       for (const at::Tensor& each : net_->parameters())
@@ -280,7 +290,7 @@ class Job {
     for (int index = 0; index < passes; ++index) {
       const int seed = 100 + (step * passes + index) * world_.size + world_.rank;
       if (index < passes - 1) {
-        loss(seed, events).backward();
+        replica_->accumulate(loss(seed, events));
       } else {
         replica_->backward(loss(seed, events));
       }
@@ -291,13 +301,11 @@ class Job {
     prepare(events);
     compute_gradients(step, events);
     if (events.contains("nan_gradient")) net_->head->weight.grad()[0][0].fill_(NAN);
-    if (const double max_norm = program_.at("max_norm"); max_norm > 0)
-      torch::nn::utils::clip_grad_norm_(net_->parameters(), max_norm);
     for (const auto& optimizer : optimizers_) {
       if (program_.at("steps_directly")) {
         optimizer->step();
-      } else {
-        replica_->step(*optimizer);
+      } else if (!replica_->step(*optimizer)) {
+        skipped_.insert(step);
       }
     }
   }
@@ -323,6 +331,7 @@ class Job {
     const at::Tensor weights = at::cat(parts).cpu().to(at::kFloat).nan_to_num(1e38);
     const auto* const values = weights.const_data_ptr<float>();
     return {{"accuracy", guesses.eq(labels_of(x)).to(at::kDouble).mean().item<double>()},
+            {"skipped", skipped_},
             {"weights", std::vector<float>(values, values + weights.numel())}};
   }
 
@@ -332,6 +341,7 @@ class Job {
   const std::shared_ptr<Net> net_;
   std::vector<std::unique_ptr<torch::optim::Optimizer>> optimizers_;
   std::vector<int> called_for_;
+  std::set<int> skipped_;
   std::atomic<bool> is_link_bad_ = false;
   std::optional<bt::RobustDataParallel> replica_;
 };

@@ -521,11 +521,12 @@ TEST_CASE("a check that has seen no backward pass does not pass") {
 TEST_CASE("a loop without guard_update() is warned of a result that is not finite") {
   const bool guards = GENERATE(false, true);
   const Loops loops = on_ranks([&](Loop& loop) {
-    loop.start(recipe());
+    loop.start({.on_fault = OnFault::kWarn});
     for (int step = 0; step < 4; ++step) {
       loop.optimizer.zero_grad();
       loop.replica->backward(loop.loss() * (step == 1 && loop.rank > 0 ? NAN : 1));
       if (guards) loop.replica->guard_update();
+      loop.optimizer.step();
     }
   });
   const auto is_advice = [](const std::string& text) {

@@ -18,9 +18,13 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <type_traits>
 #include <utility>
 #include <vector>
 
+namespace torch::nn {
+class Module;
+}
 namespace torch::optim {
 class Optimizer;
 }
@@ -34,6 +38,7 @@ namespace byzccl::torch {
 class BackwardPasses;
 class LoopJob;
 class LoopMonitor;
+class LoopPrecision;
 class ModuleBuffers;
 class ModuleReducer;
 struct ReplicaState;
@@ -58,7 +63,35 @@ const auto& module_in(const Module& module) {
   }
 }
 
+/// Enables autocast on this thread while it lives, if `type` has 16 bits.
+class Autocast {
+ public:
+  Autocast(at::DeviceType device, at::ScalarType type);
+  ~Autocast();
+  Autocast(const Autocast&) = delete;
+  Autocast& operator=(const Autocast&) = delete;
+
+ private:
+  const at::DeviceType device_;
+  const bool was_enabled_;
+  const at::ScalarType last_type_;
+};
+
 }  // namespace detail
+
+/// The counterpart of Python's autocast, GradScaler and clip_grad_norm_(). As there, the module
+/// stays in float32, so its parameters are the master weights.
+struct MixedPrecision {
+  /// The dtype in which RobustDataParallel::autocast() computes: float32, bfloat16 or float16.
+  /// Only float16 has a loss scale.
+  at::ScalarType compute = at::kFloat;
+  /// step() scales the optimizer's gradients down to this norm.
+  std::optional<double> clip_norm = std::nullopt;
+  /// A power of two. An update whose gradient overflows is skipped, and halves the scale.
+  double initial_loss_scale = 65536;
+  /// The scale doubles after so many updates in a row without an overflow.
+  std::int64_t growth_interval = 2000;
+};
 
 struct DataParallelOptions {
   /// A rule only combines the gradients: the checks, the repairs and `on_fault` apply under each.
@@ -131,6 +164,8 @@ struct DataParallelOptions {
   std::int64_t measure_every = 0;
   /// All ranks call it once for each new suspect.
   std::function<void(const health::RankRecord&)> on_suspect = nullptr;
+  /// All ranks must have the same.
+  MixedPrecision mixed_precision = {};
 
   /// Returns the options for a threat, as Python's `against=` chooses them. Any of them may be
   /// changed afterwards.
@@ -197,8 +232,17 @@ class RobustDataParallel {
   RobustDataParallel(const RobustDataParallel&) = delete;
   RobustDataParallel& operator=(const RobustDataParallel&) = delete;
 
-  /// Computes the gradients of `loss` and replaces them with the aggregate of all ranks. To
-  /// accumulate gradients over several passes, call loss.backward() for all but the last pass.
+  /// Returns forward(), which runs under autocast as MixedPrecision::compute says.
+  ///
+  ///     const auto loss = replica.autocast([&] { return loss_of(model->forward(x), y); });
+  template <class Forward>
+  decltype(auto) autocast(Forward&& forward) const {
+    const detail::Autocast scope(device_.type(), compute_);
+    return std::forward<Forward>(forward)();
+  }
+
+  /// Computes the gradients of `loss` and replaces them with the aggregate of all ranks. A loss
+  /// scale applies only within this call, so the program sees the true gradients.
   /// @throws FaultyDeviceError, SuspectError  as `on_fault` and `watch` say, before the pass
   /// @throws InvalidArgument  if a parameter was added, replaced, resized or moved to another
   ///                          device; if `loss` does not depend on one, without
@@ -210,12 +254,25 @@ class RobustDataParallel {
   /// @throws any other exception that hook().error() returns
   void backward(const at::Tensor& loss);
 
+  /// Adds the gradients of `loss` on this rank alone, for each pass of a step but the last. It is
+  /// loss.backward() with the loss scale.
+  void accumulate(const at::Tensor& loss);
+
   /// Calls optimizer.step() after a guard_update() of the optimizer's gradients. From then on, the
   /// checks also inspect and repair that optimizer's state. It warns of trained parameters that no
-  /// replica reduces. Call it after any clipping, and for each optimizer of the module.
-  void step(::torch::optim::Optimizer& optimizer);
+  /// replica reduces. Call it after any clipping of your own, and for each optimizer of the module.
+  ///
+  /// Before the guard, it clips as MixedPrecision says. Under float16 it first waits for the device
+  /// once, and returns false without an update if a gradient has overflowed.
+  bool step(::torch::optim::Optimizer& optimizer);
+  /// Returns optimizer.step(closure), and clips and guards the gradients of each evaluation. The
+  /// closure must call backward(), and return the same loss on all ranks.
+  /// @throws InvalidArgument under float16
+  at::Tensor step(::torch::optim::Optimizer& optimizer, const std::function<at::Tensor()>& closure);
+  /// The factor by which the next backward pass multiplies the loss.
+  double loss_scale() const;
 
-  /// Is for a loop that cannot use step(), for example because it passes a closure.
+  /// Is for a loop that cannot use step(), and does nothing of MixedPrecision.
   /// Replaces each gradient that contains NaN or infinity by zeros, and warns of it. Without
   /// `enforce` it only warns. Call it just before optimizer.step(), after any clipping and after a
   /// loss scaler has had its chance to skip the step. It waits for no device, and a CUDA graph can
@@ -309,12 +366,11 @@ class RobustDataParallel {
       return {named_tensors(module.named_parameters()), numbered(module.buffers())};
     }
   }
+  static Refresh follow_owned(std::weak_ptr<const ::torch::nn::Module> module);
   template <class Module>
   static Refresh follow(const Module& module) {
-    if constexpr (requires { module.weak_from_this().lock()->named_parameters(); }) {
-      return [weak = module.weak_from_this()](Tensors& tensors) {
-        if (const auto alive = weak.lock()) tensors = tensors_of(*alive);
-      };
+    if constexpr (std::is_base_of_v<::torch::nn::Module, Module>) {
+      return follow_owned(module.weak_from_this());
     } else if constexpr (requires { module.get_methods(); }) {  // A TorchScript module is a handle.
       return [module](Tensors& tensors) { tensors = tensors_of(module); };
     } else {
@@ -333,6 +389,7 @@ class RobustDataParallel {
   void check_local_update();
   void check_last_update();
   void warn_of_bypass();
+  void warn_of_unscaled_pass();
   void reduce(const at::Tensor& loss);
   void end_reduction();
   ReplicaState state();
@@ -340,6 +397,8 @@ class RobustDataParallel {
   const bool find_unused_parameters_;
   const int exceptions_ = std::uncaught_exceptions();  // More mean that one ends the loop.
   const int process_;
+  const at::ScalarType compute_;
+  std::unique_ptr<LoopPrecision> precision_;
   std::unique_ptr<LoopJob> job_;
   const std::shared_ptr<Communicator> communicator_;
   Tensors tensors_;
@@ -352,8 +411,9 @@ class RobustDataParallel {
   const bool has_momentum_;
   const at::Device device_;
   std::unique_ptr<BackwardPasses> passes_;
-  bool has_local_update_ = false;  // before the last call of backward()
-  bool replicas_differ_ = false;   // after local updates
+  std::int64_t scaled_passes_ = 0;  // those of accumulate(), as `passes_` counts them
+  bool has_local_update_ = false;   // before the last call of backward()
+  bool replicas_differ_ = false;    // after local updates
   bool has_warned_of_bypass_ = false;
   bool is_captured_ = false;  ///< whether a CUDA graph refers to the Reducer's buckets
   std::unique_ptr<LoopMonitor> monitor_;

@@ -9,6 +9,8 @@ find_package(ZLIB REQUIRED GLOBAL)  # The pictures come in compressed files.
 
 add_executable(cpp_loop main.cpp)
 target_link_libraries(cpp_loop PRIVATE byzccl::torch ZLIB::ZLIB)
+add_executable(cpp_gpt gpt.cpp)
+target_link_libraries(cpp_gpt PRIVATE byzccl::torch)
 
 # This library registers torch's CUDA operators. The program uses none of its symbols, so the linker
 # must be told to keep it.
@@ -20,4 +22,5 @@ endif()
 # In byzccl's own build, the library loads its CUDA part by name.
 if(TARGET byzccl_torch_cuda)
   add_dependencies(cpp_loop byzccl_torch_cuda)
+  add_dependencies(cpp_gpt byzccl_torch_cuda)
 endif()

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The command line of cpp_loop.
+// The command line of cpp_loop, and what that of cpp_gpt shares with it.
 
 #pragma once
 
@@ -35,7 +35,7 @@ struct Arguments {
 };
 
 [[noreturn]] inline void refuse(const std::string& word) {
-  throw std::invalid_argument("invalid argument: " + word + std::string(kUsage));
+  throw std::invalid_argument("invalid argument: " + word);
 }
 
 inline std::string one_of(const std::string& word, std::initializer_list<std::string_view> words) {
@@ -43,14 +43,14 @@ inline std::string one_of(const std::string& word, std::initializer_list<std::st
   return word;
 }
 
-inline std::int64_t positive_number(const std::string& word) {
-  std::int64_t number = 0;
+inline std::int64_t number_from(std::int64_t least, const std::string& word) {
+  std::int64_t number = -1;
   const char* const end = word.data() + word.size();
-  if (std::from_chars(word.data(), end, number).ptr != end || number < 1) refuse(word);
+  if (std::from_chars(word.data(), end, number).ptr != end || number < least) refuse(word);
   return number;
 }
 
-inline Arguments parse_arguments(int argc, char** argv) {
+inline Arguments parse_arguments(int argc, char** argv) try {
   Arguments arguments;
   std::vector<std::string> positional;
   for (const std::string& word : std::vector<std::string>(argv + 1, argv + argc)) {
@@ -58,7 +58,7 @@ inline Arguments parse_arguments(int argc, char** argv) {
     if (word.starts_with("--fault=")) {
       arguments.fault = one_of(value, {"attacker", "device", "flip", "ruin", "all", "none"});
     } else if (word.starts_with("--steps=")) {
-      arguments.steps = positive_number(value);
+      arguments.steps = number_from(1, value);
     } else if (word.starts_with("--data=")) {
       arguments.data = value;
     } else if (word.starts_with('-') || positional.size() == 3) {
@@ -73,6 +73,8 @@ inline Arguments parse_arguments(int argc, char** argv) {
     arguments.device = one_of(positional[1], {"cpu", "cuda"}) == "cpu" ? c10::kCPU : c10::kCUDA;
   if (positional.size() > 2) arguments.folder = positional[2];
   return arguments;
+} catch (const std::invalid_argument& error) {
+  throw std::invalid_argument(error.what() + std::string(kUsage));
 }
 
 }  // namespace example

@@ -13,7 +13,6 @@
 #include <torch/optim/sgd.h>
 #include <torch/utils.h>
 
-#include <byzccl/health.hpp>
 #include <byzccl_data_parallel.hpp>
 #include <cstdint>
 #include <cstdlib>
@@ -115,14 +114,7 @@ int main(int argc, char** argv) try {
               << (world.why_not_cuda.empty() ? "" : ", because ") << world.why_not_cuda
               << ". It has " << data.source << ".\n";
   }
-  try {
-    train(arguments, data, world);
-  } catch (const byzccl::FaultyDeviceError& error) {  // All ranks throw it in the same step.
-    if (world.rank == 0) std::cerr << error.what() << '\n';
-    // A launcher kills all ranks when one exits, so rank 0 must first have ended the run log.
-    world.group->barrier()->wait();
-    return byzccl::FaultyDeviceError::kExitCode;
-  }
+  return example::exit_code_of(world, [&] { train(arguments, data, world); });
 } catch (const std::exception& error) {
   std::cerr << error.what() << '\n';
   return EXIT_FAILURE;

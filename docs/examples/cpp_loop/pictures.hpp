@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The pictures that cpp_loop and cpp_train learn: Fashion-MNIST, or others in the same kind of
+// The pictures that cpp_loop learns: Fashion-MNIST, or others in the same kind of
 // files.
 
 #pragma once

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// The run log and the checkpoints of cpp_loop.
+// The run log, the checkpoints and the restarts of cpp_loop and cpp_gpt.
 
 #pragma once
 
@@ -9,7 +9,9 @@
 
 #include <byzccl/checkpoints.hpp>
 #include <byzccl_data_parallel.hpp>
+#include <cstdlib>
 #include <filesystem>
+#include <functional>
 #include <iostream>
 #include <optional>
 #include <stdexcept>
@@ -83,5 +85,18 @@ class RunFolder {
   const byzccl::torch::World world_;
   std::optional<std::filesystem::path> chosen_;
 };
+
+/// Returns the code 86 if only a restart from a checkpoint can help.
+inline int exit_code_of(const byzccl::torch::World& world, const std::function<void()>& train) {
+  try {
+    train();
+    return EXIT_SUCCESS;
+  } catch (const byzccl::FaultyDeviceError& error) {  // All ranks throw it in the same step.
+    if (world.rank == 0) std::cerr << error.what() << '\n';
+    // A launcher kills all ranks when one exits, so rank 0 must first have ended the run log.
+    world.group->barrier()->wait();
+    return byzccl::FaultyDeviceError::kExitCode;
+  }
+}
 
 }  // namespace example

@@ -48,4 +48,4 @@ export CUDA_ON_CPU_DEVICES=\"\${CUDA_ON_CPU_DEVICES:-8}\" OMP_NUM_THREADS=1
 exec \"$@\"
 " FILE_PERMISSIONS OWNER_READ OWNER_WRITE OWNER_EXECUTE)
 add_custom_target(torch_on_cpu DEPENDS byzccl_python torch_on_cpu_operators torch_on_cpu_cuda_part
-  torch_on_cpu_without_python cpp_loop scenario_player replayed_loop)
+  torch_on_cpu_without_python cpp_loop cpp_gpt scenario_player replayed_loop)

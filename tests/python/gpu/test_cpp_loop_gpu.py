@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""C++ loops with CUDA tensors: the example cpp_loop, CUDA graphs, and a sample of the scenarios."""
+"""C++ loops with CUDA tensors: the examples, CUDA graphs, and a sample of the scenarios."""
 
 import json
 import os
@@ -8,7 +8,17 @@ import subprocess
 import pytest
 import scenario_player
 import torch
-from cpp_loop import LOOP, NEEDS_LOOP, accuracy_in, run_loop, torchrun
+from cpp_loop import (
+    GPT,
+    LOOP,
+    NEEDS_GPT,
+    NEEDS_LOOP,
+    TEXT,
+    accuracy_in,
+    loss_in,
+    run_loop,
+    torchrun,
+)
 from scenario import RANKS
 from scenario_results import LIMIT, NEEDS_CPP_PLAYER, check_outcomes, play_in_cpp
 from scenario_table import TABLE
@@ -22,6 +32,7 @@ REPLAYED_LOOP = LOOP.parents[1] / "tests/replayed_loop"
 SAMPLE = [
     "against-faults",
     "defaults-in-bfloat16",
+    "loss-scale",
     "nan-batch-on-two-ranks",
     "nan-sample-in-batch-norm",
     "attacker-in-the-ring",
@@ -47,6 +58,15 @@ def test_the_loop_learns_beside_a_bad_rank():
     output = run_loop(launcher(), "--steps=20")
     assert "on cuda:0 with plans, altered steps by rank: [0, 0, 20]" in output
     assert accuracy_in(output) > 0.5
+
+
+@NEEDS_GPT
+@NEEDS_THREE_GPUS
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_the_gpt_learns_in_16_bits(dtype):
+    output = run_loop(launcher(), TEXT, f"--dtype={dtype}", "--steps=6", program=GPT)
+    assert "on cuda:0" in output and "byzccl:" not in output, output
+    assert loss_in(output) < 4.6  # A uniform guess has 5.5.
 
 
 @pytest.mark.skipif(

@@ -56,9 +56,27 @@ def test_both_languages_log_the_same_events_in_the_same_steps(python, cpp, name)
 
 @pytest.mark.parametrize("scenario", HEALTHY, ids=lambda each: each.name)
 def test_a_healthy_job_trains_the_model_of_the_plain_mean(folder, plain, scenario):
-    tolerance = 2**-5 if scenario.program.dtype == "bfloat16" else 1e-4
+    program = scenario.program
+    tolerance = 1e-4 if program.dtype == program.autocast == "float32" else 2**-5
     for found, wanted in zip(runs_of(scenario, folder), runs_of(scenario, plain), strict=True):
         torch.testing.assert_close(found.weights(), wanted.weights(), rtol=0, atol=tolerance)
+
+
+@NEEDS_CPP_PLAYER
+def test_the_loss_scale_of_cpp_skips_the_updates_that_a_grad_scaler_skips(tmp_path):
+    """The scale grows so quickly that it overflows again and again, often on only some ranks."""
+    program = Program(("adam",), autocast="float16", growth_interval=3, max_norm=1)
+    scenario = row("growing", CHECKS, run(60), program=program)
+    (tmp_path / "cpp").mkdir()
+    play_in_cpp([scenario], tmp_path / "cpp")
+    [cpp], [python] = (
+        runs_of(scenario, each) for each in (tmp_path / "cpp", play_in_python([scenario], tmp_path))
+    )
+    assert len(cpp.results[0]["skipped"]) > 5
+    assert [x["skipped"] for x in cpp.results] == [x["skipped"] for x in python.results]
+    assert cpp.timeline() == python.timeline()
+    assert (cpp.outcome().clean, cpp.outcome().learns) == (55, True)
+    torch.testing.assert_close(cpp.weights(), python.weights(), rtol=0, atol=0.01)
 
 
 @pytest.mark.parametrize(

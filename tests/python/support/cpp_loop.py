@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Runs the C++ training loop of docs/examples/cpp_loop."""
+"""Runs the C++ training loops of docs/examples/cpp_loop."""
 
 import os
 import re
@@ -12,8 +12,14 @@ import pytest
 from ranks import free_port
 
 LOOP = Path(__file__).resolve().parents[3] / "build/cpp_loop/cpp_loop"
-NEEDS_LOOP = pytest.mark.skipif(
-    not LOOP.exists() and os.environ.get("CI") != "true", reason="needs the CMake target cpp_loop"
+GPT = LOOP.with_name("cpp_gpt")
+TEXT = LOOP.parents[2] / "LICENSE"
+NEEDS_LOOP, NEEDS_GPT = (
+    pytest.mark.skipif(
+        not each.exists() and os.environ.get("CI") != "true",
+        reason=f"needs the CMake target {each.name}",
+    )
+    for each in (LOOP, GPT)
 )
 
 
@@ -28,10 +34,10 @@ def mpirun(n):
     return [*command, "-np", str(n), "env", f"MASTER_PORT={free_port()}"]
 
 
-def run_loop(launcher, *arguments, status=0):
+def run_loop(launcher, *arguments, status=0, program=LOOP):
     """Returns all that the job has printed."""
     done = subprocess.run(
-        [*launcher, LOOP, *arguments],
+        [*launcher, program, *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -40,6 +46,10 @@ def run_loop(launcher, *arguments, status=0):
     )
     assert done.returncode == status, done.stdout
     return done.stdout
+
+
+def loss_in(output):
+    return float(re.search(r"loss after \d+ steps: (\S+)", output)[1])
 
 
 def accuracy_in(output):

@@ -84,6 +84,9 @@ class Program:
     optimizers: tuple[str, ...] = ("sgd",)
     """Each is "sgd" or "adam". Of two, each trains one of the linear layers."""
     dtype: str = "float32"
+    autocast: str = "float32"
+    """The dtype of the forward pass. float16 has a loss scale, which C++ gets from byzccl."""
+    growth_interval: int = 2000
     passes: int = 1
     """The backward passes that a step accumulates."""
     max_norm: float = 0

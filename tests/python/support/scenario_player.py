@@ -63,6 +63,13 @@ class Job:
         self.link = link
         self.rank = dist.get_rank()
         self.dtype = getattr(torch, program.dtype)
+        self.compute = getattr(torch, program.autocast)
+        self.scaler = torch.amp.GradScaler(
+            device.type,
+            growth_interval=program.growth_interval,
+            enabled=self.compute == torch.float16,
+        )
+        self.skipped = []
         is_plain, options = options is None, options or {}
         self.net = net = Net(program).to(device, self.dtype)
         parts = [net] if len(program.optimizers) == 1 else [net.body, net.head]
@@ -116,7 +123,8 @@ class Job:
         if "nan_sample" in events:
             x[0] = torch.nan
         x = x.to(self.device, self.dtype)
-        logits = self.ddp(self.net.features(x) if self.program.wraps_only_head else x)
+        with torch.autocast(self.device.type, self.compute, self.compute != torch.float32):
+            logits = self.ddp(self.net.features(x) if self.program.wraps_only_head else x)
         loss = nn.functional.cross_entropy(logits.float(), labels) * events.get("scale_loss", 1)
         if "bias" in events:
             for each in self.net.parameters():
@@ -131,13 +139,19 @@ class Job:
             for index in range(passes := self.program.passes):
                 seed = 100 + (step * passes + index) * dist.get_world_size() + self.rank
                 with self.ddp.no_sync() if index < passes - 1 else nullcontext():
-                    self.loss(seed, events).backward()
+                    self.scaler.scale(self.loss(seed, events)).backward()
+        for optimizer in self.optimizers:
+            self.scaler.unscale_(optimizer)
         if "nan_gradient" in events:
             self.net.head.weight.grad[0, 0].fill_(torch.nan)
         if self.program.max_norm:
             nn.utils.clip_grad_norm_(self.net.parameters(), self.program.max_norm, foreach=False)
         for optimizer in self.optimizers:
-            optimizer.step()
+            self.scaler.step(optimizer)
+        scale = self.scaler.get_scale()
+        self.scaler.update()
+        if self.scaler.get_scale() < scale:
+            self.skipped.append(step)
 
     def play(self, run):
         error, step = "", run.first
@@ -172,6 +186,7 @@ class Job:
         weights = torch.cat([each.flatten() for each in self.net.parameters()])
         return {
             "accuracy": (guesses == x[:, :CLASSES].argmax(1)).double().mean().item(),
+            "skipped": self.skipped,
             "weights": weights.cpu().float().nan_to_num(1e38).tolist(),
         }
 

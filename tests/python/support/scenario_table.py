@@ -15,6 +15,8 @@ EXCLUDES = {"exclude_file": "bad_hosts"}
 
 ADAM = Program(optimizers=("adam",))
 BATCH_NORM = Program(has_batch_norm=True)
+FLOAT16 = Program(("sgd", "adam"), autocast="float16", passes=2)
+OVERFLOW = Event("scale_loss", 0, until=2, value=1e6)
 
 
 def run(end, *events, first=0, **outcome):
@@ -42,6 +44,9 @@ HEALTHY = [
     healthy("mask", program=Program(has_mask=True)),
     healthy("clipping", program=Program(max_norm=0.3)),
     healthy("bfloat16", program=Program(dtype="bfloat16")),
+    healthy("autocast", program=Program(autocast="bfloat16", max_norm=0.3, has_batch_norm=True)),
+    healthy("loss-scale", OVERFLOW, program=FLOAT16),
+    healthy("loss-scale-against-attackers", OVERFLOW, options=ATTACKERS | RAISE, program=FLOAT16),
     healthy("batch-norm", program=BATCH_NORM),
     healthy("batch-norm-against-attackers", options=ATTACKERS | RAISE, program=BATCH_NORM),
     healthy("two-optimizers", program=Program(optimizers=("sgd", "adam"))),

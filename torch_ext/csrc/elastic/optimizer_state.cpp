@@ -18,41 +18,39 @@ namespace {
 
 namespace optim = ::torch::optim;
 
-/// Returns false if the type of `state` is unknown.
-bool list_state(optim::OptimizerParamState& state, NamedTensors& tensors) {
-  const auto add = [&](const char* key, const at::Tensor& tensor) {
-    if (tensor.defined()) tensors.emplace_back(key, tensor);
-  };
-  const auto add_step = [&](std::int64_t& step) {
-    add("step", at::from_blob(&step, {}, at::kLong));
-  };
-  const auto add_moments = [&](auto& adam) {
-    add_step(adam.step());
-    add("exp_avg", adam.exp_avg());
-    add("exp_avg_sq", adam.exp_avg_sq());
-    add("max_exp_avg_sq", adam.max_exp_avg_sq());
-  };
-  if (auto* const adam = dynamic_cast<optim::AdamParamState*>(&state)) {
-    add_moments(*adam);
-  } else if (auto* const adamw = dynamic_cast<optim::AdamWParamState*>(&state)) {
-    add_moments(*adamw);
-  } else if (auto* const adagrad = dynamic_cast<optim::AdagradParamState*>(&state)) {
-    add_step(adagrad->step());
-    add("sum", adagrad->sum());
-  } else if (auto* const rmsprop = dynamic_cast<optim::RMSpropParamState*>(&state)) {
-    add_step(rmsprop->step());
-    add("square_avg", rmsprop->square_avg());
-    add("momentum_buffer", rmsprop->momentum_buffer());
-    add("grad_avg", rmsprop->grad_avg());
-  } else if (auto* const sgd = dynamic_cast<optim::SGDParamState*>(&state)) {
-    add("momentum_buffer", sgd->momentum_buffer());
-  } else {
-    return false;
-  }
-  return true;
+template <class State>
+State* state_as(optim::OptimizerParamState& state) {
+  return typeid(state) == typeid(State) ? static_cast<State*>(&state) : nullptr;
+}
+
+template <class State>
+KnownState moments_of(State& adam) {
+  return {&adam.step(),
+          {{{"exp_avg", &adam.exp_avg()},
+            {"exp_avg_sq", &adam.exp_avg_sq()},
+            {"max_exp_avg_sq", &adam.max_exp_avg_sq()}}}};
 }
 
 }  // namespace
+
+KnownState state_of(optim::Optimizer& optimizer, const at::Tensor& parameter) {
+  const auto found = optimizer.state().find(parameter.unsafeGetTensorImpl());
+  if (found == optimizer.state().end() || !found->second) return {};
+  optim::OptimizerParamState& state = *found->second;
+  if (auto* const adamw = state_as<optim::AdamWParamState>(state)) return moments_of(*adamw);
+  if (auto* const adam = state_as<optim::AdamParamState>(state)) return moments_of(*adam);
+  if (auto* const sgd = state_as<optim::SGDParamState>(state))
+    return {nullptr, {{{"momentum_buffer", &sgd->momentum_buffer()}}}};
+  if (auto* const adagrad = state_as<optim::AdagradParamState>(state))
+    return {&adagrad->step(), {{{"sum", &adagrad->sum()}}}};
+  if (auto* const rmsprop = state_as<optim::RMSpropParamState>(state)) {
+    return {&rmsprop->step(),
+            {{{"square_avg", &rmsprop->square_avg()},
+              {"momentum_buffer", &rmsprop->momentum_buffer()},
+              {"grad_avg", &rmsprop->grad_avg()}}}};
+  }
+  return {};
+}
 
 std::vector<OptimizedParameter> parameters_of(optim::Optimizer& optimizer) {
   std::vector<OptimizedParameter> all;
@@ -60,9 +58,12 @@ std::vector<OptimizedParameter> parameters_of(optim::Optimizer& optimizer) {
     const std::vector<at::Tensor>& parameters = optimizer.param_groups()[group].params();
     for (std::size_t place = 0; place < parameters.size(); ++place) {
       OptimizedParameter each{parameters[place], group, place};
-      const auto state = optimizer.state().find(each.parameter.unsafeGetTensorImpl());
-      if (state != optimizer.state().end() && state->second)
-        each.is_known = list_state(*state->second, each.state);
+      const KnownState state = state_of(optimizer, each.parameter);
+      if (state.step != nullptr)
+        each.state.emplace_back("step", at::from_blob(state.step, {}, at::kLong));
+      for (const auto& [key, tensor] : state.tensors) {
+        if (tensor != nullptr && tensor->defined()) each.state.emplace_back(key, *tensor);
+      }
       all.push_back(std::move(each));
     }
   }

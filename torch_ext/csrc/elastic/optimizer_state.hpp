@@ -5,8 +5,12 @@
 
 #include <ATen/core/Tensor.h>
 
+#include <array>
 #include <cstddef>
+#include <cstdint>
 #include <string>
+#include <string_view>
+#include <utility>
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
@@ -17,6 +21,15 @@ class Optimizer;
 
 namespace byzccl::torch {
 
+/// Points into the state that an optimizer keeps for a parameter. The keys are those of Python.
+struct KnownState {
+  std::int64_t* step = nullptr;
+  std::array<std::pair<std::string_view, const at::Tensor*>, 3> tensors = {};
+};
+
+/// All pointers are null before the parameter's first step, and unless the optimizer is_known().
+KnownState state_of(::torch::optim::Optimizer& optimizer, const at::Tensor& parameter);
+
 /// One parameter of an optimizer.
 struct OptimizedParameter {
   at::Tensor parameter;
@@ -26,7 +39,6 @@ struct OptimizedParameter {
   /// step. "step" is a scalar of int64 on the CPU that does not own its memory, so it is valid only
   /// until the optimizer loads or drops this state.
   NamedTensors state = {};
-  bool is_known = true;  ///< If false, the parameter has a state of a type that cannot be listed.
 };
 
 /// Returns the parameters in the order of the groups. It copies no values and launches no kernel.

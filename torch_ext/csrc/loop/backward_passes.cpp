@@ -5,7 +5,7 @@
 #include <c10/util/ScopeExit.h>
 #include <torch/csrc/autograd/engine.h>
 
-#include <algorithm>
+#include <unordered_set>
 #include <utility>
 
 #include "torch_ext/csrc/common/backward_errors.hpp"
@@ -27,9 +27,10 @@ BackwardPasses::~BackwardPasses() {
 
 /// Unlike the Reducer's hooks, those of a tensor outlast torch::load and casts.
 void BackwardPasses::observe(const NamedTensors& parameters) {
+  std::unordered_set<const void*> known;
+  for (const auto& [name, each] : parameters_) known.insert(each.unsafeGetTensorImpl());
   for (const auto& each : parameters) {
-    const auto is_same = [&](const auto& known) { return known.second.is_same(each.second); };
-    if (std::ranges::any_of(parameters_, is_same)) continue;
+    if (!known.insert(each.second.unsafeGetTensorImpl()).second) continue;
     const std::size_t index = parameters_.size();
     hooks_.push_back(each.second.register_hook([this, index](const at::Tensor&) { reach(index); }));
     parameters_.push_back(each);
@@ -88,7 +89,9 @@ void BackwardPasses::reach(std::size_t index) {
     const std::lock_guard at_end(mutex_);
     stamps_ = stamps();
     // torch::autograd::grad() calls the hooks too, but accumulates nothing.
-    if (stamps_ != before && !at_local_pass_.values.defined()) at_local_pass_ = sample();
+    if (stamps_ == before) return;
+    ++local_passes_;
+    if (!at_local_pass_.values.defined()) at_local_pass_ = sample();
   });
 }
 

@@ -35,6 +35,8 @@ class BackwardPasses {
   bool has_local_update();
   /// Runs a pass that is not local. Returns the trainable parameters that it has not reached.
   std::vector<std::string> run(const at::Tensor& loss);
+  /// The number of local passes that have accumulated a gradient.
+  std::int64_t local_passes() const { return local_passes_; }
   /// Whether the parameters have changed since a local pass that no reduction has followed.
   bool has_changed() const { return has_changed(at_local_pass_) || has_changed(before_updates_); }
 
@@ -65,6 +67,7 @@ class BackwardPasses {
   bool is_local_ = true;
   std::vector<bool> is_reached_;
   int last_pass_ = -1;
+  std::int64_t local_passes_ = 0;
   std::vector<Stamp> stamps_;  // These are from the end of the last local pass.
   Sample at_local_pass_;       // It has values while the gradients of local passes are unreduced.
   Sample before_updates_;      // It has values from the first local update to the next reduction.

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
 #include <ATen/ATen.h>
+#include <torch/nn/module.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -19,6 +20,7 @@
 #include "torch_ext/csrc/loop/equal_checksums.hpp"
 #include "torch_ext/csrc/loop/loop_job.hpp"
 #include "torch_ext/csrc/loop/loop_monitor.hpp"
+#include "torch_ext/csrc/loop/loop_precision.hpp"
 #include "torch_ext/csrc/loop/module_buffers.hpp"
 #include "torch_ext/csrc/loop/module_reducer.hpp"
 #include "torch_ext/csrc/loop/saved_state.hpp"
@@ -155,6 +157,22 @@ std::shared_ptr<HistoryFilter> history_for(const DataParallelOptions& options) {
   return is_on ? std::make_shared<HistoryFilter>(options.history_seed) : nullptr;
 }
 
+/// Lists the parameters and buffers without their full names, which take most of the time.
+std::vector<const void*> addresses_in(const ::torch::nn::Module& root) {
+  std::vector<const void*> addresses;
+  std::vector<const ::torch::nn::Module*> open{&root};
+  while (!open.empty()) {
+    const ::torch::nn::Module& module = *open.back();
+    open.pop_back();
+    for (const auto& each : module.named_parameters(/*recurse=*/false))
+      addresses.push_back(each->unsafeGetTensorImpl());
+    for (const auto& each : module.named_buffers(/*recurse=*/false))
+      addresses.push_back(each->unsafeGetTensorImpl());
+    for (const auto& child : module.children()) open.push_back(child.get());
+  }
+  return addresses;
+}
+
 }  // namespace
 
 Cluster cluster_of(const NamedTensors& parameters,
@@ -182,6 +200,8 @@ RobustDataParallel::RobustDataParallel(DataParallelOptions options,
                                        Tensors& tensors, Refresh refresh)
     : find_unused_parameters_(options.find_unused_parameters),
       process_(getpid()),
+      compute_(options.mixed_precision.compute),
+      precision_(std::make_unique<LoopPrecision>(options.mixed_precision, tensors.parameters)),
       job_(std::make_unique<LoopJob>(group, options, device_of(tensors.parameters))),
       // The communicator meets the others first, because it identifies a rank that does not arrive.
       communicator_(communicator_for(group, options, *job_, device_of(tensors.parameters))),
@@ -215,7 +235,7 @@ RobustDataParallel::RobustDataParallel(DataParallelOptions options,
   attach_hooks();
   monitor_ = std::make_unique<LoopMonitor>(
       LoopMonitor::Replica{*job_, *communicator_, *hook_, *reducer_, tensors_.parameters,
-                           tensors_.buffers, isolates(options, *communicator_)},
+                           tensors_.buffers, *precision_, isolates(options, *communicator_)},
       options);
 }
 
@@ -259,6 +279,19 @@ NamedTensors RobustDataParallel::numbered(std::vector<at::Tensor> buffers) {
   return named;
 }
 
+/// The listed tensors stay alive, so no other one can get their addresses.
+RobustDataParallel::Refresh RobustDataParallel::follow_owned(
+    std::weak_ptr<const ::torch::nn::Module> module) {
+  return [weak = std::move(module), listed = std::vector<const void*>()](Tensors& tensors) mutable {
+    const auto alive = weak.lock();
+    if (!alive) return;
+    std::vector<const void*> present = addresses_in(*alive);
+    if (present == listed) return;
+    tensors = tensors_of(*alive);
+    listed = std::move(present);
+  };
+}
+
 void RobustDataParallel::attach_hooks() {
   attach(hook_, reducer_->get());
   passes_->observe(reducer_->managed());
@@ -272,13 +305,19 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
     check_local_update();
     follow_module();
     if (captures) buffers_->check_capture();
+    BYZCCL_CHECK(!captures || !precision_->scales(),
+                 describe_host_work("the loss scale of float16"));
     buffers_->undo_damage(tensors_.buffers);
     monitor_->before_backward(captures);
-    reduce(loss);
-    is_captured_ |= captures;
-    if (const auto obstacle = buffers_->take_obstacle())
-      monitor_->core().tell({"buffers-not-shared", std::nullopt, {{"obstacle", *obstacle}}});
-    monitor_->after_backward(captures);
+    warn_of_unscaled_pass();
+    precision_->run(loss, reducer_->tensors(), [&](const at::Tensor& scaled) {
+      reduce(scaled);
+      precision_->note_reduction();
+      is_captured_ |= captures;
+      if (const auto obstacle = buffers_->take_obstacle())
+        monitor_->core().tell({"buffers-not-shared", std::nullopt, {{"obstacle", *obstacle}}});
+      monitor_->after_backward(captures);
+    });
     job_->warnings()->rethrow();
   } catch (const std::exception& error) {
     monitor_->note_failure(error);
@@ -286,10 +325,32 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
   }
 }
 
-void RobustDataParallel::step(::torch::optim::Optimizer& optimizer) {
-  monitor_->step(optimizer);
-  job_->warnings()->rethrow();
+void RobustDataParallel::accumulate(const at::Tensor& loss) {
+  const std::int64_t before = passes_->local_passes();
+  precision_->run(loss, reducer_->tensors(), [](const at::Tensor& scaled) { scaled.backward(); });
+  scaled_passes_ += passes_->local_passes() - before;
 }
+
+void RobustDataParallel::warn_of_unscaled_pass() {
+  const std::int64_t passes = passes_->local_passes();
+  if (precision_->scales() && std::exchange(scaled_passes_, passes) != passes)
+    monitor_->core().tell({"pass-not-scaled"});
+}
+
+bool RobustDataParallel::step(::torch::optim::Optimizer& optimizer) {
+  const bool has_updated = monitor_->step(optimizer);
+  job_->warnings()->rethrow();
+  return has_updated;
+}
+
+at::Tensor RobustDataParallel::step(::torch::optim::Optimizer& optimizer,
+                                    const std::function<at::Tensor()>& closure) {
+  at::Tensor loss = monitor_->step(optimizer, closure);
+  job_->warnings()->rethrow();
+  return loss;
+}
+
+double RobustDataParallel::loss_scale() const { return precision_->factor(); }
 
 std::int64_t RobustDataParallel::guard_update() {
   const std::int64_t count = monitor_->guard_update();
@@ -301,6 +362,7 @@ void RobustDataParallel::follow_module() {
   if (refresh_) refresh_(tensors_);
   try {
     if (!reducer_->is_outdated(tensors_.parameters)) return;
+    precision_->check_master_weights(tensors_.parameters);
     BYZCCL_CHECK(!is_captured_,
                  "the module was loaded, cast, frozen or unfrozen after a CUDA graph had captured "
                  "a step: make a new RobustDataParallel on all ranks, and capture again");
@@ -374,7 +436,8 @@ void RobustDataParallel::end_reduction() {
 }
 
 ReplicaState RobustDataParallel::state() {
-  return {*hook_, *reducer_, *communicator_, tensors_.parameters, needs_previous_, has_momentum_};
+  return {*hook_,      *reducer_,       *communicator_, tensors_.parameters,
+          *precision_, needs_previous_, has_momentum_};
 }
 
 void RobustDataParallel::save(::torch::serialize::OutputArchive& archive) {

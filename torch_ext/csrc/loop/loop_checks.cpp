@@ -109,6 +109,17 @@ std::vector<std::string> LoopChecks::names() const {
   return all;
 }
 
+std::vector<std::string> LoopChecks::required() const {
+  std::vector<std::string> all = names();
+  if (model_.obstacle()) all.emplace_back("unreadable state");  // Nothing passes under this name.
+  return all;
+}
+
+bool LoopChecks::needs_model() const {
+  if (is_verified_ || unconfirmed_) return true;
+  return verifier_ && verifier_->outstanding() != Outstanding::kNothing;
+}
+
 bool LoopChecks::repairs() const {
   return monitor_.settings().enforces && communicator_.size() > 1;
 }
@@ -247,9 +258,7 @@ std::string LoopChecks::merge_attachments(const std::map<int, std::string>& text
 }
 
 void LoopChecks::collect(std::int64_t step) {
-  if (!verifier_) return;
-  read_results(step, /*posted=*/false);
-  repair();
+  if (verifier_) read_results(step, /*posted=*/false);
 }
 
 void LoopChecks::read_results(std::int64_t step, bool posted) {
@@ -305,7 +314,7 @@ void LoopChecks::take_results(std::int64_t step, const VerifierResults& results)
                       collectives_.after_check(checked, verifier_->collectives(), is_default_));
   }
   for (const auto& devices : replicas::evidence_on_devices(results, checked, has_seen_passes_))
-    monitor_.conclude(checked, devices, names());
+    monitor_.conclude(checked, devices, required());
   if (!results.problem.empty()) {
     take(results.has_ended ? health::Finding(replicas::ended_checks(step, results.problem))
                            : replicas::missed_check(step, results.problem));
@@ -394,7 +403,7 @@ void LoopChecks::confirm(const Json& merged) {
   unconfirmed_.reset();  // `merged` may be a part of it.
   monitor_.take_all(health::kReplicas, findings);
   if (const auto devices = monitor_.record().last_evidence(health::kDevices))
-    monitor_.conclude(step, *devices, names());
+    monitor_.conclude(step, *devices, required());
 }
 
 /// The ranks send the details only if the hashes of their replicas differ.
@@ -428,6 +437,7 @@ Json LoopChecks::meet(std::int64_t step, const std::vector<std::string>& inspect
 void LoopChecks::repair() {
   const std::optional<replicas::RepairPlan> wanted = replicas_.take_repair();
   if (!wanted) return;
+  const Pause pause(*this);
   const std::optional<std::string> error = replicas::repair(
       communicator_, repair_store_, *wanted, replicas_.repairable(model_.held()), model_.buffers());
   model_.note_repair();
@@ -467,7 +477,8 @@ bool LoopChecks::check_model(std::int64_t step, std::chrono::milliseconds timeou
   }
   const bool is_sound =
       has_passed == true && monitor_.record().causes(OnFault::kThrowIfDamaged).empty();
-  if (is_judged && has_passed.has_value()) monitor_.note_judged(step, is_sound);
+  if (is_judged && has_passed.has_value())
+    monitor_.note_judged(step, is_sound && !model_.obstacle());
   return is_sound;
 }
 

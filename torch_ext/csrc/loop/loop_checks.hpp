@@ -59,8 +59,12 @@ class LoopChecks {
   /// Inspects the model if that is due. Call it after the reduction of a step.
   /// @param began  the beginning of its backward pass
   void inspect(const health::Moment& began);
-  /// Takes in the results of all ranks, and repairs what they show.
+  /// Takes in the results of all ranks.
   void collect(std::int64_t step);
+  /// Repairs what those results show. All ranks call it at the same point.
+  void repair();
+  /// Whether the model may be inspected or repaired before the next update.
+  bool needs_model() const;
   /// Compares the replicas again if they have differed in a pass. Call it after a whole update.
   void after_update();
   /// Verifies the next steps. The first also inspects the model, which may be the cause.
@@ -92,6 +96,8 @@ class LoopChecks {
   };
 
   std::vector<std::string> names() const;
+  /// The sources that must have passed for a step to be clean.
+  std::vector<std::string> required() const;
   void attach_reports(const health::Moment& began);
   /// Unless the results are `posted`, they are those that a step brings.
   void read_results(std::int64_t step, bool posted);
@@ -122,7 +128,6 @@ class LoopChecks {
   bool meet_at_close(std::int64_t step);
   /// Returns whether it has searched the models of all ranks.
   bool search_together(std::int64_t step);
-  void repair();
 
   health::Monitor& monitor_;
   const Communicator& communicator_;

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/loop/loop_model.hpp"
 
-#include <ATen/ops/from_blob.h>
 #include <torch/optim/optimizer.h>
 
 #include <algorithm>
 #include <mutex>
+#include <utility>
 
 #include "torch_ext/csrc/replicas/master_weights.hpp"
 #include "torch_ext/csrc/replicas/measurements.hpp"
@@ -30,16 +30,23 @@ std::string name_in_optimizer(std::size_t group, std::size_t place) {
   return concat("parameter ", place, " of group ", group);
 }
 
-at::Tensor* step_of(OptimizedParameter& each) {
-  const auto found = std::ranges::find(each.state, "step", &NamedTensors::value_type::first);
-  return found == each.state.end() ? nullptr : &found->second;
+/// Several optimizers may train a parameter, and each has its own state under the same keys.
+void add_state(replicas::HeldParameter& held, std::vector<OptimizerHandles::Value>& state) {
+  for (OptimizerHandles::Value& value : state) {
+    std::string key = value.key;
+    for (int use = 2; held.state.contains(key); ++use) key = concat(value.key, " (", use, ")");
+    held.state[key] = value.view();
+  }
 }
 
 }  // namespace
 
 LoopModel::LoopModel(const NamedTensors& parameters, const NamedTensors& buffers,
-                     const ModuleReducer& reducer)
-    : parameters_(parameters), buffers_(buffers), reducer_(reducer) {
+                     const ModuleReducer& reducer, at::Tensor loss_scale)
+    : parameters_(parameters),
+      buffers_(buffers),
+      reducer_(reducer),
+      loss_scale_(std::move(loss_scale)) {
   for (const auto& [name, tensor] : parameters) own_.insert(tensor.unsafeGetTensorImpl());
   const std::lock_guard lock(wrapped_parameters().mutex);
   wrapped_parameters().all.insert(own_.begin(), own_.end());
@@ -65,8 +72,8 @@ std::vector<at::Tensor> LoopModel::unstepped(const NamedTensors& parameters,
       stepped.insert(each.unsafeGetTensorImpl());
   }
   for (const KnownOptimizer& optimizer : optimizers_) {
-    for (const OptimizedParameter& each : optimizer.parameters)
-      stepped.insert(each.parameter.unsafeGetTensorImpl());
+    for (const auto& each : optimizer.handles.parameters())
+      stepped.insert(each.tensor.unsafeGetTensorImpl());
   }
   std::vector<at::Tensor> others;
   for (const auto& [name, tensor] : parameters) {
@@ -88,16 +95,11 @@ replicas::HeldParameters LoopModel::held() {
   }
   const std::size_t of_module = all.size();
   for (KnownOptimizer& optimizer : optimizers_) {
-    for (std::size_t i = 0; i < optimizer.parameters.size(); ++i) {
-      const OptimizedParameter& each = optimizer.parameters[i];
-      const void* const key = each.parameter.unsafeGetTensorImpl();
-      if (is_unreduced(each.parameter) && places.try_emplace(key, all.size()).second)
-        all.push_back({name_in_optimizer(each.group, each.place), each.parameter, false, false});
-      if (!places.contains(key)) continue;  // Another replica has it.
-      for (const auto& [name, tensor] : each.state) {
-        all[places.at(key)].state[name] =
-            tensor.defined() ? tensor : at::from_blob(&optimizer.steps[i].now, {}, at::kLong);
-      }
+    for (OptimizerHandles::Parameter& each : optimizer.handles.parameters()) {
+      const void* const key = each.tensor.unsafeGetTensorImpl();
+      if (is_unreduced(each.tensor) && places.try_emplace(key, all.size()).second)
+        all.push_back({name_in_optimizer(each.group, each.place), each.tensor, false, false});
+      if (places.contains(key)) add_state(all[places.at(key)], each.state);  // or another replica's
     }
   }
   std::vector<at::Tensor> outside;
@@ -110,14 +112,15 @@ replicas::HeldParameters LoopModel::held() {
     const auto origin = origins_.find(master.parameter.unsafeGetTensorImpl());
     if (origin != origins_.end()) master.origin = origin->second;
   }
+  if (loss_scale_.defined()) all.push_back({"the loss scale", loss_scale_});
   return all;
 }
 
-void LoopModel::note_origins(const KnownOptimizer& optimizer) {
+void LoopModel::note_origins(const OptimizerHandles& optimizer) {
   std::vector<const void*> keys;
   std::vector<at::Tensor> values;
-  for (const OptimizedParameter& each : optimizer.parameters) {
-    const at::Tensor& tensor = each.parameter;
+  for (const OptimizerHandles::Parameter& each : optimizer.parameters()) {
+    const at::Tensor& tensor = each.tensor;
     if (!is_unreduced(tensor) || !replicas::has_plain_values(tensor)) continue;
     if (is_capturing(tensor.device())) return;
     keys.push_back(tensor.unsafeGetTensorImpl());
@@ -134,50 +137,53 @@ void LoopModel::forget_optimizers() {
   origins_.clear();
 }
 
-bool LoopModel::knows(const ::torch::optim::Optimizer& optimizer) const {
-  return std::ranges::count(optimizers_, &optimizer, &KnownOptimizer::address) > 0;
+std::optional<std::string> LoopModel::obstacle() const {
+  for (const KnownOptimizer& each : optimizers_) {
+    if (each.handles.obstacle() && !is_idle(each)) return each.handles.obstacle();
+  }
+  return std::nullopt;
 }
 
 void LoopModel::note_repair() {
-  for (KnownOptimizer& optimizer : optimizers_) optimizer.is_repaired = true;
+  for (KnownOptimizer& optimizer : optimizers_) optimizer.handles.note_repair();
+}
+
+LoopModel::KnownOptimizer* LoopModel::find(const ::torch::optim::Optimizer& optimizer) {
+  const auto known = std::ranges::find_if(
+      optimizers_, [&](const KnownOptimizer& each) { return each.handles.is_of(optimizer); });
+  return known == optimizers_.end() ? nullptr : &*known;
+}
+
+/// A new optimizer takes the place of one with the same parameters that no longer holds a state.
+LoopModel::KnownOptimizer& LoopModel::add(::torch::optim::Optimizer& optimizer) {
+  OptimizerHandles handles(optimizer);
+  handles.update(optimizer, /*is_needed=*/true);
+  const auto is_same = [](const auto& a, const auto& b) { return a.tensor.is_same(b.tensor); };
+  for (KnownOptimizer& each : optimizers_) {
+    if (std::ranges::equal(each.handles.parameters(), handles.parameters(), is_same) &&
+        !each.handles.has_live_tensor() && !each.handles.obstacle())
+      return each = {std::move(handles)};
+  }
+  note_origins(handles);
+  return optimizers_.emplace_back(KnownOptimizer{std::move(handles)});
 }
 
 void LoopModel::before_update(::torch::optim::Optimizer& optimizer) {
-  const auto known = std::ranges::find(optimizers_, &optimizer, &KnownOptimizer::address);
-  if (known == optimizers_.end() || !std::exchange(known->is_repaired, false)) return;
-  std::vector<OptimizedParameter> present = parameters_of(optimizer);
-  for (std::size_t i = 0; i < std::min(present.size(), known->steps.size()); ++i) {
-    at::Tensor* const step = step_of(present[i]);
-    if (step == nullptr || !present[i].parameter.is_same(known->parameters[i].parameter)) continue;
-    std::int64_t& count = *step->mutable_data_ptr<std::int64_t>();
-    if (count == known->steps[i].seen) count = known->steps[i].now;
-  }
+  if (KnownOptimizer* const known = find(optimizer)) known->handles.write_back(optimizer);
 }
 
-bool LoopModel::after_update(::torch::optim::Optimizer& optimizer) {
-  KnownOptimizer now{&optimizer, parameters_of(optimizer), {}};
-  now.steps.resize(now.parameters.size());
-  for (std::size_t i = 0; i < now.parameters.size(); ++i) {
-    if (at::Tensor* const step = step_of(now.parameters[i])) {
-      const std::int64_t count = *std::exchange(*step, {}).const_data_ptr<std::int64_t>();
-      now.steps[i] = {count, count};
-    }
-  }
-  // A new optimizer of the same parameters takes the place of the old one.
-  const auto known = std::ranges::find_if(optimizers_, [&](const KnownOptimizer& each) {
-    return each.address == now.address ||
-           std::ranges::equal(each.parameters, now.parameters, [](const auto& a, const auto& b) {
-             return a.parameter.is_same(b.parameter);
-           });
-  });
-  if (known == optimizers_.end()) note_origins(now);
-  KnownOptimizer& place = known == optimizers_.end() ? optimizers_.emplace_back() : *known;
-  place = std::move(now);
+bool LoopModel::after_update(::torch::optim::Optimizer& optimizer, bool is_needed) {
+  KnownOptimizer* const known = find(optimizer);
+  if (known != nullptr) known->handles.update(optimizer, is_needed);
+  KnownOptimizer& place = known != nullptr ? *known : add(optimizer);
   place.last_call = ++calls_;
+  return std::all_of(&place + 1, &optimizers_.back() + 1,
+                     [this](const KnownOptimizer& later) { return is_idle(later); });
+}
+
+bool LoopModel::is_idle(const KnownOptimizer& optimizer) const {
   constexpr std::int64_t kMostIdleCalls = 64;
-  return std::all_of(&place + 1, &optimizers_.back() + 1, [this](const KnownOptimizer& later) {
-    return calls_ - later.last_call > kMostIdleCalls;
-  });
+  return calls_ - optimizer.last_call > kMostIdleCalls + std::ssize(optimizers_);
 }
 
 std::vector<std::string> LoopModel::unreduced(const ::torch::optim::Optimizer& optimizer) const {

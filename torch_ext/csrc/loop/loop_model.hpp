@@ -5,24 +5,25 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <unordered_map>
 #include <unordered_set>
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_reducer.hpp"
-#include "torch_ext/csrc/elastic/optimizer_state.hpp"
 #include "torch_ext/csrc/loop/module_reducer.hpp"
+#include "torch_ext/csrc/loop/optimizer_handles.hpp"
 #include "torch_ext/csrc/replicas/finite_values.hpp"
 
 namespace byzccl::torch {
 
-/// An optimizer may be destroyed at any time, so this keeps only the handles of its tensors.
 class LoopModel {
  public:
   /// The arguments must outlive it.
+  /// @param loss_scale  is compared and repaired like a parameter, unless it is undefined
   LoopModel(const NamedTensors& parameters, const NamedTensors& buffers,
-            const ModuleReducer& reducer);
+            const ModuleReducer& reducer, at::Tensor loss_scale);
   ~LoopModel();
   LoopModel(const LoopModel&) = delete;
   LoopModel& operator=(const LoopModel&) = delete;
@@ -34,14 +35,16 @@ class LoopModel {
   replicas::HeldParameters held();
   replicas::SavedModel saved() { return replicas::saved_model(held(), buffers_); }
 
-  /// Gives the optimizer the counts of steps that a repair has changed.
+  /// Gives the optimizer the numbers that a repair has changed.
   void before_update(::torch::optim::Optimizer& optimizer);
   /// Takes the optimizer's present state. Returns whether it is the last of those still in use.
-  bool after_update(::torch::optim::Optimizer& optimizer);
+  /// @param is_needed  as in OptimizerHandles::update()
+  bool after_update(::torch::optim::Optimizer& optimizer, bool is_needed);
+  /// Returns why the state of an optimizer cannot be read, if one in use is like that.
+  std::optional<std::string> obstacle() const;
   /// Returns the names of the optimizer's parameters that have a gradient, belong to no replica,
   /// and are no copies of this one's.
   std::vector<std::string> unreduced(const ::torch::optim::Optimizer& optimizer) const;
-  bool knows(const ::torch::optim::Optimizer& optimizer) const;
   bool has_optimizer() const { return !optimizers_.empty(); }
   /// Call it when a checkpoint was loaded, because the optimizers may then have other tensors.
   void forget_optimizers();
@@ -49,28 +52,24 @@ class LoopModel {
   void note_repair();
 
  private:
-  /// A copy of the "step" of a state, which lies in the optimizer's own memory.
-  struct StepCount {
-    std::int64_t seen = 0;
-    std::int64_t now = 0;
-  };
   struct KnownOptimizer {
-    const void* address = nullptr;
-    std::vector<OptimizedParameter> parameters;  ///< Their "step" is an undefined tensor.
-    std::vector<StepCount> steps;                ///< [parameters]
-    bool is_repaired = false;
+    OptimizerHandles handles;
     std::int64_t last_call = 0;  ///< as `calls_` then
   };
 
+  bool is_idle(const KnownOptimizer& optimizer) const;
   bool is_unreduced(const at::Tensor& parameter) const;
   /// Returns those of the parameters that neither a known optimizer nor the `further` one holds.
   std::vector<at::Tensor> unstepped(const NamedTensors& parameters,
                                     const ::torch::optim::Optimizer* further = nullptr) const;
-  void note_origins(const KnownOptimizer& optimizer);
+  void note_origins(const OptimizerHandles& optimizer);
+  KnownOptimizer* find(const ::torch::optim::Optimizer& optimizer);
+  KnownOptimizer& add(::torch::optim::Optimizer& optimizer);
 
   const NamedTensors& parameters_;
   const NamedTensors& buffers_;
   const ModuleReducer& reducer_;
+  const at::Tensor loss_scale_;
   std::unordered_set<const void*> own_;                    // the parameters at construction
   std::vector<KnownOptimizer> optimizers_;                 // in the order of their first steps
   std::int64_t calls_ = 0;                                 // of after_update()

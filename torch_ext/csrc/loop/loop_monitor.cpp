@@ -3,6 +3,7 @@
 
 #include <unistd.h>
 
+#include <c10/util/ScopeExit.h>
 #include <c10/util/Type.h>
 #include <torch/optim/optimizer.h>
 
@@ -87,7 +88,7 @@ LoopMonitor::LoopMonitor(const Replica& replica, const DataParallelOptions& opti
       on_faulty_device_(options.on_faulty_device),
       on_suspect_(options.on_suspect),
       monitor_(*this, ranks_of_job()),
-      model_(replica.parameters, replica.buffers, replica.reducer),
+      model_(replica.parameters, replica.buffers, replica.reducer, replica.precision.state()),
       updates_(monitor_, replica.hook, replica.parameters, enforce_, !options.discards_non_finite),
       checks_(
           monitor_, replica.job, replica.communicator, model_, updates_.lost_updates(),
@@ -294,6 +295,7 @@ void LoopMonitor::after_backward(bool captures) {
     take_steps(is_captured_ && (settings.verify_every > 0 || settings.on_fault != OnFault::kWarn ||
                                 outliers_.options().throws_on_excess));
     checks_.collect(step);
+    if (!is_in_closure_) checks_.repair();
     if (checks_.verifier() != nullptr && monitor_.ranks().subgroups == 1) {
       const auto before = std::exchange(suspects_, outliers_.unconfirmed(monitor_));
       if (!std::ranges::includes(before, suspects_)) checks_.follow_suspect();
@@ -374,20 +376,69 @@ std::int64_t LoopMonitor::guard_update() {
   parameters.reserve(replica_.parameters.size());
   for (const auto& [name, parameter] : replica_.parameters) parameters.push_back(parameter);
   updates_.guard(parameters, steps());
+  updates_.end_update(steps());
   return updates_.non_finite();
 }
 
-void LoopMonitor::step(::torch::optim::Optimizer& optimizer) {
+bool LoopMonitor::step(::torch::optim::Optimizer& optimizer) {
+  const std::vector<at::Tensor> parameters = before_update(optimizer);
+  const bool skips = replica_.precision.skips(parameters);
+  if (!skips) {
+    replica_.precision.clip(parameters);
+    updates_.guard(parameters, steps());
+  }
+  updates_.end_update(steps(), skips);
+  if (!skips) optimizer.step();
+  after_update(optimizer, /*has_closure=*/false);
+  return !skips;
+}
+
+/// A repair waits for the end of the update, because a line search would undo it with its own
+/// copies of the parameters.
+at::Tensor LoopMonitor::step(::torch::optim::Optimizer& optimizer,
+                             const std::function<at::Tensor()>& closure) {
+  BYZCCL_CHECK(closure, "the closure is empty");
+  BYZCCL_CHECK(!replica_.precision.scales(),
+               "an update with a closure cannot be skipped, as float16 requires: use bfloat16");
+  const std::vector<at::Tensor> parameters = before_update(optimizer);
+  is_in_closure_ = true;
+  const auto at_end = c10::make_scope_exit([this] { is_in_closure_ = false; });
+  bool is_repeated = false;
+  at::Tensor loss = optimizer.step([&] {
+    at::Tensor own = closure();
+    replica_.precision.clip(parameters);
+    updates_.guard(parameters, steps(), std::exchange(is_repeated, true));
+    return own;
+  });
+  updates_.end_update(steps());
+  after_update(optimizer, /*has_closure=*/true);
+  return loss;
+}
+
+std::vector<at::Tensor> LoopMonitor::before_update(::torch::optim::Optimizer& optimizer) {
   check_open();
   note_optimizer(optimizer);
+  model_.before_update(optimizer);
   std::vector<at::Tensor> parameters;
   for (const auto& group : optimizer.param_groups())
     parameters.insert(parameters.end(), group.params().begin(), group.params().end());
-  model_.before_update(optimizer);
-  updates_.guard(parameters, steps());
-  optimizer.step();
-  const bool is_last = model_.after_update(optimizer);
-  if (is_last && !is_capturing(replica_.communicator.device())) checks_.after_update();
+  return parameters;
+}
+
+void LoopMonitor::after_update(::torch::optim::Optimizer& optimizer, bool has_closure) {
+  const bool is_last = model_.after_update(optimizer, has_closure || checks_.needs_model());
+  const std::optional<std::string> obstacle =
+      has_warned_of_obstacle_ || is_known(optimizer) ? std::nullopt : model_.obstacle();
+  if (obstacle) {
+    has_warned_of_obstacle_ = true;
+    const health::Json values{{"optimizer", type_name(optimizer)}, {"reason", *obstacle}};
+    monitor_.take("optimizers",
+                  health::NotCovered{"the state of " + type_name(optimizer),
+                                     health::Notice{"optimizer-unreadable", std::nullopt, values}});
+  }
+  if (is_capturing(replica_.communicator.device())) return;
+  if (has_closure) checks_.repair();
+  if (is_last) checks_.after_update();
 }
 
 void LoopMonitor::note_optimizer(::torch::optim::Optimizer& optimizer) {
@@ -401,8 +452,6 @@ void LoopMonitor::note_optimizer(::torch::optim::Optimizer& optimizer) {
       }
     }
   }
-  if (!is_known(optimizer) && checks_.verifier() != nullptr && !model_.knows(optimizer))
-    monitor_.take("optimizers", health::NotCovered{"the state of " + type_name(optimizer)});
   if (has_warned_of_unreduced_ || replica_.communicator.size() == 1) return;
   std::vector<std::string> names = model_.unreduced(optimizer);
   if (names.empty()) return;

@@ -25,6 +25,7 @@
 #include "torch_ext/csrc/loop/loop_checks.hpp"
 #include "torch_ext/csrc/loop/loop_job.hpp"
 #include "torch_ext/csrc/loop/loop_model.hpp"
+#include "torch_ext/csrc/loop/loop_precision.hpp"
 #include "torch_ext/csrc/loop/loop_updates.hpp"
 
 namespace byzccl::torch {
@@ -41,6 +42,7 @@ class LoopMonitor final : private health::Host {
     const ModuleReducer& reducer;
     const NamedTensors& parameters;
     const NamedTensors& buffers;
+    LoopPrecision& precision;
     bool is_recipe = false;  ///< whether the rule is that of a threat
   };
 
@@ -62,7 +64,8 @@ class LoopMonitor final : private health::Host {
   /// Tells the log of an exception that is about to reach the program.
   void note_failure(const std::exception& error) noexcept;
   std::int64_t guard_update();
-  void step(::torch::optim::Optimizer& optimizer);
+  bool step(::torch::optim::Optimizer& optimizer);
+  at::Tensor step(::torch::optim::Optimizer& optimizer, const std::function<at::Tensor()>& closure);
 
   void poll();
   std::vector<health::RankRecord> suspects();
@@ -106,6 +109,9 @@ class LoopMonitor final : private health::Host {
   void act();
   void handle_faulty_devices();
   void note_capture();
+  /// Returns the optimizer's parameters.
+  std::vector<at::Tensor> before_update(::torch::optim::Optimizer& optimizer);
+  void after_update(::torch::optim::Optimizer& optimizer, bool has_closure);
   void note_optimizer(::torch::optim::Optimizer& optimizer);
 
   const Replica replica_;
@@ -136,7 +142,9 @@ class LoopMonitor final : private health::Host {
   bool has_asked_ = false;  // whether earlier attempts have failed alike
   bool is_captured_ = false;
   bool is_closed_ = false;
+  bool is_in_closure_ = false;
   bool has_warned_of_unreduced_ = false;
+  bool has_warned_of_obstacle_ = false;
   std::mutex mail_mutex_;
   std::future<void> mail_;  // last, so that its thread ends first
 };

@@ -2,9 +2,12 @@
 #include "torch_ext/csrc/loop/loop_updates.hpp"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
+#include "torch_ext/csrc/common/as_real.hpp"
 #include "torch_ext/csrc/ddp/non_finite_gradients.hpp"
+#include "torch_ext/csrc/replicas/measurements.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -37,7 +40,7 @@ bool LoopUpdates::has_non_finite() const {
 void LoopUpdates::before_step(std::int64_t step) {
   warn_if_unguarded();
   const bool was_applied = std::exchange(was_applied_, false);
-  if (!was_applied) {
+  if (!std::exchange(was_skipped_, false) && !was_applied) {
     // A loop that accumulates over several reductions has skipped an update only after as many.
     const bool was_skipped =
         is_guarded_ && lost_updates_.was_non_finite() && open_passes_ >= last_passes_;
@@ -90,10 +93,11 @@ GuardedUpdates::Lasting LoopUpdates::note_lasting(const std::vector<at::Tensor>&
   return lasting;
 }
 
-void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step) {
+void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step,
+                        bool is_repeated) {
   GuardedUpdates::Call call;
   call.first_parameter = parameters.empty() ? 0 : id_of(parameters.front());
-  call.has_new_gradients = open_passes_ > 0 || !was_applied_;
+  call.has_new_gradients = !is_repeated && (open_passes_ > 0 || !was_applied_);
   call.is_replayed = is_captured_;
   if (!lasting_.empty()) call.lasting = note_lasting(parameters);
   std::vector<at::Tensor> gradients;
@@ -102,18 +106,26 @@ void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t 
     if (each.defined()) gradients.push_back(each.grad());
   }
 
-  if (!is_guarded_) open_passes_ = next_step - first_step_;  // All were passes of this update.
-  is_guarded_ = true;
+  note_guard(next_step);
   was_applied_ = true;
-  if (open_passes_ > 0) {
-    last_passes_ = std::exchange(open_passes_, 0);
-    lost_updates_.note_end(next_step, /*was_skipped=*/false);
-    if (updates_) ++*updates_;
-  }
   const std::int64_t unreadable = guard_.apply(gradients, call);
   if (unreadable > 0 && !std::exchange(has_warned_of_unreadable_, true))
     monitor_.say("update-not-guarded", {{"count", unreadable}});
   take_notices();
+}
+
+/// All passes before the first guard have belonged to its update.
+void LoopUpdates::note_guard(std::int64_t next_step) {
+  if (!std::exchange(is_guarded_, true)) open_passes_ = next_step - first_step_;
+}
+
+void LoopUpdates::end_update(std::int64_t next_step, bool was_skipped) {
+  note_guard(next_step);
+  was_skipped_ |= was_skipped;
+  if (open_passes_ == 0) return;
+  last_passes_ = std::exchange(open_passes_, 0);
+  lost_updates_.note_end(next_step, was_skipped);
+  if (updates_ && !was_skipped) ++*updates_;
 }
 
 void LoopUpdates::take_notices() {
@@ -122,9 +134,19 @@ void LoopUpdates::take_notices() {
       guard_notices_.after_step(monitor_, {last_step_, {&last_report_}}, non_finite()));
 }
 
+/// A program's own loss scaler skips its first updates, and so has not called the guard yet.
 void LoopUpdates::warn_if_unguarded() {
-  if (is_guarded_ || !non_finite_step_ || !std::exchange(needs_guard_, false)) return;
-  monitor_.tell({"non-finite-unguarded", non_finite_step_});
+  const std::optional<std::int64_t> step = std::exchange(non_finite_step_, std::nullopt);
+  if (is_guarded_ || !step || !needs_guard_) return;
+  std::vector<at::Tensor> values;
+  for (const auto& [name, each] : parameters_) {
+    if (each.requires_grad() && replicas::has_plain_values(each))
+      values.push_back(as_real(each.detach()));
+  }
+  std::erase_if(values, [](const at::Tensor& each) { return !replicas::is_usual_float(each); });
+  needs_guard_ = std::ranges::none_of(torch::largest_magnitudes(values),
+                                      [](double size) { return std::isnan(size); });
+  if (!needs_guard_) monitor_.tell({"non-finite-unguarded", step});
 }
 
 void LoopUpdates::resume(std::int64_t step, std::optional<std::int64_t> updates) {

@@ -15,8 +15,8 @@
 
 namespace byzccl::torch {
 
-/// An update ends with the first guard() after a reduction. In a loop that never calls that, each
-/// reduction counts as an update.
+/// An update ends with the first end_update() after a reduction. In a loop that never calls that,
+/// each reduction counts as an update.
 class LoopUpdates {
  public:
   /// The references must outlive it.
@@ -42,7 +42,10 @@ class LoopUpdates {
   /// @param replays  as in LostUpdates::Seen
   void after_step(const health::Step& step, std::int64_t replays);
   /// Replaces each gradient of these parameters that is not finite by zeros, if it enforces.
-  void guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step);
+  /// @param is_repeated  whether a closure has been evaluated before in this update
+  void guard(const std::vector<at::Tensor>& parameters, std::int64_t next_step,
+             bool is_repeated = false);
+  void end_update(std::int64_t next_step, bool was_skipped = false);
   /// Continues at `step` from that many updates, or from an unknown number.
   void resume(std::int64_t step, std::optional<std::int64_t> updates);
   /// Warns of the gradients that were not finite in the updates so far.
@@ -52,6 +55,7 @@ class LoopUpdates {
 
  private:
   GuardedUpdates::Lasting note_lasting(const std::vector<at::Tensor>& guarded);
+  void note_guard(std::int64_t next_step);
   void warn_if_unguarded();
 
   health::Monitor& monitor_;
@@ -71,8 +75,9 @@ class LoopUpdates {
   std::int64_t last_passes_ = 0;
   bool is_guarded_ = false;   // whether the loop has ever called guard()
   bool was_applied_ = false;  // whether it has done so since the last backward pass
+  bool was_skipped_ = false;  // whether end_update() has said so since then
   bool is_captured_ = false;
-  std::optional<std::int64_t> non_finite_step_;  // the first whose result was not finite
+  std::optional<std::int64_t> non_finite_step_;  // the first unjudged one that was not finite
   std::int64_t last_step_ = 0;
   Report last_report_;  // It has only what says whether the last step has failed.
 };

@@ -19,6 +19,7 @@
 namespace byzccl::torch {
 namespace {
 
+constexpr const char* kNothingTrained = "the module has no parameter that requires a gradient";
 /// The size up to which the initial broadcast coalesces tensors.
 constexpr std::size_t kBroadcastBytes = std::size_t{250} << 20;
 
@@ -108,7 +109,7 @@ NamedTensors trained(const NamedTensors& parameters) {
   for (const auto& parameter : parameters) {
     if (parameter.second.requires_grad()) those.push_back(parameter);
   }
-  BYZCCL_CHECK(!those.empty(), "the module has no parameter that requires a gradient");
+  BYZCCL_CHECK(!those.empty(), kNothingTrained);
   return those;
 }
 
@@ -124,9 +125,8 @@ ModuleReducer::ModuleReducer(const NamedTensors& parameters, const NamedTensors&
       uses_call_numbers_(uses_call_numbers(options.rule.value_or(Rule()), communicator)),
       first_call_(communicator.options().first_step) {
   const std::unordered_set<const void*> exempt = matching(options.may_differ, parameters);
-  std::unordered_set<const void*> seen;
   for (const auto& [name, tensor] : parameters) {
-    if (!tensor.defined() || !seen.insert(tensor.unsafeGetTensorImpl()).second) continue;
+    if (!tensor.defined() || !addresses_.insert(tensor.unsafeGetTensorImpl()).second) continue;
     parameters_.push_back({name, tensor, tensor.sizes().vec(), tensor.scalar_type(),
                            exempt.contains(tensor.unsafeGetTensorImpl())});
   }
@@ -158,11 +158,9 @@ NamedTensors ModuleReducer::replicated() const {
 
 bool ModuleReducer::is_outdated(const NamedTensors& current) const {
   constexpr const char* kRemedy = " after RobustDataParallel was made: make a new one on all ranks";
-  std::unordered_set<const void*> known;
   bool has_changed = false;
   for (const Parameter& each : parameters_) {
     const at::Tensor& tensor = each.tensor;
-    known.insert(tensor.unsafeGetTensorImpl());
     if (!tensor.requires_grad()) {
       // A Reducer that finds unused parameters lets each rank freeze other ones.
       has_changed |= each.accumulator != nullptr && !finds_unused_;
@@ -175,10 +173,14 @@ bool ModuleReducer::is_outdated(const NamedTensors& current) const {
     has_changed |= each.accumulator == nullptr || each.accumulator != accumulator_of(tensor) ||
                    each.type != tensor.scalar_type();
   }
-  for (const auto& [name, tensor] : trained(current)) {
-    BYZCCL_CHECK(known.contains(tensor.unsafeGetTensorImpl()), "the parameter ", name,
+  bool trains = false;
+  for (const auto& [name, tensor] : current) {
+    if (!tensor.requires_grad()) continue;
+    trains = true;
+    BYZCCL_CHECK(addresses_.contains(tensor.unsafeGetTensorImpl()), "the parameter ", name,
                  " was added or replaced", kRemedy);
   }
+  BYZCCL_CHECK(trains, kNothingTrained);
   return has_changed;
 }
 

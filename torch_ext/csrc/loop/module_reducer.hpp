@@ -8,6 +8,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <unordered_set>
 #include <vector>
 
 #include "torch_ext/csrc/byzccl_data_parallel.hpp"
@@ -35,6 +36,7 @@ class ModuleReducer {
   c10d::Reducer& get() const { return *reducer_; }
   /// The parameters of that Reducer. Tied ones appear once.
   NamedTensors managed() const;
+  const std::vector<at::Tensor>& tensors() const { return reducer_->parameters(); }
   /// The parameters that have ever been managed, except for DataParallelOptions::may_differ.
   NamedTensors replicated() const;
 
@@ -98,6 +100,7 @@ class ModuleReducer {
   const std::int64_t first_bucket_bytes_;  // It is small, so that its exchange starts early.
   const bool finds_unused_;
   std::vector<Parameter> parameters_;
+  std::unordered_set<const void*> addresses_;  // of those
   std::shared_ptr<ReducerWithOrder> reducer_;
   const bool uses_call_numbers_;
   std::int64_t first_call_;

@@ -8,6 +8,7 @@
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <byzccl/subgroups.hpp>
+#include <cmath>
 #include <cstddef>
 #include <limits>
 #include <map>
@@ -27,6 +28,7 @@ using health::Json;
 constexpr std::int64_t kStateVersion = 1;
 constexpr std::int64_t kMostCalls = std::int64_t{1} << 53;  ///< as CommunicatorOptions::first_step
 constexpr const char* kStateKey = "byzccl_state";           ///< a JSON object
+constexpr const char* kLossScaleKey = "loss_scale";         ///< in that object, under float16
 constexpr const char* kHealthKey = "byzccl_health";
 /// These are lists of tensors, whose parameters the JSON object names under the same keys.
 constexpr const char* kOutputsKey = "byzccl_previous_outputs";
@@ -145,6 +147,17 @@ StepBudget::History read_budget(const Json& saved) {
   return budget;
 }
 
+std::optional<LoopPrecision::LossScale> read_loss_scale(const Json& state) {
+  if (!state.contains(kLossScaleKey)) return std::nullopt;
+  constexpr std::int64_t kMost = LoopPrecision::LossScale::kMostExponent;
+  const Json& saved = state.at(kLossScaleKey);
+  const Json& exponent = saved.at("exponent");
+  BYZCCL_CHECK(exponent.is_number_integer() && std::abs(exponent.get<double>()) <= kMost,
+               "byzccl's state in the archive is malformed: \"exponent\" must be from ", -kMost,
+               " to ", kMost);
+  return LoopPrecision::LossScale{exponent.get<std::int64_t>(), count_at(saved, "updates")};
+}
+
 NamedTensors read_tensors(::torch::serialize::InputArchive& archive, const Json& state,
                           const char* key) {
   const auto names = state.at(key).get<std::vector<std::string>>();
@@ -204,7 +217,8 @@ SavedState read_whole(::torch::serialize::InputArchive& archive, const Json& sta
                    .budget = read_budget(state.at("budget")),
                    .history = state.at("history").get<std::vector<double>>(),
                    .buckets = state.at("buckets").get<ModuleReducer::Order>(),
-                   .next_call = count_at(state, "next_call")};
+                   .next_call = count_at(state, "next_call"),
+                   .loss_scale = read_loss_scale(state)};
   BYZCCL_CHECK(saved.next_call < kMostCalls,
                "byzccl's state in the archive is malformed: \"next_call\" is too large");
   HistoryFilter(0).load(saved.history);
@@ -220,7 +234,11 @@ SavedState for_replica(SavedState saved, const Json& state, const ReplicaState& 
   // mean other devices, so only what belongs to the whole job is kept.
   if (const std::int64_t voters = count_at(state, "voters"); voters != owner.layout.voters) {
     const Json sizes{{"saved", voters}, {"size", owner.layout.voters}};
-    return {saved.steps, saved.health, {{.code = "state-resized", .values = sizes}}, fresh};
+    return {.steps = saved.steps,
+            .health = saved.health,
+            .notices = {{.code = "state-resized", .values = sizes}},
+            .counts = fresh,
+            .loss_scale = saved.loss_scale};
   }
   if (count_at(state, "subgroup") != owner.subgroup) saved.counts = fresh;
   for (const auto* counts : {&saved.counts.excluded, &saved.counts.broken, &saved.counts.altered}) {
@@ -253,7 +271,7 @@ void write_state(::torch::serialize::OutputArchive& archive, const ReplicaState&
   const StateOwner owner(replica.communicator);
   const StepCounts counts = hook.counts();  // It waits for replays, which write the other parts.
   const std::shared_ptr<HistoryFilter> history = hook.history();
-  const Json state{
+  Json state{
       {"version", kStateVersion},
       {"steps", steps},
       {"voters", owner.layout.voters},
@@ -275,6 +293,8 @@ void write_state(::torch::serialize::OutputArchive& archive, const ReplicaState&
       {kOutputsKey,
        write_tensors(archive, kOutputsKey, hook.previous_outputs(), replica.parameters)},
       {kMomentumKey, write_tensors(archive, kMomentumKey, hook.momentum(), replica.parameters)}};
+  if (const auto scale = replica.precision.saved())
+    state[kLossScaleKey] = {{"exponent", scale->exponent}, {"updates", scale->updates}};
   archive.write(kStateKey, c10::IValue(health::json_text(state)));
   archive.write(kHealthKey, c10::IValue(health));
 }
@@ -299,6 +319,7 @@ void load_state(const SavedState& saved, const ReplicaState& replica) {
   replica.hook.budget().load(saved.budget);
   if (const auto history = replica.hook.history()) history->load(saved.history);
   replica.reducer.resume(saved.buckets, saved.next_call);
+  replica.precision.load(saved.loss_scale);
 }
 
 }  // namespace byzccl::torch

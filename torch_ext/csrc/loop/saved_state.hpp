@@ -11,6 +11,7 @@
 
 #include "csrc/health/findings.hpp"
 #include "torch_ext/csrc/byzccl_data_parallel.hpp"
+#include "torch_ext/csrc/loop/loop_precision.hpp"
 
 namespace byzccl::torch {
 
@@ -20,6 +21,7 @@ struct ReplicaState {
   ModuleReducer& reducer;
   const Communicator& communicator;
   const NamedTensors& parameters;
+  LoopPrecision& precision;
   bool needs_previous = false;  ///< whether the rule uses its previous output
   bool has_momentum = false;
 };
@@ -45,6 +47,7 @@ struct SavedState {
   std::vector<double> history = {};
   std::vector<std::vector<std::string>> buckets = {};  ///< as ModuleReducer::bucket_order()
   std::int64_t next_call = 0;                          ///< as ModuleReducer::next_call()
+  std::optional<LoopPrecision::LossScale> loss_scale = std::nullopt;
 };
 
 /// Reads and checks the state, and changes nothing.
