@@ -39,7 +39,7 @@ def test_mnist_from_a_folder(tmp_path, packed):
     assert by_text.train_images.dtype == np.float32
     assert (np.round(by_text.train_images[:, 0] * 78.6 + 33.3) == arrays["train"]).all()
     assert by_text.test_labels.tolist() == [*range(10), 0]
-    assert (by_text.side, by_text.channels, by_text.classes) == (28, 1, 10)
+    assert (by_text.shape, by_text.classes) == ((1, 28, 28), 10)
 
 
 def test_cifar10_from_a_folder(tmp_path):
@@ -160,6 +160,12 @@ def text():
 def classifier(side, channels, classes):
     return nn.Sequential(nn.Flatten(), nn.Linear(side * side * channels, classes))
 
+def no_module(**given):
+    return given
+
+def of_shape(shape, classes):
+    return nn.Linear(shape[-1], classes)
+
 def with_statistics(side, channels, classes):
     return nn.Sequential(nn.BatchNorm2d(channels), nn.Flatten(), nn.LazyLinear(classes))
 """
@@ -175,53 +181,67 @@ def own(tmp_path, monkeypatch):
 @pytest.mark.usefixtures("own")
 def test_data_and_model_of_a_user():
     found = data.load("own_things:three")
-    assert (found.side, found.channels, found.classes) == (5, 2, 3)
+    assert (found.shape, found.classes) == ((2, 5, 5), 3)
     assert found.train_images.dtype == np.float32
     assert found.train_labels.dtype == np.int64
-    built = model.build("own_things:classifier", 5, 1, channels=2, classes=3)
+    built = model.build("own_things:classifier", (2, 5, 5), 1, classes=3)
     assert built(torch.zeros(4, 2, 5, 5)).shape == (4, 3)
-    again = model.build("own_things:classifier", 5, 1, channels=2, classes=3)
+    again = model.build("own_things:classifier", (2, 5, 5), 1, classes=3)
     assert torch.equal(built[1].weight, again[1].weight)
 
 
 @pytest.mark.usefixtures("own")
+@pytest.mark.parametrize("shape", [(14,), (2, 5, 5)])
+def test_a_users_model_gets_the_shape_of_a_sample(shape):
+    assert model.build("own_things:of_shape", shape, 1, classes=3).weight.shape == (3, shape[-1])
+
+
+@pytest.mark.parametrize("name", ["mlp", "logistic"])
+@pytest.mark.parametrize("shape", [(), (14,), (6, 3), (2, 3, 4, 5)])
+def test_models_without_convolutions_take_any_shape(name, shape):
+    assert model.build(name, shape, 1, classes=3)(torch.zeros(7, *shape)).shape == (7, 3)
+
+
+@pytest.mark.usefixtures("own")
 def test_what_is_wrong_with_a_users_own_is_reported():
-    with pytest.raises(ValueError, match=r"\[count, channels, side, side\]"):
-        data.load("own_things:flat")
+    with pytest.raises(ValueError, match=r"must take shape, classes for samples \[25\]"):
+        model.build("own_things:classifier", data.load("own_things:flat").shape, 1)
     with pytest.raises(ValueError, match=r"labels \[count\], got .* \[9, 1\]"):
         data.load("own_things:column")
     with pytest.raises(ValueError, match="must return a Dataset"):
         data.load("own_things:text")
     with pytest.raises(ValueError, match="running statistics"):
-        model.build("own_things:with_statistics", 5, 1)
+        model.build("own_things:with_statistics", (1, 5, 5), 1)
     with pytest.raises(ValueError, match=r"must return an nn\.Module"):
-        model.build("builtins:dict", 5, 1)
+        model.build("own_things:no_module", (1, 5, 5), 1)
 
 
 @pytest.mark.parametrize("name", model.MODELS)
-@pytest.mark.parametrize(("side", "channels", "classes"), [(8, 1, 10), (14, 3, 4)])
-def test_models_fit_the_pictures(name, side, channels, classes):
-    built = model.build(name, side, 3, channels, classes)
-    again = model.build(name, side, 3, channels, classes)
-    other = model.build(name, side, 4, channels, classes)
+@pytest.mark.parametrize(("shape", "classes"), [((1, 8, 8), 10), ((3, 14, 9), 4)])
+def test_models_fit_the_pictures(name, shape, classes):
+    built = model.build(name, shape, 3, classes)
+    again = model.build(name, shape, 3, classes)
+    other = model.build(name, shape, 4, classes)
     vector = torch.nn.utils.parameters_to_vector
     with torch.no_grad():
-        assert built(torch.zeros(2, channels, side, side)).shape == (2, classes)
+        assert built(torch.zeros(2, *shape)).shape == (2, classes)
         assert torch.equal(vector(built.parameters()), vector(again.parameters()))
         assert not torch.equal(vector(built.parameters()), vector(other.parameters()))
     assert not list(built.buffers())  # Only parameters are exchanged.
 
 
 def test_resnet18_is_the_published_size():
-    count = sum(p.numel() for p in model.build("resnet18", 32, 1, channels=3).parameters())
+    count = sum(p.numel() for p in model.build("resnet18", (3, 32, 32), 1).parameters())
     assert count == 11_173_962  # the same as with BatchNorm, since GroupNorm has as many weights
 
 
 def test_a_model_that_does_not_fit_is_reported():
     with pytest.raises(ValueError, match="side >= 4, got 3"):
-        model.build("cnn", 3, 1)
+        model.build("cnn", (1, 3, 8), 1)
+    with pytest.raises(ValueError, match=r"cnn needs pictures .*, got samples \[14\]"):
+        model.build("cnn", (14,), 1)
     with pytest.raises(ValueError, match='unknown model "vgg"'):
-        model.build("vgg", 8, 1)
+        model.build("vgg", (1, 8, 8), 1)
 
 
 def test_auto_takes_the_digits_where_fashion_mnist_is_missing(tmp_path, monkeypatch):

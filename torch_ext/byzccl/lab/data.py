@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The image data sets that the lab trains on."""
+"""The data sets that the lab trains on."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ IN_FOLDERS = ("fashion-mnist", "mnist", "cifar10")
 
 @dataclass(frozen=True)
 class Dataset:
-    """Images [count, channels, side, side] float32 of about zero mean, labels [count] int64."""
+    """Samples [count, ...] float32, and labels [count] int64. Built-in samples are pictures."""
 
     name: str
     train_images: NDArray[np.float32]
@@ -32,12 +32,9 @@ class Dataset:
     test_labels: NDArray[np.int64]
 
     @property
-    def side(self) -> int:
-        return int(self.train_images.shape[-1])
-
-    @property
-    def channels(self) -> int:
-        return int(self.train_images.shape[1])
+    def shape(self) -> tuple[int, ...]:
+        """The shape of one sample. That of a picture is (channels, height, width)."""
+        return tuple(self.train_images.shape[1:])
 
     @property
     def classes(self) -> int:
@@ -161,21 +158,20 @@ def of_user(text: str) -> Dataset:
         arrays = tuple(np.asarray(part) for part in given)  # type: ignore[assignment]
     else:
         raise ValueError(
-            f'"{text}" must return a Dataset or (train images, train labels, test images, test '
+            f'"{text}" must return a Dataset or (train samples, train labels, test samples, test '
             f"labels), got {type(given).__name__}"
         )
     for images, labels in (arrays[:2], arrays[2:]):
-        is_square = images.ndim == 4 and images.shape[2] == images.shape[3]
-        if not is_square or labels.shape != images.shape[:1]:
+        if images.ndim == 0 or 0 in images.shape[1:] or labels.shape != images.shape[:1]:
             raise ValueError(
-                f'"{text}": images must be [count, channels, side, side] and labels [count], got '
+                f'"{text}": samples must be [count, ...] and labels [count], got '
                 f"{list(images.shape)} and {list(labels.shape)}"
             )
         if len(labels) == 0 or not np.issubdtype(labels.dtype, np.integer) or labels.min() < 0:
             raise ValueError(f'"{text}": labels must be integers from 0, at least one of them')
     if arrays[0].shape[1:] != arrays[2].shape[1:]:
         raise ValueError(
-            f'"{text}": training and test images must be of one shape, got '
+            f'"{text}": training and test samples must be of one shape, got '
             f"{list(arrays[0].shape[1:])} and {list(arrays[2].shape[1:])}"
         )
     return Dataset(

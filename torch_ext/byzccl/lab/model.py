@@ -1,7 +1,10 @@
 # SPDX-License-Identifier: MIT
-"""Small classifiers for small images."""
+"""Small classifiers."""
 
 from __future__ import annotations
+
+import inspect
+import math
 
 import torch
 from torch import nn
@@ -13,22 +16,34 @@ from byzccl.lab.resnet import resnet18
 MODELS = ("cnn", "mlp", "logistic", "resnet18", "strided_cnn")
 
 
-def build(name: str, side: int, seed: int, channels: int = 1, classes: int = CLASSES) -> nn.Module:
-    """A model for images [batch, channels, side, side] that returns [batch, classes].
+def build(name: str, shape: tuple[int, ...], seed: int, classes: int = CLASSES) -> nn.Module:
+    """A model for samples [batch, *shape] that returns [batch, classes].
 
     The same seed gives the same parameters. `name` is one of MODELS or "module:function". The
-    function is called with side=, channels= and classes= after torch's generator is seeded, and
-    returns the nn.Module. Raises ValueError for an unknown name, images too small for the model, a
-    model without trainable parameters, or one with running statistics (BatchNorm): those are not
-    gradients, so no rule would protect them.
+    function is called after torch's generator is seeded, and returns the nn.Module. Raises
+    ValueError for an unknown name, samples that do not suit the model, a model without trainable
+    parameters, or one with running statistics (BatchNorm): those are not gradients, so no rule
+    would protect them.
     """
     torch.manual_seed(seed)
     if named.is_function(name):
-        return of_user(name, side, channels, classes)
+        return of_user(name, shape, classes)
+    if name not in MODELS:
+        raise ValueError(f'unknown model "{name}"; known: {", ".join(MODELS)}, module:function')
+    values, flatten = math.prod(shape), nn.Flatten() if shape else nn.Unflatten(0, (-1, 1))
+    if name == "mlp":
+        return nn.Sequential(flatten, nn.Linear(values, 64), nn.ReLU(), nn.Linear(64, classes))
+    if name == "logistic":
+        return nn.Sequential(flatten, nn.Linear(values, classes))
+    if len(shape) != 3:
+        raise ValueError(
+            f"{name} needs pictures [channels, height, width], got samples {list(shape)}: take "
+            "mlp, logistic or module:function"
+        )
+    channels, height, width = shape
     if name == "cnn":
-        if side < 4:
+        if (side := min(height, width)) < 4:
             raise ValueError(f"cnn needs pictures of side >= 4, got {side}")
-        pooled = side // 2 // 2
         return nn.Sequential(
             nn.Conv2d(channels, 8, 3, padding=1),
             nn.ReLU(),
@@ -37,7 +52,7 @@ def build(name: str, side: int, seed: int, channels: int = 1, classes: int = CLA
             nn.ReLU(),
             nn.MaxPool2d(2),
             nn.Flatten(),
-            nn.Linear(16 * pooled * pooled, 64),
+            nn.Linear(16 * (height // 4) * (width // 4), 64),
             nn.ReLU(),
             nn.Linear(64, classes),
         )
@@ -50,20 +65,25 @@ def build(name: str, side: int, seed: int, channels: int = 1, classes: int = CLA
             nn.BatchNorm2d(32, track_running_stats=False),
             nn.ReLU(),
             nn.Flatten(),
-            nn.Linear(32 * ((side + 3) // 4) ** 2, classes),
+            nn.Linear(32 * ((height + 3) // 4) * ((width + 3) // 4), classes),
         )
-    pixels = channels * side * side
-    if name == "mlp":
-        return nn.Sequential(nn.Flatten(), nn.Linear(pixels, 64), nn.ReLU(), nn.Linear(64, classes))
-    if name == "logistic":
-        return nn.Sequential(nn.Flatten(), nn.Linear(pixels, classes))
-    if name == "resnet18":
-        return resnet18(channels, classes)
-    raise ValueError(f'unknown model "{name}"; known: {", ".join(MODELS)}, module:function')
+    return resnet18(channels, classes)
 
 
-def of_user(text: str, side: int, channels: int, classes: int) -> nn.Module:
-    model = named.function(text)(side=side, channels=channels, classes=classes)
+def of_user(text: str, shape: tuple[int, ...], classes: int) -> nn.Module:
+    """Calls the function with `classes`, and with `side` and `channels` or else with `shape`."""
+    function = named.function(text)
+    given: dict[str, object] = {"shape": shape, "classes": classes}
+    try:
+        signature = inspect.signature(function)
+        if len(shape) == 3 and shape[1] == shape[2] and "shape" not in signature.parameters:
+            given = {"side": shape[1], "channels": shape[0], "classes": classes}
+        signature.bind(**given)
+    except (TypeError, ValueError) as error:
+        raise ValueError(
+            f'"{text}" must take {", ".join(given)} for samples {list(shape)}: {error}'
+        ) from None
+    model = function(**given)
     if not isinstance(model, nn.Module):
         raise ValueError(f'"{text}" must return an nn.Module, got {type(model).__name__}')
     if not any(p.requires_grad for p in model.parameters()):

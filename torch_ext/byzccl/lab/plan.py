@@ -70,7 +70,7 @@ def possible(experiments: Iterable[Experiment]) -> tuple[list[Experiment], dict[
                 raise ValueError(why)
     for name, kind in dict.fromkeys((e.data, e.model) for e in good):
         dataset = data.load(name)
-        model.build(kind, dataset.side, 0, dataset.channels, dataset.classes)
+        model.build(kind, dataset.shape, 0, dataset.classes)
     return good, refused
 
 

@@ -53,7 +53,7 @@ def main(args: argparse.Namespace) -> int:
             Experiment(workers=args.workers, steps=args.steps, batch=args.batch, seed=args.seed)
         )
         dataset = data.load(settings.data)
-        example = model.build(settings.model, dataset.side, settings.seed)
+        example = model.build(settings.model, dataset.shape, settings.seed)
         d = sum(parameter.numel() for parameter in example.parameters())
         runs = plan_runs(args.rules, args.attack, settings, d)
         args.out.mkdir(parents=True, exist_ok=True)

@@ -41,7 +41,7 @@ class Worker:
     def __init__(self, settings: DemoSettings, dataset: Dataset) -> None:
         self.settings = settings
         self.rank = dist.get_rank()
-        self.side = dataset.side
+        self.shape = dataset.shape
         order = np.random.default_rng(settings.seed).permutation(len(dataset.train_labels))
         mine = order[self.rank :: settings.workers]  # an equal part of one random permutation
         self.images = torch.from_numpy(dataset.train_images[mine])
@@ -65,7 +65,7 @@ class Worker:
         self, run: Run, progress: Progress, link: byzccl.attack.DefectiveCollectives
     ) -> DemoResult:
         settings = self.settings
-        model = build(settings.model, self.side, settings.seed)
+        model = build(settings.model, self.shape, settings.seed)
         ddp = DistributedDataParallel(model)
         attacker = None
         if run.byzantine and adversary.on_gradient(run.attack):

@@ -20,7 +20,7 @@ class Setup:
         self.e = e
         self.dataset = data.load(e.data)
         form = self.dataset
-        self.task = Task(model.build(e.model, form.side, e.seed, form.channels, form.classes))
+        self.task = Task(model.build(e.model, form.shape, e.seed, form.classes))
         self.start = self.task.start()
         self.parts = partition.split(form.train_labels, e.shares, e.partition, e.seed)
         self.system = system_of(e, self.task.module_at)
