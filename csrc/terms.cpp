@@ -10,6 +10,7 @@ namespace byzccl {
 namespace {
 
 bool is_letter(char c) { return (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z'); }
+bool is_in_name(char c) { return is_letter(c) || (c >= '0' && c <= '9') || c == '_' || c == '-'; }
 
 class Scanner {
  public:
@@ -48,10 +49,7 @@ class Scanner {
     skip_spaces();
     const std::size_t begin = at_;
     if (at_ == text_.size() || !is_letter(text_[at_])) fail(what);
-    while (at_ < text_.size() &&
-           (is_letter(text_[at_]) || text_[at_] == '_' || text_[at_] == '-')) {
-      ++at_;
-    }
+    while (at_ < text_.size() && is_in_name(text_[at_])) ++at_;
     return text_.substr(begin, at_ - begin);
   }
 
@@ -91,6 +89,10 @@ class Scanner {
 };
 
 }  // namespace
+
+bool is_name(std::string_view text) {
+  return !text.empty() && is_letter(text.front()) && std::ranges::all_of(text, is_in_name);
+}
 
 std::vector<Term> read_terms(std::string_view text, const TextKind& kind) {
   check_length(text, kind.whole);

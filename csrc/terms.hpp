@@ -49,6 +49,9 @@ struct TextKind {
   bool is_sum = true;      ///< whether the text may have several terms
 };
 
+/// Whether `text` is a letter, followed by letters, digits, underscores and hyphens.
+bool is_name(std::string_view text);
+
 /// Returns the terms of `text`, at least one, as views into it.
 /// @throws InvalidArgument if the text is malformed or longer than 400 characters
 std::vector<Term> read_terms(std::string_view text, const TextKind& kind);

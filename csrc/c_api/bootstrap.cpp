@@ -16,6 +16,7 @@
 
 #include "csrc/device/cuda/owners.hpp"
 #include "csrc/path/resolve.hpp"
+#include "csrc/rule/registry.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 #include "csrc/transport/nccl/comm.hpp"
 
@@ -57,11 +58,11 @@ void read_config(const byzcclConfig_t* config, Setup& setup) {
   }
   if (config->timeoutMs > 0) options.timeout = std::chrono::milliseconds(config->timeoutMs);
   if (config->algorithm != nullptr) options.algorithm = parse_algorithm(config->algorithm);
-  if (config->planned == 0) options.planned = false;
+  if (config->rule != nullptr) setup.rule = Rule::parse(config->rule);
+  if (config->planned == 0 || is_registered(setup.rule.kind)) options.planned = false;
   setup.path = resolve(options, {.ranks = setup.size, .on_device = true});
   BYZCCL_CHECK(config->rule != nullptr || against != nullptr,
                R"-(config has no rule, such as "guarded_mean(f=1)", and `against` is NULL)-");
-  if (config->rule != nullptr) setup.rule = Rule::parse(config->rule);
   check(setup.path, {.rule = &setup.rule});
   BYZCCL_CHECK(!plan(setup.rule, setup.path.voters).needs_previous, to_text(setup.rule),
                " needs the previous result, for which the C API has no argument");

@@ -214,7 +214,7 @@ void Reduction::filter_by_history(const SourceOfSums& sums) {
     comparison_.run();
   }
   const Timed timed(tools_.phases.select);
-  filtered_ = history_->decide(pairs, narrowest_, record, tools_.device);
+  filtered_ = history_->decide(pairs, narrowest_, record, tools_.device, &selection_agreement_);
   if (!filtered_) return;
   plan_ = filtered_->plan;
   votes_ = filtered_->votes;
@@ -261,7 +261,7 @@ void Reduction::decide(const SourceOfSums& sums) {
     return gather_parts(sums(squares, decision), sums_count(plan_, squares));
   };
   selection_ = byzccl::decide(plan_, votes_, narrowest_, tools_.device, over_all_parts,
-                              tools_.phases, &tools_.budget);
+                              tools_.phases, &tools_.budget, &selection_agreement_);
 }
 
 /// Afterwards every rank of the communicator has identical sums and makes the same decision.

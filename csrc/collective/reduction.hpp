@@ -19,6 +19,7 @@
 #include "csrc/collective/checks/checks.hpp"
 #include "csrc/collective/checks/comparison.hpp"
 #include "csrc/collective/checks/message_reader.hpp"
+#include "csrc/collective/checks/selection_agreement.hpp"
 #include "csrc/collective/messenger.hpp"
 #include "csrc/collective/pending_report.hpp"
 #include "csrc/collective/subgroup.hpp"
@@ -222,10 +223,12 @@ class Reduction {
   Checks checks_of_parts_;  ///< for messages among the ranks that hold this rank's vector
   SealedGather sealed_gather_;
   Comparison comparison_;
+  SelectionAgreement selection_agreement_{*this};
   std::vector<PendingReport::OfAdd> of_adds_;
 
  private:
   friend class Audits;  // It repeats the operations that add() and finish() apply to the vectors.
+  friend class SelectionAgreement;
   friend class SumChecks;
 
   /// What a Rows points to.

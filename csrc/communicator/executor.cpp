@@ -359,7 +359,12 @@ void Executor::fail_on_all_ranks(Request& request) {
 void Executor::finish(const Task& task) {
   Request& request = *task.request;
   group_.messenger.waits().enter(Stage::kLeaving);
-  request.reduction->finish();
+  try {
+    request.reduction->finish();
+  } catch (const collective::AgreedError& error) {
+    drain(request);
+    return fail(request, error.cause());
+  }
   collective::PendingReport pending = request.reduction->pending_report();
   pending.rule = request.named_rule;
   const std::shared_ptr<void> completion = check_results(request, pending);

@@ -82,7 +82,8 @@ void Fusing::refuse_messages(const collective::Call& call, const std::string& re
 }
 
 std::string Fusing::why_not_fusable(const collective::Tools& tools, const Asked& asked) {
-  std::string reason = why_not_fused(path_, {.operation = asked.call.operation,
+  std::string reason = why_not_fused(path_, {.rule = &asked.call.rule,
+                                             .operation = asked.call.operation,
                                              .algorithm = asked.call.algorithm,
                                              .enforces = asked.call.enforces,
                                              .has_history = tools.history != nullptr,

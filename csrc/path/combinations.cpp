@@ -5,6 +5,8 @@
 #include <byzccl/error.hpp>
 #include <byzccl/rule.hpp>
 
+#include "csrc/rule/registry.hpp"
+
 namespace byzccl {
 namespace {
 
@@ -79,6 +81,8 @@ constexpr Feature kOtherThanMeans{"rules other than `clipped_mean`, `guarded_mea
       return q.plan && (q.plan->has_pre_aggregations() ||
                         !(q.plan->separable || q.use.rule->kind == Rule().kind));
     }, rule_of};
+constexpr Feature kRegistered{"a registered rule",
+    [](const Query& q) { return q.use.rule != nullptr && is_registered(q.use.rule->kind); }, rule_of};
 constexpr Feature kWithoutF{"a rule without f",
     [](const Query& q) { return q.use.rule != nullptr && !q.use.rule->f; }, rule_of};
 
@@ -188,6 +192,9 @@ constexpr Conflict kConflicts[] = {
     {&kPlannedOnDevice, &kAbstains,
      "with the option planned, a GPU can stay out of a reduction only if all ranks give weights, "
      "because the others launch without asking"},
+    {&kPlannedOnDevice, &kRegistered,
+     "the function of {} runs on the host, so on GPUs it cannot be planned or captured: turn the "
+     "option planned off"},
     {&kPlannedOnDevice, &kNoSum,
      "planned calls on a device need a transport with a sum of its own"},
     {&kCapture, &kHostWork,
@@ -252,6 +259,7 @@ constexpr Conflict kConflicts[] = {
     {&kFused, &kSketched, "the algorithm is sketched"},
     {&kFused, &kNotEnforced, "the rule is not enforced"},
     {&kFused, &kHistory, "the hosts run the history filter"},
+    {&kFused, &kRegistered, "the hosts run the function of the rule"},
     {&kFused, &kVoters, "several ranks vote as one"},
     {&kFused, &kParts, "vectors lie in parts"},
     {&kFused, &kUnequalVotes, "not all vectors count alike"},

@@ -4,6 +4,9 @@
 #include <byzccl/rules/grid.hpp>
 #include <optional>
 
+#include "csrc/pipeline/registered_selection.hpp"
+#include "csrc/rule/registry.hpp"
+
 namespace byzccl {
 
 std::size_t sums_count(const Plan& plan, Squares squares) {
@@ -19,7 +22,8 @@ std::shared_ptr<void> allocate_zeros(Device& device, std::size_t bytes) {
 }
 
 Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& device,
-                 const SourceOfSums& sums, Phases& phases, BudgetUse* budget) {
+                 const SourceOfSums& sums, Phases& phases, BudgetUse* budget,
+                 SelectionPeers* peers) {
   Selection selection{plan, votes, device.allocate(rules::decision_bytes(plan))};
   // A selector writes all but the scales, which only weights and pre-aggregations read.
   const bool saves_launch = device.enqueues() && plan.needs_distances &&
@@ -69,7 +73,11 @@ Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& devi
                                     call ? &*call : nullptr);
     return selection;
   }
-  device.select(plan, {D, dtype}, decision);
+  if (is_registered(plan.kind)) {
+    select_registered(selection, dtype, device, peers);
+  } else {
+    device.select(plan, {D, dtype}, decision);
+  }
   if (call) device.apply_budget(plan, *call, D, decision);
   if (votes.differ() && takes_weights(plan)) device.weigh(votes.weights, decision);
   return selection;

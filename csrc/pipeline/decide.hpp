@@ -23,6 +23,8 @@
 
 namespace byzccl {
 
+class SelectionPeers;  // registered_selection.hpp
+
 /// Which squares are summed over the columns of the pre-aggregated rows.
 enum class Squares : std::uint8_t {
   kNorms,       ///< squares of each row, before it is scaled
@@ -74,11 +76,13 @@ struct Selection {
 /// Fills norms and zeros from the voters' squared norms [voters].
 void describe_norms(const Votes& votes, const double* squares, Report& report);
 
-/// Computes W from x. Never waits for the device.
+/// Computes W from x. It waits for the device only under a registered rule.
 /// @param votes  the voters that the plan was made for; x holds their vectors
 /// @param dtype  the vectors' type; float64 only if all of them are
+/// @param peers  as in select_registered()
 Selection decide(const Plan& plan, const Votes& votes, DType dtype, Device& device,
-                 const SourceOfSums& sums, Phases& phases, BudgetUse* budget = nullptr);
+                 const SourceOfSums& sums, Phases& phases, BudgetUse* budget = nullptr,
+                 SelectionPeers* peers = nullptr);
 
 /// The decision of the plain mean of the voters, with their weights.
 Selection decide_mean(Votes votes, Device& device);

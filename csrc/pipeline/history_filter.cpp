@@ -119,7 +119,7 @@ bool points_against_most(const Report& report, int voter, int f) {
 
 /// Returns the report of a plan that needs no other sums than `pairs`.
 Report decide_on_host(const Rule& rule, const Plan& plan, const Votes& votes,
-                      std::span<const double> pairs, DType dtype) {
+                      std::span<const double> pairs, DType dtype, SelectionPeers* peers = nullptr) {
   const auto host = make_cpu_device();
   const SourceOfSums sums = [&](Squares, const rules::Decision&) -> Sums {
     std::shared_ptr<void> memory = host->allocate(pairs.size_bytes());
@@ -128,7 +128,7 @@ Report decide_on_host(const Rule& rule, const Plan& plan, const Votes& votes,
   };
   Phases unreported;
   Report report;
-  decide(plan, votes, dtype, *host, sums, unreported).describe(rule, *host, report);
+  decide(plan, votes, dtype, *host, sums, unreported, nullptr, peers).describe(rule, *host, report);
   return report;
 }
 
@@ -458,7 +458,8 @@ Filtered HistoryStep::apply(const Judgement& judgement, Report present) const {
 
 /// Returns [voters] how much each deviation counts in the result, from 0 to 1.
 std::vector<double> HistoryStep::influences(const Judgement& judgement, const Filtered& filtered,
-                                            DType dtype, const HistoryRecord& record) const {
+                                            DType dtype, const HistoryRecord& record,
+                                            SelectionPeers* peers) const {
   std::vector<double> influences = judgement.factors;
   const Plan& plan = filtered.plan;
   if (plan.needs_distances && plan.lines == plan.n && !plan.has_pre_aggregations()) {
@@ -468,7 +469,7 @@ std::vector<double> HistoryStep::influences(const Judgement& judgement, const Fi
       return filtered.before.distances[voters[i] * votes_.ranks + voters[j]];
     });
     const std::vector<double> weights =
-        decide_on_host(rule_, plan, filtered.votes, pairs, dtype).weights;
+        decide_on_host(rule_, plan, filtered.votes, pairs, dtype, peers).weights;
     const double largest = std::ranges::max(weights);
     for (int i = 0; i < measuring_.n; ++i)
       influences[i] = largest > 0 ? weights[votes_.voters[i]] / largest : 0;
@@ -570,7 +571,8 @@ void HistoryStep::advance_histories(const Report& present, const Judgement& judg
 }
 
 std::shared_ptr<const Filtered> HistoryStep::decide(std::span<const double> pairs, DType dtype,
-                                                    std::vector<double> merged, Device& device) {
+                                                    std::vector<double> merged, Device& device,
+                                                    SelectionPeers* peers) {
   Report present = decide_on_host(rule_, measuring_, votes_, pairs, dtype);
   if (present.failed) return nullptr;
   const cpu::FloatMode mode;
@@ -578,8 +580,8 @@ std::shared_ptr<const Filtered> HistoryStep::decide(std::span<const double> pair
   const Judgement judgement = judge(present, record);
   advance_record(present, record);
   auto filtered = std::make_shared<const Filtered>(apply(judgement, std::move(present)));
-  advance_histories(filtered->before, judgement, influences(judgement, *filtered, dtype, record),
-                    record, device);
+  advance_histories(filtered->before, judgement,
+                    influences(judgement, *filtered, dtype, record, peers), record, device);
   return filtered;
 }
 

@@ -16,6 +16,8 @@
 
 namespace byzccl {
 
+class SelectionPeers;  // registered_selection.hpp
+
 struct HistoryRecord;
 
 /// What the filter has decided.
@@ -62,10 +64,11 @@ class HistoryStep {
 
   /// Decides, and adds this step to the history. The device must have finished the sketches.
   /// @param pairs  the squared distances of the voters and of zero, by rules::pair_index
-  /// @param dtype  as in byzccl::decide()
+  /// @param dtype, peers  as in byzccl::decide()
   /// @return null if the distances are not finite, and the rule is to run on all voters
   std::shared_ptr<const Filtered> decide(std::span<const double> pairs, DType dtype,
-                                         std::vector<double> merged, Device& device);
+                                         std::vector<double> merged, Device& device,
+                                         SelectionPeers* peers = nullptr);
 
  private:
   struct Judgement;
@@ -77,7 +80,7 @@ class HistoryStep {
   void admit_rare(const Report& present, HistoryRecord& record, Judgement& judgement) const;
   Filtered apply(const Judgement& judgement, Report present) const;
   std::vector<double> influences(const Judgement& judgement, const Filtered& filtered, DType dtype,
-                                 const HistoryRecord& record) const;
+                                 const HistoryRecord& record, SelectionPeers* peers) const;
   void advance_record(const Report& present, HistoryRecord& record) const;
   void find_first_scale(const Report& present, HistoryRecord& record) const;
   void advance_histories(const Report& present, const Judgement& judgement,

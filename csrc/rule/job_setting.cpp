@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/rule/job_setting.hpp"
 
+#include "csrc/rule/registry.hpp"
+
 namespace byzccl {
 
 JobSetting resolve_job(const JobOptions& given, const Cluster& cluster) {
@@ -28,7 +30,7 @@ JobSetting resolve_job(const JobOptions& given, const Cluster& cluster) {
 
   // Plans only save time. Except under kSketched, they keep a rank from staying out of a step.
   const bool may_plan = !given.survive && !filters && options.integrity == Integrity::kNone &&
-                        (is_sketched || given.against);
+                        (is_sketched || given.against) && !is_registered(setting.rule.kind);
   options.planned = given.planned.value_or(options.planned && may_plan);
   setting.history =
       given.history.value_or(setting.history && keeps_history(options, given.momentum));

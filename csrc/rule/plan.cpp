@@ -7,6 +7,7 @@
 #include <byzccl/rules/all.hpp>
 #include <string>
 
+#include "csrc/rule/registry.hpp"
 #include "csrc/rule/table.hpp"
 
 namespace byzccl {
@@ -73,6 +74,7 @@ Plan make_plan(const Rule& rule, int n) {
   plan.lines = plan.n;
   plan.needs_previous = row.needs_previous;
   plan.needs_own = row.needs_own;
+  plan.needs_distances = is_registered(rule.kind);
   rules::with_rule(rule.kind, [&]<class R>(Type<R>) {
     plan.needs_distances = R::kBasis == rules::Basis::kDistances;
     R::complete(rule, plan);
@@ -112,7 +114,7 @@ Plan plan(const Rule& rule, int n) {
 }
 
 int max_cpu_vectors(const Rule& rule) {
-  bool takes_many = false;
+  bool takes_many = is_registered(rule.kind);
   rules::with_rule(rule.kind, [&]<class R>(Type<R>) { takes_many = R::kTakesMany; });
   return takes_many && rule.before == PreAggregations() ? rules::kMaxCpuVectors : kMaxVectors;
 }

@@ -9,7 +9,9 @@
 #include <cmath>
 #include <cstddef>
 #include <string>
+#include <vector>
 
+#include "csrc/rule/registry.hpp"
 #include "csrc/terms.hpp"
 
 namespace byzccl {
@@ -136,8 +138,10 @@ std::span<const PreAggregationInfo> pre_aggregation_table() { return kPreAggrega
 
 const RuleInfo& row_of(RuleKind kind) {
   const std::size_t place = static_cast<std::size_t>(kind);
-  BYZCCL_CHECK(place < kRules.size(), "no rule has the kind ", place);
-  return kRules[place];
+  if (place < kRules.size()) return kRules[place];
+  const std::vector<const RuleInfo*> registered = registered_rules();
+  BYZCCL_CHECK(place - kRules.size() < registered.size(), "no rule has the kind ", place);
+  return *registered[place - kRules.size()];
 }
 
 const PreAggregationInfo& row_of(PreAggregationKind kind) {

@@ -6,6 +6,7 @@
 #include <string>
 #include <vector>
 
+#include "csrc/rule/registry.hpp"
 #include "csrc/rule/table.hpp"
 #include "csrc/spelling.hpp"
 #include "csrc/terms.hpp"
@@ -21,6 +22,9 @@ constexpr TextKind kBeforeText{
 const RuleInfo* rule_named(std::string_view name) {
   for (const RuleInfo& row : rule_table()) {
     if (same_name(name, row.name) || same_name(name, row.alias)) return &row;
+  }
+  for (const RuleInfo* row : registered_rules()) {
+    if (same_name(name, row->name)) return row;
   }
   return nullptr;
 }
@@ -54,17 +58,19 @@ std::size_t edit_distance(std::string_view a, std::string_view b) {
 [[noreturn]] void throw_unknown_rule(std::string_view name) {
   // Two edits turn a short name into that of an unrelated rule: geomed into meamed.
   const std::size_t farthest_guess = name.size() < 8 ? 1 : 2;
-  // No rule has a longer name, so longer input is not compared at all.
+  // No rule of the library has a longer name, so longer input is not compared at all.
   constexpr std::size_t kLongestName = 32;
   std::string_view guess;
   std::size_t best = farthest_guess + 1;
-  for (const RuleInfo& row : rule_table()) {
+  const auto consider = [&](const RuleInfo& row) {
     const std::size_t distance = name.size() > kLongestName ? best : edit_distance(name, row.name);
     if (distance < best && distance < row.name.size() - 1) {
       best = distance;
       guess = row.name;
     }
-  }
+  };
+  std::ranges::for_each(rule_table(), consider);
+  for (const RuleInfo* row : registered_rules()) consider(*row);
   throw_invalid_argument(
       guess.empty() ? concat("unknown rule \"", name, "\"; known: ", names_of(rule_table()))
                     : concat("unknown rule \"", name, "\"; did you mean ", guess, "?"));

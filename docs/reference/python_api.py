@@ -40,7 +40,7 @@ SECTIONS = {
         attack.attacks attack.craft attack.inject attack.Adversary attack.canonical
         attack.DefectiveKernels attack.DefectiveCollectives""",
     "Rules": """
-        Rule rules steps RuleInfo StepInfo ParameterInfo distance_rules column_rules
+        Rule register_rule rules steps RuleInfo StepInfo ParameterInfo distance_rules column_rules
         pre_aggregations Step Steps""",
 }
 # Under robustify, the default of these keywords is None, unlike in the classes of options.

@@ -19,6 +19,7 @@
 #include <byzccl/meeting_failure.hpp>
 #include <byzccl/node.hpp>
 #include <byzccl/options.hpp>
+#include <byzccl/register_rule.hpp>
 #include <byzccl/report.hpp>
 #include <byzccl/rule.hpp>
 #include <byzccl/segments.hpp>

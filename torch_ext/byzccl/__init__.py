@@ -84,6 +84,7 @@ from byzccl.models import robustify
 from byzccl.node import Collected, Node
 from byzccl.pending import Exchange, Pending
 from byzccl.pre_aggregations import *  # noqa: F403
+from byzccl.registered import register_rule
 from byzccl.report import Report
 from byzccl.rule import Rule, RuleLike, Step, Steps, StepsLike
 
@@ -147,6 +148,7 @@ __all__ = [
     "list_checkpoints",
     "newest_clean_checkpoint",
     "pre_aggregate",
+    "register_rule",
     "robustify",
     "rules",
     "steps",

@@ -149,10 +149,26 @@ class Rule(Term):
         """
         *steps, (name, given) = _C.Rule(text_of(text, "text")).terms
         before = tuple(subclasses(Step)[step](**numbers) for step, numbers in steps)
-        rule = subclasses(Rule)[name](**given, steps=before)
+        kind = subclasses(Rule).get(name, RegisteredRule)
+        named = {"name": name} if kind is RegisteredRule else {}
+        rule = kind(**named, **given, steps=before)
         if not isinstance(rule, cls):
             raise InvalidArgument(f'"{text}" is not {cls.name}')
         return rule
+
+
+@dataclass(frozen=True, repr=False)
+class RegisteredRule(Rule):
+    """What Rule.parse() returns for a rule of byzccl.register_rule()."""
+
+    name: str  # type: ignore[misc]
+    f: int | None = None
+
+    def _parameters(self) -> tuple[tuple[str, Any], ...]:
+        return (("f", self.f),)
+
+    def __repr__(self) -> str:
+        return f"Rule.parse({self.text!r})"
 
 
 RuleLike: TypeAlias = str | Rule

@@ -306,8 +306,8 @@ class Sketched final : public Reduction {
       if (squares == Squares::kNorms && plan_.bucket == 0) return {norms};
       return {total, 1, plan_.has_pre_aggregations() ? nullptr : norms};
     };
-    Selection selection =
-        byzccl::decide(plan_, votes_, dtype, tools_.device, source, tools_.phases, &tools_.budget);
+    Selection selection = byzccl::decide(plan_, votes_, dtype, tools_.device, source, tools_.phases,
+                                         &tools_.budget, &selection_agreement_);
     selection.norms = std::move(norms);
     take_decision(std::move(selection));
     return total;

@@ -78,6 +78,7 @@ PUBLIC_MODULES = {
     "nccl.hpp": "transport/nccl",
     "node.hpp": "node",
     "order_test.hpp": "watch",
+    "register_rule.hpp": "rule",
     "rule.hpp": "rule",
     "segments.hpp": "pipeline",
     "sights.hpp": "watch",

@@ -16,7 +16,7 @@ LAYERS = [  # from the bottom up
     "_torch",
     "_compatibility _inputs",
     "_health",
-    "rule report options _page",
+    "rule registered report options _page",
     "catalog column_rules distance_rules pre_aggregations local history",
     "_distributed communicator pending",
     "attack backend collectives functional node _doctor _training",

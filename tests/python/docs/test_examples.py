@@ -14,6 +14,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
+import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
@@ -45,14 +46,16 @@ def output_of(name: str, *arguments: str, n: int = RANKS) -> str:
             runpy.run_path(str(EXAMPLES / name), run_name="__main__")
         return said.getvalue()
 
-    first, *others = ranks.run(n, body, init=False)
+    first, *others = ranks.run(n, body, init=False, limit=90)
     assert others == [""] * (n - 1)
     return first
 
 
-@pytest.mark.quick
-def test_all_reduce():
-    assert re.fullmatch(r"every rank has 1\.0[0-3]\n", output_of("all_reduce.py"))
+def test_a_rule_of_ones_own_trains_beside_an_attacker():
+    with torch.compiler.set_stance(force_backend="eager"):  # Inductor would take a minute.
+        output = output_of("own_rule.py", "--steps", "30", "--data", "auto")
+    mean, krum, central = map(float, re.findall(r"accuracy ([\d.]+)", output))
+    assert mean < 0.2 and krum > 0.5 and central > 0.6
 
 
 @pytest.mark.quick

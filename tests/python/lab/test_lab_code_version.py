@@ -3,6 +3,7 @@
 
 from pathlib import Path
 
+import own_rules
 import pytest
 
 from byzccl.lab import code_version
@@ -96,3 +97,12 @@ def test_the_modules_that_a_users_module_imports_count(
         (tmp_path / name).write_text(text + "width = 2\n")
         counts = name not in ("own_bad.py", "own_nets/unused.py")
         assert (code_version.version_of(settings) != before) == counts, name
+
+
+@pytest.mark.parametrize("rule", ["own_krum", "nnm+own_krum(f=1)", "nnm+own_rules:krum(f=1)"])
+def test_the_module_of_a_registered_rule_counts(rule: str):
+    def version(code: bytes) -> str:
+        return code_version.version_of({"rule": rule}, {own: code}.__getitem__)
+
+    own = f"{own_rules.__name__}:{'krum' if ':' in rule else 'rule'}"
+    assert version(b"before") != version(b"after")

@@ -11,10 +11,12 @@ from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
+import own_rules
 import pytest
 import torch
 import torch.distributed as dist
 
+import byzccl
 from byzccl.lab.engines import processes, run_experiment
 from byzccl.lab.engines.launcher import RankFailed, Team, launch
 from byzccl.lab.engines.setup import Setup
@@ -49,6 +51,7 @@ SYSTEMS = {
         BYZSGD, rule="lab_functions:decayed_mean", attack="lab_functions:flip_own",
         split_among="honest",
     ),
+    "a registered rule": replace(SMALL, system="ring", workers=5, rule="nnm+own_rules:multi_krum"),
     "own model in gossip": replace(SMALL, system="gossip", attack="lab_functions:flip_own"),
 }  # fmt: skip
 
@@ -201,3 +204,14 @@ def test_the_history_of_sharded_leaves_out_only_the_attacker():
     e = replace(SYSTEMS["ring, history"], system="sharded", steps=30)
     outcome = run(e)
     assert outcome.failed is None and set(outcome.excluded) == {3}
+
+
+def test_a_new_interpreter_registers_the_rule_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(Path(own_rules.__file__).parent)
+    e = replace(SMALL, system="sharded", workers=5, rule="own_krum")
+    found = run_experiment(e)
+    assert found is not None and found.failed is None
+    assert found.excluded == run(replace(e, rule="krum", engine="simulated", exact=True)).excluded
+    byzccl.register_rule("own_unnamed")(lambda distances, f: [1] * len(distances))
+    with pytest.raises(ValueError, match="at the top level of a module"):
+        run_experiment(replace(e, rule="own_unnamed"))

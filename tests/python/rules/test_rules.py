@@ -14,6 +14,7 @@ import torch
 
 import byzccl
 from byzccl import _C, Arc, Bucketing, Clip, Krum, Mda, Median, MultiKrum, Nnm, Rule
+from byzccl.rule import RegisteredRule
 
 ROOT = Path(__file__).parents[3]
 PACKAGE = Path(byzccl.__file__).parent
@@ -56,7 +57,7 @@ def test_the_page_on_adding_a_rule_shows_one_that_works():
 
 
 def test_no_dataclass_is_without_a_rule():
-    assert {info.rule for info in byzccl.rules()} == set(Rule.__subclasses__())
+    assert {info.rule for info in byzccl.rules()} == set(Rule.__subclasses__()) - {RegisteredRule}
     assert {info.step for info in byzccl.steps()} == set(byzccl.Step.__subclasses__())
 
 

@@ -13,7 +13,7 @@ from byzccl._distributed import injection, jobs
 from byzccl._distributed.injection import Tamper
 from byzccl._elastic.replica_checks import per_rank_communicator
 from byzccl._probe import prober
-from byzccl._training import coverage, running_statistics, setting
+from byzccl._training import coverage, running_statistics, setting, unknown_rule
 from byzccl._training.voters import MeshCommunicator
 from byzccl.communicator import Communicator
 from byzccl.ddp import _buffers, _tensor_parallel
@@ -93,6 +93,7 @@ def robustify(
             "warn" never stops. None is BYZCCL_ON_FAULT, or else "raise_if_damaged", and "warn" with
             `enforce=False`. A function gets each confirmed device's Verdict, and then None applies.
     """
+    unknown_rule.check_rule(rule, lambda: ddp_of(model).process_group)
     arguments = setting.arguments_of(rule, DdpKeywords, keywords)
     probes = prober.settings_of(arguments)
     ddp = ddp_of(model)

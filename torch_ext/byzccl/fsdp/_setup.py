@@ -21,7 +21,14 @@ from byzccl._torch import fsdp
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.fsdp_groups import ParameterGroup, groups_of, outermost
 from byzccl._torch.isolation import is_isolated
-from byzccl._training import capture, checkpoints, coverage, running_statistics, setting
+from byzccl._training import (
+    capture,
+    checkpoints,
+    coverage,
+    running_statistics,
+    setting,
+    unknown_rule,
+)
 from byzccl._training.refusals import unsupported
 from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._expert_checks import GroupReplicas
@@ -197,6 +204,7 @@ def robustify(
         mesh: the two-dimensional mesh (replicate, shard), for HSDP in which fully_shard was given
             only the shard dimension.
     """
+    unknown_rule.check_rule(rule, lambda: groups_of(model)[0].shard_group)
     arguments = setting.arguments_of(rule, FsdpKeywords, keywords)
     probes = prober.settings_of(arguments)
     if mesh is not None and not isinstance(mesh, DeviceMesh):

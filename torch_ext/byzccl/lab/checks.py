@@ -78,18 +78,21 @@ def check_sizes(e: Experiment) -> None:
 
 def _check_rule_of_user(e: Experiment) -> None:
     """Raises ValueError if the function is unusable, or if the C++ core would have to call it."""
+    try:
+        if ":" not in e.rule_text:  # It is registered, and so it is like any rule of byzccl.
+            return
+        if is_function(e.rule):
+            UserFunction(e.rule, RULE_KEYWORDS)
+    except ValueError as error:
+        raise ValueError(f"rule {error}") from error
     if not is_function(e.rule):
         raise ValueError(
             f"rule {e.rule}: write module:function, without parameters or pre-aggregations"
         )
-    try:
-        UserFunction(e.rule, RULE_KEYWORDS)
-    except ValueError as error:
-        raise ValueError(f"rule {error}") from error
     if e.system == "sketched" or (e.system in ALL_REDUCES and e.engine == "processes"):
         raise ValueError(
             f"{e.system} with engine = {e.engine} needs a rule of byzccl, got {e.rule}: use "
-            "parameter_server, or ring with engine = simulated"
+            "parameter_server, ring with engine = simulated, or byzccl.register_rule"
         )
     if asks_rule(e.attack):
         raise ValueError(f"{e.attack} tries its vectors on a rule of byzccl, got {e.rule}")
@@ -100,7 +103,7 @@ def _check_history(e: Experiment) -> None:
         raise ValueError("history is for parameter_server, byzsgd and the all-reduces, got gossip")
     if e.quorum is not None:
         raise ValueError("history compares all workers in every step: leave out quorum")
-    if is_function(e.rule):
+    if is_function(e.rule_text):
         raise ValueError(f"history needs a rule of byzccl, got {e.rule}")
     name, parameters = core_rule(e.rule_text).terms[-1]
     if "f" not in parameters:

@@ -19,6 +19,7 @@ import torch
 
 from byzccl._inputs.user_input import read_text, user_path
 from byzccl.lab import data, named
+from byzccl.lab.experiment import registered_function
 
 PACKAGE = Path(__file__).parent.parent
 # These files schedule runs, or store or display results. They do not affect any result.
@@ -93,10 +94,24 @@ def version_of(settings: Mapping[str, Any], code_of: Callable[[str], bytes] = ow
         if name == "graph":
             if kind == "file" and user_path(place).is_file():
                 files.add(read_text(user_path(place)).encode())
+        elif name == "rule":
+            files.add(_code_of_rule(value, code_of))
         # mnist:data names a folder, although it looks like module:function.
         elif named.is_function(value) and not (name == "data" and kind in data.IN_FOLDERS):
             files.add(code_of(value))
     return hashlib.sha256(b"".join([library().encode(), *sorted(files)])).hexdigest()[:16]
+
+
+def _code_of_rule(rule: str, code_of: Callable[[str], bytes]) -> bytes:
+    """The user's code behind "module:function" or a registered name, after any pre-aggregations."""
+    if found := named.FUNCTION.search(rule):
+        return code_of(found[0])
+    if (function := registered_function(rule)) is None:
+        return b""
+    module = inspect.getmodule(function)
+    if module is None or not getattr(module, "__file__", "").endswith(".py"):
+        return repr(function).encode()  # A notebook has no file, so other processes reuse nothing.
+    return code_of(f"{module.__name__}:rule")  # It reads the whole module.
 
 
 @cache

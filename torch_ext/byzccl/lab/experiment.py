@@ -9,8 +9,9 @@ from dataclasses import dataclass, fields, replace
 from functools import cache
 from typing import Any
 
-from byzccl import catalog
+from byzccl import catalog, registered
 from byzccl.errors import InvalidArgument
+from byzccl.lab.named import with_registered_name
 from byzccl.rule import core_rule
 
 ALL_REDUCES = ("ring", "sharded", "sketched")
@@ -27,7 +28,6 @@ CHOICES = {
 """The fields whose value is one of a few names."""
 
 
-@cache
 def name_of_rule(text: str) -> str:
     """The catalogue's name for an alias such as brute. Other text is returned as it is."""
     try:
@@ -36,12 +36,20 @@ def name_of_rule(text: str) -> str:
         return text
 
 
+def registered_function(rule: str) -> registered.RuleFunction | None:
+    """The function of a rule that is written with its registered name."""
+    name = rule.rpartition("+")[2].partition("(")[0].strip()
+    return registered.functions.get(name_of_rule(name))
+
+
 @cache
+def _rules_with_f() -> set[str]:
+    return {info.name for info in catalog.rules() for p in info.parameters if p.name == "f"}
+
+
 def _takes_f(rule: str) -> bool:
     name = name_of_rule(rule)
-    return any(
-        p.name == "f" for info in catalog.rules() if info.name == name for p in info.parameters
-    )
+    return name in _rules_with_f() or name in registered.functions
 
 
 @dataclass(frozen=True)
@@ -116,7 +124,7 @@ class Experiment:
     @property
     def rule_text(self) -> str:
         """The rule with the declared f, where it takes one and is written without parameters."""
-        *steps, rule = (part.strip() for part in self.rule.split("+"))
+        *steps, rule = (part.strip() for part in with_registered_name(self.rule).split("+"))
         # A pre-aggregation without an f takes the f of the rule that follows it.
         return "+".join([*steps, f"{rule}(f={self.declared_f})" if _takes_f(rule) else rule])
 

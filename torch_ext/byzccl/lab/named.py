@@ -12,6 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from types import ModuleType
 from typing import Any
 
+from byzccl import registered
+
 FORM = re.compile(r"\s*([a-z][a-z0-9_]*)\s*(?:\((.*)\))?\s*", re.DOTALL)
 FUNCTION = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*")
 
@@ -49,6 +51,18 @@ def form(text: str, kind: str, known: Mapping[str, Sequence[str]]) -> tuple[str,
 def is_function(text: str) -> bool:
     """Whether `text` is written as module:function."""
     return FUNCTION.fullmatch(text) is not None
+
+
+def with_registered_name(rule: str) -> str:
+    """Replaces "module:function" in a rule's text by the name under which it is registered, if any.
+
+    Raises ValueError if there is no such function.
+    """
+    if (found := FUNCTION.search(rule)) is None:
+        return rule
+    own = function(found[0])
+    name = next((name for name, each in registered.functions.items() if each is own), found[0])
+    return rule.replace(found[0], name)
 
 
 def module(text: str) -> ModuleType:

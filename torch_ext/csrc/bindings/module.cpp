@@ -20,6 +20,7 @@
 
 #include "csrc/recovery/survival.hpp"
 #include "torch_ext/csrc/bindings/bindings.hpp"
+#include "torch_ext/csrc/bindings/register_rule.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/common/rule_checks.hpp"
 #include "torch_ext/csrc/rendezvous/descriptors.hpp"
@@ -343,6 +344,7 @@ void bind_module(py::module_& m) {
   m.attr("ranks_of_node") = kRanksOfNode;
   m.attr("most_vectors") = kMaxVectors;
   bind_rule(m);
+  bind_register_rule(m);
   bind_report(m);
   bind_serialized(m);
   bind_communicator(m);
@@ -352,6 +354,8 @@ void bind_module(py::module_& m) {
         py::arg("store_host") = -1, py::arg("machine") = "", py::arg("ranks_per_voter") = 1,
         py::arg("global_rank") = -1, py::arg("row_length") = 1, py::arg("mock_gloo") = nullptr,
         py::arg("job_ranks") = std::vector<int>());
+  m.def("decline_meeting", &decline_meeting, py::arg("store"), py::arg("rank"), py::arg("size"),
+        py::arg("reason"), NoGil());
   bind_store(m);
   bind_replicas(m);
   bind_connections(m);

@@ -157,10 +157,8 @@ class Meeting {
                          known ? std::vector<int>{host_} : std::vector<int>{});
   }
 
-  /// Tells the other ranks that this one was interrupted.
-  void leave() noexcept {
-    announce_failure(store_transport_, "it was interrupted while the ranks met");
-  }
+  /// Tells the other ranks why they need not wait for this one.
+  void leave(const std::string& reason) noexcept { announce_failure(store_transport_, reason); }
 
  private:
   std::vector<std::string> keys(std::string_view stage) const {
@@ -490,7 +488,7 @@ MeetingResult meet_once(const MeetingOptions& options) {
   } catch (const Error& error) {  // the store failed
     meeting.lose_store(error.what());
   } catch (...) {  // `interrupt` threw
-    meeting.leave();
+    meeting.leave("it was interrupted while the ranks met");
     throw;
   }
 }
@@ -505,6 +503,12 @@ MeetingResult meet(const MeetingOptions& options) {
       current.store = store_of_attempt(current.store, kNextAttempt);
     }
   }
+}
+
+void decline_meeting(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
+                     const std::string& reason) {
+  const MeetingOptions options{store, rank, size, std::chrono::seconds(10), "cpu", nullptr};
+  Meeting(options).leave(reason);
 }
 
 c10::intrusive_ptr<c10d::Store> store_of_attempt(const c10::intrusive_ptr<c10d::Store>& store,

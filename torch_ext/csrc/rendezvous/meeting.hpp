@@ -76,6 +76,11 @@ c10::intrusive_ptr<c10d::Store> store_of_attempt(const c10::intrusive_ptr<c10d::
 ///         InvalidArgument if the ranks cannot form such voters
 MeetingResult meet(const MeetingOptions& meeting);
 
+/// Takes the place of meet() on a rank that will not come. It waits for no other rank, and their
+/// meet() throws a TransportError with `reason`.
+void decline_meeting(const c10::intrusive_ptr<c10d::Store>& store, int rank, int size,
+                     const std::string& reason);
+
 /// Returns the ranks that have met as a process group, whose store is `store`.
 c10::intrusive_ptr<c10d::ProcessGroup> process_group_of(
     const MeetingResult& met, const c10::intrusive_ptr<c10d::Store>& store);

@@ -7,6 +7,7 @@ import multiprocessing
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from multiprocessing.connection import Connection
 from typing import cast
 
@@ -17,7 +18,7 @@ from byzccl.lab.engines.evaluation import answer, evaluate
 from byzccl.lab.engines.launcher import RankFailed, Team, end_with_parent, launch, serve
 from byzccl.lab.engines.member import Member
 from byzccl.lab.engines.setup import Setup
-from byzccl.lab.experiment import Experiment
+from byzccl.lab.experiment import Experiment, registered_function
 from byzccl.lab.outcome import Outcome, Progress
 
 
@@ -33,6 +34,7 @@ def run_processes(e: Experiment, progress: Progress) -> Outcome | None:
 
 def in_new_interpreter(e: Experiment, progress: Progress) -> Outcome:
     """Calls fork_nodes() in a new process, because torch may have used threads in this one."""
+    e = _with_importable_rule(e)
     ours, theirs = multiprocessing.Pipe()
     command = [sys.executable, "-m", __name__, str(theirs.fileno()), str(os.getpid())]
     with ours, subprocess.Popen(command, pass_fds=[theirs.fileno()]) as host:
@@ -44,6 +46,20 @@ def in_new_interpreter(e: Experiment, progress: Progress) -> Outcome:
     if isinstance(found, RankFailed):
         raise found
     return found
+
+
+def _with_importable_rule(e: Experiment) -> Experiment:
+    """Writes a registered rule as module:function, which a new interpreter can register again."""
+    if (function := registered_function(e.rule)) is None:
+        return e
+    module, name = function.__module__, getattr(function, "__name__", "")
+    if module == "__main__" or getattr(sys.modules.get(module), name, None) is not function:
+        raise ValueError(
+            f"rule {e.rule}: new processes must import its function, so define and register that "
+            "at the top level of a module other than the script"
+        )
+    steps, plus, rule = e.rule_text.rpartition("+")
+    return replace(e, rule=f"{steps}{plus}{module}:{name}({rule.partition('(')[2]}")
 
 
 def fork_nodes(e: Experiment, progress: Progress) -> Outcome:

@@ -25,7 +25,7 @@ class Aggregator:
         e = nodes.experiment
         self.e, self.rule, self.module_at = e, e.rule_text, nodes.module_at
         self.previous: torch.Tensor | None = None
-        self.function = UserFunction(e.rule, RULE_KEYWORDS) if is_function(e.rule) else None
+        self.function = UserFunction(e.rule, RULE_KEYWORDS) if is_function(self.rule) else None
         self.senders, self.history_filter = senders, history_filter_of(e)
 
     def combine(
@@ -50,9 +50,10 @@ class Aggregator:
             )  # fmt: skip
             return self.previous, ()
         try:
-            report = explain(rows, self.rule, own=own, step=step, previous=previous)
+            core_rule(self.rule).plan(len(rows))
         except InvalidArgument as error:
             raise QuorumLost(f"{len(rows)} answers are too few: {error}") from None
+        report = explain(rows, self.rule, own=own, step=step, previous=previous)
         if report.failed:
             return None, ()
         result = aggregate(rows, self.rule, own=own, step=step, previous=previous)
