@@ -25,6 +25,7 @@ std::string CheckedResult::reason() const {
   }
   if (finding == kResultsDiffer) return "the ranks got different results";
   if (finding == kDecisionsDiffer) return "the ranks got different copies of the rule's input";
+  if (error == 0) return "the sum is off by more than its terms";  // A device has told no figures.
   if (!std::isfinite(error)) return "the sum is huge or not finite, although its terms are finite";
   return concat(std::setprecision(2), "the sum is off by about ", error,
                 ", where its terms have a norm of ", terms, " and rounding explains ", limit);

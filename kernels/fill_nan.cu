@@ -32,7 +32,7 @@ __global__ void __launch_bounds__(1) begin_completion_kernel(int ranks, const un
 __device__ void end_completion_check(const Failures& failures) {
   if (failures.sum == nullptr || failures.sum->value == failures.sum->wanted) return;
   if (threadIdx.x == 0 && read_word(failures.aborted) == 0) {
-    SystemFlag(*failures.incomplete).store(1, ::cuda::memory_order_relaxed);
+    SystemFlag(*failures.incomplete).store(failures.sum->cause, ::cuda::memory_order_relaxed);
     while (read_word(failures.aborted) == 0) back_off();
   }
   __syncthreads();

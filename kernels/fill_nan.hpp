@@ -21,6 +21,7 @@ struct CompletionSum {
   double value;               ///< this rank's token, and then the sum of all ranks' tokens
   double wanted;              ///< that sum if no rank has aborted
   std::int64_t discards = 0;  ///< If it is not 0, the check of the results has found them harmful.
+  unsigned cause = 1;         ///< what Failures::incomplete gets: 1, or a harmful ResultFinding
 };
 
 /// Writes *sum. The stream's earlier messages must be all of the exchange.

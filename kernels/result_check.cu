@@ -195,7 +195,8 @@ __global__ void __launch_bounds__(kRecordThreads)
   const bool has_verdict =
       rules::judge_records(BlockTeam{}, check, sum->wanted, shared_memory<rules::LaneMaxima>());
   if (threadIdx.x != 0) return;
-  sum->value = has_verdict ? sum->wanted : 0;
+  sum->value = has_verdict && !check.fails() ? sum->wanted : 0;
+  if (check.fails()) sum->cause = static_cast<unsigned>(check.verdict->finding);
   sum->discards = check.verdict->discards;
 }
 

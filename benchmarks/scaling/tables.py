@@ -184,6 +184,17 @@ def cost_without_plans(cluster: Cluster) -> str:
     return table(["modelled default against plans", *head], rows)
 
 
+def direct_call(cluster: Cluster) -> str:
+    """Tabulates a repeated all-reduce of 1 MiB with Krum, on one node and on eight."""
+    rows = []
+    for nodes, path in ((1, "fused sharded"), (8, "sharded")):
+        job = Job(nodes * cluster.gpus, 2**20, cluster.gpus, "krum")
+        ours = (duration(cluster, path, replace(job, planned=has)).total for has in (True, False))
+        times = (nccl_default(cluster, job), *ours)
+        rows.append([f"{job.n} GPUs", *(number(1e6 * each) for each in times)])
+    return table(["modelled µs", "NCCL", "default", "`planned=False`"], rows)
+
+
 def ways_to_select(cluster: Cluster) -> str:
     """Tabulates DDP's step with Krum, for docs/guide/all_reduce.md."""
     sizes = [nodes * cluster.gpus for nodes in (1, 2, 8)]
@@ -222,7 +233,7 @@ def ways_to_select(cluster: Cluster) -> str:
 
 
 def page_tables(cluster: Cluster) -> list[str]:
-    return [whole_steps(cluster), cost_without_plans(cluster)]
+    return [whole_steps(cluster), cost_without_plans(cluster), direct_call(cluster)]
 
 
 def all_tables(cluster: Cluster) -> list[str]:

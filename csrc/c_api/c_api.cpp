@@ -34,6 +34,8 @@ ncclResult_t current_result() noexcept {
     return ncclInvalidUsage;
   } catch (const TransportError&) {
     return ncclRemoteError;
+  } catch (const WrongResultError&) {
+    return ncclRemoteError;
   } catch (const PeerError&) {
     return ncclRemoteError;
   } catch (const CudaError&) {

@@ -22,7 +22,8 @@ struct Call {
   int root = 0;  ///< the root of a reduce
   Algorithm algorithm = Algorithm::kSharded;
   bool enforces = true;              ///< as Ballot::enforce
-  bool checks_result = false;        ///< whether Ballot::checks_result is set and has an effect
+  bool checks_result = false;        ///< whether the ranks test their results
+  bool fails_if_harmful = false;     ///< whether they do so without Ballot::checks_result
   bool discards_non_finite = false;  ///< as in Ballot
   bool has_history = false;          ///< whether Ballot::history is set
   std::optional<double> ceiling = std::nullopt;  ///< as in Ballot

@@ -245,7 +245,8 @@ void CallAgreement::keep_plan(const Task& task, const Header& own, bool last) {
                             own.algorithm == Algorithm::kSharded && own.previous == 0 &&
                             !request.call.rule.before.bucketing;
   const bool has_device_data =
-      request.votes_on_device || (plan_check_.on_device() != nullptr && own.previous != 0);
+      request.votes_on_device ||
+      (plan_check_.on_device() != nullptr && group_.path.planned && own.previous != 0);
   request.position =
       plans_.add(request.position, as_planned(request, own),
                  {headers(), member_headers(), last, takes_summaries,

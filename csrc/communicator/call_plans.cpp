@@ -13,11 +13,14 @@ namespace {
 
 /// This bounds the memory of a program whose sizes never repeat.
 constexpr std::size_t kMaxPlans = 4096;
+/// Plans that nobody has asked for keep at most so many bytes of headers.
+constexpr std::size_t kMaxPreferredBytes = std::size_t{16} << 20;
 
 bool holds_for_later_steps(const collective::Header& header) {
   // Without weights, a voter's weight is the number of its ranks that participate.
   const double full_weight = header.more_ranks == 0 ? 0 : header.more_ranks + 1;
-  return header.abstains == 0 && header.weighs == 0 && header.zero == 0 && header.previous == 0 &&
+  return header.planning != collective::Planning::kDeclined && header.abstains == 0 &&
+         header.weighs == 0 && header.zero == 0 && header.previous == 0 &&
          std::bit_cast<double>(header.weight) == full_weight;
 }
 
@@ -38,6 +41,9 @@ const CallPlan* CallPlans::find(Position position, const collective::Header& own
 CallPlans::Position CallPlans::add(Position position, const collective::Header& own,
                                    CallPlan plan) {
   if (!position || plans_.size() == kMaxPlans) return std::nullopt;
+  const std::size_t bytes = (plan.headers.size() + plan.member_headers.size()) * sizeof own;
+  const bool is_preferred = own.planning == collective::Planning::kPreferred;
+  if (is_preferred && (plans_.size() + 1) * bytes > kMaxPreferredBytes) return std::nullopt;
   if (!plan.has_device_data &&
       !std::all_of(plan.headers.begin(), plan.headers.end(), holds_for_later_steps))
     return std::nullopt;
@@ -71,6 +77,9 @@ std::string CallPlans::describe_mismatch(std::span<const unsigned> numbers,
   for (const auto& [number, ranks] : ranks_of) {
     list += concat(list.empty() ? "" : "; ", describe(number), " from ",
                    list_ranks(job_ranks.of_each(ranks)));
+  }
+  if (!plans_.empty() && plans_.front().headers.front().planning != collective::Planning::kAlways) {
+    list += ". If a rank may stay out of a call, pass `participating` on all ranks";
   }
   return "ranks disagree on a planned call, which ends the communicator: " + list;
 }

@@ -80,6 +80,8 @@ auto with_result(const PromisedResult& outcome, const Function& use) {
     throw InvalidArgument(error.what());
   } catch (const MismatchError& error) {
     throw MismatchError(error.what());
+  } catch (const WrongResultError& error) {
+    throw WrongResultError(error.what());
   } catch (const TransportError& error) {
     throw TransportError(error.what(), error.suspects(), error.contested());
   }

@@ -252,6 +252,12 @@ void Executor::announce_previous_result(const Task& task) {
   if (const auto report = request.reduction->report_of_add(add)) on_result(*report);
 }
 
+Digest Executor::digest_previous(const Task& task) {
+  drain_device(*task.request);  // Reading the digest has no timeout, so this waits first.
+  const Timed timed(task.request->phases.headers);
+  return device().digest(task.bucket.previous, task.bucket.d, task.bucket.dtype);
+}
+
 Declaration Executor::declare(const Task& task, MessageKind message, std::uint64_t previous) {
   Declaration mine = agreement_.declare(task, message, previous);
   if (message == MessageKind::kAdd) fusing_.declare(task.bucket, device(), mine.header);
@@ -369,9 +375,26 @@ void Executor::finish(const Task& task) {
   pending.rule = request.named_rule;
   const std::shared_ptr<void> completion = check_results(request, pending);
   Result result{group_.device, nullptr, std::move(pending), report_of(request), task.capture};
+  if (!device().enqueues() && request.call.fails_if_harmful && !accepts(request, result)) return;
   end_exchange(task, completion.get(), result);
   request.result = std::move(result);
   group_.messenger.waits().enter(series_.owes_call() ? Stage::kBetweenBuckets : Stage::kRendezvous);
+}
+
+/// Acts on a test on the host, whose finding the caller need not read. All ranks act alike.
+bool Executor::accepts(Request& request, const Result& result) {
+  const rules::ResultCheck& check = result.pending_report.check;
+  if (check.verdict->finding < ResultFinding::kWrong) return true;
+  Report report = result.report;
+  result.pending_report.read(device(), report);
+  if (check.fails()) {
+    fail(request, std::make_exception_ptr(WrongResultError(report.check)));
+    return false;
+  }
+  if (group_.everybody.rank() == 0) {
+    path().warn({"direct-result-wrong", concat(request.context(), ": ", report.check.reason())});
+  }
+  return true;
 }
 
 /// Returns the completion check, which a check of the results among the ranks includes.
@@ -455,7 +478,8 @@ collective::Tools Executor::tools_for(Request& request) {
             const std::optional<Task> next = peek_next_task();
             return next && next->request.get() == &request;
           },
-      .device_step = agreement_.plan_check().device_step(),
+      // A history needs one sketch in all steps, whereas a plan draws it from the device's step.
+      .device_step = request.call.has_history ? nullptr : agreement_.plan_check().device_step(),
       .history = request.ballot.history.get()};
 }
 

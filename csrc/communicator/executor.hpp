@@ -72,7 +72,7 @@ class Executor {
   /// Waits until all work in `in_flights_` is done. @throws as InFlights::watch()
   virtual void await_in_flights() = 0;
   /// Returns what the header says about the previous output, which the task must have.
-  virtual Digest digest_previous(const Task& task) = 0;
+  virtual Digest digest_previous(const Task& task);
   /// Returns the task that runs next, if it has been submitted.
   virtual std::optional<Task> peek_next_task() { return std::nullopt; }
   /// Returns the previous output that the reduction is to read.
@@ -135,6 +135,7 @@ class Executor {
   bool prepare_later_bucket(Request& request, const collective::Bucket& bucket);
   void fail_on_all_ranks(Request& request);
   void finish(const Task& task);
+  bool accepts(Request& request, const Result& result);
   std::shared_ptr<void> check_results(Request& request, collective::PendingReport& report);
   std::shared_ptr<void> check_completion(Request& request);
   collective::Tools tools_for(Request& request);

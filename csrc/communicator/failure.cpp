@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/communicator/failure.hpp"
 
+#include <byzccl/wrong_result_error.hpp>
 #include <utility>
 #include <vector>
 
@@ -14,6 +15,10 @@ namespace byzccl {
 using collective::Stage;
 
 namespace {
+
+/// All devices find a wrong result at about the same time. A rank leaves the other hosts this long
+/// to see that, before its abort reaches them as a lost connection.
+constexpr std::chrono::milliseconds kTimeToFindWrongResult{250};
 
 using Kind = collective::FaultReport::Kind;
 
@@ -31,12 +36,14 @@ std::exception_ptr with_unreleased_vectors(const std::exception_ptr& error) {
   }
 }
 
-/// Returns the ranks that an error blames. Any error but a TransportError blames this rank.
+/// Returns the ranks that an error blames. A local error blames this rank.
 std::vector<int> suspects_in(const std::exception_ptr& error, int rank) {
   try {
     std::rethrow_exception(error);
   } catch (const TransportError& named) {
     return named.suspects();
+  } catch (const WrongResultError&) {
+    return {};
   } catch (...) {
     return {rank};
   }
@@ -82,6 +89,11 @@ void CommunicatorFailure::poll_for_blocked_thread() noexcept {
     lock.unlock();
     in_flights_.mark_aborted();
     transport_->abort();
+  } catch (const WrongResultError&) {  // The device holds its stream until the abort.
+    verdict_ = std::current_exception();
+    lock.unlock();
+    in_flights_.mark_aborted();
+    transport_->abort();
   } catch (const PeerError&) {  // It is only the consequence of a timeout or an abort.
     return;
   } catch (const std::exception& own) {
@@ -112,6 +124,9 @@ void CommunicatorFailure::fail(const std::exception_ptr& error,
     std::rethrow_exception(error);
   } catch (const PeerError& peers) {
     end(judge(peers, context));
+  } catch (const WrongResultError& wrong) {
+    pause_for(kTimeToFindWrongResult);
+    fail_self(wrong.what(), error);
   } catch (const std::exception& own) {
     fail_self(concat("it failed: ", own.what()), error);
   }

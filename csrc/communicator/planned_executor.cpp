@@ -25,6 +25,8 @@ constexpr std::chrono::milliseconds kMaxLaunchTime{100};
 constexpr std::chrono::seconds kMaxQueryTime{1};
 /// The Header::previous of any previous output. The devices compare the outputs themselves.
 constexpr std::uint64_t kHasPrevious = 1;
+/// Plans that nobody has asked for keep at most so many bytes of the device between calls.
+constexpr std::size_t kMaxPreferredScratch = std::size_t{256} << 20;
 
 class PlannedExecutor final : public Executor {
  public:
@@ -32,6 +34,7 @@ class PlannedExecutor final : public Executor {
       : Executor(std::move(transport), std::move(device), std::move(path)),
         check_(agreement_.plan_check()),
         planned_(*check_.on_device()) {
+    if (this->path().prefers_plans) planned_.limit_kept_memory(kMaxPreferredScratch);
     group_.transport->interrupt_by([this] { throw_if_interrupted(); });
     querying_thread_ = Thread([this] { query_events(); });
     thread_ = Thread([this] { watch(); });
@@ -107,12 +110,15 @@ class PlannedExecutor final : public Executor {
     }
   }
 
-  Digest digest_previous(const Task& /*task*/) override { return {.value = kHasPrevious}; }
+  Digest digest_previous(const Task& task) override {
+    return path().planned ? Digest{.value = kHasPrevious} : Executor::digest_previous(task);
+  }
 
   /// The devices compare the previous output in a second check. The result is a copy that is
   /// finite.
   const void* take_previous(const Task& task) override {
     const collective::Bucket& bucket = task.bucket;
+    if (!path().planned) return bucket.previous;
     const PreviousOnDevice previous =
         planned_.take_previous(bucket.previous, bucket.d, bucket.dtype);
     task.request->scratch.push_back(previous.copy);

@@ -138,12 +138,6 @@ class QueuedExecutor final : public Executor {
 
   void await_in_flights() override { in_flights_.watch_all(*group_.transport); }
 
-  Digest digest_previous(const Task& task) override {
-    drain_device(*task.request);  // Reading the digest has no timeout, so this waits first.
-    const Timed timed(task.request->phases.headers);
-    return device().digest(task.bucket.previous, task.bucket.d, task.bucket.dtype);
-  }
-
   void end_exchange(const Task& task, const void* completion, Result& result) override {
     device().fill_nan_if_aborted(task.request->outputs, completion);
     result.in_flight = track(*task.request);

@@ -43,7 +43,8 @@ Warning describe_minority(const MixedWeights& weights, const collective::Subgrou
 
 ReductionFactory::ReductionFactory(Group& group, CallAgreement& agreement, Fusing& fusing)
     : group_(group), agreement_(agreement), fusing_(fusing) {
-  if (PlannedDevice* const planned = agreement.plan_check().on_device()) {
+  PlannedDevice* const planned = agreement.plan_check().on_device();
+  if (planned != nullptr && group.path.planned) {
     voting_.emplace(group.everybody, *group.device, *planned);
   }
 }

@@ -45,7 +45,7 @@ class ReductionFactory {
   Group& group_;
   CallAgreement& agreement_;
   Fusing& fusing_;
-  std::optional<collective::DeviceVoting> voting_;  // It is set under the planned executor.
+  std::optional<collective::DeviceVoting> voting_;  // It is set with `planned` on a device.
   // The budgets of exchanges that bring none, by their rule and the size of their first bucket.
   std::map<std::pair<std::string, std::int64_t>, std::shared_ptr<StepBudget>> budgets_;
   std::set<std::shared_ptr<StepBudget>> captured_budgets_;  // Replays still use their memory.

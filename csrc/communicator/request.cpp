@@ -19,7 +19,7 @@ namespace {
 
 /// It is true if Ballot::lowers_f announces that ranks may stay out, and if votes cost no message.
 bool devices_always_vote(const Path& path, const collective::Call& call, const Ballot& ballot) {
-  if (path.executor != ExecutorKind::kPlanned || !ballot.lowers_f ||
+  if (!path.planned || path.executor != ExecutorKind::kPlanned || !ballot.lowers_f ||
       call.algorithm != Algorithm::kSketched) {
     return false;
   }
@@ -30,6 +30,24 @@ bool devices_always_vote(const Path& path, const collective::Call& call, const B
   }
 }
 
+/// Under Path::prefers_plans, a call declines a plan if `planned` would refuse it. So it does if
+/// the devices would count its votes or compare its previous output, which can change the bits.
+collective::Planning planning_of(const Path& path, const collective::Call& call,
+                                 const Ballot& ballot) {
+  using enum collective::Planning;
+  if (!path.prefers_plans) return path.planned ? kAlways : kNever;
+  if (ballot.may_abstain || !ballot.vote.participates || ballot.vote.weight) return kDeclined;
+  Path planned = path;
+  planned.planned = true;
+  try {
+    const Use use{.rule = &call.rule, .algorithm = call.algorithm, .has_history = call.has_history};
+    const bool suits = find_refusal(planned, use).empty() && !row_of(call.rule.kind).needs_previous;
+    return suits ? kPreferred : kDeclined;
+  } catch (const InvalidArgument&) {  // The header reports that to all ranks.
+    return kDeclined;
+  }
+}
+
 /// Adds what follows from the ballot and the path.
 collective::Call complete_call(collective::Call call, const Ballot& ballot, const Path& path) {
   const bool is_sketched = call.algorithm == Algorithm::kSketched;
@@ -37,8 +55,10 @@ collective::Call complete_call(collective::Call call, const Ballot& ballot, cons
   call.has_history = ballot.history != nullptr;
   call.ceiling = ballot.ceiling;
   call.checks_result =
-      ballot.checks_result && !path.is_checked() && path.voters * path.ranks_per_vector() > 1 &&
+      (ballot.checks_result || path.tests_results) && !path.is_checked() &&
+      path.voters * path.ranks_per_vector() > 1 &&
       (is_sketched || call.operation == Operation::kAllReduce || ballot.discards_non_finite);
+  call.fails_if_harmful = call.checks_result && !ballot.checks_result;
   // The plain mean measures nothing. This rule has its bits, and sees a vector that is not finite.
   const bool is_against_faults = is_sketched && ballot.lowers_f && ballot.widens;
   if (is_against_faults && path.voters == 2 && call.rule == Rule() && ballot.ignored.empty()) {
@@ -86,6 +106,7 @@ Request::Request(const Path& path, collective::Call made, Ballot cast)
       call(complete_call(std::move(made), cast, path)),
       ballot(std::move(cast)),
       always_votes(devices_always_vote(path, call, ballot)),
+      planning(planning_of(path, call, ballot)),
       budget(ballot.budget, ballot.widens, ballot.ceiling) {}
 
 std::string Request::context() const {
@@ -107,6 +128,7 @@ Declaration declare(const Task& task, MessageKind message, const Path& path) {
                    .has_history = request.ballot.history != nullptr,
                    .keeps_f = !request.ballot.lowers_f});
       check_ballot(request.ballot, request.call.rule, path.voters_of_rule());
+      if (request.call.fails_if_harmful) header.testing = collective::Testing::kFails;
       collective::write_ballot(request.ballot, header);
       header.layout = hash_of_layout(task, path);
     }
@@ -128,7 +150,7 @@ Declaration declare(const Task& task, MessageKind message, const Path& path) {
   header.dtype = task.bucket.result_dtype();
   header.narrow = collective::narrow_of(task.bucket);
   header.fused = path.fused;
-  header.planned = path.planned ? 1 : 0;
+  header.planning = request.planning;
   header.integrity = path.integrity;
   header.audit_rate = std::bit_cast<std::uint64_t>(path.audit_rate);
   header.more_parts = static_cast<std::uint8_t>(path.parts - 1);
@@ -167,7 +189,10 @@ Declaration declare_for_voter(Declaration mine, const std::vector<collective::He
     header.weighs = counted.weights.empty() ? 0 : 1;
     // Without weights this is the number of ranks that participate.
     header.weight = std::bit_cast<std::uint64_t>(weight);
-    for (const collective::Header& member : members) header.zero |= member.zero;
+    for (const collective::Header& member : members) {
+      header.zero |= member.zero;
+      header.planning = std::max(header.planning, member.planning);
+    }
   });
 }
 

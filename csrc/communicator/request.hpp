@@ -95,6 +95,7 @@ struct Request {
   /// Whether the devices count the votes even without weights, so that a rank may stay out of a
   /// repeated call.
   const bool always_votes;
+  const collective::Planning planning;
 
   // Only the executor accesses the members below until it has set the outcome.
   BudgetUse budget;

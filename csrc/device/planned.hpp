@@ -111,6 +111,8 @@ class PlannedDevice {
   /// memory is reused from earlier calls.
   /// @param capture  Device::capture_of() the caller's stream
   virtual std::shared_ptr<void> use_this_thread(std::uint64_t capture) = 0;
+  /// Frees the scratch memory beyond so many bytes at the end of each such use.
+  virtual void limit_kept_memory(std::size_t bytes) = 0;
 
   /// Begins a check, and fills the table with zeros and this rank's row. Sum the tables of all
   /// ranks, and call compare().

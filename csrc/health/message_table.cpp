@@ -1107,6 +1107,12 @@ std::vector<Message> communicator_messages() {
        .action = {"That part is repaired"},
        .advice = {kTestLinks},
        .alarm = "Altered messages"},
+      {.code = "direct-result-wrong",
+       .seen = "the result of a direct call is wrong",
+       .action = {"The call has returned it, because the error is smaller than the ranks' vectors "
+                  "or the rule is not enforced"},
+       .advice = {kTestLinks},
+       .alarm = "Altered messages"},
       {.code = "check-damaged",
        .seen = "a link has altered the check of a result",
        .action = {"The ranks check each all-reduce with redundant messages, and have used the "

@@ -52,7 +52,7 @@ constexpr Feature kPlanned{"`planned`",
 constexpr Feature kUnplanned{"`planned=False`",
     [](const Query& q) { return !q.path.planned; }};
 constexpr Feature kPlannedOnDevice{"`planned` on GPUs",
-    [](const Query& q) { return q.path.executor == ExecutorKind::kPlanned; }};
+    [](const Query& q) { return q.path.planned && q.path.executor == ExecutorKind::kPlanned; }};
 constexpr Feature kVoters{"`ranks_per_voter`",
     [](const Query& q) { return q.path.has_voters(); }};
 constexpr Feature kParts{"`parts`",

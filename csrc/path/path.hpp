@@ -41,6 +41,8 @@ struct Path {
   double audit_rate = 0;
   Fused fused = Fused::kNever;
   bool planned = false;
+  bool prefers_plans = false;  ///< It is set only where it has an effect.
+  bool tests_results = false;  ///< likewise
   int parts = 1;
   int ranks_per_voter = 1;
   std::size_t chunk_bytes = worthwhile_bytes(false);

@@ -140,12 +140,16 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
             .job_ranks = JobRanks(options.job_ranks)};
   resolve_fused(path, platform.on_device);
 
-  const bool launches_plans = options.planned && platform.on_device;
+  path.tests_results = options.tests_results && !path.is_checked();
   path.voters = platform.ranks / path.ranks_per_vector();
   path.subgroups = subgroups_of(options, platform.ranks).subgroups;
   const bool compares_all_ranks = path.ranks_per_vector() == 1 && !path.has_subgroups();
+  path.prefers_plans = options.prefers_plans && !options.planned && platform.on_device &&
+                       platform.has_sum && !path.is_checked();
+  const bool has_plans = options.planned || path.prefers_plans;
+  const bool launches_plans = has_plans && platform.on_device;
   path.executor = launches_plans ? ExecutorKind::kPlanned : ExecutorKind::kQueued;
-  path.plan_check_has_summaries = options.planned && is_sketched && compares_all_ranks;
+  path.plan_check_has_summaries = has_plans && is_sketched && compares_all_ranks;
   path.uses_plans = launches_plans || path.plan_check_has_summaries;
   // Voters, and the checks of parts, use the result of a bucket before the next one begins.
   const bool may_overlap = !platform.on_device && compares_all_ranks;
@@ -154,16 +158,16 @@ Path resolve(const CommunicatorOptions& options, const Platform& platform, const
   path.sends_ahead = may_overlap && !path.uses_plans;
   path.announces_results = !platform.on_device && !path.has_voters();
   path.sharded_decides_per_bucket = options.planned;
-  path.trusts_relays = options.planned;
+  path.trusts_relays = has_plans;
   // The all-gather pays off only across nodes. It gives an unchecked rank no new power, because as
   // an owner it can already have its own vector selected.
   constexpr int kGpusOfNode = 8;
   path.relays_agreed_buckets = platform.on_device && !path.is_checked() &&
                                path.ranks_per_vector() == 1 && platform.ranks > kGpusOfNode;
-  path.splits_transport = options.planned || options.algorithm != Algorithm::kSharded;
+  path.splits_transport = has_plans || options.algorithm != Algorithm::kSharded;
   path.may_fuse = path.fused != Fused::kNever && why_not_fused(path, {}).empty();
   // The plans of `sketched` do not depend on addresses.
-  path.fuses_in_place = !(options.planned && is_sketched);
+  path.fuses_in_place = !(has_plans && is_sketched);
   path.confirms_finish = options.algorithm == Algorithm::kRing && !launches_plans;
 
   Use whole = use;

@@ -33,8 +33,8 @@ SECTIONS = {
     "Replica checks and fault tolerance": "check_replicas Drift Rendezvous",
     "Vectors in one process": "aggregate explain pre_aggregate Report report.CheckedResult",
     "Collectives": """
-        all_reduce functional.all_reduce forget Communicator HistoryFilter Exchange Pending Node
-        Collected supports_cuda""",
+        all_reduce functional.all_reduce functional.all_reduce_with_report functional.reduce_scatter
+        forget Communicator HistoryFilter Exchange Pending Node Collected supports_cuda""",
     "Errors": " ".join(name for name in PACKAGE.members if re.search("Error$|^InvalidArg", name)),
     "Attacks": """
         attack.attacks attack.craft attack.inject attack.Adversary attack.canonical
@@ -50,7 +50,7 @@ DEFAULTS = {"probe_every": "0", "weight_cap": "2.0"}
 
 def plain(default: object) -> str:
     """Replaces the name of an option's default by its value."""
-    found = re.fullmatch(r"(?:CommunicatorOptions|StepOptions|_PLAIN)\.(\w+)", str(default))
+    found = re.fullmatch(r"(?:CommunicatorOptions|StepOptions)\.(\w+)", str(default))
     return default_of(found[1]) if found else str(default)
 
 
@@ -72,7 +72,7 @@ def parameters(function: griffe.Function | griffe.Class) -> list[str]:
             words.append("*")
         if is_unpacked:
             keys = PACKAGE.modules_collection[one.annotation.slice.canonical_path].all_members
-            defaults = {key: default_of(key, "against" in keys) for key in keys}
+            defaults = {key: default_of(key, "verify_every" in keys) for key in keys}
             words += [f"{key}: {keys[key].annotation} = {defaults[key]}" for key in keys]
         elif stars := {"var_positional": "*", "var_keyword": "**"}.get(one.kind.name):
             words.append(stars + one.name)

@@ -12,7 +12,8 @@
 // - ncclInvalidUsage: the ranks made different calls, this call cannot be captured, or
 //   byzcclCommInit() was called in an NCCL group.
 // - ncclRemoteError: a rank failed or did not answer within the timeout. byzcclGetLastError()
-//   names it.
+//   names it. Or a result has failed its test, because a link has damaged it; `against` replaces
+//   that error by zeros or a repair (docs/guide/bad_links.md).
 // - ncclUnhandledCudaError, ncclSystemError, ncclInternalError: CUDA, NCCL or byzccl failed.
 // Every error except ncclInvalidArgument and a refused capture ends the communicator: the output is
 // NaN, later reductions return the same error, and the program should call

@@ -10,6 +10,7 @@
 #include <byzccl/rule.hpp>
 #include <byzccl/transport.hpp>
 #include <byzccl/vote.hpp>
+#include <byzccl/wrong_result_error.hpp>
 #include <chrono>
 #include <cstdint>
 #include <functional>
@@ -103,8 +104,8 @@ class Exchange {
   }
   /// Like add(). If the bucket has its own decision, the communicator's thread calls `on_result`
   /// while later buckets are in flight. It does not for the last bucket, on a CUDA device, with
-  /// voters, if `integrity` has yet to verify the result, or if the Ballot may discard it. The
-  /// function must not block or throw. The exchange can still fail.
+  /// voters, or if `integrity` or the test of the result, which is on by default, may still reject
+  /// it. The function must not block or throw. The exchange can still fail.
   void add_with_callback(void* x, std::int64_t d, DType dtype, const void* previous,
                          OnResult on_result);
   /// Signals that all buckets were added. Call it once.
@@ -127,7 +128,8 @@ void check_algorithm(const Rule& rule, int n, Algorithm algorithm);
 ///
 /// All ranks must make the same calls in the same order. If they do not, every rank gets a
 /// MismatchError that lists who sent what. If a rank does not answer in time, the others get a
-/// TransportError that identifies it; after that the communicator cannot be used again.
+/// TransportError that identifies it; after that the communicator cannot be used again. If a link
+/// has damaged a result, every rank gets a WrongResultError (CommunicatorOptions::tests_results).
 class Communicator {
  public:
   explicit Communicator(std::shared_ptr<Transport> transport, CommunicatorOptions options = {});

@@ -138,6 +138,13 @@ struct CommunicatorOptions {
   std::vector<int> job_ranks = {};
   /// It replaces `warn`, and gets each warning as a value, with its code and the job's ranks.
   std::function<void(const Warning&)> on_warning = {};
+  /// If true, a call without Ballot::checks_result has that test too, and a harmful result fails it
+  /// with WrongResultError. `integrity` replaces the test. It must be the same on all ranks.
+  bool tests_results = true;
+  /// If true, repeated calls on a CUDA device have plans as with `planned`, except for those whose
+  /// bits a plan could change or that it could refuse (docs/guide/gpus.md). It has no effect with
+  /// `planned` or `integrity`, and must be the same on all ranks.
+  bool prefers_plans = false;
 };
 
 }  // namespace byzccl

@@ -84,7 +84,8 @@ struct Ballot {
   /// If true, the ranks check that they have the same result, and under `Algorithm::kSketched` that
   /// it is the weighted sum of their vectors. With `enforce`, they replace a harmful result by
   /// zeros, so read Report::check. It is the same on all ranks. It has no effect with `integrity`,
-  /// which has its own checks, or on a reduce_scatter by another algorithm.
+  /// which has its own checks, or on a reduce_scatter by another algorithm. If it is false,
+  /// CommunicatorOptions::tests_results applies.
   bool checks_result = false;
   /// If true, a result that is not finite is replaced by zeros, unless `enforce` is false. Leave it
   /// off if a loss scaler needs to see overflows. It is the same on all ranks.
@@ -94,6 +95,9 @@ struct Ballot {
   /// if the mean lacks those outliers (docs/rules.md, section 10). It is from kLowestCeiling to
   /// kHighestCeiling, and the same on all ranks.
   std::optional<double> ceiling = std::nullopt;
+  /// Under CommunicatorOptions::prefers_plans, set it on all ranks if any of them may stay out of
+  /// this call. The call then has no plan, with which the devices would launch without asking.
+  bool may_abstain = false;
 };
 
 }  // namespace byzccl

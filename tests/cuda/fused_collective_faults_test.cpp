@@ -169,7 +169,9 @@ TEST_CASE("a kernel that times out leaves NaN for the caller's later work, befor
   test::run_nccl(2, [&](NcclRank& rank) {
     Polls polls;
     const auto transport = test::scripted(rank.transport, polls.script());
-    Communicator communicator(transport, {.fused = Fused::kRequire, .timeout = kTimeout});
+    // The test of the result would add a sum of NCCL, which ends only with the abort.
+    Communicator communicator(
+        transport, {.fused = Fused::kRequire, .timeout = kTimeout, .tests_results = false});
     const cuda::Stream stream;
     communicator.use_stream(stream.get());
     const auto gate =

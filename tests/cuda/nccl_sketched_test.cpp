@@ -38,7 +38,9 @@ using test::NcclRank;
 using test::run_nccl;
 
 constexpr DType kFloat = DType::kFloat32;
-const CommunicatorOptions kSketched{.algorithm = Algorithm::kSketched, .sketch_seed = 5};
+/// Without the test of the result, NCCL sums only the vectors.
+const CommunicatorOptions kSketched{
+    .algorithm = Algorithm::kSketched, .sketch_seed = 5, .tests_results = false};
 
 /// Counts NCCL's sums of vectors.
 test::Script count_sums(std::atomic<int>& sums) {

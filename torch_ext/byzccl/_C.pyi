@@ -260,6 +260,7 @@ class Ballot:
     checks_result: bool
     discards_non_finite: bool
     ceiling: float | None
+    may_abstain: bool
 
 ceiling_range: Final[tuple[float, float]]
 
@@ -844,6 +845,21 @@ class CommunicatorOptions:
     expects_reduce_scatter: bool
     job_ranks: Sequence[int]
     max_channels: int
+    tests_results: bool
+    prefers_plans: bool
+
+class DirectKeywords:
+    def __init__(self, **keywords: Any) -> None: ...
+
+def all_reduce_in_place(
+    tensor: Tensor, rule: str | None, group: ProcessGroup, keywords: DirectKeywords
+) -> None: ...
+def resolve_direct_call(
+    rule: str | None, group: ProcessGroup, keywords: DirectKeywords, device: device
+) -> tuple[Any, str, Ballot]: ...
+def refuse_direct_call(
+    mistake: str, group: ProcessGroup, keywords: DirectKeywords, device: device
+) -> None: ...
 
 class Communicator:
     def __init__(

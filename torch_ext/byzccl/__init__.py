@@ -76,6 +76,7 @@ from byzccl.errors import (
     SuspectError,
     TransportError,
     WaitTimeoutError,
+    WrongResultError,
 )
 from byzccl.history import HistoryFilter
 from byzccl.local import aggregate, explain, pre_aggregate
@@ -131,6 +132,7 @@ __all__ = [
     "Verifier",
     "WaitTimeoutError",
     "Watch",
+    "WrongResultError",
     "__version__",
     "aggregate",
     "all_reduce",

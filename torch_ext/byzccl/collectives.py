@@ -4,9 +4,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import replace
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any
@@ -18,10 +16,17 @@ from typing_extensions import Unpack
 from byzccl import _C
 from byzccl._distributed import jobs
 from byzccl._distributed.reduction_sequence import reduce_without_lost
-from byzccl._inputs.arguments import dense_of, group_of, is_no_member, warn_of_no_member
-from byzccl._inputs.operands import needs_operator, undistributed_of
-from byzccl._inputs.timeouts import in_seconds, resolve
-from byzccl._inputs.votes import flag_of
+from byzccl._inputs.arguments import (
+    dense_of,
+    group_of,
+    integer_of,
+    is_no_member,
+    text_of,
+    warn_of_no_member,
+)
+from byzccl._inputs.operands import contiguous, needs_operator, undistributed_of
+from byzccl._inputs.timeouts import in_seconds
+from byzccl._inputs.votes import flag_of, number_of
 from byzccl._torch.c10d import is_fake
 from byzccl._torch.compiler import break_graph, is_recorded, outside_compiler
 from byzccl._torch.tensors import is_transformed
@@ -30,9 +35,7 @@ from byzccl.errors import InvalidArgument, TransportError
 from byzccl.options import (
     AllReduceKeywords,
     CommunicatorOptions,
-    StepOptions,
-    collect,
-    complete,
+    OperatorKeywords,
     core_ranks_per_voter,
     shows,
 )
@@ -46,7 +49,19 @@ _cache: weakref.WeakKeyDictionary[dist.ProcessGroup, dict[_Key, Communicator]] =
     weakref.WeakKeyDictionary()
 )
 
-_OF_OPERATOR = tuple(name for name in AllReduceKeywords.__annotations__ if name != "enforce")
+_OF_OPERATOR = tuple(OperatorKeywords.__annotations__)
+_CONSTANTS = (int, float, str, timedelta, type(None))
+_Conversions = Mapping[str, Callable[[Any, str], object]]
+_OF_COMMUNICATOR: _Conversions = {
+    "against": text_of, "algorithm": text_of, "integrity": text_of, "audit_rate": number_of,
+    "sketch_seed": integer_of, "survive": flag_of, "planned": flag_of,
+    "timeout": lambda value, _: in_seconds(value),
+    "ranks_per_voter": lambda value, _: core_ranks_per_voter(value),
+}  # fmt: skip
+_OF_VOTE: _Conversions = {
+    "weights": number_of, "participating": flag_of, "weight_cap": number_of, "enforce": flag_of
+}  # fmt: skip
+_NO_KEYWORDS = _C.DirectKeywords()
 _NOT_IN_GRAPH = (
     "byzccl.all_reduce cannot be part of a graph with async_op, enforce=False, a tensor that "
     "requires a gradient, or a keyword that is not a constant. Use byzccl.functional.all_reduce, "
@@ -56,12 +71,6 @@ _NOT_FOR_OPERATOR = (
     "byzccl.all_reduce takes neither enforce=False nor a keyword that is not a constant if the "
     "call is traced, exported or transformed, or if it has a wrapper tensor"
 )
-
-
-@lru_cache(maxsize=64)
-def _with_timeout(options: CommunicatorOptions, timeout: timedelta) -> CommunicatorOptions:
-    """It is cached because replace() validates all options again, which slows a small call."""
-    return replace(options, timeout=timeout)
 
 
 def communicator_of(
@@ -77,7 +86,7 @@ def communicator_of(
     if device.type != "cuda":  # the CPU communicator reports an unsupported device to all ranks
         device = torch.device("cpu")
     options = options or CommunicatorOptions()
-    options = _with_timeout(options, resolve(options.timeout, group))
+    options = options._for_group(group)
     key = (options, device, survive)
     of_group = _cache.get(group, {})
     if key not in of_group:
@@ -96,6 +105,15 @@ def communicator_of(
             failure.contested,
         )
     return of_group[key]
+
+
+def _connect(
+    group: dist.ProcessGroup, device: torch.device, options: Mapping[str, Any], survive: bool
+) -> Communicator | None:
+    """Gives the kernel of the operators its communicator (bindings/direct_call.cpp)."""
+    if group not in _cache and is_fake(group):
+        return None
+    return communicator_of(group, device, CommunicatorOptions(**options), survive)
 
 
 def forget(group: dist.ProcessGroup | None = None) -> None:
@@ -121,22 +139,78 @@ def device_of(tensor: object, group: dist.ProcessGroup) -> torch.device:
     return devices[-1] if devices else torch.device("cpu")
 
 
+def check_names(function: str, taken: type, keywords: Mapping[str, Any]) -> None:
+    """Raises TypeError for a keyword that is not one of `taken`."""
+    for name in keywords:
+        if name not in taken.__annotations__:
+            raise TypeError(f"{function}() got an unexpected keyword argument '{name}'")
+
+
+def _converted(keywords: Mapping[str, Any], conversions: _Conversions) -> dict[str, Any]:
+    """Returns some keywords with the types that the core takes. Raises InvalidArgument."""
+    given = ((name, x) for name, x in keywords.items() if x is not None and name in conversions)
+    return {name: conversions[name](value, name) for name, value in given}
+
+
+def checked_keywords(keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the keywords as the operators take them. Raises InvalidArgument."""
+    return _converted(keywords, _OF_COMMUNICATOR) | _converted(keywords, _OF_VOTE)
+
+
+def traced_keywords(keywords: Mapping[str, Any]) -> dict[str, Any]:
+    """Like checked_keywords(), in a graph, where the operator's schema checks the types."""
+    given = {name: value for name, value in keywords.items() if value is not None}
+    if "timeout" in given:
+        given["timeout"] = in_seconds(given["timeout"])
+    if "ranks_per_voter" in given:
+        given["ranks_per_voter"] = core_ranks_per_voter(given["ranks_per_voter"])
+    return given
+
+
 def _operator_keywords(keywords: Mapping[str, Any]) -> dict[str, Any] | None:
     """Converts keywords for torch.ops.byzccl.all_reduce. Returns None if it cannot take them."""
     given = {name: x for name, x in keywords.items() if not (name == "enforce" and x is True)}
     for name, value in given.items():
-        is_constant = value is None or isinstance(value, (int, float, str, timedelta))
-        if name not in _OF_OPERATOR or not is_constant:
+        if name not in _OF_OPERATOR or not isinstance(value, _CONSTANTS):
             return None
-    given["timeout"] = in_seconds(given.get("timeout"))
-    given["ranks_per_voter"] = core_ranks_per_voter(given.get("ranks_per_voter", 1))
-    return given
+    return traced_keywords(given)
+
+
+@lru_cache(maxsize=64, typed=True)
+def _constant_keywords(**keywords: Any) -> _C.DirectKeywords:
+    return _C.DirectKeywords(**checked_keywords(keywords))
+
+
+def _core_keywords(keywords: Mapping[str, Any]) -> _C.DirectKeywords:
+    if not keywords:
+        return _NO_KEYWORDS
+    if all(isinstance(value, _CONSTANTS) for value in keywords.values()):
+        return _constant_keywords(**keywords)
+    return _C.DirectKeywords(**checked_keywords(keywords))
+
+
+def text_of_rule(rule: RuleLike | None, keywords: Mapping[str, Any]) -> str | None:
+    """Returns the rule's text, or None for that of `against`. Raises InvalidArgument."""
+    return None if rule is None and keywords.get("against") is not None else rule_text(rule)
+
+
+def report_to_others(
+    error: InvalidArgument, tensor: object, group: dist.ProcessGroup, keywords: Mapping[str, Any]
+) -> None:
+    """Takes the place of a call that has invalid arguments, so that the others do not wait.
+
+    While a graph is recorded, no other rank need be waiting for this call. It raises
+    InvalidArgument if the keywords do not say on which communicator they wait.
+    """
+    if not is_recorded():
+        options = _C.DirectKeywords(**_converted(keywords, _OF_COMMUNICATOR))
+        _C.refuse_direct_call(str(error), group, options, device_of(tensor, group))
 
 
 @shows(AllReduceKeywords)
 def all_reduce(
     tensor: torch.Tensor,
-    rule: RuleLike,
+    rule: RuleLike | None = None,
     group: dist.ProcessGroup | None = None,
     async_op: bool = False,
     *,
@@ -154,19 +228,19 @@ def all_reduce(
     report; torch.compile ends its graph at a call with `async_op`. A DTensor is refused: pass its
     to_local(). In a group with torch's backend "fake", the call leaves `tensor` unchanged.
 
-    byzccl.options describes the keywords. Calls with the same CommunicatorOptions share a
-    communicator. The first such call creates it, which is a collective operation. `survive` cannot
-    be combined with `async_op` or `previous`. With `enforce=False`, pass `async_op` and read the
-    handle's report().
+    Give a `rule`, `against` or both. byzccl.options describes the keywords. Calls with the same
+    CommunicatorOptions share a communicator. The first such call creates it, which is a collective
+    operation. `survive` cannot be combined with `async_op` or `previous`. With `enforce=False`,
+    pass `async_op` and read the handle's report().
 
     A CUDA tensor is read in the order of the current stream and is sent over NCCL, whatever the
-    group's backend is. The call, or wait(), returns once all ranks have agreed on the call and the
-    work is enqueued; the current stream is ordered after it. With `planned`, only the first call of
-    each kind waits for the other ranks, and a CUDA graph can capture later ones.
+    group's backend is. The call, or wait(), returns once the work is enqueued; the current stream
+    is ordered after it. A repeated call usually has a plan, and then does not wait for the other
+    ranks (docs/guide/gpus.md). With `planned=True`, a CUDA graph can capture it.
 
-    Raises InvalidArgument or MismatchError (ValueErrors) and TransportError (a RuntimeError that
-    lists the blamed ranks in `suspects`). docs/reference/errors.md says which of them leave the
-    group usable.
+    Raises InvalidArgument or MismatchError (ValueErrors), WrongResultError, and TransportError (a
+    RuntimeError that lists the blamed ranks in `suspects`). docs/reference/errors.md says which of
+    them leave the group usable.
 
     Args:
         previous: centered_clipping only: the rule's output of the previous step. It must be the
@@ -176,14 +250,14 @@ def all_reduce(
         given = _operator_keywords(keywords)
         is_tracked = tensor.requires_grad and torch.is_grad_enabled()
         if given is not None and not async_op and not is_tracked:
-            text, name = rule_text(rule), group_of(group).group_name
+            text, name = text_of_rule(rule, keywords), group_of(group).group_name
             tensor.copy_(torch.ops.byzccl.all_reduce(tensor, text, name, previous, **given))
             return None
         break_graph(_NOT_IN_GRAPH)
         return _uncompiled(
             tensor, rule, group=group, async_op=async_op, previous=previous, **keywords
         )
-    arguments = complete("all_reduce", AllReduceKeywords, keywords)
+    check_names("all_reduce", AllReduceKeywords, keywords)
     if is_no_member(group):
         warn_of_no_member("byzccl.all_reduce")
         return None
@@ -191,22 +265,34 @@ def all_reduce(
     if needs_operator(tensor) or (previous is not None and needs_operator(previous)):
         _reduce_by_operator(tensor, rule, member, previous, keywords)
         return Finished(tensor) if async_op else None
-    return reduce_in_place(tensor, rule, member, async_op, previous, arguments)
+    try:
+        text, core = text_of_rule(rule, keywords), _core_keywords(keywords)
+    except InvalidArgument as error:
+        report_to_others(error, tensor, member, keywords)
+        raise
+    is_plain = type(tensor) is torch.Tensor and contiguous(tensor) is tensor
+    if is_plain and previous is None and not async_op:
+        _C.all_reduce_in_place(tensor, text, member, core)
+        return None
+    return _reduce_by_communicator(tensor, text, member, async_op, previous, core)
 
 
 def _reduce_by_operator(
     tensor: torch.Tensor,
-    rule: RuleLike,
+    rule: RuleLike | None,
     group: dist.ProcessGroup,
     previous: torch.Tensor | None,
     keywords: Mapping[str, Any],
 ) -> None:
     """Makes the call where torch's dispatcher sees it."""
-    with reported_to_others(tensor, group, keywords):
-        text, given = rule_text(rule), _operator_keywords(keywords)
+    try:
+        text, given = text_of_rule(rule, keywords), _operator_keywords(keywords)
         check_operands(tensor, previous)
         if given is None:
             raise InvalidArgument(_NOT_FOR_OPERATOR)
+    except InvalidArgument as error:
+        report_to_others(error, tensor, group, keywords)
+        raise
     # As with torch's call, autograd does not see the write.
     target = tensor.detach() if tensor.requires_grad or is_transformed(tensor) else tensor
     before = None if previous is None else previous.detach()
@@ -222,53 +308,31 @@ def check_operands(tensor: object, previous: object) -> None:
             raise InvalidArgument(f"previous must be on the tensor's device, {device}, got {other}")
 
 
-@contextmanager
-def reported_to_others(
-    tensor: object, group: dist.ProcessGroup, keywords: Mapping[str, Any]
-) -> Iterator[None]:
-    """Wraps the checks that precede the operator, and reports an InvalidArgument to the others.
-
-    While a graph is recorded, no other rank need be waiting for this call.
-    """
-    try:
-        yield
-    except InvalidArgument as error:
-        if not is_recorded() and not is_fake(group):
-            options = collect(CommunicatorOptions, keywords)
-            survive = flag_of(keywords.get("survive", False), "survive")
-            communicator_of(group, device_of(tensor, group), options, survive).refuse(str(error))
-        raise
-
-
-def reduce_in_place(
+def _reduce_by_communicator(
     tensor: torch.Tensor,
-    rule: RuleLike,
-    member: dist.ProcessGroup,
+    text: str | None,
+    group: dist.ProcessGroup,
     async_op: bool,
     previous: torch.Tensor | None,
-    arguments: Mapping[str, Any],
+    keywords: _C.DirectKeywords,
 ) -> Pending | None:
-    """Implements all_reduce() below torch's dispatcher. `arguments` has all of its keywords."""
-    if member not in _cache and is_fake(member):
-        core_rule(rule)
+    """Makes a call that needs a handle, or whose tensors Python must prepare."""
+    device = device_of(tensor, group)
+    communicator, rule, ballot = _C.resolve_direct_call(text, group, keywords, device)
+    if communicator is None:
         check_operands(tensor, previous)
         return Finished(tensor) if async_op else None
-    options = collect(CommunicatorOptions, arguments)
-    survive = flag_of(arguments["survive"], "survive")
-    communicator = communicator_of(member, device_of(tensor, member), options, survive)
-    with communicator._given():
-        ballot = collect(StepOptions, arguments)._ballot()
-        if survive:
+    if communicator.survives:
+        with communicator._given():
             _C.check_training(
                 core_rule(rule),
                 survives=True,
                 has_previous=previous is not None,
                 is_async=bool(async_op),
             )
-    if survive:
         reduce_without_lost(communicator, tensor, rule, ballot)
         return None
-    pending = communicator._all_reduce(tensor, rule, previous, ballot)
+    pending: Pending = communicator._all_reduce(tensor, rule, previous, ballot)
     if async_op:
         return pending
     pending.wait()

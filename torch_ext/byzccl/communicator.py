@@ -42,6 +42,8 @@ from byzccl.options import (
 from byzccl.pending import Exchange, Pending
 from byzccl.rule import RuleLike, core_rule
 
+_PLAIN_BALLOT = _C.Ballot()
+
 
 class Communicator:
     """Robust collectives over a process group of torch.distributed, with any backend.
@@ -55,6 +57,9 @@ class Communicator:
     takes a real and an imaginary part as two coordinates. On a CUDA device a call reads its tensors
     in the order of torch's current stream. wait() orders the current stream after the result, and
     does not wait for the device, except with `integrity`.
+
+    The ranks test every result, and raise WrongResultError for a harmful one. Repeated calls on
+    GPUs have plans, so a call in which the ranks differ can end the communicator.
 
     The methods read memory directly. They raise InvalidArgument for a wrapper tensor, and while a
     program is traced, exported or transformed by torch.func; use byzccl.all_reduce there. Under
@@ -101,7 +106,8 @@ class Communicator:
         store = _C.next_store(group, store_of(group), f"byzccl/{name}")
         rank, size, host = members.index(dist.get_rank(group)), len(members), store_host_of(group)
         self.device = with_index(torch.device(device))
-        if self.device.type == "cuda" and not options.planned:
+        may_plan = options.planned is None and not options._is_checked
+        if self.device.type == "cuda" and not (options.planned or may_plan):
             launch_order.warn()
         self._timeout_ms = timeout // timedelta(milliseconds=1)
         self._store_host = members.index(host) if host in members else -1
@@ -381,8 +387,28 @@ class Communicator:
                 raise InvalidArgument(
                     f"history_filter must be a byzccl.HistoryFilter or None, got {got}"
                 )
+            if not vote and history_filter is None:
+                return _PLAIN_BALLOT
             step = StepOptions(**complete(method, VoteKeywords, vote))
-            return step._ballot(history=None if history_filter is None else history_filter._core)
+            ballot = step._ballot(history=None if history_filter is None else history_filter._core)
+            ballot.may_abstain = "participating" in vote
+            return ballot
+
+    # The next three methods serve the blocking calls that C++ makes (bindings/direct_call.cpp).
+
+    def _before_direct_call(self) -> tuple[_C.Communicator, bool] | None:
+        """Returns the core if it is usable, and whether earlier results must be copied back."""
+        if self._core is None or self.failure is not None:
+            return None
+        self._futures.join()
+        return self._open(), self._calls.owe_copies()
+
+    def _wait(self, call: _C.Pending) -> None:
+        Pending(call, self).wait()
+
+    def _abandon(self, call: _C.Pending) -> None:
+        self._calls.add(call, None)
+        self._calls.note_abandoned(call)
 
     def _fail(self, error: TransportError) -> None:
         """Stores a copy without the traceback, which would keep the caller's locals alive."""

@@ -33,6 +33,13 @@ class MismatchError(Error, ValueError):
     """Ranks made calls with different rules, dtypes, counts or steps. Every rank raises it."""
 
 
+class WrongResultError(Error, RuntimeError):
+    """The result of a direct call has failed its test, and is NaN. Every rank raises it.
+
+    On the CPU the communicator stays usable. On GPUs it ends, and a later call may raise the error.
+    """
+
+
 @dataclass(frozen=True)
 class Drift:
     """A rank whose replica differed from the majority's."""

@@ -94,12 +94,13 @@ class CommunicatorOptions:
     least 1 ms. Longer values are capped at 24.8 days. None means the timeout of the process
     group."""
 
-    integrity: str = "none"
-    """"checked" detects messages that are altered in transit, and ranks that send different results
-    to different ranks. "audited" also detects, eventually, a rank that sends the same wrong result
-    to all (docs/guide/bad_links.md). If robustify is not given this option, it checks the result of
-    every reduction and discards a harmful one (docs/guide/bad_links.md); an explicit "none" turns
-    that off. The results of healthy ranks do not depend on this option."""
+    integrity: str | None = None
+    """With None, the ranks test the result of every reduction (docs/guide/bad_links.md). robustify
+    discards a harmful one, and a direct call raises WrongResultError. Any other value replaces that
+    test, and "none" turns it off. "checked" detects messages that are altered in transit, and ranks
+    that send different results to different ranks. "audited" also detects, eventually, a rank that
+    sends the same wrong result to all. The results of healthy ranks do not depend on this
+    option."""
 
     audit_rate: float | None = None
     """For integrity="audited": the share of reductions in which each rank audits another one, from
@@ -132,13 +133,14 @@ class CommunicatorOptions:
     selects once for all parts. It applies only to all-reduces with the same number of elements on
     every rank."""
 
-    planned: bool = False
+    planned: bool | None = None
     """If True, the hosts agree on each distinct call only once. On GPUs a repeated call is then
     launched like one of NCCL, without a message between the hosts. In return, the communicator ends
     if ranks differ in such a call, and `participating=False` needs `weights` or against="faults"
     (docs/guide/gpus.md). On the CPU this option does not make calls any faster. With "sharded",
     guarded_mean and clipped_mean decide for each bucket, as `Report.buckets` shows. It cannot be
-    combined with `integrity` or `survive`."""
+    combined with `integrity` or `survive`. With None, a direct call on GPUs has a plan unless that
+    could change its bits or refuse it, but the backend "byzccl" has none."""
 
     max_channels: int | None = None
     """Limits the channels of byzccl's own NCCL communicators, from 1 to 64. Fewer channels take
@@ -151,14 +153,14 @@ class CommunicatorOptions:
         voter = core_ranks_per_voter(self.ranks_per_voter)
         vars(self).update(
             algorithm=text_of(algorithm, "algorithm"),
-            integrity=text_of(self.integrity, "integrity"),
+            integrity=None if self.integrity is None else text_of(self.integrity, "integrity"),
             audit_rate=None if rate is None else number_of(rate, "audit_rate"),
             sketch_seed=None if seed is None else integer_of(seed, "sketch_seed"),
             ranks_per_voter="node" if voter == _C.ranks_of_node else int(voter),
             chunk_bytes=None if chunk is None else integer_of(chunk, "chunk_bytes"),
             fused=text_of(self.fused, "fused"),
             parts=integer_of(self.parts, "parts", 32),
-            planned=flag_of(self.planned, "planned"),
+            planned=None if self.planned is None else flag_of(self.planned, "planned"),
         )
         if self.max_channels is not None:
             vars(self)["max_channels"] = channels = integer_of(self.max_channels, "max_channels")
@@ -175,6 +177,10 @@ class CommunicatorOptions:
             if self.sketch_seed < 0:
                 raise InvalidArgument(f"sketch_seed must not be negative, got {self.sketch_seed}")
 
+    @property
+    def _is_checked(self) -> bool:
+        return self.integrity not in (None, "none")
+
     def _for_group(self, group: dist.ProcessGroup) -> CommunicatorOptions:
         """Returns these options with the effective timeout in `group`, as a timedelta."""
         return replace(self, timeout=resolve(self.timeout, group))
@@ -184,7 +190,7 @@ class CommunicatorOptions:
 
         They then relay each other's headers, which only ranks that trust each other can do.
         """
-        if self.algorithm != "sketched" or self.integrity != "none":
+        if self.algorithm != "sketched" or self._is_checked:
             return 1
         return self.parts * _C.count_subgroups(self._core(), ranks)
 
@@ -194,16 +200,18 @@ class CommunicatorOptions:
         core = _C.CommunicatorOptions(
             algorithm=self.algorithm or default_algorithm(),
             timeout_ms=None if timeout is None else timeout // timedelta(milliseconds=1),
-            integrity=self.integrity,
+            integrity="none" if self.integrity is None else self.integrity,
             audit_rate=self.audit_rate,
             sketch_seed=self.sketch_seed,
             ranks_per_voter=core_ranks_per_voter(self.ranks_per_voter),
             chunk_bytes=self.chunk_bytes or 0,
             fused=self.fused,
             parts=self.parts,
-            planned=self.planned,
+            planned=bool(self.planned),
         )
         core.max_channels = self.max_channels or 0
+        core.tests_results = self.integrity is None
+        core.prefers_plans = self.planned is None and not self._is_checked
         return core
 
 
@@ -224,7 +232,7 @@ class StepOptions:
     participating: bool = True
     """False if the rule must ignore this rank's vector, whatever it contains. The rank still makes
     the call, and gets the result. If too few participate for the rule, every rank gets
-    InvalidArgument."""
+    InvalidArgument. In a direct call on GPUs, pass it on all ranks or on none."""
 
     weight_cap: float = WEIGHT_CAP
     """Caps each weight at this many times the lower median of all weights, so that no rank gains
@@ -255,10 +263,11 @@ class StepOptions:
     (docs/guide/training.md). It is the default against attackers, if DDP broadcasts buffers."""
 
     against: str | None = None
-    """The threat, for which robustify chooses the rule and every keyword that is not given:
+    """The threat, for which byzccl chooses the rule and every keyword that is not given:
     "faults" for broken hardware, bugs and bad data, or "attackers" for ranks that may run altered
-    code (docs/guide/concepts.md). Without a rule, it is "faults". Against faults, a step with too
-    few participants for the rule lowers its f, down to their plain mean."""
+    code (docs/guide/concepts.md). For robustify without a rule, it is "faults". Against faults, a
+    step with too few participants for the rule lowers its f, down to their plain mean. A direct
+    call keeps no history, so it has the recipe against attackers without its filter."""
 
     history: bool = False
     """Puts a filter in front of the rule that leaves out up to f ranks whose gradients deviate
@@ -375,10 +384,10 @@ class VoteKeywords(TypedDict, total=False):
 class _ProtocolKeywords(TypedDict, total=False):
     """The functions that create a communicator for direct calls take these."""
 
-    integrity: str
+    integrity: str | None
     audit_rate: float | None
     sketch_seed: int | None
-    planned: bool
+    planned: bool | None
 
 
 class CommunicatorKeywords(_ProtocolKeywords, total=False):
@@ -397,11 +406,28 @@ class BackendKeywords(_ProtocolKeywords, total=False):
     ranks_per_voter: RanksPerVoter
 
 
-class AllReduceKeywords(BackendKeywords, VoteKeywords, total=False):
+class ReduceScatterKeywords(_ProtocolKeywords, total=False):
+    """The keywords of byzccl.functional.reduce_scatter."""
+
+    against: str | None
+    algorithm: str | None
+    timeout: Timeout
+    weights: float | None
+    participating: bool
+    weight_cap: float
+
+
+class OperatorKeywords(ReduceScatterKeywords, total=False):
+    """The keywords of byzccl.functional.all_reduce."""
+
+    ranks_per_voter: RanksPerVoter
+    survive: bool
+
+
+class AllReduceKeywords(OperatorKeywords, total=False):
     """The keywords of byzccl.all_reduce."""
 
-    timeout: Timeout
-    survive: bool
+    enforce: bool
 
 
 class TrainingKeywords(VoteKeywords, total=False):
@@ -456,12 +482,12 @@ _DEFAULTS: dict[str, Any] = {
     "on_fault": None,
     "mesh": None,
 }
-_OF_RECIPE = ("integrity", "planned", "fused", "ranks_per_voter", "history", "discard_non_finite")
+_OF_RECIPE = ("fused", "ranks_per_voter", "history", "discard_non_finite")
 """The options whose default in a training job depends on the others. None stands for it."""
 
 
 def _default_of(name: str, keywords: type) -> Any:
-    is_training = "against" in keywords.__annotations__
+    is_training = "verify_every" in keywords.__annotations__
     return None if is_training and name in _OF_RECIPE else _DEFAULTS[name]
 
 

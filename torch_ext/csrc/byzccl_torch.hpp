@@ -187,6 +187,9 @@ class Communicator {
   /// only supported collectives.
   /// @param first_step  as in CommunicatorOptions
   void go_on(recovery::Members left, std::shared_ptr<Transport> transport, std::int64_t first_step);
+  /// Turns CommunicatorOptions::prefers_plans off, for a user whose ranks may stay out of any call.
+  /// All ranks must call it together, while no reduction is in flight.
+  void forgo_plans();
   /// Lets exchanges survive the loss of ranks; null unless set. Set it before the first call.
   const std::shared_ptr<recovery::Survival>& survival() const { return survival_; }
   void set_survival(std::shared_ptr<recovery::Survival> survival) {
@@ -203,7 +206,7 @@ class Communicator {
   void check(F&& checks);
 
   const at::Device device_;
-  const CommunicatorOptions options_;
+  CommunicatorOptions options_;
   const int rank_;
   const int size_;
   std::shared_ptr<recovery::Survival> survival_;

@@ -86,12 +86,22 @@ struct Field {
   }
 };
 
+std::string true_or_false(bool value) { return value ? "true" : "false"; }
+std::string with_or_apart(std::uint8_t value) { return value != 0 ? "with it" : "apart"; }
+
+std::string describe_planning(const Header& header) {
+  if (header.planning >= Planning::kPreferred) return "the default";
+  return true_or_false(header.planning == Planning::kAlways);
+}
+
+std::string describe_testing(const Header& header) {
+  if (header.testing == Testing::kFails) return "the default";
+  return true_or_false(header.testing == Testing::kDiscards);
+}
+
 std::string describe_ceiling(const Header& header) {
   return header.ceiling == 0 ? "the default" : value_text(std::bit_cast<double>(header.ceiling));
 }
-
-std::string true_or_false(bool value) { return value ? "true" : "false"; }
-std::string with_or_apart(std::uint8_t value) { return value != 0 ? "with it" : "apart"; }
 
 const Field kVersionField{"protocol version",
                           [](const Header& h) { return std::to_string(h.version); }};
@@ -108,7 +118,7 @@ const Field kFields[] = {
     {"world size", [](const Header& h) { return std::to_string(h.size); }},
     {"chunk_bytes", [](const Header& h) { return std::to_string(h.chunk_bytes); }},
     {"fused", [](const Header& h) { return std::string(to_text(h.fused)); }},
-    {"planned", [](const Header& h) { return true_or_false(h.planned != 0); }},
+    {"planned", describe_planning},
     {"integrity", [](const Header& h) { return std::string(to_text(h.integrity)); }},
     {"audit_rate", [](const Header& h) { return value_text(std::bit_cast<double>(h.audit_rate)); }},
     {"parts", [](const Header& h) { return std::to_string(h.more_parts + 1); }},
@@ -121,8 +131,7 @@ const Field kFields[] = {
     {"lowers_f", [](const Header& h) { return true_or_false(h.lowers_f != 0); }, Agree::kIfFilled},
     {"widens", [](const Header& h) { return true_or_false(h.widens != 0); }, Agree::kIfFilled},
     {"ceiling", describe_ceiling, Agree::kIfFilled},
-    {"the check of results", [](const Header& h) { return true_or_false(h.checks_result != 0); },
-     Agree::kIfFilled},
+    {"the check of results", describe_testing, Agree::kIfFilled},
     {"discard_non_finite",
      [](const Header& h) { return true_or_false(h.discards_non_finite != 0); }, Agree::kIfFilled},
     {"ignored ranks", describe_ignored, Agree::kIfFilled},

@@ -35,7 +35,7 @@ void write_ballot(const Ballot& ballot, Header& header) {
   header.abstains = ballot.vote.participates ? 0 : 1;
   header.lowers_f = ballot.lowers_f ? 1 : 0;
   header.widens = ballot.widens ? 1 : 0;
-  header.checks_result = ballot.checks_result ? 1 : 0;
+  if (ballot.checks_result) header.testing = Testing::kDiscards;
   header.discards_non_finite = ballot.discards_non_finite ? 1 : 0;
   header.has_history = ballot.history ? 1 : 0;
   header.weighs = ballot.vote.weight ? 1 : 0;
@@ -96,9 +96,9 @@ std::string find_fault(const Header& header, int peer, const JobRanks& job_ranks
       header.refused > 1 || header.last > 1 || header.fused > Fused::kRequire ||
       header.integrity > Integrity::kAudited || header.abstains > 1 || header.weighs > 1 ||
       header.path > FusedPath::kKernel || header.observes > 1 || header.zero > 1 ||
-      header.planned > 1 || header.lowers_f > 1 || header.has_summary > 1 || header.widens > 1 ||
-      header.has_history > 1 || header.checks_result > 1 || header.discards_non_finite > 1 ||
-      !has_valid_narrow(header) ||
+      header.planning > Planning::kDeclined || header.lowers_f > 1 || header.has_summary > 1 ||
+      header.widens > 1 || header.has_history > 1 || header.testing > Testing::kFails ||
+      header.discards_non_finite > 1 || !has_valid_narrow(header) ||
       (header.nonce != 0 && !has_nonce(header.algorithm, header.integrity))) {
     return "a header with an unknown value";
   }

@@ -20,7 +20,7 @@ namespace byzccl::collective {
 enum class MessageKind : std::uint8_t { kAdd, kFinish };
 
 inline constexpr std::uint32_t kMagic = 0x4c43425au;  // "ZBCL" in memory
-inline constexpr std::uint32_t kVersion = 19;
+inline constexpr std::uint32_t kVersion = 20;
 
 /// Far below the value at which incrementing a step would overflow.
 inline constexpr std::int64_t kMaxStep = std::int64_t{1} << 53;
@@ -37,6 +37,17 @@ inline DType dtype_of(Narrow narrow) {
   if (narrow == Narrow::kNone) return DType::kFloat32;
   return narrow == Narrow::kFloat16 ? DType::kFloat16 : DType::kBFloat16;
 }
+
+/// How a call may use a plan. Ranks may differ only between the last two.
+enum class Planning : std::uint8_t {
+  kNever,
+  kAlways,     ///< CommunicatorOptions::planned
+  kPreferred,  ///< CommunicatorOptions::prefers_plans
+  kDeclined,   ///< the same, but the sender's call must not have a plan
+};
+
+/// What the ranks do about their results.
+enum class Testing : std::uint8_t { kNone, kDiscards, kFails };
 
 /// The size and layout are fixed and little-endian. Text is printable and null-terminated.
 struct Header {
@@ -73,16 +84,16 @@ struct Header {
   std::uint64_t ceiling = 0;              ///< Ballot::ceiling, if any, as the bits of a float64
   char reason[116] = {};                  ///< truncated to fit
   Narrow narrow = Narrow::kNone;          ///< Vectors travel in it if all ranks have the same.
-  std::uint8_t checks_result = 0;         ///< Ballot::checks_result
+  Testing testing = Testing::kNone;       ///< Ballot::checks_result, or else `tests_results`
   std::uint8_t discards_non_finite = 0;   ///< Ballot::discards_non_finite
   std::uint8_t widens = 0;                ///< Ballot::widens
   std::uint8_t has_history = 0;           ///< 1: Ballot::history is set
   std::uint8_t has_summary = 0;           ///< 1: the bucket's summary travels beside this header
   std::uint8_t lowers_f = 0;              ///< Ballot::lowers_f
-  std::uint8_t planned = 0;               ///< CommunicatorOptions::planned
-  std::uint16_t more_ranks = 0;           ///< CommunicatorOptions::ranks_per_voter - 1
-  std::uint8_t observes = 0;              ///< 1: the rule is not enforced
-  std::uint8_t zero = 0;                  ///< 1: the sender's vector is zero in all buckets so far
+  Planning planning = Planning::kNever;
+  std::uint16_t more_ranks = 0;  ///< CommunicatorOptions::ranks_per_voter - 1
+  std::uint8_t observes = 0;     ///< 1: the rule is not enforced
+  std::uint8_t zero = 0;         ///< 1: the sender's vector is zero in all buckets so far
   std::uint64_t nonce = 0;  ///< the nonce of the sender's communicator, for checks and sketches
   std::uint64_t place =
       0;  ///< the bucket's Device::place_for_peers(); for `sketched`, a hash of node_of()

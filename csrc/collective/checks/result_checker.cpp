@@ -103,6 +103,7 @@ std::shared_ptr<void> ResultChecker::finish(const Reduction& reduction, std::int
            .sums = has_evidence() ? static_cast<int>(results_.size()) : 0,
            .enforces = call_.enforces,
            .discards_non_finite = call_.discards_non_finite,
+           .fails_if_harmful = call_.fails_if_harmful,
            .budget = tools_.budget.state()};
   if (call_.checks_result) {  // Otherwise each rank only looks for values that are not finite.
     check.rank = group.rank();
@@ -165,7 +166,8 @@ void ResultChecker::finish_on_host(const ResultCheck& check, std::int64_t step) 
                      {all.job_rank_of(from), all.job_rank_of(check.rank)}});
   }
   if (check.verdict->discards == 0) return;
-  for (const std::span<std::byte> result : results_) std::ranges::fill(result, std::byte{0});
+  const auto filler = check.fails() ? std::byte{0xff} : std::byte{0};  // All bits set are NaN.
+  for (const std::span<std::byte> result : results_) std::ranges::fill(result, filler);
 }
 
 /// Replaces the copies of the record by their sum over the group, in the same order on all ranks.

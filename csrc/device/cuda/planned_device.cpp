@@ -161,6 +161,7 @@ class CudaPlannedDevice final : public PlannedDevice {
     if (capture != 0) streams_->mark_captured();
     return std::make_shared<Scopes>(streams_->device(), *cache_, capture);
   }
+  void limit_kept_memory(std::size_t bytes) override { cache_->limit(bytes); }
 
   void begin_check(const LaunchedPlan& plan, const CheckTable& table,
                    const rules::SketchedView* summarized) override {

@@ -44,6 +44,7 @@ ScratchCache::Use::Use(ScratchCache& cache, std::uint64_t capture) {
 ScratchCache::Use::~Use() {
   ScratchCache& cache = *std::exchange(cache_in_use, nullptr);
   if (!cache.is_repeated_ && memory_source()) cache.free_unrepeated(kLargestFirstBlock, kUnlimited);
+  cache.free_beyond_limit();
 }
 
 ScratchCache* ScratchCache::in_use_for(cudaStream_t stream) {
@@ -116,6 +117,17 @@ void ScratchCache::free_unrepeated(std::size_t most_each, std::size_t most_in_al
     if (entry.second.stays) return false;
     in_all += entry.first;
     return entry.first > most_each || in_all > most_in_all;
+  });
+}
+
+/// Keeps the smallest blocks. Those of a slab would free nothing.
+void ScratchCache::free_beyond_limit() {
+  if (!limit_ || capture_ != 0) return;
+  const std::lock_guard lock(mutex_);
+  std::size_t in_all = 0;
+  std::erase_if(free_[0], [&](const auto& entry) {
+    in_all += entry.first;
+    return entry.first > kLargestInSlab && in_all > *limit_;
   });
 }
 

@@ -10,6 +10,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <optional>
 
 namespace byzccl::cuda {
 
@@ -42,6 +43,8 @@ class ScratchCache : public std::enable_shared_from_this<ScratchCache> {
   void mark_repeated() { is_repeated_ = true; }
   /// Frees some of the blocks that no repeated call has used, if there are many.
   void trim();
+  /// From now on, each Use ends by freeing the large blocks beyond so many bytes.
+  void limit(std::size_t bytes) { limit_ = bytes; }
 
  private:
   struct Block {
@@ -53,10 +56,12 @@ class ScratchCache : public std::enable_shared_from_this<ScratchCache> {
   Block take_cached(std::size_t bytes);
   Block allocate_block(std::size_t bytes);
   void free_unrepeated(std::size_t most_each, std::size_t most_in_all);
+  void free_beyond_limit();
 
   const std::shared_ptr<StreamPair> streams_;
   std::uint64_t capture_ = 0;
   bool is_repeated_ = false;
+  std::optional<std::size_t> limit_;
   std::shared_ptr<void> slab_;  // Small blocks are cut from it.
   std::size_t slab_left_ = 0;
   std::mutex mutex_;                                                 // guards `free_`

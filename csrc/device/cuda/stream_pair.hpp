@@ -91,10 +91,11 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
   void mark_aborted() noexcept { std::atomic_ref(words_[kAborted]).store(1); }
   /// A word that kernels can read. It is not 0 after mark_aborted().
   const unsigned* aborted_word() const { return words_ + kAborted; }
-  /// Kernels set this word if they find that another rank's abort has left messages incomplete.
+  /// Kernels set this word if they find that another rank's abort has left messages incomplete,
+  /// or that a result fails its test. Its value is a kernels::CompletionSum::cause.
   unsigned* incomplete_word() const { return words_ + kIncomplete; }
-  /// Thread-safe.
-  bool is_incomplete() const { return std::atomic_ref(words_[kIncomplete]).load() != 0; }
+  /// Reads that word. Thread-safe.
+  unsigned cause_of_failure() const { return std::atomic_ref(words_[kIncomplete]).load(); }
   /// Kernels count the completion checks in this word.
   unsigned* completion_count() const { return words_ + kCompletions; }
 

@@ -1,14 +1,20 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/transport/nccl/batch.hpp"
 
+#include <byzccl/wrong_result_error.hpp>
 #include <utility>
 
 namespace byzccl::nccl {
 
 void Link::poll() const {
+  // It comes first, because another rank with the same finding may have aborted already.
+  const unsigned cause = streams->cause_of_failure();
+  if (const auto finding = static_cast<ResultFinding>(cause); finding >= ResultFinding::kHarmful) {
+    throw WrongResultError(CheckedResult{.finding = finding});
+  }
   comm->poll();
   streams->poll_interrupt();
-  if (streams->is_incomplete()) {
+  if (cause != 0) {
     throw PeerError(PeerError::kAny, false, "a rank has aborted, and left messages incomplete");
   }
 }

@@ -32,7 +32,7 @@ struct Link {
   std::shared_ptr<FusedReducer> fused;
 
   /// @throws PeerError as Comm::poll() and StreamPair::poll_interrupt(), or if a kernel has found
-  /// messages incomplete
+  /// messages incomplete; WrongResultError if a kernel has found a result harmful
   void poll() const;
 };
 

@@ -62,6 +62,7 @@ struct ResultCheck {
   int sums = 0;
   bool enforces = true;
   bool discards_non_finite = false;
+  bool fails_if_harmful = false;  ///< whether a harmful result becomes NaN and an error, not zeros
   /// [kCopies + 1, record_values()] the copies of the record, and then the values that they agree
   /// on
   double* records = nullptr;
@@ -82,6 +83,11 @@ struct ResultCheck {
   }
   BYZCCL_HD SumEvidence& evidence(int copy, int sum) const {
     return reinterpret_cast<SumEvidence*>(record(copy) + first_evidence())[sum];
+  }
+
+  /// Whether the verdict, once it is written, fails the call.
+  BYZCCL_HD bool fails() const {
+    return fails_if_harmful && enforces && verdict->finding >= ResultFinding::kHarmful;
   }
 
   // The verdict is followed by that on each sum, and by each rank's digest of its results.

@@ -69,7 +69,8 @@ Results all_reduce(const Setting& s, const std::string& rule,
   Results results(kRanks);
   run(kRanks, [&](int rank) {
     const auto r = static_cast<std::size_t>(rank);
-    Communicator communicator(ends[r], {.algorithm = s.algorithm, .chunk_bytes = s.chunk_bytes});
+    Communicator communicator(
+        ends[r], {.algorithm = s.algorithm, .chunk_bytes = s.chunk_bytes, .tests_results = false});
     for (std::size_t a = 0; a < s.adds.size(); ++a) {
       results[r].push_back(vector_of(rank, a, s));
       alter(results[r].back(), rank, s.adds[a]);

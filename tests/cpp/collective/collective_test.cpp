@@ -122,7 +122,8 @@ std::int64_t promised_bytes(int n, int adds, std::int64_t vector,
   const std::int64_t all = adds * vector;
   std::int64_t bytes = headers * (512 + n) * peers +
                        (ring ? peers * all : 2 * peers * all / n + 8 * pairs * peers * adds);
-  if (options.integrity == Integrity::kNone) return bytes;
+  const std::int64_t record = 24 * (2 * std::int64_t{n} + 17);  // for the test of the result
+  if (options.integrity == Integrity::kNone) return bytes + record * peers;
   const int checked = ring ? adds : adds + 1;            // messages to each peer
   const int with_sums = 16 * (n + (adds == 1 ? 1 : 2));  // A single call saves a receipt.
   bytes += (ring ? 41 * checked + 32 * n + 104 : 32 * (checked + n) + 88 + with_sums) * peers;

@@ -120,7 +120,8 @@ TEST_CASE("the model of large clusters counts as the collectives do") {
     const std::int64_t d = one["d"];
     const CommunicatorOptions options{
         .algorithm = parse_algorithm(one["algorithm"].get<std::string>()),
-        .ranks_per_voter = one.value("ranks_per_voter", 1)};
+        .ranks_per_voter = one.value("ranks_per_voter", 1),
+        .tests_results = false};  // The model adds the test by itself.
     const Rule rule = Rule::parse(one["rule"].get<std::string>());
     Messages messages;
     test::run(counting_group(n, messages), options, [&](Communicator& communicator) {

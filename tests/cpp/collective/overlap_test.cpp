@@ -64,11 +64,12 @@ TEST_CASE("overlap: a header and its summary are sent before the sum of the buck
   std::string sent;  // Repetitions of a letter are left out.
   const auto record = [&](test::Message& m) {
     if (m.from != 0 || m.size() == 0) return;
-    const char letter = m.channel == Channel::kHeaders   ? 'H'
-                        : m.channel == Channel::kDigests ? 'S'
-                        : m.holds(Content::kOwn)         ? 's'
-                        : m.holds(Content::kCombined)    ? 'g'
-                                                         : '?';
+    const char letter = m.channel == Channel::kHeaders    ? 'H'
+                        : m.channel == Channel::kDigests  ? 'S'
+                        : m.holds(Content::kOwn)          ? 's'
+                        : m.holds(Content::kCombined)     ? 'g'
+                        : m.channel == Channel::kAccounts ? 'R'
+                                                          : '?';
     if (!sent.ends_with(letter)) sent += letter;
   };
   const auto script = [&](int) { return test::Script{record}; };
@@ -78,12 +79,12 @@ TEST_CASE("overlap: a header and its summary are sent before the sum of the buck
     std::vector<Bytes> buckets = buckets_of(communicator.rank());
     reduce(communicator, buckets, "clipped_mean(f=1)");
   });
-  // H is a header, S a summary, s the reduce-scatter and g the all-gather.
+  // H is a header, S a summary, s the reduce-scatter, g the all-gather and R the result's test.
   CHECK(sent ==
         "HS"
         "sHSsg"
         "sHSsg"
-        "sHsg");
+        "sHsgR");
 }
 
 TEST_CASE("overlap: checked sketched verifies a sum during the next, and compares nothing later") {
@@ -194,6 +195,7 @@ TEST_CASE("overlap: a callback gets the final result of a bucket that has its ow
   const std::string rule = GENERATE("clipped_mean(f=1)", "mda(f=1)");
   CommunicatorOptions options = sketched();
   options.integrity = GENERATE(Integrity::kNone, Integrity::kChecked);
+  options.tests_results = false;  // That test could still reject an early result.
   CAPTURE(rule, to_text(options.integrity));
   const test::Simulation simulation(5);
   test::run(kRanks, options, [&](Communicator& communicator) {

@@ -369,13 +369,14 @@ TEST_CASE("the sketches differ in every step and add, and are drawn unless a see
         distances({.algorithm = Algorithm::kSketched}));
 }
 
-TEST_CASE("a rank sends what a plain all-reduce sends, and one summary to each peer") {
+TEST_CASE("a rank sends what a plain all-reduce sends, and one summary and record to each peer") {
   const Report report = reduce_together(test::random_vectors(4, 400'000, kFloat), kFloat,
                                         Rule::parse("mda(f=1)"), sketched())
                             .report;
   const std::int64_t plain = 2L * 3 * 400'000;
-  CHECK(report.bytes_sent >= plain + 3L * 8192);
-  CHECK(report.bytes_sent <= plain + 3L * 10'000);
+  const std::int64_t record = 3L * 8 * (9 + 133 + 16);  // for the test of the result
+  CHECK(report.bytes_sent >= plain + 3 * (record + 8192));
+  CHECK(report.bytes_sent <= plain + 3 * (record + 10'000));
 }
 
 TEST_CASE("the ranks of a node add up their vectors before these cross the network") {
@@ -469,7 +470,7 @@ TEST_CASE("a sketched rank among sharded ones is a mismatch, after which all go 
   });
 }
 
-TEST_CASE("a false sketch defeats sketched, and the same rank does not defeat sharded") {
+TEST_CASE("a false sketch defeats sketched or fails the call, and does not defeat sharded") {
   const Rule rule = Rule::parse("guarded_mean(f=1)");
   const std::vector<Bytes> honest = test::random_vectors(4, 5000, kFloat);
   // The malicious rank sketches an honest vector, and then sends a huge one in its place.
@@ -482,7 +483,13 @@ TEST_CASE("a false sketch defeats sketched, and the same rank does not defeat sh
     CHECK(reduce_with(x, rule, options, 3, swap_vector) == std::vector<std::string>(4));
     return largest_difference(x[0], honest[0], kFloat);
   };
-  CHECK(harm(sketched()) > 1e5);
+  std::vector<Bytes> tested = honest;
+  for (const std::string& error : reduce_with(tested, rule, sketched(), 3, swap_vector)) {
+    CHECK(error.find("the result of a reduction was wrong") != std::string::npos);
+  }
+  CommunicatorOptions untested = sketched();
+  untested.tests_results = false;
+  CHECK(harm(untested) > 1e5);
   CHECK(harm({.algorithm = Algorithm::kSharded}) < 1);
 }
 

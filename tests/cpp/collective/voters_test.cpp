@@ -57,8 +57,10 @@ void check_peers(int voters, int size) {
     expect(report.n == voters && std::abs(report.norms[3] / 8e9 - 1) < 1e-6, "the report");
     expect(std::ssize(peers[rank]) == voters + size - 2, "the peers");
   };
+  // The records of the test of the result would take 25 MB for each of 2,048 threads.
   test::run(test::scripted_group(ranks, [&](int) { return test::Script{count}; }),
-            {.ranks_per_voter = size}, reduce, std::chrono::seconds(900));
+            {.ranks_per_voter = size, .tests_results = ranks < 1024}, reduce,
+            std::chrono::seconds(900));
   CHECK(std::ranges::max(messages) <= 6 * (voters + size));
 }
 

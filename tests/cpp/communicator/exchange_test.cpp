@@ -218,7 +218,7 @@ TEST_CASE("a report says when each phase was at work, and for which add") {
       expect(phase.name != "headers" || adds == "0 1 -1 ", adds);
       expect(phase.name != "exchange" || adds == "0 1 ", adds);
       expect(phase.name != "select" || adds == "-1 ", adds);
-      expect(phase.name != "gather" || adds == "-1 0 1 ", adds);
+      expect(phase.name != "gather" || adds == "-1 0 1 -1 ", adds);  // The last tests the result.
     }
   });
 }

@@ -26,6 +26,7 @@ struct CheckedJob {
     options.parts = has("parts") ? 2 : 1;
     options.ranks_per_voter = has("voters") ? 2 : 1;
     options.sketch_seed = 0;
+    options.tests_results = false;  // The ballot decides.
     ranks = voters * options.parts * options.ranks_per_voter;
     scatters = has("scatters");
     has_history = has("history");

@@ -60,7 +60,8 @@ def test_the_deceit_argument_warns_and_alters_messages():
     def body(rank):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always", DeprecationWarning)
-            communicator = byzccl.Communicator(deceit="tamper" if rank == 0 else "none")
+            deceit = "tamper" if rank == 0 else "none"
+            communicator = byzccl.Communicator(integrity="none", deceit=deceit)
         assert any("deceit=" in str(one.message) for one in caught) == (rank == 0)
         x = torch.ones(3000)
         communicator.all_reduce(x, "median").wait()

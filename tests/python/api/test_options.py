@@ -29,6 +29,7 @@ DEFAULTS = {
 }
 SHARED = {"algorithm", "integrity", "audit_rate", "sketch_seed", "planned"}
 VOTE = {"weights", "participating", "weight_cap"}
+OF_OPERATORS = {*SHARED, *VOTE, "timeout", "against"}
 OF_TRAINING = {
     "timeout",
     "enforce",
@@ -41,15 +42,17 @@ OF_TRAINING = {
     "ceiling",
 }
 OF_DDP = {"ranks_per_voter", "survive", "momentum", "compress", "robust_buffers"}
-OF_RECIPE = {"integrity", "planned", "fused", "ranks_per_voter", "history", "discard_non_finite"}
+OF_RECIPE = {"fused", "ranks_per_voter", "history", "discard_non_finite"}
 ROBUSTIFY = byzccl.robustify, byzccl.ddp.robustify, byzccl.fsdp.robustify
 TAKEN = {
     byzccl.Communicator: {field.name for field in dataclasses.fields(CommunicatorOptions)},
     byzccl.Communicator.all_reduce: {*VOTE, "enforce"},
     byzccl.Communicator.reduce_scatter: {*VOTE, "enforce"},
     byzccl.Communicator.begin: {*VOTE, "enforce"},
-    byzccl.all_reduce: {*SHARED, *VOTE, "timeout", "ranks_per_voter", "survive", "enforce"},
-    functional.all_reduce: {*SHARED, *VOTE, "timeout", "ranks_per_voter", "survive"},
+    byzccl.all_reduce: {*OF_OPERATORS, "ranks_per_voter", "survive", "enforce"},
+    functional.all_reduce: {*OF_OPERATORS, "ranks_per_voter", "survive"},
+    functional.all_reduce_with_report: {*OF_OPERATORS, "ranks_per_voter", "survive"},
+    functional.reduce_scatter: OF_OPERATORS,
     byzccl.robustify: {*SHARED, *VOTE, *OF_DDP, *OF_TRAINING},
     byzccl.ddp.robustify: {*SHARED, *VOTE, *OF_DDP, *OF_TRAINING},
     byzccl.fsdp.robustify: {*SHARED, *VOTE, *OF_TRAINING},
@@ -73,17 +76,15 @@ def test_signatures_show_the_options_with_their_defaults(entry):
     for name in TAKEN[entry]:
         if entry in ROBUSTIFY and name in OF_RECIPE:
             assert parameters[name].default is None, name
-        elif entry is not functional.all_reduce:
+        else:
             assert parameters[name].default is DEFAULTS[name], name
-        elif name != "algorithm":
-            assert parameters[name].default == DEFAULTS[name], name
 
 
 @pytest.mark.parametrize("entry", TAKEN, ids=lambda e: f"{e.__module__}.{e.__qualname__}")
 def test_signatures_give_each_option_the_type_of_its_field(entry):
     types = CommunicatorOptions.__annotations__ | StepOptions.__annotations__
     parameters = inspect.signature(entry).parameters
-    for name in TAKEN[entry] - ({"algorithm"} if entry is functional.all_reduce else set()):
+    for name in TAKEN[entry]:
         optional = " | None" * (entry in ROBUSTIFY and name in OF_RECIPE)
         assert parameters[name].annotation == types[name] + optional, name
 
@@ -121,7 +122,7 @@ def test_the_integrations_have_the_default_rule():
     [
         ({"algorithm": 3}, "algorithm must be text, got int"),
         ({"algorithm": "rign"}, "rign"),
-        ({"integrity": None}, "integrity must be text, got None"),
+        ({"integrity": True}, "integrity must be text, got bool"),
         ({"audit_rate": 0.5}, 'audit_rate needs integrity="audited"'),
         ({"integrity": "audited", "audit_rate": "all"}, "audit_rate must be a number"),
         ({"integrity": "audited", "audit_rate": 1.5}, "audit_rate must be from 0 to 1, got 1.5"),
@@ -218,10 +219,10 @@ def test_functional_passes_its_options_on_also_in_a_compiled_graph(rank):
             (o.algorithm, o.sketch_seed, o.integrity, o.ranks_per_voter, survive)
             for o, _, survive in collectives._cache[dist.group.WORLD]
         ] == [
-            ("sharded", None, "none", 1, False),
+            ("sharded", None, None, 1, False),
             ("sketched", 5, "checked", 1, False),
-            ("sharded", None, "none", 1, True),
-            ("sharded", None, "none", 2, False),
+            ("sharded", None, None, 1, True),
+            ("sharded", None, None, 2, False),
         ]
     with pytest.raises(byzccl.InvalidArgument, match="weights must be a number"):
         functional.all_reduce(x[rank], "mean", weights="many")

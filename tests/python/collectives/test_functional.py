@@ -12,7 +12,7 @@ from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_conte
 
 import byzccl
 from byzccl import functional
-from ranks import on_ranks
+from ranks import await_events, mark, on_ranks
 
 RULE = byzccl.Nnm() + byzccl.Krum(f=0)
 
@@ -216,3 +216,85 @@ def test_the_call_in_place_compiles_with_keywords(rank: int) -> None:
         x, wanted = vector(rank), vector(rank)
         assert torch.equal(compiled(x, count + rank), step(wanted, count + rank))
         assert torch.equal(x, wanted) and not torch.equal(x, vector(rank))
+
+
+@on_ranks(5)
+def test_a_recipe_chooses_the_rule_and_the_options(rank: int) -> None:
+    x = vector(rank, 4096) * (1e6 if rank == 3 else 1)
+    report = byzccl.all_reduce(y := x.clone(), against="faults", async_op=True).report()
+    assert (report.rule, report.algorithm) == ("clipped_mean(f=1,centered=1)", "sketched")
+    assert y.abs().max() < 10 and functional.all_reduce(x, against="faults").abs().max() < 10
+    stack = torch.stack([vector(r, 4096) * (1e6 if r == 3 else 1) for r in range(5)])
+    wanted = byzccl.aggregate(stack, "arc+nnm+geometric_median(f=1)")
+    name = dist.group.WORLD.group_name
+    assert torch.equal(torch.ops.byzccl.all_reduce(x, None, name, against="attackers"), wanted)
+    named = byzccl.all_reduce(x.clone(), "krum(f=1)", against="faults", async_op=True).report()
+    assert (named.rule, named.algorithm) == ("krum(f=1)", "sketched")
+    with pytest.raises(byzccl.InvalidArgument, match='against must be "faults" or "attackers"'):
+        functional.all_reduce(x, against="everything")
+    with pytest.raises(byzccl.InvalidArgument, match="unless `against` is given"):
+        torch.ops.byzccl.all_reduce(x, None, name)
+
+
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(6, limit=120)
+def test_a_graph_gets_the_weight_and_status_of_each_rank(rank: int) -> None:
+    def step(x: torch.Tensor, has_data: bool) -> tuple[torch.Tensor, ...]:
+        return functional.all_reduce_with_report(x, "guarded_mean(f=2)", participating=has_data)
+
+    x = vector(rank, 64) * {1: 100, 2: torch.nan}.get(rank, 1)
+    for call in (step, torch.compile(step, fullgraph=True, backend="aot_eager")):
+        result, weights, status = call(x, rank != 5)
+        assert status.tolist() == [0, 1, 2, 0, 0, 3] and status.dtype == torch.int32
+        torch.testing.assert_close(weights, torch.tensor([1, 0, 0, 1, 1, 0]).double() / 3)
+        torch.testing.assert_close(result, sum(vector(r, 64) for r in (0, 3, 4)) / 3)
+    x = vector(rank, 64) * (100 if rank == 2 else 1)
+    _, weights, status = functional.all_reduce_with_report(
+        x, "guarded_mean(f=1)", ranks_per_voter=2
+    )
+    assert weights.tolist() == [0.25, 0.25, 0, 0, 0.25, 0.25]
+    assert status.tolist() == [0, 0, 1, 1, 0, 0]
+    assert functional.all_reduce_with_report(x, "median")[1].isnan().all()
+
+
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(3, limit=120)
+def test_reduce_scatter_gives_each_rank_its_rows(rank: int) -> None:
+    def step(x: torch.Tensor) -> torch.Tensor:
+        return functional.reduce_scatter(x.view(2, 6).t(), RULE)
+
+    wanted = expected(3, RULE).view(2, 6).t().chunk(3)[rank]
+    for call in (step, torch.compile(step, fullgraph=True, backend="aot_eager", dynamic=True)):
+        assert torch.equal(call(x := vector(rank)), wanted) and torch.equal(x, vector(rank))
+    assert torch.equal(torch.vmap(step)(vector(rank).expand(2, 12)), wanted.expand(2, 2, 2))
+    assert torch.vmap(step)(torch.empty(0, 12)).shape == (0, 2, 2)
+    with pytest.raises(ValueError, match="must be a multiple of the 3 ranks, got 11"):
+        functional.reduce_scatter(vector(rank, 11 if rank == 1 else 12), "median")
+
+
+@torch.library.custom_op("byzccl_test::signal", mutates_args=())
+def signal(x: torch.Tensor) -> torch.Tensor:
+    mark(f"rank {dist.get_rank()} has computed")
+    return x.clone()
+
+
+signal.register_fake(torch.empty_like)
+
+
+@pytest.mark.usefixtures("warm_compiler")
+@on_ranks(2, limit=120)
+def test_a_compiled_graph_computes_during_the_reduction(rank: int) -> None:
+    """Rank 1 joins the reduction only after rank 0 has run the operator that follows it."""
+    torch._inductor.config.compile_threads = 1
+    torch._inductor.config.cpp.vec_isa_ok = False
+
+    def step(x: torch.Tensor) -> torch.Tensor:
+        reduced = functional.all_reduce(x, "mean")
+        return torch.mm(signal(x), reduced)
+
+    x = vector(rank, 9).view(3, 3)
+    mean = functional.all_reduce(x, "mean")  # The ranks connect.
+    if rank == 1:
+        await_events("rank 0 has computed")
+    run = torch.compile(step, fullgraph=True) if rank == 0 else step
+    torch.testing.assert_close(run(x), x @ mean)

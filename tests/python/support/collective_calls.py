@@ -198,7 +198,8 @@ def check_own_sums(device, kinds, **options):
 
     for kind in kinds:
         with DefectiveCollectives(0, "byzccl", kind=kind) as link:
-            communicator = byzccl.Communicator(device=device, algorithm="sketched", **options)
+            untested = {"algorithm": "sketched", "integrity": "none"} | options
+            communicator = byzccl.Communicator(device=device, **untested)
             for call in [all_reduce] + [reduce_scatter] * ("ranks_per_voter" not in options):
                 name, link.rate = f"byzccl.{call.__name__}", 0
                 for _ in range(2):  # The second call follows the plan.

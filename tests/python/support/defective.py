@@ -75,7 +75,9 @@ def check_own(rank: int, device: str) -> None:
         ("zeros", "scale"), ({}, {"planned": True}, {"ranks_per_voter": 2})
     ):
         with DefectiveCollectives(0, "byzccl", kind=kind, min_elements=1) as link:
-            communicator = byzccl.Communicator(algorithm="sketched", device=device, **options)
+            communicator = byzccl.Communicator(
+                algorithm="sketched", integrity="none", device=device, **options
+            )
             right = own_results(communicator, x)
             link.rate = rank == BAD
             assert all(ranks_with_errors(own_results(communicator, x), right)), (kind, options)

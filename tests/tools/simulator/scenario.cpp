@@ -234,7 +234,8 @@ Scenario scenario_of(std::uint64_t seed) {
                                             Integrity::kAudited}),
                       .audit_rate = draw.of({0.5, 1.0}),
                       .timeout = milliseconds(draw.of({200, 1000, 30'000})),
-                      .chunk_bytes = draw.of<std::size_t>({500, 4096, 1 << 22})};
+                      .chunk_bytes = draw.of<std::size_t>({500, 4096, 1 << 22}),
+                      .tests_results = false};
   if (draw.one_in(3)) scenario.latest = scenario.options.timeout / 3;
   scenario.calls.clear();
   for (int calls = 1 + draw.below(3); calls > 0; --calls) {

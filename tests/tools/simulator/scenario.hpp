@@ -76,7 +76,8 @@ struct Villain {
 struct Scenario {
   std::uint64_t seed = 0;
   int n = 3;  ///< ranks
-  CommunicatorOptions options = {};
+  /// The promises are those of the protocols alone. damaged_link_test.cpp has the test of results.
+  CommunicatorOptions options = {.tests_results = false};
   std::vector<Call> calls = {Call{}};  ///< in order
   std::vector<Villain> villains = {};
   std::chrono::milliseconds latest{0};  ///< the largest random delay before a rank's call

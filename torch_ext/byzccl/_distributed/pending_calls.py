@@ -90,6 +90,10 @@ class PendingCalls:
         """Records that a timeout or a signal has ended a wait for this call."""
         self._abandoned = call
 
+    def owe_copies(self) -> bool:
+        """Returns whether the result of some call has yet to be copied to its tensor."""
+        return bool(self._copies)
+
     def has_any(self) -> bool:
         """Returns whether the program has not seen the end of the last call."""
         return self._last is not None

@@ -52,6 +52,7 @@ class Path(NamedTuple):
         options = CommunicatorOptions(
             self.algorithm,
             ranks.timeout,
+            integrity="none",  # The self-test compares the results itself, and says what is wrong.
             chunk_bytes=chunk_bytes,
             fused=fused,
             planned=self.planned,

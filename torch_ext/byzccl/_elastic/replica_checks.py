@@ -135,6 +135,7 @@ def per_rank_communicator(communicator: Communicator, group: dist.ProcessGroup) 
             f"{_C.most_vectors} ranks, got {group.size()}"
         )
     options = replace(communicator._options, ranks_per_voter=1, parts=1, max_channels=1)
+    options = replace(options, planned=bool(options.planned))  # A rank may stay out of a median.
     return Communicator(group, device=communicator.device, **vars(options))
 
 

@@ -67,11 +67,12 @@ class Repair:
 
         def connect(team: list[int]) -> _C.Communicator:
             ranks = torch.tensor([[job.global_ranks[rank]] for rank in team], device="cpu")
-            is_trusting = job._options.integrity == "none"
+            is_trusting = not job._options._is_checked
             options = CommunicatorOptions(
                 "sharded" if is_trusting else "ring",
                 job._options.timeout,
                 "none" if is_trusting else "checked",
+                planned=False,
                 max_channels=1,  # The GPUs are full, and NCCL allocates for each peer and channel.
             )
             among = stack.enter_context(closing(MeshCommunicator(ranks, job.device, options)))

@@ -87,7 +87,7 @@ class _GroupFailed(Exception):
 
 
 def _blame_in(robust: Robust | None) -> TransportError | None:
-    if robust is None or robust.communicator._options.integrity == "none":
+    if robust is None or not robust.communicator._options._is_checked:
         return None
     error = robust.error or robust.communicator.failure  # The latter covers the buffers.
     if isinstance(error, TransportError) and robust.communicator.rank in error.suspects:

@@ -124,21 +124,39 @@ def is_recorded() -> bool:
     return fx is not None and fx.get_proxy_mode() is not None
 
 
-def keep_in_order(operator: str) -> None:
+def keep_in_order(operator: str, overlaps: bool) -> None:
     """Makes compiled graphs keep every call of an operator, in the order of the program.
+
+    If it `overlaps`, a graph calls it with `async_op=True` and then calls wait_tensor, as it does
+    for torch's functional collectives. The compiler may move that wait.
 
     A checkpointed block saves the call's result. If torch recomputed it, the backward graph would
     need the token that orders the forward graph's calls, which torch cannot save.
     """
     torch.library._register_effectful_op(operator, EffectType.ORDERED)
 
-    def save_result(mode: FunctionalTensorMode, *call: Any) -> Any:
+    def trace(
+        mode: FunctionalTensorMode, call: Any, types: Any, args: Any, keywords: dict[str, Any]
+    ) -> Any:
         # Selective checkpointing sets the policy of the next nodes in the same way.
         if "recompute" in (meta := fx_traceback.get_current_meta()):
             meta["recompute"] = CheckpointPolicy.MUST_SAVE
-        return mode.__torch_dispatch__(*call)
+        if not overlaps:
+            return mode.__torch_dispatch__(call, types, args, keywords)
+        # A CUDA graph would begin with the wait, which its replays omit.
+        is_async = not (args[0].is_cuda and _compiles_cuda_graphs())
+        result = mode.__torch_dispatch__(call, types, args, keywords | {"async_op": is_async})
+        if result is NotImplemented or not is_async or keywords.get("async_op"):
+            return result
+        wait = torch.ops._c10d_functional.wait_tensor.default
+        return mode.__torch_dispatch__(wait, types, (result,), {})
 
-    torch.library.register_torch_dispatch(operator, FunctionalTensorMode, save_result)
+    torch.library.register_torch_dispatch(operator, FunctionalTensorMode, trace)
+
+
+def _compiles_cuda_graphs() -> bool:
+    config = sys.modules.get("torch._inductor.config")
+    return config is not None and bool(config.triton.cudagraphs)
 
 
 def use_dispatcher(packet: Any) -> None:

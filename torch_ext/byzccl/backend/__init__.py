@@ -71,7 +71,10 @@ class Options(_C.BackendOptions):
         assume_gradients: bool | None = None,
         **keywords: Unpack[BackendKeywords],
     ) -> None:
-        options = CommunicatorOptions(**complete("Options", BackendKeywords, keywords))
+        given = complete("Options", BackendKeywords, keywords)
+        if given["planned"] is None:  # With plans, a group's timeout could no longer change.
+            given["planned"] = False
+        options = CommunicatorOptions(**given)
         if not isinstance(collectives, Iterable):
             raise WrongType(f"collectives must be a list of names, got {type_name(collectives)}")
         names = list(map(str, collectives))

@@ -117,6 +117,9 @@ void bind_backend(py::module_& m);
 
 void bind_connections(py::module_& m);
 
+/// Adds the implementation of byzccl.all_reduce, and makes the operators use its communicators.
+void bind_direct_call(py::module_& m);
+
 /// These add the classes of csrc/health/, and those of the extension that use them.
 void bind_health_monitor(py::module_& m);
 void bind_health_suspects(py::module_& m);

@@ -41,6 +41,8 @@ void translate(std::exception_ptr error) {
     raise("InvalidArgument", thrown);
   } catch (const MismatchError& thrown) {
     raise("MismatchError", thrown);
+  } catch (const WrongResultError& thrown) {
+    raise("WrongResultError", thrown);
   } catch (const DriftError& thrown) {
     py::list camps;
     for (const std::vector<int>& camp : thrown.camps()) camps.append(py::tuple(py::cast(camp)));

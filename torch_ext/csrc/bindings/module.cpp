@@ -242,6 +242,7 @@ void bind_communicator(py::module_& m) {
           py::arg("shapes"))
       .def_readwrite("checks_result", &Ballot::checks_result)
       .def_readwrite("discards_non_finite", &Ballot::discards_non_finite)
+      .def_readwrite("may_abstain", &Ballot::may_abstain)
       .def_readwrite("ceiling", &Ballot::ceiling)
       .def_readwrite("discards_input", &Ballot::discards_input);
   m.attr("ceiling_range") = py::make_tuple(kLowestCeiling, kHighestCeiling);
@@ -340,6 +341,8 @@ void bind_module(py::module_& m) {
       .def_readwrite("job_ranks", &CommunicatorOptions::job_ranks)
       .def_readwrite("expects_reduce_scatter", &CommunicatorOptions::expects_reduce_scatter)
       .def_readwrite("max_channels", &CommunicatorOptions::max_channels)
+      .def_readwrite("tests_results", &CommunicatorOptions::tests_results)
+      .def_readwrite("prefers_plans", &CommunicatorOptions::prefers_plans)
       .def_readonly("planned", &CommunicatorOptions::planned);
   m.attr("ranks_of_node") = kRanksOfNode;
   m.attr("most_vectors") = kMaxVectors;
@@ -359,6 +362,7 @@ void bind_module(py::module_& m) {
   bind_store(m);
   bind_replicas(m);
   bind_connections(m);
+  bind_direct_call(m);
   bind_verifier(m);
   bind_node(m);
   bind_health_monitor(m);

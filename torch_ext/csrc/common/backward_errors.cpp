@@ -4,6 +4,7 @@
 #include <torch/csrc/autograd/engine.h>
 
 #include <byzccl/error.hpp>
+#include <byzccl/wrong_result_error.hpp>
 #include <stdexcept>
 #include <utility>
 
@@ -25,6 +26,8 @@ std::exception_ptr for_torch(const std::exception_ptr& error) {
     return named("InvalidArgument", thrown);
   } catch (const MismatchError& thrown) {
     return named("MismatchError", thrown);
+  } catch (const WrongResultError& thrown) {
+    return named("WrongResultError", thrown);
   } catch (const QuorumLostError& thrown) {
     return named("QuorumLostError", thrown);
   } catch (const TransportError& thrown) {

@@ -46,6 +46,12 @@
 
 namespace byzccl::torch {
 
+/// A rank may stay out of any step, and the others would not know that in advance.
+std::weak_ptr<Communicator> with_own_plans_only(std::weak_ptr<Communicator> communicator) {
+  if (const std::shared_ptr<Communicator> open = communicator.lock()) open->forgo_plans();
+  return communicator;
+}
+
 /// The rule and ballot for the next step. The class is thread-safe.
 class StepChoices {
  public:
@@ -648,7 +654,8 @@ class ReducerHook::Impl {
 
 ReducerHook::ReducerHook(const c10d::Reducer& reducer, std::weak_ptr<Communicator> communicator,
                          ReducerHookOptions options)
-    : impl_(std::make_unique<Impl>(reducer, std::move(communicator), std::move(options))) {}
+    : impl_(std::make_unique<Impl>(reducer, with_own_plans_only(std::move(communicator)),
+                                   std::move(options))) {}
 
 ReducerHook::~ReducerHook() = default;
 

@@ -92,6 +92,7 @@ class MetSurvivors final : public recovery::Survivors {
 
 void survive(const std::shared_ptr<Communicator>& communicator,
              const c10::intrusive_ptr<c10d::Store>& store, std::optional<Job> job) {
+  communicator->forgo_plans();
   const Path path = resolve(communicator->options(), {communicator->size()}, {.survives = true});
   // An earlier run on this store may have left this key, and the others do not wait for a rank that
   // is marked as ended.

@@ -99,6 +99,8 @@ std::shared_ptr<Communicator> communicator_for(const c10::intrusive_ptr<c10d::Pr
   if (options.survive && options.find_unused_parameters)
     check({}, {.survives = true, .declared = {"finds_unused"}});
   CommunicatorOptions seeded = options.communicator;
+  seeded.tests_results = false;  // DataParallelOptions::checks_result decides.
+  seeded.prefers_plans = false;
   seeded.on_warning = [sink = job.warnings()](const Warning& warning) { sink->relay(warning); };
   if (options.history.value_or(false) && seeded.algorithm == Algorithm::kSketched &&
       !seeded.sketch_seed) {

@@ -190,7 +190,8 @@ std::shared_ptr<Communicator> connect_team(const Communicator& job,
        .max_channels =
            1,  // The GPUs are full by now, and NCCL allocates for each peer and channel.
        .job_ranks = JobRanks(job.options().job_ranks).of_each(team),
-       .on_warning = [](const Warning&) {}},  // check_replicas() would warn again of each tensor.
+       .on_warning = [](const Warning&) {},  // check_replicas() would warn again of each tensor.
+       .tests_results = false},
       job.device());
 }
 

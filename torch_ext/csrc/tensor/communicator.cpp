@@ -286,6 +286,17 @@ void Communicator::go_on(recovery::Members left, std::shared_ptr<Transport> tran
   core_.swap(core);  // the old core is destroyed after the lock is released
 }
 
+void Communicator::forgo_plans() {
+  if (!std::exchange(options_.prefers_plans, false) || device_.is_cpu()) return;
+  const c10::DeviceGuard guard(device_);
+  const std::scoped_lock lock(*turn_, core_mutex_);
+  const std::shared_ptr<Transport> transport = transport_.lock();
+  CommunicatorOptions options = options_;
+  options.first_step += core_->calls();
+  core_.reset();  // A transport serves one communicator at a time.
+  core_ = std::make_shared<byzccl::Communicator>(transport, options);
+}
+
 at::Tensor Communicator::empty_like(const at::Tensor& tensor) const {
   dtype_of(tensor.scalar_type());  // throws for an unsupported dtype
   const std::shared_ptr<void> memory = core()->allocate(tensor.nbytes());

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // torch.ops.byzccl: functional operators with Meta kernels; aggregate also has a CUDA kernel. They
-// are not differentiable, so backward raises. The kernel of all_reduce is in backend/.
+// are not differentiable, so backward raises. The collectives are in backend/.
 
 #include <ATen/ops/empty.h>
 #include <torch/csrc/autograd/autograd_not_implemented_fallback.h>
@@ -145,22 +145,6 @@ at::Tensor pre_aggregate_meta(const at::Tensor& stack, std::string_view text, st
   });
 }
 
-/// Checks nothing about the group, which need not exist while a graph is traced.
-at::Tensor all_reduce_meta(
-    const at::Tensor& tensor, std::string_view rule_text, std::string_view /*group*/,
-    const std::optional<at::Tensor>& /*previous*/, std::optional<double> /*timeout*/,
-    std::optional<std::string_view> /*algorithm*/, std::optional<std::string_view> /*integrity*/,
-    std::optional<double> /*audit_rate*/, std::optional<std::int64_t> /*sketch_seed*/,
-    std::optional<std::int64_t> /*ranks_per_voter*/, std::optional<double> /*weights*/,
-    std::optional<bool> /*participating*/, std::optional<double> /*weight_cap*/,
-    std::optional<bool> /*survive*/, std::optional<bool> /*planned*/) {
-  return as_value_error([&] {
-    Rule::parse(rule_text);
-    dtype_of(c10::toRealValueType(tensor.scalar_type()));
-    return at::empty_symint(tensor.sym_sizes(), tensor.options());
-  });
-}
-
 int to_int(std::int64_t value, std::string_view name) {
   BYZCCL_CHECK(value >= 0 && value <= kMaxVectors, name, " must be in [0, ", kMaxVectors, "], got ",
                value);
@@ -215,14 +199,6 @@ TORCH_LIBRARY(byzccl, m) {
   m.def(
       "_aggregate_entries(Tensor[] rows, int n, str rule, int own, int step, Tensor[] previous, "
       "float[]? weights=None, int[]? participating=None, float weight_cap=2.0) -> Tensor[]");
-  m.def(
-      "all_reduce(Tensor tensor, str rule, str group, Tensor? previous=None, "
-      "float? timeout=None, *, str? algorithm=None, str? integrity=None, float? audit_rate=None, "
-      "int? sketch_seed=None, int? ranks_per_voter=None, float? weights=None, "
-      "bool? participating=None, float? weight_cap=None, bool? survive=None, bool? planned=None) "
-      "-> Tensor",
-      // A CUDA graph can capture only planned calls, so Inductor must keep it out of its graphs.
-      {at::Tag::pt2_compliant_tag, at::Tag::cudagraph_unsafe});
   m.def("pre_aggregate(Tensor stack, str steps, int step=0) -> Tensor",
         {at::Tag::pt2_compliant_tag});
   m.def(
@@ -245,7 +221,6 @@ TORCH_LIBRARY_IMPL(byzccl, CUDA, m) {
 
 TORCH_LIBRARY_IMPL(byzccl, Meta, m) {
   m.impl("aggregate", &ops::aggregate_with<ops::aggregate_meta>);
-  m.impl("all_reduce", &ops::all_reduce_meta);
   m.impl("pre_aggregate", &ops::pre_aggregate_meta);
   m.impl("craft", &ops::craft_meta);
 }
@@ -253,7 +228,6 @@ TORCH_LIBRARY_IMPL(byzccl, Meta, m) {
 TORCH_LIBRARY_IMPL(byzccl, Autograd, m) {
   m.impl("aggregate", torch::autograd::autogradNotImplementedFallback());
   m.impl("_aggregate_entries", torch::autograd::autogradNotImplementedFallback());
-  m.impl("all_reduce", torch::autograd::autogradNotImplementedFallback());
   m.impl("pre_aggregate", torch::autograd::autogradNotImplementedFallback());
   m.impl("craft", torch::autograd::autogradNotImplementedFallback());
 }

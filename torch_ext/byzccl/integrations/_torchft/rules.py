@@ -66,13 +66,17 @@ def sums_for(manager: Any, rules: Rules, algorithm: str | None, sketch_seed: int
     rules.rule_for("gradients", manager._min_replica_size)  # The threat may need more groups.
     if algorithm is None:
         # Each rank gets all vectors in a ring too. These options reject a sketch_seed.
-        options = CommunicatorOptions("ring", sketch_seed=sketch_seed)
+        options = CommunicatorOptions(
+            "ring", integrity="none", sketch_seed=sketch_seed, planned=False
+        )
         return GatheredSums(manager._pg, rules.rule_for, options)
     if text_of(algorithm, "algorithm") != "sketched":
         raise InvalidArgument(
             f'algorithm must be "sketched" or None under torchft, got {algorithm!r}'
         )
-    options = CommunicatorOptions(algorithm, manager._timeout, sketch_seed=sketch_seed)
+    options = CommunicatorOptions(
+        algorithm, manager._timeout, "none", sketch_seed=sketch_seed, planned=False
+    )
     # The Manager would catch a later error and skip every step.
     n = manager._min_replica_size
     rule = rules.rule_for("gradients", n)
