@@ -35,3 +35,11 @@ def test_a_missing_highway_is_named_with_its_package(tmp_path: Path) -> None:
     command = [cmake, "-S", ROOT, "-B", tmp_path, "-DBYZCCL_CUDA=OFF", *hidden]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode != 0 and "libhwy-dev" in done.stderr, done.stderr
+
+
+def test_a_missing_nlohmann_json_is_named_with_its_package(tmp_path: Path) -> None:
+    hidden = [f"-DCMAKE_FIND_ROOT_PATH={tmp_path}", "-DCMAKE_FIND_ROOT_PATH_MODE_INCLUDE=ONLY"]
+    cmake = Path(sys.executable).with_name("cmake")
+    command = [cmake, "-S", ROOT, "-B", tmp_path, "-DBYZCCL_HIGHWAY=OFF", *hidden]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode != 0 and "nlohmann-json3-dev" in done.stderr, done.stderr
