@@ -5,19 +5,12 @@ project(cpp_loop LANGUAGES CXX)
 if(NOT TARGET byzccl::torch)  # byzccl's own tests include this project.
   find_package(byzccl 0.8 REQUIRED COMPONENTS torch)
 endif()
-find_package(ZLIB REQUIRED GLOBAL)  # The pictures come in compressed files.
+find_package(ZLIB REQUIRED)  # The pictures come in compressed files.
 
 add_executable(cpp_loop main.cpp)
 target_link_libraries(cpp_loop PRIVATE byzccl::torch ZLIB::ZLIB)
 add_executable(cpp_gpt gpt.cpp)
 target_link_libraries(cpp_gpt PRIVATE byzccl::torch)
-
-# This library registers torch's CUDA operators. The program uses none of its symbols, so the linker
-# must be told to keep it.
-set(torch_cuda ${BYZCCL_TORCH_ROOT}/lib/libtorch_cuda.so)
-if(EXISTS ${torch_cuda})
-  target_link_libraries(cpp_loop PRIVATE -Wl,--push-state,--no-as-needed,${torch_cuda},--pop-state)
-endif()
 
 # In byzccl's own build, the library loads its CUDA part by name.
 if(TARGET byzccl_torch_cuda)

@@ -3,8 +3,8 @@
 
 #include <algorithm>
 #include <atomic>
+#include <byzccl/launcher.hpp>
 #include <byzccl/subgroups.hpp>
-#include <charconv>
 #include <chrono>
 #include <cmath>
 #include <limits>
@@ -129,13 +129,6 @@ std::chrono::milliseconds direct_timeout(std::optional<double> given, c10d::Proc
   return std::chrono::milliseconds(std::llround(std::min(seconds * 1000, kLongest)));
 }
 
-int local_world_size() {
-  const std::string text = environment_variable("LOCAL_WORLD_SIZE");
-  int ranks = 1;
-  std::from_chars(text.data(), text.data() + text.size(), ranks);
-  return ranks;
-}
-
 /// Resolves the keywords as robustify does. A call has no history, which a recipe's filter needs.
 JobSetting direct_setting(const DirectKeywords& given, c10d::ProcessGroup& group) {
   JobOptions job{.planned = given.planned.value_or(false), .history = false};
@@ -157,9 +150,10 @@ JobSetting direct_setting(const DirectKeywords& given, c10d::ProcessGroup& group
   BYZCCL_CHECK(together == kRanksOfNode || (together >= 1 && together <= kMaxVectors),
                "ranks_per_voter must be from 1 to ", kMaxVectors, ", got ", together);
   const int known = given.ranks_per_voter ? std::max(0, static_cast<int>(together)) : 0;
-  JobSetting chosen = resolve_job(job, {.ranks = ranks,
-                                        .ranks_per_node = given.against ? local_world_size() : 1,
-                                        .ranks_per_voter = known});
+  JobSetting chosen =
+      resolve_job(job, {.ranks = ranks,
+                        .ranks_per_node = given.against ? launched_ranks_per_node() : 1,
+                        .ranks_per_voter = known});
 
   CommunicatorOptions& options = chosen.setting.options;
   if (given.ranks_per_voter) options.ranks_per_voter = static_cast<int>(together);
