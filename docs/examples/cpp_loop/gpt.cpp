@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: MIT
 // A small GPT that learns the bytes of a text in mixed precision. kUsage has the options.
 //
-//     srun --ntasks=4 --gpus-per-task=1 cpp_gpt book.txt --dtype=float16 --folder=run
-//     torchrun --nproc-per-node 4 --no-python cpp_gpt book.txt --faulty-rank=3
+//     srun --ntasks=4 --gpus-per-task=1 cpp_gpt my-book --dtype=float16 --folder=run
+//     torchrun --nproc-per-node 4 --no-python cpp_gpt my-book --faulty-rank=3
 
 #include <ATen/CPUGeneratorImpl.h>
 #include <torch/nn/init.h>

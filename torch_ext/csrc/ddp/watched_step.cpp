@@ -30,6 +30,12 @@ at::Tensor norms_of(at::TensorList tensors) {
   return at::stack(at::_foreach_norm(tensors, 2, at::toOpMathType(tensors[0].scalar_type())));
 }
 
+/// An empty tensor has no maximum.
+std::vector<at::Tensor> with_elements(std::vector<at::Tensor> tensors) {
+  std::erase_if(tensors, [](const at::Tensor& each) { return each.numel() == 0; });
+  return tensors;
+}
+
 }  // namespace
 
 void OwnGradient::add(const c10d::GradBucket& bucket, BucketFuture done) {
@@ -37,14 +43,12 @@ void OwnGradient::add(const c10d::GradBucket& bucket, BucketFuture done) {
   Bucket entry;
   entry.index = static_cast<int>(bucket.getIndex());
   entry.readable = !options_.late && !options_.altered;
-  // An empty tensor has no maximum.
-  const auto is_empty = [](const at::Tensor& tensor) { return tensor.numel() == 0; };
-  entry.parameters = bucket.getParameters();
-  std::erase_if(entry.parameters, is_empty);
+  entry.parameters = with_elements(bucket.getParameters());
   if (entry.parameters.empty()) return;
   if (options_.late && !options_.expects_outlier) return buckets_.push_back(std::move(entry));
-  std::vector<at::Tensor> gradients = gradients_of(bucket);
-  std::erase_if(gradients, is_empty);
+  // A view of each gradient takes time, and an ordinary step needs none.
+  const std::vector<at::Tensor> gradients =
+      options_.expects_outlier ? with_elements(gradients_of(bucket)) : std::vector<at::Tensor>();
   for (const at::Tensor& parameter : entry.parameters) {
     const at::Tensor& kept = parameter.grad();
     if (kept.defined() && kept.is_alias_of(bucket.getBuffer())) entry.readable = false;
@@ -53,8 +57,7 @@ void OwnGradient::add(const c10d::GradBucket& bucket, BucketFuture done) {
   if (options_.late) {
     entry.largest = at::stack(at::_foreach_norm(gradients, kInfinity));
   } else {
-    entry.buffer = bucket.getBuffer();
-    entry.parts = std::move(gradients);
+    entry.sent.emplace(bucket);
     entry.done = std::move(done);
   }
   buckets_.push_back(std::move(entry));
@@ -67,10 +70,10 @@ std::vector<bool> OwnGradient::find_finite(const Bucket& bucket) {
     for (std::int64_t i = 0; i < each.numel(); ++i) finite.push_back(each[i].item<bool>());
     return finite;
   }
-  if (!bucket.buffer.defined()) return finite;
+  if (!bucket.sent) return finite;
   for (const at::Tensor& parameter : bucket.parameters) {
     const at::Tensor& gradient = parameter.grad();
-    finite.push_back(!gradient.defined() || gradient.is_alias_of(bucket.buffer) ||
+    finite.push_back(!gradient.defined() || gradient.is_alias_of(bucket.sent->getBuffer()) ||
                      at::isfinite(gradient).all().item<bool>());
   }
   return finite;
@@ -93,16 +96,17 @@ std::optional<NotFinite> OwnGradient::find(const PreviousOutputs& names) const {
 
 at::Tensor OwnGradient::deviations(const Bucket& bucket) {
   if (!bucket.readable && !bucket.norms.defined()) return {};
-  if (bucket.parts.empty()) return read_finished(bucket.norms);
+  if (!bucket.sent) return read_finished(bucket.norms);
+  const std::vector<at::Tensor> parts = with_elements(gradients_of(*bucket.sent));
   // A non-finite aggregate may be another rank's fault, so the local norm is used in that case.
-  const at::Tensor aggregate = norms_of(bucket.parts);
+  const at::Tensor aggregate = norms_of(parts);
   if (!bucket.readable) {
     return at::where(at::isfinite(aggregate), (bucket.norms - aggregate).abs(), bucket.norms);
   }
   std::vector<at::Tensor> own;
   std::vector<at::Tensor> distances;
-  for (std::size_t i = 0; i < bucket.parts.size(); ++i) {
-    const at::Tensor& part = bucket.parts[i];
+  for (std::size_t i = 0; i < parts.size(); ++i) {
+    const at::Tensor& part = parts[i];
     const at::Tensor& kept = bucket.parameters[i].grad();
     // The bucket has the parameter's memory order, which getGradients() does not show.
     const at::Tensor parameter = as_real(bucket.parameters[i]);

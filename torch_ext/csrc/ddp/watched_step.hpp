@@ -55,13 +55,12 @@ class OwnGradient {
  private:
   struct Bucket {
     int index = 0;
-    std::vector<at::Tensor> parameters;  ///< only those with elements
-    at::Tensor largest;                  ///< [parameters] only if add() computed them
-    at::Tensor buffer;                   ///< only without `late`
-    std::vector<at::Tensor> parts;       ///< views of `buffer`, one per parameter
-    at::Tensor norms;                    ///< [parameters]; only if add() computed them
-    bool readable = false;               ///< the parameters keep the gradients that were sent
-    BucketFuture done;                   ///< only without `late`
+    std::vector<at::Tensor> parameters;    ///< only those with elements
+    at::Tensor largest;                    ///< [parameters] only if add() computed them
+    std::optional<c10d::GradBucket> sent;  ///< only without `late`
+    at::Tensor norms;                      ///< [parameters]; only if add() computed them
+    bool readable = false;                 ///< the parameters keep the gradients that were sent
+    BucketFuture done;                     ///< only without `late`
 
     bool is_returned() const { return done && done->completed(); }
   };

@@ -312,7 +312,7 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
     buffers_->undo_damage(tensors_.buffers);
     monitor_->before_backward(captures);
     warn_of_unscaled_pass();
-    precision_->run(loss, reducer_->tensors(), [&](const at::Tensor& scaled) {
+    precision_->run(loss, reducer_->tensors(), /*is_local=*/false, [&](const at::Tensor& scaled) {
       reduce(scaled);
       precision_->note_reduction();
       is_captured_ |= captures;
@@ -329,7 +329,8 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
 
 void RobustDataParallel::accumulate(const at::Tensor& loss) {
   const std::int64_t before = passes_->local_passes();
-  precision_->run(loss, reducer_->tensors(), [](const at::Tensor& scaled) { scaled.backward(); });
+  precision_->run(loss, reducer_->tensors(), /*is_local=*/true,
+                  [](const at::Tensor& scaled) { scaled.backward(); });
   scaled_passes_ += passes_->local_passes() - before;
 }
 

@@ -41,8 +41,7 @@ std::vector<at::Tensor> with_leaves_of(const at::Tensor& loss, std::vector<at::T
   return parameters;
 }
 
-/// Returns the values of the gradients that exist. They have versions of their own, because
-/// BackwardPasses takes a new version of a gradient for a write of the program.
+/// Returns the real values of the gradients that exist.
 std::vector<at::Tensor> gradients_of(const std::vector<at::Tensor>& parameters) {
   std::vector<at::Tensor> gradients;
   gradients.reserve(parameters.size());
@@ -50,15 +49,19 @@ std::vector<at::Tensor> gradients_of(const std::vector<at::Tensor>& parameters) 
     if (!each.defined() || !each.grad().defined()) continue;
     at::Tensor& gradient = each.mutable_grad();
     if (gradient.is_sparse()) gradient = gradient.coalesce();
-    gradients.push_back(
-        as_real((gradient.is_sparse() ? gradient._values() : gradient).variable_data()));
+    gradients.push_back(as_real(gradient.is_sparse() ? gradient._values() : gradient));
   }
   return gradients;
 }
 
-void multiply_gradients(const std::vector<at::Tensor>& parameters, double factor) {
-  const std::vector<at::Tensor> gradients = gradients_of(parameters);
+/// After a local pass, BackwardPasses would take a new version of a gradient for a write of the
+/// program, and wait for the device.
+void multiply_gradients(const std::vector<at::Tensor>& parameters, double factor,
+                        bool keeps_versions) {
+  std::vector<at::Tensor> gradients = gradients_of(parameters);
   if (gradients.empty()) return;
+  if (keeps_versions)
+    std::ranges::transform(gradients, gradients.begin(), &at::Tensor::variable_data);
   // With a number, the CPU would make and cast a tensor of it for each gradient.
   if (std::ranges::all_of(gradients, &at::Tensor::is_cpu))
     return at::_foreach_mul_(gradients, at::scalar_tensor(factor, at::kFloat));
@@ -142,19 +145,19 @@ void LoopPrecision::load(std::optional<LossScale> scale) {
 /// The pass may repair the scale. Its result then has the scale of the other ranks, so the factor
 /// is read again.
 void LoopPrecision::run(const at::Tensor& loss, const std::vector<at::Tensor>& parameters,
-                        const std::function<void(const at::Tensor&)>& pass) {
+                        bool is_local, const std::function<void(const at::Tensor&)>& pass) {
   if (!scales()) return pass(loss);
   before_update_.reset();
   const std::vector<at::Tensor> leaves = with_leaves_of(loss, parameters);
-  multiply_gradients(leaves, factor());
+  multiply_gradients(leaves, factor(), is_local);
   try {
     const at::AutoGradMode with_gradients(true);
     pass(loss * factor());
   } catch (...) {
-    multiply_gradients(leaves, 1 / factor());
+    multiply_gradients(leaves, 1 / factor(), is_local);
     throw;
   }
-  multiply_gradients(leaves, 1 / factor());
+  multiply_gradients(leaves, 1 / factor(), is_local);
 }
 
 /// Only a reduced gradient is the same on all ranks, so no other may change the scale.

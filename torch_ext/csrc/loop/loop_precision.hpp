@@ -35,7 +35,8 @@ class LoopPrecision {
 
   /// Calls `pass` with the scaled loss. It must write only the gradients of the `parameters` and of
   /// the leaves of the loss.
-  void run(const at::Tensor& loss, const std::vector<at::Tensor>& parameters,
+  /// @param is_local  whether no reduction ends the pass
+  void run(const at::Tensor& loss, const std::vector<at::Tensor>& parameters, bool is_local,
            const std::function<void(const at::Tensor&)>& pass);
   void note_reduction() { has_new_gradients_ = true; }
   /// Returns whether the update of these parameters must be skipped, and adapts the scale. If it
