@@ -30,7 +30,7 @@ constexpr int kWarmUp = 3;
 
 /// Each of the two parameters has its own optimizer, so an update takes two calls of step().
 struct Loop {
-  explicit Loop(const bt::World& world, std::int64_t verify_every = 0)
+  explicit Loop(const bt::World& world, std::int64_t verify_every = 0, const bt::MixedPrecision& precision = {})
       : x(at::full({4, 8}, 1 + world.rank / 10.0).to(world.device)),
         factor(at::ones({}).to(world.device)) {
     model->weight.data().fill_(0.1);
@@ -41,6 +41,7 @@ struct Loop {
       options.verify = {.every = verify_every};
       options.on_fault = bt::OnFault::kWarn;
     }
+    options.mixed_precision = precision;
     options.communicator.on_warning = [this](const auto& warning) { codes.insert(warning.code); };
     replica.emplace(model, world.group, options);
     for (int each = 0; each < kWarmUp; ++each) step();
@@ -48,7 +49,7 @@ struct Loop {
 
   void pass() {
     model->zero_grad(/*set_to_none=*/false);
-    replica->backward(model(x).square().mean() * factor);
+    replica->backward(replica->autocast([&] { return model(x); }).square().mean() * factor);
   }
 
   void update() {
@@ -78,11 +79,11 @@ struct Loop {
   at::cuda::CUDAGraph graph;  // It must be destroyed before the replica.
 };
 
-json replay_healthy_steps(const bt::World& world) {
+json replay_healthy_steps(const bt::World& world, const bt::MixedPrecision& precision) {
   constexpr int kSteps = 6;
-  Loop ordinary(world);
+  Loop ordinary(world, /*verify_every=*/0, precision);
   for (int step = 0; step < kSteps; ++step) ordinary.step();
-  Loop replayed(world);
+  Loop replayed(world, /*verify_every=*/0, precision);
   replayed.capture([&] { replayed.step(); });
   for (int step = 0; step < kSteps; ++step) replayed.graph.replay();
   replayed.replica->poll();
@@ -133,7 +134,8 @@ int main(int argc, char** argv) try {
   // A graph cannot capture the default stream.
   const c10::cuda::CUDAStreamGuard guard(c10::cuda::getStreamFromPool(false, world.device.index()));
   json results;
-  results["healthy"] = replay_healthy_steps(world);
+  results["healthy"] = replay_healthy_steps(world, {});
+  results["bfloat16"] = replay_healthy_steps(world, {.compute = at::kBFloat16, .clip_norm = 0.1});
   results["beside"] = update_beside_replays(world);
   results["lost"] = lose_updates_among_replays(world);
   if (world.rank == 0) std::ofstream(argv[1]) << results << '\n';

@@ -79,6 +79,7 @@ def test_a_graph_replays_the_steps_of_a_loop(tmp_path):
     subprocess.run([*launcher(), REPLAYED_LOOP, path], check=True, timeout=LIMIT)
     results = json.loads(path.read_text())
     assert results["healthy"] == {"is_equal": True, "codes": ["replays-unseen"]}
+    assert results["bfloat16"] == results["healthy"]  # So autocast and clipping wait for no device.
     assert results["beside"] == {"non_finite_updates": 3, "is_finite": True}
     lost = results["lost"]
     assert "updates-lost" in lost["codes"]
