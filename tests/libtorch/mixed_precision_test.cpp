@@ -79,6 +79,8 @@ TEST_CASE("a pass without the loss scale gives the right gradient, and a warning
     return on_ranks([&](Rank& rank) {
       RobustDataParallel& replica = rank.start(in_float16(1024));
       optim::SGD optimizer(rank.model->parameters(), 1);
+      cast_loss(rank, 2).backward();  // It does not count, because its gradients are cleared.
+      optimizer.zero_grad();
       is_plain ? cast_loss(rank, 0).backward() : replica.accumulate(cast_loss(rank, 0));
       replica.backward(cast_loss(rank, 1));
       replica.step(optimizer);
@@ -87,6 +89,7 @@ TEST_CASE("a pass without the loss scale gives the right gradient, and a warning
   const std::vector<Rank> plain = train(true), scaled = train(false);
   CHECK(relative_error(plain[0].weights(), scaled[0].weights()) < 1e-3);
   CHECK(plain[0].codes == std::vector<std::string>{"pass-not-scaled"});
+  CHECK(scaled[0].codes.empty());
 }
 
 TEST_CASE("an overflow skips the update of its optimizer, and halves the scale once") {
@@ -107,6 +110,19 @@ TEST_CASE("an overflow skips the update of its optimizer, and halves the scale o
   check_alike(ranks);
   CHECK(ranks[0].seen == Numbers{2, 1024, 2, 2048, 0, 1024, 2, 1024, 1, 512});
   CHECK(ranks[0].codes.empty());
+}
+
+TEST_CASE("a gradient that no replica reduces does not change the scale") {
+  for (const Rank& rank : on_ranks([](Rank& own) {
+         RobustDataParallel& replica = own.start(in_float16(1024));
+         const at::Tensor outside = at::ones({}).requires_grad_();
+         optim::SGD optimizer(std::vector{outside}, 0.1);
+         replica.backward(cast_loss(own, 0) + outside * (own.number == 1 ? INFINITY : 0));
+         replica.step(optimizer);
+         own.seen = {replica.loss_scale(), outside.item<double>()};
+       })) {
+    CHECK(rank.seen == Numbers{1024, 1});
+  }
 }
 
 TEST_CASE("step() clips the true gradient") {

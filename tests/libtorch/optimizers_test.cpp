@@ -49,7 +49,10 @@ class Secretive : public optim::Optimizer {
   std::array<std::int64_t, 6> counts_{};
 };
 
-/// It writes its members as torch's own optimizers once did, with the counts as new tensors.
+/// No name tells to which parameter a tensor belongs.
+std::string name_of(std::size_t index) { return std::string(6 - index, 'm'); }
+
+/// It writes its members, with the counts as new tensors.
 class WithSave : public Secretive {
  public:
   using Secretive::Secretive;
@@ -57,16 +60,32 @@ class WithSave : public Secretive {
   void save(OutputArchive& archive) const override {
     auto& self = const_cast<WithSave&>(*this);
     for (std::size_t i = 0; i < 6; ++i) {
-      archive.write(concat("momenta/", i), self.momentum(i), /*is_buffer=*/true);
+      archive.write(name_of(i), self.momentum(i), /*is_buffer=*/true);
       archive.write(concat("counts/", i), at::scalar_tensor(self.count(i), at::kLong), true);
     }
   }
   void load(InputArchive& archive) override {
     for (std::size_t i = 0; i < 6; ++i) {
       at::Tensor number;
-      archive.read(concat("momenta/", i), momentum(i), /*is_buffer=*/true);
+      archive.read(name_of(i), momentum(i), /*is_buffer=*/true);
       archive.read(concat("counts/", i), number, /*is_buffer=*/true);
       count(i) = number.item<std::int64_t>();
+    }
+  }
+};
+
+/// Its states have no serialize(), and its save() writes copies.
+class WithCopies : public WithSave {
+ public:
+  explicit WithCopies(const std::vector<at::Tensor>& parameters) : WithSave(parameters) {
+    state_[parameters[0].unsafeGetTensorImpl()] = std::make_unique<optim::OptimizerParamState>();
+  }
+
+  void save(OutputArchive& archive) const override {
+    auto& self = const_cast<WithCopies&>(*this);
+    for (std::size_t i = 0; i < 6; ++i) {
+      archive.write(name_of(i), self.momentum(i).clone(), /*is_buffer=*/true);
+      archive.write(concat("counts/", i), at::scalar_tensor(self.count(i), at::kLong), true);
     }
   }
 };
@@ -107,6 +126,7 @@ class WithStates : public Secretive {
 std::unique_ptr<Secretive> own_optimizer(const Rank& rank, int variant) {
   std::unique_ptr<Secretive> optimizer = std::make_unique<WithStates>(rank.model->parameters());
   if (variant % 2 == 1) optimizer = std::make_unique<WithSave>(rank.model->parameters());
+  if (variant == 4) optimizer = std::make_unique<WithCopies>(rank.model->parameters());
   optimizer->replaces_tensors = variant >= 2;
   return optimizer;
 }
@@ -125,7 +145,7 @@ at::Tensor& second_moment(optim::Adam& adam, const at::Tensor& parameter) {
 }
 
 TEST_CASE("the tensors and numbers of a program's own optimizer are repaired") {
-  const int variant = GENERATE(0, 1, 2, 3);
+  const int variant = GENERATE(0, 1, 2, 3, 4);
   const bool is_healthy = GENERATE(true, false);
   CAPTURE(variant, is_healthy);
   const auto ranks = on_ranks([&](Rank& rank) {
@@ -171,6 +191,19 @@ TEST_CASE("a state that cannot be read gives one warning, and makes no step clea
   CHECK(ranks[0].codes == Codes{"optimizer-unreadable"});
   CHECK(ranks[0].clean == std::nullopt);
   CHECK(ranks[0].seen == std::vector<double>{1});  // The program must still save.
+}
+
+TEST_CASE("an optimizer is not judged while float16 skips its first updates") {
+  const auto ranks = on_ranks([](Rank& rank) {
+    rank.start({.mixed_precision = {.compute = at::kHalf}});
+    WithStates optimizer(rank.model->parameters());
+    rank.replica->backward(rank.loss(0) * INFINITY);
+    rank.replica->step(optimizer);
+    train(rank, 7, {&optimizer});
+  });
+  check_alike(ranks);
+  CHECK(ranks[0].codes.empty());
+  CHECK(ranks[0].clean == 5);
 }
 
 TEST_CASE("each optimizer of a parameter is inspected and repaired") {

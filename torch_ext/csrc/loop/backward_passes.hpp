@@ -35,6 +35,10 @@ class BackwardPasses {
   bool has_local_update();
   /// Runs a pass that is not local. Returns the trainable parameters that it has not reached.
   std::vector<std::string> run(const at::Tensor& loss);
+  /// Whether the gradients of a local pass are still as it has left them.
+  bool has_local_gradients() const {
+    return at_local_pass_.values.defined() && stamps() == stamps_;
+  }
   /// The number of local passes that have accumulated a gradient.
   std::int64_t local_passes() const { return local_passes_; }
   /// Whether the parameters have changed since a local pass that no reduction has followed.

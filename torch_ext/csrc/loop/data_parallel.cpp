@@ -328,15 +328,18 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
 }
 
 void RobustDataParallel::accumulate(const at::Tensor& loss) {
-  const std::int64_t before = passes_->local_passes();
+  warn_of_unscaled_pass();
   precision_->run(loss, reducer_->tensors(), /*is_local=*/true,
                   [](const at::Tensor& scaled) { scaled.backward(); });
-  scaled_passes_ += passes_->local_passes() - before;
+  scaled_passes_ = passes_->local_passes();
 }
 
+/// Gradients that have been cleared since do not count, such as those that a generator's pass
+/// leaves in its discriminator.
 void RobustDataParallel::warn_of_unscaled_pass() {
   const std::int64_t passes = passes_->local_passes();
-  if (precision_->scales() && std::exchange(scaled_passes_, passes) != passes)
+  if (precision_->scales() && std::exchange(scaled_passes_, passes) != passes &&
+      passes_->has_local_gradients())
     monitor_->core().tell({"pass-not-scaled"});
 }
 

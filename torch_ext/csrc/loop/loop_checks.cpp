@@ -435,11 +435,13 @@ Json LoopChecks::meet(std::int64_t step, const std::vector<std::string>& inspect
 }
 
 void LoopChecks::repair() {
-  const std::optional<replicas::RepairPlan> wanted = replicas_.take_repair();
+  std::optional<replicas::RepairPlan> wanted = replicas_.take_repair();
   if (!wanted) return;
   const Pause pause(*this);
-  const std::optional<std::string> error = replicas::repair(
-      communicator_, repair_store_, *wanted, replicas_.repairable(model_.held()), model_.buffers());
+  replicas::RepairedTensors tensors = replicas_.repairable(model_.held());
+  tensors[wanted->also.emplace_back("the optimizers' common state")] = model_.common_state();
+  const std::optional<std::string> error =
+      replicas::repair(communicator_, repair_store_, *wanted, tensors, model_.buffers());
   model_.note_repair();
   if (error && wanted->wanted.contains(communicator_.rank()))
     monitor_.say("repair-failed", {{"error", *error}}, {monitor_.ranks().own_job_rank()});
@@ -475,10 +477,11 @@ bool LoopChecks::check_model(std::int64_t step, std::chrono::milliseconds timeou
     repair();
     has_passed = inspect_now(step, timeout, /*is_final=*/true);
   }
-  const bool is_sound =
-      has_passed == true && monitor_.record().causes(OnFault::kThrowIfDamaged).empty();
-  if (is_judged && has_passed.has_value())
-    monitor_.note_judged(step, is_sound && !model_.obstacle());
+  const bool is_sound = has_passed == true &&
+                        monitor_.record().causes(OnFault::kThrowIfDamaged).empty() &&
+                        !model_.has_any(&OptimizerHandles::awaits_write_back);
+  const bool has_seen_all = !model_.obstacle() && !model_.has_any(&OptimizerHandles::has_copies);
+  if (is_judged && has_passed.has_value()) monitor_.note_judged(step, is_sound && has_seen_all);
   return is_sound;
 }
 

@@ -31,11 +31,12 @@ std::string name_in_optimizer(std::size_t group, std::size_t place) {
 }
 
 /// Several optimizers may train a parameter, and each has its own state under the same keys.
-void add_state(replicas::HeldParameter& held, std::vector<OptimizerHandles::Value>& state) {
+void add_state(std::map<std::string, at::Tensor>& all,
+               std::vector<OptimizerHandles::Value>& state) {
   for (OptimizerHandles::Value& value : state) {
     std::string key = value.key;
-    for (int use = 2; held.state.contains(key); ++use) key = concat(value.key, " (", use, ")");
-    held.state[key] = value.view();
+    for (int use = 2; all.contains(key); ++use) key = concat(value.key, " (", use, ")");
+    all[key] = value.view();
   }
 }
 
@@ -99,9 +100,12 @@ replicas::HeldParameters LoopModel::held() {
       const void* const key = each.tensor.unsafeGetTensorImpl();
       if (is_unreduced(each.tensor) && places.try_emplace(key, all.size()).second)
         all.push_back({name_in_optimizer(each.group, each.place), each.tensor, false, false});
-      if (places.contains(key)) add_state(all[places.at(key)], each.state);  // or another replica's
+      if (places.contains(key))
+        add_state(all[places.at(key)].state, each.state);  // or another replica's
     }
   }
+  for (KnownOptimizer& optimizer : optimizers_)
+    add_state(all.front().state, optimizer.handles.common());
   std::vector<at::Tensor> outside;
   for (std::size_t i = of_module; i < all.size(); ++i) outside.push_back(all[i].parameter);
   const std::vector<at::Tensor> replicated = unstepped(reducer_.replicated());
@@ -144,6 +148,17 @@ std::optional<std::string> LoopModel::obstacle() const {
   return std::nullopt;
 }
 
+std::map<std::string, at::Tensor> LoopModel::common_state() {
+  std::map<std::string, at::Tensor> all;
+  for (KnownOptimizer& optimizer : optimizers_) add_state(all, optimizer.handles.common());
+  std::erase_if(all, [](const auto& each) { return !replicas::has_plain_values(each.second); });
+  return all;
+}
+
+bool LoopModel::has_any(bool (OptimizerHandles::*property)() const) const {
+  return std::ranges::any_of(optimizers_, property, &KnownOptimizer::handles);
+}
+
 void LoopModel::note_repair() {
   for (KnownOptimizer& optimizer : optimizers_) optimizer.handles.note_repair();
 }
@@ -154,17 +169,20 @@ LoopModel::KnownOptimizer* LoopModel::find(const ::torch::optim::Optimizer& opti
   return known == optimizers_.end() ? nullptr : &*known;
 }
 
-/// A new optimizer takes the place of one with the same parameters that no longer holds a state.
-LoopModel::KnownOptimizer& LoopModel::add(::torch::optim::Optimizer& optimizer) {
-  OptimizerHandles handles(optimizer);
-  handles.update(optimizer, /*is_needed=*/true);
-  const auto is_same = [](const auto& a, const auto& b) { return a.tensor.is_same(b.tensor); };
-  for (KnownOptimizer& each : optimizers_) {
-    if (std::ranges::equal(each.handles.parameters(), handles.parameters(), is_same) &&
-        !each.handles.has_live_tensor() && !each.handles.obstacle())
-      return each = {std::move(handles)};
-  }
-  note_origins(handles);
+/// An optimizer that holds none of its tensors any more has been destroyed. One that has never had
+/// any gives way to a new one of the same parameters.
+LoopModel::KnownOptimizer& LoopModel::add(OptimizerHandles handles) {
+  bool is_successor = false;
+  std::erase_if(optimizers_, [&](const KnownOptimizer& each) {
+    const OptimizerHandles& old = each.handles;
+    if (old.has_live_tensor() || ((old.obstacle() || old.has_copies()) && !is_idle(each)))
+      return false;
+    const auto is_same = [](const auto& a, const auto& b) { return a.tensor.is_same(b.tensor); };
+    const bool is_alike = std::ranges::equal(old.parameters(), handles.parameters(), is_same);
+    is_successor |= is_alike;
+    return is_alike || old.has_stale_tensor();
+  });
+  if (!is_successor) note_origins(handles);
   return optimizers_.emplace_back(KnownOptimizer{std::move(handles)});
 }
 
@@ -172,10 +190,12 @@ void LoopModel::before_update(::torch::optim::Optimizer& optimizer) {
   if (KnownOptimizer* const known = find(optimizer)) known->handles.write_back(optimizer);
 }
 
-bool LoopModel::after_update(::torch::optim::Optimizer& optimizer, bool is_needed) {
+bool LoopModel::after_update(::torch::optim::Optimizer& optimizer, bool is_needed,
+                             bool has_stepped) {
   KnownOptimizer* const known = find(optimizer);
-  if (known != nullptr) known->handles.update(optimizer, is_needed);
-  KnownOptimizer& place = known != nullptr ? *known : add(optimizer);
+  OptimizerHandles fresh(optimizer);
+  (known != nullptr ? known->handles : fresh).update(optimizer, is_needed, has_stepped);
+  KnownOptimizer& place = known != nullptr ? *known : add(std::move(fresh));
   place.last_call = ++calls_;
   return std::all_of(&place + 1, &optimizers_.back() + 1,
                      [this](const KnownOptimizer& later) { return is_idle(later); });

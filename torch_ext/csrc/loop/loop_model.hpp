@@ -5,6 +5,7 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <optional>
 #include <string>
 #include <unordered_map>
@@ -38,8 +39,13 @@ class LoopModel {
   /// Gives the optimizer the numbers that a repair has changed.
   void before_update(::torch::optim::Optimizer& optimizer);
   /// Takes the optimizer's present state. Returns whether it is the last of those still in use.
-  /// @param is_needed  as in OptimizerHandles::update()
-  bool after_update(::torch::optim::Optimizer& optimizer, bool is_needed);
+  /// @param is_needed, has_stepped  as in OptimizerHandles::update()
+  bool after_update(::torch::optim::Optimizer& optimizer, bool is_needed, bool has_stepped);
+  /// Returns the state that belongs to no parameter. held() lists it with some parameter, but any
+  /// repair must include it.
+  std::map<std::string, at::Tensor> common_state();
+  /// Whether OptimizerHandles says that of any optimizer.
+  bool has_any(bool (OptimizerHandles::*property)() const) const;
   /// Returns why the state of an optimizer cannot be read, if one in use is like that.
   std::optional<std::string> obstacle() const;
   /// Returns the names of the optimizer's parameters that have a gradient, belong to no replica,
@@ -64,7 +70,7 @@ class LoopModel {
                                     const ::torch::optim::Optimizer* further = nullptr) const;
   void note_origins(const OptimizerHandles& optimizer);
   KnownOptimizer* find(const ::torch::optim::Optimizer& optimizer);
-  KnownOptimizer& add(::torch::optim::Optimizer& optimizer);
+  KnownOptimizer& add(OptimizerHandles handles);
 
   const NamedTensors& parameters_;
   const NamedTensors& buffers_;

@@ -382,14 +382,16 @@ std::int64_t LoopMonitor::guard_update() {
 
 bool LoopMonitor::step(::torch::optim::Optimizer& optimizer) {
   const std::vector<at::Tensor> parameters = before_update(optimizer);
-  const bool skips = replica_.precision.skips(parameters);
+  // Any other gradient may overflow on this rank alone, and is left to the guard.
+  const auto is_reduced = [this](const at::Tensor& each) { return replica_.reducer.has(each); };
+  const bool skips = replica_.precision.skips(parameters, is_reduced);
   if (!skips) {
     replica_.precision.clip(parameters);
     updates_.guard(parameters, steps());
   }
   updates_.end_update(steps(), skips);
   if (!skips) optimizer.step();
-  after_update(optimizer, /*has_closure=*/false);
+  after_update(optimizer, /*has_closure=*/false, /*has_stepped=*/!skips);
   return !skips;
 }
 
@@ -411,7 +413,7 @@ at::Tensor LoopMonitor::step(::torch::optim::Optimizer& optimizer,
     return own;
   });
   updates_.end_update(steps());
-  after_update(optimizer, /*has_closure=*/true);
+  after_update(optimizer, /*has_closure=*/true, /*has_stepped=*/true);
   return loss;
 }
 
@@ -425,8 +427,10 @@ std::vector<at::Tensor> LoopMonitor::before_update(::torch::optim::Optimizer& op
   return parameters;
 }
 
-void LoopMonitor::after_update(::torch::optim::Optimizer& optimizer, bool has_closure) {
-  const bool is_last = model_.after_update(optimizer, has_closure || checks_.needs_model());
+void LoopMonitor::after_update(::torch::optim::Optimizer& optimizer, bool has_closure,
+                               bool has_stepped) {
+  const bool is_last =
+      model_.after_update(optimizer, has_closure || checks_.needs_model(), has_stepped);
   const std::optional<std::string> obstacle =
       has_warned_of_obstacle_ || is_known(optimizer) ? std::nullopt : model_.obstacle();
   if (obstacle) {

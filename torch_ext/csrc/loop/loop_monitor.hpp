@@ -111,7 +111,7 @@ class LoopMonitor final : private health::Host {
   void note_capture();
   /// Returns the optimizer's parameters.
   std::vector<at::Tensor> before_update(::torch::optim::Optimizer& optimizer);
-  void after_update(::torch::optim::Optimizer& optimizer, bool has_closure);
+  void after_update(::torch::optim::Optimizer& optimizer, bool has_closure, bool has_stepped);
   void note_optimizer(::torch::optim::Optimizer& optimizer);
 
   const Replica replica_;

@@ -9,6 +9,7 @@
 #include <algorithm>
 #include <byzccl/error.hpp>
 #include <cmath>
+#include <iterator>
 #include <utility>
 
 #include "torch_ext/csrc/common/as_real.hpp"
@@ -161,9 +162,12 @@ void LoopPrecision::run(const at::Tensor& loss, const std::vector<at::Tensor>& p
 }
 
 /// Only a reduced gradient is the same on all ranks, so no other may change the scale.
-bool LoopPrecision::skips(const std::vector<at::Tensor>& parameters) {
+bool LoopPrecision::skips(const std::vector<at::Tensor>& parameters,
+                          const std::function<bool(const at::Tensor&)>& counts) {
   if (!scales()) return false;
-  const bool overflows = !std::ranges::all_of(torch::largest_magnitudes(gradients_of(parameters)),
+  std::vector<at::Tensor> tested;
+  std::ranges::copy_if(parameters, std::back_inserter(tested), counts);
+  const bool overflows = !std::ranges::all_of(torch::largest_magnitudes(gradients_of(tested)),
                                               [](double size) { return std::isfinite(size); });
   if (std::exchange(has_new_gradients_, false)) {
     const LossScale scale = before_update_.emplace(read());

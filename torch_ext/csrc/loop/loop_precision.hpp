@@ -41,7 +41,9 @@ class LoopPrecision {
   void note_reduction() { has_new_gradients_ = true; }
   /// Returns whether the update of these parameters must be skipped, and adapts the scale. If it
   /// scales, it waits for the device once.
-  bool skips(const std::vector<at::Tensor>& parameters);
+  /// @param counts  whether the gradient of a parameter takes part in that decision
+  bool skips(const std::vector<at::Tensor>& parameters,
+             const std::function<bool(const at::Tensor&)>& counts);
   /// It waits for no device.
   void clip(const std::vector<at::Tensor>& parameters) const;
 

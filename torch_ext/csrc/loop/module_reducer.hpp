@@ -37,6 +37,10 @@ class ModuleReducer {
   /// The parameters of that Reducer. Tied ones appear once.
   NamedTensors managed() const;
   const std::vector<at::Tensor>& tensors() const { return reducer_->parameters(); }
+  /// Whether it is one of the module's parameters.
+  bool has(const at::Tensor& tensor) const {
+    return addresses_.contains(tensor.unsafeGetTensorImpl());
+  }
   /// The parameters that have ever been managed, except for DataParallelOptions::may_differ.
   NamedTensors replicated() const;
 

@@ -6,6 +6,8 @@
 
 #include <algorithm>
 #include <bit>
+#include <string_view>
+#include <unordered_set>
 #include <utility>
 
 #include "torch_ext/csrc/loop/serialized_state.hpp"
@@ -54,28 +56,38 @@ at::Tensor OptimizerHandles::Value::view() {
   return tensor.defined() ? tensor : at::from_blob(&number, {}, at::kLong);
 }
 
+bool OptimizerHandles::has_any(const std::function<bool(const Value&)>& predicate) const {
+  return std::ranges::any_of(common_, predicate) ||
+         std::ranges::any_of(parameters_, [&](const Parameter& each) {
+           return std::ranges::any_of(each.state, std::cref(predicate));
+         });
+}
+
 bool OptimizerHandles::has_live_tensor() const {
-  return std::ranges::any_of(parameters_, [](const Parameter& each) {
-    return std::ranges::any_of(each.state, [](const Value& value) {
-      return is_shared_memory(value) && !is_only_handle(value.tensor);
-    });
-  });
+  return has_any([](const Value& x) { return is_shared_memory(x) && !is_only_handle(x.tensor); });
 }
 
 bool OptimizerHandles::has_stale_tensor() const {
-  return std::ranges::any_of(parameters_, [](const Parameter& each) {
-    return std::ranges::any_of(each.state, [](const Value& value) {
-      return is_shared_memory(value) && is_only_handle(value.tensor);
-    });
-  });
+  return has_any([](const Value& x) { return is_shared_memory(x) && is_only_handle(x.tensor); });
 }
 
-void OptimizerHandles::update(Optimizer& optimizer, bool is_needed) {
+bool OptimizerHandles::has_copies() const {
+  return has_any([](const Value& x) { return x.seen_tensor.defined() && x.tensor.numel() > 1; });
+}
+
+std::vector<OptimizerHandles::Value>& OptimizerHandles::state_at(
+    std::optional<std::size_t> parameter) {
+  return parameter ? parameters_.at(*parameter).state : common_;
+}
+
+void OptimizerHandles::update(Optimizer& optimizer, bool is_needed, bool has_stepped) {
   is_repaired_ = false;
   is_needed |= update_parameters(optimizer);
   is_needed |= std::exchange(states_, optimizer.state().size()) != optimizer.state().size();
   if (is_known(optimizer)) return update_known(optimizer);
   if (parameters_.empty() || is_capturing(parameters_.front().tensor.device())) return;
+  if (!has_stepped_ && !has_stepped) return;
+  is_needed |= !std::exchange(has_stepped_, true);
   if (is_needed || has_stale_tensor()) update_serialized(optimizer);
 }
 
@@ -97,6 +109,7 @@ bool OptimizerHandles::update_parameters(const Optimizer& optimizer) {
 }
 
 void OptimizerHandles::update_known(Optimizer& optimizer) {
+  common_.clear();
   obstacle_.reset();
   for (Parameter& each : parameters_) {
     const KnownState state = state_of(optimizer, each.tensor);
@@ -120,25 +133,30 @@ void OptimizerHandles::update_known(Optimizer& optimizer) {
 }
 
 void OptimizerHandles::update_serialized(Optimizer& optimizer) {
+  common_.clear();
   for (Parameter& each : parameters_) each.state.clear();
   {
     const SerializedState state(optimizer);
     obstacle_ = state.obstacle();
-    for (const auto& [key, item] : state.values()) {
-      Value& value = parameters_.at(key.first).state.emplace_back(Value{key.second});
-      if (item.value.isTensor()) {
-        value.tensor = item.value.toTensor();
-      } else {
-        value.number = value.seen_number = bits_of(item.value);
+    // A second handle would hide that the optimizer has dropped a tensor. The values with a
+    // parameter come last, and take precedence.
+    std::unordered_set<const void*> seen;
+    for (auto next = state.values().rbegin(); next != state.values().rend(); ++next) {
+      const auto& [parameter, path] = next->first;
+      const c10::IValue& value = next->second.value;
+      if (!value.isTensor()) {
+        state_at(parameter).push_back({path, {}, {}, bits_of(value), bits_of(value)});
+      } else if (seen.insert(value.unsafeToTensorImpl()).second) {
+        state_at(parameter).push_back({path, value.toTensor()});
       }
     }
   }
-  for (Parameter& each : parameters_) {
-    for (Value& value : each.state) {  // What only the archive has held is a copy.
-      if (value.tensor.defined() && is_only_handle(value.tensor))
-        value.seen_tensor = value.tensor.detach().clone();
-    }
-  }
+  const auto note_copy = [](Value& value) {  // Only the archive has held such a tensor.
+    if (value.tensor.defined() && is_only_handle(value.tensor))
+      value.seen_tensor = value.tensor.detach().clone();
+  };
+  std::ranges::for_each(common_, note_copy);
+  for (Parameter& each : parameters_) std::ranges::for_each(each.state, note_copy);
 }
 
 void OptimizerHandles::write_back(Optimizer& optimizer) {
@@ -154,16 +172,18 @@ void OptimizerHandles::write_back(Optimizer& optimizer) {
 void OptimizerHandles::write_back_serialized(Optimizer& optimizer) {
   SerializedState state(optimizer);
   bool has_changed = false;
-  for (std::size_t index = 0; index < parameters_.size(); ++index) {
-    for (const Value& value : parameters_[index].state) {
-      const auto present = state.values().find({index, value.key});
+  const auto replace_all = [&](std::optional<std::size_t> parameter) {
+    for (const Value& value : state_at(parameter)) {
+      const auto present = state.values().find({parameter, value.key});
       if (present == state.values().end()) continue;
       if (auto other = repaired(value, present->second.value)) {
         present->second.replace(std::move(*other));
         has_changed = true;
       }
     }
-  }
+  };
+  replace_all(std::nullopt);
+  for (std::size_t index = 0; index < parameters_.size(); ++index) replace_all(index);
   try {
     if (has_changed) state.load();
   } catch (const c10::Error&) {  // It has no load(). The next check shows whether that matters.

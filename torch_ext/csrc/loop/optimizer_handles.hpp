@@ -7,9 +7,9 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <string>
-#include <string_view>
 #include <vector>
 
 #include "torch_ext/csrc/elastic/optimizer_state.hpp"
@@ -43,14 +43,22 @@ class OptimizerHandles {
   bool is_of(const ::torch::optim::Optimizer& optimizer) const { return address_ == &optimizer; }
   std::vector<Parameter>& parameters() { return parameters_; }
   const std::vector<Parameter>& parameters() const { return parameters_; }
+  /// What the optimizer keeps for no particular parameter, as far as one can tell.
+  std::vector<Value>& common() { return common_; }
   /// Why some of the state may be missing.
   const std::optional<std::string>& obstacle() const { return obstacle_; }
   /// Whether the optimizer still holds one of the tensors.
   bool has_live_tensor() const;
+  /// Whether it has dropped one.
+  bool has_stale_tensor() const;
+  /// Whether its save() gives copies of more than single numbers. They are current only in a check.
+  bool has_copies() const;
+  bool awaits_write_back() const { return is_repaired_ && has_copies(); }
 
   /// Takes the present state. For torch's own optimizers, that only compares pointers. Any other
   /// must serialize its state, which it does only if it has replaced a tensor, or `is_needed`.
-  void update(::torch::optim::Optimizer& optimizer, bool is_needed);
+  /// Before its first step(), it may not be ready for that.
+  void update(::torch::optim::Optimizer& optimizer, bool is_needed, bool has_stepped);
   void note_repair() { is_repaired_ = true; }
   /// Gives the optimizer the copies that a repair has changed, unless it has other values by now.
   void write_back(::torch::optim::Optimizer& optimizer);
@@ -61,12 +69,15 @@ class OptimizerHandles {
   void update_known(::torch::optim::Optimizer& optimizer);
   void update_serialized(::torch::optim::Optimizer& optimizer);
   void write_back_serialized(::torch::optim::Optimizer& optimizer);
-  bool has_stale_tensor() const;
+  bool has_any(const std::function<bool(const Value&)>& predicate) const;
+  std::vector<Value>& state_at(std::optional<std::size_t> parameter);
 
   const void* address_;
   std::vector<Parameter> parameters_;
+  std::vector<Value> common_;
   std::size_t states_ = 0;  // the size of Optimizer::state()
   std::optional<std::string> obstacle_;
+  bool has_stepped_ = false;
   bool is_repaired_ = false;
 };
 

@@ -1,13 +1,10 @@
 // SPDX-License-Identifier: MIT
 #include "torch_ext/csrc/loop/serialized_state.hpp"
 
-#include <c10/util/Type.h>
 #include <torch/serialize/input-archive.h>
 
-#include <algorithm>
 #include <byzccl/error.hpp>
 #include <cstdint>
-#include <typeinfo>
 
 #include "torch_ext/csrc/common/message_of.hpp"
 
@@ -71,7 +68,6 @@ SerializedState::SerializedState(::torch::optim::Optimizer& optimizer) : optimiz
     for (const at::Tensor& each : group.params()) {
       const auto address = reinterpret_cast<std::uintptr_t>(each.unsafeGetTensorImpl());
       by_address_.emplace(std::to_string(address), parameters.size());
-      by_shape_[each.sizes().vec()].push_back(parameters.size());
       parameters.push_back(each);
     }
   }
@@ -86,6 +82,7 @@ SerializedState::SerializedState(::torch::optim::Optimizer& optimizer) : optimiz
     whole_.reset();
     if (optimizer.state().empty()) obstacle_ = "its save() has failed: " + message_of(error);
   }
+  const bool has_saved = !values_.empty();  // Then a state needs no serialize().
   for (std::size_t i = 0; i < parameters.size(); ++i) {
     const auto state = optimizer.state().find(parameters[i].unsafeGetTensorImpl());
     if (state == optimizer.state().end() || !state->second) continue;
@@ -96,10 +93,10 @@ SerializedState::SerializedState(::torch::optim::Optimizer& optimizer) : optimiz
     try {
       Archive archive;
       state->second->serialize(archive);
-      if (is_empty(archive)) obstacle_ = "the serialize() of a state writes nothing";
+      if (is_empty(archive) && !has_saved) obstacle_ = "the serialize() of a state writes nothing";
       list(parts_.emplace_back(state->second.get(), std::move(archive)).second, i);
     } catch (const std::exception& error) {
-      obstacle_ = "the serialize() of a state has failed: " + message_of(error);
+      if (!has_saved) obstacle_ = "the serialize() of a state has failed: " + message_of(error);
       return;
     }
   }
@@ -123,24 +120,10 @@ void SerializedState::list(Archive& archive, std::optional<std::size_t> paramete
         open.push_back({item.parameter, path, std::move(member)});
       }
     }
-    add(item.parameter, item.path, std::move(item.value));
+    const c10::IValue& value = item.value.value;
+    if (value.isInt() || value.isDouble() || (value.isTensor() && value.toTensor().defined()))
+      values_.try_emplace({item.parameter, item.path}, std::move(item.value));
   }
-}
-
-/// A program keeps its tensors in the order of the parameters, under paths such as "momenta/3". A
-/// wrong choice of the parameter changes only whether the tensor is repaired together with it.
-void SerializedState::add(std::optional<std::size_t> parameter, const std::string& path,
-                          Value value) {
-  const bool is_tensor = value.value.isTensor() && value.value.toTensor().defined();
-  if (!is_tensor && !value.value.isInt() && !value.value.isDouble()) return;
-  if (!parameter && is_tensor) {
-    const auto alike = by_shape_.find(value.value.toTensor().sizes().vec());
-    std::string series = path;
-    std::erase_if(series, [](char letter) { return letter >= '0' && letter <= '9'; });
-    if (alike != by_shape_.end())
-      parameter = alike->second[taken_[{series, alike->first}]++ % alike->second.size()];
-  }
-  values_.try_emplace({parameter.value_or(0), path}, std::move(value));
 }
 
 void SerializedState::load() {

@@ -24,9 +24,9 @@ class SerializedState {
     c10::IValue value;                         ///< a tensor, an integer or a double
     std::function<void(c10::IValue)> replace;  ///< It changes only what load() gives.
   };
-  /// The index of a parameter in all groups, and the path within the archive. A value that the
-  /// optimizer keeps outside of state() counts for a parameter of its shape, or else for the first.
-  using Key = std::pair<std::size_t, std::string>;
+  /// The index of a parameter in all groups, and the path within the archive. What the optimizer
+  /// keeps outside of state() has no parameter.
+  using Key = std::pair<std::optional<std::size_t>, std::string>;
 
   /// The optimizer must outlive it.
   explicit SerializedState(::torch::optim::Optimizer& optimizer);
@@ -41,12 +41,9 @@ class SerializedState {
   using Archive = ::torch::serialize::OutputArchive;
 
   void list(Archive& archive, std::optional<std::size_t> parameter);
-  void add(std::optional<std::size_t> parameter, const std::string& path, Value value);
 
   ::torch::optim::Optimizer& optimizer_;
   std::map<std::string, std::size_t> by_address_;  // under which torch's save() writes a state
-  std::map<std::vector<std::int64_t>, std::vector<std::size_t>> by_shape_;
-  std::map<std::pair<std::string, std::vector<std::int64_t>>, std::size_t> taken_;
   std::optional<Archive> whole_;
   std::vector<std::pair<::torch::optim::OptimizerParamState*, Archive>> parts_;
   std::map<Key, Value> values_;
