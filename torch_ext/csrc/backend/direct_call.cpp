@@ -150,10 +150,10 @@ JobSetting direct_setting(const DirectKeywords& given, c10d::ProcessGroup& group
   BYZCCL_CHECK(together == kRanksOfNode || (together >= 1 && together <= kMaxVectors),
                "ranks_per_voter must be from 1 to ", kMaxVectors, ", got ", together);
   const int known = given.ranks_per_voter ? std::max(0, static_cast<int>(together)) : 0;
+  // Each call comes here, so it reads the launcher's variables only if voters may be whole nodes.
+  const int per_node = given.against && ranks > kMaxVectors ? launched_ranks_per_node() : 1;
   JobSetting chosen =
-      resolve_job(job, {.ranks = ranks,
-                        .ranks_per_node = given.against ? launched_ranks_per_node() : 1,
-                        .ranks_per_voter = known});
+      resolve_job(job, {.ranks = ranks, .ranks_per_node = per_node, .ranks_per_voter = known});
 
   CommunicatorOptions& options = chosen.setting.options;
   if (given.ranks_per_voter) options.ranks_per_voter = static_cast<int>(together);
