@@ -11,6 +11,7 @@
 #include <byzccl/rules/team.hpp>
 #include <cstddef>
 #include <cstdint>
+#include <vector>
 
 namespace byzccl::rules {
 
@@ -69,9 +70,24 @@ BYZCCL_HD inline void sort_neighbors(Solo team, int n, const double* D, std::uin
 
 /// The same for n > kMaxVectors. These lists take twice the bytes.
 inline void sort_neighbors(Solo /*team*/, int n, const double* D, std::uint16_t* neighbors) {
+  constexpr LineKey kRows = kMaxCpuVectors - 1;
+  static_assert((kMaxCpuVectors & kRows) == 0);
+  std::vector<LineKey> from(padded_keys(n));
+  std::vector<LineKey> to(from.size());
   for (int i = 0; i < n; ++i, D += n, neighbors += n) {
-    for (int j = 0; j < n - 1; ++j) neighbors[j] = static_cast<std::uint16_t>(j + (j >= i));
-    std::sort(neighbors, neighbors + n - 1, [D](int a, int b) { return is_nearer(D, a, b); });
+    const LineKey* const keys = sort_keys<kRows>(D, n, from.data(), to.data());
+    const auto precedes = [D](int a, int b) { return is_nearer(D, a, b); };
+    std::uint16_t* end = neighbors;
+    for (int k = 0; k < n;) {
+      // The keys cannot order values that differ only in their last 12 bits. There may be too many
+      // of those for an insertion sort.
+      std::uint16_t* const run = end;
+      for (const LineKey last = keys[k] | kRows; k < n && keys[k] <= last; ++k) {
+        const auto row = static_cast<std::uint16_t>(keys[k] & kRows);
+        if (row != i) *end++ = row;
+      }
+      if (!std::is_sorted(run, end, precedes)) std::sort(run, end, precedes);
+    }
   }
 }
 

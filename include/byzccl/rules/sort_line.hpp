@@ -17,14 +17,10 @@ BYZCCL_HD inline bool is_nearer(const double* line, int a, int b) {
   return line[a] < line[b] || (line[a] == line[b] && a < b);
 }
 
-/// The leading 56 bits of a value >= 0, which order like the value, then the row.
+/// The leading bits of a value >= 0, which order like the value, then the row.
 using LineKey = std::uint64_t;
 inline constexpr LineKey kRowBits = 255;
 static_assert(kMaxVectors == kRowBits + 1);
-
-BYZCCL_HD inline LineKey line_key(double value, int row) {
-  return (std::bit_cast<LineKey>(value) & ~kRowBits) | static_cast<LineKey>(row);
-}
 
 BYZCCL_HD inline void sort_pair(LineKey& low, LineKey& high) {
   const LineKey a = low;
@@ -52,9 +48,9 @@ class Merge {
       : left_(from),
         left_last_(from + size - 1),
         right_(from + size),
-        right_last_(from + 2 * size - 1),  // NOLINT: n <= 256
+        right_last_(from + 2 * size - 1),  // NOLINT: n <= 4096
         low_(to),
-        high_(to + 2 * size - 1) {}  // NOLINT: n <= 256
+        high_(to + 2 * size - 1) {}  // NOLINT: n <= 4096
 
   BYZCCL_HD void take() {
     const bool takes_right = *right_ < *left_;
@@ -81,7 +77,7 @@ BYZCCL_HD inline void merge_runs(const LineKey* from, int size, int run, LineKey
   int first = 0;
   for (; first + 4 * run <= size; first += 4 * run) {
     Merge one(from + first, run, to + first);
-    Merge other(from + first + 2 * run, run, to + first + 2 * run);  // NOLINT: n <= 256
+    Merge other(from + first + 2 * run, run, to + first + 2 * run);  // NOLINT: n <= 4096
     for (int k = 0; k < run; ++k) {
       one.take();
       other.take();
@@ -92,20 +88,34 @@ BYZCCL_HD inline void merge_runs(const LineKey* from, int size, int run, LineKey
   for (int k = 0; k < run; ++k) last.take();
 }
 
-/// Writes to nearest [n - 1] the rows other than i, sorted by value with ties going to the lower
-/// row, or all n rows if i = -1. No value may be NaN or negative.
-BYZCCL_HD inline void sort_line(const double* line, int n, int i, std::uint8_t* nearest) {
-  LineKey keys[2][kMaxVectors];
-  LineKey* from = keys[0];
-  LineKey* to = keys[1];
+/// The number of keys that are sorted for a line of n values.
+BYZCCL_HD inline int padded_keys(int n) {
+  return n < 4 ? 4 : static_cast<int>(std::bit_ceil(static_cast<unsigned>(n)));
+}
+
+/// Returns the sorted keys of a line, which have their rows in the bits kRows. They are in `from`
+/// or in `to`, both [padded_keys(n)].
+template <LineKey kRows>
+BYZCCL_HD const LineKey* sort_keys(const double* line, int n, LineKey* from, LineKey* to) {
   constexpr int kFour = 4;
-  const int size = n < kFour ? kFour : static_cast<int>(std::bit_ceil(static_cast<unsigned>(n)));
-  for (int j = 0; j < size; ++j) from[j] = line_key(j < n ? line[j] : kInfinity, j);
+  const int size = padded_keys(n);
+  for (int j = 0; j < size; ++j) {
+    const double value = j < n ? line[j] : kInfinity;
+    from[j] = (std::bit_cast<LineKey>(value) & ~kRows) | static_cast<LineKey>(j);
+  }
   for (int first = 0; first < size; first += kFour) sort_four(from + first);
   for (int run = kFour; run < size; run *= 2) {
     merge_runs(from, size, run, to);
     std::swap(from, to);
   }
+  return from;
+}
+
+/// Writes to nearest [n - 1] the rows other than i, sorted by value with ties going to the lower
+/// row, or all n rows if i = -1. No value may be NaN or negative.
+BYZCCL_HD inline void sort_line(const double* line, int n, int i, std::uint8_t* nearest) {
+  LineKey keys[2][kMaxVectors];
+  const LineKey* const from = sort_keys<kRowBits>(line, n, keys[0], keys[1]);
   int count = 0;
   for (int k = 0; k < n; ++k) {
     const int row = static_cast<int>(from[k] & kRowBits);

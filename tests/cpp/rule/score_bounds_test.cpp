@@ -3,6 +3,7 @@
 // equal to rounds which recompute all scores. Also tests the sorting of a row of D, which both use.
 
 #include <algorithm>
+#include <byzccl/rules/order.hpp>
 #include <byzccl/rules/score_bounds.hpp>
 #include <cmath>
 #include <limits>
@@ -34,26 +35,50 @@ Indices all_but(int n, int left_out) {
   return rows;
 }
 
+/// Values of six kinds, with ties, infinities, and differences in the last `bits` bits only.
+std::vector<double> random_distances(std::size_t count, int kind, int bits,
+                                     std::mt19937_64& random) {
+  std::vector<double> values(count);
+  for (double& value : values) {
+    const double any = 1 + static_cast<double>(random() % 1000) / 7;
+    value = kind == 0   ? any
+            : kind == 1 ? static_cast<double>(random() % 3)
+            : kind == 2 ? 1 + static_cast<double>(random() % (1U << bits)) * 0x1p-52
+            : kind == 3 ? static_cast<double>(random() % 300) * 0x1p-1074
+            : kind == 4 ? (random() % 3 == 0 ? kInf : any)
+                        : std::ldexp(any, static_cast<int>(random() % 2000) - 1000);
+  }
+  return values;
+}
+
 TEST_CASE("A line of D is put in order to the last bit, ties to the lower row") {
   std::mt19937_64 random(1);
   for (const int n : {1, 2, 3, 4, 5, 8, 9, 31, 64, 100, 255, 256}) {
     for (int kind = 0; kind < 6; ++kind) {
-      std::vector<double> line(n);
-      for (double& value : line) {
-        const double any = 1 + static_cast<double>(random() % 1000) / 7;
-        value = kind == 0   ? any
-                : kind == 1 ? static_cast<double>(random() % 3)
-                : kind == 2 ? 1 + static_cast<double>(random() % 600) * 0x1p-52  // last 10 bits
-                : kind == 3 ? static_cast<double>(random() % 300) * 0x1p-1074
-                : kind == 4 ? (random() % 3 == 0 ? kInf : any)
-                            : std::ldexp(any, static_cast<int>(random() % 2000) - 1000);
-      }
+      const std::vector<double> line = random_distances(n, kind, 10, random);
       for (const int i : {-1, 0, n / 2, n - 1}) {
         CAPTURE(n, kind, i);
         std::vector<std::uint8_t> nearest(n, 77);
         rules::sort_line(line.data(), n, i, nearest.data());
         const Indices want = in_order(all_but(n, i), line.data());
         REQUIRE(Indices(nearest.begin(), nearest.begin() + static_cast<int>(want.size())) == want);
+      }
+    }
+  }
+}
+
+TEST_CASE("Lines of more than 256 values are put in the same order") {
+  std::mt19937_64 random(3);
+  for (const int n : {257, 512}) {
+    const auto size = static_cast<std::size_t>(n);
+    for (int kind = 0; kind < 6; ++kind) {
+      const std::vector<double> D = random_distances(size * size, kind, 14, random);
+      std::vector<std::uint16_t> neighbors(D.size());
+      rules::sort_neighbors(rules::Solo{}, n, D.data(), neighbors.data());
+      for (const int i : {0, 100, 255, n - 1}) {
+        CAPTURE(n, kind, i);
+        const std::uint16_t* const got = &neighbors[i * size];
+        REQUIRE(Indices(got, got + n - 1) == in_order(all_but(n, i), &D[i * size]));
       }
     }
   }
