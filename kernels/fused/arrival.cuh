@@ -42,9 +42,10 @@ class Arrival {
     if (job_.shape == FusedShape::kRing) return ring_.pass_until<T>(job_.rows, columns.end);
     const Peers& peers = job_.peers;
     const bool one_shot = job_.shape == FusedShape::kOneShot;
-    const unsigned call = own().one_shots;
+    PeerControl* const control = &own();
+    const unsigned call = control->one_shots;
     copy_rows<T, kTogether>(job_.rows, peers.rank, peers.ranks, columns, [&](int rank) {
-      return static_cast<const T*>(one_shot ? inbox_of(&own(), call, rank) : job_.vectors.x[rank]);
+      return static_cast<const T*>(one_shot ? inbox_of(control, call, rank) : job_.vectors.x[rank]);
     });
     __syncthreads();  // the strip is there, and what the block did with the one before is done
     return true;
