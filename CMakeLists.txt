@@ -17,6 +17,7 @@ set(BYZCCL_SANITIZE "" CACHE STRING "Sanitizers, such as address,undefined or th
 option(BYZCCL_PYTHON "Build the Python module, and put the libraries into torch_ext/byzccl/" OFF)
 option(BYZCCL_EXTRA_TESTS "With the tests, build the examples and the test that includes torch" ON)
 option(BYZCCL_ONLY_AVX2 "Build the CPU kernels only for AVX2, if this machine has it" OFF)
+set(BYZCCL_SPLIT_FILES AUTO CACHE STRING "Compile the slowest files in parts: AUTO (from 16 cores on), ON or OFF")
 option(BYZCCL_UNITY "Compile several source files as one, which is much faster" ON)
 option(BYZCCL_WERROR "Our own warnings are errors (the presets turn it on)" OFF)
 
@@ -30,10 +31,40 @@ if(NOT CMAKE_BUILD_TYPE)
   set(CMAKE_BUILD_TYPE Release)
 endif()
 
+# With many cores, the longest job sets the time of a build. With fewer, the sum of all jobs does,
+# which grows with each file that parses the same headers.
+include(ProcessorCount)
+ProcessorCount(cores)
+if(BYZCCL_SPLIT_FILES STREQUAL "AUTO" AND cores LESS 16)
+  set(BYZCCL_SPLIT_FILES OFF)
+endif()
+
 # Most of a file's compile time goes into its headers, so `batch` files are compiled as one. `make tidy`
 # turns that off, and thereby notices a missing #include in the files that it checks.
 function(byzccl_unity_build batch)
+  if(BYZCCL_SPLIT_FILES AND batch GREATER 32)  # Only the files that include torch have such batches.
+    set(batch 8)
+  endif()
   set_target_properties(${ARGN} PROPERTIES UNITY_BUILD ${BYZCCL_UNITY} UNITY_BUILD_BATCH_SIZE ${batch})
+endfunction()
+
+# If files are split, the 16-bit kernels of `source` get a file for each type, which `parts` returns.
+# Such a file defines BYZCCL_ONLY_DTYPE, and `source` gets BYZCCL_WITHOUT_16_BITS.
+function(byzccl_split_by_dtype source parts)
+  set(${parts} "" PARENT_SCOPE)
+  if(NOT BYZCCL_SPLIT_FILES)
+    return()
+  endif()
+  set(files "")
+  cmake_path(GET source FILENAME name)
+  foreach(type Float16 BFloat16)
+    set(part ${CMAKE_CURRENT_BINARY_DIR}/${type}_${name})
+    file(CONFIGURE OUTPUT ${part}
+      CONTENT "#define BYZCCL_ONLY_DTYPE ${type}\n#include \"${CMAKE_CURRENT_SOURCE_DIR}/${source}\"\n")
+    list(APPEND files ${part})
+  endforeach()
+  set_property(SOURCE ${source} APPEND PROPERTY COMPILE_DEFINITIONS BYZCCL_WITHOUT_16_BITS)
+  set(${parts} ${files} PARENT_SCOPE)
 endfunction()
 
 # Flags for our own targets, linked privately: a user of the library gets none of them.

@@ -59,6 +59,9 @@ foreach(source ${health_sources})
 endforeach()
 set(vector_code device/cpu/combine_columns.cpp device/cpu/convert.cpp device/cpu/pairwise_distances.cpp
   device/cpu/sketch.cpp device/cpu/weighted_sum.cpp integrity/digest.cpp integrity/projector.cpp)
+byzccl_split_by_dtype(device/cpu/combine_columns.cpp parts)
+target_sources(byzccl PRIVATE ${parts})
+list(APPEND vector_code ${parts})
 set_source_files_properties(${vector_code} PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 
 # Each instruction set takes gcc up to half a minute a file, so builds for tests have only one.
@@ -67,8 +70,8 @@ if(BYZCCL_ONLY_AVX2 AND NOT CMAKE_CROSSCOMPILING)
 endif()
 if(has_avx2)
   # Highway counts AES as a part of AVX2, and gcc's Haswell does not include it.
-  set_source_files_properties(${vector_code} PROPERTIES COMPILE_OPTIONS "-march=haswell;-maes"
-    COMPILE_DEFINITIONS HWY_COMPILE_ONLY_STATIC)
+  set_source_files_properties(${vector_code} PROPERTIES COMPILE_OPTIONS "-march=haswell;-maes")
+  set_property(SOURCE ${vector_code} APPEND PROPERTY COMPILE_DEFINITIONS HWY_COMPILE_ONLY_STATIC)
 else()
   set(BYZCCL_ONLY_AVX2 OFF PARENT_SCOPE)
 endif()

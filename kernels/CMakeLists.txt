@@ -1,18 +1,22 @@
 # SPDX-License-Identifier: MIT
 file(GLOB sources CONFIGURE_DEPENDS *.cu */*.cu)
-add_library(byzccl_kernels OBJECT ${sources})
+byzccl_split_by_dtype(combine/combine_columns.cu parts)
+add_library(byzccl_kernels OBJECT ${sources} ${parts})
 target_include_directories(byzccl_kernels
   PUBLIC ${PROJECT_SOURCE_DIR}/include PRIVATE ${PROJECT_SOURCE_DIR})
 target_link_libraries(byzccl_kernels PUBLIC CUDA::cudart)
 target_compile_features(byzccl_kernels PUBLIC cuda_std_20)
 target_link_libraries(byzccl_kernels PRIVATE $<BUILD_INTERFACE:byzccl_kernel_flags>)
+if(BYZCCL_SPLIT_FILES)  # nvcc then compiles for all architectures at once.
+  target_compile_options(byzccl_kernels PRIVATE --threads=0)
+endif()
 # Kernels that touch every coordinate keep their arrays in registers: ptxas says where it does not,
 # and with BYZCCL_WERROR that ends the build. CUDA 12 spills a few bytes, and is exempt.
 file(GLOB streaming CONFIGURE_DEPENDS digest.cu sketch.cu distances/pairwise_distances.cu
   combine/combine_*.cu combine/weighted_sum.cu fused/fused_columns.cu fused/fused_mixes.cu
   fused/fused_sum.cu integrity/*.cu result_check.cu update_guard.cu)
 if(CMAKE_CUDA_COMPILER_VERSION VERSION_GREATER_EQUAL 13 OR NOT BYZCCL_WERROR)
-  set_source_files_properties(${streaming} PROPERTIES
+  set_source_files_properties(${streaming} ${parts} PROPERTIES
     COMPILE_OPTIONS "-Xptxas=-warn-spills,-warn-lmem-usage")
 endif()
 set_target_properties(byzccl_kernels PROPERTIES

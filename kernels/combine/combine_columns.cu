@@ -66,6 +66,23 @@ void launch_sorted(const Vectors& vectors, const ColumnJob& job, T* out, cudaStr
 
 }  // namespace
 
+template <class T>
+void launch_columns(const Vectors& vectors, const ColumnJob& job, T* out, cudaStream_t stream) {
+  if (job.window.rows > 64) {
+    return launch_network<WideWord<Compute<T>>, 0>(vectors, job, out, stream);
+  }
+  launch_sorted(vectors, job, out, stream);
+}
+
+// byzccl_split_by_dtype() in CMakeLists.txt defines these macros.
+#if defined(BYZCCL_WITHOUT_16_BITS)
+extern template void launch_columns(const Vectors&, const ColumnJob&, Float16*, cudaStream_t);
+extern template void launch_columns(const Vectors&, const ColumnJob&, BFloat16*, cudaStream_t);
+#endif
+#if defined(BYZCCL_ONLY_DTYPE)
+template void launch_columns(const Vectors&, const ColumnJob&, BYZCCL_ONLY_DTYPE*, cudaStream_t);
+#else
+
 void combine_columns(const Vectors& vectors, std::int64_t first_column, const Window& window,
                      const void* mixes, const Formed& y, rules::Outcome* outcome, void* out,
                      cudaStream_t stream) {
@@ -77,11 +94,10 @@ void combine_columns(const Vectors& vectors, std::int64_t first_column, const Wi
                       .formed = y.data,
                       .stride = y.stride,
                       .outcome = outcome};
-  with_dtype(vectors.dtype, [&]<class T>(Type<T>) {
-    T* to = static_cast<T*>(out);
-    if (window.rows > 64) return launch_network<WideWord<Compute<T>>, 0>(vectors, job, to, stream);
-    launch_sorted(vectors, job, to, stream);
-  });
+  with_dtype(vectors.dtype,
+             [&]<class T>(Type<T>) { launch_columns(vectors, job, static_cast<T*>(out), stream); });
 }
+
+#endif  // BYZCCL_ONLY_DTYPE
 
 }  // namespace byzccl::kernels

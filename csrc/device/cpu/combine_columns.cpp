@@ -27,46 +27,58 @@ namespace byzccl::cpu::HWY_NAMESPACE {
 // The number of columns of y = W x that are formed at a time.
 inline constexpr std::int64_t kMixBlock = 256;
 
-std::int64_t column_range(const ColumnJob& job, DType dtype, std::int64_t first, std::int64_t end) {
-  return with_dtype(dtype, [&]<class T>(Type<T>) HWY_ATTR {
-    using C = Compute<T>;
-    T* out = static_cast<T*>(job.out);
-    if (job.mixes.empty()) return window_columns<T>(job, job.x.data(), first, end, out);
+template <class T>
+std::int64_t typed_range(const ColumnJob& job, std::int64_t first, std::int64_t end) {
+  using C = Compute<T>;
+  T* out = static_cast<T*>(job.out);
+  if (job.mixes.empty()) return window_columns<T>(job, job.x.data(), first, end, out);
 #if HWY_NATIVE_FMA
-    if (!job.shared.empty()) {
-      SharedMixes<T> mixes(job);
-      std::int64_t nan_columns = 0;
-      for (std::int64_t column = first; column < end; column += mixes.columns()) {
-        const std::int64_t columns = std::min(mixes.columns(), end - column);
-        mixes.form(column, static_cast<std::size_t>(columns));
-        nan_columns += window_columns<C>(job, mixes.rows(), 0, columns, out + column);
-      }
-      return nan_columns;
-    }
-#endif
-    const std::size_t rows = job.mixes.size();
-    const auto y = hwy::AllocateAligned<C>(rows * kMixBlock);
-    if (!y) throw std::bad_alloc();
-    std::vector<const void*> x;
-    x.reserve(rows);
-    for (std::size_t i = 0; i < rows; ++i) x.push_back(y.get() + i * kMixBlock);
+  if (!job.shared.empty()) {
+    SharedMixes<T> mixes(job);
     std::int64_t nan_columns = 0;
-    for (std::int64_t column = first; column < end; column += kMixBlock) {
-      const std::int64_t columns = std::min(kMixBlock, end - column);
-      for (std::size_t i = 0; i < rows; ++i) {
-        form_mix<T>(job.mixes[i], column, static_cast<std::size_t>(columns),
-                    y.get() + i * kMixBlock);
-      }
-      nan_columns += window_columns<C>(job, x.data(), 0, columns, out + column);
+    for (std::int64_t column = first; column < end; column += mixes.columns()) {
+      const std::int64_t columns = std::min(mixes.columns(), end - column);
+      mixes.form(column, static_cast<std::size_t>(columns));
+      nan_columns += window_columns<C>(job, mixes.rows(), 0, columns, out + column);
     }
     return nan_columns;
-  });
+  }
+#endif
+  const std::size_t rows = job.mixes.size();
+  const auto y = hwy::AllocateAligned<C>(rows * kMixBlock);
+  if (!y) throw std::bad_alloc();
+  std::vector<const void*> x;
+  x.reserve(rows);
+  for (std::size_t i = 0; i < rows; ++i) x.push_back(y.get() + i * kMixBlock);
+  std::int64_t nan_columns = 0;
+  for (std::int64_t column = first; column < end; column += kMixBlock) {
+    const std::int64_t columns = std::min(kMixBlock, end - column);
+    for (std::size_t i = 0; i < rows; ++i) {
+      form_mix<T>(job.mixes[i], column, static_cast<std::size_t>(columns), y.get() + i * kMixBlock);
+    }
+    nan_columns += window_columns<C>(job, x.data(), 0, columns, out + column);
+  }
+  return nan_columns;
 }
+
+// byzccl_split_by_dtype() in CMakeLists.txt defines these macros.
+#if defined(BYZCCL_WITHOUT_16_BITS)
+extern template std::int64_t typed_range<Float16>(const ColumnJob&, std::int64_t, std::int64_t);
+extern template std::int64_t typed_range<BFloat16>(const ColumnJob&, std::int64_t, std::int64_t);
+#endif
+#if defined(BYZCCL_ONLY_DTYPE)
+template std::int64_t typed_range<BYZCCL_ONLY_DTYPE>(const ColumnJob&, std::int64_t, std::int64_t);
+#else
+std::int64_t column_range(const ColumnJob& job, DType dtype, std::int64_t first, std::int64_t end) {
+  return with_dtype(dtype,
+                    [&]<class T>(Type<T>) HWY_ATTR { return typed_range<T>(job, first, end); });
+}
+#endif
 
 }  // namespace byzccl::cpu::HWY_NAMESPACE
 HWY_AFTER_NAMESPACE();
 
-#if HWY_ONCE
+#if HWY_ONCE && !defined(BYZCCL_ONLY_DTYPE)
 
 namespace byzccl::cpu {
 namespace {
