@@ -57,6 +57,9 @@ std::size_t norm_scratch_bytes(int rows, std::int64_t columns, std::int64_t tile
 void norms(const Vectors& rows, std::int64_t tile, int shards, double* sums, void* scratch,
            cudaStream_t stream);
 
+/// Whether pairwise_distances() adds the columns of so many 16-bit rows as it does in float32.
+bool has_order_of_float32(int rows);
+
 /// Computes sums [grid.n, count] from partials [tiles, per_tile, count]: a shard's tiles are added
 /// in ascending order, each the sum of its parts in ascending order.
 void add_tiles(const double* partials, const rules::Grid& grid, int per_tile, std::int64_t count,
@@ -150,6 +153,11 @@ void form_rows(const Vectors& vectors, std::int64_t first_column, const void* mi
 /// absent. `out` may be one of the vectors; otherwise it overlaps none.
 void weighted_sum(const Vectors& vectors, const void* mixes, const rules::Outcome* outcome,
                   void* out, cudaStream_t stream);
+
+/// The same for 16-bit vectors and a result in float32, which overlaps none of them. It has the
+/// bits that the vectors would give after a conversion to float32.
+void wide_sum(const Vectors& vectors, const void* mixes, const rules::Outcome* outcome, float* out,
+              cudaStream_t stream);
 
 /// Acts as list_selected() and weighted_sum() for a plan of one vector, in one launch.
 void weigh_vector(const Vectors& vectors, const rules::Decision& decision, void* out,

@@ -117,15 +117,16 @@ void Reduction::share_summaries(std::span<const rules::SketchedView> own, void* 
   gather(group, checks_, {Content::kSketch, dtype}, table, row_bytes);
 }
 
-/// The kernels for 16 bits add in another order than those for float32, so they would change D.
+/// Most kernels for 16 bits add in another order than those for float32, so they would change D.
 Rows Reduction::rows_of(const Votes& votes, const BucketState& state, Range columns,
-                        RowMemory& memory) const {
+                        RowMemory& memory, bool takes_narrow) const {
   std::vector<const void*>& x = memory.x;
   Rows rows = state.part(columns, x);
   x = votes.pick(x);
   rows.x = x;
   if (forgets_previous_) rows.x = rows.x.first(votes.voters.size());
-  if (!state.bucket.widens) return rows;
+  rows.widens = state.bucket.widens && takes_narrow;
+  if (!state.bucket.widens || takes_narrow) return rows;
   constexpr std::int64_t kCacheLine = 64 / sizeof(float);
   const std::int64_t stride = (rows.columns + kCacheLine - 1) / kCacheLine * kCacheLine;
   memory.widened = tools_.device.allocate(state.result_bytes(stride) * rows.x.size());
@@ -140,10 +141,12 @@ void Reduction::sum_squares(const BucketState& state, Range columns, Squares squ
                             const rules::Decision& decision, double* sums) {
   RowMemory memory;
   if (squares == Squares::kUnfiltered) {
-    return measure_for_history(rows_of(history_->votes(), state, columns, memory), state.grid.tile,
-                               sums);
+    const bool takes_narrow = tools_.device.measures_narrow(history_->measuring());
+    return measure_for_history(rows_of(history_->votes(), state, columns, memory, takes_narrow),
+                               state.grid.tile, sums);
   }
-  Rows rows = rows_of(votes_, state, columns, memory);
+  const bool takes_narrow = squares != Squares::kNorms && tools_.device.measures_narrow(plan_);
+  Rows rows = rows_of(votes_, state, columns, memory, takes_narrow);
   if (squares == Squares::kNorms) return tools_.device.norms(plan_, rows, state.grid.tile, sums);
   std::shared_ptr<void> centre;
   if (plan_.needs_centre && votes_.on_device) {
@@ -288,7 +291,8 @@ void Reduction::combine(const BucketState& state, Range columns, void* out) {
   if (columns.size() == 0) return;
   const Timed timed(tools_.phases.combine, state.index);
   RowMemory memory;
-  const Rows rows = rows_of(call_.enforces ? votes_ : mean_.votes, state, columns, memory);
+  const Rows rows = rows_of(call_.enforces ? votes_ : mean_.votes, state, columns, memory,
+                            tools_.device.combines_narrow(applied().plan));
   tools_.device.combine(applied().plan, applied().decision(), rows, out);
 }
 

@@ -237,8 +237,9 @@ class Reduction {
     std::shared_ptr<void> widened;
   };
   /// Returns `columns` of the voters' vectors, which this rank holds, in the type of the result.
-  Rows rows_of(const Votes& votes, const BucketState& state, Range columns,
-               RowMemory& memory) const;
+  /// @param takes_narrow  whether the pass needs no such conversion
+  Rows rows_of(const Votes& votes, const BucketState& state, Range columns, RowMemory& memory,
+               bool takes_narrow = false) const;
   void keep_filter_inputs(std::vector<double> record);
   void exchange_records();
   void add_other_parts(std::vector<double>& pairs, std::vector<double>& record);

@@ -35,6 +35,7 @@ struct Rows {
   std::span<const void* const> x;
   std::int64_t columns = 0;
   DType dtype = DType::kFloat32;
+  bool widens = false;  ///< whether combine() writes float32; only if Device::combines_narrow()
 
   bool has_previous(const Plan& plan) const {
     return x.size() > static_cast<std::size_t>(plan.ranks);
@@ -89,6 +90,10 @@ class Device {
 
   /// Converts 16-bit rows to wide [rows, stride]. `stride` is a multiple of 4, or there is one row.
   virtual void widen(const Rows& rows, float* wide, std::int64_t stride) = 0;
+  /// Whether pairwise_distances() gives 16-bit rows the bits that they would get after widen().
+  virtual bool measures_narrow(const Plan& /*plan*/) const { return false; }
+  /// The same for combine() with Rows::widens.
+  virtual bool combines_narrow(const Plan& /*plan*/) const { return false; }
 
   /// The digest of x [columns].
   virtual Digest digest(const void* x, std::int64_t columns, DType dtype) = 0;

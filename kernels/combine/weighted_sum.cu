@@ -22,6 +22,20 @@ void weighted_sum(const Vectors& vectors, const void* mixes, const rules::Outcom
   });
 }
 
+void wide_sum(const Vectors& vectors, const void* mixes, const rules::Outcome* outcome, float* out,
+              cudaStream_t stream) {
+  if (vectors.columns == 0) return;
+  const auto run = [&]<class T>(Type<T>) {
+    const std::int64_t blocks = (vectors.columns + kSumWidth<float> - 1) / kSumWidth<float>;
+    launch("wide_sum", wide_sum_kernel<T>,
+           {.blocks = std::min(blocks, kMaxBlocks), .threads = kSumThreads}, stream,
+           row_table<kMaxRows>(vectors.x), vectors.columns,
+           are_aligned<Pack<T, kSumColumns<float>>>(vectors.x), static_cast<const Mix*>(mixes),
+           outcome, out);
+  };
+  vectors.dtype == DType::kFloat16 ? run(Type<Float16>{}) : run(Type<BFloat16>{});
+}
+
 void weigh_vector(const Vectors& vectors, const rules::Decision& decision, void* out,
                   cudaStream_t stream) {
   if (vectors.columns == 0) return;

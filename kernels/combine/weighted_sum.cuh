@@ -65,6 +65,27 @@ __global__ void __launch_bounds__(kSumThreads)
                               });
 }
 
+/// Like weighted_sum_kernel() for 16-bit rows, without the final rounding. `aligned` refers to the
+/// columns of one access to `out`. Without a number of blocks, ptxas spills to make room for eight.
+template <class T>
+__global__ void __launch_bounds__(kSumThreads, 4)
+    wide_sum_kernel(const __grid_constant__ RowTable<kMaxRows> rows, std::int64_t columns,
+                    bool aligned, const Mix* mixes, const rules::Outcome* outcome, float* out) {
+  constexpr int V = kSumColumns<float>;
+  const bool none = outcome->failure != rules::Failure::kNone || mixes->absent;
+  for (std::int64_t column = blockIdx.x * kSumWidth<float> + std::int64_t{threadIdx.x} * V;
+       column < columns; column += gridDim.x * kSumWidth<float>) {
+    Pack<float, V> result;
+    if (none) {
+#pragma unroll
+      for (float& value : result.value) value = std::numeric_limits<float>::quiet_NaN();
+    } else {
+      form<T, V>(rows, *mixes, column, columns - column, aligned, result.value);
+    }
+    store(result, out + column, columns - column);
+  }
+}
+
 /// Accesses of each thread of weigh_vector_kernel(). Reading the decision takes more instructions
 /// than one of them.
 inline constexpr int kWeighedPacks = 4;

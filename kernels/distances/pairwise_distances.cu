@@ -81,6 +81,9 @@ void pairwise_distances(const Vectors& rows, std::int64_t tile, int shards, doub
             stream);
 }
 
+/// Only in the tiled kernel do a lane's columns not depend on the size of an element.
+bool has_order_of_float32(int rows) { return rows > kRegisterRows<float>; }
+
 std::size_t norm_scratch_bytes(int rows, std::int64_t columns, std::int64_t tile) {
   return static_cast<std::size_t>(strips(columns, tile, 2).count() * rows) * sizeof(double);
 }

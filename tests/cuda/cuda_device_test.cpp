@@ -140,6 +140,48 @@ TEST_CASE("one column has the CPU's outcome") {
   }
 }
 
+/// Compares each pass that takes 16-bit rows as they are with that on their copies in float32.
+void compare_with_widened(const std::string& text, int n, DType dtype, bool bad) {
+  CAPTURE(text, n, to_text(dtype), bad);
+  const std::int64_t d = bad ? 261 : 1030;
+  test::SplitMix random(static_cast<std::uint64_t>(n));
+  const auto value = [&](int i, std::int64_t) {
+    return bad && i % 3 == 0 ? test::awkward_value(random) : random.uniform();
+  };
+  const Plan plan = byzccl::plan(Rule::parse(text), n);
+  const Case given{plan, test::make_stack(n, d, dtype, value, bad ? 2 : 0), d, dtype};
+  const auto copy = [&](int i, std::int64_t column) { return given.rows[i].at(column); };
+  DeviceSide narrow(given);
+  DeviceSide wide({plan, test::make_stack(n, d, DType::kFloat32, copy), d, DType::kFloat32});
+  const Device& device = *narrow.side.device;
+  const std::vector<double> D = distances(wide.side, plan);
+  if (device.measures_narrow(plan) && !plan.needs_norms) CHECK(distances(narrow.side, plan) == D);
+  if (!device.combines_narrow(plan)) return;
+  wide.select(plan, D);
+  const std::vector<std::byte> decision = wide.side.decided(plan);
+  test::write(narrow.side.memory.get(), decision.data(), decision.size(), narrow.stream.get());
+  narrow.side.rows.widens = true;
+  Row want(d, DType::kFloat32);
+  Row got(d, DType::kFloat32, bad ? 4 : 0);
+  wide.combine(plan, want);
+  narrow.combine(plan, got);
+  CHECK(got.same_bits(want));
+}
+
+TEST_CASE("16-bit rows that need no copy in float32 get the bits of one") {
+  const Plan krum = byzccl::plan(Rule::parse("krum(f=1)"), 17);
+  const cuda::Stream stream;
+  const auto device = cuda::make_device(stream.get());
+  REQUIRE((device->measures_narrow(krum) && device->combines_narrow(krum)));
+  for (const char* rule : {"krum(f=1)", "mean", "multi_krum(f=1)", "clipped_mean(f=1)",
+                           "aksel(f=1)", "centered_clipping(tau=2)", "bucketing(s=2)+krum(f=0)"}) {
+    for (const int n : {5, 16, 17, 35}) {
+      compare_with_widened(rule, n, n % 2 == 0 ? DType::kFloat16 : DType::kBFloat16, false);
+      compare_with_widened(rule, n, n % 2 == 0 ? DType::kBFloat16 : DType::kFloat16, true);
+    }
+  }
+}
+
 TEST_CASE("one row, formed or as it was sent, may be all that a matrix gives") {
   for (const DType dtype : kTypes) {
     compare("bucketing(s=9)+median", 9, 40, dtype, false);

@@ -4,6 +4,7 @@
 
 #include <cuda_runtime_api.h>
 
+#include <algorithm>
 #include <atomic>
 #include <byzccl/byzccl.hpp>
 #include <chrono>
@@ -66,6 +67,29 @@ TEST_CASE("calls go on while the device works, in the order of the caller's stre
       expect(all[i].done(), "not done");
       // Read the reports late, after further calls and after the communicator is destroyed.
       test::expect_same_report(all[i].report(), expected.report, "a report that is read late");
+    }
+  });
+}
+
+TEST_CASE("16-bit vectors get the bits of float32, among few ranks and among many") {
+  const int n = GENERATE(3, 17);
+  const Algorithm algorithm = n == 3 ? Algorithm::kRing : Algorithm::kSharded;
+  const std::int64_t d = std::int64_t{n} * 131;
+  const std::vector<Bytes> given = test::random_vectors(n, d, DType::kBFloat16);
+  run_nccl(n, [&](NcclRank& rank) {
+    Communicator communicator(rank.transport, {.algorithm = algorithm, .fused = Fused::kNever});
+    const auto* const x = reinterpret_cast<const BFloat16*>(given[communicator.rank()].data());
+    std::vector<float> wide(d);
+    std::transform(x, x + d, wide.begin(), [](BFloat16 value) { return widen(value); });
+    for (const char* text : {"krum(f=0)", "clip(tau=5)+multi_krum(f=0)"}) {
+      const Rule rule = Rule::parse(text);
+      std::vector<float> got(d / n);
+      std::vector<float> want(d / n);
+      const Report ours =
+          communicator.reduce_scatter_to_float(x, got.data(), d, DType::kBFloat16, rule).report();
+      const Report theirs = communicator.reduce_scatter(wide.data(), want.data(), d, rule).report();
+      expect(ours.distances == theirs.distances, "other distances");
+      expect(got == want && want[0] != 0, "another result");
     }
   });
 }

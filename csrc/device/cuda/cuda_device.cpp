@@ -214,6 +214,15 @@ class CudaDevice final : public Device {
     widen_rows(rows, wide, stride, stream_);
   }
 
+  /// A centre would be rounded to 16 bits.
+  bool measures_narrow(const Plan& plan) const override {
+    return kernels::has_order_of_float32(plan.lines) && !plan.needs_centre;
+  }
+
+  bool combines_narrow(const Plan& plan) const override {
+    return plan.combiner == Combiner::kWeightedSum && plan.ranks > 1;
+  }
+
   Digest digest(const void* x, std::int64_t columns, DType dtype) override {
     rules::DigestSums sums;
     const auto on_device = allocate(sizeof sums);
@@ -289,6 +298,9 @@ class CudaDevice final : public Device {
     }
     const auto mixes = allocate(kernels::mix_bytes(plan.rows));
     kernels::list_selected(plan, decision, rows.has_previous(plan), mixes.get(), stream_);
+    if (rows.widens) {
+      return kernels::wide_sum(x, mixes.get(), decision.outcome, static_cast<float*>(out), stream_);
+    }
     if (plan.combiner == Combiner::kWeightedSum) {
       kernels::weighted_sum(x, mixes.get(), decision.outcome, out, stream_);
       return;
