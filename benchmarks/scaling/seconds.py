@@ -119,6 +119,7 @@ LAUNCHES["fused sharded, in place"] = LAUNCHES["fused sharded"] | {
 
 RESULT_KERNELS = 3  # kernels/result_check.cu adds so many to a completion check.
 SHARD_KERNELS = 2  # A ring measures each shard with so many.
+MOST_WIDENED = 16  # kRegisterRows in kernels/distances/strips.hpp
 HEAD_PARTS = 8  # kHeadParts in csrc/collective/algorithms/ring_sum.cpp
 
 
@@ -185,24 +186,39 @@ def over_nccl(cluster: Cluster, job: Job, hop: Hop) -> Duration:
 
 
 def widening(cluster: Cluster, job: Job) -> float:
-    """Each pass over all n vectors first converts narrow ones to float32."""
+    """The seconds that convert all n vectors to float32, if they are narrow."""
     return job.n * (job.sent + job.bytes) / cluster.device.memory if job.narrow else 0
+
+
+def widens_to_measure(job: Job) -> bool:
+    return job.narrow and job.distances and job.n <= MOST_WIDENED
+
+
+def widens_to_combine(job: Job) -> bool:
+    return job.narrow and job.rule in ("median", "bulyan")
+
+
+def as_sent(job: Job) -> Job:
+    """Returns the job of a kernel that reads narrow vectors as they are."""
+    return replace(job, bytes=job.sent, dtype="bfloat16", narrow=False) if job.narrow else job
 
 
 def measuring(cluster: Cluster, job: Job) -> float:
     """The seconds for the distances between all n vectors. A shard takes an n-th of them."""
-    return cluster.kernel("distances", job, job.n) + widening(cluster, job) if job.distances else 0
+    if widens_to_measure(job):
+        return widening(cluster, job) + cluster.kernel("distances", job, job.n)
+    return cluster.kernel("distances", as_sent(job), job.n) if job.distances else 0
 
 
 def combining(cluster: Cluster, job: Job) -> float:
     """The same for the result, which needs only the selected vectors."""
+    if job.rule in ("median", "bulyan"):
+        return widening(cluster, job) + cluster.kernel(f"columns/{job.rule}", job, job.n)
+    wider = (job.bytes - job.sent) / cluster.device.memory  # The result is not narrow.
     if job.rule == "krum":
-        took = cluster.copying(job.bytes)
-    elif job.rule in ("median", "bulyan"):
-        took = cluster.kernel(f"columns/{job.rule}", job, job.n)
-    else:
-        took = cluster.kernel("weighted_sum", job, job.n - byzantine(job.n) * (job.rule == "mda"))
-    return took + widening(cluster, job)
+        return cluster.copying(job.sent) + wider
+    selected = job.n - byzantine(job.n) * (job.rule == "mda")
+    return cluster.kernel("weighted_sum", as_sent(job), selected) + wider
 
 
 def deciding(algorithm: str, job: Job) -> float:

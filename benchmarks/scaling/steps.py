@@ -32,6 +32,8 @@ from benchmarks.scaling.seconds import (
     weighing_in_node,
     weighted_nccl_sum,
     widening,
+    widens_to_combine,
+    widens_to_measure,
 )
 from benchmarks.scaling.traffic import (
     FLOAT64,
@@ -160,9 +162,13 @@ def record_bytes(n: int) -> int:
     return FLOAT64 * (n * (n - 1) // 2 + 10 * n + 4)
 
 
-def widened_bytes(job: Job) -> float:
-    """The scratch in which a pass holds one shard of all narrow vectors in float32."""
-    return job.bytes if job.narrow else 0
+def kernels_against_attackers(cluster: Cluster, job: Job, integrity: str = "audited") -> float:
+    """The seconds of byzccl's own kernels for one bucket, with its share of the audits."""
+    is_audited = integrity == "audited"
+    reduce = (measuring(cluster, job) + combining(cluster, job)) / job.n
+    passes = PASSES[integrity] + RESULT_PASSES * (is_audited and not job.scatters)
+    took = (1 + is_audited * AUDIT_RATE) * reduce + sum(cluster.kernel(x, job) for x in passes)
+    return took + widening(cluster, job) / job.n  # for the filter's sketch
 
 
 def against_attackers(
@@ -191,20 +197,17 @@ def against_attackers(
     once += sum(groups * sending(hop, hop.bytes * step.buckets / groups) for hop in results)
 
     there = sending(vectors, vectors.bytes)
-    reduce = (measuring(cluster, voters) + combining(cluster, voters)) / voters.n
-    passes = PASSES[integrity] + RESULT_PASSES * (is_audited and not step.scatters)
-    each = there + reduce + LAUNCHES[integrity] * LAUNCH
-    each += sum(cluster.kernel(name, voters) for name in passes)
-    each += widening(cluster, voters) / voters.n  # for the filter's sketch
-    audit = there + reduce + 2 * (WAIT + round_among(cluster, 2))
-    each += is_audited * AUDIT_RATE * audit
+    each = there + kernels_against_attackers(cluster, voters, integrity)
+    each += LAUNCHES[integrity] * LAUNCH
+    each += is_audited * AUDIT_RATE * (there + 2 * (WAIT + round_among(cluster, 2)))
     if by_node:
         across, inside = NODE_ROUNDS[integrity]
         once += across * round_among(cluster, voters.n)
         once += inside * round_among(cluster, job.near + 1)
         each += inside_node(cluster, job, integrity)
     # An auditor holds another owner's columns beside its own.
-    held = (1 + is_audited) * step.exchanged * voters.sent / job.bytes + widened_bytes(job)
+    held = (1 + is_audited) * step.exchanged * voters.sent / job.bytes
+    held += job.narrow * job.bytes  # The filter's sketch reads a shard of all vectors in float32.
     return Cost(step.exchanges * once + step.buckets * each, held)
 
 
@@ -292,7 +295,8 @@ def with_rule(
         memory = sketches_bytes(n, step)
     elif step.scatters:  # A ring keeps the columns that it combines, beside two segments.
         memory = min(memory, step.bytes + 2 * shards_per_segment(job) * step.bytes)
-    return Cost(total, memory * job.sent / job.bytes + widened_bytes(job))
+    widened = job.bytes if widens_to_measure(job) or widens_to_combine(job) else 0
+    return Cost(total, memory * job.sent / job.bytes + widened)
 
 
 RULES = {"Krum": "krum", "Brute": "mda", "Bulyan": "bulyan"}

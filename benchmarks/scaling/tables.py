@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from benchmarks.harness.tables import table
-from benchmarks.scaling import jobs, kernels, memory, steps
+from benchmarks.scaling import jobs, kernels, memory, overlap, steps
 from benchmarks.scaling.seconds import (
     Cluster,
     duration,
@@ -35,6 +35,10 @@ SIZES = tuple(10**k for k in (5, 6, 7, 8, 9, 12))
 def number(value: float) -> str:
     """Formats a number with two significant digits, or all digits before the point."""
     return f"{value:,.0f}" if value >= 10 else f"{value:.1f}" if value >= 1 else f"{value:.2g}"
+
+
+def percent(share: float) -> str:
+    return f"{100 * share:,.0f} %"
 
 
 def size(count: float) -> str:
@@ -77,9 +81,6 @@ def usual_jobs(cluster: Cluster) -> str:
     """Tabulates for the README what each line adds to a step's time and to a GPU's memory."""
     krum, paired = partial(steps.with_rule, rule="krum"), "attackers, or `sharded`"
     code, estimates = "every rank's code", "every rank's code, and estimated distances"
-
-    def percent(share: float) -> str:
-        return f"{100 * share:,.0f} %"
 
     def column(job: jobs.TrainingJob) -> dict[tuple[str, str], str]:
         summing = f"faults, {job.step.name}"
@@ -127,6 +128,11 @@ def usual_jobs(cluster: Cluster) -> str:
     head = [f"{job.name}, {job.step.name}, {job.ranks} GPUs" for job in jobs.JOBS]
     rows = [[*row, *(cells[row] for cells in columns)] for row in columns[0]]
     return table(["estimated extra time and memory", "it trusts", *head], rows, left=(0, 1))
+
+
+def with_overlap(cluster: Cluster) -> str:
+    rows = [[name, *map(percent, shares)] for name, shares in overlap.estimates(cluster).items()]
+    return table(["estimated extra time of Llama's step", "without overlap", "with overlap"], rows)
 
 
 def nccl_memory() -> str:
@@ -233,7 +239,12 @@ def ways_to_select(cluster: Cluster) -> str:
 
 
 def page_tables(cluster: Cluster) -> list[str]:
-    return [whole_steps(cluster), cost_without_plans(cluster), direct_call(cluster)]
+    return [
+        with_overlap(cluster),
+        whole_steps(cluster),
+        cost_without_plans(cluster),
+        direct_call(cluster),
+    ]
 
 
 def all_tables(cluster: Cluster) -> list[str]:

@@ -6,13 +6,13 @@ from contextlib import nullcontext
 import pytest
 import torch
 import torch.distributed as dist
-from torch.distributed.fsdp import FSDPModule
+from torch.distributed.fsdp import FSDPModule, fully_shard
 
 import byzccl
 from byzccl.attack import inject
 from ranks import on_ranks
 from shard_modes import MODES, model_of
-from shards import once, sharded, shards, train
+from shards import net, once, sharded, shards, train
 
 
 @pytest.fixture(autouse=True, params=[True, False], ids=["as on the CPU", "as on GPUs"])
@@ -53,6 +53,15 @@ def test_no_gradient_changes(rank):
             byzccl.robustify(model, "mean", integrity=integrity)
             steps.append(train(model, rank, 1, mode.backward))
         torch.testing.assert_close(*steps, rtol=0, atol=0, msg=name)
+
+
+@on_ranks(3)
+def test_two_blocks_may_share_a_group(rank):
+    model, plain = net(), sharded()
+    fully_shard([model[0], model[2]])
+    robust = byzccl.robustify(fully_shard(model), "mean", integrity="audited")
+    torch.testing.assert_close(train(model, rank, 2), train(plain, rank, 2))
+    assert robust.reports().keys() == {"0", ""}
 
 
 @on_ranks(2)

@@ -19,7 +19,7 @@ import torch
 
 import byzccl
 from benchmarks import gpu_model
-from benchmarks.scaling import kernels, steps, tables, traffic
+from benchmarks.scaling import kernels, overlap, steps, tables, traffic
 from benchmarks.scaling.kernels import DEVICES, Device
 from benchmarks.scaling.memory import NcclCommunicator
 from benchmarks.scaling.seconds import (
@@ -146,6 +146,26 @@ def test_narrow_vectors_halve_the_bytes_but_not_the_segments(algorithm: str) -> 
         for each in (job, replace(job, narrow=True))
     )
     assert narrow == replace(wide, bytes=wide.bytes / 2)
+
+
+def test_krum_needs_no_copy_in_float32_above_16_ranks() -> None:
+    step = replace(steps.FSDP2, bytes=1e9, is_widened=True)
+    cost = partial(steps.with_rule, CLUSTERS[0], step=step, fused="never")
+    assert [cost(n, rule="krum").memory for n in (16, 24)] == [2e9, 1e9]
+    assert cost(24, rule="bulyan").memory == 2e9
+
+
+@pytest.mark.parametrize("blocks", [1, 2])
+def test_overlap_hides_all_but_the_last_two_reductions_and_the_kernels(blocks: int) -> None:
+    def backward(*reduction):
+        model = lambda cluster, group: overlap.Reduction(*reduction)  # noqa: E731
+        return overlap.backward_seconds(CLUSTERS[0], model, blocks)
+
+    alone, hidden = backward(0, 0), overlap.BLOCKS // blocks
+    assert alone == pytest.approx(overlap.BACKWARD * overlap.LLAMA.gpu_seconds)
+    assert backward(1e-3, 0) - alone == pytest.approx(2e-3)
+    assert backward(1e-3, 0, 1e-3) - alone == pytest.approx((hidden + 2) * 1e-3)
+    assert backward(1e3, 0) == pytest.approx((hidden + 2) * 1e3, rel=1e-4)
 
 
 def test_fusing_pays_up_to_the_size_that_the_guide_gives() -> None:
