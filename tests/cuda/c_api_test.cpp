@@ -400,6 +400,26 @@ TEST_CASE("Against faults, a sum that is damaged on its way is discarded and rep
   });
 }
 
+TEST_CASE("Without a threat, a sum that is damaged on its way is NaN and an error on all ranks") {
+  constexpr std::size_t kCount = 333;
+  std::vector<Floats> vectors(3, Floats(kCount, 1));
+  std::once_flag once;
+  const cuda_on_cpu::WorldScope world;
+  cuda_on_cpu::nccl_world().before_sum = [&](std::size_t count) {
+    if (count == kCount) std::call_once(once, [&] { vectors[1][7] = 1e9F; });
+  };
+  run_program(3, [&](Program& c) {
+    c.config.algorithm = "sketched";
+    c.init("mean");
+    Floats& x = vectors[c.rank];
+    c.average(x);
+    cuda::synchronize(c.stream);
+    expect(std::isnan(x[0]), "the output is not NaN");
+    c.fails(c.average(x), ncclRemoteError, "the result of a reduction was wrong");
+    cuda::synchronize(c.stream);
+  });
+}
+
 TEST_CASE("Against faults, the headers connect each pair of ranks on one channel") {
   const int before = cuda_on_cpu::nccl_connected_channels();
   run_program(3, [](Program& c) {

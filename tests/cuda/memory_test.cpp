@@ -50,6 +50,13 @@ TEST_CASE("Repeated calls keep all their scratch, and first calls a bounded amou
   CHECK(allocations_of(false, 1, 128) == 0);
   CHECK(blocks->held == 100 + 1 + 8);
   CHECK(allocations_of(true, 1, 2400) + allocations_of(true, 100, 24) == 0);
+
+  cache->limit(std::size_t{256} << 20);  // as for plans that nobody has asked for
+  CHECK(allocations_of(true, 1, 2400) == 0);
+  CHECK(blocks->held == 10);
+  CHECK(allocations_of(true, 10, 24) == 0);
+  CHECK(allocations_of(true, 1, 2400) == 1);
+  CHECK(blocks->held == 10);
 }
 
 TEST_CASE("All scratch comes from the memory that was set, and goes back to it") {

@@ -221,7 +221,7 @@ TEST_CASE("A tampering owner reaches every rank that wants its columns") {
       std::vector<Bytes> reduced = x;
       run(kRanks, [&](int rank) {
         const auto r = static_cast<std::size_t>(rank);
-        Communicator communicator(ends[r], {});
+        Communicator communicator(ends[r], {.tests_results = false});
         communicator
             .reduce_scatter(x[r].data(), parts[r].data(), kColumns, DType::kFloat32,
                             Rule::parse(rule))
@@ -278,7 +278,7 @@ TEST_CASE("A tampering owner alters each add in its own dtype") {
       const auto r = static_cast<std::size_t>(rank);
       a[r] = constant_vector(1, kColumns, first);
       b[r] = constant_vector(1, kColumns, second);
-      Communicator communicator(ends[r], {});
+      Communicator communicator(ends[r], {.tests_results = false});
       Exchange exchange = communicator.begin(Rule::parse("krum(f=0)"));
       exchange.add(a[r].data(), kColumns, first);
       exchange.add(b[r].data(), kColumns, second);

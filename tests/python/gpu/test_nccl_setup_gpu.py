@@ -21,7 +21,7 @@ KILL, SUCCESS, CUDA_ERROR, SYSTEM_ERROR, INTERNAL_ERROR = -1, 0, 1, 2, 3
 # Each setting has the number of its initializations, splits and launches.
 SETTINGS = {
     "fused": ({"algorithm": "sharded"}, 2),
-    "pairs": ({"algorithm": "sharded", "fused": "never"}, 3),
+    "pairs": ({"algorithm": "sharded", "fused": "never", "planned": False}, 3),
     "splits": ({"algorithm": "sketched", "ranks_per_voter": 2}, 7),
 }
 
