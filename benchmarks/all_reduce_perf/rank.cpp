@@ -11,6 +11,7 @@
 #include <functional>
 #include <memory>
 #include <optional>
+#include <span>
 #include <string>
 #include <vector>
 
@@ -63,7 +64,7 @@ double combine_times(const std::vector<Figures>& ranks, double Figures::*time, A
   return average == Average::kFastest ? least : most;
 }
 
-/// The device memory of one size and placement.
+/// The device memory of one call.
 struct Buffers {
   DType dtype = DType::kFloat32;
   std::int64_t d = 0;
@@ -71,20 +72,30 @@ struct Buffers {
   std::byte* output = nullptr;  ///< [columns], which are the result's from `first` on
   std::int64_t columns = 0;
   std::int64_t first = 0;
-  std::vector<std::shared_ptr<void>> owners = {};
 
   std::size_t bytes(std::int64_t elements) const {
     return static_cast<std::size_t>(elements) * size_of(dtype);
   }
 };
 
+/// A call overwrites its input with a result that all ranks share, in which a rule would find no
+/// attacker. So the timed calls come in rounds, in which each has buffers of its own.
+struct Round {
+  int iterations = 1;
+  std::vector<Buffers> calls = {};
+  std::vector<std::shared_ptr<void>> owners = {};
+};
+
+using Call = std::function<void(const Buffers&)>;
+
 }  // namespace
 
 class Rank::Impl {
  public:
-  Impl(const Options& options, Meeting& meeting)
+  Impl(const Options& options, Meeting& meeting, std::int64_t spare_bytes)
       : options_(options),
         meeting_(meeting),
+        spare_bytes_(spare_bytes),
         rank_(options.rank_in_group(meeting.job_rank())),
         rule_(Rule::parse(options.rule)),
         stream_(options.null_stream ? nullptr : own_stream_.get()),
@@ -94,8 +105,12 @@ class Rank::Impl {
     communicator_.use_stream(stream_);
     check(cudaMemsetAsync(word_.get(), 0, sizeof(float), stream_), "cudaMemsetAsync");
     if (options.registration > 0) {
-      registered_ = communicator_.allocate(static_cast<std::size_t>(options.sizes().back()) +
-                                           options.misalignment * sizeof(double));
+      std::int64_t most = 0;
+      for (const std::int64_t bytes : options.sizes()) {
+        most = std::max(most,
+                        stride(bytes) * iterations_per_round(bytes) * options.calls_per_iteration);
+      }
+      registered_ = communicator_.allocate(static_cast<std::size_t>(most));
     }
     start_together();  // NCCL connects in its first call.
   }
@@ -110,10 +125,10 @@ class Rank::Impl {
     for (const bool in_place : {false, true}) {
       const bool is_usual = in_place != options_.scatters;
       if (!is_usual && !options_.has_both_placements()) continue;
-      const Buffers buffers = allocate(d, dtype, in_place);
+      const Round round = allocate(bytes, dtype, in_place);
       const auto begin = std::chrono::steady_clock::now();
-      (in_place ? result.in_place : result.out_of_place) = combine(measure_rule(buffers));
-      if (is_usual) result.sum = combine(measure_sum(buffers, seconds_since(begin)));
+      (in_place ? result.in_place : result.out_of_place) = combine(measure_rule(round));
+      if (is_usual) result.sum = combine(measure_sum(round, seconds_since(begin)));
     }
     return result;
   }
@@ -152,22 +167,43 @@ class Rank::Impl {
                           communicator_options(options_));
   }
 
-  /// The registered memory goes to the vector that the communicator reads.
-  Buffers allocate(std::int64_t d, DType dtype, bool in_place) const {
-    Buffers buffers{.dtype = dtype, .d = d};
-    buffers.columns = options_.scatters ? d / options_.ranks() : d;
+  /// The distance between the vectors of two calls, which have the same alignment.
+  std::int64_t stride(std::int64_t bytes) const {
+    constexpr std::int64_t kAlignment = 256;
+    const std::int64_t shifted = bytes + options_.misalignment * std::int64_t{sizeof(double)};
+    return (std::max<std::int64_t>(shifted, 1) + kAlignment - 1) / kAlignment * kAlignment;
+  }
+
+  /// Returns the largest divisor of the iterations whose inputs fit into the memory.
+  int iterations_per_round(std::int64_t bytes) const {
+    const std::int64_t fitting = 1 + spare_bytes_ / stride(bytes) / options_.calls_per_iteration;
+    auto count = static_cast<int>(std::min<std::int64_t>(fitting, options_.iterations));
+    while (options_.iterations % count != 0) --count;
+    return count;
+  }
+
+  /// The registered memory goes to the vectors that the communicator reads.
+  Round allocate(std::int64_t bytes, DType dtype, bool in_place) const {
+    Round round{.iterations = iterations_per_round(bytes)};
+    const std::int64_t calls = std::int64_t{round.iterations} * options_.calls_per_iteration;
+    Buffers buffers{.dtype = dtype, .d = options_.elements(bytes, dtype)};
+    buffers.columns = options_.scatters ? buffers.d / options_.ranks() : buffers.d;
     buffers.first = options_.scatters ? rank_ * buffers.columns : 0;
-    const auto take = [&](std::int64_t elements, bool is_read) {
-      const std::size_t bytes = buffers.bytes(elements + options_.misalignment);
-      buffers.owners.push_back(is_read && registered_ ? registered_
-                                                      : cuda::allocate(bytes, stream_));
-      return static_cast<std::byte*>(buffers.owners.back().get()) +
+    const auto take = [&](bool is_read) {
+      const auto size = static_cast<std::size_t>(calls * stride(bytes));
+      round.owners.push_back(is_read && registered_ ? registered_ : cuda::allocate(size, stream_));
+      return static_cast<std::byte*>(round.owners.back().get()) +
              buffers.bytes(options_.misalignment);
     };
-    buffers.input = take(d, in_place || options_.scatters);
-    buffers.output = in_place ? buffers.input + buffers.bytes(buffers.first)
-                              : take(buffers.columns, !options_.scatters);
-    return buffers;
+    std::byte* const inputs = take(in_place || options_.scatters);
+    std::byte* const outputs =
+        in_place ? inputs + buffers.bytes(buffers.first) : take(!options_.scatters);
+    for (std::int64_t call = 0; call < calls; ++call) {
+      buffers.input = inputs + call * stride(bytes);
+      buffers.output = outputs + call * stride(bytes);
+      round.calls.push_back(buffers);
+    }
+    return round;
   }
 
   void copy(void* to, const void* from, std::size_t bytes, cudaMemcpyKind kind) const {
@@ -218,7 +254,8 @@ class Rank::Impl {
     return call;
   }
 
-  Figures measure_rule(const Buffers& buffers) {
+  Figures measure_rule(const Round& round) {
+    const Buffers& buffers = round.calls.front();
     Figures figures;
     for (; figures.checks < options_.checks; ++figures.checks) {
       expect_calls("a check", buffers, 3.0 * options_.timeout_seconds);
@@ -229,17 +266,19 @@ class Rank::Impl {
     // Each call has the communicator's timeout, whose error names the rank that is late.
     const double calls = timed_calls() + options_.warmup;
     expect_calls("the robust reductions", buffers, (calls + 3) * options_.timeout_seconds);
-    fill(buffers);
     const Ballot ballot = new_ballot(options_);
-    time([&] { reduce(buffers, ballot); }, false, figures);
+    std::optional<Pending> last;
+    time(round, [&](const Buffers& own) { last.emplace(reduce(own, ballot)); }, false, figures);
+    if (options_.graph_launches == 0)
+      figures.outliers = static_cast<int>(last->report().flagged.size());
     return figures;
   }
 
   /// @param rule_seconds  the duration of measure_rule(), from which the timeout follows
-  Figures measure_sum(const Buffers& buffers, double rule_seconds) {
-    expect_calls("NCCL's reductions", buffers, 2.0 * options_.timeout_seconds + 10 * rule_seconds);
-    fill(buffers);
-    const auto call = [&] {
+  Figures measure_sum(const Round& round, double rule_seconds) {
+    expect_calls("NCCL's reductions", round.calls.front(),
+                 2.0 * options_.timeout_seconds + 10 * rule_seconds);
+    const auto call = [&](const Buffers& buffers) {
       if (options_.scatters) {
         sum_.reduce_scatter(buffers.input, buffers.output, buffers.columns, buffers.dtype, stream_);
       } else {
@@ -247,7 +286,7 @@ class Rank::Impl {
       }
     };
     Figures figures;
-    time(call, true, figures);
+    time(round, call, true, figures);
     return figures;
   }
 
@@ -259,28 +298,33 @@ class Rank::Impl {
   }
 
   /// Makes the calls of one iteration.
-  void iterate(const std::function<void()>& call, bool may_group) {
+  void iterate(std::span<const Buffers> calls, const Call& call, bool may_group) {
     const Blocking blocking = options_.blocking;
     const bool waits = blocking == Blocking::kCall || blocking == Blocking::kCallAndBarrier;
     const bool groups = may_group && !waits && options_.calls_per_iteration > 1;
     if (groups) check_nccl(ncclGroupStart(), "ncclGroupStart");
-    for (int i = 0; i < options_.calls_per_iteration; ++i) {
-      call();
+    for (const Buffers& buffers : calls) {
+      call(buffers);
       if (waits) synchronize();
       if (blocking == Blocking::kCallAndBarrier) meeting_.barrier();
     }
     if (groups) check_nccl(ncclGroupEnd(), "ncclGroupEnd");
   }
 
-  /// Sets the times per call. All ranks start together, and by default enqueue back to back.
+  /// Sets the times per call. In each round all ranks start together, and by default enqueue back
+  /// to back. The inputs are filled between the rounds, which is not timed.
   /// @param may_group  whether the calls of an iteration may form an NCCL group
-  void time(const std::function<void()>& call, bool may_group, Figures& figures) {
-    for (int i = 0; i < options_.warmup; ++i) call();
+  void time(const Round& round, const Call& call, bool may_group, Figures& figures) {
+    for (int i = 0; i < options_.warmup; ++i) {
+      fill(round.calls.front());
+      call(round.calls.front());
+    }
     synchronize();
     double untimed = 0;
     const auto iterations = [&] {
-      for (int i = 0; i < options_.iterations; ++i) {
-        iterate(call, may_group);
+      const auto count = static_cast<std::size_t>(options_.calls_per_iteration);
+      for (std::size_t first = 0; first < round.calls.size(); first += count) {
+        iterate(std::span(round.calls).subspan(first, count), call, may_group);
         if (options_.blocking != Blocking::kIteration) continue;
         synchronize();
         const auto arrival = std::chrono::steady_clock::now();
@@ -290,27 +334,34 @@ class Rank::Impl {
     };
     std::optional<Graph> graph;
     if (options_.graph_launches > 0) graph.emplace(stream_, iterations);
-    start_together();
-    const auto begin = std::chrono::steady_clock::now();
-    if (!graph) iterations();
-    for (int i = 0; i < options_.graph_launches; ++i) graph->launch(stream_);
-    figures.cpu_seconds = (seconds_since(begin) - untimed) / timed_calls();
-    synchronize();
-    figures.seconds = (seconds_since(begin) - untimed) / timed_calls();
-    communicator_.poll();
+    const std::int64_t rounds =
+        std::int64_t{options_.iterations / round.iterations} * std::max(1, options_.graph_launches);
+    for (std::int64_t i = 0; i < rounds; ++i) {
+      for (const Buffers& buffers : round.calls) fill(buffers);
+      start_together();
+      untimed = 0;
+      const auto begin = std::chrono::steady_clock::now();
+      graph ? graph->launch(stream_) : iterations();
+      figures.cpu_seconds += (seconds_since(begin) - untimed) / timed_calls();
+      synchronize();
+      figures.seconds += (seconds_since(begin) - untimed) / timed_calls();
+      communicator_.poll();
+    }
   }
 
   Figures combine(const Figures& own) {
     const std::vector<Figures> ranks = meeting_.gather(own);
     Figures all{.seconds = combine_times(ranks, &Figures::seconds, options_.average),
                 .cpu_seconds = combine_times(ranks, &Figures::cpu_seconds, options_.average),
-                .checks = own.checks};
+                .checks = own.checks,
+                .outliers = own.outliers};
     for (const Figures& figures : ranks) all.wrong += figures.wrong;
     return all;
   }
 
   const Options& options_;
   Meeting& meeting_;
+  const std::int64_t spare_bytes_;
   const int rank_;  // in its group
   const Rule rule_;
   const cuda::Stream own_stream_;
@@ -322,8 +373,8 @@ class Rank::Impl {
   Vector period_;                     // of this rank's vector, for the current size
 };
 
-Rank::Rank(const Options& options, Meeting& meeting)
-    : impl_(std::make_unique<Impl>(options, meeting)) {}
+Rank::Rank(const Options& options, Meeting& meeting, std::int64_t spare_bytes)
+    : impl_(std::make_unique<Impl>(options, meeting, spare_bytes)) {}
 
 Rank::~Rank() = default;
 

@@ -5,6 +5,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <optional>
 
 #include "benchmarks/all_reduce_perf/meeting.hpp"
 #include "benchmarks/all_reduce_perf/options.hpp"
@@ -17,6 +18,8 @@ struct Figures {
   double cpu_seconds = 0;  ///< the part of that in which the host enqueued it
   int checks = 0;          ///< results that each rank has compared
   long long wrong = 0;     ///< elements, over all checks
+  /// The vectors that the rule has flagged in the last timed call. A graph gives no report.
+  std::optional<int> outliers = std::nullopt;
 };
 
 /// The figures of one size. Without Options::has_both_placements(), only one placement is measured.
@@ -34,7 +37,8 @@ struct Measurement {
 /// A rank's communicators on the current device. All ranks must make the same calls.
 class Rank {
  public:
-  Rank(const Options& options, Meeting& meeting);
+  /// @param spare_bytes  the memory for further inputs, beyond those of one iteration
+  Rank(const Options& options, Meeting& meeting, std::int64_t spare_bytes);
   ~Rank();
   Rank(const Rank&) = delete;
   Rank& operator=(const Rank&) = delete;

@@ -21,9 +21,13 @@
 namespace byzccl::bench {
 namespace {
 
+int vectors_per_call(const Options& options) {
+  return options.scatters || options.has_both_placements() ? 2 : 1;
+}
+
 /// The copies of a vector that a rank's GPU holds at most, by docs/reference/gpu.md.
 int copies_on_device(const Options& options) {
-  int copies = options.scatters || options.has_both_placements() ? 2 : 1;
+  int copies = vectors_per_call(options) * options.calls_per_iteration;
   if (options.algorithm == Algorithm::kRing) {
     copies += options.ranks();
   } else if (options.algorithm == Algorithm::kSharded || options.scatters) {
@@ -36,13 +40,24 @@ int copies_on_device(const Options& options) {
   return copies;
 }
 
+std::int64_t usable_bytes(const Places& places) {
+  constexpr std::int64_t kMostForNccl = std::int64_t{5} << 30;
+  const std::int64_t free = places.free_bytes_per_rank();
+  return free - std::min(free / 4, kMostForNccl);
+}
+
+/// Returns the memory for further inputs. With 1 GiB, the pauses that refill them are rare enough.
+std::int64_t spare_bytes(const Options& options, const Places& places) {
+  const std::int64_t left =
+      usable_bytes(places) - copies_on_device(options) * options.sizes().back();
+  return std::clamp(left / vectors_per_call(options), std::int64_t{0}, std::int64_t{1} << 30);
+}
+
 /// Lowers the sizes to what every GPU can hold, as nccl-tests does.
 Options fit_to_memory(Options options, const Places& places, bool prints) {
-  constexpr std::int64_t kMostForNccl = std::int64_t{5} << 30;
   constexpr std::int64_t kUnit = 1 << 20;
-  const std::int64_t free = places.free_bytes_per_rank();
-  const std::int64_t usable = free - std::min(free / 4, kMostForNccl);
-  const std::int64_t most = std::max(kUnit, usable / copies_on_device(options) / kUnit * kUnit);
+  const std::int64_t most =
+      std::max(kUnit, usable_bytes(places) / copies_on_device(options) / kUnit * kUnit);
   if (options.sizes().back() <= most) return options;
   options.max_bytes = most;
   options.min_bytes = std::min(options.min_bytes, most);
@@ -58,7 +73,7 @@ using OnMeasurement = std::function<void(const Measurement&)>;
 /// Prints one table, and returns whether its summary has passed.
 bool measure_table(const Options& options, Meeting& meeting, const Places& places,
                    const OnMeasurement& on_measurement) {
-  Rank rank(options, meeting);
+  Rank rank(options, meeting, spare_bytes(options, places));
   try {
     std::optional<Table> table;
     if (meeting.job_rank() == 0) table.emplace(options, places, meeting.medium());

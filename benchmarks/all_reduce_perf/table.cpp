@@ -14,6 +14,7 @@
 #include <optional>
 #include <string>
 #include <string_view>
+#include <utility>
 
 #include "benchmarks/gpu/device.hpp"
 
@@ -62,8 +63,8 @@ std::optional<double> goal_ratio(const Options& options, int gpus, bool nvls, st
   return std::nullopt;
 }
 
-/// Returns the members of --json that precede the figures.
-std::string facts_of(const Options& options, int hosts) {
+/// Returns the file of --json before its first figure.
+Json begin_json(const Options& options, int hosts) {
   Json machine;
   for (const auto& [key, fact] : device_facts()) {
     machine[key] = std::visit([](const auto& held) { return Json(held); }, fact);
@@ -71,21 +72,18 @@ std::string facts_of(const Options& options, int hosts) {
   machine["time"] = time_utc();
   machine["nccl"] = version_of_nccl();
   if (!options.commit.empty()) machine["commit"] = options.commit;
-  std::string facts;
-  const auto add = [&](const char* key, const Json& value) {
-    facts += concat("\"", key, "\": ", value.dump(), ",\n");
-  };
-  add("machine", machine);
-  add("ranks", options.ranks());
-  add("hosts", hosts);
-  add("byzantine", options.byzantine);
-  add("attack", options.attack);
-  add("algorithm", std::string(to_text(options.algorithm)));
-  add("fused", std::string(to_text(options.fused)));
-  add("registered", options.registration > 0);
-  add("integrity", std::string(to_text(options.integrity)));
-  if (options.against) add("against", std::string(to_text(*options.against)));
-  return facts;
+  Json file{{"machine", machine},
+            {"ranks", options.ranks()},
+            {"hosts", hosts},
+            {"byzantine", options.byzantine},
+            {"attack", options.attack},
+            {"algorithm", to_text(options.algorithm)},
+            {"fused", to_text(options.fused)},
+            {"registered", options.registration > 0},
+            {"integrity", to_text(options.integrity)}};
+  if (options.against) file["against"] = to_text(*options.against);
+  file["figures"] = Json::array();
+  return file;
 }
 
 /// Returns the file of -J before its first result. The other variables could hold secrets.
@@ -128,8 +126,25 @@ Json begin_nccl_json(const Options& options, const Places& places) {
           {"results", Json::array()}};
 }
 
+/// Returns the name of the program of nccl-tests that this run stands for.
+std::string nccl_test(const Options& options) { return concat(options.collective(), "_perf"); }
+
+/// Prints the two lines with which nccl-tests begins.
+void print_nccl_opening(const Options& options) {
+  const std::string step = options.factor > 1 ? concat(options.factor, "(factor)")
+                                              : concat(options.step_bytes, "(bytes)");
+  std::printf("# Collective test starting: %s\n", nccl_test(options).c_str());
+  std::printf(
+      "# nThread %d nGpus %d minBytes %lld maxBytes %lld step: %s warmup iters: %d "
+      "iters: %d agg iters: %d validation: %d graph: %d\n",
+      options.threads, options.gpus, static_cast<long long>(options.min_bytes),
+      static_cast<long long>(options.max_bytes), step.c_str(), options.warmup, options.iterations,
+      options.calls_per_iteration, options.checks, options.graph_launches);
+}
+
 /// Replaces a file atomically. A device, a pipe or a link is written through instead.
-void write_file(const std::string& name, const std::string& text) {
+void write_file(const std::string& name, const Json& json) {
+  const std::string text = json.dump(1, ' ', false, Json::error_handler_t::replace) + "\n";
   const std::filesystem::file_status status = std::filesystem::symlink_status(name);
   const bool replaces = !exists(status) || is_regular_file(status);
   const std::string written = replaces ? name + ".part" : name;
@@ -158,8 +173,10 @@ struct Table::Row {
     return algbw(figures) * (options.scatters ? 1 : 2) * (n - 1) / n;  // as in nccl-tests
   }
   double ratio() const { return measured.usual(options).seconds / measured.sum.seconds; }
-  /// The rule takes the place of the operation. Its canonical text has no spaces.
-  std::string redop() const { return to_text(Rule::parse(options.rule)); }
+  /// In nccl-tests, a reduce-scatter counts the elements of one rank's result.
+  long long nccl_count() const { return options.scatters ? d / options.ranks() : d; }
+  /// Scripts expect the name of one of NCCL's operations, so this is the baseline's.
+  const char* redop() const { return options.baseline_averages ? "avg" : "sum"; }
 };
 
 Table::Table(const Options& options, const Places& places, const std::string& medium)
@@ -167,7 +184,7 @@ Table::Table(const Options& options, const Places& places, const std::string& me
       gpus_(places.gpus()),
       hosts_(places.hosts()),
       nvls_(allows_nvls()),
-      facts_(facts_of(options, hosts_)),
+      json_(begin_json(options, hosts_)),
       nccl_json_(begin_nccl_json(options, places)) {
   print_heading(places, medium);
   print_column_names();
@@ -177,7 +194,9 @@ Table::Table(const Options& options, const Places& places, const std::string& me
 void Table::print_heading(const Places& places, const std::string& medium) const {
   const std::string against =
       options_.against ? concat(" against ", to_text(*options_.against)) : "";
-  std::printf("# %s%s\n", options_.collective(), against.c_str());
+  if (options_.nccl_columns) print_nccl_opening(options_);
+  const std::string rule = options_.nccl_columns ? " with the rule " + options_.rule : "";
+  std::printf("# %s%s%s\n", options_.collective(), against.c_str(), rule.c_str());
   std::printf("# %d ranks on %d x %s, %s, NCCL %s NVLS, %d of them %s\n", options_.job_ranks(),
               gpus_, places.ranks.front().device_name.data(), options_.way().c_str(),
               nvls_ ? "with" : "without", options_.byzantine, options_.attack.c_str());
@@ -212,11 +231,11 @@ void Table::print_column_names() const {
                 "", "", "(us)", "(GB/s)", "(GB/s)", "", "(us)", "(GB/s)", "(GB/s)");
     return;
   }
-  std::printf("#\n# %70s %26s %34s\n", "", "out-of-place", "in-place");
-  std::printf("# %10s %12s %9s %29s %6s %10s %8s %8s %7s %10s %8s %8s %7s%s\n", "size", "count",
+  std::printf("#\n# %48s %26s %34s\n", "", "out-of-place", "in-place");
+  std::printf("# %10s %12s %9s %7s %6s %10s %8s %8s %7s %10s %8s %8s %7s%s\n", "size", "count",
               "type", "redop", "root", time, "algbw", "busbw", "#wrong", time, "algbw", "busbw",
               "#wrong", last);
-  std::printf("# %10s %12s %46s %10s %8s %8s %7s %10s %8s %8s\n", "(B)", "(elements)", "", "(us)",
+  std::printf("# %10s %12s %24s %10s %8s %8s %7s %10s %8s %8s\n", "(B)", "(elements)", "", "(us)",
               "(GB/s)", "(GB/s)", "", "(us)", "(GB/s)", "(GB/s)");
 }
 
@@ -233,8 +252,8 @@ void Table::print_row(const Row& row) const {
   const std::string last = options_.shows_timestamps ? "  " + timestamp() : "";
   const Measurement& measured = row.measured;
   if (options_.nccl_columns) {
-    std::printf("  %10lld %12lld %9s %29s %6d %s %7s %s %7s%s\n", row.bytes(), row.d,
-                nccl_name(row.dtype), row.redop().c_str(), -1, cells(measured.out_of_place).c_str(),
+    std::printf("  %10lld %12lld %9s %7s %6d %s %7s %s %7s%s\n", row.bytes(), row.nccl_count(),
+                nccl_name(row.dtype), row.redop(), -1, cells(measured.out_of_place).c_str(),
                 wrong(measured.out_of_place).c_str(), cells(measured.in_place).c_str(),
                 wrong(measured.in_place).c_str(), last.c_str());
     return;
@@ -263,11 +282,12 @@ void Table::add_figure(const Row& row) {
               {"busbw", row.busbw(usual)},
               {"checks", usual.checks}};
   if (usual.checks > 0) figure["wrong"] = usual.wrong;
+  if (usual.outliers) figure["outliers"] = *usual.outliers;
   if (const auto most = goal_ratio(options_, gpus_, nvls_, row.bytes()); most && hosts_ == 1) {
     figure["goal"] = {{"key", "ratio"}, {"most", *most}};
     figure["met"] = row.ratio() <= *most;
   }
-  figures_ += (figures_.empty() ? "" : ",\n") + figure.dump();
+  json_["figures"].push_back(std::move(figure));
 }
 
 void Table::add_nccl_result(const Row& row) {
@@ -278,9 +298,10 @@ void Table::add_nccl_result(const Row& row) {
                 {"nwrong", figures.checks > 0 ? Json(figures.wrong) : Json()}};
   };
   nccl_json_["results"].push_back({{"size", row.bytes()},
-                                   {"count", row.d},
+                                   {"count", row.nccl_count()},
                                    {"type", nccl_name(row.dtype)},
                                    {"redop", row.redop()},
+                                   {"rule", options_.rule},
                                    {"root", "-1"},
                                    {"out_of_place", object(row.measured.out_of_place)},
                                    {"in_place", object(row.measured.in_place)},
@@ -311,6 +332,8 @@ bool Table::finish() {
   const auto verdict = [](bool has_passed) { return has_passed ? "OK" : "FAILED"; };
   std::printf("# Out of bounds values : %lld %s\n", wrong_, verdict(wrong_ == 0));
   std::printf("# Avg bus bandwidth    : %g %s\n#\n", bandwidth, least ? verdict(is_fast) : "");
+  if (options_.nccl_columns)
+    std::printf("# Collective test concluded: %s\n", nccl_test(options_).c_str());
   if (wrong_ > 0) std::fprintf(stderr, "%lld elements were wrong\n", wrong_);
   nccl_json_["out_of_bounds"] = {{"count", wrong_}, {"okay", wrong_ == 0}};
   nccl_json_["average_bus_bandwidth"] = {{"bandwidth", bandwidth},
@@ -321,12 +344,8 @@ bool Table::finish() {
 }
 
 void Table::save() const {
-  if (!options_.json.empty())
-    write_file(options_.json, concat("{\n", facts_, "\"figures\": [\n", figures_, "\n]\n}\n"));
-  if (!options_.nccl_json.empty()) {
-    write_file(options_.nccl_json,
-               nccl_json_.dump(1, ' ', false, Json::error_handler_t::replace) + "\n");
-  }
+  if (!options_.json.empty()) write_file(options_.json, json_);
+  if (!options_.nccl_json.empty()) write_file(options_.nccl_json, nccl_json_);
 }
 
 }  // namespace byzccl::bench

@@ -41,8 +41,7 @@ class Table {
   long long wrong_ = 0;
   double bandwidth_sum_ = 0;  ///< over the rule's columns "busbw"
   long long bandwidths_ = 0;
-  std::string facts_;                 ///< the members of --json before "figures", one per line
-  std::string figures_;               ///< its objects for the sizes so far, one per line
+  nlohmann::ordered_json json_;       ///< the file of --json
   nlohmann::ordered_json nccl_json_;  ///< the file of -J
 };
 

@@ -258,7 +258,13 @@ def test_under_a_name_of_nccl_tests_it_has_their_formats(start, tmp_path, name):
     file = tmp_path / "results.json"
     flags = [*SMALL, "-e", "1.5k", "-i", 512, "-g", 4, "-d", "all", "-o", "sum", "-J", file]
     said = output(start(tmp_path / name, *flags, "--byzantine", 1, A_SECRET="password"))
-    assert said.startswith("# " + name.partition("_perf")[0])
+    test, lines = name.removesuffix("_mpi"), said.splitlines()
+    assert lines[:2] == [
+        f"# Collective test starting: {test}",
+        "# nThread 1 nGpus 4 minBytes 1024 maxBytes 1536 step: 512(bytes) warmup iters: 0 iters: 1 "
+        "agg iters: 1 validation: 1 graph: 0",
+    ]
+    assert " with the rule " in lines[2] and lines[-1] == f"# Collective test concluded: {test}"
     names, _, *table = said.partition("in-place\n")[2].partition("# Out of")[0].splitlines()
     figures = ["time", "algbw", "busbw", "#wrong"]
     assert names.split() == ["#", "size", "count", "type", "redop", "root", *figures, *figures]
@@ -266,11 +272,22 @@ def test_under_a_name_of_nccl_tests_it_has_their_formats(start, tmp_path, name):
     assert [(row[0], row[2], row[8], row[12], len(row)) for row in map(str.split, table)] == [
         (size, dtype, "0", "0", 13) for dtype in types for size in ("1024", "1536")
     ]
+    assert table[0].split()[1:5] == ["512" if "all" in name else "128", "half", "sum", "-1"]
     saved = json.loads(file.read_text())
     rates = [row[key]["bus_bw"] for row in saved["results"] for key in ("out_of_place", "in_place")]
     assert saved["average_bus_bandwidth"]["bandwidth"] == pytest.approx(sum(rates) / 16)
     assert saved["out_of_bounds"] == {"count": 0, "okay": True}
     assert "password" not in file.read_text()
+
+
+@pytest.mark.parametrize("flags", ["", "-m 2 -R 1", "--reduce-scatter"])
+def test_the_last_timed_call_still_has_its_attacker(start, tmp_path, flags):
+    file = tmp_path / "figures.json"
+    attack = ["--against", "faults", "--byzantine", 1, "--attack", "sign_flip(scale=100)"]
+    output(
+        start(PROGRAM, *SMALL, "-g", 4, "-w", 1, "-n", 2, *attack, *flags.split(), "--json", file)
+    )
+    assert [figure["outliers"] for figure in json.loads(file.read_text())["figures"]] == [1]
 
 
 @pytest.mark.parametrize(
