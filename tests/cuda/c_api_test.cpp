@@ -22,6 +22,7 @@
 #include "benchmarks/gpu/graph.hpp"
 #include "csrc/device/cuda/owners.hpp"
 #include "cuda_on_cpu/nccl.hpp"
+#include "cuda_on_cpu/runtime.hpp"
 #include "support/catch.hpp"
 #include "support/ranks.hpp"
 #include "support/sanitizers.hpp"
@@ -90,7 +91,7 @@ void run_group(int n, const std::function<void(Program&)>& body, bool blocking =
   ncclUniqueId id;
   ncclGetUniqueId(&id);
   test::run(n, [&](int rank) {
-    cudaSetDevice(rank);
+    test::become_rank(rank);
     const cuda::Stream stream;
     Program program{.rank = rank, .stream = stream.get()};
     ncclConfig_t config = NCCL_CONFIG_INITIALIZER;
@@ -222,6 +223,7 @@ TEST_CASE("All floating-point types work, from a non-blocking parent and with an
   run_program(
       3,
       [](Program& c) {
+        cuda_on_cpu::join_rank(-1);  // This thread gets a second context on purpose.
         cudaSetDevice(0);
         c.init("median");
         check_reductions<Float16>(c, ncclFloat16, ncclSum, true);

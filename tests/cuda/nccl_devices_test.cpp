@@ -4,11 +4,13 @@
 
 #include <byzccl/byzccl.hpp>
 #include <byzccl/rules/all.hpp>
+#include <functional>
 #include <memory>
 #include <string>
 #include <vector>
 
 #include "csrc/device/cuda/owners.hpp"
+#include "csrc/scheduler/scheduler.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 #include "support/catch.hpp"
 #include "support/sanitizers.hpp"
@@ -101,6 +103,33 @@ TEST_CASE("ranks on several devices reduce as ranks on one do, whether these rea
     for (const auto& bytes : out) CHECK(bytes == out[0]);
     if (rule.kind == kind_of<rules::Median>) CHECK(out[0] == want.out);
   }
+}
+
+TEST_CASE("a thread that has chosen no device can reduce, wait and end without a second context") {
+  const bool planned = GENERATE(false, true);
+  const bool aborts = GENERATE(false, true);
+  const CommunicatorOptions options{.algorithm = Algorithm::kSketched, .planned = planned};
+  const test::Devices devices(2);
+  const auto in_new_thread = [](const std::function<void()>& body) { Thread(body).join(); };
+  std::vector<std::vector<float>> x{{1, 1}, {2, 2}, {3, 3}};
+  const auto body = [&](NcclRank& rank) {
+    float* const own = x[static_cast<std::size_t>(rank.transport->rank())].data();
+    auto communicator = std::make_unique<Communicator>(rank.transport, options);
+    const auto reduce = [&] {
+      return communicator->all_reduce(own, 2, DType::kFloat32, Rule::parse("mean"));
+    };
+    in_new_thread([&] { reduce().report(); });
+    auto event = rank.device->record_event();
+    in_new_thread([&] { std::exchange(event, nullptr)->wait(); });
+    in_new_thread([&] {
+      if (aborts) rank.transport->abort();
+      communicator.reset();
+      rank.device.reset();
+      rank.transport.reset();
+    });
+  };
+  run_nccl(3, body, Way::kControl, std::chrono::seconds(60), options);
+  CHECK(x == std::vector(3, std::vector<float>{2, 2}));
 }
 
 }  // namespace

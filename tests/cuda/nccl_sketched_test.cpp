@@ -196,7 +196,7 @@ TEST_CASE("voters on devices get the host's result, over the connections that th
     auto ends = test::scripted_group(kRanks, sparse);
     std::vector<Bytes> results = x;
     test::run(kRanks, [&](int rank) {
-      cudaSetDevice(rank % cuda_on_cpu::machine().devices);
+      test::become_rank(rank);
       Communicator communicator(nccl_transport(std::move(ends[rank])), options);
       const Report report =
           communicator.all_reduce(results[rank].data(), kColumns, kFloat, rule).report();

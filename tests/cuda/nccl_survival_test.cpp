@@ -119,7 +119,7 @@ TEST_CASE("ranks that fuse continue without a lost one, and fuse again") {
   MeetingPlace place;
   Results results(kSize);
   test::run(kSize, [&](int number) {
-    cudaSetDevice(number);
+    test::become_rank(number);
     SurvivingRank rank(place, number, kSize, {.timeout = 10 * kStopTimeout});
     for (int step = 0; step < (number == 1 ? 1 : kSteps); ++step) {
       Bytes& x = results[static_cast<std::size_t>(number)].emplace_back(vector_of(number, step));

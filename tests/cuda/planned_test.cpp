@@ -119,7 +119,7 @@ void run_group(const CommunicatorOptions& options, const std::function<void(cons
   test::run(
       n,
       [&](int rank) {
-        cudaSetDevice(rank);
+        test::become_rank(rank);
         const cuda::Stream stream;
         ControlCounts counts;
         const auto control = test::scripted(std::move(ends[rank]), counts.script());

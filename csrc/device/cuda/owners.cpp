@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/device/cuda/driver.hpp"
 #include "csrc/device/cuda/memory.hpp"
 #include "csrc/device/cuda/scratch_cache.hpp"
 
@@ -98,8 +99,13 @@ DeviceScope::DeviceScope(int device) : device_(device), before_(current_device()
   if (device_ != before_) check(cudaSetDevice(device_), "cudaSetDevice");
 }
 
+DeviceScope::DeviceScope(int device, std::nothrow_t) noexcept : device_(device), before_(device) {
+  if (cudaGetDevice(&before_) != cudaSuccess) before_ = device_;
+  if (device_ != before_) cudaSetDevice(device_);
+}
+
 DeviceScope::~DeviceScope() {
-  if (device_ != before_) cudaSetDevice(before_);
+  if (device_ != before_ && has_context(before_)) cudaSetDevice(before_);
 }
 
 void synchronize(cudaStream_t stream) {
@@ -123,16 +129,23 @@ std::shared_ptr<void> allocate(std::size_t bytes, cudaStream_t stream) {
 std::shared_ptr<void> allocate_uncached(std::size_t bytes, cudaStream_t stream) {
   const BesideCaptures beside;
   if (auto source = memory_source()) {
-    return {source->take(bytes, stream),
-            [source, stream](void* p) { source->give_back(p, stream); }};
+    const int device = current_device();
+    return {source->take(bytes, stream), [source, stream, device](void* p) {
+              const DeviceScope scope(device, std::nothrow);
+              source->give_back(p, stream);
+            }};
   }
   return allocate_from_pool(bytes, stream);
 }
 
 std::shared_ptr<void> allocate_from_pool(std::size_t bytes, cudaStream_t stream) {
+  const int device = current_device();
   void* memory = nullptr;
   check(cudaMallocFromPoolAsync(&memory, bytes, pool(), stream), "cudaMallocFromPoolAsync");
-  return {memory, [stream](void* p) { cudaFreeAsync(p, stream); }};
+  return {memory, [device, stream](void* p) {
+            const DeviceScope scope(device, std::nothrow);
+            cudaFreeAsync(p, stream);
+          }};
 }
 
 void keep_forever(const std::vector<std::shared_ptr<void>>& memory) {
@@ -160,7 +173,7 @@ Stream::Stream(Priority priority) {
 }
 
 Stream::~Stream() {
-  const BesideCaptures beside;
+  const BesideCaptures beside(device_);
   cudaStreamDestroy(stream_);
 }
 
@@ -191,7 +204,10 @@ Event::Event() {
   check(cudaEventCreateWithFlags(&event_, cudaEventDisableTiming), "cudaEventCreateWithFlags");
 }
 
-Event::~Event() { cudaEventDestroy(event_); }
+Event::~Event() {
+  const DeviceScope scope(device_, std::nothrow);
+  cudaEventDestroy(event_);
+}
 
 void Event::record(cudaStream_t stream) {
   check(cudaEventRecord(event_, stream), "cudaEventRecord");
@@ -202,7 +218,7 @@ void Event::hold(cudaStream_t stream) const {
 }
 
 bool Event::reached() const {
-  const BesideCaptures beside;
+  const BesideCaptures beside(device_);
   const cudaError_t error = cudaEventQuery(event_);
   if (error == cudaErrorNotReady) {
     cudaGetLastError();  // clear it, or torch's next error check would find it
@@ -213,7 +229,7 @@ bool Event::reached() const {
 }
 
 void Event::synchronize() const {
-  const BesideCaptures beside;
+  const BesideCaptures beside(device_);
   check(cudaEventSynchronize(event_), "cudaEventSynchronize");
 }
 

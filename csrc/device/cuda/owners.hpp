@@ -8,6 +8,8 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <new>
+#include <optional>
 #include <vector>
 
 namespace byzccl::cuda {
@@ -18,17 +20,42 @@ void check(cudaError_t error, const char* call);
 /// The calling thread's current device.
 int current_device();
 
+/// Makes a device current on the calling thread for the lifetime of this object. It returns only to
+/// a device that has a context, because cudaSetDevice() would create one, of about 500 MiB.
+class DeviceScope {
+ public:
+  /// @throws CudaError
+  explicit DeviceScope(int device);
+  /// It leaves an error to the calls in the scope.
+  DeviceScope(int device, std::nothrow_t) noexcept;
+  ~DeviceScope();
+  DeviceScope(const DeviceScope&) = delete;
+  DeviceScope& operator=(const DeviceScope&) = delete;
+
+ private:
+  const int device_;
+  int before_;
+};
+
 /// Puts the calling thread in relaxed capture mode for the lifetime of this object. Without it,
 /// calls that synchronize, allocate or query a stream fail with error 900 while another thread
-/// captures a CUDA graph, and they invalidate that capture. It does not need a device.
+/// captures a CUDA graph, and they invalidate that capture.
+///
+/// Like nearly every call of CUDA, this creates a context on the thread's current device, which is
+/// 0 in a new thread. So a new thread, a destructor and a thread-safe function must give `device`.
 class BesideCaptures {
  public:
-  BesideCaptures() { cudaThreadExchangeStreamCaptureMode(&mode_); }
+  BesideCaptures() noexcept { cudaThreadExchangeStreamCaptureMode(&mode_); }
+  /// Makes that device current first.
+  explicit BesideCaptures(int device) noexcept : scope_(std::in_place, device, std::nothrow) {
+    cudaThreadExchangeStreamCaptureMode(&mode_);
+  }
   ~BesideCaptures() { cudaThreadExchangeStreamCaptureMode(&mode_); }
   BesideCaptures(const BesideCaptures&) = delete;
   BesideCaptures& operator=(const BesideCaptures&) = delete;
 
  private:
+  std::optional<DeviceScope> scope_;
   cudaStreamCaptureMode mode_ = cudaStreamCaptureModeRelaxed;
 };
 
@@ -37,19 +64,6 @@ void synchronize(cudaStream_t stream);
 
 /// Identifies the capture that records the stream; 0 if there is none.
 std::uint64_t capture_of(cudaStream_t stream);
-
-/// Makes a device current on the calling thread for the lifetime of this object.
-class DeviceScope {
- public:
-  explicit DeviceScope(int device);
-  ~DeviceScope();
-  DeviceScope(const DeviceScope&) = delete;
-  DeviceScope& operator=(const DeviceScope&) = delete;
-
- private:
-  const int device_;
-  const int before_;
-};
 
 /// Allocates stream-ordered memory on the current device. It is valid for all work enqueued after
 /// this call. When the last owner releases it, it is freed after the work enqueued by then. Unless
@@ -79,6 +93,7 @@ class Stream {
   cudaStream_t get() const { return stream_; }
 
  private:
+  const int device_ = current_device();
   cudaStream_t stream_ = nullptr;
 };
 
@@ -100,7 +115,7 @@ class PooledStream {
   std::unique_ptr<Stream> stream_;
 };
 
-/// A point in the work of a stream.
+/// A point in the work of a stream of the current device.
 class Event {
  public:
   Event();
@@ -116,6 +131,7 @@ class Event {
   cudaEvent_t get() const { return event_; }
 
  private:
+  const int device_ = current_device();
   cudaEvent_t event_ = nullptr;
 };
 

@@ -201,11 +201,12 @@ std::shared_ptr<void> open(const Card& card) {
   }
   // On another machine, the handle could refer to unrelated memory.
   if (card.machine.read() != machine()) throw CudaError("a block is on another machine");
+  const int device = current_device();
   void* memory = nullptr;
   check(cudaIpcOpenMemHandle(&memory, card.handle, cudaIpcMemLazyEnablePeerAccess),
         "cudaIpcOpenMemHandle");
-  return {memory, [](void* opened) {
-            const BesideCaptures also_beside;
+  return {memory, [device](void* opened) {
+            const BesideCaptures also_beside(device);
             cudaIpcCloseMemHandle(opened);
           }};
 }

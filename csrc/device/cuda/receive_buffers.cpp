@@ -7,7 +7,7 @@
 namespace byzccl::cuda {
 
 ReceiveBuffers::~ReceiveBuffers() {
-  const BesideCaptures beside;
+  const BesideCaptures beside(device_);
   if (!retired_.empty()) cudaStreamSynchronize(read_);
 }
 
@@ -38,7 +38,7 @@ void ReceiveBuffers::retire(std::shared_ptr<void> memory, int device) noexcept {
     read->record(read_);
     retired_.push_back({memory, std::move(read)});  // copied, so that it survives an exception
   } catch (const std::exception&) {
-    const BesideCaptures beside;
+    const BesideCaptures beside(device_);
     cudaStreamSynchronize(read_);  // no event: the device has failed, which is reported elsewhere
   }
 }

@@ -19,6 +19,7 @@ namespace byzccl::cuda {
 /// call, so take() does make `filled` wait for all but the newest, and frees those.
 class ReceiveBuffers {
  public:
+  /// The streams are those of the current device.
   ReceiveBuffers(cudaStream_t filled, cudaStream_t read) : filled_(filled), read_(read) {}
   /// Waits for the reader.
   ~ReceiveBuffers();
@@ -40,6 +41,7 @@ class ReceiveBuffers {
     std::unique_ptr<Event> read;
   };
 
+  const int device_ = current_device();
   const cudaStream_t filled_;
   const cudaStream_t read_;
   std::mutex mutex_;

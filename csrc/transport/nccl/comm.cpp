@@ -107,8 +107,7 @@ class Comm::LaunchThread {
 
  private:
   void serve(int device) {
-    const cuda::BesideCaptures beside;
-    cudaSetDevice(device);
+    const cuda::BesideCaptures beside(device);
     std::unique_lock lock(mutex_);
     while (true) {
       changed_.wait(lock, [&] { return calls_ != nullptr || is_stopping_; });
@@ -175,7 +174,7 @@ Comm::Comm(const ncclUniqueId& id, int rank, int size, int channels, std::shared
 
 Comm::~Comm() {
   if (comms_.empty()) return;
-  const cuda::BesideCaptures beside;
+  const cuda::BesideCaptures beside(ending_->device());
   if (unfinished_split_ == nullptr && finalize()) {
     ending_->destroy(comms_);
   } else {

@@ -59,9 +59,8 @@ void Ending::release(const std::vector<ncclComm_t>& comms,
     running->add(threads);  // This is last, because the caller may then destroy its Scheduler.
   };
   for (const ncclComm_t comm : comms) {
-    const auto run = [=, device = streams_->device()] {
-      const cuda::BesideCaptures beside;
-      cudaSetDevice(device);
+    const auto run = [=, device = device()] {
+      const cuda::BesideCaptures beside(device);
       call(comm);
       count(-1);
     };
@@ -98,8 +97,7 @@ void Ending::begin(const std::vector<ncclComm_t>& comms,
 /// streams alone therefore tell whether the buffers are released.
 void Ending::end(const std::vector<ncclComm_t>& comms,
                  const std::shared_ptr<ncclComm_t>& split) noexcept {
-  const cuda::BesideCaptures beside;
-  cudaSetDevice(streams_->device());
+  const cuda::BesideCaptures beside(device());
   // NCCL hands over the result of a split even if that fails, at the latest during the parent's
   // abort. The parent goes first also because it writes the split's abort flag (2.28.9, init.cc).
   const auto abort = [parent = comms.front(), split](ncclComm_t comm) {

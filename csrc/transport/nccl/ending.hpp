@@ -31,6 +31,7 @@ class Ending : public std::enable_shared_from_this<Ending> {
   Ending(std::shared_ptr<cuda::StreamPair> streams, std::chrono::milliseconds patience)
       : streams_(std::move(streams)), patience_(patience) {}
 
+  int device() const { return streams_->device(); }
   /// Keeps `memory` alive for the work on the streams. Call it before begin().
   void keep(std::shared_ptr<void> memory) { kept_.push_back(std::move(memory)); }
   /// Marks the streams as aborted and starts the teardown. Call it once. No call may be using

@@ -47,7 +47,7 @@ std::vector<Region> regions_of(std::span<const Transfer> buffers, std::optional<
 
 GraphStaging::~GraphStaging() {
   if (blocks_.empty()) return;
-  const cuda::BesideCaptures beside;
+  const cuda::BesideCaptures beside(streams_->device());
   // After an abort, a network card may write the blocks for as long as the program keeps a graph.
   if (*streams_->aborted_word() != 0 || !streams_->is_idle()) cuda::keep_forever(blocks_);
   blocks_.clear();

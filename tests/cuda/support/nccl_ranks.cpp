@@ -5,11 +5,14 @@
 
 #include <atomic>
 #include <byzccl/cuda.hpp>
+#include <map>
+#include <mutex>
 #include <stdexcept>
 #include <thread>
 #include <utility>
 
 #include "csrc/device/cuda/owners.hpp"
+#include "csrc/scheduler/scheduler.hpp"
 #include "cuda_on_cpu/nccl.hpp"
 #include "cuda_on_cpu/runtime.hpp"
 
@@ -31,7 +34,43 @@ class Parent {
   ncclComm_t comm_ = nullptr;
 };
 
+/// The operating system's scheduler, except that new threads belong to the rank that starts them.
+class RankScheduler final : public Scheduler {
+ public:
+  explicit RankScheduler(int device) : device_(device) {}
+
+  void enter() {
+    Scheduler::use(this);
+    cuda_on_cpu::join_rank(device_);
+  }
+  Deadline now() noexcept override { return system_.now(); }
+  void wait(Condition& condition, std::unique_lock<std::mutex>& lock, Deadline deadline) override {
+    system_.wait(condition, lock, deadline);
+  }
+  void notify_all(Condition& condition) noexcept override { system_.notify_all(condition); }
+  std::uint64_t draw_secret() override { return system_.draw_secret(); }
+  std::unique_ptr<Started> start(std::function<void()> run) override {
+    return system_.start([this, body = std::move(run)] {
+      enter();
+      body();
+    });
+  }
+
+ private:
+  Scheduler& system_ = Scheduler::current();
+  const int device_;
+};
+
 }  // namespace
+
+void become_rank(int number) {
+  static std::mutex mutex;
+  static auto& schedulers = *new std::map<int, RankScheduler>;  // An abort may end after main.
+  const int device = number % cuda_on_cpu::machine().devices;
+  const std::lock_guard lock(mutex);
+  schedulers.try_emplace(device, device).first->second.enter();
+  cudaSetDevice(device);
+}
 
 void NcclRank::exchange(const void* out, void* got, std::size_t bytes) const {
   const int peer = 1 - transport->rank();
@@ -60,7 +99,7 @@ void run_nccl(int n, const std::function<void(NcclRank&)>& fn, Way way,
   ++groups;
   std::shared_ptr<void> running(nullptr, [](void*) { --groups; });
   run(n, [&](int number) {
-    cudaSetDevice(number % cuda_on_cpu::machine().devices);
+    become_rank(number);
     std::shared_ptr<Transport> control = std::move(ends[static_cast<std::size_t>(number)]);
     std::shared_ptr<Transport> transport;
     if (way == Way::kControl) transport = nccl_transport(std::move(control), timeout, options);

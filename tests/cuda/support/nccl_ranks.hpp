@@ -16,6 +16,11 @@
 
 namespace byzccl::test {
 
+/// Makes the calling thread a rank on a device; the emulator's are assigned round-robin. The
+/// program aborts if this thread, or one that the library starts for it, creates a context on
+/// another.
+void become_rank(int number);
+
 /// How the NCCL communicator is created.
 enum class Way { kControl, kSplit, kId };
 

@@ -152,11 +152,13 @@ void capture_memory(CUstream_st* stream, void* memory) {
 }  // namespace cuda_on_cpu
 
 cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
+  cuda_on_cpu::use_context(__func__);
   std::swap(thread_mode, *mode);
   return cudaSuccess;
 }
 
 cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode mode) {
+  cuda_on_cpu::use_context(__func__);
   if (stream == nullptr) return answer(cudaErrorStreamCaptureUnsupported);
   const std::lock_guard lock(captures().mutex);
   const auto capture = std::make_shared<Capture>(
@@ -166,6 +168,7 @@ cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode mo
 }
 
 cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t* graph) {
+  cuda_on_cpu::use_context(__func__);
   *graph = nullptr;
   const std::lock_guard lock(captures().mutex);
   const auto found = captures().all.find(stream);
@@ -186,12 +189,14 @@ cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t* graph) {
 }
 
 cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* status) {
+  cuda_on_cpu::use_context(__func__);
   unsigned long long id = 0;
   return cudaStreamGetCaptureInfo(stream, status, &id);
 }
 
 cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatus* status,
                                      unsigned long long* id) {
+  cuda_on_cpu::use_context(__func__);
   const std::lock_guard lock(captures().mutex);
   const auto found = captures().all.find(stream);
   if (found != captures().all.end()) *id = found->second->id;
@@ -206,6 +211,7 @@ cudaError_t cudaStreamGetCaptureInfo(cudaStream_t stream, cudaStreamCaptureStatu
 
 cudaError_t cudaGraphInstantiate(cudaGraphExec_t* executable, cudaGraph_t graph,
                                  unsigned long long) {
+  cuda_on_cpu::use_context(__func__);
   const std::lock_guard lock(captures().mutex);
   const auto found = captures().graphs.find(graph);
   if (found == captures().graphs.end()) return answer(cudaErrorInvalidValue);
@@ -214,6 +220,7 @@ cudaError_t cudaGraphInstantiate(cudaGraphExec_t* executable, cudaGraph_t graph,
 }
 
 cudaError_t cudaGraphLaunch(cudaGraphExec_t executable, cudaStream_t stream) {
+  cuda_on_cpu::use_context(__func__);
   for (const auto& work : executable->graph->work) {
     if (const cudaError_t error = work(stream); error != cudaSuccess) return error;
   }
@@ -221,11 +228,13 @@ cudaError_t cudaGraphLaunch(cudaGraphExec_t executable, cudaStream_t stream) {
 }
 
 cudaError_t cudaGraphExecDestroy(cudaGraphExec_t executable) {
+  cuda_on_cpu::use_context(__func__);
   delete executable;
   return cudaSuccess;
 }
 
 cudaError_t cudaGraphDestroy(cudaGraph_t graph) {
+  cuda_on_cpu::use_context(__func__);
   const std::lock_guard lock(captures().mutex);
   return captures().graphs.erase(graph) > 0 ? cudaSuccess : answer(cudaErrorInvalidValue);
 }

@@ -122,6 +122,7 @@ cudaError_t enqueue(cudaStream_t stream, std::function<void()> work) {
 }
 
 cudaError_t enqueue_grid(const GridShape& shape, std::function<void()> lane, cudaStream_t stream) {
+  use_context("cudaLaunchKernel");
   constexpr unsigned kMaxBlocks = 0x7fffffff;
   constexpr unsigned kMostThreads = 1024;
   constexpr std::size_t kMostShared = 48 << 10;  // the limit without an opt-in
@@ -149,6 +150,7 @@ cudaError_t cudaGetLastError() { return std::exchange(last_error, cudaSuccess); 
 // memory
 
 cudaError_t cudaFree(void* memory) {
+  cuda_on_cpu::use_context(__func__);
   if (const cudaError_t error = check_unsafe(); error != cudaSuccess) return answer(error);
   cudaStreamSynchronize(nullptr);
   for (const auto& [_, stream] : all_streams()) stream->synchronize();
@@ -157,6 +159,7 @@ cudaError_t cudaFree(void* memory) {
 }
 
 cudaError_t cudaFreeAsync(void* memory, cudaStream_t stream) {
+  cuda_on_cpu::use_context(__func__);
   if (is_captured(stream)) {
     if (cuda_on_cpu::is_captured_memory(stream, memory)) return cudaSuccess;  // the graph keeps it
     return answer(cuda_on_cpu::spoil(stream, cudaErrorInvalidValue));
@@ -168,6 +171,7 @@ std::size_t cuda_on_cpu::copied_on_device() { return copied; }
 
 cudaError_t cudaMemcpyAsync(void* to, const void* from, std::size_t bytes, cudaMemcpyKind kind,
                             cudaStream_t stream) {
+  cuda_on_cpu::use_context(__func__);
   if (bytes == 0) return answer(cudaErrorInvalidValue);
   if (kind == cudaMemcpyDeviceToDevice) copied += bytes;
   note(kind == cudaMemcpyDeviceToHost ? "cudaMemcpyAsync to the host" : "cudaMemcpyAsync");
@@ -176,6 +180,7 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, std::size_t bytes, cudaM
 }
 
 cudaError_t cudaMemsetAsync(void* memory, int value, std::size_t bytes, cudaStream_t stream) {
+  cuda_on_cpu::use_context(__func__);
   if (bytes == 0) return answer(cudaErrorInvalidValue);
   ++counts_of_thread().copies;
   note("cudaMemsetAsync");
@@ -186,6 +191,7 @@ cudaError_t cudaMemsetAsync(void* memory, int value, std::size_t bytes, cudaStre
 // streams and events
 
 cudaError_t cudaStreamGetPriority(cudaStream_t stream, int* priority) {
+  cuda_on_cpu::use_context(__func__);
   *priority = stream_of(stream).priority;
   return cudaSuccess;
 }
@@ -195,6 +201,7 @@ cudaError_t cudaStreamCreateWithFlags(cudaStream_t* stream, unsigned flags) {
 }
 
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned flags, int priority) {
+  cuda_on_cpu::use_context(__func__);
   if (const cudaError_t error = check_unsafe(); error != cudaSuccess) return answer(error);
   if (flags != cudaStreamNonBlocking) return answer(cudaErrorInvalidValue);
   const auto made = std::make_shared<CUstream_st>(priority);
@@ -206,12 +213,14 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned flags, i
 
 cudaError_t cudaStreamSetAttribute(cudaStream_t stream, cudaLaunchAttributeID attribute,
                                    const cudaLaunchAttributeValue* value) {
+  cuda_on_cpu::use_context(__func__);
   if (attribute != cudaLaunchAttributeMemSyncDomain) return answer(cudaErrorInvalidValue);
   stream_of(stream).domain = value->memSyncDomain;
   return cudaSuccess;
 }
 
 cudaError_t cudaStreamDestroy(cudaStream_t stream) {
+  cuda_on_cpu::use_context(__func__);
   if (const cudaError_t error = check_unsafe(); error != cudaSuccess) return answer(error);
   std::unique_lock lock(streams().mutex);
   const auto removed = streams().all.extract(stream);
@@ -220,6 +229,7 @@ cudaError_t cudaStreamDestroy(cudaStream_t stream) {
 }
 
 cudaError_t cudaDeviceSynchronize() {
+  cuda_on_cpu::use_context(__func__);
   note("cudaDeviceSynchronize");
   ++counts_of_thread().waits;
   auto own = all_streams();
@@ -236,6 +246,7 @@ cudaError_t cudaDeviceSynchronize() {
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
+  cuda_on_cpu::use_context(__func__);
   note("cudaStreamSynchronize");
   ++counts_of_thread().waits;
   const cudaError_t error = check_question(stream);
@@ -243,26 +254,31 @@ cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
 }
 
 cudaError_t cudaStreamQuery(cudaStream_t stream) {
+  cuda_on_cpu::use_context(__func__);
   const cudaError_t error = check_question(stream);
   return error == cudaSuccess ? answer(stream_of(stream).query()) : error;
 }
 
 cudaError_t cudaLaunchHostFunc(cudaStream_t stream, void (*function)(void*), void* data) {
+  cuda_on_cpu::use_context(__func__);
   return enqueue(stream, [=] { function(data); });
 }
 
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
+  cuda_on_cpu::use_context(__func__);
   note("cudaEventCreate");
   *event = new CUevent_st;
   return cudaSuccess;
 }
 
 cudaError_t cudaEventDestroy(cudaEvent_t event) {
+  cuda_on_cpu::use_context(__func__);
   delete event;
   return cudaSuccess;
 }
 
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
+  cuda_on_cpu::use_context(__func__);
   note("cudaEventRecord");
   ++cuda_on_cpu::counts_of_thread().events;
   if (!is_of(stream, event->device)) return answer(cudaErrorInvalidResourceHandle);
@@ -286,6 +302,7 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
 }
 
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned flags) {
+  cuda_on_cpu::use_context(__func__);
   if (flags != cudaEventRecordExternal) return cudaEventRecord(event, stream);
   if (!is_captured(stream)) return answer(cudaErrorIllegalState);
   return answer(cuda_on_cpu::capture_node(
@@ -293,6 +310,7 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, uns
 }
 
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned flags) {
+  cuda_on_cpu::use_context(__func__);
   if (flags == cudaEventWaitExternal) {
     if (!is_captured(stream)) return answer(cudaErrorIllegalState);
     return answer(cuda_on_cpu::capture_node(
@@ -315,6 +333,7 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
 }
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  cuda_on_cpu::use_context(__func__);
   note("cudaEventSynchronize");
   ++counts_of_thread().waits;
   if (const cudaError_t error = check_unsafe(); error != cudaSuccess) return answer(error);
@@ -330,6 +349,7 @@ cudaError_t cudaEventSynchronize(cudaEvent_t event) {
 }
 
 cudaError_t cudaEventQuery(cudaEvent_t event) {
+  cuda_on_cpu::use_context(__func__);
   note("cudaEventQuery");
   if (const cudaError_t error = check_unsafe(); error != cudaSuccess) return answer(error);
   if (failing_queries > 0) {

@@ -74,6 +74,17 @@ cudaError_t enqueue_grid(const GridShape& shape, std::function<void()> lane, cud
 /// The calling thread's current device.
 int current_device();
 
+// As in CUDA, a call creates the primary context of the thread's current device, unless it only
+// asks about devices, versions or errors. A rank that gets a second context aborts the program. A
+// process counts as a rank if the environment has CUDA_ON_CPU_ONE_CONTEXT.
+
+/// Each call that needs a context begins with this.
+void use_context(const char* call);
+bool has_context(int device);
+/// Makes the calling thread a part of the rank that has its context on `device`, as if that rank
+/// were a process. -1 undoes that.
+void join_rank(int device);
+
 // Device memory is host memory. Only pool allocations are inaccessible to other devices.
 
 /// @param is_shared  other processes may map it

@@ -1,7 +1,13 @@
 // SPDX-License-Identifier: MIT
 // The devices of the runtime emulator. They are small, so that benchmarks finish quickly on them.
 
+#include <execinfo.h>
+#include <unistd.h>
+
 #include <algorithm>
+#include <array>
+#include <atomic>
+#include <cstdio>
 #include <cstdlib>
 #include <mutex>
 #include <set>
@@ -18,6 +24,10 @@ constexpr int kCacheBytes = 4096;
 constexpr std::size_t kMemoryBytes = std::size_t{1} << 30;
 
 thread_local int the_current_device = 0;
+thread_local int device_of_rank = -1;
+// The accesses are relaxed, so that they hide no race from TSan.
+std::array<std::atomic<bool>, 1024> contexts{};
+std::atomic<int> first_context = -1;
 
 bool exists(int device) { return device >= 0 && device < machine().devices; }
 
@@ -37,9 +47,33 @@ Machine& machine() {
 
 int current_device() { return the_current_device; }
 
+void use_context(const char* call) {
+  constexpr auto kRelaxed = std::memory_order_relaxed;
+  const int device = the_current_device;
+  int own = device_of_rank;
+  if (own < 0 && !contexts.at(device).exchange(true, kRelaxed)) {
+    first_context.compare_exchange_strong(own, device, kRelaxed);
+    if (std::getenv("CUDA_ON_CPU_ONE_CONTEXT") == nullptr) return;
+  }
+  if (own < 0 || own == device) return;
+  std::fprintf(stderr, "cuda_on_cpu: %s creates a context on device %d, in a rank of device %d\n",
+               call, device, own);
+  std::array<void*, 32> frames{};
+  backtrace_symbols_fd(frames.data(), backtrace(frames.data(), frames.size()), STDERR_FILENO);
+  std::abort();
+}
+
+bool has_context(int device) {
+  return device_of_rank < 0 ? contexts.at(device).load(std::memory_order_relaxed)
+                            : device == device_of_rank;
+}
+
+void join_rank(int device) { device_of_rank = device; }
+
 }  // namespace cuda_on_cpu
 
 cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
+  cuda_on_cpu::use_context(__func__);
   *least = 0;
   *greatest = -5;
   return cudaSuccess;
@@ -59,6 +93,7 @@ cudaError_t cudaGetDevice(int* device) {
 cudaError_t cudaSetDevice(int device) {
   if (!exists(device)) return answer(cudaErrorInvalidDevice);
   the_current_device = device;
+  cuda_on_cpu::use_context(__func__);
   return cudaSuccess;
 }
 
@@ -69,6 +104,7 @@ cudaError_t cudaDeviceCanAccessPeer(int* can, int device, int peer) {
 }
 
 cudaError_t cudaDeviceEnablePeerAccess(int peer, unsigned flags) {
+  cuda_on_cpu::use_context(__func__);
   static std::mutex mutex;
   static std::set<std::pair<int, int>> enabled;
   if (flags != 0) return answer(cudaErrorInvalidValue);
@@ -104,6 +140,7 @@ cudaError_t cudaRuntimeGetVersion(int* version) {
 }
 
 cudaError_t cudaMemGetInfo(std::size_t* free, std::size_t* total) {
+  cuda_on_cpu::use_context(__func__);
   *free = *total = kMemoryBytes;
   return cudaSuccess;
 }

@@ -178,6 +178,7 @@ bool reaches(int device, const void* memory) {
 }  // namespace cuda_on_cpu
 
 cudaError_t cudaMalloc(void** memory, std::size_t bytes) {
+  cuda_on_cpu::use_context(__func__);
   const cudaError_t error = check_unsafe();
   if (error != cudaSuccess) return answer(error);
   if (machine().malloc_waits) {
@@ -190,6 +191,7 @@ cudaError_t cudaMalloc(void** memory, std::size_t bytes) {
 }
 
 cudaError_t cudaIpcGetMemHandle(cudaIpcMemHandle_t* handle, void* memory) {
+  cuda_on_cpu::use_context(__func__);
   const std::lock_guard lock(ledger().mutex);
   const auto block = ledger().blocks.find(static_cast<const std::byte*>(memory));
   if (block == ledger().blocks.end() || block->second.file < 0)
@@ -201,6 +203,7 @@ cudaError_t cudaIpcGetMemHandle(cudaIpcMemHandle_t* handle, void* memory) {
 }
 
 cudaError_t cudaIpcOpenMemHandle(void** memory, cudaIpcMemHandle_t handle, unsigned flags) {
+  cuda_on_cpu::use_context(__func__);
   if (flags != cudaIpcMemLazyEnablePeerAccess) return answer(cudaErrorInvalidValue);
   Shared shared{};
   std::memcpy(&shared, &handle, sizeof shared);
@@ -225,6 +228,7 @@ cudaError_t cudaIpcOpenMemHandle(void** memory, cudaIpcMemHandle_t handle, unsig
 }
 
 cudaError_t cudaIpcCloseMemHandle(void* memory) {
+  cuda_on_cpu::use_context(__func__);
   const std::lock_guard lock(ledger().mutex);
   const auto opened = ledger().opened.find(memory);
   if (opened == ledger().opened.end()) return answer(cudaErrorInvalidValue);
@@ -234,6 +238,7 @@ cudaError_t cudaIpcCloseMemHandle(void* memory) {
 }
 
 cudaError_t cudaMallocAsync(void** memory, std::size_t bytes, cudaStream_t stream) {
+  cuda_on_cpu::use_context(__func__);
   static auto& pools = *new std::map<int, CUmemPoolHandle_st>;
   static std::mutex mutex;
   const std::lock_guard lock(mutex);
@@ -278,10 +283,12 @@ cudaError_t cudaMemPoolSetAccess(cudaMemPool_t pool, const cudaMemAccessDesc* li
 
 cudaError_t cudaMallocFromPoolAsync(void** memory, std::size_t bytes, cudaMemPool_t pool,
                                     cudaStream_t stream) {
+  cuda_on_cpu::use_context(__func__);
   return take_from(pool, memory, bytes, stream);
 }
 
 cudaError_t cudaHostAlloc(void** memory, std::size_t bytes, unsigned) {
+  cuda_on_cpu::use_context(__func__);
   const cudaError_t error = cudaMalloc(memory, bytes);
   const std::lock_guard lock(ledger().mutex);
   if (error == cudaSuccess && bytes > 0) block_around(*memory)->is_pinned = true;

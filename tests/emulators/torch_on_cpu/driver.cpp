@@ -15,9 +15,9 @@ CUresult cuDriverGetVersion(int* version) {
   return CUDA_SUCCESS;
 }
 
-CUresult cuDevicePrimaryCtxGetState(CUdevice /*device*/, unsigned* flags, int* active) {
+CUresult cuDevicePrimaryCtxGetState(CUdevice device, unsigned* flags, int* active) {
   *flags = 0;
-  *active = 1;
+  *active = torch_on_cpu::has_context(device) ? 1 : 0;
   return CUDA_SUCCESS;
 }
 
@@ -45,8 +45,7 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
   std::string_view("CUDA emulator").copy(properties->name, sizeof properties->name);
   properties->uuid.bytes[0] = static_cast<char>(number_on_host(device) + 1);
   properties->major = 9;
-  std::size_t free = 0;
-  cudaMemGetInfo(&free, &properties->totalGlobalMem);
+  properties->totalGlobalMem = torch_on_cpu::memory_bytes();
   return cudaDeviceGetAttribute(&properties->multiProcessorCount, cudaDevAttrMultiProcessorCount,
                                 device);
 }

@@ -34,11 +34,20 @@ void add_to_trace(const char* call, const void* kernel) {
 }  // namespace
 
 int launch_operator(const char* name, CUstream_st* stream, std::function<void()> work) {
+  cuda_on_cpu::use_context(name);
   cuda_on_cpu::note(name);
   return cuda_on_cpu::enqueue(stream, std::move(work));
 }
 
 bool is_pinned(const void* memory) { return cuda_on_cpu::is_pinned(memory); }
+
+bool has_context(int device) { return cuda_on_cpu::has_context(device); }
+
+std::size_t memory_bytes() {
+  cudaDeviceProp properties{};
+  cudaGetDeviceProperties(&properties, 0);
+  return properties.totalGlobalMem;
+}
 
 extern "C" {
 

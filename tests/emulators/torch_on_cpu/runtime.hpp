@@ -4,6 +4,7 @@
 
 #pragma once
 
+#include <cstddef>
 #include <functional>
 
 struct CUstream_st;
@@ -15,5 +16,10 @@ int launch_operator(const char* name, CUstream_st* stream, std::function<void()>
 
 /// Whether the memory came from cudaHostAlloc().
 bool is_pinned(const void* memory);
+
+bool has_context(int device);
+
+/// The memory of each device. Unlike cudaMemGetInfo(), it creates no context.
+std::size_t memory_bytes();
 
 }  // namespace torch_on_cpu

@@ -21,6 +21,8 @@ from byzccl import _C
 from ranks import run
 
 EMULATED = "TORCH_ON_CPU_OPERATORS" in os.environ
+# The emulator aborts any process of these tests that creates a context on a second device.
+os.environ["CUDA_ON_CPU_ONE_CONTEXT"] = "1"
 
 # Device_count() uses NVML. A parent that initialized CUDA could not fork.
 if torch.cuda.device_count() == 0:

@@ -194,7 +194,9 @@ def test_the_previous_output_goes_in():
 
 
 @pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")
-def test_another_device_than_the_current_one():
+def test_another_device_than_the_current_one(monkeypatch):
+    monkeypatch.delenv("CUDA_ON_CPU_ONE_CONTEXT")
+
     def body():
         x = stack(LARGE)
         out = byzccl.aggregate(x.to("cuda:1"), "median")
