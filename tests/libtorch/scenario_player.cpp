@@ -5,6 +5,7 @@
 //     scenario_player TABLE RANK SIZE cpu|cuda
 
 #include <ATen/CPUGeneratorImpl.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
 #include <torch/cuda.h>
 #include <torch/nn/modules/batchnorm.h>
 #include <torch/nn/modules/linear.h>
@@ -369,6 +370,7 @@ int main(int argc, char** argv) try {
   if (std::string(argv[4]) == "cuda") {
     const auto index = static_cast<c10::DeviceIndex>(world.rank % torch::cuda::device_count());
     world.device = c10::Device(c10::kCUDA, index);
+    c10::impl::VirtualGuardImpl(c10::kCUDA).setDevice(world.device);
   }
   const auto store = c10::make_intrusive<c10d::FileStore>(table.string() + ".store", world.size);
   world.group = bt::make_process_group(store, world.rank, world.size, kTimeout);

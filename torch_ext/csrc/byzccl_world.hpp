@@ -33,8 +33,8 @@ struct World {
 
 /// Connects the processes that torchrun, mpirun or srun has started, or those that have RANK,
 /// WORLD_SIZE and MASTER_ADDR (see read_launch()). A process without a launcher is a group of one.
-/// It also works after torchrun has restarted the ranks. Call it once in each process. It does not
-/// change the current CUDA device.
+/// It also works after torchrun has restarted the ranks. Call it once in each process. It makes
+/// the rank's GPU the current CUDA device of the calling thread.
 ///
 ///     const auto world = byzccl::torch::init_process_group();
 ///     model->to(world.device);

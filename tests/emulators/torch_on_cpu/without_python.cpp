@@ -20,7 +20,8 @@ void* load(const char* path, int flags) {
   void* const operators = load(std::getenv("TORCH_ON_CPU_OPERATORS"), RTLD_LOCAL);
   reinterpret_cast<void (*)()>(dlsym(operators, "torch_on_cpu_replace_kernels"))();
   load(std::getenv("TORCH_ON_CPU_CUDA_PART"), RTLD_GLOBAL);
-  unsetenv("LD_PRELOAD");  // The program may start others that have no torch.
+  unsetenv("CUDA_ON_CPU_IGNORED_THREAD");  // A C++ loop gives Gloo no CUDA tensor.
+  unsetenv("LD_PRELOAD");                  // The program may start others that have no torch.
 }
 
 }  // namespace

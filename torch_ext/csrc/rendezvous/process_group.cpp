@@ -11,6 +11,7 @@
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/rendezvous/job_group.hpp"
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
+#include "torch_ext/csrc/rendezvous/staging_group.hpp"
 
 namespace byzccl::torch {
 namespace {
@@ -76,8 +77,8 @@ c10::intrusive_ptr<c10d::Store> next_store(const c10::intrusive_ptr<c10d::Proces
 c10::intrusive_ptr<c10d::ProcessGroup> process_group_of(
     const MeetingResult& met, const c10::intrusive_ptr<c10d::Store>& store) {
   constexpr auto kGloo = c10d::ProcessGroup::BackendType::GLOO;
-  auto group = c10::make_intrusive<c10d::ProcessGroup>(store, met.backend->getRank(),
-                                                       met.backend->getSize());
+  auto group =
+      c10::make_intrusive<StagingGroup>(store, met.backend->getRank(), met.backend->getSize());
   // As init_process_group("gloo") does: Gloo copies CUDA tensors to the host and back.
   for (const auto device : {c10::DeviceType::CPU, c10::DeviceType::CUDA}) {
     group->setBackend(device, kGloo, met.backend);

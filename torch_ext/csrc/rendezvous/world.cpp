@@ -2,6 +2,7 @@
 #include <ATen/Context.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/tensor.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
 #include <c10/util/Exception.h>
 #include <netinet/in.h>
 #include <sys/socket.h>
@@ -191,7 +192,11 @@ World init_process_group(const WorldOptions& options) {
   if (type == c10::DeviceType::CPU) return world;
   const std::vector<RankWithGpus> ranks = ranks_with_gpus(launch, world);
   choose_gpu(ranks, world);
-  if (world.why_not_cuda.empty()) return world;
+  if (world.why_not_cuda.empty()) {
+    // Otherwise torch's events would create a context on GPU 0.
+    c10::impl::VirtualGuardImpl(c10::DeviceType::CUDA).setDevice(world.device);
+    return world;
+  }
   BYZCCL_CHECK(!options.device, "CUDA was requested, but ", world.why_not_cuda);
   if (world.rank == 0 && std::ranges::any_of(ranks, &RankWithGpus::expects_gpus)) {
     TORCH_WARN("byzccl: all ranks use the CPU, because ", world.why_not_cuda,
