@@ -80,6 +80,7 @@ class QueuedExecutor final : public Executor {
   /// may have been suspended.
   void release_blocked_thread() {
     using std::chrono::milliseconds;
+    device().use_device();
     const milliseconds interval = collective::poll_interval(path().timeout);
     const milliseconds limit =
         3 * std::clamp<milliseconds>(path().timeout, std::chrono::seconds(2), std::chrono::days(2));

@@ -118,6 +118,7 @@ void Ending::wait() noexcept {
   std::unique_lock lock(mutex_);
   if (!changed_.wait_until(lock, deadline_, [&] { return over_; })) return;
   lock.unlock();
+  const cuda::DeviceScope scope(device(), std::nothrow);
   // If another thread began the abort, the communicator's worker may have enqueued kernels since.
   const Deadline deadline = Clock::now() + patience_;
   while (!streams_->is_idle() && Clock::now() < deadline) pause_for(std::chrono::milliseconds(1));

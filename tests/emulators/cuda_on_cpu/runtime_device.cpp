@@ -60,8 +60,7 @@ void use_context(const char* call) {
   constexpr auto kRelaxed = std::memory_order_relaxed;
   const int device = the_current_device;
   int own = device_of_rank;
-  if (own < 0 && !has_context(device) && !is_ignored_thread()) {
-    contexts.at(device).store(true, kRelaxed);
+  if (own < 0 && !contexts.at(device).exchange(true, kRelaxed) && !is_ignored_thread()) {
     first_context.compare_exchange_strong(own, device, kRelaxed);
     if (std::getenv("CUDA_ON_CPU_ONE_CONTEXT") == nullptr) return;
   }
