@@ -172,7 +172,7 @@ class CudaDevice final : public Device {
   }
 
   void read(void* to, const void* from, std::size_t bytes) override {
-    const BesideCaptures beside;
+    const BesideCaptures beside(device_);
     if (bytes > 0) {
       check(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDeviceToHost, stream_), "cudaMemcpyAsync");
     }
@@ -180,7 +180,7 @@ class CudaDevice final : public Device {
   }
 
   void write(void* to, const void* from, std::size_t bytes) override {
-    const BesideCaptures beside;
+    const BesideCaptures beside(device_);
     check(cudaMemcpyAsync(to, from, bytes, cudaMemcpyHostToDevice, stream_), "cudaMemcpyAsync");
     synchronize(stream_);
   }
@@ -188,7 +188,7 @@ class CudaDevice final : public Device {
   /// A copy to pageable memory blocks, so the pieces are collected in pinned memory.
   void read_all(std::byte* to, std::span<const std::span<const std::byte>> pieces) override {
     if (!staging_) return Device::read_all(to, pieces);
-    const BesideCaptures beside;
+    const BesideCaptures beside(device_);
     const std::lock_guard lock(staging_mutex_);
     auto* const staging = reinterpret_cast<std::byte*>(staging_.get());
     std::size_t staged = 0;

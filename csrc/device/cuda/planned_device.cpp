@@ -98,8 +98,7 @@ class CudaReplayLog final : public ReplayLog {
     const unsigned end = count.load();
     std::vector<Record> records;
     if (end == taken_) return records;
-    const BesideCaptures beside;
-    const DeviceScope scope(streams_->device());
+    const BesideCaptures beside(streams_->device());
     for (unsigned replay = end - std::min(end - taken_, kMaxRecords); replay != end; ++replay) {
       Record record(ring_.record_bytes);
       check(cudaMemcpyAsync(record.data(), ring_.records + replay % ring_.slots * record.size(),
@@ -154,8 +153,8 @@ class CudaPlannedDevice final : public PlannedDevice {
   std::shared_ptr<void> use_this_thread(std::uint64_t capture) override {
     struct Scopes {
       Scopes(int number, ScratchCache& cache, std::uint64_t id) : device(number), use(cache, id) {}
-      BesideCaptures beside;
       DeviceScope device;
+      BesideCaptures beside;
       ScratchCache::Use use;
     };
     if (capture != 0) streams_->mark_captured();

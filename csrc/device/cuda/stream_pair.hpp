@@ -121,7 +121,7 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
 
   /// Whether all that was enqueued on `compute`, and all replays, have ended.
   bool is_idle() const noexcept {
-    const BesideCaptures beside;
+    const BesideCaptures beside(device_);
     return cudaStreamQuery(compute()) != cudaErrorNotReady &&
            (!captured_ || cudaEventQuery(last_call_.get()) != cudaErrorNotReady);
   }
