@@ -122,8 +122,10 @@ class StreamPair : public std::enable_shared_from_this<StreamPair> {
   /// Whether all that was enqueued on `compute`, and all replays, have ended.
   bool is_idle() const noexcept {
     const BesideCaptures beside(device_);
-    return cudaStreamQuery(compute()) != cudaErrorNotReady &&
-           (!captured_ || cudaEventQuery(last_call_.get()) != cudaErrorNotReady);
+    const bool is_busy = cudaStreamQuery(compute()) == cudaErrorNotReady ||
+                         (captured_ && cudaEventQuery(last_call_.get()) == cudaErrorNotReady);
+    if (is_busy) cudaGetLastError();  // clear it, or torch's next error check would find it
+    return !is_busy;
   }
 
   /// The kernels on `compute` that wait for other ranks; never null.
