@@ -249,4 +249,13 @@ extern "C" void torch_on_cpu_replace_kernels() {
   library.impl("native_dropout", &dropout);
 }
 
+/// These libraries have no kernels for the CPU.
+extern "C" void torch_on_cpu_avoid_libraries() {
+  at::Context& context = at::globalContext();
+  context.setUserEnabledCuDNN(false);
+  context.setSDPUseCuDNN(false);
+  context.setSDPUseFlash(false);
+  context.setSDPUseMemEfficient(false);
+}
+
 }  // namespace torch_on_cpu

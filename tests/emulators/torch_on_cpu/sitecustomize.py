@@ -27,12 +27,9 @@ os.environ["CUDA_ON_CPU_IGNORED_THREAD"] = "pt_gloo_runloop"
 torch.cuda._sleep = sleep
 # As with NVML, a process that has only counted its devices may still fork.
 torch.cuda._raw_device_count_nvml = count_devices
-# These libraries have no CPU kernels. The switch for flash attention also applies to the CPU's own.
-if count_devices() > 0:
-    torch.backends.cudnn.enabled = False
-    torch.backends.cuda.enable_cudnn_sdp(False)
-    torch.backends.cuda.enable_flash_sdp(False)
-    torch.backends.cuda.enable_mem_efficient_sdp(False)
-ctypes.CDLL(os.environ["TORCH_ON_CPU_OPERATORS"]).torch_on_cpu_replace_kernels()
+operators = ctypes.CDLL(os.environ["TORCH_ON_CPU_OPERATORS"])
+if count_devices() > 0:  # The switch for flash attention also applies to the CPU's own.
+    operators.torch_on_cpu_avoid_libraries()
+operators.torch_on_cpu_replace_kernels()
 # The extension takes a CUDA part that is already loaded in place of its own.
 ctypes.CDLL(os.environ["TORCH_ON_CPU_CUDA_PART"], ctypes.RTLD_GLOBAL)

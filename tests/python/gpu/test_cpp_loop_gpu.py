@@ -33,6 +33,7 @@ SAMPLE = [
     "against-faults",
     "defaults-in-bfloat16",
     "loss-scale",
+    "frozen-layer",
     "nan-batch-on-two-ranks",
     "nan-sample-in-batch-norm",
     "attacker-in-the-ring",

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: MIT
-// A Gloo process group whose broadcast and all-gather give Gloo no CUDA tensor.
+// A Gloo process group whose broadcast, all-reduce and all-gather give Gloo no CUDA tensor.
 
 #pragma once
 
@@ -11,8 +11,8 @@
 namespace byzccl::torch {
 
 /// Gloo's threads set no device, so a collective of CUDA tensors creates a context on GPU 0 in each
-/// rank (torch 2.11). A replica needs these two while it is set up. They copy through the host
-/// here, as Gloo would, and have ended when they return.
+/// rank (torch 2.11). A replica's Reducer needs these three. They copy through the host here, as
+/// Gloo would, and have ended when they return.
 class StagingGroup final : public c10d::ProcessGroup {
  public:
   using Tensors = std::vector<at::Tensor>;
@@ -21,12 +21,12 @@ class StagingGroup final : public c10d::ProcessGroup {
 
   c10::intrusive_ptr<c10d::Work> broadcast(Tensors& tensors,
                                            const c10d::BroadcastOptions& options) override {
-    if (!are_on_gpu(tensors)) return ProcessGroup::broadcast(tensors, options);
-    Tensors copies = on_host(tensors);
-    auto work = ProcessGroup::broadcast(copies, options);
-    work->wait();
-    copy_back(tensors, copies);
-    return work;
+    return in_place(tensors, [&](Tensors& x) { return ProcessGroup::broadcast(x, options); });
+  }
+
+  c10::intrusive_ptr<c10d::Work> allreduce(Tensors& tensors,
+                                           const c10d::AllreduceOptions& options) override {
+    return in_place(tensors, [&](Tensors& x) { return ProcessGroup::allreduce(x, options); });
   }
 
   c10::intrusive_ptr<c10d::Work> allgather(std::vector<Tensors>& outputs, Tensors& inputs,
@@ -42,6 +42,15 @@ class StagingGroup final : public c10d::ProcessGroup {
   }
 
  private:
+  template <class Collective>
+  static c10::intrusive_ptr<c10d::Work> in_place(Tensors& tensors, const Collective& collective) {
+    if (!are_on_gpu(tensors)) return collective(tensors);
+    Tensors copies = on_host(tensors);
+    auto work = collective(copies);
+    work->wait();
+    copy_back(tensors, copies);
+    return work;
+  }
   static bool are_on_gpu(const Tensors& tensors) {
     return !tensors.empty() && tensors.front().is_cuda();
   }
