@@ -88,7 +88,7 @@ PARTS := ctest-whole nightly-pytest test-torch torch-suite test-integrations tes
          asan-whole tsan-whole schedules simulate source-install-test slurm-test ptx simulate-losses battery \
          soak stalls fuzz tidy gpu-report gpu-oldest
 
-.PHONY: docs-setup reference help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
+.PHONY: help demo test style ci nightly setup build package test-build test-package ctest ctest-whole pytest \
         slow-test slow-ctest slow-pytest nightly-pytest released whole-build-test install-test source-install-test ptx docs lint tidy tidy-new \
         tidy-setup test-torch test-torch-cuda test-torch-quick torch-suite test-integrations test-aarch64 sanitize asan \
         asan-build asan-whole tsan tsan-build tsan-whole schedules simulate simulate-losses battery soak stalls fuzz fuzz-quick \
@@ -149,7 +149,6 @@ help:
 	@echo
 	@echo 'Other targets'
 	@echo '  make bench      speed against the machine and against peers; ARGS=--quick for a short run'
-	@echo '  make reference  updates docs/reference/python_api.md from the docstrings'
 	@echo '  make setup      only install what all of them need (they do it by themselves)'
 	@echo '  make clean      remove build folders, demo-out/ and lab-out/'
 
@@ -316,15 +315,9 @@ slurm-test: build
 	@$(BUILD) torch_on_cpu
 	@$(PYTEST) tests/install/under_slurm*.py
 
-docs-setup: setup
-	@$(BIN)/python -m pip install -q --disable-pip-version-check -r docs/requirements.txt
-
-reference: docs-setup
-	@$(BIN)/python docs/reference/python_api.py
-
-docs: docs-setup
+docs: setup
 	$(call stage,Docs)
-	@$(BIN)/python docs/reference/python_api.py --check
+	@$(BIN)/python -m pip install -q --disable-pip-version-check -r docs/requirements.txt
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict  # --quiet would disable --strict.
 
 lint: setup

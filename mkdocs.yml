@@ -44,7 +44,8 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
 
-hooks: [docs/reference/cpp_api.py, docs/style/quoted_code.py]
+# python_api.py is first, because cpp_api.py would show its links to sources as headers.
+hooks: [docs/reference/python_api.py, docs/reference/cpp_api.py, docs/style/quoted_code.py]
 
 validation:
   nav: { omitted_files: warn, not_found: warn, absolute_links: warn }

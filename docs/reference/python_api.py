@@ -1,48 +1,22 @@
 # SPDX-License-Identifier: MIT
-"""Writes python_api.md from the docstrings. It reads the sources, so it needs no build."""
+"""A hook of MkDocs: the site shows the docstrings of the names that python_api.md lists.
 
-import argparse
+It reads the sources, so it needs no build.
+"""
+
 import ast
 import re
-import sys
 import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
 import griffe
+from mkdocs.exceptions import PluginError
+from mkdocs.structure.pages import Page
 
-PAGE = Path(__file__).with_suffix(".md")
-PACKAGE = griffe.load(
-    "byzccl", search_paths=[PAGE.resolve().parents[2] / "torch_ext"], allow_inspection=False
-)
-SECTIONS = {
-    "Training": "robustify ddp.robustify ddp.Robust fsdp.robustify fsdp.Robust Options",
-    "Options": "options.CommunicatorOptions options.StepOptions",
-    "Frameworks": """
-        integrations.lightning.RobustDDPStrategy integrations.lightning.RobustModelParallelStrategy
-        integrations.accelerate.robustify integrations.accelerate.RobustLocalSGD
-        integrations.transformers.RobustCallback integrations.deepspeed.robustify
-        integrations.megatron.robustify integrations.torchft.robustify integrations.torchft.Robust
-        integrations.torchtitan.robustify integrations.local_sgd.RobustModelAverager
-        integrations.flower.RobustStrategy""",
-    "Finding bad ranks": """
-        verify Verifier Verified declare_pure declare_pure_kernels
-        Verdict newest_clean_checkpoint list_checkpoints deletable_checkpoints Checkpoint
-        watch Watch
-        RankRecord Replay""",
-    "Replica checks and fault tolerance": "check_replicas Drift Rendezvous",
-    "Vectors in one process": "aggregate explain pre_aggregate Report report.CheckedResult",
-    "Collectives": """
-        all_reduce functional.all_reduce functional.all_reduce_with_report functional.reduce_scatter
-        forget Communicator HistoryFilter Exchange Pending Node Collected supports_cuda""",
-    "Errors": " ".join(name for name in PACKAGE.members if re.search("Error$|^InvalidArg", name)),
-    "Attacks": """
-        attack.attacks attack.craft attack.inject attack.Adversary attack.canonical
-        attack.DefectiveKernels attack.DefectiveCollectives""",
-    "Rules": """
-        Rule register_rule rules steps RuleInfo StepInfo ParameterInfo distance_rules column_rules
-        pre_aggregations Step Steps""",
-}
+ROOT = Path(__file__).resolve().parents[2]
+PACKAGE = griffe.load("byzccl", search_paths=[ROOT / "torch_ext"], allow_inspection=False)
+ITEM = re.compile(r"^- \[`byzccl\.(\S+)`\]\(\.\./\.\./(\S+)\)$", re.MULTILINE)
 # Under robustify, the default of these keywords is None, unlike in the classes of options.
 OF_RECIPE = ast.literal_eval(str(PACKAGE["options"]["_OF_RECIPE"].value))
 DEFAULTS = {"probe_every": "0", "weight_cap": "2.0"}
@@ -141,32 +115,25 @@ def entry(name: str, item: griffe.Object, seen: dict[str, str]) -> Iterator[str]
         yield f"As in `{first}`: `{'`, `'.join(keys)}`."
 
 
-def page() -> str:
-    listed = " ".join(SECTIONS.values()).split()
+def check(listed: dict[str, str]) -> None:
+    """Each exported function and class must be listed, and each name must link to its source."""
     for name in PACKAGE.exports:
         item = PACKAGE.members.get(name)
         is_due = item is not None and (item.is_function or item.is_class)
         if is_due and name not in listed and item.module.name not in listed:
-            sys.exit(f"Add {name} to SECTIONS in {__file__}.")
-    parts = [
-        "# Python API",
-        "`make reference` generates this page from the docstrings. "
-        "[A table](options.md) says which function takes which option.",
-        "<!-- begin: reference -->",
-        "\n".join(f"- [{title}](#{title.lower().replace(' ', '-')})" for title in SECTIONS),
-    ]
+            raise PluginError(f"Add byzccl.{name} to python_api.md.")
+    for name, link in listed.items():
+        if (source := PACKAGE[name].filepath) != ROOT / link:
+            raise PluginError(f"In python_api.md, link byzccl.{name} to {source}.")
+
+
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    if page.file.name != "python_api":
+        return markdown
+    check(dict(ITEM.findall(markdown)))
     seen: dict[str, str] = {}
-    for title, names in SECTIONS.items():
-        parts.append(f"## {title}")
-        for name in names.split():
-            parts += entry(f"byzccl.{name}", PACKAGE[name], seen)
-    return "\n\n".join([*filter(None, parts), "<!-- end: reference -->\n"])
 
+    def shown(item: re.Match[str]) -> str:
+        return "\n\n".join(filter(None, entry(f"byzccl.{item[1]}", PACKAGE[item[1]], seen))) + "\n"
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="only fail if the page is outdated")
-    if not parser.parse_args().check:
-        PAGE.write_text(page(), encoding="utf-8")
-    elif PAGE.read_text(encoding="utf-8") != page():
-        sys.exit(f"{PAGE} is outdated. Run `make reference`.")
+    return ITEM.sub(shown, markdown)
