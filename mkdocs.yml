@@ -86,23 +86,19 @@ nav:
       - Special cases:
           - reference/training.md
           - reference/gpu.md
-          - reference/large_jobs.md
           - reference/outliers.md
           - reference/verification.md
           - reference/probe.md
           - reference/operations.md
-      - Rules:
+      - Rules and attacks:
           - reference/rules.md
           - rules.md
-          - internals/threat_model.md
+          - reference/threat_model.md
+          - reference/attacks.md
       - Results:
           - results/performance.md
           - results/accuracy.md
           - internals/scaling.md
-      - Research:
-          - reference/attacks.md
-          - reference/node.md
-          - reference/systems.md
   - Internals, for contributors:
       - internals/architecture.md
       - internals/testing.md

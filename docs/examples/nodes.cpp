@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
 // Five nodes, one of them Byzantine, without torch: each sends its gradient to all others, goes on
 // with the first four that it has, and aggregates them. They are threads here; over processes only
-// the transport is another. docs/reference/node.md quotes this file.
+// the transport is another. docs/guide/lab.md describes Node.
 
 #include <byzccl/aggregate.hpp>
 #include <byzccl/local_transport.hpp>

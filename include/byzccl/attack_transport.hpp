@@ -26,7 +26,7 @@ namespace byzccl {
 ///
 /// The rank's own vectors and results stay correct. Products are rounded once to the element type.
 /// docs/reference/attacks.md says which rank ends up with which values. Only Integrity::kChecked
-/// detects any of it (docs/internals/threat_model.md).
+/// detects any of it (docs/reference/threat_model.md).
 ///
 /// Pass the transport directly to a Communicator. A Node, or another transport that wraps this one,
 /// does not tag the contents of messages, so its first payload throws Error.

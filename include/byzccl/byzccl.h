@@ -50,7 +50,7 @@ typedef struct {
   /// Above 1, only byzcclAllReduce() is supported.
   int ranksPerVoter;
   /// With 1, the default, the ranks compare each distinct call only once. With 0 they compare every
-  /// call, which is much slower but trusts them less (docs/internals/threat_model.md).
+  /// call, which is much slower but trusts them less (docs/reference/threat_model.md).
   int planned;
   /// "faults" or "attackers" chooses the setting for that threat (byzccl/threat.hpp); NULL chooses
   /// nothing. `rule` and `algorithm` still apply unless they are NULL, and `ranksPerVoter` unless

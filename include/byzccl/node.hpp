@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Asynchronous messages among ranks: publish tagged vectors, and collect the first q of a step.
-// Replicated servers and gossip are built on this (docs/reference/node.md).
+// Replicated servers and gossip are built on this (docs/guide/lab.md).
 
 #pragma once
 

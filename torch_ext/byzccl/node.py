@@ -52,7 +52,7 @@ class Node:
     Ranks send each other vectors of `count` elements of one dtype, tagged with a kind and a step.
     publish() never waits for a receiver; collect() waits for the first q vectors of a step. A rank
     that is dead, stopped, slow or malicious costs the others only its vote
-    (docs/reference/node.md).
+    (docs/guide/lab.md#bad-ranks).
 
     A node has its own Gloo backend, and sends from host memory. All ranks of the group must create
     their nodes in the same order and with the same arguments. Threads may share a node.

@@ -23,7 +23,7 @@ from benchmarks.cases.systems import (
 from byzccl.lab.engines.setup import Setup
 from byzccl.lab.experiment import Experiment
 
-PAGE = Path(__file__).parents[3] / "docs" / "reference" / "systems.md"
+PAGE = Path(__file__).parents[3] / "docs" / "guide" / "lab.md"
 
 
 def rows_of_page() -> dict[str, list[str]]:

@@ -36,7 +36,7 @@ enum class Deed : std::uint8_t {
   kDelayed,        ///< a rank delayed each message, but by less than the timeout
 };
 
-/// A deed that currently violates a guarantee. docs/internals/threat_model.md documents each one.
+/// A deed that currently violates a guarantee. docs/reference/threat_model.md documents each one.
 struct Weakness {
   Deed deed;
   Promise promise;

@@ -14,7 +14,7 @@ namespace byzccl::test {
 struct LossBreach {
   std::string_view promise;
   std::string how;
-  std::string_view known;  ///< a weakness listed in docs/internals/threat_model.md; empty: a bug
+  std::string_view known;  ///< a weakness listed in docs/reference/threat_model.md; empty: a bug
 };
 
 /// Returns all violated guarantees.
