@@ -101,8 +101,6 @@ nav:
           - internals/scaling.md
   - Internals, for contributors:
       - internals/architecture.md
-      - internals/testing.md
-      - internals/add_a_rule.md
       - Collectives:
           - internals/collectives.md
           - internals/numerics.md

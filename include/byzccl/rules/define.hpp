@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // The building blocks of a rule's header: shared bounds and parameters, and defaults for what a
-// header omits. docs/internals/add_a_rule.md shows how to use them.
+// header omits. CONTRIBUTING.md shows how to use them.
 
 #pragma once
 

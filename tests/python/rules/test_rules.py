@@ -5,7 +5,6 @@ import copy
 import dataclasses
 import inspect
 import pickle
-import re
 import runpy
 from pathlib import Path
 
@@ -47,13 +46,6 @@ def test_the_dataclasses_are_those_of_the_headers():
     """If this fails, run torch_ext/write_rules.py."""
     written = runpy.run_path(str(ROOT / "torch_ext" / "write_rules.py"))["modules"]()
     assert written == {name: (PACKAGE / name).read_text() for name in written}
-
-
-def test_the_page_on_adding_a_rule_shows_one_that_works():
-    page = (ROOT / "docs" / "internals" / "add_a_rule.md").read_text()
-    header, example = re.findall(r"```(?:cpp|python)\n(.*?)```", page, re.DOTALL)
-    assert header in (ROOT / "include" / "byzccl" / "rules" / "medoid.hpp").read_text()
-    exec(compile(example, "add_a_rule.md", "exec"), {})
 
 
 def test_no_dataclass_is_without_a_rule():
