@@ -4,6 +4,7 @@
 #include "csrc/path/resolve.hpp"
 
 #include <byzccl/error.hpp>
+#include <byzccl/register_rule.hpp>
 #include <byzccl/rule.hpp>
 #include <chrono>
 #include <cmath>
@@ -93,6 +94,8 @@ TEST_CASE("resolve: each excluded combination has its own reason") {
   const CommunicatorOptions parts{.parts = 2};
   const CommunicatorOptions sketched{.algorithm = Algorithm::kSketched};
   const Rule krum = Rule::parse("krum(f=1)");
+  register_rule("excluded", [](auto /*distances*/, int /*f*/) { return std::vector<double>(); });
+  const Rule registered = Rule::parse("excluded(f=1)");
   const Platform large{.ranks = 512};
   const Path plain = resolve({}, kDevice);
   const std::set<std::string> reasons{
@@ -129,6 +132,7 @@ TEST_CASE("resolve: each excluded combination has its own reason") {
       refusal({}, kHost, {.survives = true, .declared = {"checks_ranks_of_voters"}}),
       refusal({}, kHost, {.declared = {"is_tensor_parallel", "has_mesh"}}),
       refusal(planned, kHost, {.has_history = true}),
+      refusal(planned, kDevice, {.rule = &registered}),
       refusal(sketched, large, {.keeps_f = true}),
       refusal(sketched, large, {.rule = &krum}),
       refusal({.algorithm = Algorithm::kSketched, .integrity = Integrity::kChecked}, large),
@@ -142,6 +146,7 @@ TEST_CASE("resolve: each excluded combination has its own reason") {
       refusal(sketched, large, {.declared = {"checks_ranks"}}),
       refusal(sketched, large, {.declared = {"is_cpp_wrapper"}}),
       why_not_fused(plain, {.has_history = true}),
+      why_not_fused(plain, {.rule = &registered}),
       why_not_fused(plain, reduce),
       why_not_fused(plain, {.enforces = false}),
       why_not_fused(plain, {.has_unequal_votes = true}),

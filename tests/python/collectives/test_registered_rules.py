@@ -30,7 +30,6 @@ def options_of(algorithm):
     return {"algorithm": algorithm} | ({"sketch_seed": 1} if algorithm == "sketched" else {})
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("integrity", ["none", "checked"])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @on_ranks(N)

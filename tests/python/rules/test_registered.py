@@ -13,7 +13,6 @@ import byzccl
 STEPS = ("", "nnm+", "bucketing(s=2)+", "clip(tau=9)+", "bucketing(s=2)+arc+nnm+")
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
 @pytest.mark.parametrize("steps", STEPS)
 def test_krum_has_the_bits_of_the_librarys(steps, dtype):
