@@ -30,7 +30,8 @@ constexpr int kWarmUp = 3;
 
 /// Each of the two parameters has its own optimizer, so an update takes two calls of step().
 struct Loop {
-  explicit Loop(const bt::World& world, std::int64_t verify_every = 0, const bt::MixedPrecision& precision = {})
+  explicit Loop(const bt::World& world, std::int64_t verify_every = 0,
+                const bt::MixedPrecision& precision = {})
       : x(at::full({4, 8}, 1 + world.rank / 10.0).to(world.device)),
         factor(at::ones({}).to(world.device)) {
     model->weight.data().fill_(0.1);
