@@ -10,8 +10,8 @@
 #include <variant>
 
 #include "csrc/attack/table.hpp"
-#include "csrc/spelling.hpp"
-#include "csrc/terms.hpp"
+#include "csrc/base/spelling.hpp"
+#include "csrc/base/terms.hpp"
 
 namespace byzccl {
 namespace {

@@ -6,7 +6,7 @@
 #include <byzccl/error.hpp>
 
 #include "csrc/device/planned.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl {
 namespace {

@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "csrc/collective/agreement/header.hpp"
-#include "csrc/job_ranks.hpp"
+#include "csrc/base/job_ranks.hpp"
 
 namespace byzccl {
 

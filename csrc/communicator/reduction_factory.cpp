@@ -7,7 +7,7 @@
 #include <limits>
 
 #include "csrc/communicator/mixed_weights.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl {
 namespace {

@@ -22,7 +22,7 @@
 #include <vector>
 
 #include "csrc/device/fused_path.hpp"
-#include "csrc/job_ranks.hpp"
+#include "csrc/base/job_ranks.hpp"
 
 namespace byzccl {
 

@@ -8,7 +8,7 @@
 #include <utility>
 
 #include "csrc/faults/ranks.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl::collective {
 namespace {

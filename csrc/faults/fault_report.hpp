@@ -13,7 +13,7 @@
 #include <string_view>
 #include <vector>
 
-#include "csrc/job_ranks.hpp"
+#include "csrc/base/job_ranks.hpp"
 
 namespace byzccl::collective {
 

@@ -9,7 +9,7 @@
 #include <tuple>
 
 #include "csrc/faults/ranks.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl::collective {
 namespace {

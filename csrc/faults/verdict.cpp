@@ -11,7 +11,7 @@
 #include "csrc/faults/missed_ranks.hpp"
 #include "csrc/faults/ranks.hpp"
 #include "csrc/faults/store_text.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl::collective {
 namespace {

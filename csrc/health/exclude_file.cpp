@@ -12,7 +12,7 @@
 
 #include "csrc/health/file.hpp"
 #include "csrc/health/messages.hpp"
-#include "csrc/host_list.hpp"
+#include "csrc/base/host_list.hpp"
 
 namespace byzccl::health {
 namespace {

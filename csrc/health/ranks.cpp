@@ -7,7 +7,7 @@
 #include <iterator>
 #include <sstream>
 
-#include "csrc/environment.hpp"
+#include "csrc/base/environment.hpp"
 #include "csrc/health/messages.hpp"
 
 namespace byzccl::health {

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
 #include "csrc/health/variables.hpp"
 
-#include "csrc/environment.hpp"
+#include "csrc/base/environment.hpp"
 #include "csrc/health/json.hpp"
 #include "csrc/health/messages.hpp"
 

@@ -13,7 +13,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/job_ranks.hpp"
+#include "csrc/base/job_ranks.hpp"
 #include "csrc/node/frame.hpp"
 
 namespace byzccl::node {

@@ -12,7 +12,7 @@
 #include <optional>
 #include <string>
 
-#include "csrc/job_ranks.hpp"
+#include "csrc/base/job_ranks.hpp"
 
 namespace byzccl {
 

@@ -16,9 +16,9 @@
 #include <cstdlib>
 #include <fstream>
 #include <string_view>
-#include "csrc/environment.hpp"
+#include "csrc/base/environment.hpp"
 #include "csrc/path/fused_table.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl {
 namespace {

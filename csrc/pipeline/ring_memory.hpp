@@ -11,7 +11,7 @@
 #include <string>
 #include <string_view>
 
-#include "csrc/advisable_error.hpp"
+#include "csrc/base/advisable_error.hpp"
 
 namespace byzccl {
 

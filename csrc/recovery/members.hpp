@@ -9,7 +9,7 @@
 #include "byzccl/error.hpp"
 #include "byzccl/report.hpp"
 #include "byzccl/vote.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl::recovery {
 

@@ -12,8 +12,8 @@
 #include <type_traits>
 #include <utility>
 
-#include "csrc/spelling.hpp"
-#include "csrc/terms.hpp"
+#include "csrc/base/spelling.hpp"
+#include "csrc/base/terms.hpp"
 
 namespace byzccl {
 namespace {

@@ -6,7 +6,7 @@
 #include <charconv>
 #include <string>
 
-#include "csrc/environment.hpp"
+#include "csrc/base/environment.hpp"
 
 namespace byzccl {
 

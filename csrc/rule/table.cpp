@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "csrc/rule/registry.hpp"
-#include "csrc/terms.hpp"
+#include "csrc/base/terms.hpp"
 
 namespace byzccl {
 namespace {

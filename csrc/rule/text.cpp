@@ -8,8 +8,8 @@
 
 #include "csrc/rule/registry.hpp"
 #include "csrc/rule/table.hpp"
-#include "csrc/spelling.hpp"
-#include "csrc/terms.hpp"
+#include "csrc/base/spelling.hpp"
+#include "csrc/base/terms.hpp"
 
 namespace byzccl {
 namespace {

@@ -10,7 +10,7 @@
 #include <string_view>
 #include <utility>
 
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl {
 namespace {

@@ -8,8 +8,8 @@
 #include <cstdint>
 #include <utility>
 
-#include "csrc/rank_lists.hpp"
-#include "csrc/terms.hpp"
+#include "csrc/base/rank_lists.hpp"
+#include "csrc/base/terms.hpp"
 
 namespace byzccl::collective {
 namespace {

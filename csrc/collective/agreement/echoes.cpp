@@ -7,7 +7,7 @@
 #include <map>
 
 #include "csrc/collective/agreement/differences.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl::collective {
 namespace {

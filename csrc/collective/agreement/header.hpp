@@ -13,7 +13,7 @@
 
 #include "csrc/collective/call.hpp"
 #include "csrc/device/fused_path.hpp"
-#include "csrc/job_ranks.hpp"
+#include "csrc/base/job_ranks.hpp"
 
 namespace byzccl::collective {
 

@@ -10,7 +10,7 @@
 
 #include "csrc/collective/agreement/echoes.hpp"
 #include "csrc/faults/ranks.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl::collective {
 

@@ -7,7 +7,7 @@
 
 #include "csrc/collective/reduction.hpp"
 #include "csrc/integrity/digest.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl::collective {
 namespace {

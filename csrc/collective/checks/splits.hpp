@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "csrc/integrity/digest.hpp"
-#include "csrc/job_ranks.hpp"
+#include "csrc/base/job_ranks.hpp"
 
 namespace byzccl::collective {
 

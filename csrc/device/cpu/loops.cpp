@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "csrc/device/cpu/float_mode.hpp"
-#include "csrc/environment.hpp"
+#include "csrc/base/environment.hpp"
 
 namespace byzccl {
 namespace {

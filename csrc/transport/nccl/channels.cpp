@@ -13,7 +13,7 @@
 #include <string>
 #include <vector>
 
-#include "csrc/environment.hpp"
+#include "csrc/base/environment.hpp"
 
 namespace byzccl::nccl {
 namespace {

@@ -12,7 +12,7 @@
 #include <string>
 #include <vector>
 
-#include "csrc/host_name.hpp"
+#include "csrc/base/host_name.hpp"
 #include "support/catch.hpp"
 
 namespace byzccl::launcher_test {

@@ -13,7 +13,7 @@
 
 #include "csrc/device/cuda/owners.hpp"
 
-#include "csrc/advisable_error.hpp"
+#include "csrc/base/advisable_error.hpp"
 
 namespace byzccl::test {
 

@@ -142,7 +142,7 @@ def module_of(file: str) -> str:
         return "base" if name == "team.hpp" else "rule"
     if folder.startswith("csrc/collective/"):
         return "collective"
-    return "base" if folder == "csrc" else folder.removeprefix("csrc/")
+    return folder.removeprefix("csrc/")
 
 
 def test_each_module_of_the_core_includes_only_the_modules_below_it() -> None:
@@ -207,8 +207,7 @@ def test_the_extension_includes_only_public_headers_and_the_modules_that_serve_i
     assert len(sources("torch_ext")) > 10
     # Both libraries read variables, name ranks, advise and choose defaults in the same way.
     names = ("environment", "host_name", "job_ranks", "rank_lists", "advisable_error")
-    names += ("rule/job_setting",)
-    shared = [f"csrc/{name}.hpp" for name in names]
+    shared = [*(f"csrc/base/{name}.hpp" for name in names), "csrc/rule/job_setting.hpp"]
     serving = ("path", "store", "recovery", "health")
     serving += ("health/history", "health/inspections", "health/suspects")
     for file, header in direct("torch_ext"):

@@ -8,7 +8,7 @@ set(CMAKE_CXX_EXTENSIONS OFF)
 set(CMAKE_CXX_SCAN_FOR_MODULES OFF)
 
 get_filename_component(root ${CMAKE_CURRENT_SOURCE_DIR}/../../.. ABSOLUTE)
-file(GLOB sources CONFIGURE_DEPENDS ${root}/csrc/*.cpp ${root}/csrc/rule/*.cpp
+file(GLOB sources CONFIGURE_DEPENDS ${root}/csrc/base/*.cpp ${root}/csrc/rule/*.cpp
   ${root}/csrc/attack/text.cpp ${root}/csrc/attack/table.cpp
   ${root}/csrc/faults/accusations.cpp ${root}/csrc/faults/fault_report.cpp
   ${root}/csrc/faults/circles.cpp ${root}/csrc/faults/missed_ranks.cpp

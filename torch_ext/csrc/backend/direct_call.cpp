@@ -15,7 +15,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/environment.hpp"
+#include "csrc/base/environment.hpp"
 #include "csrc/rule/job_setting.hpp"
 #include "torch_ext/csrc/byzccl_reducer.hpp"
 #include "torch_ext/csrc/common/as_real.hpp"

@@ -8,7 +8,7 @@
 #include <set>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 
-#include "csrc/environment.hpp"
+#include "csrc/base/environment.hpp"
 #include "csrc/health/variables.hpp"
 #include "csrc/store/gather.hpp"
 #include "torch_ext/csrc/rendezvous/job_group.hpp"

@@ -7,7 +7,7 @@
 #include <utility>
 
 #include "csrc/path/path.hpp"
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl::torch {
 namespace {

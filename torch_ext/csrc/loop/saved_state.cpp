@@ -16,7 +16,7 @@
 #include <utility>
 
 #include "csrc/health/state_limits.hpp"
-#include "csrc/job_ranks.hpp"
+#include "csrc/base/job_ranks.hpp"
 #include "torch_ext/csrc/common/as_real.hpp"
 #include "torch_ext/csrc/loop/module_reducer.hpp"
 

@@ -24,7 +24,7 @@
 #include <torch/csrc/distributed/c10d/TCPStore.hpp>
 #include <vector>
 
-#include "csrc/host_name.hpp"
+#include "csrc/base/host_name.hpp"
 #include "torch_ext/csrc/byzccl_torch.hpp"
 #include "torch_ext/csrc/byzccl_world.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"

@@ -14,7 +14,7 @@
 #include <utility>
 
 #include "csrc/health/json.hpp"
-#include "csrc/job_ranks.hpp"
+#include "csrc/base/job_ranks.hpp"
 #include "csrc/store/gather.hpp"
 #include "torch_ext/csrc/common/message_of.hpp"
 #include "torch_ext/csrc/elastic/drift.hpp"

@@ -17,7 +17,7 @@
 #include <mutex>
 #include <utility>
 
-#include "csrc/advisable_error.hpp"
+#include "csrc/base/advisable_error.hpp"
 #include "torch_ext/csrc/tensor/on_cuda.hpp"
 #ifdef BYZCCL_WITH_NCCL
 #include <byzccl/nccl.hpp>

@@ -17,7 +17,7 @@
 #include <system_error>
 #include <utility>
 
-#include "csrc/environment.hpp"
+#include "csrc/base/environment.hpp"
 
 namespace byzccl::torch {
 namespace {

@@ -4,7 +4,7 @@
 #include <byzccl/error.hpp>
 #include <byzccl/options.hpp>
 
-#include "csrc/terms.hpp"
+#include "csrc/base/terms.hpp"
 
 namespace byzccl {
 

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: MIT
-#include "csrc/terms.hpp"
+#include "csrc/base/terms.hpp"
 
 #include <algorithm>
 #include <array>
 
-#include "csrc/spelling.hpp"
+#include "csrc/base/spelling.hpp"
 
 namespace byzccl {
 namespace {

@@ -8,8 +8,8 @@
 #include <set>
 #include <string_view>
 
-#include "csrc/host_name.hpp"
-#include "csrc/job_ranks.hpp"
+#include "csrc/base/host_name.hpp"
+#include "csrc/base/job_ranks.hpp"
 
 namespace byzccl {
 

@@ -15,9 +15,9 @@
 #include <string_view>
 #include <utility>
 
-#include "csrc/environment.hpp"
-#include "csrc/host_list.hpp"
-#include "csrc/host_name.hpp"
+#include "csrc/base/environment.hpp"
+#include "csrc/base/host_list.hpp"
+#include "csrc/base/host_name.hpp"
 
 namespace byzccl {
 namespace launcher {

@@ -6,7 +6,7 @@
 #include <cstddef>
 #include <iomanip>
 
-#include "csrc/rank_lists.hpp"
+#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl {
 
