@@ -6,7 +6,7 @@ include(CMakePackageConfigHelpers)
 include(GNUInstallDirs)
 set(package_dir ${CMAKE_INSTALL_LIBDIR}/cmake/byzccl)
 
-install(TARGETS byzccl byzccl_attack EXPORT byzcclTargets)
+install(TARGETS byzccl EXPORT byzcclTargets)
 if(TARGET byzccl_cuda)
   find_package(CUDAToolkit REQUIRED)  # its version goes into byzcclConfig.cmake
   install(TARGETS byzccl_cuda EXPORT byzcclCudaTargets)
@@ -23,7 +23,7 @@ install(DIRECTORY include/ TYPE INCLUDE FILES_MATCHING PATTERN "*.hpp" PATTERN "
 install(EXPORT byzcclTargets NAMESPACE byzccl:: DESTINATION ${package_dir})
 configure_package_config_file(cmake/byzcclConfig.cmake.in byzcclConfig.cmake
   INSTALL_DESTINATION ${package_dir} NO_SET_AND_CHECK_MACRO)
-# A program that was written against an earlier release keeps compiling.
+# Programs that follow the docs of 0.8.0 request version 0.5.
 write_basic_package_version_file(byzcclConfigVersion.cmake COMPATIBILITY AnyNewerVersion)
 install(FILES ${PROJECT_BINARY_DIR}/byzcclConfig.cmake
   ${PROJECT_BINARY_DIR}/byzcclConfigVersion.cmake DESTINATION ${package_dir})
@@ -45,7 +45,7 @@ endif()
 if(TARGET byzccl_python)
   # Bundle Highway if it is a shared library, because the machine that installs the wheel may lack
   # it.
-  set(python_libraries byzccl byzccl_attack byzccl_torch byzccl_python)
+  set(python_libraries byzccl byzccl_torch byzccl_python)
   if(BYZCCL_TORCH_WITH_CUDA)
     list(APPEND python_libraries byzccl_cuda byzccl_torch_cuda)
   endif()

@@ -35,15 +35,6 @@ target_compile_features(byzccl PUBLIC cxx_std_20)
 set_target_properties(byzccl PROPERTIES SOVERSION ${BYZCCL_SOVERSION}
   BUILD_RPATH $ORIGIN INSTALL_RPATH $ORIGIN)
 
-# Programs of 0.1.0 find the attacks in byzccl, and those of 0.2.0 also link byzccl_attack. That
-# library is therefore empty.
-file(CONFIGURE OUTPUT empty.cpp CONTENT "")
-add_library(byzccl_attack SHARED ${CMAKE_CURRENT_BINARY_DIR}/empty.cpp)
-add_library(byzccl::attack ALIAS byzccl_attack)
-target_link_libraries(byzccl_attack PUBLIC byzccl::byzccl)
-set_target_properties(byzccl_attack PROPERTIES EXPORT_NAME attack SOVERSION ${BYZCCL_SOVERSION}
-  BUILD_RPATH $ORIGIN INSTALL_RPATH $ORIGIN)
-
 # Highway includes these files once for each instruction set, so they are compiled separately.
 byzccl_unity_build(16 byzccl byzccl_health)
 # Optimizing the code that fills the table would take longer than it ever runs.

@@ -122,20 +122,15 @@ set_target_properties(byzccl_torch PROPERTIES EXPORT_NAME torch)
 set_target_properties(${libraries} PROPERTIES LIBRARY_OUTPUT_DIRECTORY ${package_dir}
   BUILD_RPATH $ORIGIN INSTALL_RPATH "$ORIGIN;$ORIGIN/../torch/lib")
 
-# Removed first: a process that runs on the old file keeps it. Builds of earlier releases have left
-# their sonames in a checkout.
-set(beside byzccl byzccl_attack)
+# Removed first: a process that runs on the old file keeps it.
+set(beside byzccl)
 if(BYZCCL_TORCH_WITH_CUDA)
   list(APPEND beside byzccl_cuda)
 endif()
 foreach(library ${beside})
   set(copy ${package_dir}/$<TARGET_SONAME_FILE_NAME:${library}>)
-  set(earlier ${package_dir}/lib${library}.so.0)
-  foreach(minor RANGE ${PROJECT_VERSION_MINOR})
-    list(APPEND earlier ${package_dir}/lib${library}.so.0.${minor})
-  endforeach()
   add_dependencies(byzccl_torch ${library})
   add_custom_command(TARGET byzccl_torch POST_BUILD
-    COMMAND ${CMAKE_COMMAND} -E rm -f ${copy} ${earlier}
+    COMMAND ${CMAKE_COMMAND} -E rm -f ${copy}
     COMMAND ${CMAKE_COMMAND} -E copy $<TARGET_FILE:${library}> ${copy} VERBATIM)
 endforeach()

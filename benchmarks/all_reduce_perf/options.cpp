@@ -51,13 +51,6 @@ CLI::Validator as_bytes() {
   return {convert, "SIZE"};
 }
 
-/// Earlier releases took these words for -c and -R.
-CLI::Validator as_count() {
-  const std::map<std::string, std::string> words{{"true", "1"},  {"on", "1"},  {"yes", "1"},
-                                                 {"false", "0"}, {"off", "0"}, {"no", "0"}};
-  return CLI::Transformer(words, CLI::ignore_case).description("");
-}
-
 void add_flags_of_nccl_tests(CLI::App& app, Options& options, Words& words) {
   app.option_defaults()->group("As in nccl-tests");
   const auto count = CLI::Range(0, std::numeric_limits<int>::max()).description("");
@@ -82,7 +75,6 @@ void add_flags_of_nccl_tests(CLI::App& app, Options& options, Words& words) {
   app.add_option("-N,--run_cycles", options.cycles, "passes over all sizes; 0: without end")
       ->check(count);
   app.add_option("-c,--check", options.checks, "calls whose results are compared with the CPU's")
-      ->transform(as_count())
       ->check(count);
   app.add_option("-a,--average", words.average,
                  "0: the first rank's time; 1: the mean; 2: the least; 3: the largest")
@@ -97,7 +89,6 @@ void add_flags_of_nccl_tests(CLI::App& app, Options& options, Words& words) {
       ->check(count);
   app.add_option("-R,--local_register", options.registration,
                  "1: vectors lie where peers reach them, so that a fused kernel copies nothing")
-      ->transform(as_count())
       ->check(count);
   app.add_option("-y,--stream_null", options.null_stream, "1: use the default stream");
   app.add_option("-u,--unalign", options.misalignment, "shift the vectors by so many elements")

@@ -7,7 +7,6 @@
 #include <byzccl/attack.hpp>
 #include <byzccl/attack_transport.hpp>
 #include <byzccl/communicator.hpp>
-#include <byzccl/compatibility.hpp>
 #include <byzccl/cpu.hpp>
 #include <byzccl/digest.hpp>
 #include <byzccl/dtype.hpp>

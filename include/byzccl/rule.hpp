@@ -5,7 +5,6 @@
 
 #include <byzccl/dtype.hpp>
 #include <byzccl/rules/team.hpp>
-#include <cfloat>
 #include <cstdint>
 #include <optional>
 #include <span>
@@ -127,9 +126,6 @@ struct Bound {
   int extra;
   std::int64_t most_sets = 0;  ///< upper bound on C(n, f); 0: no bound
   std::int64_t most_f = kMaxVectors;
-
-  // NOLINTNEXTLINE(google-explicit-constructor): programs of 0.1.0 convert it implicitly.
-  constexpr operator std::string_view() const { return text; }
 };
 
 /// The description of a rule, defined in the rule's header. `byzccl.rules()`, the command line and
@@ -242,11 +238,6 @@ struct Plan {
   /// If it is set, kernels read the step from this device memory, and `step` is not used. Each
   /// replay of a CUDA graph then draws new buckets.
   const std::int64_t* device_step = nullptr;
-
-  // For compatibility with release 0.1.0.
-  bool has_steps() const { return has_pre_aggregations(); }
-  /// A distance above this counts as infinite in a reach, in every dtype but float64.
-  static constexpr double infinite_above = static_cast<double>(FLT_MAX) / 8;
 };
 
 /// Returns the plan of `rule` for n vectors.

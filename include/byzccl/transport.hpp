@@ -159,7 +159,6 @@ class Transport : public Collectives {
   /// unless it has `ranks_per_voter`.
   virtual bool reaches(int /*peer*/) const { return true; }
   virtual Store& store() = 0;
-  Store& board() { return store(); }  ///< for compatibility with 0.1.0
   /// Fails every pending and later Work, on this rank and, once they notice, on the peers. It waits
   /// until the buffers are no longer accessed; for a device the wait is bounded, and let_go() says
   /// whether the device has released them. It never throws. Further calls only repeat the wait.

@@ -160,7 +160,7 @@ def test_a_library_without_cuda_says_so(prefix: Path, tmp_path: Path) -> None:
 def test_nothing_installed_points_into_the_sources(prefix: Path) -> None:
     files = [path for path in prefix.rglob("*") if path.is_file()]
     libraries = [path for path in files if ".so" in path.name]
-    wanted = {"libbyzccl", "libbyzccl_attack", "libbyzccl_torch"}
+    wanted = {"libbyzccl", "libbyzccl_torch"}
     wanted |= {"libbyzccl_cuda"} if has_cuda() else set()
     wanted |= {"libbyzccl_torch_cuda"} if extension_has_cuda() else set()
     assert {path.name.split(".")[0] for path in libraries} == wanted

@@ -31,7 +31,7 @@ def project_version() -> str:
 
 
 SO = "so." + project_version().rpartition(".")[0]
-LIBRARIES = {"_C.so", f"libbyzccl.{SO}", f"libbyzccl_attack.{SO}", "libbyzccl_torch.so"}
+LIBRARIES = {"_C.so", f"libbyzccl.{SO}", "libbyzccl_torch.so"}
 if extension_has_cuda():
     LIBRARIES |= {f"libbyzccl_cuda.{SO}", "libbyzccl_torch_cuda.so"}
 # Libraries that every Linux system has, or that `import torch` loads before ours.

@@ -210,17 +210,15 @@ class ReducerHook {
   std::pair<std::vector<std::shared_ptr<StepReport>>, std::int64_t> take_steps_for_monitor(
       bool all);
 
-  // The next two are not part of the supported interface. They remain because release 0.2.0
-  // declared them.
-
+ private:
+  friend void attach(std::shared_ptr<ReducerHook> hook, c10d::Reducer& reducer);
+  friend struct ReducerHookForTests;
   /// Defers reading reports until they are requested or the next step ends, as on a CUDA device,
   /// where reading one blocks.
   void read_reports_late(bool late);
   /// The number of reports that have not been read yet.
   std::size_t unread() const;
 
- private:
-  friend void attach(std::shared_ptr<ReducerHook> hook, c10d::Reducer& reducer);
   class Impl;
   const std::unique_ptr<Impl> impl_;
 };

@@ -20,7 +20,7 @@ inline constexpr double kFarOut = 1e8;
 /// float32.
 BYZCCL_HD constexpr double longest_reach(DType dtype, int most = kMaxVectors) {
   if (dtype == DType::kFloat64) return DBL_MAX / (8 * most);
-  return Plan::infinite_above;
+  return static_cast<double>(FLT_MAX) / 8;
 }
 
 /// Marks every row as broken and selects nothing, so that the combiner writes NaN.

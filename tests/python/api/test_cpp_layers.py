@@ -67,7 +67,6 @@ PUBLIC_MODULES = {
     "byzccl.h": "c_api",
     "byzccl.hpp": "",  # everything
     "communicator.hpp": "communicator",
-    "compatibility.hpp": "",
     "cuda.hpp": "pipeline/cuda",
     "cuda_device.hpp": "device/cuda",
     "fingerprint.hpp": "rule",

@@ -24,6 +24,12 @@
 #include "torch_ext/csrc/tensor/update_guard.hpp"
 
 namespace byzccl::torch {
+
+struct ReducerHookForTests {
+  static constexpr auto kReadReportsLate = &ReducerHook::read_reports_late;
+  static constexpr auto kUnread = &ReducerHook::unread;
+};
+
 namespace {
 
 /// Wraps a Python Exception. The backward pass raises it as RuntimeError, like any failed step.
@@ -256,9 +262,9 @@ void bind_reducer(py::module_& m) {
       .def("momentum", &ReducerHook::momentum, NoGil())
       .def("load", &ReducerHook::load, py::arg("counts"), py::arg("previous_outputs"),
            py::arg("momentum"), NoGil())
-      .def("read_reports_late", &ReducerHook::read_reports_late, py::arg("late"))
+      .def("read_reports_late", ReducerHookForTests::kReadReportsLate, py::arg("late"))
       .def_property_readonly("begun", &ReducerHook::begun)
-      .def_property_readonly("unread", &ReducerHook::unread);
+      .def_property_readonly("unread", ReducerHookForTests::kUnread);
 
   py::class_<WatchSchedule>(m, "WatchSchedule")
       .def(py::init<std::int64_t, std::int64_t>(), py::arg("every") = 0, py::arg("first") = 0)
