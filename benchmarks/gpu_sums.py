@@ -20,7 +20,7 @@ from torch import Tensor, nn
 import byzccl
 from benchmarks.gpu_steps import data_parallel, join_nccl
 from benchmarks.harness.ranks import launch, own_normal
-from byzccl.report import CheckedResult
+from byzccl._rules.report import CheckedResult
 
 
 class Product(nn.Module):

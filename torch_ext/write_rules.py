@@ -12,7 +12,7 @@ from pathlib import Path
 
 from byzccl import _C
 
-PACKAGE = Path(__file__).parent / "byzccl"
+PACKAGE = Path(__file__).parent / "byzccl/_rules"
 
 BY_DISTANCES = "Rules that decide by the distances between the vectors, and the plain mean."
 BY_COLUMNS = """Rules that look at each coordinate by itself.
@@ -65,7 +65,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from byzccl.rule import {base}
+from byzccl._rules.rule import {base}
 
 __all__ = [
 {names}]

@@ -12,7 +12,8 @@ import torch
 
 from benchmarks.cases.sketch_size import sketch
 from benchmarks.harness.results import ROOT, Context, Row
-from byzccl.history import HistoryFilter
+from byzccl._rules.history import HistoryFilter
+from byzccl._rules.rule import RuleLike
 from byzccl.lab.environment import cores
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes import against, bucketing
@@ -21,7 +22,6 @@ from byzccl.lab.results import Result, grouped, mean_of
 from byzccl.lab.store import STORE, Store
 from byzccl.lab.sweep import sweep
 from byzccl.lab.systems import aggregator
-from byzccl.rule import RuleLike
 
 _VARIED = ("rule", "momentum", "partition", "attack", "history")
 _SKETCH_VALUES = 2048

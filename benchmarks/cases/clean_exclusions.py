@@ -14,7 +14,7 @@ import torch
 import byzccl
 from benchmarks.harness.results import Row
 from byzccl import _C
-from byzccl._watch.suspicion import Limits
+from byzccl._monitor.watch.suspicion import Limits
 from byzccl.lab.engines.setup import Setup
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.learner import gradients

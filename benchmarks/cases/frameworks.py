@@ -33,7 +33,7 @@ from benchmarks.harness.ranks import launch
 from benchmarks.harness.results import Row
 from benchmarks.harness.training import BUCKET_MEGABYTES, SKETCHED, Workload, loss_of
 from benchmarks.harness.turns import compare, take_turns
-from byzccl._distributed.store_meeting import host_on_loopback
+from byzccl._collectives.store_meeting import host_on_loopback
 from byzccl.integrations import megatron
 from byzccl.integrations.torchft import robustify as robustify_manager
 

@@ -29,11 +29,11 @@ from benchmarks.harness.narrow_models import NarrowJob
 from benchmarks.harness.ranks import launch, on_ranks
 from benchmarks.harness.results import Row
 from byzccl import _C
-from byzccl._health.monitor import Monitor
-from byzccl._training.voters import Voters
-from byzccl._watch.job import Selected
-from byzccl._watch.rank_watch import Watch
-from byzccl.machine import Machine
+from byzccl._base.machine import Machine
+from byzccl._collectives.voters import Voters
+from byzccl._monitor.job import Selected
+from byzccl._monitor.monitor import Monitor
+from byzccl._monitor.watch.rank_watch import Watch
 
 _CHECK = 3
 """A check takes this many steps: the verified one, and those in which the ranks share results."""

@@ -26,18 +26,18 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.harness.results import Row, failure
 from benchmarks.harness.start_up import cost_of_meeting, cost_of_verify
-from byzccl._distributed.store_meeting import host_on_loopback
-from byzccl._health.earlier_runs import KnownFaults
-from byzccl._health.finite_values import FiniteValues
-from byzccl._health.kept_sums import KeptSums
-from byzccl._health.lost_updates import LostUpdates
-from byzccl._health.model import WeakModel
-from byzccl._health.monitor import Monitor, Step
-from byzccl._health.ranks import Ranks
-from byzccl._health.settings import settings_of
-from byzccl._verify.checks import Checks
-from byzccl._verify.observed_replicas import ObservedReplicas
-from byzccl.machine import Machine
+from byzccl._base.machine import Machine
+from byzccl._base.ranks import Ranks
+from byzccl._base.settings import settings_of
+from byzccl._collectives.store_meeting import host_on_loopback
+from byzccl._monitor.model import WeakModel
+from byzccl._monitor.monitor import Monitor, Step
+from byzccl._monitor.sources.earlier_runs import KnownFaults
+from byzccl._monitor.sources.finite_values import FiniteValues
+from byzccl._monitor.sources.kept_sums import KeptSums
+from byzccl._monitor.sources.lost_updates import LostUpdates
+from byzccl._monitor.verifier.checks import Checks
+from byzccl._monitor.verifier.observed_replicas import ObservedReplicas
 
 EVERY, ORDINARY, DAMAGED = 10, 1, 2
 LAYERS, WIDTH = 66, 16

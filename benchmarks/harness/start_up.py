@@ -20,11 +20,11 @@ import torch
 from torch.distributed import PrefixStore, Store
 
 from byzccl import _C
-from byzccl._distributed.store_meeting import store_of_attempt, timed
-from byzccl._verify.machines import Machines
-from byzccl._verify.resumption import Resumption
-from byzccl._verify.steps import Steps
-from byzccl.machine import Machine
+from byzccl._base.machine import Machine
+from byzccl._collectives.store_meeting import store_of_attempt, timed
+from byzccl._monitor.verifier.machines import Machines
+from byzccl._monitor.verifier.resumption import Resumption
+from byzccl._monitor.verifier.steps import Steps
 
 Meter = Callable[[], float]
 """Returns the cost so far, such as the CPU time of the store's process."""
@@ -115,6 +115,6 @@ def cost_of_verify(store: Store, meter: Meter, size: int, sample: int = 512) -> 
                 resumption.after_step(optimizer, keys)
 
     # In a job, an all-reduce lies between two updates.
-    with patch("byzccl._verify.steps.count_communication", itertools.count().__next__):
+    with patch("byzccl._monitor.verifier.steps.count_communication", itertools.count().__next__):
         of_sample = _cost(store, meter, play)
     return of_sample * size / sample + _cost(store, meter, ranks[0][1].read_all)

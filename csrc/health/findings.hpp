@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // What the sources tell the monitor. All ranks must give it the same findings at the same step.
-// Python's sources use dataclasses of the same names and fields (byzccl/_health/findings.py).
+// Python's sources use dataclasses of the same names and fields (byzccl/_monitor/findings.py).
 
 #pragma once
 

@@ -120,7 +120,7 @@ def check(listed: dict[str, str]) -> None:
     for name in PACKAGE.exports:
         item = PACKAGE.members.get(name)
         is_due = item is not None and (item.is_function or item.is_class)
-        if is_due and name not in listed and item.module.name not in listed:
+        if is_due and name not in listed and item.module.path.partition(".")[2] not in listed:
             raise PluginError(f"Add byzccl.{name} to python_api.md.")
     for name, link in listed.items():
         if (source := PACKAGE[name].filepath) != ROOT / link:

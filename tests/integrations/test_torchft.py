@@ -21,7 +21,7 @@ from torchft.manager import WorldSizeMode
 
 import byzccl
 import ranks
-from byzccl._health.monitor import Source
+from byzccl._monitor.monitor import Source
 from byzccl.integrations.torchft import RobustProcessGroup, robustify
 from torchrun import N, check_example, output
 

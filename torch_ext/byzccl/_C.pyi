@@ -8,18 +8,18 @@ from typing import Any, Final
 from torch import Tensor, device, dtype
 from torch._C._distributed_c10d import Backend, ProcessGroup, Reducer, Store
 
-from byzccl._distributed.reduction_sequence import ReductionSequence
-from byzccl._elastic.replica_parts import Part
-from byzccl._health.advice import Moment
-from byzccl._health.findings import Failed, Finding, Missed, NotCovered, Notice, Passed
-from byzccl._health.findings import WrongCollective as WrongResult
-from byzccl._health.ranks import Ranks
-from byzccl._health.settings import Settings
-from byzccl._health.verdict import Diagnosis, Standing, Verdict
+from byzccl._base.machine import Machine
+from byzccl._base.ranks import Ranks
+from byzccl._base.settings import Settings
+from byzccl._base.verdict import Diagnosis, Standing, Verdict
+from byzccl._collectives.reduction_sequence import ReductionSequence
 from byzccl._messages import Logged
-from byzccl._watch.suspicion import RankRecord
+from byzccl._monitor.advice import Moment
+from byzccl._monitor.findings import Failed, Finding, Missed, NotCovered, Notice, Passed
+from byzccl._monitor.findings import WrongCollective as WrongResult
+from byzccl._monitor.replicas.replica_parts import Part
+from byzccl._monitor.watch.suspicion import RankRecord
 from byzccl.errors import Drift
-from byzccl.machine import Machine
 
 version: str
 healed_piece: int

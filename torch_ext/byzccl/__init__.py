@@ -13,7 +13,7 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from byzccl._run import early as _early  # noqa: F401  # isort: skip
+from byzccl._cli.run import early as _early  # noqa: F401  # isort: skip
 
 import torch  # torch's shared libraries must be loaded before the extension
 
@@ -26,40 +26,42 @@ except ImportError as error:
         f"--no-deps --no-cache-dir . ({error})"
     ) from error
 
-from byzccl import (
-    _compatibility,
-    attack,
-    backend,
-    column_rules,
-    ddp,
-    distance_rules,
-    functional,
-    pre_aggregations,
-)
+from byzccl import _pickles, attack, backend, ddp, functional
+from byzccl._base.machine import supports_cuda
+from byzccl._base.verdict import Verdict
 from byzccl._C import version as __version__
+from byzccl._collectives.all_reduce import all_reduce, forget
+from byzccl._collectives.communicator import Communicator
+from byzccl._collectives.node import Collected, Node
+from byzccl._collectives.pending import Exchange, Pending
 from byzccl._elastic.rendezvous import Rendezvous
-from byzccl._elastic.replica_checks import check_replicas
-from byzccl._health.verdict import Verdict
-from byzccl._probe.replay import Replay
-from byzccl._verify.declared_operators import declare_pure
-from byzccl._verify.launches import declare_pure_kernels
-from byzccl._verify.verified import Verified
-from byzccl._verify.verifier import Verifier, verify
-from byzccl._views.checkpoints import (
+from byzccl._monitor.checkpoints import (
     Checkpoint,
     deletable_checkpoints,
     list_checkpoints,
     newest_clean_checkpoint,
 )
-from byzccl._watch.rank_watch import Watch
-from byzccl._watch.suspicion import RankRecord
-from byzccl._watch.watching import watch
+from byzccl._monitor.probe.replay import Replay
+from byzccl._monitor.replicas.replica_checks import check_replicas
+from byzccl._monitor.verifier.declared_operators import declare_pure
+from byzccl._monitor.verifier.launches import declare_pure_kernels
+from byzccl._monitor.verifier.verified import Verified
+from byzccl._monitor.verifier.verifier import Verifier, verify
+from byzccl._monitor.watch.rank_watch import Watch
+from byzccl._monitor.watch.suspicion import RankRecord
+from byzccl._monitor.watch.watching import watch
+from byzccl._robustify import robustify
+from byzccl._rules import column_rules, distance_rules, pre_aggregations
+from byzccl._rules.catalog import ParameterInfo, RuleInfo, StepInfo, rules, steps
+from byzccl._rules.column_rules import *  # noqa: F403
+from byzccl._rules.distance_rules import *  # noqa: F403
+from byzccl._rules.history import HistoryFilter
+from byzccl._rules.local import aggregate, explain, pre_aggregate
+from byzccl._rules.pre_aggregations import *  # noqa: F403
+from byzccl._rules.registered import register_rule
+from byzccl._rules.report import CheckedResult, Report
+from byzccl._rules.rule import Rule, RuleLike, Step, Steps, StepsLike
 from byzccl.backend import Options
-from byzccl.catalog import ParameterInfo, RuleInfo, StepInfo, rules, steps
-from byzccl.collectives import all_reduce, forget
-from byzccl.column_rules import *  # noqa: F403
-from byzccl.communicator import Communicator
-from byzccl.distance_rules import *  # noqa: F403
 from byzccl.errors import (
     CollectiveError,
     CudaError,
@@ -78,21 +80,12 @@ from byzccl.errors import (
     WaitTimeoutError,
     WrongResultError,
 )
-from byzccl.history import HistoryFilter
-from byzccl.local import aggregate, explain, pre_aggregate
-from byzccl.machine import supports_cuda
-from byzccl.models import robustify
-from byzccl.node import Collected, Node
-from byzccl.pending import Exchange, Pending
-from byzccl.pre_aggregations import *  # noqa: F403
-from byzccl.registered import register_rule
-from byzccl.report import Report
-from byzccl.rule import Rule, RuleLike, Step, Steps, StepsLike
 
 if TYPE_CHECKING:
     from byzccl import fsdp
 
 __all__ = [
+    "CheckedResult",
     "Checkpoint",
     "Collected",
     "CollectiveError",
@@ -163,11 +156,16 @@ __all__ += distance_rules.__all__
 __all__ += pre_aggregations.__all__
 
 backend.register()
-sys.meta_path.append(_compatibility.MovedModules())
+sys.meta_path.append(_pickles.MovedModules())
+
+# A pickle names the module of each class. With this one, it opens wherever the class is defined.
+for _exported in map(globals().get, __all__):
+    if isinstance(_exported, type) and _exported.__module__.startswith("byzccl._"):
+        _exported.__module__ = __name__
 
 
 def __getattr__(name: str) -> Any:
-    """Imports byzccl.fsdp, which is slow to load, and moved modules when they are first used."""
-    if name == "fsdp" or name in _compatibility.MOVED_MODULES:
+    """Imports byzccl.fsdp, which is slow to load, and byzccl.report when they are first used."""
+    if name in ("fsdp", "report"):
         return import_module(f"byzccl.{name}")
     raise AttributeError(f"module 'byzccl' has no attribute '{name}'")

@@ -13,11 +13,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from byzccl import _C, catalog
-from byzccl._inputs.arguments import shortened
-from byzccl._inputs.parser import Parser
-from byzccl._inputs.user_input import error_line, user_path
-from byzccl._run import command as run_command
+from byzccl import _C
+from byzccl._base.arguments import shortened
+from byzccl._base.user_input import error_line, user_path
+from byzccl._cli.parser import Parser
+from byzccl._cli.run import command as run_command
+from byzccl._rules import catalog
 from byzccl.errors import InvalidArgument
 
 _DESCRIPTION = (
@@ -160,7 +161,7 @@ def main(prog: str = "python -m byzccl") -> int:
     if args.command == "rules":
         return list_rules(max(60, min(100, shutil.get_terminal_size().columns)))
     if args.command == "doctor":
-        from byzccl._doctor.doctor import main as examine
+        from byzccl._cli.doctor.doctor import main as examine
 
         return examine(args.json, args.selftest, args.out, args.operands, args.runs)
     if args.command == "lab":
@@ -229,14 +230,14 @@ def show_log(args: argparse.Namespace) -> int:
         if args.command == "top" and args.serve is not None:
             if args.once or args.json:
                 raise ValueError("--serve cannot be combined with --once or --json")
-            from byzccl._views.metrics import serve
+            from byzccl._cli.views.metrics import serve
 
             return serve(args.log, args.serve, args.silent_after)
         if args.command == "top":
-            from byzccl._views.top import show
+            from byzccl._cli.views.top import show
 
             return show(args.log, args.once, args.json, args.silent_after)
-        from byzccl._views.page import report
+        from byzccl._cli.views.page import report
 
         return report(
             args.log,

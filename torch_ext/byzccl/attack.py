@@ -10,13 +10,13 @@ from numbers import Real
 import torch
 
 from byzccl import _C
-from byzccl._distributed.defective_collectives import DefectiveCollectives
-from byzccl._distributed.defects import DefectiveKernels
-from byzccl._distributed.injection import inject
-from byzccl._inputs.arguments import integer_of, text_of, type_name
-from byzccl._inputs.vectors import Vector, stacked
+from byzccl._base.arguments import integer_of, text_of, type_name
+from byzccl._collectives.defective_collectives import DefectiveCollectives
+from byzccl._collectives.defects import DefectiveKernels
+from byzccl._collectives.injection import inject
+from byzccl._rules.rule import RuleLike, rule_text
+from byzccl._rules.vectors import Vector, stacked
 from byzccl.errors import InvalidArgument, called
-from byzccl.rule import RuleLike, rule_text
 
 __all__ = [
     "Adversary",

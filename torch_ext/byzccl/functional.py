@@ -11,14 +11,14 @@ import torch
 import torch.distributed as dist
 from typing_extensions import Unpack
 
-from byzccl import collectives
-from byzccl._compatibility import UnknownGroup
-from byzccl._inputs.arguments import group_of, shortened
+from byzccl._base.arguments import group_of, shortened
+from byzccl._collectives import all_reduce as collectives
+from byzccl._pickles import UnknownGroup
+from byzccl._rules.rule import RuleLike
 from byzccl._torch.c10d import resolve_group
 from byzccl._torch.compiler import is_recorded, keep_in_order
 from byzccl.errors import InvalidArgument
 from byzccl.options import OperatorKeywords, ReduceScatterKeywords, shows
-from byzccl.rule import RuleLike
 
 
 @shows(OperatorKeywords)

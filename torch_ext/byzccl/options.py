@@ -20,12 +20,12 @@ import torch
 import torch.distributed as dist
 
 from byzccl import _C
-from byzccl._health.may_differ import MayDiffer
-from byzccl._health.settings import OnFault
-from byzccl._inputs.arguments import count_of, integer_of, shortened, text_of
-from byzccl._inputs.timeouts import Timeout, in_milliseconds, resolve
-from byzccl._inputs.variables import variable
-from byzccl._inputs.votes import WEIGHT_CAP, flag_of, number_of
+from byzccl._base.arguments import count_of, integer_of, shortened, text_of
+from byzccl._base.may_differ import MayDiffer
+from byzccl._base.settings import OnFault
+from byzccl._base.timeouts import Timeout, in_milliseconds, resolve
+from byzccl._base.variables import variable
+from byzccl._base.votes import WEIGHT_CAP, flag_of, number_of
 from byzccl.errors import InvalidArgument
 
 LEAST_MAJORITY = 3

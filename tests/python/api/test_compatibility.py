@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 import byzccl
-from byzccl._compatibility import MOVED_MODULES
+from byzccl._pickles import MOVED_MODULES
 from ranks import on_ranks, run
 from replicas import gradients, model, train
 

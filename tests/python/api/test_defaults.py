@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import byzccl
-from byzccl._health.settings import settings_of
+from byzccl._base.settings import settings_of
 from byzccl._training import setting
 from byzccl.options import DdpKeywords
 

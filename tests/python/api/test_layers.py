@@ -9,27 +9,40 @@ from pathlib import Path
 import pytest
 
 import byzccl
+from byzccl import _pickles
 
 PACKAGE = Path(byzccl.__file__).parent
-LAYERS = [  # from the bottom up
-    "_C _messages errors machine",
-    "_torch",
-    "_compatibility _inputs",
-    "_health",
-    "rule registered report options _page",
-    "catalog column_rules distance_rules pre_aggregations local history",
-    "_distributed communicator pending",
-    "attack backend collectives functional node _doctor _training",
-    "_views",
-    "_watch",
-    "_probe _verify",
-    "_robust _run",
-    "ddp fsdp _elastic",
-    "models integrations",
-    "lab",
-    "__init__ __main__",
-]
-LAYER = {name: number for number, names in enumerate(LAYERS) for name in names.split()}
+# Each part, and the parts that it may import. It may also import whatever those may.
+MAY_IMPORT = {
+    "_C": "",
+    "errors": "_C",
+    "_messages": "errors",
+    "_pickles": "",
+    "_torch": "_messages",
+    "_base": "_torch",
+    "options": "_base",
+    "_rules": "_base",
+    "_collectives": "options _rules",
+    "attack": "_collectives",
+    "functional": "_collectives",
+    "_monitor": "_collectives",
+    "_monitor.replicas": "_monitor",
+    "_monitor.sources": "_monitor.replicas",
+    "_monitor.watch": "_monitor.sources",
+    "_monitor.verifier": "_monitor.sources",
+    "_monitor.probe": "_monitor.watch",
+    "backend": "_monitor",
+    "_training": "_monitor.verifier _monitor.probe",
+    "ddp": "_training",
+    "fsdp": "_training",
+    "_elastic": "ddp",
+    "_robustify": "ddp fsdp",
+    "integrations": "_robustify",
+    "_cli": "_monitor.verifier",
+    "lab": "_robustify _cli attack",
+    "__main__": "lab",
+    "__init__": "_robustify _elastic _cli _pickles attack backend functional",
+}
 MODULES = {
     ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__"): path
     for path in PACKAGE.rglob("*.py")
@@ -55,12 +68,18 @@ IMPORTS = {name: set(imported(path)) for name, path in MODULES.items()}
 EDGES = sorted((name, other) for name, others in IMPORTS.items() for other in others)
 
 
-def layer(module):
-    return LAYER[[*module.split("."), "__init__"][1]]
+def part(module):
+    names = [*module.split("."), "__init__"]
+    return inner if (inner := ".".join(names[1:3])) in MAY_IMPORT else names[1]
 
 
-def test_imports_point_downward():
-    assert [(name, other) for name, other in EDGES if layer(other) > layer(name)] == []
+def below(name):
+    return {name}.union(*map(below, MAY_IMPORT[name].split()))
+
+
+def test_each_part_imports_only_the_parts_below_it():
+    assert {part(name) for name in MODULES} == set(MAY_IMPORT) - {"_C"}
+    assert [(name, other) for name, other in EDGES if part(other) not in below(part(name))] == []
 
 
 def test_imports_never_name_an_enclosing_package():
@@ -73,7 +92,9 @@ def test_imports_form_no_cycle():
 
 
 def test_the_checks_only_read_the_monitor():
-    text = "".join(MODULES[f"byzccl._verify.{name}"].read_text() for name in ("checks", "watched"))
+    text = "".join(
+        MODULES[f"byzccl._monitor.verifier.{name}"].read_text() for name in ("checks", "watched")
+    )
     queries = {"inspections", "is_faulty", "merge", "model", "moment", "report", "root"}
     assert set(re.findall(r"monitor\.(\w+)\(", text)) <= queries
 
@@ -92,8 +113,8 @@ def test_only_the_rendezvous_connects_byzccl():
     assert found == {
         "byzccl._torch.c10d",
         "byzccl._elastic.rendezvous",
-        "byzccl._doctor.known_collectives",
-        "byzccl._doctor.links",
+        "byzccl._cli.doctor.known_collectives",
+        "byzccl._cli.doctor.links",
     }
 
 
@@ -113,10 +134,10 @@ def defined(tree):
                 yield name
 
 
-OUTSIDE = {name: tree for name, tree in TREES.items() if layer(name) != LAYER["_torch"]}
+OUTSIDE = {name: tree for name, tree in TREES.items() if part(name) != "_torch"}
 OURS = {name for tree in OUTSIDE.values() for name in defined(tree)}
 OURS |= {"_aggregate_entries", "_rank_", "_source"}  # an operator, part of a file's name, a key
-OURS |= {"_compatibility"}  # a module
+OURS |= set(MAY_IMPORT) | {name for module in _pickles.MOVED_MODULES for name in module.split(".")}
 OF_PYTHON = {"_asdict", "_exit", "_field_defaults", "_fields", "_make", "_replace"}
 AMBIGUOUS = {"_buffers", "_modules", "_parameters", "_timeout", "_version"}
 """torch uses these too, so they are ours only as attributes of `self`."""
@@ -189,10 +210,10 @@ def test_only_the_boundary_patches_or_searches_the_process():
     ways = rf"(import|from) (gc|unittest)\b|\b({frames})\b"
     found = {name for name in OUTSIDE if re.search(ways, MODULES[name].read_text())}
     # The lab owns its processes. Under torchft, only a program that passes no model is searched.
-    assert {name for name in found if layer(name) != LAYER["lab"]} == {
+    assert {name for name in found if part(name) != "lab"} == {
         "byzccl.integrations._torchft.counts",
-        "byzccl._health.saves",  # Only its callers tell a load from a save.
-        "byzccl._health.interrupts",  # It reads the traceback of an exception.
+        "byzccl._monitor.sources.saves",  # Only its callers tell a load from a save.
+        "byzccl._base.interrupts",  # It reads the traceback of an exception.
         "byzccl.backend._sums",  # Only DeepSpeed's frame tells where its padding lies.
         "byzccl.integrations.flower",  # Only its callers tell that a wrapper promises privacy.
     }

@@ -17,7 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 import shards
-from byzccl import collectives, functional
+from byzccl import functional
+from byzccl._collectives import all_reduce as collectives
 from byzccl.attack import inject
 from byzccl.options import CommunicatorOptions, StepOptions
 from ranks import on_ranks, run

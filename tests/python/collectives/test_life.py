@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 
 import byzccl
-from byzccl._distributed import lifetime
-from byzccl.collectives import communicator_of
+from byzccl._collectives import lifetime
+from byzccl._collectives.all_reduce import communicator_of
 from ranks import on_ranks, run
 
 

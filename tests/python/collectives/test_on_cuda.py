@@ -18,7 +18,8 @@ import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 
 import byzccl
-from byzccl import _C, functional, report
+from byzccl import _C, functional
+from byzccl._rules import report
 from ranks import on_ranks, run
 
 pytestmark = pytest.mark.fresh_ranks  # The ranks try to start CUDA.

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import byzccl
-from byzccl._distributed import lifetime
+from byzccl._collectives import lifetime
 from interrupts import send_soon
 from ranks import await_events, mark, on_ranks
 

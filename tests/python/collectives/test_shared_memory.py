@@ -104,7 +104,7 @@ def test_a_rank_in_another_network_namespace_counts_as_another_host():
     """Its connections stay in the first namespace, but its thread of the communicator does not."""
 
     def body(rank):
-        create = byzccl.communicator._C.Communicator
+        create = byzccl._collectives.communicator._C.Communicator
 
         def create_elsewhere(*arguments):
             new_network_namespace = 0x40000000
@@ -113,7 +113,9 @@ def test_a_rank_in_another_network_namespace_counts_as_another_host():
             return create(*arguments)
 
         denied = []
-        with mock.patch.object(byzccl.communicator._C, "Communicator", create_elsewhere):
+        with mock.patch.object(
+            byzccl._collectives.communicator._C, "Communicator", create_elsewhere
+        ):
             carried = reduce_three_times(rank, 1 << 20, algorithm="sketched")[1]
         return None if denied else round(carried)
 

@@ -14,10 +14,10 @@ import torch.distributed as dist
 import byzccl
 from benchmarks.harness.start_up import cost_of_meeting, cost_of_verify
 from byzccl import _C
-from byzccl._distributed.store_meeting import CountedPosts, Rounds, timed
-from byzccl._verify.group_posts import GroupPosts
-from byzccl._verify.machines import Machines
-from byzccl.machine import Machine
+from byzccl._base.machine import Machine
+from byzccl._collectives.store_meeting import CountedPosts, Rounds, timed
+from byzccl._monitor.verifier.group_posts import GroupPosts
+from byzccl._monitor.verifier.machines import Machines
 from ranks import on_ranks
 
 LARGE, MIB = _C.MOST_READERS + 1, 2**20

@@ -11,11 +11,11 @@ import torch.distributed.checkpoint as dcp
 import byzccl
 from bad_link import FAULTS, net, trainer, wrapped
 from byzccl import _C
+from byzccl._rules.rule import core_rule
 from byzccl._training import setting
 from byzccl.attack import DefectiveKernels
 from byzccl.integrations.local_sgd import RobustModelAverager
 from byzccl.options import DdpKeywords, FsdpKeywords
-from byzccl.rule import core_rule
 from ranks import run
 from shards import unreduced
 from subgrouped import OUTLIER, check_death, check_outlier, check_sums

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import byzccl
-from byzccl.pending import Pending
+from byzccl._collectives.pending import Pending
 from ranks import on_ranks
 from replicas import model, train
 

@@ -15,8 +15,9 @@ from torch.distributed import distributed_c10d as c10d
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl import collectives, functional
-from byzccl._inputs import timeouts
+from byzccl import functional
+from byzccl._base import timeouts
+from byzccl._collectives import all_reduce as collectives
 from byzccl._torch.c10d import store_host_of
 from ranks import await_events, mark, on_ranks
 

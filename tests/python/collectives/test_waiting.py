@@ -61,7 +61,7 @@ def test_what_a_handler_raises_when_a_call_was_made_is_no_second_call(rank, call
             raise Preempted
 
         for handle in ("Pending", "Exchange"):
-            monkeypatch.setattr(f"byzccl.communicator.{handle}", preempted)
+            monkeypatch.setattr(f"byzccl._collectives.communicator.{handle}", preempted)
         with pytest.raises(Preempted):
             CALLS[call](communicator, x)
         monkeypatch.undo()

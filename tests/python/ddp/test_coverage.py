@@ -20,7 +20,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._training import coverage
+from byzccl._monitor import coverage
 from ranks import on_ranks, run
 from shards import net, once, sharded
 

@@ -9,7 +9,7 @@ import torch
 
 import byzccl
 from byzccl import _C
-from byzccl._distributed import launch_order
+from byzccl._collectives import launch_order
 from byzccl._training import checkpoints
 from ranks import on_ranks, run
 from replicas import gradients, model, once

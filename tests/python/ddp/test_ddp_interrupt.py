@@ -18,7 +18,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._distributed.injection import Tamper
+from byzccl._collectives.injection import Tamper
 from interrupts import SIGNALS, Preempted, preempt, send_soon
 from ranks import await_events, mark, on_ranks
 from replicas import batch, gradients, model, once, train

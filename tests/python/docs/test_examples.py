@@ -19,8 +19,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import ranks
-from byzccl._views.files import RunFiles
-from byzccl._views.metrics import gauges
+from byzccl._cli.views.files import RunFiles
+from byzccl._cli.views.metrics import gauges
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "docs" / "examples"
 RANKS = 5

@@ -16,8 +16,8 @@ import pytest
 import torch
 
 import byzccl
-from byzccl._distributed import launch_order
-from byzccl._doctor import cuda, doctor
+from byzccl._cli.doctor import cuda, doctor
+from byzccl._collectives import launch_order
 from ranks import on_ranks
 
 

@@ -9,12 +9,12 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from byzccl._doctor import links
-from byzccl._doctor.finding import Finding
-from byzccl._doctor.known_collectives import terms
-from byzccl._doctor.paths import Ranks
+from byzccl._base.machine import Machine
+from byzccl._cli.doctor import links
+from byzccl._cli.doctor.finding import Finding
+from byzccl._cli.doctor.known_collectives import terms
+from byzccl._cli.doctor.paths import Ranks
 from byzccl.attack import DefectiveCollectives
-from byzccl.machine import Machine
 from ranks import on_ranks
 
 

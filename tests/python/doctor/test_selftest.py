@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from byzccl import _C, aggregate
-from byzccl._doctor import doctor, links, paths, selftest, timing
+from byzccl._cli.doctor import doctor, links, paths, selftest, timing
 from byzccl.attack import DefectiveCollectives
 from ranks import free_port, listen, listeners_on, run
 

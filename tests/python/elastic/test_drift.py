@@ -13,9 +13,9 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 
 import byzccl
 from byzccl import _C
-from byzccl._distributed.reduction_sequence import ReductionSequence
-from byzccl._elastic import drift
-from byzccl._elastic.replica_parts import parts_of
+from byzccl._collectives.reduction_sequence import ReductionSequence
+from byzccl._monitor.replicas import drift
+from byzccl._monitor.replicas.replica_parts import parts_of
 from byzccl.errors import Drift
 from ranks import on_ranks, run
 

@@ -18,8 +18,8 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._distributed import reduction_sequence
-from byzccl._elastic import drift, replica_checks, replica_parts
+from byzccl._collectives import reduction_sequence
+from byzccl._monitor.replicas import drift, replica_checks, replica_parts
 from byzccl.errors import Drift
 from interrupts import Preempted
 from ranks import on_ranks

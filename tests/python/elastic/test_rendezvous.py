@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._elastic.replica_parts import parts_of
+from byzccl._monitor.replicas.replica_parts import parts_of
 from byzccl._torch.gloo import is_connection_error
 from ranks import await_events, await_loss, die, hosted_store, mark, on_ranks, run
 

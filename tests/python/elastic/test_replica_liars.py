@@ -9,8 +9,8 @@ import torch
 import torch.distributed as dist
 
 import byzccl
-from byzccl._distributed.reduction_sequence import ReductionSequence
-from byzccl._elastic.replica_parts import parts_of
+from byzccl._collectives.reduction_sequence import ReductionSequence
+from byzccl._monitor.replicas.replica_parts import parts_of
 from byzccl.attack import inject
 from byzccl.errors import Drift
 from ranks import on_ranks, run
@@ -96,7 +96,7 @@ def test_a_rank_whose_message_is_corrupted_still_refuses_values_that_it_did_not_
             byzccl.check_replicas(model)
             return
         with (
-            mock.patch("byzccl._elastic.drift.Part.take", lambda part, flat: flat.add_(1)),
+            mock.patch("byzccl._monitor.replicas.drift.Part.take", lambda part, flat: flat.add_(1)),
             pytest.raises(byzccl.DriftError, match="rank 3 did not keep"),
         ):
             byzccl.check_replicas(model)

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.optim import lr_scheduler
 
 import byzccl
-from byzccl._distributed import jobs
+from byzccl._collectives import jobs
 from byzccl._elastic.training_loop import Loop, Progress, _GroupFailed
 from ranks import await_loss, die, on_ranks, run
 

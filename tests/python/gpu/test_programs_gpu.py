@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from byzccl._doctor import doctor, links, selftest, timing
+from byzccl._cli.doctor import doctor, links, selftest, timing
 from gpu import EMULATED, LIMIT, NEEDS_NCCL, sized
 from ranks import free_port, run
 

@@ -6,7 +6,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._doctor.operands import examine
+from byzccl._cli.doctor.operands import examine
 from byzccl.attack import DefectiveKernels
 from gpu import EMULATED, NEEDS_NCCL, by_itself, held_stream, on_gpus, sized
 from verified import BAD, mixed, outcomes, state_of, take_steps, verify_once

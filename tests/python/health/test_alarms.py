@@ -16,7 +16,7 @@ from torch.distributed.algorithms import Join
 
 import byzccl
 from bad_link import BAD, FAULTS, N, Trainer, net, wrapped
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
 from byzccl._messages import relay, say
 from byzccl.attack import DefectiveCollectives, DefectiveKernels, inject
 from ranks import die, listen, on_ranks, run

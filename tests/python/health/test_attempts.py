@@ -11,7 +11,7 @@ from probed import batch, mlp, train
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._distributed.store_meeting import store_of_attempt
+from byzccl._collectives.store_meeting import store_of_attempt
 from ranks import listen, run
 
 

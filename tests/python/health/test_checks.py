@@ -21,8 +21,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl import _C
-from byzccl._distributed import store_meeting
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
+from byzccl._collectives import store_meeting
 from ranks import await_events, die, listen, mark, on_ranks
 from views import follow
 

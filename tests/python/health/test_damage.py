@@ -18,7 +18,7 @@ from torch import nan
 
 import byzccl
 from byzccl import DamagedModelError
-from byzccl._verify.checks import Checks
+from byzccl._monitor.verifier.checks import Checks
 from byzccl.attack import DefectiveKernels
 from ranks import listen, on_ranks
 
@@ -227,7 +227,7 @@ def test_a_faulty_device_stops_only_a_sharded_job_and_stays_distrusted(rank, kin
 
 
 def test_an_observer_distrusts_a_listed_host_until_it_is_released(tmp_path):
-    (hosts := tmp_path / "hosts").write_text(byzccl.machine.node_name())
+    (hosts := tmp_path / "hosts").write_text(byzccl._base.machine.node_name())
     optimizer = torch.optim.SGD((net := torch.nn.Linear(4, 4)).parameters())
     with byzccl.verify(2, exclude_file=hosts) as verifier:
         for expected in -1, 10:

@@ -13,7 +13,7 @@ from monitors import Scripted, list_hosts, listed_hosts
 
 import byzccl
 from bad_link import FAULTS, wrapped
-from byzccl.machine import Machine
+from byzccl._base.machine import Machine
 from ranks import listen, on_ranks, run
 
 TEXT = "# uzel č. 1, 节点\nnode-01\nnode-[02-03]\n"

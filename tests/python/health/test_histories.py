@@ -15,11 +15,11 @@ import torch
 from monitors import Scripted
 
 import byzccl
-from byzccl._health.advice import Moment
-from byzccl._health.verdict import Diagnosis
-from byzccl._views.files import RunFiles
-from byzccl._views.metrics import gauges
-from byzccl.machine import Machine
+from byzccl._base.machine import Machine
+from byzccl._base.verdict import Diagnosis
+from byzccl._cli.views.files import RunFiles
+from byzccl._cli.views.metrics import gauges
+from byzccl._monitor.advice import Moment
 
 MACHINES = [Machine("a", ""), Machine("b", "")]
 DEVICE = Diagnosis("device", "mm was wrong")

@@ -16,8 +16,8 @@ from torch import nan
 
 import byzccl
 from byzccl import _C, DamagedModelError, newest_clean_checkpoint
-from byzccl._inputs.arguments import to_local
-from byzccl._verify import meetings
+from byzccl._base.arguments import to_local
+from byzccl._monitor.verifier import meetings
 from ranks import listen, on_ranks
 
 pytestmark = pytest.mark.fresh_ranks

@@ -14,7 +14,7 @@ from torch.distributed.tensor import Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 import byzccl
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
 from ranks import listen, on_ranks
 
 STOPS = {"against": "faults", "on_fault": "raise_if_damaged"}

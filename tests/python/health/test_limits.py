@@ -10,7 +10,7 @@ from monitors import Scripted, list_hosts, listed_hosts
 
 import byzccl
 from bad_link import wrapped
-from byzccl.machine import Machine
+from byzccl._base.machine import Machine
 from ranks import listen, on_ranks
 
 

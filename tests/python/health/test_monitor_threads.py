@@ -18,11 +18,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 from torch.distributed import HashStore, Store
 
-from byzccl._health.findings import Notice
-from byzccl._health.monitor import Monitor, Step
-from byzccl._health.ranks import Ranks
+from byzccl._base.machine import Machine
+from byzccl._base.ranks import Ranks
 from byzccl._messages import Logged
-from byzccl.machine import Machine
+from byzccl._monitor.findings import Notice
+from byzccl._monitor.monitor import Monitor, Step
 
 SIZE = 2
 STEPS = 200

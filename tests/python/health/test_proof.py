@@ -11,7 +11,7 @@ from torch import inf, nan
 from torch.distributed.algorithms.join import Join
 
 from byzccl import DamagedModelError
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
 from ranks import listen, on_ranks
 
 POLICY = {"on_fault": "raise_if_damaged"}

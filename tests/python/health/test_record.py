@@ -13,8 +13,12 @@ import pytest
 from monitors import Scripted
 
 import byzccl
-from byzccl._health.advice import Moment
-from byzccl._health.findings import (
+from byzccl._base.interrupts import is_interrupt
+from byzccl._base.machine import Machine, node_name
+from byzccl._base.verdict import Diagnosis
+from byzccl._cli.views.files import RunFiles
+from byzccl._monitor.advice import Moment
+from byzccl._monitor.findings import (
     CheckArrived,
     Failed,
     NotCovered,
@@ -22,12 +26,8 @@ from byzccl._health.findings import (
     Passed,
     WrongCollective,
 )
-from byzccl._health.interrupts import is_interrupt
-from byzccl._health.monitor import Source, Step
-from byzccl._health.replica_comparison import ReplicaComparison
-from byzccl._health.verdict import Diagnosis
-from byzccl._views.files import RunFiles
-from byzccl.machine import Machine, node_name
+from byzccl._monitor.monitor import Source, Step
+from byzccl._monitor.replicas.replica_comparison import ReplicaComparison
 from ranks import listen, run
 
 DEVICE, TRANSIENT = (

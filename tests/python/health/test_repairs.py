@@ -14,8 +14,8 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._inputs.arguments import to_local
-from byzccl._views.answer import answer
+from byzccl._base.arguments import to_local
+from byzccl._cli.views.answer import answer
 from ranks import listen, on_ranks
 from views import follow
 

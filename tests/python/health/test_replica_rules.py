@@ -89,7 +89,7 @@ def test_a_rank_without_memory_for_its_checksums_misses_one_check(rank):
     said, (ddp, robust, optimizer, _) = listen(), started()
     with pytest.MonkeyPatch.context() as patch:
         if rank == 1:
-            patch.setattr("byzccl._health.replica_comparison.sketches", fail)
+            patch.setattr("byzccl._monitor.replicas.replica_comparison.sketches", fail)
         train(ddp, 3, optimizer=optimizer)
     assert clean_and_damaged(robust) == (-1, 0) and ("out of memory" in str(said)) == (rank == 0)
     train(ddp, 2, optimizer=optimizer)

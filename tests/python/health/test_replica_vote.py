@@ -11,10 +11,10 @@ from monitors import Scripted
 from torch import nn
 
 import byzccl
+from byzccl._base.machine import Machine
+from byzccl._base.may_differ import matches
 from byzccl._C import is_rounding, sketches
-from byzccl._health.may_differ import matches
-from byzccl._verify.observed_replicas import ObservedReplicas
-from byzccl.machine import Machine
+from byzccl._monitor.verifier.observed_replicas import ObservedReplicas
 
 
 def noise(seed, size=100):

@@ -12,11 +12,11 @@ from monitors import Scripted
 
 import byzccl
 from byzccl import CollectiveError, newest_clean_checkpoint
-from byzccl._health.advice import Moment
-from byzccl._health.findings import Failed, Notice
-from byzccl._health.verdict import Diagnosis
-from byzccl._verify.checks import Checks
-from byzccl.machine import Machine
+from byzccl._base.machine import Machine
+from byzccl._base.verdict import Diagnosis
+from byzccl._monitor.advice import Moment
+from byzccl._monitor.findings import Failed, Notice
+from byzccl._monitor.verifier.checks import Checks
 
 START = 1_800_000_000  # 2027-01-15 08:00:00 UTC
 

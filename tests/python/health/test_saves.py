@@ -19,8 +19,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._health.finite_values import FiniteValues
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
+from byzccl._monitor.sources.finite_values import FiniteValues
 from ranks import await_events, listen, mark, on_ranks
 
 N = 3

@@ -24,7 +24,7 @@ from job_kinds import RANKS
 from single_faults import SITES, check_single_fault
 
 from byzccl import newest_clean_checkpoint
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
 from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from ranks import listen, run
 

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl import _C
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
 from ranks import listen, on_ranks
 
 

@@ -8,7 +8,7 @@ import torch
 
 import byzccl
 from bad_link import BAD, FAULTS, N, check_that_only_the_damaged_step_is_lost, net, trainer
-from byzccl._views.answer import answer
+from byzccl._cli.views.answer import answer
 from ranks import listen, on_ranks
 from shards import unreduced
 from views import follow

@@ -13,8 +13,8 @@ from probed import logged, mlp, only, outcomes, train
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._distributed import store_meeting
-from byzccl._probe import peers
+from byzccl._collectives import store_meeting
+from byzccl._monitor.probe import peers
 from ranks import die, hosted_store, on_ranks, same_on_all
 
 

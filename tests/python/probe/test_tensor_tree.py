@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 import byzccl
-from byzccl._health.checksums import digests
-from byzccl._probe.tensor_tree import TensorTree
+from byzccl._monitor.probe.tensor_tree import TensorTree
+from byzccl._monitor.replicas.checksums import digests
 
 CPU = torch.device("cpu")
 

@@ -37,8 +37,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 import byzccl
-from byzccl._distributed import store_meeting
-from byzccl._probe import saved_state
+from byzccl._collectives import store_meeting
+from byzccl._monitor.probe import saved_state
 from ranks import on_ranks
 
 STEPS = 4

@@ -13,7 +13,7 @@ import torch
 
 import byzccl
 from byzccl import _C, Arc, Bucketing, Clip, Krum, Mda, Median, MultiKrum, Nnm, Rule
-from byzccl.rule import RegisteredRule
+from byzccl._rules.rule import RegisteredRule
 
 ROOT = Path(__file__).parents[3]
 PACKAGE = Path(byzccl.__file__).parent

@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
 
 EVERY = 5
 

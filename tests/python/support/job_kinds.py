@@ -11,7 +11,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
 
 RANKS, WIDTH = 6, 16
 

@@ -9,7 +9,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
 from ranks import listen
 
 

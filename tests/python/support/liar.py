@@ -10,7 +10,7 @@ from unittest import mock
 import torch
 
 import byzccl
-import byzccl.communicator
+import byzccl._collectives.communicator
 
 PAYLOAD, HEADERS, ECHOES, ACCOUNTS, DIGESTS = range(5)
 PIECE = 1 << 20
@@ -48,7 +48,7 @@ class Liar:
     """One rank's endpoint, which sends messages with or without the library's framing."""
 
     def __init__(self, timeout: timedelta) -> None:
-        with mock.patch.object(byzccl.communicator._C, "Communicator", _Backend):
+        with mock.patch.object(byzccl._collectives.communicator._C, "Communicator", _Backend):
             self.communicator = byzccl.Communicator(timeout=timeout)
         self.gloo = self.communicator._core.gloo
         self.rank, self.n = self.communicator.rank, self.communicator.size

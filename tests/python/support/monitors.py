@@ -2,11 +2,11 @@
 """A monitor without a job, to which a test gives the outcomes of checks."""
 
 from byzccl import _C, Verdict
-from byzccl._health.findings import CheckEnded, Missed, Passed
-from byzccl._health.monitor import Monitor
-from byzccl._health.ranks import Ranks
-from byzccl._health.settings import settings_of
-from byzccl.machine import Machine
+from byzccl._base.machine import Machine
+from byzccl._base.ranks import Ranks
+from byzccl._base.settings import settings_of
+from byzccl._monitor.findings import CheckEnded, Missed, Passed
+from byzccl._monitor.monitor import Monitor
 
 
 class Scripted(Monitor):

@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import nn
 
 import byzccl
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
 from byzccl.attack import DefectiveCollectives
 
 STORED = "parameter", "exp_avg", "exp_avg_sq"

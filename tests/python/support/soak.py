@@ -40,7 +40,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from byzccl._distributed.reduction_sequence import ReductionSequence
+from byzccl._collectives.reduction_sequence import ReductionSequence
 from footprint import SIZES, growth, sizes
 from ranks import die, fork, hosted_store, kill
 

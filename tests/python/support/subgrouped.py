@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 import byzccl
 from bad_link import BAD, FAULTS, net, trainer
-from byzccl._views.files import RunFiles
+from byzccl._cli.views.files import RunFiles
 from ranks import await_events, die, mark
 from shards import unreduced
 

@@ -5,7 +5,7 @@ import json
 import tempfile
 from pathlib import Path
 
-from byzccl._views.files import RunFiles
+from byzccl._cli.views.files import RunFiles
 
 
 def entries_of(log):

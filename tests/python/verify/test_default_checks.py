@@ -65,11 +65,11 @@ def broken(place):
 
 
 PLACES = [
-    "_verify.checks.follow_launches",
-    "_verify.checks.texts_of",
-    "_verify.checks.merge_attachments",
-    "_verify.unseen.Unseen.describe",
-    "_health.replica_comparison.sketches",
+    "_monitor.verifier.checks.follow_launches",
+    "_monitor.verifier.checks.texts_of",
+    "_monitor.verifier.checks.merge_attachments",
+    "_monitor.verifier.unseen.Unseen.describe",
+    "_monitor.replicas.replica_comparison.sketches",
 ]
 
 
@@ -111,7 +111,9 @@ def test_an_error_in_any_part_of_a_check_ends_the_checks(rank):
 @on_ranks(3, limit=LIMIT)
 def test_an_error_after_the_exchange_ends_the_checks_at_the_next_one(rank):
     said, job = listen(), Job()
-    with broken("_health.finite_values.FiniteValues.judge") if rank == 1 else nullcontext():
+    with (
+        broken("_monitor.sources.finite_values.FiniteValues.judge") if rank == 1 else nullcontext()
+    ):
         job.train(3)
     job.train(100)
     assert job.robust.metrics()[CLEAN] == (-1 if rank == 1 else 0)

@@ -13,8 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl import _C
-from byzccl._distributed.store_meeting import timed
-from byzccl._verify.shared_messages import SharedMessages
+from byzccl._collectives.store_meeting import timed
+from byzccl._monitor.verifier.shared_messages import SharedMessages
 from byzccl.attack import DefectiveCollectives
 from ranks import listen, on_ranks
 

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 import byzccl.fsdp
 from byzccl import _C
-from byzccl._distributed.store_meeting import timed
+from byzccl._collectives.store_meeting import timed
 from byzccl.attack import DefectiveKernels
 from ranks import listen, run
 from verified import BAD, mixed, outcomes, state_of, take_steps

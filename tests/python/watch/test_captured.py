@@ -14,7 +14,7 @@ import pytest
 import byzccl
 import replicas
 import shards
-from byzccl._training import capture
+from byzccl._collectives import capture
 from ranks import on_ranks, run
 
 RULE = "guarded_mean(f=1)"

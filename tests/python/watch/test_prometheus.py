@@ -14,8 +14,8 @@ from http.client import HTTPConnection
 import pytest
 from monitors import Scripted
 
-from byzccl._health.verdict import Diagnosis
-from byzccl.machine import Machine
+from byzccl._base.machine import Machine
+from byzccl._base.verdict import Diagnosis
 from pages import ROOT
 from ranks import free_port
 

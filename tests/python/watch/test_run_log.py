@@ -14,15 +14,15 @@ from monitors import Scripted
 from torch.distributed import HashStore
 
 import byzccl
+from byzccl._base.machine import Machine
+from byzccl._base.ranks import Ranks
 from byzccl._C import Suspicion, start_fields, step_fields
-from byzccl._health.monitor import Monitor, Source
-from byzccl._health.ranks import Ranks
-from byzccl._training.voters import Voters
-from byzccl._views.files import RunFiles
-from byzccl._watch.rank_watch import Watch
-from byzccl._watch.suspicion import Limits
-from byzccl.machine import Machine
-from byzccl.report import Healed
+from byzccl._cli.views.files import RunFiles
+from byzccl._collectives.voters import Voters
+from byzccl._monitor.monitor import Monitor, Source
+from byzccl._monitor.watch.rank_watch import Watch
+from byzccl._monitor.watch.suspicion import Limits
+from byzccl._rules.report import Healed
 from ranks import run
 from views import entries_of
 

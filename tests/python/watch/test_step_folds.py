@@ -7,8 +7,8 @@ import random
 import numpy as np
 import pytest
 
-from byzccl._views.files import RunFiles
-from byzccl._views.page import read
+from byzccl._cli.views.files import RunFiles
+from byzccl._cli.views.page import read
 
 N = 6
 STEP = (

@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from byzccl._views.files import RunFiles
-from byzccl._views.metrics import gauges
-from byzccl._views.top import screen
+from byzccl._cli.views.files import RunFiles
+from byzccl._cli.views.metrics import gauges
+from byzccl._cli.views.top import screen
 
 
 @pytest.fixture

@@ -16,14 +16,14 @@ from torch.distributed import HashStore
 
 import byzccl
 from byzccl import _C
-from byzccl._health.findings import Notice, Withdrawn, WrongCollective
-from byzccl._health.monitor import Monitor, Step
-from byzccl._health.ranks import Ranks
-from byzccl._health.verdict import Diagnosis
+from byzccl._base.machine import Machine
+from byzccl._base.ranks import Ranks
+from byzccl._base.verdict import Diagnosis
+from byzccl._cli.views.files import RunFiles
+from byzccl._cli.views.metrics import gauges
 from byzccl._messages import MESSAGES, Logged, relay, say, warn_in_python
-from byzccl._views.files import RunFiles
-from byzccl._views.metrics import gauges
-from byzccl.machine import Machine
+from byzccl._monitor.findings import Notice, Withdrawn, WrongCollective
+from byzccl._monitor.monitor import Monitor, Step
 
 MACHINES = [Machine(f"node-{rank}", "") for rank in range(4)]
 

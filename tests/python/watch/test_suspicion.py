@@ -9,10 +9,10 @@ import pytest
 import torch
 
 import byzccl
+from byzccl._base.machine import Machine
 from byzccl._C import EqualGradients, Suspicion
-from byzccl._watch.rule_traits import tolerated
-from byzccl._watch.suspicion import Limits
-from byzccl.machine import Machine
+from byzccl._monitor.watch.rule_traits import tolerated
+from byzccl._monitor.watch.suspicion import Limits
 
 N = 7
 NODE = Machine("node-17", "GPU-ab12cd34-5678")

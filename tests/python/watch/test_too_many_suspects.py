@@ -17,10 +17,10 @@ import byzccl
 import replicas
 import shards
 from byzccl import _C
-from byzccl._training.voters import Voters
-from byzccl._watch.rank_watch import Watch
+from byzccl._base.machine import Machine
+from byzccl._collectives.voters import Voters
+from byzccl._monitor.watch.rank_watch import Watch
 from byzccl.attack import inject
-from byzccl.machine import Machine
 from ranks import on_ranks, run
 from views import follow
 
@@ -31,7 +31,7 @@ RULE = "guarded_mean(f=1)"
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     """These tests need no self-reports, and a single-process watch would wait for them in vain."""
-    monkeypatch.setattr("byzccl._watch.outliers._PATIENCE", 0.0)
+    monkeypatch.setattr("byzccl._monitor.watch.outliers._PATIENCE", 0.0)
 
 
 def in_turn(rank, step):

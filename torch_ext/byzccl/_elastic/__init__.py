@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: MIT
-"""Replica checks, and processes that rejoin a running job."""
+"""Processes that rejoin a running job."""

@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from byzccl._inputs.arguments import DTYPES, dense_of, type_name
-from byzccl._inputs.nested import CONTEXT, Nested, qualified_name
+from byzccl._base.arguments import DTYPES, dense_of, type_name
+from byzccl._base.nested import CONTEXT, Nested, qualified_name
 from byzccl._torch import pytree
 from byzccl.errors import InvalidArgument
 

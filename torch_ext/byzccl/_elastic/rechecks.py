@@ -7,10 +7,10 @@ import math
 
 import torch
 
-from byzccl._distributed.reduction_sequence import ReductionSequence
+from byzccl._collectives.communicator import Communicator
+from byzccl._collectives.reduction_sequence import ReductionSequence
 from byzccl._elastic.transfer import Replica
 from byzccl._messages import MISSING_STATE, say
-from byzccl.communicator import Communicator
 from byzccl.errors import DriftError
 
 

@@ -16,23 +16,23 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler
 
 from byzccl import _C
-from byzccl._distributed import jobs
-from byzccl._distributed.reduction_sequence import ReductionSequence
+from byzccl._base.arguments import integer_of, type_name
+from byzccl._base.timeouts import in_milliseconds
+from byzccl._collectives import jobs
+from byzccl._collectives.all_reduce import forget
+from byzccl._collectives.communicator import Communicator
+from byzccl._collectives.reduction_sequence import ReductionSequence
 from byzccl._elastic.rechecks import Rechecks
 from byzccl._elastic.training_loop import Loop, Progress
 from byzccl._elastic.transfer import Replica, State
-from byzccl._inputs.arguments import integer_of, type_name
-from byzccl._inputs.timeouts import in_milliseconds
 from byzccl._messages import say
+from byzccl._rules.rule import RuleLike
 from byzccl._torch import c10d
 from byzccl._torch import ddp as torch_ddp
 from byzccl._torch.gloo import disconnect
-from byzccl.collectives import forget
-from byzccl.communicator import Communicator
 from byzccl.ddp import Robust, robustify
 from byzccl.errors import InvalidArgument
 from byzccl.options import core_ranks_per_voter
-from byzccl.rule import RuleLike
 
 
 def _keeps_statistics(module: torch.nn.Module) -> bool:

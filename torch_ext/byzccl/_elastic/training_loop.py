@@ -16,11 +16,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from byzccl import _C
-from byzccl._health.advice import Moment
-from byzccl._health.findings import Notice
-from byzccl._health.ranks import listed
-from byzccl._health.saved import Saved
+from byzccl._base.ranks import listed
 from byzccl._messages import failure, say
+from byzccl._monitor.advice import Moment
+from byzccl._monitor.findings import Notice
+from byzccl._monitor.saved import Saved
 from byzccl._torch.ddp import remove_autograd_hooks
 from byzccl._torch.gloo import is_connection_error
 from byzccl.ddp import Robust

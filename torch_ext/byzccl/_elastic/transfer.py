@@ -13,11 +13,11 @@ import torch
 from torch.amp.grad_scaler import GradScaler
 
 from byzccl import _C
-from byzccl._distributed.reduction_sequence import ReductionSequence
-from byzccl._elastic import drift
+from byzccl._base.arguments import type_name
+from byzccl._collectives.reduction_sequence import ReductionSequence
 from byzccl._elastic.outline import Outline
-from byzccl._elastic.replica_parts import Part, is_optimizer, parts_of
-from byzccl._inputs.arguments import type_name
+from byzccl._monitor.replicas import drift
+from byzccl._monitor.replicas.replica_parts import Part, is_optimizer, parts_of
 from byzccl._torch.optim import check_scaler, forget_step
 from byzccl.errors import DriftError, InvalidArgument, MismatchError
 

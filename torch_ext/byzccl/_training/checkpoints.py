@@ -14,7 +14,7 @@ from typing import Protocol
 
 import torch
 
-from byzccl._inputs.arguments import to_local
+from byzccl._base.arguments import to_local
 from byzccl.errors import Error
 
 

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl import _C
-from byzccl._health.saved import Saved
-from byzccl._inputs.arguments import count_of, tensor_of, type_name
+from byzccl._base.arguments import count_of, tensor_of, type_name
 from byzccl._messages import say
+from byzccl._monitor.saved import Saved
 from byzccl._torch import dcp_planner
 from byzccl.errors import InvalidArgument
 

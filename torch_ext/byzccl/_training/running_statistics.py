@@ -15,7 +15,7 @@ from functools import partial
 import torch
 
 from byzccl import _C
-from byzccl._health.optimizers import Listener, listen, parameters_of
+from byzccl._monitor.optimizers import Listener, listen, parameters_of
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.isolation import is_isolated

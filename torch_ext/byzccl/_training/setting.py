@@ -9,12 +9,13 @@ from typing import Any, NamedTuple
 import torch
 
 from byzccl import _C
-from byzccl._health.settings import settings_of
-from byzccl._inputs.arguments import count_of, text_of
-from byzccl._inputs.variables import variable
-from byzccl._inputs.votes import flag_of, number_of
+from byzccl._base.arguments import count_of, text_of
+from byzccl._base.settings import settings_of
+from byzccl._base.variables import variable
+from byzccl._base.votes import flag_of, number_of
+from byzccl._collectives.voters import Voters
 from byzccl._messages import say
-from byzccl._training.voters import Voters
+from byzccl._rules.rule import RuleLike, core_rule
 from byzccl.options import (
     LEAST_MAJORITY,
     CommunicatorOptions,
@@ -23,7 +24,6 @@ from byzccl.options import (
     complete,
     core_ranks_per_voter,
 )
-from byzccl.rule import RuleLike, core_rule
 
 _RESOLVED: Mapping[str, Callable[[Any, str], object]] = {
     "against": text_of, "algorithm": text_of, "integrity": text_of, "fused": text_of,

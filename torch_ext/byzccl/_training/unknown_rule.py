@@ -9,9 +9,9 @@ from contextlib import suppress
 import torch.distributed as dist
 
 from byzccl import _C
+from byzccl._rules.rule import RuleLike, core_rule
 from byzccl._torch.c10d import store_of
 from byzccl.errors import Error, InvalidArgument
-from byzccl.rule import RuleLike, core_rule
 
 
 def check_rule(

@@ -11,14 +11,14 @@ from torch.distributed.distributed_c10d import Backend, BackendConfig, GroupName
 from typing_extensions import Unpack
 
 from byzccl import _C
-from byzccl._compatibility import WrongType
-from byzccl._distributed import launch_order
-from byzccl._inputs.arguments import integer_of, text_of, type_name
+from byzccl._base.arguments import integer_of, text_of, type_name
+from byzccl._collectives import launch_order
 from byzccl._messages import warn_in_python
+from byzccl._pickles import WrongType
+from byzccl._rules.rule import RuleLike, core_rule
 from byzccl._torch import c10d
 from byzccl.errors import InvalidArgument
 from byzccl.options import LEAST_MAJORITY, BackendKeywords, CommunicatorOptions, complete, shows
-from byzccl.rule import RuleLike, core_rule
 
 NAME = "byzccl"
 

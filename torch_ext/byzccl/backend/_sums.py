@@ -9,10 +9,10 @@ from typing import Any
 
 import torch
 
+from byzccl._collectives.zero_padding import clear_padding
 from byzccl._messages import say
+from byzccl._monitor import coverage
 from byzccl._torch import sum_callers
-from byzccl._training import coverage
-from byzccl._training.zero_padding import clear_padding
 from byzccl.errors import InvalidArgument
 
 _REASONS = {"collectives": "sum-not-selected", "sparse": "sum-is-sparse"}

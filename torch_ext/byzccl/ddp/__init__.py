@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Robust gradients for DistributedDataParallel."""
 
-from byzccl._distributed.injection import Tamper as Tamper
+from byzccl._collectives.injection import Tamper as Tamper
 from byzccl.ddp._robust import Robust
 from byzccl.ddp._setup import robustify
 

@@ -10,11 +10,11 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
+from byzccl._collectives.communicator import Communicator
 from byzccl._messages import say
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.ddp import named_buffers, register_buffer_hook
 from byzccl._torch.modules import remove_forward_hooks
-from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument, TransportError
 from byzccl.options import CommunicatorOptions, StepOptions
 

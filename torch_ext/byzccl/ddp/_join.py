@@ -8,8 +8,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl import _C
+from byzccl._collectives.capture import is_capturing
 from byzccl._torch.ddp import counts_joined_ranks
-from byzccl._training.capture import is_capturing
 from byzccl.ddp import _buffers
 from byzccl.options import StepOptions
 

@@ -13,29 +13,31 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from byzccl import _C, _robust
-from byzccl._distributed import injection, jobs, launch_order
-from byzccl._distributed.injection import Tamper
-from byzccl._elastic.replica_checks import Replicas
-from byzccl._elastic.replica_guard import ReplicaGuard
-from byzccl._health.model import WeakModel
-from byzccl._health.saved import Saved
-from byzccl._inputs.operands import as_real
-from byzccl._probe import prober
-from byzccl._probe.survey import Layout
+from byzccl import _C
+from byzccl._base.operands import as_real
+from byzccl._collectives import capture, injection, jobs, launch_order
+from byzccl._collectives.communicator import Communicator
+from byzccl._collectives.injection import Tamper
+from byzccl._collectives.voters import MeshCommunicator, ranks
+from byzccl._monitor import coverage
+from byzccl._monitor.job import Job
+from byzccl._monitor.model import WeakModel
+from byzccl._monitor.probe import prober
+from byzccl._monitor.probe.survey import Layout
+from byzccl._monitor.replicas.replica_checks import Replicas
+from byzccl._monitor.replicas.replica_guard import ReplicaGuard
+from byzccl._monitor.saved import Saved
+from byzccl._rules.rule import RuleLike, core_rule
 from byzccl._torch import ddp as torch_ddp
-from byzccl._training import capture, checkpoints, coverage, robust_state
+from byzccl._training import checkpoints, robust_state
+from byzccl._training import robust as _robust
 from byzccl._training.running_statistics import RunningStatistics
-from byzccl._training.voters import MeshCommunicator, ranks
-from byzccl._watch.job import Job
-from byzccl.communicator import Communicator
 from byzccl.ddp import _buffers, _join, _tensor_parallel
 from byzccl.ddp._copies import Copied, connect
 from byzccl.ddp._managed import managed_parameters
 from byzccl.ddp._survival import FirstBuckets
 from byzccl.errors import Drift, Error, QuorumLostError, TransportError
 from byzccl.options import StepOptions, collect
-from byzccl.rule import RuleLike, core_rule
 
 
 def _may_join(model: weakref.ref[DistributedDataParallel]) -> bool:

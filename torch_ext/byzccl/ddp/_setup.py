@@ -9,13 +9,15 @@ from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import Unpack
 
 from byzccl import _C
-from byzccl._distributed import injection, jobs
-from byzccl._distributed.injection import Tamper
-from byzccl._elastic.replica_checks import per_rank_communicator
-from byzccl._probe import prober
-from byzccl._training import coverage, running_statistics, setting, unknown_rule
-from byzccl._training.voters import MeshCommunicator
-from byzccl.communicator import Communicator
+from byzccl._collectives import injection, jobs
+from byzccl._collectives.communicator import Communicator
+from byzccl._collectives.injection import Tamper
+from byzccl._collectives.voters import MeshCommunicator
+from byzccl._monitor import coverage
+from byzccl._monitor.probe import prober
+from byzccl._monitor.replicas.replica_checks import per_rank_communicator
+from byzccl._rules.rule import RuleLike, core_rule
+from byzccl._training import running_statistics, setting, unknown_rule
 from byzccl.ddp import _buffers, _tensor_parallel
 from byzccl.ddp._copies import release
 from byzccl.ddp._managed import managed_device
@@ -23,7 +25,6 @@ from byzccl.ddp._robust import Robust
 from byzccl.ddp._survival import check_survival
 from byzccl.ddp._wrappers import ddp_of, modules_of
 from byzccl.options import DdpKeywords, compressed_dtype, shows
-from byzccl.rule import RuleLike, core_rule
 
 
 @shows(DdpKeywords, unsupported=True)

@@ -10,15 +10,15 @@ from itertools import groupby
 from typing import Any
 
 from byzccl import _C
-from byzccl._elastic.replica_guard import ReplicaGuard
-from byzccl._health.findings import Finding, Notice, Passed, WrongCollective
-from byzccl._health.kept_sums import tell_observers
-from byzccl._health.model import WeakModel
-from byzccl._health.monitor import Inspection, Monitor, Step
-from byzccl._health.replica_comparison import Held
-from byzccl._health.replica_vote import Outcome
-from byzccl._watch.rule_traits import alters_only_outliers
-from byzccl.communicator import Communicator
+from byzccl._collectives.communicator import Communicator
+from byzccl._monitor.findings import Finding, Notice, Passed, WrongCollective
+from byzccl._monitor.model import WeakModel
+from byzccl._monitor.monitor import Inspection, Monitor, Step
+from byzccl._monitor.replicas.replica_comparison import Held
+from byzccl._monitor.replicas.replica_guard import ReplicaGuard
+from byzccl._monitor.replicas.replica_vote import Outcome
+from byzccl._monitor.sources.kept_sums import tell_observers
+from byzccl._monitor.watch.rule_traits import alters_only_outliers
 from byzccl.fsdp._experts import ExpertSelections
 
 _BEYOND_DATA = 1e4

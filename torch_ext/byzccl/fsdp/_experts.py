@@ -16,10 +16,10 @@ from math import isfinite
 from statistics import median_low
 
 from byzccl import _C
+from byzccl._collectives import capture
+from byzccl._collectives.communicator import Communicator
 from byzccl._messages import say
-from byzccl._training import capture
-from byzccl._watch.rule_traits import protects, tolerated
-from byzccl.communicator import Communicator
+from byzccl._monitor.watch.rule_traits import protects, tolerated
 from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._selections import Selections
 from byzccl.options import LEAST_MAJORITY, StepOptions

@@ -14,17 +14,17 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
 
-from byzccl._inputs.operands import as_real
+from byzccl._base.operands import as_real
+from byzccl._collectives.communicator import Communicator
+from byzccl._collectives.pending import Exchange, Pending
 from byzccl._messages import say
 from byzccl._torch.autograd import at_end_of_backward
 from byzccl._torch.fsdp_groups import ParameterGroup
-from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
 from byzccl.fsdp._held_gradient import HeldGradient, why_not_hold
 from byzccl.fsdp._non_finite import GroupGradients, Isolation
 from byzccl.fsdp._selections import Selections
 from byzccl.fsdp._tensor_parallel import TensorParallel
-from byzccl.pending import Exchange, Pending
 
 
 class Unreduced(dist.ProcessGroup):

@@ -14,10 +14,10 @@ import torch
 from torch.distributed.device_mesh import DeviceMesh
 
 from byzccl import _C
+from byzccl._collectives.communicator import Communicator
+from byzccl._collectives.voters import MeshCommunicator
 from byzccl._torch.fsdp_groups import ParameterGroup, ranks_of
 from byzccl._training.refusals import unsupported
-from byzccl._training.voters import MeshCommunicator
-from byzccl.communicator import Communicator
 from byzccl.fsdp._hsdp import Replicas, Unreduced, in_shard_order
 from byzccl.fsdp._narrowing import Narrowing
 from byzccl.fsdp._non_finite import Isolation

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 import torch
 
+from byzccl._collectives.communicator import Communicator
 from byzccl._torch.fsdp_groups import ParameterGroup
-from byzccl.communicator import Communicator
 from byzccl.errors import Error
 from byzccl.fsdp._buffer_layout import BufferLayout
 from byzccl.fsdp._selections import Selections

@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
 
+from byzccl._collectives.communicator import Communicator
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.fsdp_groups import ParameterGroup, ReduceScatter
-from byzccl.communicator import Communicator
 from byzccl.errors import InvalidArgument
 from byzccl.fsdp._held_gradient import HeldGradient, why_not_hold
 from byzccl.fsdp._non_finite import Isolation

@@ -11,21 +11,22 @@ import torch
 import torch.distributed as dist
 from torch.distributed import HashStore
 
-from byzccl import _C, _robust
-from byzccl._health.model import WeakModel
-from byzccl._health.optimizers import ModelOptimizers
-from byzccl._health.update_guard import UpdateGuard
+from byzccl import _C
+from byzccl._base.machine import this_machine
+from byzccl._collectives.communicator import Communicator
+from byzccl._collectives.voters import MeshCommunicator, Voters, ranks
+from byzccl._monitor.model import WeakModel
+from byzccl._monitor.optimizers import ModelOptimizers
+from byzccl._monitor.sources.update_guard import UpdateGuard
+from byzccl._rules.report import Report
 from byzccl._torch.fsdp_groups import ParameterGroup
+from byzccl._training import robust as _robust
 from byzccl._training import robust_state, setting
-from byzccl._training.voters import MeshCommunicator, Voters, ranks
-from byzccl.communicator import Communicator
 from byzccl.errors import Error
 from byzccl.fsdp._expert_checks import ExpertReports
 from byzccl.fsdp._experts import ExpertSelections, check_vote
 from byzccl.fsdp._selections import Selections
-from byzccl.machine import this_machine
 from byzccl.options import StepOptions
-from byzccl.report import Report
 
 
 class Robust(_robust.Robust):

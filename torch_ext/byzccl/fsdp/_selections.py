@@ -12,19 +12,18 @@ from dataclasses import replace
 import torch
 
 from byzccl import _C
-from byzccl._distributed import injection
-from byzccl._inputs.operands import as_real
-from byzccl._training import capture
-from byzccl._watch.rank_watch import Watch
-from byzccl.communicator import Communicator
+from byzccl._base.operands import as_real
+from byzccl._collectives import capture, injection
+from byzccl._collectives.communicator import Communicator
+from byzccl._collectives.pending import Pending
+from byzccl._monitor.watch.rank_watch import Watch
+from byzccl._rules.report import Report, read
+from byzccl._rules.rule import RuleLike, core_rule
 from byzccl.errors import Error, InvalidArgument, TransportError
 from byzccl.fsdp._passes import Passes
 from byzccl.fsdp._series import Series
 from byzccl.fsdp._watch import WatchedSelections
 from byzccl.options import CommunicatorOptions, StepOptions
-from byzccl.pending import Pending
-from byzccl.report import Report, read
-from byzccl.rule import RuleLike, core_rule
 
 Wait = Callable[[], bool]
 """Waits for a selection, on a GPU in the order of the current stream. Returns whether it succeeded.

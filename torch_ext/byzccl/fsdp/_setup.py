@@ -10,25 +10,21 @@ import torch
 from torch.distributed.device_mesh import DeviceMesh
 from typing_extensions import Unpack
 
-from byzccl._compatibility import WrongType
-from byzccl._elastic.replica_guard import ReplicaGuard
-from byzccl._health.model import WeakModel
-from byzccl._inputs.arguments import type_name
+from byzccl._base.arguments import type_name
+from byzccl._collectives import capture
 from byzccl._messages import say
-from byzccl._probe import prober
-from byzccl._probe.survey import Layout
+from byzccl._monitor import coverage
+from byzccl._monitor.model import WeakModel
+from byzccl._monitor.probe import prober
+from byzccl._monitor.probe.survey import Layout
+from byzccl._monitor.replicas.replica_guard import ReplicaGuard
+from byzccl._pickles import WrongType
+from byzccl._rules.rule import RuleLike
 from byzccl._torch import fsdp
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.fsdp_groups import ParameterGroup, groups_of, outermost
 from byzccl._torch.isolation import is_isolated
-from byzccl._training import (
-    capture,
-    checkpoints,
-    coverage,
-    running_statistics,
-    setting,
-    unknown_rule,
-)
+from byzccl._training import checkpoints, running_statistics, setting, unknown_rule
 from byzccl._training.refusals import unsupported
 from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._expert_checks import GroupReplicas
@@ -37,7 +33,6 @@ from byzccl.fsdp._meshes import Mesh, meshes_of
 from byzccl.fsdp._reduce_scatter import GroupReduceScatter
 from byzccl.fsdp._robust import Robust
 from byzccl.options import FsdpKeywords, shows
-from byzccl.rule import RuleLike
 
 
 class _Steps:

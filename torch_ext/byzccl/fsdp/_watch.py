@@ -6,11 +6,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from byzccl import _C
-from byzccl._training import capture
+from byzccl._collectives import capture
 
 
 class WatchedSelections:
-    """Gives a watch the steps of a tally. It implements byzccl._watch.job.Reductions.
+    """Gives a watch the steps of a tally. It implements byzccl._monitor.job.Reductions.
 
     A watch must not keep its Robust alive, so it cannot hold the Selections, whose callbacks do.
     """

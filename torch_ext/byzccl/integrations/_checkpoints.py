@@ -15,17 +15,17 @@ from typing import Any
 
 import torch.distributed as dist
 
-from byzccl._health.interrupts import is_interrupt
-from byzccl._health.settings import settings_of
-from byzccl._inputs.user_input import error_line
+from byzccl._base.interrupts import is_interrupt
+from byzccl._base.settings import settings_of
+from byzccl._base.user_input import error_line
 from byzccl._messages import say
-from byzccl._robust import Robust
-from byzccl._training import robust_state
-from byzccl._views.checkpoints import (
+from byzccl._monitor.checkpoints import (
     deletable_checkpoints,
     list_checkpoints,
     newest_clean_checkpoint,
 )
+from byzccl._training import robust_state
+from byzccl._training.robust import Robust
 from byzccl.errors import Error, FaultyDeviceError, InvalidArgument
 
 

@@ -16,9 +16,10 @@ from flwr.app import Array, ArrayRecord
 from numpy.typing import NDArray
 
 from byzccl import _C
-from byzccl._inputs import scales, votes
-from byzccl._inputs.arguments import shortened
-from byzccl._inputs.vectors import lower_median
+from byzccl._base import votes
+from byzccl._base.arguments import shortened
+from byzccl._rules import scales
+from byzccl._rules.vectors import lower_median
 from byzccl.errors import InvalidArgument
 
 

@@ -9,9 +9,9 @@ center comes from the same vectors: a rank that has just joined does not know th
 from __future__ import annotations
 
 from byzccl import _C
-from byzccl._watch.rule_traits import tolerated
-from byzccl.report import Report
-from byzccl.rule import core_rule
+from byzccl._monitor.watch.rule_traits import tolerated
+from byzccl._rules.report import Report
+from byzccl._rules.rule import core_rule
 
 _FROM_ZERO = {"arc", "centered_clipping", "cge", "clip", "clipped_mean"}
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from byzccl.rule import RuleLike
+from byzccl._rules.rule import RuleLike
 
 
 class Arguments:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from byzccl._robust import Robust
+from byzccl._training.robust import Robust
 from byzccl.integrations._token_votes import TokenVotes
 
 _MASKED = -100

@@ -16,10 +16,10 @@ from contextlib import contextmanager
 
 from byzccl import _C
 from byzccl._messages import say
-from byzccl._robust import Robust
-from byzccl._watch.rule_traits import alters_only_outliers
+from byzccl._monitor.watch.rule_traits import alters_only_outliers
+from byzccl._rules.rule import core_rule
+from byzccl._training.robust import Robust
 from byzccl.errors import InvalidArgument
-from byzccl.rule import core_rule
 
 WEIGHT_CAP = 1e9
 """The frameworks trust each rank's count, and a cap that applies changes a healthy gradient."""

@@ -16,16 +16,16 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from byzccl._messages import say
-from byzccl._robust import Robust
+from byzccl._robustify import _robustify
+from byzccl._rules.rule import RuleLike
 from byzccl._torch.requirements import require
 from byzccl._training import robust_state
+from byzccl._training.robust import Robust
 from byzccl.integrations import _checkpoints
 from byzccl.integrations._context_parallel import warn_of_split_sequences
 from byzccl.integrations._needs import needs
 from byzccl.integrations._wrapping import around
 from byzccl.integrations.local_sgd import RobustModelAverager
-from byzccl.models import _robustify
-from byzccl.rule import RuleLike
 
 if TYPE_CHECKING:
     from byzccl import ddp, fsdp

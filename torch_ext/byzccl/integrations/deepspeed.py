@@ -20,13 +20,15 @@ import torch.distributed as dist
 from typing_extensions import Unpack
 
 from byzccl import fsdp
-from byzccl._compatibility import WrongType
-from byzccl._inputs.arguments import type_name
+from byzccl._base.arguments import type_name
+from byzccl._collectives.communicator import Communicator
+from byzccl._collectives.zero_padding import clear_padding
+from byzccl._monitor import coverage
+from byzccl._pickles import WrongType
+from byzccl._rules.rule import RuleLike
 from byzccl._torch.requirements import require
 from byzccl._torch.tensors import copy_all
-from byzccl._training import coverage, refusals, setting
-from byzccl._training.zero_padding import clear_padding
-from byzccl.communicator import Communicator
+from byzccl._training import refusals, setting
 from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._experts import announce, check_vote
 from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect, describe
@@ -34,7 +36,6 @@ from byzccl.integrations._deepspeed_pipeline import tie_after_reduction, uses_ti
 from byzccl.integrations._needs import needs
 from byzccl.integrations._wrapping import around
 from byzccl.options import TrainingKeywords, shows
-from byzccl.rule import RuleLike
 
 with needs("deepspeed"):
     import deepspeed

@@ -14,16 +14,16 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 
 from byzccl import _C
-from byzccl._inputs import votes
-from byzccl._inputs.arguments import text_of
-from byzccl._inputs.user_input import error_line
+from byzccl._base import votes
+from byzccl._base.arguments import text_of
+from byzccl._base.user_input import error_line
 from byzccl._messages import say
+from byzccl._rules.local import explain
+from byzccl._rules.rule import RuleLike, core_rule
 from byzccl._torch.requirements import require
 from byzccl.errors import InvalidArgument
 from byzccl.integrations._needs import needs
-from byzccl.local import explain
 from byzccl.options import LEAST_MAJORITY
-from byzccl.rule import RuleLike, core_rule
 
 with needs("flwr"):
     from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from byzccl import fsdp
+from byzccl._monitor.watch import watching
 from byzccl._torch.requirements import require
 from byzccl._training import robust_state
-from byzccl._watch import watching
 from byzccl.ddp import Robust, robustify
 from byzccl.errors import FaultyDeviceError, InvalidArgument
 from byzccl.integrations import _checkpoints, _strategy

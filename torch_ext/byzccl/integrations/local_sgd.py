@@ -12,14 +12,15 @@ from torch.distributed.algorithms.model_averaging.averagers import ModelAverager
 from torch.distributed.algorithms.model_averaging.utils import get_params_to_average
 
 from byzccl import _C
-from byzccl._health.model import WeakModel
-from byzccl._inputs.arguments import integer_of
-from byzccl._training import coverage, setting
+from byzccl._base.arguments import integer_of
+from byzccl._monitor import coverage
+from byzccl._monitor.model import WeakModel
+from byzccl._rules.rule import RuleLike
+from byzccl._training import setting
 from byzccl.errors import InvalidArgument
 from byzccl.integrations._buckets import connect, joined
 from byzccl.integrations._parameters import center_rule, spoils_parameters
 from byzccl.options import TrainingKeywords
-from byzccl.rule import RuleLike
 
 
 class RobustModelAverager(ModelAverager):

@@ -17,17 +17,18 @@ import torch
 from typing_extensions import Unpack
 
 from byzccl import fsdp
-from byzccl._compatibility import WrongType
-from byzccl._distributed import launch_order
-from byzccl._inputs.arguments import type_name
-from byzccl._training import coverage, refusals, setting
+from byzccl._base.arguments import type_name
+from byzccl._collectives import launch_order
+from byzccl._monitor import coverage
+from byzccl._pickles import WrongType
+from byzccl._rules.rule import RuleLike
+from byzccl._training import refusals, setting
 from byzccl.errors import Error, InvalidArgument
 from byzccl.integrations._buckets import BucketReducer, before_each_pass, connect, describe
 from byzccl.integrations._needs import needs
 from byzccl.integrations._token_votes import WEIGHT_CAP
 from byzccl.integrations._wrapping import around
 from byzccl.options import StepOptions, TrainingKeywords, shows
-from byzccl.rule import RuleLike
 
 with needs("megatron-core"):
     import megatron.core

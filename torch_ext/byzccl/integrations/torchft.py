@@ -16,16 +16,20 @@ from typing import Any, NoReturn
 import torch
 from torch.distributed import AllreduceOptions, HashStore, ReduceOp, Work
 
-from byzccl import _C, _robust
-from byzccl._health.may_differ import MayDiffer
-from byzccl._health.model import WeakModel
-from byzccl._health.settings import OnFault, settings_of
+from byzccl import _C
+from byzccl._base.machine import Machine, node_name
+from byzccl._base.may_differ import MayDiffer
+from byzccl._base.settings import OnFault, settings_of
+from byzccl._collectives.voters import Voters
 from byzccl._messages import say
+from byzccl._monitor.job import Selected
+from byzccl._monitor.model import WeakModel
+from byzccl._monitor.watch.rule_traits import measures_ranks
+from byzccl._monitor.watch.suspicion import RankRecord
+from byzccl._rules.report import Report
+from byzccl._rules.rule import RuleLike
+from byzccl._training import robust as _robust
 from byzccl._training import setting
-from byzccl._training.voters import Voters
-from byzccl._watch.job import Selected
-from byzccl._watch.rule_traits import measures_ranks
-from byzccl._watch.suspicion import RankRecord
 from byzccl.errors import InvalidArgument, TransportError
 from byzccl.integrations._needs import needs
 from byzccl.integrations._torchft.counts import Counts
@@ -34,12 +38,9 @@ from byzccl.integrations._torchft.selections import Quorum, Selections, machine_
 from byzccl.integrations._torchft.sums import Content, GatheredSums
 from byzccl.integrations._torchft.work import Outcome, Sum
 from byzccl.integrations._wrapping import around
-from byzccl.machine import Machine, node_name
 from byzccl.options import (
     LEAST_MAJORITY,
 )
-from byzccl.report import Report
-from byzccl.rule import RuleLike
 
 with needs("torchft"):
     from torchft.manager import REPLICA_ID_KEY, Manager

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from byzccl.models import _robustify
-from byzccl.rule import RuleLike
+from byzccl._robustify import _robustify
+from byzccl._rules.rule import RuleLike
 
 if TYPE_CHECKING:
     from byzccl import ddp, fsdp

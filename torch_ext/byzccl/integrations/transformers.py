@@ -14,13 +14,15 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
 from byzccl import ddp, fsdp
+from byzccl._collectives.voters import MeshCommunicator
+from byzccl._monitor import coverage
+from byzccl._monitor.watch import watching
+from byzccl._robustify import _is_parallel, _robustify
+from byzccl._rules.rule import RuleLike
 from byzccl._torch.autograd import accumulation_hooks
 from byzccl._torch.fsdp_groups import groups_of
 from byzccl._torch.requirements import require
-from byzccl._training import coverage
 from byzccl._training.refusals import unsupported
-from byzccl._training.voters import MeshCommunicator
-from byzccl._watch import watching
 from byzccl.errors import FaultyDeviceError, InvalidArgument
 from byzccl.integrations import _checkpoints
 from byzccl.integrations._buckets import BucketReducer, joined
@@ -29,8 +31,6 @@ from byzccl.integrations._needs import needs
 from byzccl.integrations._token_counts import TokenCounts
 from byzccl.integrations._token_votes import WEIGHT_CAP
 from byzccl.integrations._wrapping import around
-from byzccl.models import _is_parallel, _robustify
-from byzccl.rule import RuleLike
 
 with needs("transformers"):
     from transformers import Trainer, TrainerCallback

@@ -8,7 +8,8 @@ from contextlib import suppress
 import torch
 
 from byzccl import attack as adversaries
-from byzccl._inputs import input_limits as limits
+from byzccl._base import input_limits as limits
+from byzccl._rules.rule import core_rule
 from byzccl.lab import graph, partition
 from byzccl.lab.adversary import LABEL_FLIP, asks_rule
 from byzccl.lab.experiment import ALL_REDUCES, CHOICES, Experiment
@@ -17,7 +18,6 @@ from byzccl.lab.systems import fault, system_of
 from byzccl.lab.systems.nodes import System
 from byzccl.lab.systems.requests import Collect, Heard
 from byzccl.lab.systems.user_function import ATTACK_KEYWORDS, RULE_KEYWORDS, UserFunction
-from byzccl.rule import core_rule
 
 
 def checked(e: Experiment) -> Experiment:

@@ -17,18 +17,18 @@ from typing import Any
 
 import torch
 
-from byzccl._inputs.user_input import read_text, user_path
+from byzccl._base.user_input import read_text, user_path
 from byzccl.lab import data, named
 from byzccl.lab.experiment import registered_function
 
 PACKAGE = Path(__file__).parent.parent
 # These files schedule runs, or store or display results. They do not affect any result.
 WITHOUT_EFFECT = (
-    "_doctor/*", "__main__.py", "lab/report/*", "lab/recipes/*", "lab/resilience/*",
+    "_cli/*", "__main__.py", "lab/report/*", "lab/recipes/*", "lab/resilience/*",
     "lab/commands.py", "lab/fields.py",
     "lab/code_version.py", "lab/environment.py", "lab/plan.py", "lab/store.py", "lab/sweep.py",
     "lab/choice.py", "lab/results.py", "lab/console.py", "lab/demo/*", "lab/style.py",
-    "_page.py", "lab/spelling.py",
+    "lab/spelling.py",
 )  # fmt: skip
 
 

@@ -14,8 +14,8 @@ from typing import Any
 
 import torch
 
-from byzccl._inputs.user_input import error_line, printable, user_path
-from byzccl._page import Cell, Table
+from byzccl._base.user_input import error_line, printable, user_path
+from byzccl._cli.views.html import Cell, Table
 from byzccl.lab import choice, code_version, console, fields, plan
 from byzccl.lab import sweep as sweeping
 from byzccl.lab.console import Content, Output, label, names_of

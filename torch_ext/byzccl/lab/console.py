@@ -24,8 +24,8 @@ from rich.progress import (
 from rich.table import Table as RichTable
 from rich.text import Text
 
-from byzccl._inputs.user_input import printable
-from byzccl._page import Table
+from byzccl._base.user_input import printable
+from byzccl._cli.views.html import Table
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.plan import Plan, Planned
 from byzccl.lab.results import telling

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from byzccl._inputs.user_input import user_path
+from byzccl._base.user_input import user_path
 from byzccl.lab import named
 from byzccl.lab.picture_files import read_cifar, read_idx
 

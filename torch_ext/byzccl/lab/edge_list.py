@@ -6,7 +6,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from byzccl._inputs.user_input import read_text
+from byzccl._base.user_input import read_text
 
 _SEPARATORS = str.maketrans(',;|"', "    ")
 _SPREADSHEET_ERROR = re.compile(r"#(?:N/A|[A-Z/0]+[!?])[,;\t]")  # not a comment, despite the #

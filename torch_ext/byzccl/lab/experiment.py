@@ -9,10 +9,10 @@ from dataclasses import dataclass, fields, replace
 from functools import cache
 from typing import Any
 
-from byzccl import catalog, registered
+from byzccl._rules import catalog, registered
+from byzccl._rules.rule import core_rule
 from byzccl.errors import InvalidArgument
 from byzccl.lab.named import with_registered_name
-from byzccl.rule import core_rule
 
 ALL_REDUCES = ("ring", "sharded", "sketched")
 """The systems that are algorithms of byzccl.Communicator."""

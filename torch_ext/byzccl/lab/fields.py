@@ -13,14 +13,14 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, get_args, get_type_hints
 
-from byzccl._inputs.input_limits import (
+from byzccl._base.input_limits import (
     MAX_CHARACTERS,
     MAX_NESTING,
     MAX_RUNS,
     MAX_TOML_BYTES,
     check_at_most,
 )
-from byzccl._inputs.user_input import read_text
+from byzccl._base.user_input import read_text
 from byzccl.lab import spelling
 from byzccl.lab.experiment import CHOICES, Experiment, grid
 

@@ -9,7 +9,7 @@ from itertools import combinations
 import numpy as np
 from numpy.typing import NDArray
 
-from byzccl._inputs.user_input import user_path
+from byzccl._base.user_input import user_path
 from byzccl.lab.edge_list import read_edges
 from byzccl.lab.named import form
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from byzccl._inputs.input_limits import MAX_PICTURE_BYTES, MIB
-from byzccl._inputs.user_input import open_bytes, read_at_most
+from byzccl._base.input_limits import MAX_PICTURE_BYTES, MIB
+from byzccl._base.user_input import open_bytes, read_at_most
 
 Pixels = NDArray[np.uint8]
 Labels = NDArray[np.int64]

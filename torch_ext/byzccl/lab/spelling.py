@@ -13,8 +13,8 @@ from functools import cache
 from pathlib import Path
 
 from byzccl import attack as adversaries
-from byzccl import catalog
-from byzccl.catalog import RuleInfo, StepInfo
+from byzccl._rules import catalog
+from byzccl._rules.catalog import RuleInfo, StepInfo
 from byzccl.lab import data, graph, model, named, partition
 from byzccl.lab.adversary import LABEL_FLIP
 from byzccl.lab.experiment import CHOICES

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Makes direct calls use the communicators of byzccl.collectives, Python's signals and its errors.
+// Makes direct calls use the communicators of byzccl._collectives.all_reduce, Python's signals and
+// its errors.
 
 #include "torch_ext/csrc/backend/direct_call.hpp"
 
@@ -79,8 +80,8 @@ class PythonHost final : public DirectHost {
     if (options.ranks_per_voter == kRanksOfNode) given["ranks_per_voter"] = "node";
     given["fused"] = to_text(options.fused);
     if (!options.prefers_plans) given["planned"] = options.planned;
-    const py::object made =
-        py::module_::import("byzccl.collectives").attr("_connect")(group, device, given, survives);
+    const py::object made = py::module_::import("byzccl._collectives.all_reduce")
+                                .attr("_connect")(group, device, given, survives);
     return made.is_none() ? nullptr : std::make_shared<PythonCommunicator>(made);
   }
 
@@ -89,7 +90,7 @@ class PythonHost final : public DirectHost {
     try {
       throw;
     } catch (const UnknownGroup& error) {
-      const py::object type = py::module_::import("byzccl._compatibility").attr("UnknownGroup");
+      const py::object type = py::module_::import("byzccl._pickles").attr("UnknownGroup");
       py::set_error(type, decoded(error.what()));
     } catch (const Error&) {
       translate(std::current_exception());

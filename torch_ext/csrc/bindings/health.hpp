@@ -26,10 +26,10 @@ void announce(const Warning& warning);
 /// Calls a class of Python with the members of `fields` as keywords. Arrays become tuples.
 py::object construct(const char* module, const char* name, const health::Json& fields);
 
-/// These convert the classes of byzccl._health.findings.
+/// These convert the classes of byzccl._monitor.findings.
 health::Finding finding_of(py::handle finding);
 py::object python_of(const health::Finding& finding);
-/// Converts a byzccl._health.ranks.Ranks. Its functions take the GIL.
+/// Converts a byzccl._base.ranks.Ranks. Its functions take the GIL.
 health::Ranks ranks_of(py::handle ranks);
 
 /// The reports of a step. Of a byzccl.Report, it copies the fields that the sources read.

@@ -57,7 +57,7 @@ std::function<Result(Arguments...)> borrowed(const py::handle& callable) {
   return [callable](Arguments... arguments) { return py::cast<Result>(callable(arguments...)); };
 }
 
-/// Converts byzccl._health.finite_values._Saved, with the values that can be read of each.
+/// Converts byzccl._monitor.sources.finite_values._Saved, with the values that can be read of each.
 std::vector<replicas::SavedTensor> saved_tensors_of(const py::list& saved, const py::list& values) {
   std::vector<replicas::SavedTensor> tensors;
   std::unordered_map<std::uintptr_t, std::size_t> places;  // by id()
@@ -224,7 +224,7 @@ void bind_replica_findings(py::module_& m) {
       .def("damaged_replicas", &ReplicaFindings::damaged_replicas);
 }
 
-/// Converts a byzccl._verify.shared_messages.WrongCall, or a _C.WrongCollective.
+/// Converts a byzccl._monitor.verifier.shared_messages.WrongCall, or a _C.WrongCollective.
 WrongCollective wrong_call_of(const py::handle& call) {
   return {.step = call.attr("step").cast<std::int64_t>(),
           .name = call.attr("name").cast<std::string>(),

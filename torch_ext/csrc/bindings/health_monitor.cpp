@@ -24,7 +24,7 @@ using health::Verdict;
 using Path = std::filesystem::path;
 using ReleasingGil = py::call_guard<py::gil_scoped_release>;
 
-constexpr const char* kFindingsModule = "byzccl._health.findings";
+constexpr const char* kFindingsModule = "byzccl._monitor.findings";
 
 py::object class_of(const char* module, const char* name) {
   return py::module_::import(module).attr(name);
@@ -285,11 +285,11 @@ Diagnoses diagnoses_of(const py::object& by_rank) {
 
 py::object python_moment(const std::optional<Moment>& moment) {
   if (!moment) return py::none();
-  return class_of("byzccl._health.advice", "Moment")(*python_of(Json(*moment)));
+  return class_of("byzccl._monitor.advice", "Moment")(*python_of(Json(*moment)));
 }
 
 py::object python_verdict(const Verdict& verdict) {
-  return construct("byzccl._health.verdict", "Verdict", verdict);
+  return construct("byzccl._base.verdict", "Verdict", verdict);
 }
 
 py::list python_verdicts(const std::vector<Verdict>& verdicts) {
@@ -299,8 +299,8 @@ py::list python_verdicts(const std::vector<Verdict>& verdicts) {
 }
 
 py::object python_standing(const Standing& each) {
-  return class_of("byzccl._health.verdict", "Standing")(
-      python_verdict(each.verdict), each.code, Json(each.said), each.stops, each.is_damage);
+  return class_of("byzccl._base.verdict", "Standing")(python_verdict(each.verdict), each.code,
+                                                      Json(each.said), each.stops, each.is_damage);
 }
 
 template <class Key>
@@ -329,7 +329,7 @@ OnFault on_fault_of(py::handle name) {
   return *known;
 }
 
-/// Converts a byzccl._health.settings.Settings.
+/// Converts a byzccl._base.settings.Settings.
 Settings settings_of(py::handle settings) {
   return {on_fault_of(settings.attr("on_fault")),
           settings.attr("enforces").cast<bool>(),
@@ -351,7 +351,7 @@ std::shared_ptr<recovery::KeyStore> store_of(const py::object& store) {
   return {kept_alive(store), &store.cast<TimedStore&>()};
 }
 
-/// `current` returns a byzccl._health.ranks.Ranks with the same numbers as `given`.
+/// `current` returns a byzccl._base.ranks.Ranks with the same numbers as `given`.
 Ranks ranks_through(py::handle given, const std::function<py::object()>& current) {
   return {.job_ranks = as<std::vector<int>>(given.attr("job_ranks")),
           .own = given.attr("own").cast<int>(),
@@ -369,7 +369,7 @@ Ranks ranks_through(py::handle given, const std::function<py::object()>& current
           .subgroups = given.attr("subgroups").cast<int>()};
 }
 
-/// Calls a byzccl._health.monitor.Host, which it holds weakly, because the garbage collector does
+/// Calls a byzccl._monitor.monitor.Host, which it holds weakly, because the garbage collector does
 /// not see the references of C++.
 class PythonHost : public Host {
  public:

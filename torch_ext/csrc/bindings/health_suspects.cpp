@@ -50,7 +50,7 @@ WatchOptions options_of(const py::handle& limits, const std::string& policy,
 }
 
 py::object python_record(const RankRecord& record) {
-  return construct("byzccl._watch.suspicion", "RankRecord", record);
+  return construct("byzccl._monitor.watch.suspicion", "RankRecord", record);
 }
 
 py::tuple python_records(const std::vector<RankRecord>& records) {
@@ -65,7 +65,8 @@ std::function<Machine(int)> machines_in(py::object machines) {
   };
 }
 
-/// Converts a byzccl._training.voters.Voters, except for its functions, which may refer to a model.
+/// Converts a byzccl._collectives.voters.Voters, except for its functions, which may refer to a
+/// model.
 health::Voters plain_voters(const py::handle& voters) {
   const py::object ranks = voters.attr("ranks")();
   return {.ranks = {.job_ranks = ranks.attr("job_ranks").cast<std::vector<int>>(),
@@ -79,8 +80,8 @@ health::Voters plain_voters(const py::handle& voters) {
           .lists_devices = py::len(voters.attr("devices")) > 0};
 }
 
-/// `source` is the byzccl._watch.outliers.Outliers that owns the result. It is held weakly, because
-/// the garbage collector would not see a cycle through C++.
+/// `source` is the byzccl._monitor.watch.outliers.Outliers that owns the result. It is held weakly,
+/// because the garbage collector would not see a cycle through C++.
 std::unique_ptr<Outliers> make_outliers(const py::handle& source, TimedStore& store,
                                         bool is_relative, std::chrono::milliseconds patience) {
   const py::weakref weak(source);
@@ -118,7 +119,7 @@ health::ReductionDetails details_of(const py::handle& reduction) {
   return details;
 }
 
-/// A byzccl._health.monitor.Step, with the reports that it points to.
+/// A byzccl._monitor.monitor.Step, with the reports that it points to.
 struct PythonStep {
   explicit PythonStep(const py::handle& source)
       : list(source.attr("reports")),

@@ -26,7 +26,7 @@ struct BoundConsumer {
   ReductionSequence::Consumer consume;
 };
 
-/// Delegates reductions to a byzccl._distributed.reduction_sequence.ReductionSequence. It is
+/// Delegates reductions to a byzccl._collectives.reduction_sequence.ReductionSequence. It is
 /// constructed and destroyed with the GIL held, and used without it.
 class PythonExchanges final : public ReductionSequence {
  public:
@@ -62,7 +62,7 @@ auto over_exchanges(const py::object& given, const Call& call) {
   return call(exchanges);
 }
 
-/// Converts a byzccl._elastic.replica_parts.Part.
+/// Converts a byzccl._monitor.replicas.replica_parts.Part.
 ReplicaPart read_part(py::handle part) {
   return {part.attr("name").cast<std::string>(), part.attr("tensor").cast<at::Tensor>(),
           part.attr("take").cast<std::function<void(const at::Tensor&)>>(),
@@ -122,7 +122,7 @@ void bind_drift(py::module_& m) {
       py::arg("exchanges"), py::arg("step"), py::arg("has_state"), py::arg("match"));
 }
 
-/// Converts a byzccl._health.replica_vote.Report.
+/// Converts a byzccl._monitor.replicas.replica_vote.Report.
 replicas::Replica read_replica(py::handle report) {
   using Count = std::optional<std::int64_t>;
   replicas::Replica replica{.position = report.attr("position").cast<std::int64_t>(),

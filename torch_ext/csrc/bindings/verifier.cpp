@@ -26,7 +26,7 @@ void forward_interrupt(const std::exception& error) {
   py::object value = raised->value();
   try {
     if (raised->trace()) value.attr("__traceback__") = raised->trace();
-    const py::object test = py::module_::import("byzccl._health.interrupts").attr("is_interrupt");
+    const py::object test = py::module_::import("byzccl._base.interrupts").attr("is_interrupt");
     if (!test(value).cast<bool>()) return;
   } catch (const py::error_already_set& later) {  // A handler has raised during the test.
     value = later.value();

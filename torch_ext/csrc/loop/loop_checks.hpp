@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: MIT
 // Carries out the checks of a C++ loop: it runs the verifier and the inspections, passes their
-// findings to the monitor, and repairs replicas. byzccl/_verify/checks.py does the same in Python.
+// findings to the monitor, and repairs replicas. byzccl/_monitor/verifier/checks.py does the same
+// in Python.
 
 #pragma once
 

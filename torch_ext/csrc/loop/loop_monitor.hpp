@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
-// Runs the monitor's sources in the steps of a C++ loop. byzccl/_health/monitor.py and
-// byzccl/_watch/rank_watch.py do the same in Python.
+// Runs the monitor's sources in the steps of a C++ loop. byzccl/_monitor/monitor.py and
+// byzccl/_monitor/watch/rank_watch.py do the same in Python.
 
 #pragma once
 

@@ -195,7 +195,7 @@ TORCH_LIBRARY(byzccl, m) {
       "aggregate(Tensor stack, str rule, int own=-1, int step=0, Tensor? previous=None, "
       "float[]? weights=None, int[]? participating=None, float weight_cap=2.0) -> Tensor",
       {at::Tag::pt2_compliant_tag});
-  // This one is private to byzccl.local, which never calls it in a compiled graph.
+  // This one is private to byzccl._rules.local, which never calls it in a compiled graph.
   m.def(
       "_aggregate_entries(Tensor[] rows, int n, str rule, int own, int step, Tensor[] previous, "
       "float[]? weights=None, int[]? participating=None, float weight_cap=2.0) -> Tensor[]");

@@ -31,7 +31,7 @@ def _call(function: str, *args: object) -> None:
         root = os.path.normpath(os.path.join(_FOLDER, "../../.."))
         sys.path.append(root)
         try:
-            _loaded.append(__import__("byzccl._run.process", fromlist=[function]))
+            _loaded.append(__import__("byzccl._cli.run.process", fromlist=[function]))
         except ImportError as error:  # The script has started the Python of another environment.
             _loaded.append(None)
             _say(f"process {os.getpid()} is not verified: {error}")

@@ -8,8 +8,8 @@ import gc
 
 import torch
 
-from byzccl._compatibility import WrongType
-from byzccl._inputs.arguments import type_name
+from byzccl._base.arguments import type_name
+from byzccl._pickles import WrongType
 from byzccl._torch.autograd import is_in_backward
 from byzccl.errors import InvalidArgument
 

@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 from torchft.manager import Manager
 
-from byzccl._elastic.replica_guard import ModelReplicas
-from byzccl._health.model import Model
-from byzccl._health.monitor import Monitor
-from byzccl._health.replica_comparison import Held
-from byzccl._health.replica_vote import Outcome
+from byzccl._monitor.model import Model
+from byzccl._monitor.monitor import Monitor
+from byzccl._monitor.replicas.replica_comparison import Held
+from byzccl._monitor.replicas.replica_guard import ModelReplicas
+from byzccl._monitor.replicas.replica_vote import Outcome
 from byzccl.errors import Error
 
 

@@ -8,9 +8,10 @@ from typing import Any
 import torch
 
 from byzccl import _C
-from byzccl._inputs.arguments import text_of
+from byzccl._base.arguments import text_of
+from byzccl._monitor.watch.rule_traits import alters_only_outliers
+from byzccl._rules.rule import RuleLike, core_rule
 from byzccl._training import setting
-from byzccl._watch.rule_traits import alters_only_outliers
 from byzccl.errors import InvalidArgument
 from byzccl.integrations._torchft.sums import Content, GatheredSums, SketchedSums, Sums
 from byzccl.options import (
@@ -18,7 +19,6 @@ from byzccl.options import (
     StepOptions,
     recipe_against,
 )
-from byzccl.rule import RuleLike, core_rule
 
 OUTER_THRESHOLD = 2
 """The changes of many local steps lie at much more even distances than single gradients do."""

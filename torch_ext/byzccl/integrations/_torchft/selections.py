@@ -8,10 +8,10 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, NoReturn
 
 from byzccl import _C
-from byzccl._training.voters import Voters
-from byzccl._watch.job import Selected
+from byzccl._base.machine import Machine
+from byzccl._collectives.voters import Voters
+from byzccl._monitor.job import Selected
 from byzccl.errors import InvalidArgument
-from byzccl.machine import Machine
 from byzccl.options import (
     LEAST_MAJORITY,
 )

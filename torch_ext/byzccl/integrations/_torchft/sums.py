@@ -14,18 +14,18 @@ import torch
 from torch.distributed import PrefixStore, ProcessGroup, Work
 
 from byzccl import _C
-from byzccl._distributed import launch_order
-from byzccl._distributed.defective_collectives import add_defect
-from byzccl._distributed.lifetime import close_at_exit
-from byzccl._inputs.timeouts import in_milliseconds
+from byzccl._base.machine import this_machine, with_index
+from byzccl._base.timeouts import in_milliseconds
+from byzccl._collectives import launch_order
+from byzccl._collectives.defective_collectives import add_defect
+from byzccl._collectives.lifetime import close_at_exit
+from byzccl._collectives.voters import Voters
+from byzccl._rules.local import aggregate
+from byzccl._rules.rule import core_rule
 from byzccl._torch.c10d import AllgatherOptions
-from byzccl._training.voters import Voters
 from byzccl.errors import InvalidArgument, TransportError
 from byzccl.integrations._parameters import center_rule, measuring_rule, spoils_parameters
-from byzccl.local import aggregate
-from byzccl.machine import this_machine, with_index
 from byzccl.options import CommunicatorOptions, StepOptions
-from byzccl.rule import core_rule
 
 Explain = Callable[[bool], _C.Report]
 """Takes whether the watch measures distances in this step, and returns a selection's report."""

@@ -15,9 +15,11 @@ import torch
 from matplotlib.figure import Figure
 
 from byzccl import attack as adversaries
-from byzccl._inputs.input_limits import MAX_RANKS, check_at_most
-from byzccl._inputs.user_input import error_line, printable
-from byzccl._page import Section, html, picture
+from byzccl._base.input_limits import MAX_RANKS, check_at_most
+from byzccl._base.user_input import error_line, printable
+from byzccl._cli.views.html import Section, html, picture
+from byzccl._rules.local import explain
+from byzccl._rules.rule import core_rule
 from byzccl.lab import adversary, data, model
 from byzccl.lab.checks import check_sizes
 from byzccl.lab.console import bars, exit_on_sigterm, show_table, terminal
@@ -28,9 +30,7 @@ from byzccl.lab.engines.launcher import RankFailed
 from byzccl.lab.environment import environment
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.outcome import Outcome, json_content
-from byzccl.local import explain
 from byzccl.options import CommunicatorOptions
-from byzccl.rule import core_rule
 
 
 def main(args: argparse.Namespace) -> int:

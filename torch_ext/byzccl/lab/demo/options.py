@@ -6,7 +6,7 @@ from __future__ import annotations
 import argparse
 
 from byzccl import attack as adversaries
-from byzccl._inputs.user_input import user_path
+from byzccl._base.user_input import user_path
 from byzccl.lab import model, spelling
 from byzccl.lab.adversary import LABEL_FLIP
 from byzccl.lab.demo.runs import DemoSettings

@@ -6,11 +6,12 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from byzccl import _C, catalog
-from byzccl._health.verdict import Verdict
+from byzccl import _C
+from byzccl._base.verdict import Verdict
+from byzccl._rules import catalog
+from byzccl._rules.rule import core_rule
 from byzccl.errors import InvalidArgument
 from byzccl.lab.experiment import name_of_rule
-from byzccl.rule import core_rule
 
 # Plain DistributedDataParallel: torch's own all-reduce, no byzccl in the path.
 BASELINE = "mean"

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from byzccl._page import Cell, Table
+from byzccl._cli.views.html import Cell, Table
 from byzccl.lab.adversary import on_messages
 from byzccl.lab.demo.runs import BASELINE, RECIPES, DemoResult
 from byzccl.lab.results import attack_label, grouped

@@ -13,7 +13,8 @@ import torch
 import torch.distributed as dist
 
 from byzccl import attack as adversaries
-from byzccl.communicator import Communicator
+from byzccl._collectives.communicator import Communicator
+from byzccl._collectives.node import Node
 from byzccl.errors import Error, QuorumError, TransportError
 from byzccl.lab.adversary import on_messages
 from byzccl.lab.engines.history import History
@@ -38,7 +39,6 @@ from byzccl.lab.systems.requests import (
     Record,
     advance,
 )
-from byzccl.node import Node
 
 
 class Member:

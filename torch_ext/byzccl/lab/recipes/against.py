@@ -6,7 +6,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from byzccl import _C
-from byzccl._page import Table
+from byzccl._cli.views.html import Table
 from byzccl.lab.experiment import Experiment, grid
 from byzccl.lab.recipes.recipe import Recipe, attack_of, pivot
 from byzccl.lab.results import Result, grouped

@@ -9,7 +9,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from byzccl._inputs.user_input import user_path
+from byzccl._base.user_input import user_path
 from byzccl.lab.console import Output, exit_on_sigterm
 from byzccl.lab.environment import cores, environment
 from byzccl.lab.recipes.catalog import RECIPES

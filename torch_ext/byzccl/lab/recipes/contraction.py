@@ -6,7 +6,7 @@ from __future__ import annotations
 import statistics
 from dataclasses import replace
 
-from byzccl._page import Cell, Table
+from byzccl._cli.views.html import Cell, Table
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.recipes.against import with_setting
 from byzccl.lab.recipes.recipe import Recipe

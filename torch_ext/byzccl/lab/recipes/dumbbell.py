@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from byzccl._page import Cell, Table
+from byzccl._cli.views.html import Cell, Table
 from byzccl.lab.experiment import Experiment, grid
 from byzccl.lab.recipes.recipe import Recipe, pivot, rule_of
 from byzccl.lab.results import Result, grouped

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from byzccl._page import Cell, Table
+from byzccl._cli.views.html import Cell, Table
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.results import Mean, Result, attack_label, grouped, mean_of
 

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from byzccl._page import Table
+from byzccl._cli.views.html import Table
 from byzccl.lab.experiment import Experiment, grid
 from byzccl.lab.recipes.against import with_setting
 from byzccl.lab.recipes.recipe import Recipe, attack_of, pivot, rule_of

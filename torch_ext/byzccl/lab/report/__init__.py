@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from byzccl._page import Picture, Section, Table, html
+from byzccl._cli.views.html import Picture, Section, Table, html
 from byzccl.lab import choice
 from byzccl.lab.report import heat, pictures, tables
 from byzccl.lab.report.comparison import Comparison, comparisons, task

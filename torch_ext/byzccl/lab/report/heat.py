@@ -6,7 +6,7 @@ from __future__ import annotations
 import numpy as np
 from matplotlib.figure import Figure
 
-from byzccl._page import Picture, literal, picture
+from byzccl._cli.views.html import Picture, literal, picture
 from byzccl.lab.report.comparison import Comparison, label
 from byzccl.lab.results import TASK, Mean, grouped, heterogeneity, mean_of, telling, worst_of
 

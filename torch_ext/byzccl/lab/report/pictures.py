@@ -11,7 +11,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from byzccl._page import Picture, literal, picture
+from byzccl._cli.views.html import Picture, literal, picture
 from byzccl.lab.report.comparison import Comparison
 from byzccl.lab.results import Mean, Result, attack_label, worst_of
 from byzccl.lab.style import COLOURS, MARKERS

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from byzccl._page import Cell, Table
+from byzccl._cli.views.html import Cell, Table
 from byzccl.lab.choice import Choice
 from byzccl.lab.outcome import from_json
 from byzccl.lab.report.comparison import LINE

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from matplotlib.figure import Figure
 
-from byzccl._page import Cell, Picture, Table, literal, picture
+from byzccl._cli.views.html import Cell, Picture, Table, literal, picture
 from byzccl.lab.outcome import from_json
 from byzccl.lab.report.comparison import Comparison
 from byzccl.lab.report.pictures import has_times, styles

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from byzccl.rule import core_rule
+from byzccl._rules.rule import core_rule
 
 ZERO = 1.0
 """How far the zero vector lies from the honest mean; some rules measure from there."""

@@ -8,7 +8,7 @@ import json
 from dataclasses import asdict
 from typing import Any
 
-from byzccl._inputs.input_limits import MAX_RANKS, MAX_SEED, check_at_most
+from byzccl._base.input_limits import MAX_RANKS, MAX_SEED, check_at_most
 from byzccl.lab import spelling
 from byzccl.lab.console import Output
 from byzccl.lab.environment import environment

@@ -9,7 +9,9 @@ from dataclasses import dataclass
 
 import torch
 
-from byzccl import catalog
+from byzccl._rules import catalog
+from byzccl._rules.local import aggregate
+from byzccl._rules.rule import core_rule
 from byzccl.errors import InvalidArgument
 from byzccl.lab.adversary import asks_rule
 from byzccl.lab.experiment import Experiment
@@ -21,8 +23,6 @@ from byzccl.lab.resilience.adversaries import (
     tailored,
 )
 from byzccl.lab.resilience.bounds import ZERO, bound
-from byzccl.local import aggregate
-from byzccl.rule import core_rule
 
 SIZES = ((3, 1), (4, 1), (5, 2), (7, 2), (8, 1), (8, 3), (11, 2), (16, 7), (64, 8))
 """n and f: small groups, the edges of the rules' bounds on n, and a large group."""

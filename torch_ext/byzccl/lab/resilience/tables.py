@@ -7,8 +7,8 @@ import math
 from collections.abc import Callable, Hashable, Iterable
 from typing import TypeVar
 
-from byzccl._page import Cell as Entry
-from byzccl._page import Table
+from byzccl._cli.views.html import Cell as Entry
+from byzccl._cli.views.html import Table
 from byzccl.lab.resilience.adversaries import KINDS
 from byzccl.lab.resilience.bounds import LIMITS
 from byzccl.lab.resilience.matrix import Cell

@@ -5,16 +5,16 @@ from __future__ import annotations
 
 import torch
 
+from byzccl._rules.history import HistoryFilter
+from byzccl._rules.local import aggregate, explain
+from byzccl._rules.report import Report
+from byzccl._rules.rule import core_rule
 from byzccl.errors import InvalidArgument
-from byzccl.history import HistoryFilter
 from byzccl.lab.experiment import Experiment
 from byzccl.lab.named import is_function
 from byzccl.lab.systems.nodes import Nodes
 from byzccl.lab.systems.requests import Heard, QuorumLost
 from byzccl.lab.systems.user_function import RULE_KEYWORDS, UserFunction
-from byzccl.local import aggregate, explain
-from byzccl.report import Report
-from byzccl.rule import core_rule
 
 
 class Aggregator:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import torch
 
+from byzccl._rules.rule import core_rule
 from byzccl.lab import adversary
 from byzccl.lab.systems.aggregator import check_rule
 from byzccl.lab.systems.byzantine import Liar
@@ -16,7 +17,6 @@ from byzccl.lab.systems.nodes import System
 from byzccl.lab.systems.optimizer import Optimizer
 from byzccl.lab.systems.requests import AllReduce, Kind, Record, Role
 from byzccl.options import CommunicatorOptions
-from byzccl.rule import core_rule
 
 
 class RobustAllReduce(System):

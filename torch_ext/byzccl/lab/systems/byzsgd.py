@@ -18,6 +18,7 @@ from functools import partial
 
 import torch
 
+from byzccl._rules.local import aggregate
 from byzccl.lab.systems.aggregator import Aggregator, check_rule
 from byzccl.lab.systems.byzantine import lying_server, lying_worker
 from byzccl.lab.systems.filters import Filters, is_gather
@@ -37,7 +38,6 @@ from byzccl.lab.systems.requests import (
     Role,
     each_step,
 )
-from byzccl.local import aggregate
 
 
 class ByzSgd(System):

@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: MIT
+"""The commands, except those of the lab."""

@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: MIT
+"""Robust collectives among ranks, and what they need from torch.distributed."""

@@ -1,2 +1,0 @@
-# SPDX-License-Identifier: MIT
-"""What communicators need from torch.distributed and its process groups."""

@@ -1,2 +1,0 @@
-# SPDX-License-Identifier: MIT
-"""Checks and conversions of what users pass: arguments, vectors, paths and files."""

@@ -1,0 +1,509 @@
+# SPDX-License-Identifier: MIT
+"""Runs Python's sources in each step, and passes their findings to the monitor's core.
+
+That core, csrc/health/monitor.hpp, decides and acts. docs/internals/architecture.md has a picture.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch
+from torch.distributed import PrefixStore, Store
+
+from byzccl import _C
+from byzccl._base.interrupts import is_interrupt
+from byzccl._base.process_end import identity_of
+from byzccl._base.ranks import Ranks
+from byzccl._base.settings import Settings
+from byzccl._base.user_input import error_line, user_path
+from byzccl._messages import Logged, failure, recorders, say, unrecorded
+from byzccl._monitor.advice import Moment
+from byzccl._monitor.findings import (
+    CheckEnded,
+    Diagnosed,
+    Entry,
+    Finding,
+    Inspected,
+    Missed,
+    StepBegins,
+)
+from byzccl._monitor.model import WeakModel
+from byzccl._monitor.optimizer_loads import OptimizerLoads
+from byzccl._monitor.optimizers import Optimizers
+from byzccl._monitor.saved import Saved
+from byzccl._torch.dcp_planner import allow_missing_state
+from byzccl._torch.optim import has_shards, is_zero_redundancy
+from byzccl.errors import FaultyDeviceError
+
+_STORE_TIMEOUT_MS = 5000
+_MAIL_TIMEOUT_MS = 2000
+KNOWN_FAULTS = "known faults"
+DEVICES = "devices"
+"""Verification and probes both give their evidence under this name."""
+DETAILS = "details"
+"""Under this key, the report of an Inspection may have long texts, by hashes that the rest of the
+report contains. Only those that merge() looks up are fetched. It gets None for one that has not
+arrived, and then runs again later."""
+
+
+@dataclass
+class Step:
+    """A step that has ended. On a CUDA device it reaches the monitor one step late."""
+
+    number: int
+    reductions: Sequence[Any] = ()
+    """Each is like a _C.StepReport. There are none under byzccl.verify()."""
+
+    @cached_property
+    def reports(self) -> list[_C.Report]:
+        return [each.report for each in self.reductions]
+
+    def has_failed(self, ranks: Ranks) -> bool:
+        """Returns whether a reduction has failed closed. Other subgroups see only its sum."""
+        if ranks.subgroups > 1:
+            return any(each.check.finding == "not_finite" for each in self.reports)
+        return any(each.failed for each in self.reports)
+
+
+class Source:
+    """A source of findings. It overrides what it needs, and must not keep the monitor alive."""
+
+    name: str
+    """A source replaces an earlier one of the same name."""
+    is_of_subgroup = False
+    """Whether its findings differ between subgroups. They must then be notices or entries."""
+
+    def before_step(self, monitor: Monitor) -> Iterable[Finding]:
+        """Runs before each forward pass of a robustified model."""
+        return ()
+
+    def after_step(self, monitor: Monitor, step: Step) -> Iterable[Finding]:
+        """Gets each step once. After the capture of a CUDA graph, another thread may call it."""
+        return ()
+
+    def containing_errors(self) -> AbstractContextManager[None]:
+        """Surrounds after_step(), and the work of the monitor on its findings."""
+        return nullcontext()
+
+    def before_close(self, monitor: Monitor) -> Iterable[Finding]:
+        """Yields what it has held back, when the watch closes. A new watch may follow later."""
+        return ()
+
+    def finish(self, monitor: Monitor) -> Iterable[Finding]:
+        """Runs when verification ends. It must wait for no other rank."""
+        return ()
+
+    def metrics(self) -> Mapping[str, float]:
+        """Returns the same keys throughout a job, without the prefix "byzccl/"."""
+        return {}
+
+    def counters(self) -> Mapping[str, int]:
+        """Returns the counts that a checkpoint keeps. Their names depend only on the options."""
+        return {}
+
+    def resume(self, counters: Mapping[str, int]) -> None:
+        """Gets the counters() of all sources from a checkpoint, which may lack any of them."""
+
+    def before_action(self, monitor: Monitor) -> Iterable[Finding]:
+        """Runs on all ranks before `on_fault` is applied."""
+        return ()
+
+    def before_stop(self, monitor: Monitor, step: int) -> Iterable[Finding]:
+        """Runs when `on_fault` first stops the job, for what was found in that step."""
+        return ()
+
+    def watch_saves(self, monitor: Monitor) -> None:
+        """Runs when a fault may have damaged the checkpoints that follow."""
+
+    def before_save(self, monitor: Monitor) -> None:
+        """Runs when the monitor's own state is saved, on this rank alone."""
+
+    def delays_stop(self) -> bool:
+        """Returns whether `on_fault` must wait for another step before it stops the job."""
+        return False
+
+    def own_log(self, path: Path) -> Path:
+        """Returns another file for the run log, if other ranks write this one."""
+        return path
+
+    def log_header(self) -> Mapping[str, Any]:
+        """Returns fields for the start entry of the run log."""
+        return {}
+
+    def repeat_entries(self, since: int) -> Iterable[Entry]:
+        """Returns the entries from that step on that still hold, for a rank that takes the log."""
+        return ()
+
+
+class Inspection(Source):
+    """A source that looks at the model in each periodic check. No step is clean unless it passes.
+
+    Each rank makes a report(), one rank calls merge() on all of them, and each rank passes the
+    result to judge(). That needs no collective, so it cannot stall ranks that take different
+    numbers of steps. Reports and results travel as JSON.
+    """
+
+    def applies(self, monitor: Monitor) -> bool:
+        return True
+
+    def before_update(self, optimizer: torch.optim.Optimizer) -> None:
+        """Runs before each call of an optimizer in a verified step."""
+
+    def restart(self) -> None:
+        """No outcome will follow for the reports so far."""
+
+    def after_load(self) -> None:
+        """The model may have got other values, from a checkpoint or from another rank."""
+
+    def report(self, monitor: Monitor, step: int) -> Any:
+        """It may wait for the device. If it raises, the check counts as missed."""
+        raise NotImplementedError
+
+    def merge(self, monitor: Monitor, reports: Mapping[int, Any]) -> Any:
+        """It must change nothing, so that any rank can do it for all."""
+        raise NotImplementedError
+
+    def judge(self, monitor: Monitor, step: int, merged: Any) -> Iterable[Finding]:
+        raise NotImplementedError
+
+    def can_repair(self) -> bool:
+        return False
+
+    def repair(self, monitor: Monitor, step: int, has_met: bool) -> None:
+        """Repairs what judge() has found. `has_met` if all ranks are known to make this call."""
+
+    def summary(self) -> str:
+        """Returns a clause that says what the last check has covered, or ""."""
+        return ""
+
+
+class Gradients(Protocol):
+    """The one action that robustify adds. A row is a voter."""
+
+    def exclude(self, row: int) -> bool:
+        """Excludes a faulty device's gradient. Returns False if the rule cannot."""
+
+    def include(self, row: int) -> None: ...
+
+
+class _Host:
+    """What the core asks of Python. csrc/health/host.hpp describes the methods."""
+
+    def __init__(self, monitor: Monitor, ranks: Ranks, gradients: Gradients | None) -> None:
+        self._monitor = weakref.ref(monitor)
+        self.ranks = ranks
+        self.gradients = gradients
+        self.sources: dict[str, Source] = {}
+
+    @property
+    def monitor(self) -> Monitor:
+        monitor = self._monitor()
+        assert monitor is not None  # It alone keeps this object alive.
+        return monitor
+
+    def all_sources(self) -> list[Source]:
+        """Returns a copy, because a source may add another."""
+        return list(self.sources.values())
+
+    def deliver_mail(self) -> None:
+        deliver = self.monitor.core.log.deliver_mail
+        with suppress(RuntimeError):  # Python starts no thread while it exits.
+            if threading.main_thread().is_alive():
+                threading.Thread(target=deliver, name="byzccl-mailbox", daemon=False).start()
+
+    def has_shards(self) -> bool:
+        return any(is_zero_redundancy(x) or has_shards(x) for x in self.monitor.optimizers.all())
+
+    def reductions_per_update(self) -> int:
+        return self.monitor.optimizers.reductions_per_update()
+
+    def watch_saves(self) -> None:
+        for source in self.all_sources():
+            source.watch_saves(self.monitor)
+
+    def metrics(self) -> list[Mapping[str, float]]:
+        return [source.metrics() for source in self.all_sources()]
+
+    def counters(self) -> dict[str, int]:
+        return {k: x for source in self.all_sources() for k, x in source.counters().items()}
+
+    def resume(self, counters: Mapping[str, int], has_loaded: bool) -> None:
+        if has_loaded:
+            self.monitor.note_load()
+        for source in self.all_sources():
+            source.resume(counters)
+
+    def before_stop(self, step: int) -> None:
+        for source in self.all_sources():
+            self.monitor.take(source.name, source.before_stop(self.monitor, step))
+
+    def log_header(self) -> dict[str, Any]:
+        return {k: x for source in self.all_sources() for k, x in source.log_header().items()}
+
+    def own_log(self, path: Path) -> Path:
+        for source in self.all_sources():
+            path = source.own_log(path)
+        return path
+
+    def repeat_entries(self, since: int) -> None:
+        for source in self.all_sources():
+            self.monitor.take(source.name, source.repeat_entries(since))
+
+
+class Monitor:
+    """All ranks give it the same findings at the same step, so they act alike."""
+
+    def __init__(
+        self,
+        ranks: Ranks,
+        settings: Settings = Settings(),  # noqa: B008
+        optimizers: Optimizers | None = None,
+        gradients: Gradients | None = None,
+    ) -> None:
+        self.ranks = ranks
+        self.settings = settings
+        self.optimizers = optimizers or Optimizers()
+        self.model: WeakModel | None = None
+        self.store: _C.TimedStore | None = None
+        """The sources of these ranks share it."""
+        self._host = _Host(self, ranks, gradients)
+        self.core = _C.Monitor(self._host)
+        self.record, self._log = self.core.record, self.core.log
+        self._loads = OptimizerLoads(self._log_optimizer_load)
+        self._process = os.getpid()
+        self._handled: Hashable = None
+        """The exception in whose handler the last step has begun, as after a missing checkpoint."""
+        self.open_log(None)
+        self.settings = self._with_own_log(settings)
+        self.core.preset(self.settings)
+        while unrecorded:
+            self.core.record_warning(unrecorded.popleft())
+
+    # Setting up
+
+    def add(self, source: Source) -> None:
+        """Sources run in the order in which their names were first added."""
+        self._host.sources[source.name] = source
+
+    def describe(self, model: WeakModel) -> None:
+        self.model = model
+        if model.has_shards:
+            self.core.note_shards()
+
+    def root(self) -> torch.nn.Module | None:
+        return None if self.model is None else self.model.root()
+
+    def modules(self) -> list[torch.nn.Module]:
+        return self.optimizers.modules() if (root := self.root()) is None else [root]
+
+    def configure(self, settings: Settings) -> None:
+        """Takes other settings, and warns if the exclude file lists a host of this job."""
+        self.settings = self._with_own_log(settings)
+        self.core.configure(self.settings)
+
+    def _with_own_log(self, settings: Settings) -> Settings:
+        """Two models of one process must not mix their steps in the environment's log."""
+        if (shared := settings.log) is None or not settings.is_log_preset:
+            return settings
+        others = [x for x in recorders.values() if isinstance(x, Monitor) and x is not self]
+        taken = {x.settings.log for x in others if x._process == self._process}
+        own, number = shared, 1
+        while own in taken:
+            own = shared.with_suffix(f".model{(number := number + 1)}{shared.suffix}")
+        if own != shared and self.ranks.speaks():
+            say("log-shared", shared=shared, own=own)
+        return settings._replace(log=own)
+
+    def connect(self, store: Store, reads: bool = False) -> None:
+        """Lets the ranks forward their warnings. `reads` if this one is about to open the log."""
+        mail = _C.TimedStore(PrefixStore("mailbox", store), _MAIL_TIMEOUT_MS, may_connect=False)
+        own = PrefixStore("monitor", store)
+        self.store = _C.TimedStore(own, _STORE_TIMEOUT_MS, may_connect=False)
+        self.core.connect(self.store, mail, reads)
+
+    def open_log(self, path: str | os.PathLike[str] | None) -> None:
+        """Begins a run in that file. After an OSError, each step tries to open it again."""
+        recorders[id(self)] = self
+        self.core.open_log(None if path is None else user_path(path).absolute())
+
+    def regroup(self, ranks: Ranks) -> None:
+        """Continues among other processes, as a restarted job would."""
+        self.ranks = self._host.ranks = ranks
+        self.core.regroup()
+        self.configure(self.settings)
+
+    # The steps
+
+    def before_step(self) -> None:
+        for source in self._host.all_sources():
+            self.take(source.name, source.before_step(self))
+
+    def after_step(self, step: Step) -> None:
+        self.core.begin_findings(step.number)
+        for source in self._host.all_sources():
+            with source.containing_errors():
+                self.take(source.name, source.after_step(self, step))
+        self.core.end_findings(step.number)
+        if self._log.is_open:
+            self._loads.follow(self.optimizers.all())
+
+    def before_close(self) -> None:
+        for source in self._host.all_sources():
+            self.take(source.name, source.before_close(self))
+
+    def finish(self) -> None:
+        for source in self._host.all_sources():
+            self.take(source.name, source.finish(self))
+
+    def act(self) -> None:
+        """Applies `on_fault`. Call it on all ranks before each step. Raises FaultyDeviceError."""
+        self._handled = identity_of(sys.exc_info()[1])
+        self.handle_faulty_devices()
+        on_fault, sources = self.settings.on_fault, self._host.all_sources()
+        for source in sources:
+            self.take(source.name, source.before_action(self))
+        must_wait = self.record.stops(on_fault) and any(each.delays_stop() for each in sources)
+        self.core.act(may_stop=not must_wait)
+
+    def handle_faulty_devices(self) -> None:
+        """A function gets only confirmed devices, as it may drain a host or leave out a rank."""
+        function = self.settings.on_faulty_device
+        while (confirmed := self.core.before_action()) and function is not None:
+            self.core.note_handled(confirmed[0])
+            function(confirmed[0])
+
+    def is_failure(self, error: BaseException | None) -> bool:
+        """Returns False for an exception in whose handler the program has trained."""
+        return error is not None and identity_of(error) != self._handled
+
+    def close(self, error: BaseException | None = None, may_stop: bool = False) -> None:
+        """Ends the run, because of `error` if there is one. open_log() may begin another.
+
+        With `may_stop`, it applies `on_fault` to damage unless the job has failed or stopped.
+        """
+        last = failure(error) if error is not None and self.is_failure(error) else None
+        try:
+            self.core.close(last, isinstance(error, FaultyDeviceError), may_stop)
+        finally:
+            recorders.pop(id(self), None)
+
+    # Findings
+
+    def take(self, source: str, findings: Iterable[Finding]) -> None:
+        """Acts on each finding before it asks for the next."""
+        for finding in findings:
+            match finding:
+                case StepBegins(step):
+                    self.repair(step)
+                case Diagnosed(step, diagnoses):
+                    self.core.publish(step, diagnoses)
+                case Inspected(step, moment, merged, is_extra, delay):
+                    self.core.note_check(moment, delay)
+                    if merged is not None:
+                        self.judge(step, merged, is_extra)
+                case CheckEnded(step, devices):
+                    self.core.conclude(step, devices, [each.name for each in self.inspections()])
+                case _:
+                    known = self._host.sources.get(source)
+                    self.core.take(source, finding, known is not None and known.is_of_subgroup)
+
+    def record_warning(self, warning: Logged) -> None:
+        """Takes what this rank has logged or raised outside of the sources, from any thread."""
+        if os.getpid() == self._process:
+            self.core.record_warning(warning)
+
+    # Checks, which verification and probes carry out
+
+    def inspections(self, all: bool = False) -> list[Inspection]:
+        """With `all`, it includes those that do not apply to the job so far."""
+        found = (each for each in self._host.all_sources() if isinstance(each, Inspection))
+        return [each for each in found if all or each.applies(self)]
+
+    def moment(self, step: int) -> Moment:
+        """Returns the present, for a step that is about to begin."""
+        return Moment(step, time.time(), self.optimizers.updates_before(step))
+
+    def report(self, step: int, only: Sequence[Inspection] = ()) -> dict[str, Any] | str:
+        """Returns this rank's reports, or why it has none. Call it while nothing is verified."""
+        try:
+            return {each.name: each.report(self, step) for each in only or self.inspections()}
+        except Exception as error:  # A lack of memory, say, must not end the training.
+            if is_interrupt(error):
+                raise
+            return error_line(error)
+
+    def merge(
+        self, reports: Mapping[int, dict[str, Any] | str | None], only: Sequence[Inspection] = ()
+    ) -> dict[str, Any] | str:
+        """Returns what all ranks learn from their report(), or why they learn nothing."""
+        inspections, whole = only or self.inspections(), {}
+        for rank, report in sorted(reports.items()):
+            if not isinstance(report, dict) or any(x.name not in report for x in inspections):
+                why = report if isinstance(report, str) else "no report has arrived"
+                return f"the model of {self.ranks.name([rank])} could not be inspected: {why}"
+            whole[rank] = report
+        try:
+            return {
+                x.name: x.merge(self, {k: whole[k][x.name] for k in whole}) for x in inspections
+            }
+        except Exception as error:
+            if is_interrupt(error):
+                raise
+            return f"the reports on the model could not be compared: {error_line(error)}"
+
+    def judge(self, step: int, merged: dict[str, Any] | str, is_extra: bool = False) -> bool:
+        """Takes the result of merge(). Returns whether all inspections have passed."""
+        inspections = self.inspections()
+        if isinstance(merged, dict) and any(each.name not in merged for each in inspections):
+            merged = "only some ranks know the model"
+        if isinstance(merged, str):
+            names = [each.name for each in inspections]
+            self.core.miss_inspections(names, Missed(step, merged, "inspection"))
+            return False
+        have_passed = True
+        for each in inspections:
+            findings = list(each.judge(self, step, merged[each.name]))
+            have_passed &= self.core.take_inspection(each.name, step, findings, is_extra)
+        return have_passed
+
+    def repairs(self) -> bool:
+        """Returns whether a replica that differs from the majority is repaired."""
+        return self.settings.enforces and any(each.can_repair() for each in self.inspections())
+
+    def repair(self, step: int, has_met: bool = False) -> None:
+        for each in self.inspections():
+            each.repair(self, step, has_met)
+
+    # Checkpoints
+
+    def state_dict(self) -> dict[str, Any]:
+        allow_missing_state()
+        for source in self._host.all_sources():
+            source.before_save(self)
+        return self.core.saved()
+
+    def load_state_dict(self, state: Mapping[str, Any], step: int) -> None:
+        """Takes a state of any number of ranks, which was saved before `step`. Verdicts stay.
+
+        Raises InvalidArgument.
+        """
+        self.core.load(step, Saved.read(state).write())
+
+    def _log_optimizer_load(self) -> None:
+        if os.getpid() == self._process:
+            self.core.write("optimizer_loaded")
+
+    def note_load(self) -> None:
+        for each in self.inspections(all=True):
+            each.after_load()

@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: MIT
+"""The comparison and the repair of replicas."""

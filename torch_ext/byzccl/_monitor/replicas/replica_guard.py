@@ -1,0 +1,268 @@
+# SPDX-License-Identifier: MIT
+"""Compares the replicas of a robustified model, and lets check_replicas() heal a minority."""
+
+from __future__ import annotations
+
+import weakref
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch.optim import Optimizer
+
+from byzccl import _C
+from byzccl._base.interrupts import tolerating_errors
+from byzccl._collectives.communicator import Communicator
+from byzccl._monitor import coverage
+from byzccl._monitor.findings import Finding
+from byzccl._monitor.job import Job
+from byzccl._monitor.model import Model
+from byzccl._monitor.monitor import Monitor
+from byzccl._monitor.optimizers import Listener, ParameterIds, listen, parameters_of
+from byzccl._monitor.replicas.checksums import checksums_of, values_of
+from byzccl._monitor.replicas.replica_comparison import Held, ReplicaComparison, renormed_ids
+from byzccl._monitor.replicas.replica_repair import Buffers, Repair
+from byzccl._monitor.replicas.replica_vote import Outcome
+from byzccl._torch.autograd import is_in_backward, version_of
+from byzccl._torch.modules import saved_tensors
+from byzccl._torch.optim import is_zero_redundancy, steps_of
+from byzccl._torch.tensors import is_capturing, without_torch_function
+
+
+def _without_shards(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
+    """Leaves out the inner optimizers of ZeRO, which step other parameters on each rank."""
+    sharded = [getattr(each, "optim", None) for each in filter(is_zero_redundancy, optimizers)]
+    return [each for each in optimizers if each not in sharded]
+
+
+def _readable(tensors: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    return {name: values for name, each in tensors if (values := values_of(each)) is not None}
+
+
+class ModelReplicas(ReplicaComparison, Listener):
+    """Leaves out what a program may change on each rank: buffers, and frozen parameters."""
+
+    def __init__(self, model: Callable[[], Model], part: int = 0) -> None:
+        """Ranks with the same `part` hold the same shards."""
+        super().__init__()
+        self._model, self._part = model, part
+        # A discriminator is frozen in the pass of its generator, which may be a step's first.
+        self._reduced = {name for name, each in model().parameters.items() if each.requires_grad}
+        self._unfrozen: set[str] = set()
+        """DDP does not reduce what was frozen at first, so that is compared but never healed."""
+        with without_torch_function():  # A lazy parameter refuses most calls.
+            self._agreed_versions = {k: version_of(x) for k, x in model().parameters.items()}
+        self._has_origins = False
+        self._has_loaded = weakref.WeakKeyDictionary[Optimizer, bool]()
+        """For each optimizer that has stepped, whether it has loaded a state since then."""
+        self._own_ids = ParameterIds(lambda: set(map(id, model().parameters.values())))
+        listen(self)
+
+    def after_load(self) -> None:
+        super().after_load()
+        self._has_origins = False
+
+    def before_step(self, monitor: Monitor) -> Sequence[Finding]:
+        """The first probe comes too late to tell damage from ranks that have begun differently."""
+        self._own_ids.forget()
+        if self._has_origins or monitor.settings.verify_every:
+            return ()
+        if torch.is_grad_enabled() and not (is_in_backward() or is_capturing()):
+            self._has_origins = True
+            with tolerating_errors():
+                self._began_with = {}
+                self._note_origins({**self._model().parameters, **self._stand_ins()})
+        return ()
+
+    def _note_origins(self, named: Mapping[str, torch.Tensor]) -> None:
+        new = {key: each for key, each in named.items() if key not in self._began_with}
+        self._began_with |= zip(new, checksums_of([*new.values()]), strict=True)
+
+    def _stand_ins(self) -> dict[str, torch.Tensor]:
+        """Returns the tensors that optimizers may be stepping in place of the model's."""
+        return {}
+
+    def before_call(self, optimizer: Optimizer) -> None:
+        """DDP broadcasts the parameters, so only an optimizer may show that one rank resumed."""
+        if (has_loaded := self._has_loaded.get(optimizer)) is False or is_capturing():
+            return
+        flags = self._has_loaded
+        flags[optimizer] = False
+        with tolerating_errors():
+            are_own = self._own_ids.match(optimizer)
+            if has_loaded is None:
+                hook = optimizer.register_load_state_dict_post_hook(
+                    lambda loading: flags.update({loading: True})
+                )
+                weakref.finalize(optimizer, weakref.finalize(self, hook.remove).detach)
+                if not all(are_own):
+                    self._note_origins(self._stand_ins())
+            if (optimizer.state or has_loaded) and (any(are_own) or self._has_stand_in(optimizer)):
+                self._note_state(optimizer)
+
+    def _has_stand_in(self, optimizer: Optimizer) -> bool:
+        ids = set(map(id, self._stand_ins().values()))
+        return not ids.isdisjoint(map(id, parameters_of(optimizer)))
+
+    def _note_state(self, optimizer: Optimizer) -> None:
+        """It marks all parameters, because each rank of a sharded optimizer steps other ones."""
+        self._before_load, steps = set(self._reported), steps_of(optimizer)
+        self._began_with = {k: hash((x, steps)) for k, x in self._began_with.items()}
+
+    def applies(self, monitor: Monitor) -> bool:
+        return len(monitor.ranks.machines) > 1
+
+    def _state(
+        self, name: str, parameter: torch.Tensor, optimizers: list[Optimizer]
+    ) -> dict[str, torch.Tensor]:
+        return {}
+
+    def _held(self, monitor: Monitor) -> dict[str, Held]:
+        root, parameters, ddp = self._model()
+        exempt = self._declared("may_differ", monitor.settings.may_differ, parameters)
+        exempt |= renormed_ids(root)
+        stepped = {id(each) for _, _, each in monitor.optimizers.parameters()}
+        trained, optimizers, held = coverage.trained_ids(), monitor.optimizers.all(), {}
+        may_train_copies = ddp is None or trained.isdisjoint(map(id, parameters.values()))
+        for name, each in parameters.items():
+            # Master weights are plain tensors, and may be made later.
+            is_reduced = name in self._reduced or not isinstance(each, torch.nn.Parameter)
+            has_state = any(each in optimizer.state for optimizer in optimizers)
+            if id(each) in stepped and (each.requires_grad or has_state):
+                self._unfrozen.add(name)
+            is_compared = (is_reduced or name in self._unfrozen) and id(each) not in exempt
+            label = f"part {self._part}" if is_compared else ""
+            is_trained = is_reduced and (may_train_copies or has_state or id(each) in trained)
+            held[name] = Held(name, each, label, is_trained, self._state(name, each, optimizers))
+        return held
+
+
+class ReplicaGuard(ModelReplicas):
+    """Heals a parameter with its master weights, their shared state and the ruined buffers."""
+
+    def __init__(
+        self, model: Callable[[], Model], communicator: Communicator, has_masters: bool = False
+    ) -> None:
+        """`has_masters` if the parameters of `model` include the master weights."""
+        super().__init__(model, communicator.rank % communicator._options.parts)
+        self._communicator, self._has_masters = communicator, has_masters
+        self._repair: Repair | None = None
+        self._own_state: set[tuple[str, str]] = set()
+        self._skipped, self._last_skipped = 0, -1
+        """A checksum of the steps in which this rank had run out of data, and the last of them."""
+        self._has_seen_join = self._has_joined = False
+        self._checked = self._agreements = self._resumptions = 0
+
+    def _state(
+        self, name: str, parameter: torch.Tensor, optimizers: list[Optimizer]
+    ) -> dict[str, torch.Tensor]:
+        found = dict[str, torch.Tensor | None]()
+        for optimizer in _without_shards(optimizers):
+            # Use get(), because indexing this defaultdict would create an entry.
+            if isinstance(state := optimizer.state.get(parameter), Mapping):
+                found |= {str(k): values_of(x) for k, x in state.items() if torch.is_tensor(x)}
+        own = self._own_state
+        return {k: x for k, x in sorted(found.items()) if x is not None and (name, k) not in own}
+
+    def _stepped(self) -> dict[int, torch.Tensor]:
+        """Returns the tensors of all optimizers of the process, by their ids."""
+        optimizers = _without_shards(list(self._has_loaded))
+        return {id(each): each for optimizer in optimizers for each in parameters_of(optimizer)}
+
+    def _stand_ins(self) -> dict[str, torch.Tensor]:
+        """The keys do not depend on tensors of other shapes, which only some ranks may have."""
+        (root, parameters, _), stepped = self._model(), self._stepped()
+        reduced = (id(each) for name, each in parameters.items() if name in self._reduced)
+        if self._has_masters or stepped.keys() >= set(reduced):
+            return {}
+        inside = coverage.trained_ids().union(map(id, [*parameters.values(), *root.parameters()]))
+        found, seen = {}, Counter[torch.Size]()
+        for each in (each for key, each in stepped.items() if key not in inside):
+            if (values := values_of(each)) is not None:
+                seen[values.shape] += 1
+                found[f"master weights {seen[values.shape]} {list(values.shape)}"] = each
+        return found
+
+    def _held(self, monitor: Monitor) -> dict[str, Held]:
+        """A rank that has run out of data keeps older values until the end of the Join."""
+        if self._has_joined:
+            return {}
+        held = super()._held(monitor)
+        if not (stand_ins := self._stand_ins()):
+            return held
+        stepped, optimizers = self._stepped(), list(self._has_loaded)
+        idle = _readable(
+            (name, x.parameter)
+            for name, x in held.items()
+            if x.label and name in self._reduced and id(x.parameter) not in stepped
+        )
+        keys, values = list(stand_ins), _readable(stand_ins.items())
+        for index in (masters := _C.find_master_weights([*values.values()], [*idle.values()])):
+            each, name = stand_ins[key := keys[index]], f"{index} of the master weights"
+            state = self._state(key, each, optimizers)
+            held[key] = Held(name, each, f"part {self._part}", True, state, is_master=True)
+        return held | {name: held[name]._replace(is_trained=True) for name in idle if masters}
+
+    def _buffers(self) -> Buffers:
+        root, _, ddp = self._model()
+        own = () if ddp is None else ddp.parameters_to_ignore
+        saved = ((k, x) for k, x in saved_tensors(root) if not isinstance(x, torch.nn.Parameter))
+        return list(_readable((name, x) for name, x in saved if name not in own).items())
+
+    def _ruined(self, monitor: Monitor) -> str:
+        return _C.find_ruined_statistic(self._buffers()) if monitor.settings.enforces else ""
+
+    def _progress(self) -> tuple[int, int | None]:
+        return self._skipped, self._agreements if self._has_seen_join else None
+
+    @contextmanager
+    def before_reduction_in_join(self, job: Job, has_joined: bool) -> Iterator[None]:
+        """Only here can the ranks that have run out of data take part in a check and a repair."""
+        self._has_seen_join, self._has_joined = True, has_joined
+        try:
+            yield
+        finally:
+            self._has_joined = False
+        job.monitor.repair(step := job.next_step())
+        if has_joined:
+            self._skipped, self._last_skipped = zlib.crc32(b"%d," % step, self._skipped), step
+
+    def can_repair(self) -> bool:
+        return True
+
+    def _learn(self, monitor: Monitor, step: int, out: Outcome) -> None:
+        before, communicator = self._vote.last.own_state, self._communicator
+        # State that was damaged just before a check reaches its parameter by the next one.
+        for name, keys in out.own_state.items():
+            self._own_state.update((name, key) for key in keys if key in before.get(name, ()))
+        if self._resumptions != monitor.record.resumptions:
+            self._resumptions, self._agreements = monitor.record.resumptions, 0
+        is_odd = any(groups[0] == [communicator.rank] for _, groups, _ in out.findings)
+        self._agreements += not is_odd and not out.own_state
+        self._checked, self._repair = step, None
+        for donors, wanted in out.repairs if monitor.settings.enforces else ():
+            if donors[0] % communicator._options.parts == self._part:
+                self._repair = Repair(communicator, out.nonce, donors, dict(wanted))
+
+    def repair(self, monitor: Monitor, step: int, has_met: bool) -> None:
+        if (
+            self._repair is None
+            or self._repair.is_over
+            or self._resumptions != monitor.record.resumptions
+        ):
+            return
+        held, out = self._held(monitor), self._vote.last
+        tensors = {
+            name: {"": values}
+            | {k: x for k, x in each.state.items() if k not in out.own_state.get(name, ())}
+            for name, each in held.items()
+            if each.label and "" not in out.own_state.get(name, ())
+            if (values := values_of(each.parameter)) is not None
+        }
+        # Until the repair, damage spreads between a parameter and its master weights.
+        has_masters = self._has_masters or any(each.is_master for each in held.values())
+        also = [name for name in tensors if has_masters and name not in out.unequal]
+        is_behind = self._checked <= self._last_skipped < step
+        self._repair.attempt(step, has_met, None if is_behind else tensors, also, self._buffers())

@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: MIT
+"""The monitor's sources that look at gradients, updates and saves."""

@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: MIT
+"""The rules, their reports, and aggregation within one process."""

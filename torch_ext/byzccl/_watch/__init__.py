@@ -1,2 +1,0 @@
-# SPDX-License-Identifier: MIT
-"""Monitoring: which rank is a suspect."""
