@@ -3,4 +3,4 @@
 
 #pragma once
 
-#define BYZCCL_VERSION "0.8.0"
+#define BYZCCL_VERSION "0.9.0"

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Keeps the programs and pickles of earlier releases working. New code uses none of this."""
+"""The names by which stored pickles refer to classes that have moved or gone."""
 
 from __future__ import annotations
 
@@ -10,28 +10,6 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
-
-import torch
-
-from byzccl.errors import InvalidArgument
-
-
-class WrongType(InvalidArgument, TypeError, AttributeError):
-    """An argument has the wrong type. Release 0.1.0 raised TypeError or AttributeError."""
-
-
-class UnknownGroup(InvalidArgument, RuntimeError):
-    """No process group has that name. Release 0.1.0 raised RuntimeError."""
-
-
-def report_fields(pickled: dict[str, Any]) -> dict[str, Any]:
-    """Returns the fields of a pickled Report, with those that release 0.1.0 did not have."""
-    return {
-        "fused": False,
-        "participating": tuple(range(pickled["n"])),
-        "healed": (),
-        "waits": torch.empty(0, dtype=torch.float64, device="cpu"),
-    } | pickled
 
 
 class DefaultText:

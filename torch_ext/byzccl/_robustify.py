@@ -55,7 +55,7 @@ def _is_only_process() -> bool:
 
 
 def _robustify(model: object, rule: RuleLike | None, **options: Any) -> ddp.Robust | fsdp.Robust:
-    """Like robustify(), but it passes on any keyword, and so also the deprecated ones."""
+    """Like robustify(), but the function that it calls validates the keywords."""
     modules = modules_of(model)
     for module in modules:
         if adapter := _adapter_of(module):

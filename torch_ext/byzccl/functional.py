@@ -13,7 +13,6 @@ from typing_extensions import Unpack
 
 from byzccl._base.arguments import group_of, shortened
 from byzccl._collectives import all_reduce as collectives
-from byzccl._pickles import UnknownGroup
 from byzccl._rules.rule import RuleLike
 from byzccl._torch.c10d import resolve_group
 from byzccl._torch.compiler import is_recorded, keep_in_order
@@ -122,7 +121,7 @@ def _group_named(name: str) -> dist.ProcessGroup:
     try:
         return resolve_group(name)
     except RuntimeError:
-        raise UnknownGroup(f'there is no process group named "{shortened(name)}"') from None
+        raise InvalidArgument(f'there is no process group named "{shortened(name)}"') from None
 
 
 def _for_each_of_batch(

@@ -102,8 +102,6 @@ def test_keywords_of_another_function_are_a_type_error():
     ):
         with pytest.raises(TypeError, match="unexpected keyword argument 'momentum'"):
             call(momentum=0.9)
-    with pytest.raises(TypeError, match="unexpected keyword argument 'tamper'"):
-        byzccl.robustify(DistributedDataParallel(model()), tamper=None)
 
 
 def test_the_integrations_have_the_default_rule():

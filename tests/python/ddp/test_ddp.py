@@ -292,3 +292,13 @@ def test_teardown(rank, order, turn):
         dist.destroy_process_group()
     del ddp, robust
     return group is not None
+
+
+@on_ranks(3)
+def test_an_assigned_error_holds_until_the_next_step(rank):
+    ddp = model(broadcast_buffers=False)
+    robust = byzccl.ddp.robustify(ddp, "median")
+    robust.error = own = RuntimeError("the program's own")
+    assert robust.error is own
+    train(ddp, rank, 1)
+    assert robust.error is None

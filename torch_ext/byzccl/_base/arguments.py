@@ -12,7 +12,6 @@ import warnings
 import torch
 import torch.distributed as dist
 
-from byzccl._pickles import WrongType
 from byzccl.errors import InvalidArgument
 
 DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
@@ -42,7 +41,7 @@ def shortened(text: str) -> str:
 def tensor_of(value: object, name: str) -> torch.Tensor:
     """Returns `value` if it is a tensor, and raises InvalidArgument otherwise."""
     if not isinstance(value, torch.Tensor):
-        raise WrongType(f"{name} must be a torch.Tensor, got {type_name(value)}")
+        raise InvalidArgument(f"{name} must be a torch.Tensor, got {type_name(value)}")
     return value
 
 
@@ -65,7 +64,7 @@ def to_local(tensor: torch.Tensor) -> torch.Tensor:
 def text_of(value: object, name: str) -> str:
     """Returns `value` if it is printable ASCII text, and raises InvalidArgument otherwise."""
     if not isinstance(value, str):
-        raise WrongType(f"{name} must be text, got {type_name(value)}")
+        raise InvalidArgument(f"{name} must be text, got {type_name(value)}")
     if not value.isascii() or not value.isprintable():
         raise InvalidArgument(f"{name} must be printable ASCII text, got {shortened(ascii(value))}")
     return value
@@ -74,7 +73,7 @@ def text_of(value: object, name: str) -> str:
 def words_of(value: object, name: str) -> str:
     """Returns the text `value` with unencodable characters replaced. Raises InvalidArgument."""
     if not isinstance(value, str):
-        raise WrongType(f"{name} must be text, got {type_name(value)}")
+        raise InvalidArgument(f"{name} must be text, got {type_name(value)}")
     return value.encode(errors="replace").decode()
 
 
@@ -84,7 +83,7 @@ def integer_of(value: object, name: str, bits: int = 64) -> int:
         try:
             value = operator.index(value)  # type: ignore[arg-type]
         except (TypeError, ValueError, RuntimeError):
-            raise WrongType(f"{name} must be an integer, got {type_name(value)}") from None
+            raise InvalidArgument(f"{name} must be an integer, got {type_name(value)}") from None
     most = 1 << (bits - 1)
     if isinstance(value, int) and not -most <= value < most:
         raise InvalidArgument(f"{name} must be an integer of {bits} bits, got a larger one")

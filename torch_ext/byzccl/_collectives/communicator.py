@@ -81,8 +81,6 @@ class Communicator:
         chunk_bytes: int | None = CommunicatorOptions.chunk_bytes,
         *,
         device: torch.device | str = "cpu",
-        delay_ms: int = 0,
-        deceit: str = "none",
         **keywords: Unpack[CommunicatorKeywords],
     ) -> None:
         """Connects to the other ranks of the group. This is a collective operation.
@@ -93,15 +91,12 @@ class Communicator:
             group: None for the default group; the caller must be a member.
             device: the device of the tensors: either the CPU on all ranks, or a CUDA device on
                 every rank.
-            delay_ms: deprecated; use byzccl.attack.inject.
-            deceit: deprecated; use byzccl.attack.inject.
         """
         given = complete("Communicator", CommunicatorKeywords, keywords)
         options = CommunicatorOptions(algorithm, timeout, chunk_bytes=chunk_bytes, **given)
         group = group_of(group)
         timeout = resolve(options.timeout, group)
-        with injection.with_deprecated(delay_ms=delay_ms, deceit=deceit):
-            faults = injection.current()
+        faults = injection.current()
         name, members = self._members(group)
         store = _C.next_store(group, store_of(group), f"byzccl/{name}")
         rank, size, host = members.index(dist.get_rank(group)), len(members), store_host_of(group)

@@ -3,12 +3,10 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 
@@ -88,16 +86,3 @@ def inject(
         yield
     finally:
         _current.reset(token)
-
-
-def with_deprecated(**faults: Any) -> AbstractContextManager[None]:
-    """Adds the deprecated arguments `tamper`, `delay_ms` and `deceit` to the injected faults."""
-    given = {name: value for name, value in faults.items() if value != getattr(_NOTHING, name)}
-    if given:
-        names = ", ".join(f"{name}=" for name in given)
-        warnings.warn(
-            f"{names} is deprecated here: use `with byzccl.attack.inject({names}...)`",
-            DeprecationWarning,
-            stacklevel=3,
-        )
-    return inject(**vars(current()) | given)

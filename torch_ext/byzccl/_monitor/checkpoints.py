@@ -10,7 +10,7 @@ from typing import NamedTuple
 from byzccl import _C
 from byzccl._base.arguments import count_of, text_of, type_name
 from byzccl._base.user_input import user_path
-from byzccl._pickles import WrongType
+from byzccl.errors import InvalidArgument
 
 
 class Checkpoint(NamedTuple):
@@ -35,7 +35,7 @@ def _glob(pattern: str | None) -> bytes | None:
 def _paths(folder: object, log: object) -> tuple[Path, Path]:
     def path(name: str, value: object) -> Path:
         if not isinstance(value, (str, os.PathLike)):
-            raise WrongType(f"{name} must be a path, got {type_name(value)}")
+            raise InvalidArgument(f"{name} must be a path, got {type_name(value)}")
         return user_path(value)
 
     return path("folder", folder), path("log", log)

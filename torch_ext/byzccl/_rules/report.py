@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from byzccl import _C, _pickles
+from byzccl import _C
 
 _NO_NORMS = torch.empty(0, dtype=torch.float64, device="cpu")
 
@@ -179,7 +179,13 @@ class Report:
     """That ceiling, as a reach of the whole step. It is 0 without a recipe or a history filter."""
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__.update(_pickles.report_fields(state))
+        lacking_in_old_pickles = {
+            "fused": False,
+            "participating": tuple(range(state["n"])),
+            "healed": (),
+            "waits": torch.empty(0, dtype=torch.float64, device="cpu"),
+        }
+        self.__dict__.update(lacking_in_old_pickles | state)
 
     @property
     def excluded(self) -> tuple[int, ...]:

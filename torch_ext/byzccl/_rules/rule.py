@@ -13,7 +13,6 @@ from typing_extensions import Self
 
 from byzccl import _C
 from byzccl._base.arguments import text_of, type_name
-from byzccl._pickles import WrongType
 from byzccl._torch.compiler import constant_in_compiler
 from byzccl.errors import InvalidArgument
 
@@ -33,7 +32,7 @@ def _canonical(
     given = [(k, int(v) if k == "centered" and isinstance(v, bool) else v) for k, v in given]
     for key, value in given:
         if not isinstance(value, Real) or isinstance(value, bool):
-            raise WrongType(f"{name}: {key} must be a number, got {type_name(value)}")
+            raise InvalidArgument(f"{name}: {key} must be a number, got {type_name(value)}")
     try:
         term = f"{name}({','.join(f'{key}={value!s}' for key, value in given)})"
     except ValueError:  # an integer with more digits than Python converts to text

@@ -12,7 +12,6 @@ import torch
 from torch.utils.dlpack import from_dlpack
 
 from byzccl._base.arguments import dense_of, shortened, type_name
-from byzccl._pickles import WrongType
 from byzccl._torch.compiler import is_traced
 from byzccl.errors import InvalidArgument
 
@@ -296,7 +295,7 @@ def _tensor(given: object, name: str, wanted: str = _VECTOR) -> torch.Tensor:
         raise InvalidArgument(
             f"{name}: torch cannot read this {type_name(given)}: {shortened(str(error))}"
         ) from None
-    raise WrongType(f"{name} must be {wanted}, got {type_name(given)}")
+    raise InvalidArgument(f"{name} must be {wanted}, got {type_name(given)}")
 
 
 def _of_numpy(numpy: Any, array: Any, name: str) -> torch.Tensor:

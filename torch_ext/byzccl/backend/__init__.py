@@ -14,7 +14,6 @@ from byzccl import _C
 from byzccl._base.arguments import integer_of, text_of, type_name
 from byzccl._collectives import launch_order
 from byzccl._messages import warn_in_python
-from byzccl._pickles import WrongType
 from byzccl._rules.rule import RuleLike, core_rule
 from byzccl._torch import c10d
 from byzccl.errors import InvalidArgument
@@ -76,14 +75,16 @@ class Options(_C.BackendOptions):
             given["planned"] = False
         options = CommunicatorOptions(**given)
         if not isinstance(collectives, Iterable):
-            raise WrongType(f"collectives must be a list of names, got {type_name(collectives)}")
+            raise InvalidArgument(
+                f"collectives must be a list of names, got {type_name(collectives)}"
+            )
         names = list(map(str, collectives))
         if isinstance(collectives, str) or not set(names) <= set(COLLECTIVES):
             raise InvalidArgument(
                 f"collectives must be some of {', '.join(COLLECTIVES)}, got {collectives!r:.80}"
             )
         if not isinstance(assume_gradients, bool | None):
-            raise WrongType(
+            raise InvalidArgument(
                 f"assume_gradients must be True, False or None, got {type_name(assume_gradients)}"
             )
         self._is_auto, self._ranks_per_voter = rule == "auto", options.ranks_per_voter

@@ -17,7 +17,6 @@ from byzccl import _C
 from byzccl._base.operands import as_real
 from byzccl._collectives import capture, injection, jobs, launch_order
 from byzccl._collectives.communicator import Communicator
-from byzccl._collectives.injection import Tamper
 from byzccl._collectives.voters import MeshCommunicator, ranks
 from byzccl._monitor import coverage
 from byzccl._monitor.job import Job
@@ -108,7 +107,6 @@ class Robust(_robust.Robust):
         model: DistributedDataParallel,
         rule: RuleLike,
         communicator: Communicator,
-        tamper: Tamper | None = None,
         *,
         compress: torch.dtype | None = None,
         weights: float | None = StepOptions.weights,
@@ -128,8 +126,7 @@ class Robust(_robust.Robust):
         self.communicator = communicator
         self._compress = compress
         self._assigned_error: tuple[int, BaseException | None] | None = None
-        with injection.with_deprecated(tamper=tamper):
-            tamper = injection.current().tamper
+        tamper = injection.current().tamper
         self._tampers = tamper is not None
         self._split: _tensor_parallel.TensorParallel | None = None
         self._has_momentum = step.momentum > 0

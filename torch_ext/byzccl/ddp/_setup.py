@@ -9,9 +9,8 @@ from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import Unpack
 
 from byzccl import _C
-from byzccl._collectives import injection, jobs
+from byzccl._collectives import jobs
 from byzccl._collectives.communicator import Communicator
-from byzccl._collectives.injection import Tamper
 from byzccl._collectives.voters import MeshCommunicator
 from byzccl._monitor import coverage
 from byzccl._monitor.probe import prober
@@ -31,10 +30,6 @@ from byzccl.options import DdpKeywords, compressed_dtype, shows
 def robustify(
     model: DistributedDataParallel | object,
     rule: RuleLike | None = None,
-    *,
-    tamper: Tamper | None = None,
-    delay_ms: int = 0,
-    deceit: str = "none",
     **keywords: Unpack[DdpKeywords],
 ) -> Robust:
     """Replaces the mean of `model`'s gradients by the robust aggregate of `rule`.
@@ -44,8 +39,7 @@ def robustify(
     `model` is a DistributedDataParallel, or a module or object that holds exactly one, such as
     torch.compile(ddp) or a trainer. Call this once, on every rank of the model's group, before the
     first backward pass. If `model` has trainable parameters that no rule guards, now or later, the
-    next step logs a warning that names them. To try an adversary, use byzccl.attack.inject;
-    `tamper`, `delay_ms` and `deceit` are deprecated forms of it.
+    next step logs a warning that names them. To try an adversary, use byzccl.attack.inject.
 
     With tensor parallelism, call it on all ranks of the mesh, before the first forward pass. The
     ranks of a replica then share one vote, and parameters that are not sharded count as copies.
@@ -116,13 +110,11 @@ def robustify(
     robust_buffers = bool(step.robust_buffers) or _buffers.are_robust_by_default(ddp, options, step)
     if step.survive:
         check_survival(ddp, core_rule(rule), robust_buffers)
-    with injection.with_deprecated(tamper=tamper, delay_ms=delay_ms, deceit=deceit):
-        faults = injection.current()
-        if split is None:
-            communicator = Communicator(group, device=device, **vars(options))
-        else:
-            options = replace(options._for_group(group), parts=split.layout.ranks.size(1))
-            communicator = MeshCommunicator(split.layout.ranks, device, options)
+    if split is None:
+        communicator = Communicator(group, device=device, **vars(options))
+    else:
+        options = replace(options._for_group(group), parts=split.layout.ranks.size(1))
+        communicator = MeshCommunicator(split.layout.ranks, device, options)
     # The size of a node is known only now.
     arguments["ranks_per_voter"] = communicator.ranks_per_voter
     rule = (chosen := setting.choose(arguments, group.size(), device)).rule
@@ -132,25 +124,24 @@ def robustify(
     of_buffers = per_rank_communicator(communicator, group) if robust_buffers else None
     release(ddp)
     _buffers.detach(ddp)
-    with injection.inject(**vars(faults)):
-        robust = Robust(
-            ddp,
-            rule,
-            communicator,
-            compress=compressed_dtype(step.compress),
-            weights=step.weights,
-            participating=step.participating,
-            weight_cap=step.weight_cap,
-            momentum=step.momentum,
-            enforce=step.enforce,
-            against=step.against,
-            history=step.history,
-            history_seed=step.history_seed,
-            discard_non_finite=step.discard_non_finite,
-            ceiling=step.ceiling,
-            _checks_result=step._checks_result,
-            _is_recipe=step._is_recipe,
-        )
+    robust = Robust(
+        ddp,
+        rule,
+        communicator,
+        compress=compressed_dtype(step.compress),
+        weights=step.weights,
+        participating=step.participating,
+        weight_cap=step.weight_cap,
+        momentum=step.momentum,
+        enforce=step.enforce,
+        against=step.against,
+        history=step.history,
+        history_seed=step.history_seed,
+        discard_non_finite=step.discard_non_finite,
+        ceiling=step.ceiling,
+        _checks_result=step._checks_result,
+        _is_recipe=step._is_recipe,
+    )
     setting.announce(chosen, robust.watch.voters)
     robust._configure(arguments)
     if split is not None:

@@ -18,7 +18,6 @@ from byzccl._monitor.model import WeakModel
 from byzccl._monitor.probe import prober
 from byzccl._monitor.probe.survey import Layout
 from byzccl._monitor.replicas.replica_guard import ReplicaGuard
-from byzccl._pickles import WrongType
 from byzccl._rules.rule import RuleLike
 from byzccl._torch import fsdp
 from byzccl._torch.autograd import is_in_backward
@@ -203,7 +202,7 @@ def robustify(
     arguments = setting.arguments_of(rule, FsdpKeywords, keywords)
     probes = prober.settings_of(arguments)
     if mesh is not None and not isinstance(mesh, DeviceMesh):
-        raise WrongType(f"mesh must be a DeviceMesh or None, got {type_name(mesh)}")
+        raise InvalidArgument(f"mesh must be a DeviceMesh or None, got {type_name(mesh)}")
     groups = groups_of(model)
     if not groups:
         raise InvalidArgument("nothing in the model has parameters under fully_shard")

@@ -24,7 +24,6 @@ from byzccl._base.arguments import type_name
 from byzccl._collectives.communicator import Communicator
 from byzccl._collectives.zero_padding import clear_padding
 from byzccl._monitor import coverage
-from byzccl._pickles import WrongType
 from byzccl._rules.rule import RuleLike
 from byzccl._torch.requirements import require
 from byzccl._torch.tensors import copy_all
@@ -345,7 +344,7 @@ def robustify(
     """
     arguments = setting.arguments_of(rule, TrainingKeywords, keywords, "DeepSpeed")
     if not isinstance(engine, deepspeed.DeepSpeedEngine):
-        raise WrongType(f"engine must be a DeepSpeedEngine, got {type_name(engine)}")
+        raise InvalidArgument(f"engine must be a DeepSpeedEngine, got {type_name(engine)}")
     if not deepspeed.__version__.startswith(_VERSION):
         raise refusals.unsupported(
             f"byzccl knows where DeepSpeed {_VERSION}x sums gradients, but this is DeepSpeed "

@@ -20,7 +20,6 @@ from byzccl import fsdp
 from byzccl._base.arguments import type_name
 from byzccl._collectives import launch_order
 from byzccl._monitor import coverage
-from byzccl._pickles import WrongType
 from byzccl._rules.rule import RuleLike
 from byzccl._training import refusals, setting
 from byzccl.errors import Error, InvalidArgument
@@ -218,7 +217,7 @@ def robustify(
     arguments = setting.arguments_of(rule, TrainingKeywords, keywords, "Megatron-Core")
     if not isinstance(model, DistributedDataParallel):
         said = f"model must be Megatron-Core's DistributedDataParallel, got {type_name(model)}"
-        raise WrongType(str(refusals.unsupported(said)))
+        raise InvalidArgument(str(refusals.unsupported(said)))
     if megatron.core.__version__ != _VERSION:
         raise refusals.unsupported(
             f"byzccl knows where Megatron-Core {_VERSION} reduces gradients, but this is "

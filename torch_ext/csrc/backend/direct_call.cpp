@@ -207,8 +207,8 @@ GroupPointer group_named(std::string_view name) {
     return c10d::resolve_process_group(std::string(name));
   } catch (const c10::Error&) {
     constexpr std::size_t kShown = 80;
-    throw UnknownGroup(concat("there is no process group named \"", name.substr(0, kShown),
-                              "\"; in C++, name one with c10d::register_process_group()"));
+    throw InvalidArgument(concat("there is no process group named \"", name.substr(0, kShown),
+                                 "\"; in C++, name one with c10d::register_process_group()"));
   }
 }
 

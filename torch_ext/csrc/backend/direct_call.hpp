@@ -65,12 +65,7 @@ class DirectHost {
   static void use(const DirectHost& host);
 };
 
-class UnknownGroup : public InvalidArgument {
- public:
-  using InvalidArgument::InvalidArgument;
-};
-
-/// @throws UnknownGroup
+/// @throws InvalidArgument if no process group has that name
 c10::intrusive_ptr<c10d::ProcessGroup> group_named(std::string_view name);
 
 class DirectCall {

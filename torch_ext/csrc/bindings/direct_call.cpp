@@ -89,9 +89,6 @@ class PythonHost final : public DirectHost {
     const py::gil_scoped_acquire gil;
     try {
       throw;
-    } catch (const UnknownGroup& error) {
-      const py::object type = py::module_::import("byzccl._pickles").attr("UnknownGroup");
-      py::set_error(type, decoded(error.what()));
     } catch (const Error&) {
       translate(std::current_exception());
     }

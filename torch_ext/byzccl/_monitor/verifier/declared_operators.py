@@ -10,7 +10,6 @@ import torch
 
 from byzccl import _C
 from byzccl._base.arguments import text_of
-from byzccl._pickles import WrongType
 from byzccl._torch.compiler import use_dispatcher
 from byzccl._torch.custom_operators import outputs_of
 from byzccl.errors import InvalidArgument
@@ -35,7 +34,7 @@ def declare_pure(name: str, *, exempt: Collection[int | str] = ()) -> None:
         raise InvalidArgument(f'name must be a registered operator, as "mylib::op", got {name!r}')
     is_list = isinstance(exempt, Collection) and not isinstance(exempt, (str, bytes))
     if not is_list or any(type(each) not in (int, str) for each in exempt):
-        raise WrongType(f"exempt must be a list of positions and names, got {exempt!r}")
+        raise InvalidArgument(f"exempt must be a list of positions and names, got {exempt!r}")
     packet = getattr(getattr(torch.ops, parts[1]), parts[2])
     if exempt and not set(exempt) < set(outputs := outputs_of(packet)):
         raise InvalidArgument(

@@ -50,7 +50,6 @@ from byzccl._monitor.verifier.stalls import ObservedStalls
 from byzccl._monitor.verifier.steps import StepEnd, Steps
 from byzccl._monitor.verifier.updates import Updates
 from byzccl._monitor.verifier.verified import Verified
-from byzccl._pickles import WrongType
 from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.c10d import store_of
 from byzccl._torch.compiler import check_callbacks, outside_compiler
@@ -114,9 +113,9 @@ def verify(
             the optimizers' parameters, so a program without an optimizer needs it for clean steps.
     """
     if model is not None and not isinstance(model, torch.nn.Module):
-        raise WrongType(f"model must be a torch.nn.Module or None, got {type_name(model)}")
+        raise InvalidArgument(f"model must be a torch.nn.Module or None, got {type_name(model)}")
     if log is not None and not isinstance(log, (str, os.PathLike)):
-        raise WrongType(f"log must be a path or None, got {type_name(log)}")
+        raise InvalidArgument(f"log must be a path or None, got {type_name(log)}")
     every = None if every is None else steps_of(every, "every")
     settings = settings_of({
         "verify_every": every, "log": log, "exclude_file": exclude_file,
@@ -250,7 +249,7 @@ class Verifier:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a state_dict() of any number of ranks, on every rank. Raises InvalidArgument."""
         if not isinstance(state, Mapping):
-            raise WrongType(f"state must be a dict, got {type_name(state)}")
+            raise InvalidArgument(f"state must be a dict, got {type_name(state)}")
         step = count_of(state.get("step"), "step")
         self._monitor.load_state_dict(state, step)
         self._steps.restart(step)

@@ -14,7 +14,6 @@ from byzccl._messages import warn_in_python
 from byzccl._monitor.watch.rank_watch import Watch
 from byzccl._monitor.watch.rule_traits import blindness, measures_ranks
 from byzccl._monitor.watch.suspicion import Limits, RankRecord
-from byzccl._pickles import WrongType
 from byzccl.errors import InvalidArgument
 
 
@@ -80,9 +79,9 @@ def watch(
     `enforce=False`.
     """
     if not isinstance(getattr(robust, "watch", None), Watch):
-        raise WrongType(f"robust must be the result of robustify, got {type_name(robust)}")
+        raise InvalidArgument(f"robust must be the result of robustify, got {type_name(robust)}")
     if log is not None and not isinstance(log, (str, os.PathLike)):
-        raise WrongType(f"log must be a path or None, got {type_name(log)}")
+        raise InvalidArgument(f"log must be a path or None, got {type_name(log)}")
     current = robust.watch
     limits = _limits(current.limits, threshold, k, m)
     every = current._measure_every
@@ -98,7 +97,7 @@ def watch(
         raise InvalidArgument(f'on_exceed="warn" needs the policy "warn", got {policy!r}')
     _C.check_training(enforces=robust.enforce, ignores_suspects=policy == "ignore")
     if on_suspect is not None and not callable(on_suspect):
-        raise WrongType(f"on_suspect must be callable, got {type_name(on_suspect)}")
+        raise InvalidArgument(f"on_suspect must be callable, got {type_name(on_suspect)}")
     acts = policy != "warn" or on_exceed == "raise"
     _C.check_training(has_subgroups=current.voters.subgroups > 1, watch_acts=acts)
     if current._job.is_replayed:
@@ -120,7 +119,7 @@ def _limits(old: Limits, threshold: float | None, k: int | None, m: int | None) 
     try:
         threshold = old.threshold if threshold is None else float(threshold)
     except (TypeError, ValueError, OverflowError, RuntimeError):
-        raise WrongType(f"threshold must be a float, got {type_name(threshold)}") from None
+        raise InvalidArgument(f"threshold must be a float, got {type_name(threshold)}") from None
     k, m = old.k if k is None else k, old.m if m is None else m
     limits = Limits(threshold, integer_of(k, "k"), integer_of(m, "m"))
     _C.check_limits(limits)

@@ -9,7 +9,6 @@ import gc
 import torch
 
 from byzccl._base.arguments import type_name
-from byzccl._pickles import WrongType
 from byzccl._torch.autograd import is_in_backward
 from byzccl.errors import InvalidArgument
 
@@ -20,7 +19,9 @@ _MAX_COUNTS = 64
 class Counts:
     def __init__(self, model: torch.nn.Module | None) -> None:
         if model is not None and not isinstance(model, torch.nn.Module):
-            raise WrongType(f"model must be a torch.nn.Module or None, got {type_name(model)}")
+            raise InvalidArgument(
+                f"model must be a torch.nn.Module or None, got {type_name(model)}"
+            )
         self._model = model
 
     def is_count(self, tensor: torch.Tensor, is_sum: bool) -> bool:
