@@ -3,7 +3,7 @@ cmake_minimum_required(VERSION 3.25)
 project(cpp_loop LANGUAGES CXX)
 
 if(NOT TARGET byzccl::torch)  # byzccl's own tests include this project.
-  find_package(byzccl 0.8 REQUIRED COMPONENTS torch)
+  find_package(byzccl 0.9 REQUIRED COMPONENTS torch)
 endif()
 find_package(ZLIB REQUIRED)  # The pictures come in compressed files.
 
