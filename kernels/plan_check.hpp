@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // The kernels with which ranks check that they have launched the same plan, and the memory through
-// which these kernels report to the host (docs/internals/gpu_protocol.md).
+// which these kernels report to the host (csrc/communicator/planned_executor.cpp).
 
 #pragma once
 

@@ -1,6 +1,9 @@
 // SPDX-License-Identifier: MIT
-// Roofline bounds (floors): the least that each step must read, write and compute. See
-// docs/internals/architecture.md.
+// Roofline bounds (floors): the least that each step must read, write and compute.
+//
+// The goal of the CUDA kernels is 85 % of the bound for n <= 16, and 60 % up to n = 64. Their
+// design rests on generated code and on instruction counts (python -m benchmarks instructions), and
+// not on measurements.
 
 #pragma once
 

@@ -1,4 +1,22 @@
 // SPDX-License-Identifier: MIT
+// Each add() and finish() has a header, with these exceptions:
+//
+// - A single call marks its add() as including the finish(). A ring of messages does not, because a
+//   rank could then finish alone when another dies.
+// - If all first headers have the same hash of Ballot::layout, and the rule decides over all
+//   buckets, the later buckets need none. The echoes cover the hash, and every size comes from a
+//   rank's own layout. So a rank that announces another layout only makes its peers agree on each
+//   bucket.
+// - The calls of a series share one (call_series.hpp), and a planned call has none
+//   (call_plans.hpp).
+//
+// None of these changes a bit of the result. On a device, the hosts finish the headers and echoes
+// before they enqueue anything, because enqueued work cannot be withdrawn.
+//
+// Without a header, no message shows which rank has stalled between two buckets on a device, and a
+// death there may take the timeout to show. With `survive` on GPUs, the DDP hook therefore keeps a
+// header for each bucket.
+
 #include "csrc/communicator/call_agreement.hpp"
 
 #include <algorithm>

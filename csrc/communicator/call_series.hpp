@@ -1,7 +1,16 @@
 // SPDX-License-Identifier: MIT
 // A series of single calls on devices, such as the reduce-scatters of one backward pass of FSDP2.
-// The header of the first call announces all of them, and only the last has a header again
-// (docs/internals/collectives.md, "A series of calls").
+// The header of the first call announces all of them. The last call has a header again, so that a
+// mismatch or a dead rank raises an error from the backward pass.
+//
+// A rank whose next call is not the announced one departs from the series:
+//
+// 1. It records that in the store. It then runs the announced call on zeros, because its peers may
+//    have launched that.
+// 2. It waits for its device. All ranks have then made their choice, which it reads from the store.
+// 3. If all have departed, the series ends, and they exchange headers for the real call. Otherwise
+//    its call fails with a MismatchError, and it refuses the last call, so that all ranks get one.
+//    The communicator stays usable.
 
 #pragma once
 

@@ -1,4 +1,19 @@
 // SPDX-License-Identifier: MIT
+// Ranks that share a device would have to run concurrently, which CUDA does not guarantee, so a
+// communicator does not fuse for them. Tests that do need few blocks, preloaded kernels and
+// CUDA_DEVICE_MAX_CONNECTIONS=32.
+//
+// Peers share memory through CUDA IPC. NCCL's symmetric windows would also reach other hosts of one
+// NVLink domain, but they cannot be tested without GPUs.
+//
+// These cases use messages (fuses() in kernels/fused/fused_memory.hpp has the limits):
+//
+// - `aksel`, and rules with distances after `bucketing`. Sorting or forming the buckets needs
+//   registers that the sums of the distances already use.
+// - `clip` and `arc`. The distances depend on the norms of whole vectors, so they cannot be summed
+//   as the data arrives.
+// - Unequal weights, and ranks that do not participate. The kernels assume that rank i is row i.
+
 #include "csrc/communicator/fusing.hpp"
 
 #include <algorithm>

@@ -4,6 +4,24 @@
 //
 // While the device is stalled, any call of CUDA may block until NCCL is aborted. The watching
 // thread therefore makes none before the abort, and a third thread queries the events for it.
+//
+// A plan's key is the rank's header without the step and the weight, and the plan of the bucket
+// before. Every add() and finish() enqueues these parts:
+//
+// 1. The check, in which the ranks compare their plan numbers, 0 for a call without one
+//    (plan_check.hpp). It follows the sum of the bucket before on the same NCCL communicator,
+//    because a second one would take memory, and the kernels of the two could deadlock.
+// 2. The reduction, with the plan's headers, or with new ones if all numbers are 0.
+// 3. After the last bucket, the completion check and a kernel that writes NaN after a failure. Each
+//    group of FSDP2 keeps its own, because FSDP2 accumulates or offloads the result at once, and
+//    runs hooks that may step the optimizer.
+//
+// The kernels write their progress to pinned memory, so the timeout covers the replays of graphs
+// too. Calls and replays wait for each other through one event, as in NCCL.
+//
+// An abort ends NCCL's proxy thread, whose queue then never drains. Across nodes, replays after a
+// failure therefore give NaN only until that queue is full, and then hang (NCCL 2.28.9,
+// src/proxy.cc).
 
 #include <deque>
 #include <optional>

@@ -1,6 +1,14 @@
 // SPDX-License-Identifier: MIT
 // The headers that stand for several ranks if the voters are divided into subgroups. Each is a
 // refusal if those ranks disagree or their votes are invalid, because no other rank can see that.
+//
+// Headers go to the ranks of a voter, then along its subgroup's column, and then along its row,
+// which has a rank of every subgroup (byzccl/subgroups.hpp). Each subgroup decides from its own
+// sketches, but all use the same seed, so that the sketches add up in the one check of the sum.
+//
+// Ranks may act alike only on what all of them know, which is that check and the results of
+// verification. A suspect is known only to its subgroup, so it must change neither the monitor's
+// record nor the schedule of checks.
 
 #pragma once
 

@@ -1,4 +1,19 @@
 // SPDX-License-Identifier: MIT
+// A rank whose wait fails keeps its connections open, and does the following:
+//
+// 1. It writes a fault report to the store (fault_report.hpp).
+// 2. It reads the other reports for a grace period, or until no further one could change the
+//    outcome. Ranks that have not failed answer from a thread (failure_watch.hpp). A live rank that
+//    cannot answer in that time counts as stopped.
+// 3. It decides whom to blame, and writes that verdict unless one exists. The first one stands, and
+//    every rank throws it and aborts its transport. Reports that are written later cannot make a
+//    rank that has answered look late.
+// 4. It contests a verdict that contradicts its own observations (verdict.hpp). It then blames what
+//    the reports indicate, and never itself.
+//
+// An ordinary exchange ends without a commit, so one rank may finish a call that fails on another.
+// csrc/recovery/survival.hpp adds the commit.
+
 #include "csrc/faults/faults.hpp"
 
 #include <algorithm>

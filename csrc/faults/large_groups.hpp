@@ -1,6 +1,11 @@
 // SPDX-License-Identifier: MIT
 // Bounds the store's load while a large group agrees on a failure. A few elected ranks read all
 // statements, and the others check the verdict against the witnesses that its author has cited.
+//
+// A rank that contests the verdict blames only ranks whose statements it has read. The timeout
+// should be at least twice the time to the verdict, or ranks that wait for a failed rank may look
+// like a cycle. With integrity checks no rank may rely on a reader, so every rank reads all
+// statements, except after a failure of the rendezvous.
 
 #pragma once
 

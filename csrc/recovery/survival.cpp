@@ -1,4 +1,12 @@
 // SPDX-License-Identifier: MIT
+// If the verdict blames nobody, but NCCL has reported a network error or two ranks have lost each
+// other, all ranks reconnect. They stop if that happens twice in one exchange, or while they
+// reconnect.
+//
+// On a device, the survivors create a new NCCL communicator. ncclCommShrink would not help: with
+// NCCL_SHRINK_ABORT it reuses no connections, can return the old communicator's error, and waits
+// for the device without a timeout.
+
 #include "csrc/recovery/survival.hpp"
 
 #include <algorithm>

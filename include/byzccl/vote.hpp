@@ -75,7 +75,7 @@ struct Ballot {
   /// The buckets that an Exchange will get, in order, if they are known. Other buckets are then a
   /// usage error. If all ranks announce the same, they may agree on them and verify them together.
   /// For a reduce_scatter on a device, or a single call with `parts`, it predicts this call and the
-  /// next ones, which then share the first one's header and votes (docs/internals/collectives.md).
+  /// next ones, which then share the first one's header and votes.
   /// Other single calls ignore it, and results do not depend on it otherwise.
   std::vector<BucketShape> layout = {};
   /// If true, a reduce_scatter may overwrite all of its input. With `Algorithm::kSketched` on a

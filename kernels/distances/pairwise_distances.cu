@@ -1,5 +1,10 @@
 // SPDX-License-Identifier: MIT
 // The distance passes, which reduce strips to partial sums and those to one sum per shard.
+//
+// On an H200 they should become compute-bound near n = 30 in float32 and n = 15 in bfloat16. At 32
+// and 64 rows of float32, a shard of a 25 MB bucket has only 191 or 96 blocks, which leave an
+// H100's SMs idle for about a quarter of the time. Narrower strips would repeat the final sums more
+// often, and change the bits of D.
 
 #include <utility>
 

@@ -1,5 +1,23 @@
 // SPDX-License-Identifier: MIT
 // Validates a fused call, derives the arguments of its kernels, and launches them in sequence.
+//
+// For d elements of s bytes and P pairs of ranks, each rank has these costs:
+//
+//              bytes moved                 extra memory             barriers between ranks
+//   sharded    2 (n-1)/n d s + 8 P (n-1)   d s, only for distances  3, or 2 without distances
+//   ring       (n-1) d s                   n d s                    credits between neighbours
+//   one-shot   (n-1) d s                   n d s                    1
+//
+// Sums are followed by a barrier, rather than sent with inline flags as in NCCL, so that only one
+// thread for each peer needs a timeout. In a ring every rank computes all of D. Gathering rows of D
+// would be cheaper, but would let a malicious rank choose the selection.
+//
+// Launches that wait are cooperative, use the remote memory synchronization domain, and have at
+// most as many blocks as the smallest device has multiprocessors. The kernels locate data by
+// integer divisions, because each alternative spills registers and the links should still dominate.
+//
+// At a latency of 1 microsecond, 450 GB/s of NVLink need 0.45 MB in flight, and a ring has 2 MiB.
+// test_machine_code.py checks its loads and its one fence for each chunk.
 
 #include <algorithm>
 #include <byzccl/error.hpp>

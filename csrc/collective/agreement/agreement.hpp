@@ -1,6 +1,15 @@
 // SPDX-License-Identifier: MIT
 // The header exchange: before any payload is sent, every rank learns what the others are about to
 // do.
+//
+// A header travels apart from the payload, because Gloo cannot cancel a receive: vectors of
+// different lengths would otherwise destroy the communicator. Once the headers match, each rank
+// knows the size of every message locally. After a mismatch, all ranks skip the rest of the
+// exchange and continue after the largest step that was sent.
+//
+// A rank with invalid arguments still sends a header, with the reason, so that nobody waits for it.
+// A rank that does not participate still owns a shard and sends its vector, which is ignored. An
+// invalid magic, sender, enumeration, step or text is a protocol violation, and not a mismatch.
 
 #pragma once
 

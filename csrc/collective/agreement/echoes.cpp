@@ -1,4 +1,14 @@
 // SPDX-License-Identifier: MIT
+// Two honest ranks can learn only from each other what a third one has sent, so the 2 n (n-1)
+// headers and echoes are the minimum. Accounts are compared byte for byte, so no hash can collide.
+//
+// A peer whose account misstates its own header is blamed. If the accounts of a third rank's header
+// differ, that rank is blamed with those that contradict this one, and the finding with the fewest
+// ranks wins. So one liar cannot have an honest rank blamed alone.
+//
+// The magic, the version, the size of a header, echoes and accounts must keep their layout in every
+// version, so that different versions can agree that they differ.
+
 #include "csrc/collective/agreement/echoes.hpp"
 
 #include <algorithm>
@@ -6,8 +16,8 @@
 #include <cstring>
 #include <map>
 
-#include "csrc/collective/agreement/differences.hpp"
 #include "csrc/base/rank_lists.hpp"
+#include "csrc/collective/agreement/differences.hpp"
 
 namespace byzccl::collective {
 namespace {

@@ -1,5 +1,8 @@
 // SPDX-License-Identifier: MIT
 // Gathers the headers of ranks that are connected only along the rows and columns of a mesh.
+//
+// With p parts of n vectors, a rank then has p + n - 2 peers. A relay could lie about a header, so
+// only `sketched` without integrity checks is connected in this way.
 
 #pragma once
 

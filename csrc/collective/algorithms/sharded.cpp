@@ -22,6 +22,13 @@
 // A history filter runs 2 to 4 for itself first, and may leave the rule fewer vectors.
 // If the ranks have agreed on all buckets at once, 1 runs for several of them at a time, and their
 // messages are verified as a Batch, whose receipts are those of 3. A repair then repeats 2.
+//
+// All messages of a bucket are posted at once. Pacing them would be slightly faster, but a rank
+// that waits for a dead peer would then stall others and look dead itself. Buffers are reused,
+// because on the CPU a fresh page costs more than sending its contents.
+//
+// benchmarks/cases/wire_bytes.py has the exact bytes of each step, and compares them with what TCP
+// carries.
 
 #include <algorithm>
 #include <deque>

@@ -22,6 +22,14 @@
 // On the host, the next bucket's summaries are exchanged during this bucket's sum, and the sum's
 // last messages stay in flight while the next one starts. The sum is also checked during the next
 // one. That hides the latency of the links.
+//
+// A weight of 0 contributes zeros, even if the bucket holds NaN. The result has the same bits on
+// all ranks. On the CPU they depend only on the inputs, n, the nodes, the buckets and
+// `sketch_seed`.
+//
+// If the transport applies the weight of a reduce-scatter, the weight is rounded to the dtype, as
+// the factor of ncclAvg is. Since 0 times NaN is NaN, the decision then clears a vector that is
+// excluded and not finite. It works on a copy unless the caller discards its input.
 
 #include <algorithm>
 #include <byzccl/rules/sketch.hpp>

@@ -1,4 +1,8 @@
 // SPDX-License-Identifier: MIT
+// One draw covers all shards, and an audit moves about half of the bytes of the call. If a drawn
+// audit and one of the witnesses fall into the same call, the witnesses fetch the columns
+// beforehand and keep their checksums, because the first audit reveals the keys.
+
 #include "csrc/collective/checks/audits.hpp"
 
 #include <algorithm>

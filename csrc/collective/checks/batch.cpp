@@ -1,4 +1,7 @@
 // SPDX-License-Identifier: MIT
+// An owner measures its shards as they arrive, before their checksum has. After a mismatch it gets
+// all shards of that link again, and measures again.
+
 #include "csrc/collective/checks/batch.hpp"
 
 #include <map>

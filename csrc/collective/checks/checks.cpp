@@ -1,4 +1,13 @@
 // SPDX-License-Identifier: MIT
+// After the last attempt the call fails. Dropping the sender's vector instead would not help,
+// because the same link carries its shard of the result.
+//
+// Direct messages use a public seed, because their checksums only guard against faults. A checksum
+// covers the step, the message, the sender and the sender's nonce, so that neither a message nor a
+// receipt can be replayed. Under `sketched`, a `sketch_seed` takes the place of the nonce.
+// Checksums then do not detect the corresponding message of another communicator or run with the
+// same seed.
+
 #include "csrc/collective/checks/checks.hpp"
 
 #include <algorithm>

@@ -1,4 +1,22 @@
 // SPDX-License-Identifier: MIT
+// With audits, a healthy step of DDP takes six rounds, in each of which every host sends a small
+// message to every other and waits for theirs. rounds_test and nccl_rounds_test count them. The
+// rows without a number move between the devices, if there are any.
+//
+//   1, 2  the header and its echo
+//         the shards of all buckets, followed by one checksum for each link
+//         the owner's distances, its record of the histories, and its status
+//   3     the receipt of both, a hash of each rank's broadcasts, and the witness's seed
+//         the results; in a reduce-scatter, followed by their checksum
+//   4     the commitment, and the projections for the witness
+//   5     the checksums of the result, and the witness's doubt
+//   6     the receipt, whether the rank has seen a difference or a doubt, and its revealed numbers
+//
+// An audit adds eleven rounds, and each further set of sums one. Until the ranks can agree on all
+// buckets at once, each bucket takes four.
+//
+// With parts or voters, each group of counterparts compares, repairs and audits on its own.
+
 #include "csrc/collective/checks/comparison.hpp"
 
 #include <algorithm>
@@ -8,9 +26,9 @@
 #include <set>
 #include <string>
 
+#include "csrc/base/rank_lists.hpp"
 #include "csrc/collective/agreement/echoes.hpp"
 #include "csrc/faults/ranks.hpp"
-#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl::collective {
 

@@ -1,6 +1,34 @@
 // SPDX-License-Identifier: MIT
 // Checks the results of an exchange after any algorithm, and discards harmful ones on all ranks
 // alike (Ballot::checks_result). rules/result_check.hpp has the record and the verdict.
+//
+// The check needs neither a copy of the gradient nor a wait of the host. The records of all ranks
+// are added up, and their total shows the following:
+//
+//   token     a new number in each check           the sum has arrived, and no rank has aborted
+//   results   a checksum, in a slot for each rank  the replicas are bitwise identical
+//   decision  the same of distances and weights    all ranks have decided from the same data
+//   evidence  for each bucket                      the sketch of the error
+//
+// A rank's evidence is its weighted sketch, less the sketch of its share of the result. It accounts
+// only for its own term and its own share, so one form serves all-reduces, reduce-scatters, parts
+// and voters.
+//
+// A rank that misread the total would split the replicas. NCCL adds the records on their way, so
+// they cannot have a checksum, and travel as three copies instead. Any damage within one copy is
+// outvoted, and a run of bytes that reaches the same value in two copies must cross a token. If no
+// two copies agree, the rank fails, and the others do so in the same exchange or the next.
+//
+// A discarded step must lose all its buckets, so no result may be used before the last one is
+// checked. Without Ballot::checks_result, a harmful result fails the call. The hosts of GPUs learn
+// of that at different points of their programs, so the communicator cannot go on.
+//
+// Let A be the sum of the norms of a bucket's weighted terms, and u the unit roundoff. In any order
+// of n - 1 additions, with a rounded weight and product, the error is at most about (n + 2) u A.
+// With voters, that holds inside the voter and again among the voters. rules::relative_limit()
+// follows from this bound. An error is harmful only beyond about A, far above rounding, because no
+// GPU has run the check yet. A sum is not tested if a term with a weight is not finite, or if an
+// overflow explains it. The checksums are compared in both cases.
 
 #pragma once
 

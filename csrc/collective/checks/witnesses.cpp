@@ -1,4 +1,8 @@
 // SPDX-License-Identifier: MIT
+// r is uniform, and no vector of signs, which would miss an equal change in two columns half of the
+// time. A rule that needs the previous output has no witnesses, because that output is not
+// projected. Lies within the limits of a witness, and collusion, are left to the random audits.
+
 #include "csrc/collective/checks/witnesses.hpp"
 
 #include <algorithm>

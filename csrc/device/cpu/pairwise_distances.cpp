@@ -1,4 +1,23 @@
 // SPDX-License-Identifier: MIT
+// Each kind of processor sums a tile in its own way, so D differs between kinds in the last bits:
+//
+//   kind          parallel sums of float32, float64   rounds a square before adding it
+//   AVX3          16, 8                               no
+//   AVX2          8, 4                                no
+//   SSE4          4, 2                                yes
+//   SCALAR        1, 1                                yes
+//   NEON          4, 2                                no
+//
+// With L parallel sums, column c of a tile goes to sum c mod L. In bfloat16, two adjacent columns
+// share a sum. Newer versions of Highway add names such as AVX3_ZEN4, which give the bits of their
+// base kind, although ranks compare kinds by name. tests/cuda/golden_bits.txt has the bits of GPUs.
+//
+// Everything else is the same on all processors, apart from the sign of a zero and the sign and
+// payload of a NaN. That requires no floating-point atomics and no fast-math anywhere.
+//
+// `clip` and `arc` need a separate pass for the norms. Deriving the scaled distances from the
+// unscaled ones would cancel the digits that decide.
+
 #include "csrc/device/cpu/pairwise_distances.hpp"
 
 #include <algorithm>

@@ -1,4 +1,7 @@
 // SPDX-License-Identifier: MIT
+// The kernels use no streaming stores, which gain nothing measurable and evict the result before
+// its next reader.
+
 #include "csrc/device/cpu/weighted_sum.hpp"
 
 #include <algorithm>

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: MIT
 // The part of Highway's interface that the CPU kernels use, for a build without that library. A
 // vector is one plain number, so the results are those of the kind `cpu SCALAR`
-// (docs/internals/numerics.md). cmake/Highway.cmake makes Highway's headers include this file.
+// (pairwise_distances.cpp). cmake/Highway.cmake makes Highway's headers include this file.
 
 #pragma once
 

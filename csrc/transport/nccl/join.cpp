@@ -2,6 +2,14 @@
 // The rendezvous in which ranks create a common NCCL communicator, and the work that it does ahead
 // of the first reduction. That reduction usually runs in a backward pass, when device memory is
 // scarcest and other NCCL communicators are busy.
+//
+// 1. The transport loads all kernels, because a first launch can wait for the whole device.
+// 2. It tests the fused kernels before it chooses the channels. If they pass, it connects no pairs.
+// 3. Otherwise it connects the ranks that its options need, and runs its collectives once, because
+//    NCCL allocates on first use and cannot reclaim torch's cache.
+//
+// NCCL's own threads do not use CUDA's relaxed capture mode, so creating or closing a communicator
+// can invalidate a graph capture on any thread.
 
 #include <algorithm>
 #include <array>

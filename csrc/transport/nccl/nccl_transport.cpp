@@ -1,4 +1,17 @@
 // SPDX-License-Identifier: MIT
+// A batch of sends and receives is one NCCL group, so their order cannot deadlock. ncclAlltoAll is
+// not used, because shards differ in size.
+//
+// The work that is enqueued is watched by the executor. After a timeout, an error of NCCL or a
+// peer's fault report, the ranks agree on whom to blame and abort. The last kernel of each exchange
+// then fills the result with NaN (kernels/fill_nan.hpp), the caller's stream continues, and the
+// next call throws. Memory that the device may still access is never freed.
+//
+// What this folder assumes of NCCL rests on the sources of 2.28.9 and 2.30.7. Of 2.31.2, the code
+// for aborts, launches and tuning was compared, and of 2.32.7 only the header and parts of the
+// binary. Two differences matter: ncclCommFinalize waits for the node's other ranks, and a
+// premultiplied reduce-scatter can lose its factor.
+
 #include "csrc/transport/nccl/nccl_transport.hpp"
 
 #include <functional>

@@ -6,7 +6,7 @@
 //   3. Each rank judges the total.
 //
 // The link that has damaged a result also carries the records. So a record travels as three copies,
-// of which two must agree in every value. docs/internals/result_check.md has the reasons.
+// of which two must agree in every value. result_checker.hpp has the reasons.
 
 #pragma once
 

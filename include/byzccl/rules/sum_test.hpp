@@ -2,7 +2,7 @@
 // The test of whether a result is the weighted sum of its terms, for host and device.
 //
 // A sketch is linear, so the weighted sketches of the terms, less the sketch of the result, are the
-// sketch of the error. docs/internals/result_check.md derives the limit for rounding.
+// sketch of the error. csrc/collective/checks/result_checker.hpp derives the limit for rounding.
 
 #pragma once
 

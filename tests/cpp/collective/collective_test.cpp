@@ -111,7 +111,7 @@ TEST_CASE("all_reduce on some ranks meets begin, add and finish on others") {
 }
 
 /// The bytes that a rank sends for a distance-based rule, by the formulas in
-/// docs/internals/collectives.md.
+/// benchmarks/cases/wire_bytes.py.
 /// @param vector  the size of each bucket in bytes
 std::int64_t promised_bytes(int n, int adds, std::int64_t vector,
                             const CommunicatorOptions& options) {

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Runs the CPU kernels on every instruction set that the machine supports, not only the best one.
-// Each must keep the guarantees in docs/internals/numerics.md.
+// Each must keep the guarantees in csrc/device/cpu/pairwise_distances.cpp.
 
 #include <algorithm>
 #include <bit>

@@ -18,7 +18,7 @@
 
 namespace byzccl::test {
 
-/// The kinds of messages in a collective (docs/internals/collectives.md).
+/// The kinds of messages in a collective.
 enum class Part : std::uint8_t {
   kHeader,
   kEcho,

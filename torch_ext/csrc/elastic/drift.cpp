@@ -1,4 +1,9 @@
 // SPDX-License-Identifier: MIT
+// The comparison consists only of reductions (reduction_sequence.hpp), so it works on devices and
+// survives failures. Equal replicas need one differ(). Otherwise majority() finds each tensor's
+// checksum, anybody() the tensors to repair, and majority() their bits. gather() serves only the
+// messages, and must never decide what is written.
+
 #include "torch_ext/csrc/elastic/drift.hpp"
 
 #include <ATen/ATen.h>

@@ -1,4 +1,7 @@
 // SPDX-License-Identifier: MIT
+// Ranks rejoin by forming a new group, because neither a Gloo context nor a torch process group can
+// grow.
+
 #include "torch_ext/csrc/elastic/membership.hpp"
 
 #include "csrc/path/path.hpp"

@@ -1,8 +1,11 @@
 // SPDX-License-Identifier: MIT
 // Implements meet(). Each rank announces its arrival in the store, connects over Gloo, confirms
 // that it has connected, and signs off. If a stage fails, the ranks agree on whom to blame through
-// the store alone (StoreOnlyTransport). docs/internals/store.md explains what differs in a large
-// group, where no ordinary rank may read a key of every other.
+// the store alone (StoreOnlyTransport).
+//
+// In a large group, no ordinary rank may read a key of every other (csrc/store/gather.hpp). It gets
+// only a summary of the arrivals, and the addresses of its row and column. Such a group leaves two
+// keys in the store, and a later attempt that finds them moves to a new prefix.
 
 #include "torch_ext/csrc/rendezvous/meeting.hpp"
 

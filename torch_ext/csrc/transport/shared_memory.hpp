@@ -1,7 +1,12 @@
 // SPDX-License-Identifier: MIT
 // Carries the bytes of long messages between ranks of one host, which costs less CPU time than TCP.
 // Their frames still travel over the backend, so the order of messages, timeouts and failures do
-// not depend on it (docs/internals/collectives.md, Shared memory).
+// not depend on it. Only `sketched` and the ranks of a voter use it. Under the other algorithms,
+// each rank would keep the memory of all its peers resident.
+//
+// A segment is a sealed memfd, which its peers can read whole but not alter. A rank's frames name
+// it, and peers open it through /proc. That needs Linux 5.1 and the same user, PID namespace and
+// network namespace. The receiver confirms a message's number in its own segment.
 
 #pragma once
 

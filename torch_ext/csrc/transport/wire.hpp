@@ -1,7 +1,13 @@
 // SPDX-License-Identifier: MIT
 // The wire format over c10d, whose receives match by tag and source alone: they accept a shorter
 // message as complete, and abort the process on a longer one. Every message is therefore split and
-// framed so that its end can be verified (docs/internals/collectives.md, On the wire).
+// framed so that its end can be verified. A message of B bytes is sent as
+//
+//   floor(B / kPiece) full pieces
+//   the closing piece: Frame | remaining bytes | last kTail bytes of each full piece | kSeal
+//
+// Larger pieces are slower, because the closing piece is copied on both sides. The full pieces of a
+// shared message have one byte, and its closing piece has only the frame and the seal.
 
 #pragma once
 

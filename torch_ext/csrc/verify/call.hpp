@@ -78,7 +78,10 @@ struct Call {
   std::uint64_t signature() const;
   /// Returns a text such as "aten::mm(bfloat16[128, 64], bfloat16[64, 192]) on cuda:0".
   std::string describe() const;
-  /// Writes a file that torch.load() reads; docs/internals/verification.md has the format.
+  /// Writes a file from which torch.load(file, weights_only=True) gives a tuple: the format version
+  /// 1, the operator's name, its overload, the positional arguments, pairs of keyword and argument,
+  /// the results of the tested call, and a description of the error. Lists are stored as tuples and
+  /// dtypes as integers. A tensor with gaps is stored without them.
   void save(const std::string& path, const Tensors& own, const std::string& evidence) const;
 };
 

@@ -1,4 +1,38 @@
 // SPDX-License-Identifier: MIT
+// A fingerprint cuts a vector into 16 cells. Each has a checksum of the elements and their
+// positions, their sum with random signs in float64, and their norm. The checksums and sums of a
+// vector's pieces add up to the vector's. The keys follow from the call's number in its group, so
+// they are new in each check, and a checksum misses a change with a probability of 2^-32.
+//
+// Checksums identify the ranks that have received wrong data, which any rank or link of the group
+// may have caused. The test of a sum identifies no rank. With the unit roundoff u, its limit is
+// this:
+//
+// 1. Each of the n - 1 additions errs by at most u times its result, and by no more than its
+//    smaller operand. So in any order, an element's error is at most (n - 1) u times the sum of its
+//    terms' magnitudes. One term of 1 followed by terms of u nearly reaches that bound.
+// 2. Each term is rounded k times before, so g = (1 + (n - 1) u) (1 + u)^k - 1. k is 0 for SUM, 2
+//    for AVG, PREMUL_SUM and byzccl's sums, and 4 with voters.
+// 3. The norm of a cell's errors is then at most g times the sum of the terms' norms in that cell.
+//    Small terms are added for underflow and for the fingerprint's own rounding.
+// 4. The signs do not depend on the data, which gives kMostSquares. An error that is spread over
+//    the vector therefore passes if its norm is below about 3 g times the sum of the terms' norms.
+//
+// The sum of noisy gradients is far smaller than the sum of their norms, so from about 32 ranks on,
+// even a bfloat16 result of zeros is within that limit. 16-bit sums therefore have a second,
+// statistical limit in each cell:
+//
+//   u (2 sqrt((n + 2) Q) + (n + 2) (R + 2 M) / 3)
+//
+// Q is the sum of the terms' squared norms, M the largest of those norms, and R the result's norm
+// plus the residual. This limit is no proof, so it must give only a warning and never a verdict.
+//
+// A rank posts one folded record for each category of calls, as if their vectors were one.
+// Checksums lose nothing by that, but the limits of k similar sums are sqrt(k) times those of one,
+// and more for a call with much smaller values. Without the single records, one call that is not
+// finite leaves the sums of its category unverified, and one that some ranks lack leaves all its
+// calls so.
+
 #include "torch_ext/csrc/verify/collective_records.hpp"
 
 #include <algorithm>

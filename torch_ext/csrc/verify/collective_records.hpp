@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // What a rank tells the others about its collectives, and how the records of all ranks show that a
-// call was wrong. docs/internals/collective_checks.md derives the limit for rounding.
+// call was wrong. collective_records.cpp has the conditions and derives the limits for rounding.
 
 #pragma once
 

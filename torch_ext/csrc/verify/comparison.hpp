@@ -1,6 +1,19 @@
 // SPDX-License-Identifier: MIT
 // Compares two results of an operator where they are, and decides later whether rounding explains
-// their difference. docs/internals/verification.md states the limits.
+// their difference. Let u be the unit roundoff of the call's narrowest dtype, and M the largest
+// magnitude in the result. A difference in an element x is an error if it exceeds this limit:
+//
+//   pointwise, casts, optimizers, integers   0
+//   norms, softmax, reductions, attention    4 u |x| + 2^-12 M
+//   any of these with rotated rows           4 u |x| + max(2 u, 2^-12) M
+//   convolutions, other products, declared   4 u |x| + max(4 u, 2^-12) M
+//   the same on CUDA                         4 u |x| + 32 max(u, 2^-12) M
+//   mm, addmm, bmm, baddbmm                  u (8 |x| + 2 P + 4 Q), and the accumulator's error
+//
+// In float64, 2^-36 replaces 2^-12. Where a result can cancel and the order can vary, a share of
+// the first operand's magnitude is added. For a matrix product, the element that differs most is
+// computed in float64. P is the sum of the magnitudes of its 64 partial sums, and Q the root of the
+// sum of its squared terms.
 
 #pragma once
 

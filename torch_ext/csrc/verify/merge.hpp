@@ -2,7 +2,7 @@
 // What each rank posts about its checks, and how one rank merges that into the answer for all.
 //
 // A post has digests. The merge asks for details only where those differ, and a check is complete
-// once it lacks none. docs/internals/verification.md describes the exchange.
+// once it lacks none. summary_store.cpp describes how the posts and the answer travel.
 
 #pragma once
 

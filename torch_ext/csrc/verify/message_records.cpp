@@ -1,4 +1,23 @@
 // SPDX-License-Identifier: MIT
+// A message may be sent in one step and received in the next. So a job that has messages also
+// records them in the step before each check, where nothing else is verified.
+//
+// Messages may be in flight when the counting begins, so the numbers of a link's two ends may have
+// an offset. Any message of the first two checks shows it, if it arrives intact, does not repeat
+// and is long enough. Without one, the offset is known only if the backend's own count shows that
+// the group had no earlier messages. Torch 2.16's NCCL backend does not show that.
+//
+// Messages that differ under every shift are wrong, unless the program may explain that. They are
+// not verified in these cases:
+//
+// - The offset is unknown, or the ends have recorded no message with the same number.
+// - The ends have different counts, sizes or dtypes of messages in the step.
+// - The receives were read without a seen wait, and the link has not agreed in the first check. A
+//   kernel may then have changed the data before it was read.
+//
+// If the step before was not recorded, the check is undecided. A link that always delivers its
+// previous message looks like a shift, and passes.
+
 #include "torch_ext/csrc/verify/message_records.hpp"
 
 #include <algorithm>

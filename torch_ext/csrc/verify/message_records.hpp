@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // What a rank tells the others about its sends and receives, and how the two ends of a link are
-// compared. docs/internals/collective_checks.md explains why that takes more than one step.
+// compared. message_records.cpp explains why that takes more than one step.
 
 #pragma once
 

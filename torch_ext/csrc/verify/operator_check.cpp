@@ -1,4 +1,19 @@
 // SPDX-License-Identifier: MIT
+// There are three tests:
+//
+// - A second run finds an intermittent fault.
+// - A run with rotated rows finds a unit that is always wrong in one place. That rotated rows reach
+//   another unit of a GPU is an assumption.
+// - Elements of a matrix product in float64 find an error that repeats everywhere.
+//
+// An operator's first call in a step gets all tests, and so does every call once the rank has had
+// an error. An operator that works in place runs on copies that are taken before the training's
+// call.
+//
+// If a wrong result comes with a changed operand, another stream or thread has written to it, and
+// the call counts as skipped. Operands that are large, or are updated in place, lack this
+// protection.
+
 #include "torch_ext/csrc/verify/operator_check.hpp"
 
 #include <ATen/ops/arange.h>

@@ -1,4 +1,15 @@
 // SPDX-License-Identifier: MIT
+// In a small job, the first rank that looks merges, one step after the check, and the others wait
+// for it. Each rank stores its details beside its post.
+//
+// In a large job, the highest rank that is not lost merges in a thread, while the others train on
+// and make one request in each step. A rank posts details only when an answer asks for them, so a
+// result usually takes 3 steps, or 6 with details. The reports on the model are merged in the
+// training thread, because Python in another thread would hold the GIL just as long.
+//
+// The calls use torch's connection to the store. So checks are missed, with a warning, while
+// another thread blocks that connection by waiting for a key.
+
 #include "torch_ext/csrc/verify/summary_store.hpp"
 
 #include <unistd.h>

@@ -1,4 +1,14 @@
 // SPDX-License-Identifier: MIT
+// A kernel can be flaky on healthy devices, and only for some shapes. Under dynamic padding, one
+// rank may meet such a shape long before the others, in all its layers at once. So the verdict
+// "device" counts failed checks and not wrong results. It also needs evidence against the kernel:
+// other ranks have passed one of the failed calls, or the errors have several operators or shapes.
+// Without that, the verdict stays "transient".
+//
+// Ranks count for each other only if they fail at similar rates, so transient errors elsewhere do
+// not clear a device that keeps failing. No method can tell a faulty device from a kernel that
+// fails only on one rank's data.
+
 #include "torch_ext/csrc/verify/verdicts.hpp"
 
 #include <algorithm>

@@ -3,6 +3,14 @@
 //
 // A rank posts its Summary and the digests of its latest checks, and one rank merges them
 // (merge.hpp). If a rank is late, they all see that, and collect again in the next step.
+//
+// A rank whose check breaks stops observing at once, posts the reason, and goes on reading the
+// answers. The merge passes the reason on in place of any result, so all ranks end their checks in
+// the same step.
+//
+// A later verdict cannot undo a stop, and the verifier has not run with NCCL on a GPU. So default
+// checks give the verdict on a collective only if they identify ranks, and if an earlier check has
+// verified a collective of that name.
 
 #include <ATen/ops/ones.h>
 
