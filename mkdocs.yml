@@ -45,7 +45,11 @@ markdown_extensions:
   - pymdownx.superfences
 
 # python_api.py is first, because cpp_api.py would show its links to sources as headers.
-hooks: [docs/reference/python_api.py, docs/reference/cpp_api.py, docs/style/quoted_code.py]
+hooks:
+  - docs/reference/python_api.py
+  - docs/reference/cpp_api.py
+  - docs/style/quoted_code.py
+  - docs/style/outside_pages.py
 
 validation:
   nav: { omitted_files: warn, not_found: warn, absolute_links: warn }
@@ -98,22 +102,7 @@ nav:
       - Results:
           - results/performance.md
           - results/accuracy.md
-          - internals/scaling.md
+          - GPU cost model: benchmarks/scaling/README.md
   - Internals, for contributors:
       - internals/architecture.md
-      - Collectives:
-          - internals/collectives.md
-          - internals/numerics.md
-          - internals/result_check.md
-          - internals/subgroups.md
-          - internals/integrity_protocol.md
-          - internals/failure_protocol.md
-          - internals/store.md
-      - GPUs:
-          - internals/gpu_protocol.md
-          - internals/kernels.md
-          - internals/emulator.md
-      - Verification:
-          - internals/verification.md
-          - internals/collective_checks.md
-          - internals/replicas.md
+      - Emulators: tests/emulators/README.md

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Counts the instructions that CUDA kernels need, without a GPU, for the cost model.
 
-The GPU benchmark runs on the PTX interpreter (docs/internals/emulator.md) with two lengths of
+The GPU benchmark runs on the PTX interpreter (tests/emulators/README.md) with two lengths of
 vectors, and the difference between the counts gives those of a column. Build both first:
 
     cmake --build build --target byzccl_gpu_bench ptx_on_cpu

@@ -26,7 +26,7 @@ LEAST_TURNS = 5
 def integrity(megabytes: float, rule: str, algorithm: str, parts: int, turns: int) -> Iterator[Row]:
     """`wire_bytes` is what the TCP connections of all ranks carry in a call, divided by the ranks.
 
-    The case fails if that differs from the formulas in docs/internals/.
+    The case fails if that differs from the formulas in wire_bytes.py.
     """
     x = own_normal(int(megabytes * 1e6) // 4)
     scratch = torch.empty_like(x)

@@ -3,7 +3,8 @@
 
 Four ranks run the product's checks with the job's true size: the first, an ordinary one, a damaged
 one, and the one that merges. Each request of the ordinary rank is replayed for all the others. The
-times are CPU times, so they exclude the network's latency.
+times are CPU times, so they exclude the network's latency. A merge is assumed to take less than a
+step. For the start-up, some of the ranks run with the job's true size, and their cost is scaled.
 """
 
 from __future__ import annotations

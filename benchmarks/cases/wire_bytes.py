@@ -1,19 +1,16 @@
 # SPDX-License-Identifier: MIT
-"""The bytes that an all_reduce sends: measured by the operating system, and as documented."""
+"""The bytes that an all_reduce sends: measured by the operating system, and by formula."""
 
 from __future__ import annotations
 
 import contextlib
 import math
 import os
-import re
 import socket
 import struct
-from pathlib import Path
 
 from byzccl import _C
 
-PAGES = Path(__file__).parents[2] / "docs" / "internals"
 _TCP_INFO = struct.Struct("128xQ")
 """Linux's struct tcp_info, up to tcpi_bytes_received."""
 _SEGMENT = 4 << 20
@@ -36,35 +33,27 @@ def received() -> int:
     return total
 
 
-def _row(page: str, heading: str, words: str) -> list[str]:
-    """Returns the cells of the first table row after `heading` that contains `words`."""
-    lines = (PAGES / page).read_text(encoding="utf-8").split(heading, 1)[1].splitlines()
-    row = next(line for line in lines if line.startswith("|") and words in line)
-    return [cell.strip() for cell in row.strip("|").split("|")]
-
-
 def promised(n: int, d: int, rule: str, algorithm: str, integrity: str) -> float:
-    """Returns the mean bytes that a rank sends for one bucket of d float32, without an audit.
-
-    The formulas are read from the documentation, so the documented formulas are the tested ones.
-    """
+    """Returns the mean bytes that a rank sends for one bucket of d float32, without an audit."""
     core = _C.Rule(rule)
     distances, columns = core.plan(n)
-    sharded = algorithm == "sharded"
-    steps = [1, 2, 3, 9, *[6] * distances] if sharded else [1, 2, 3, 5]
-    rows = [_row("collectives.md", f"**`{algorithm}`**:", f"| {step}. ") for step in steps]
-    terms = [row[-1].split(" for ")[0] for row in rows]
-    if sharded and columns:
-        terms.append("8 (n-1)")  # the count of NaN columns, which the tables omit
+    peers, vector = n - 1, 4 * d
+    agreement = 512 + n  # a header and its echo
 
-    checks = ["`checked`"] * (integrity != "none")
-    if sharded and integrity == "audited":
-        checks += ["the draw", *["witnesses"] * (not columns and not core.needs_previous(n))]
-    rows = [_row("integrity_protocol.md", "## Bytes that checks add", words) for words in checks]
-    terms += [row[2 if sharded else 3] for row in rows]
+    if algorithm == "ring":
+        sent: float = (2 * agreement + vector) * peers
+        if integrity != "none":
+            segments = math.ceil(n / max(1, _SEGMENT * n // vector))
+            sent += (41 * segments + 32 * n + 104) * peers
+        return sent
 
-    segments = math.ceil(n / max(1, _SEGMENT * n // (4 * d)))
-    m = 1 + distances + columns if sharded else segments
-    values = {"n": n, "d": d, "s": 4, "P": n * (n - 1) // 2, "A": 1, "m": m, "g": distances}
-    text = re.sub(r"(?<=[\w)]) (?=[\w(])", " * ", " + ".join(terms))
-    return float(eval(text, {"__builtins__": {}}, values))
+    sums, nan_count = 8 * (n * peers // 2) * distances, 8 * columns
+    sent = (agreement + sums + nan_count) * peers + 2 * vector * peers / n
+    if integrity != "none":  # checksums, receipts and the comparison of the results
+        messages = 1 + distances + columns
+        sent += (32 * (messages + n) + 88 + 16 * distances * (n + 1)) * peers
+    if integrity == "audited":
+        sent += 40 * peers  # the draw
+        if not columns and not core.needs_previous(n):  # the witnesses
+            sent += 32 * peers + 8 * (1 - distances) * (n - 2)
+    return sent

@@ -12,7 +12,6 @@ from benchmarks.report import summaries
 
 PAGES = [
     ROOT / "README.md",
-    ROOT / "docs" / "reference" / "gpu.md",
     *sorted((ROOT / "docs" / "results").glob("*.md")),
 ]
 _MARKED = re.compile(r"(<!-- begin: (\w+) -->).*?(<!-- end: \2 -->)", re.DOTALL)

@@ -310,23 +310,6 @@ def single_faults(rows: list[Row]) -> str:
     )
 
 
-def large_jobs(rows: list[Row]) -> str:
-    titles = {
-        "store_seconds": "the store's CPU time (s)",
-        "store_megabytes": "all traffic of the store (MB)",
-        "merger_megabytes": "read by the merging rank (MB)",
-        "merger_seconds": "that rank's CPU time (s)",
-        "training_thread_seconds": "the part in its training thread (s)",
-    }
-    cells = [
-        row | {"title": title, "text": number(row[key])}
-        for row in rows
-        for key, title in titles.items()
-        if key in row
-    ]
-    return pivot(cells, "{variant}: {title}", "{ranks:,} ranks", lambda cell: cell[0]["text"])
-
-
 def outliers(rows: list[Row]) -> str:
     def harmed(cell: list[Row]) -> str:
         return f"{sum(row['harmed'] for row in cell)} of {sum(row['runs'] for row in cell)}"

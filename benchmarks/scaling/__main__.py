@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Prints the tables of docs/internals/scaling.md, or gives the figures of single calls as JSON.
+"""Prints the tables of README.md, or gives the figures of single calls as JSON.
 
     python -m benchmarks.scaling
     python -m benchmarks.scaling --cluster 4 2 25    # nodes of 4 GPUs and 2 NICs of 25 GB/s

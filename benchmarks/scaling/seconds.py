@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Models the time of one call on a cluster as a sequence of hops.
 
-A hop takes its latency plus its bytes divided by the link's bandwidth. docs/internals/scaling.md
+A hop takes its latency plus its bytes divided by the link's bandwidth. README.md
 gives the source of each number.
 """
 

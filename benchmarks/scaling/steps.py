@@ -158,7 +158,7 @@ def inside_node(cluster: Cluster, job: Job, integrity: str) -> float:
 
 
 def record_bytes(n: int) -> int:
-    """The size of one rank's record of the histories (docs/internals/collectives.md)."""
+    """The size of one rank's record of the histories (csrc/pipeline/history_record.hpp)."""
     return FLOAT64 * (n * (n - 1) // 2 + 10 * n + 4)
 
 

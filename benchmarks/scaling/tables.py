@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""The model's figures, and the tables of docs/internals/scaling.md."""
+"""The model's figures, and the tables of README.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Counts the messages and bytes that one rank sends in an all-reduce or a reduce-scatter.
 
-The counts follow docs/internals/collectives.md, and tests/cpp/collective/message_count_test.cpp
+The counts follow csrc/collective/algorithms/, and tests/cpp/collective/message_count_test.cpp
 checks them on the real collectives. tests/cuda/planned_test.cpp counts the launches of planned
 calls. Ranks fill nodes in order, `gpus` per node, and all shards have the same size.
 """

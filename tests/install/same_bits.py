@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Prints the processor's name, then exact results, which must be identical on every processor.
 
-docs/internals/numerics.md promises this for coordinate-wise rules and for rules that select
+Section 1 of docs/rules.md promises this for coordinate-wise rules and for rules that select
 vectors. The last bits of a distance may differ, but that changes no selection here.
 """
 

@@ -96,13 +96,8 @@ def test_the_cuda_benchmarks_of_the_readme_use_flags_that_run_on_the_emulator() 
         assert set(re.findall(r" -[\w-]+", shown)) <= set(re.findall(r" -[\w-]+", tested))
 
 
-def test_the_index_or_the_architecture_links_every_page() -> None:
+def test_the_index_links_every_page() -> None:
     docs = (ROOT / "docs").resolve()
-
-    def linked_from(page: Path) -> set[Path]:
-        targets = re.findall(r"\]\((\S+?\.md)", page.read_text())
-        return {(page.parent / target).resolve() for target in targets}
-
-    internals = linked_from(docs / "internals/architecture.md") & set(docs.glob("internals/*"))
-    linked = linked_from(docs / "index.md") | internals
+    targets = re.findall(r"\]\((\S+?\.md)", (docs / "index.md").read_text())
+    linked = {(docs / target).resolve() for target in targets}
     assert set(docs.rglob("*.md")) - linked == {docs / "index.md"}

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""Every rule under every adversary stays within the bound that docs/reference/rules.md derives."""
+"""Every rule under every adversary stays within the bound that bounds.py derives."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""A scriptable malicious rank that implements the protocol of docs/internals/collectives.md."""
+"""A scriptable malicious rank that implements the protocol of csrc/collective/."""
 
 import contextlib
 import struct

@@ -12,7 +12,7 @@ from benchmarks.cases.wire_bytes import promised
 from benchmarks.harness.results import read
 
 
-def test_the_formulas_of_the_page_are_what_the_library_counts():
+def test_the_formulas_are_what_the_library_counts():
     n, d = 3, 3 * 1024
 
     def body(rank):

@@ -35,7 +35,7 @@ from byzccl._training import setting
 from byzccl.options import DdpKeywords
 
 TESTS = Path(__file__).parents[2]
-PAGE = TESTS.parent / "docs" / "internals" / "scaling.md"
+PAGE = TESTS.parent / "benchmarks" / "scaling" / "README.md"
 COUNTED = json.loads((TESTS / "counted_traffic.json").read_text())
 
 

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Judges the replicas of the same parameters by their checksums, for Python and for C++ loops.
-// docs/internals/replicas.md gives the reasons for its special cases.
+// docs/reference/threat_model.md lists the differences that are not overwritten.
 
 #pragma once
 

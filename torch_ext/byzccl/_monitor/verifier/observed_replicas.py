@@ -3,7 +3,15 @@
 
 DDP, a DTensor's placements and `must_match` state which ranks hold replicas. Any other parameter is
 keyed by its checksum in the first check after it has changed, so only those ranks share its key on
-which it has changed and stayed equal. docs/internals/replicas.md has the special cases.
+which it has changed and stayed equal. Damage before that key exists looks like a divergence by
+design, and is only listed.
+
+Such a key does not depend on other parameters, so ranks may have tables of different sizes. It
+waits while the gradient is zero, because weight decay changes idle experts alike. A small parameter
+also gets the gradient's checksum, because Adam's first step depends only on signs.
+
+Each report has the number of its update. A host that runs ahead of its GPU can make those differ in
+the first check, which then compares nothing, forgets its new keys, and makes no step clean.
 """
 
 from __future__ import annotations

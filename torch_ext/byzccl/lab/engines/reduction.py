@@ -76,7 +76,7 @@ class Reduction:
         return seen
 
     def bytes_of_node(self, vector_bytes: int) -> int:
-        """The bytes that a node sends, without headers, as in docs/internals/collectives.md."""
+        """The bytes that a node sends, without headers, as in csrc/collective/algorithms/."""
         n = len(self.nodes.all)
         if self.e.system == "ring":
             return (n - 1) * vector_bytes

@@ -2,7 +2,95 @@
 """Upper bounds on how far f Byzantine vectors can move each rule from the honest mean.
 
 All distances are in spreads: the root mean square distance of the honest vectors from their mean.
-docs/reference/rules.md has the proofs.
+The proofs below call that unit sigma.
+
+There are h = n - f honest vectors, with mean mu.
+
+1. Subsets. The mean of any k honest vectors is within sigma sqrt((h-k) / k) of mu. If it is at
+distance a, the mean of the other h-k is at distance a k / (h-k) on the opposite side. Their mean
+square distance is then at least a^2 k / (h-k), which cannot exceed sigma^2. The same holds for
+weights of at most 1 that sum to k.
+
+- trimmed_mean lies, in each coordinate, between the means of the n-2f smallest and the n-2f largest
+  honest values.
+- median has at least ceil(n/2) - f honest values on each side. sign_majority has the same bound
+  relative to the honest signs.
+- No rule can beat sqrt(f / (n-2f)). If n-f vectors are 0 and f are 1, the result must be 0, because
+  the zeros may be the honest ones. But the honest ones may equally be all the ones and n-2f of the
+  zeros, and 0 is that far from their mean.
+
+2. Vectors near a centre. If a centre is c sigma from mu, the mean of the n-f vectors nearest to it
+is within 2 sigma sqrt(f / (n-f) * (1 + c^2)) of mu. At most f honest vectors are replaced, each by
+one that is nearer to the centre, and the honest vectors have a mean square distance of sigma^2 (1 +
+c^2) from the centre.
+
+- The centre is the median for meamed, the trimmed mean for phocas, 0 for cge, and an honest vector
+  with c^2 <= n-f-1 for monna.
+- aksel takes fewer vectors. Their mean is within sigma sqrt(1 + c^2) of the centre, and so within
+  sigma (sqrt(1 + c^2) + c) of mu.
+- For bulyan, the same holds in each coordinate over the n-2f selected vectors, of which at least
+  n-3f are honest.
+
+3. Neighbours. Two honest vectors are at most sigma sqrt(2 (n-f)) apart.
+
+- Under mda, each Byzantine vector that counts has n-2f honest ones within that distance; under
+  guarded_mean, within sqrt(threshold) times it. At most f of n-f vectors are Byzantine, and
+  argument 1 covers the rest.
+- Under clipped_mean, the unaltered vectors are those that guarded_mean keeps, so their mean is
+  within that rule's bound G. Each of them is within R = sigma (sqrt(2 threshold (n-f)) + sqrt(f /
+  (n-2f))) of mu: an honest one is within sigma sqrt(n-f-1), and a Byzantine one is near n-2f honest
+  ones, whose mean argument 1 covers. Their median norm is thus at most |mu| + R, so an altered
+  vector is within R + 2 |mu| of mu after scaling. Altered vectors make up at most f/n of the
+  output, and G <= R, so the error is at most (n-f)/n * G + f/n * (R + 2 |mu|).
+- With centered=1, the output is within f/n times the median distance of the unaltered vectors from
+  their mean, and that distance is at most R + G. The error is thus at most G + f/n * (R + G),
+  wherever mu lies.
+- Under krum, the mean honest score, and so the lowest score, is below 2 (n-f) sigma^2. It includes
+  the squared distances to n-2f-1 honest vectors, whose mean is near mu by argument 1. For
+  multi_krum this holds on average.
+- For faba, let r <= sigma sqrt(n-f-1) be the largest distance of an honest vector from mu. The
+  first honest vector to be removed is the farthest from the current mean, so the remaining
+  Byzantine vectors are within r n / (n-2f) of mu. Argument 1 covers the rest.
+- For smea, the selected set and the honest set share n-2f vectors. Apply argument 1 to both.
+
+4. Total distances. geometric_median and medoid have a smaller sum of distances than mu or the most
+central honest vector. By the triangle inequality, the honest majority keeps them close.
+
+5. The filter of caf. Its weights c start at 1 and only decrease. In a round they sum to C, of which
+H = n-f-r is honest and B is Byzantine. Let lambda be the largest variance of the weighted vectors
+along any direction. A vector's part of lambda is c / C times its squared distance from their mean
+along that direction.
+
+- A round lowers each weight in proportion to its part of lambda. While the honest vectors hold less
+  than half of lambda, they lose less than the others, so B <= f-r and H-B >= n-2f hold and the
+  filter continues. Let T be the first round in which they hold at least half.
+- Along that direction the weighted honest vectors have a variance s^2 <= (n-f) sigma^2 / H. Their
+  part of lambda is at most (H/C)^2 s^2 + lambda B / C. So in round T, lambda C / H <= L, where L =
+  2 sigma^2 (n-f) / (n-2f).
+- Suppose that the output has the weights of round T or later. They sum to C' > n-2f, and C <= n-2r,
+  so they differ from the honest weights of round T by at most C-C'+B <= 3 (f-r) in total. Normalize
+  both sets and call them a and b. By Cauchy-Schwarz, the squared distance of their means is at most
+  lambda C sum (a_i-b_i)^2 / c_i. That sum is at most 3 (f-r) / (H C'), so the squared distance is
+  at most 3 L (f-r) / (n-2f).
+- An earlier round gives the output only if its lambda is no larger, and so at most L. With that
+  round's H, B, r and honest weights, the squared distance is at most lambda B / H <= L (f-r) /
+  (n-2f).
+- By argument 1, the mean under those honest weights is within sigma sqrt(r / (n-2f)) of mu. Add the
+  two distances, using sqrt(6 (f-r)) + sqrt(r) <= sqrt(7 f) and n-2f <= n-f.
+- The filter may stop before round T because lambda is tiny. Unbroken rows have squared distances of
+  at most 4e8 * 2 (n-f) sigma^2, and n <= 256, so lambda is then below L and the previous case
+  applies. Above 32 vectors, power iteration finds at least lambda / n, which multiplies the bound
+  by sqrt(n).
+
+6. Pre-aggregations. The bound for nnm follows from argument 2, with each honest vector as a centre.
+arc and clip never increase sigma, so their shift of the honest mean adds to the rule's bound.
+Honest buckets are means of honest vectors, so argument 1 applies to bucketing.
+
+The proofs assume that no honest vector is broken. If n-f vectors are equal, a distance-based rule
+returns their value, which is within sigma sqrt(f / (n-2f)) by argument 1. For clipped_mean that
+value is the mean of the unaltered vectors, so its bound still holds. The square of a bound is the
+kappa of (f, kappa)-robustness in Allouah, Farhadkhani, Guerraoui, Gupta, Pinot, Stephan, "Fixing by
+Mixing", AISTATS 2023, which also has the lower bound and the bounds of geometric_median and nnm.
 """
 
 from __future__ import annotations
