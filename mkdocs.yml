@@ -72,6 +72,7 @@ nav:
           - guide/bad_gradients.md
           - guide/bad_devices.md
           - guide/bad_links.md
+          - guide/recovery.md
           - guide/operations.md
       - Other uses:
           - guide/backend.md
@@ -88,9 +89,7 @@ nav:
           - reference/messages.md
           - reference/errors.md
       - Special cases:
-          - reference/training.md
           - reference/gpu.md
-          - reference/outliers.md
           - reference/verification.md
           - reference/probe.md
           - reference/operations.md

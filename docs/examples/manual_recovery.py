@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: MIT
 """Functions to copy into a program that handles a TransportError itself.
 
-docs/reference/operations.md says when to use them. Most programs need only Rendezvous.train, as in
+docs/guide/recovery.md says when to use them. Most programs need only Rendezvous.train, as in
 docs/examples/recover.py.
 """
 

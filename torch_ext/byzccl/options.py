@@ -244,7 +244,7 @@ class StepOptions:
 
     survive: bool = False
     """If ranks are lost, the others reconnect and repeat the reduction from the same vectors, and
-    run all later reductions without them (docs/guide/operations.md). The rule must have an f. On a
+    run all later reductions without them (docs/guide/recovery.md). The rule must have an f. On a
     CUDA device each reduction then waits for the device."""
 
     momentum: float = 0.0

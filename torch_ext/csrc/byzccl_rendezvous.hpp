@@ -39,7 +39,7 @@ struct RendezvousOptions {
 ///       for (; step < steps && rendezvous.waiting().empty(); ++step) ...  // one step
 ///     }
 ///
-/// A restarted process runs the same code. See docs/reference/operations.md for limits. Only one
+/// A restarted process runs the same code. See docs/guide/recovery.md for limits. Only one
 /// thread at a time may use a Rendezvous and its group.
 class Rendezvous {
  public:

@@ -46,7 +46,7 @@ class Rendezvous:
         rendezvous.train(model, optimizer, take_step, steps)
 
     A restarted process runs the same program. A program with its own training loop calls join()
-    instead. docs/guide/operations.md has an example, and docs/reference/operations.md the limits.
+    instead. docs/guide/recovery.md has an example and the limits.
     """
 
     def __init__(

@@ -34,7 +34,7 @@ class Robust(_robust.Robust):
 
     Under FSDP the rule selects in each reduce-scatter: once for every parameter group, over the
     gradients of all ranks. Under HSDP it selects once per backward pass, over the gradients of all
-    replicas (docs/reference/training.md has exceptions). With `mean` a step equals FSDP's own up to
+    replicas (docs/guide/training.md has exceptions). With `mean` a step equals FSDP's own up to
     rounding.
 
     Experts on a smaller mesh have selections among their own replicas. Those of this rank's experts

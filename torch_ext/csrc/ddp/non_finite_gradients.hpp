@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: MIT
 // Finds the parameters whose gradients stay non-finite, and keeps them out of the reductions, which
-// would otherwise fail closed for all other parameters too (docs/reference/training.md).
+// would otherwise fail closed for all other parameters too (docs/guide/bad_gradients.md).
 
 #pragma once
 

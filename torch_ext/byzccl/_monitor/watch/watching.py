@@ -50,7 +50,7 @@ def watch(
     `k` of the last `m` steps. The reach is a rank's squared distance from most others, and M is the
     typical reach (docs/rules.md, section 1), so 9 means three times the usual distance. Initially
     they are 9, 3 and 20. The rank stays a suspect until it has been healthy for m steps. A weight
-    of 0 does not make a suspect: krum leaves out all ranks but one. docs/reference/outliers.md has
+    of 0 does not make a suspect: krum leaves out all ranks but one. docs/guide/bad_gradients.md has
     the other causes. Rank 0 logs a warning for each new suspect to the logger "byzccl":
 
         [suspect-rank] step 1042: rank 5 (node-17 GPU-ab12cd34) is 41 times farther out than most,
