@@ -120,7 +120,8 @@ def announce(setting: Setting, voters: Voters) -> None:
         say("too-few-voters", threat=said, least=LEAST_MAJORITY)
         return
     values = vars(options) | vars(step)
-    defaults = vars(CommunicatorOptions("sharded")) | vars(StepOptions())
+    defaults = vars(CommunicatorOptions("sharded", integrity="none", planned=False))
+    defaults |= vars(StepOptions())
     shown = ("integrity", "planned", "ranks_per_voter", "history", "ceiling", "momentum", "enforce")
     more = "".join(f", {k}={values[k]!r}" for k in shown if values[k] != defaults[k])
     more = more.replace("'", '"')
