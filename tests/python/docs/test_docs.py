@@ -149,8 +149,7 @@ def test_the_table_of_options_has_every_option():
     listed = set(re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE))
     entry_points = byzccl.ddp.robustify, byzccl.robustify, byzccl.all_reduce, byzccl.Communicator
     taken = {name for entry in entry_points for name in inspect.signature(entry).parameters}
-    deprecated = {"tamper", "delay_ms", "deceit"}
-    assert taken - listed == {"model", "tensor", "group", "async_op", "unsupported"} | deprecated
+    assert taken - listed == {"model", "tensor", "group", "async_op", "unsupported"}
 
 
 def test_the_table_of_options_says_who_accepts_each() -> None:

@@ -45,7 +45,7 @@ def test_a_dataclass_says_what_the_core_checks(info, term):
 def test_the_dataclasses_are_those_of_the_headers():
     """If this fails, run torch_ext/write_rules.py."""
     written = runpy.run_path(str(ROOT / "torch_ext" / "write_rules.py"))["modules"]()
-    assert written == {name: (PACKAGE / name).read_text() for name in written}
+    assert written == {name: (PACKAGE / "_rules" / name).read_text() for name in written}
 
 
 def test_no_dataclass_is_without_a_rule():
