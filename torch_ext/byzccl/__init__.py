@@ -41,7 +41,6 @@ from byzccl._monitor.checkpoints import (
     list_checkpoints,
     newest_clean_checkpoint,
 )
-from byzccl._monitor.probe.replay import Replay
 from byzccl._monitor.replicas.replica_checks import check_replicas
 from byzccl._monitor.verifier.declared_operators import declare_pure
 from byzccl._monitor.verifier.launches import declare_pure_kernels
@@ -83,6 +82,7 @@ from byzccl.errors import (
 
 if TYPE_CHECKING:
     from byzccl import fsdp
+    from byzccl._monitor.probe.replay import Replay
 
 __all__ = [
     "CheckedResult",
@@ -165,7 +165,9 @@ for _exported in map(globals().get, __all__):
 
 
 def __getattr__(name: str) -> Any:
-    """Imports byzccl.fsdp, which is slow to load, and byzccl.report when they are first used."""
+    """Imports what most jobs do not need when it is first used."""
+    if name == "Replay":
+        return import_module("byzccl._monitor.probe.replay").Replay
     if name in ("fsdp", "report"):
         return import_module(f"byzccl.{name}")
     raise AttributeError(f"module 'byzccl' has no attribute '{name}'")

@@ -4,6 +4,8 @@
 import gc
 import os
 import signal
+import subprocess
+import sys
 import weakref
 
 import pytest
@@ -84,7 +86,7 @@ def test_a_forked_child_may_collect_or_close_the_connections():
     ddp = DistributedDataParallel(mlp())
     robust = byzccl.robustify(ddp, probe_every=1)
     train(ddp, 2)
-    connections = weakref.ref(robust._prober.site.peers.connect())
+    connections = weakref.ref(robust._probes.prober().site.peers.connect())
     for closes in (False, True):
         if (child := os.fork()) == 0:
             signal.alarm(60)
@@ -96,3 +98,15 @@ def test_a_forked_child_may_collect_or_close_the_connections():
             os._exit(connections() is not None)
         assert os.waitpid(child, 0)[1] == 0
     assert outcomes(robust.probe()) == only("healthy", n=3)
+
+
+def test_a_job_that_asks_for_no_probe_does_not_import_it():
+    program = """
+import sys, torch, torch.distributed as dist, byzccl
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+robust = byzccl.robustify(ddp)
+ddp(torch.ones(2)).sum().backward()
+print("byzccl._monitor.probe" in sys.modules, byzccl.Replay.__name__)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "False Replay\n"

@@ -20,7 +20,6 @@ from byzccl._collectives.communicator import Communicator
 from byzccl._collectives.voters import Voters
 from byzccl._messages import say
 from byzccl._monitor.job import Job, Reductions
-from byzccl._monitor.probe.prober import NEEDS, Prober
 from byzccl._monitor.saved import Saved, optional_count
 from byzccl._monitor.sources.earlier_runs import KnownFaults, RepeatedFailures
 from byzccl._monitor.sources.finite_values import FiniteValues
@@ -47,6 +46,7 @@ from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import outside_compiler
 from byzccl._torch.tensors import is_capturing
 from byzccl._training import robust_state
+from byzccl._training.probes import NEEDS, Probes
 from byzccl.errors import InvalidArgument
 from byzccl.options import StepOptions
 
@@ -93,7 +93,7 @@ class Robust(ABC):
         """It exists if `_watch` does."""
         self._has_experts = False
         """Whether only some of the ranks hold some parameters, as under expert parallelism."""
-        self._prober: Prober | None = None
+        self._probes: Probes | None = None
         self._verification: WatchedChecks | None = None
         self._lasting = LastingGradients(step.enforce)
 
@@ -382,9 +382,9 @@ class Robust(ABC):
         under DeepSpeed and Megatron-Core, if parameters are sharded over different groups of ranks,
         and once a warning has said that no more probes run.
         """
-        if self._prober is None:
+        if self._probes is None:
             raise InvalidArgument(f"a probe {NEEDS}")
-        return self._prober.probe(self.watch, loss, batch)
+        return self._probes.probe(self.watch, loss, batch)
 
     @abstractmethod
     def state_dict(self) -> dict[str, Any]:

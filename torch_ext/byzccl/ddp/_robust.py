@@ -6,7 +6,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -17,12 +16,8 @@ from byzccl import _C
 from byzccl._base.operands import as_real
 from byzccl._collectives import capture, injection, jobs, launch_order
 from byzccl._collectives.communicator import Communicator
-from byzccl._collectives.voters import MeshCommunicator, ranks
+from byzccl._collectives.voters import ranks
 from byzccl._monitor import coverage
-from byzccl._monitor.job import Job
-from byzccl._monitor.model import WeakModel
-from byzccl._monitor.probe import prober
-from byzccl._monitor.probe.survey import Layout
 from byzccl._monitor.replicas.replica_checks import Replicas
 from byzccl._monitor.replicas.replica_guard import ReplicaGuard
 from byzccl._monitor.saved import Saved
@@ -31,46 +26,19 @@ from byzccl._torch import ddp as torch_ddp
 from byzccl._training import checkpoints, robust_state
 from byzccl._training import robust as _robust
 from byzccl._training.running_statistics import RunningStatistics
-from byzccl.ddp import _buffers, _join, _tensor_parallel
+from byzccl.ddp import _buffers, _join
 from byzccl.ddp._copies import Copied, connect
+from byzccl.ddp._description import Description
 from byzccl.ddp._managed import managed_parameters
 from byzccl.ddp._survival import FirstBuckets
+from byzccl.ddp._tensor_parallel import TensorParallel
 from byzccl.errors import Drift, Error, QuorumLostError, TransportError
-from byzccl.options import StepOptions, collect
+from byzccl.options import StepOptions, compressed_dtype
 
 
 def _may_join(model: weakref.ref[DistributedDataParallel]) -> bool:
     ddp = model()
     return ddp is None or torch_ddp.may_join(ddp)
-
-
-def _model_of(ddp: DistributedDataParallel, holders: Sequence[torch.nn.Module]) -> WeakModel:
-    """`holders` contain the module to which replicate() was applied, if there is one."""
-    root = torch_ddp.root_of(ddp, holders)
-    # torch takes tensor-parallel parameters out of their modules in the first forward pass.
-    known = {id(parameter): name for name, parameter in root.named_parameters()}
-    names = [known.get(id(p), f"parameter {i}") for i, p in enumerate(torch_ddp.parameters(ddp))]
-    return WeakModel(root, lambda x: dict(zip(names, torch_ddp.parameters(x), strict=True)), ddp)
-
-
-def _prober_of(
-    ddp: DistributedDataParallel,
-    model: WeakModel,
-    communicator: Communicator,
-    hook: _C.ReducerHook,
-    job: Job,
-    settings: prober.Settings,
-) -> prober.Prober:
-    """Describes the ranks of a DDP model to the probe."""
-    if settings.every and communicator._options.parts == 1 and _tensor_parallel.meshes_of(ddp):
-        # With enforce=False the rule sees only DDP's group, but a pass needs the whole mesh.
-        ranks = _tensor_parallel.TensorParallel(ddp).layout.ranks
-        options = replace(communicator._options, parts=ranks.size(1))
-        of_mesh = MeshCommunicator(ranks, communicator.device, options)
-        communicator._dependents.add(of_mesh)
-        communicator = of_mesh
-    parts = communicator._options.parts
-    return prober.Prober(communicator, Layout(parts, parts), model, hook, job, settings)
 
 
 class Robust(_robust.Robust):
@@ -104,31 +72,20 @@ class Robust(_robust.Robust):
 
     def __init__(
         self,
-        model: DistributedDataParallel,
+        described: Description,
         rule: RuleLike,
         communicator: Communicator,
-        *,
-        compress: torch.dtype | None = None,
-        weights: float | None = StepOptions.weights,
-        participating: bool = StepOptions.participating,
-        weight_cap: float = StepOptions.weight_cap,
-        momentum: float = StepOptions.momentum,
-        enforce: bool = StepOptions.enforce,
-        against: str | None = StepOptions.against,
-        history: bool = StepOptions.history,
-        history_seed: int | None = StepOptions.history_seed,
-        discard_non_finite: bool = StepOptions.discard_non_finite,
-        ceiling: float | None = StepOptions.ceiling,
-        _checks_result: bool = True,
-        _is_recipe: bool = False,
+        step: StepOptions,
+        split: TensorParallel | None,
     ) -> None:
-        step = collect(StepOptions, locals() | {"compress": None})  # `compress` is a dtype here
+        """Only robustify() creates it."""
+        model, compress = described.ddp, compressed_dtype(step.compress)
         self.communicator = communicator
         self._compress = compress
         self._assigned_error: tuple[int, BaseException | None] | None = None
         tamper = injection.current().tamper
         self._tampers = tamper is not None
-        self._split: _tensor_parallel.TensorParallel | None = None
+        self._split = split
         self._has_momentum = step.momentum > 0
         self._history = step._new_history()
         self._global_rank = jobs.own_rank()
@@ -170,7 +127,7 @@ class Robust(_robust.Robust):
             checkpoints.guard(model.module, self)
         self._torch_reducer = weakref.ref(model.reducer)
         self._first_buckets = FirstBuckets()
-        self._coverage = coverage.Coverage([model.module])
+        self._coverage = coverage.Coverage([model.module, *described.holders])
         self._statistics = RunningStatistics(model.module, step.enforce)
         self._statistics.follow(model, has_pre_hook=True)
         self._replicas = Replicas(model, communicator, self._hook)
@@ -181,7 +138,9 @@ class Robust(_robust.Robust):
         self._begin_job(self._hook, voters)
         self._lasting.cores.append(self._hook.non_finite_gradients)
         self._job.read_error = self._hook.error
-        self._describe(model, [], prober.Settings())
+        self._root, self._guard = described.weak.root, ReplicaGuard(described.weak, communicator)
+        self._job.describe(described.weak)
+        self._job.monitor.add(self._guard)
         coverage.guard(model.reducer, managed, self._reductions)
         connect(model, self._before_forward)
         torch_ddp.before_reduction_in_join(model, self._before_reduction_in_join)
@@ -261,18 +220,6 @@ class Robust(_robust.Robust):
             rank = self.communicator.global_ranks.index(in_job)
             self._job.monitor.core.note_repair(self._job.next_step(), rank, drift.first)
 
-    def _describe(
-        self,
-        model: DistributedDataParallel,
-        holders: list[torch.nn.Module],
-        settings: prober.Settings,
-    ) -> None:
-        described, job = _model_of(model, holders), self._job
-        self._root, self._guard = described.root, ReplicaGuard(described, self.communicator)
-        job.describe(described)
-        job.monitor.add(self._guard)
-        self._prober = _prober_of(model, described, self.communicator, self._hook, job, settings)
-
     def _continue_at(self, step: int, saved: Saved | None) -> None:
         """Gives the first backward pass and the first update this number."""
         self._job.first = step - self._hook.counts().passes
@@ -307,8 +254,8 @@ class Robust(_robust.Robust):
             self._before_capture(model)
         if self.communicator.survives and self.lost:
             self._first_buckets.keep(model, self._hook.begun)
-        if self._prober is not None and (root := self._root()) is not None:
-            self._prober.before_forward(self.watch, root, args, kwargs)
+        if self._probes is not None and (root := self._root()) is not None:
+            self._probes.before_forward(self.watch, root, args, kwargs)
         if self._split is not None:
             self._split.before_forward(model)
 

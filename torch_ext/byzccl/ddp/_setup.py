@@ -1,10 +1,12 @@
 # SPDX-License-Identifier: MIT
-"""byzccl.ddp.robustify: checks a model and the options, and connects the ranks."""
+"""byzccl.ddp.robustify: checks the arguments, describes the model, connects and attaches."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any, NamedTuple
 
+import torch
 from torch.nn.parallel import DistributedDataParallel
 from typing_extensions import Unpack
 
@@ -12,18 +14,18 @@ from byzccl import _C
 from byzccl._collectives import jobs
 from byzccl._collectives.communicator import Communicator
 from byzccl._collectives.voters import MeshCommunicator
-from byzccl._monitor import coverage
-from byzccl._monitor.probe import prober
 from byzccl._monitor.replicas.replica_checks import per_rank_communicator
 from byzccl._rules.rule import RuleLike, core_rule
 from byzccl._training import running_statistics, setting, unknown_rule
-from byzccl.ddp import _buffers, _tensor_parallel
+from byzccl._training.probes import Probes, Schedule, schedule_of
+from byzccl.ddp import _buffers
 from byzccl.ddp._copies import release
-from byzccl.ddp._managed import managed_device
+from byzccl.ddp._description import Description, describe
 from byzccl.ddp._robust import Robust
 from byzccl.ddp._survival import check_survival
-from byzccl.ddp._wrappers import ddp_of, modules_of
-from byzccl.options import DdpKeywords, compressed_dtype, shows
+from byzccl.ddp._tensor_parallel import TensorParallel
+from byzccl.ddp._wrappers import ddp_of
+from byzccl.options import CommunicatorOptions, DdpKeywords, shows
 
 
 @shows(DdpKeywords, unsupported=True)
@@ -90,10 +92,22 @@ def robustify(
     """
     unknown_rule.check_rule(rule, lambda: ddp_of(model).process_group)
     arguments = setting.arguments_of(rule, DdpKeywords, keywords)
-    probes = prober.settings_of(arguments)
-    ddp = ddp_of(model)
-    device, group = managed_device(ddp), ddp.process_group
-    is_split = arguments["enforce"] and _tensor_parallel.meshes_of(ddp)
+    schedule = schedule_of(arguments)
+    described = describe(model)
+    return _attach(described, _connect(described, arguments), arguments, schedule)
+
+
+class _Connected(NamedTuple):
+    chosen: setting.Setting
+    gradients: Communicator
+    buffers: Communicator | None
+    split: TensorParallel | None
+
+
+def _connect(model: Description, arguments: dict[str, Any]) -> _Connected:
+    """Refuses what does not fit the model or its ranks before they meet."""
+    ddp, device, group = model.ddp, model.device, model.ddp.process_group
+    is_split = arguments["enforce"] and model.is_tensor_parallel
     if is_split and arguments["ranks_per_voter"] is None:
         arguments["ranks_per_voter"] = 1  # A replica is one voter, however many there are.
     rule, options, step = setting.choose(arguments, group.size(), device)
@@ -104,56 +118,61 @@ def robustify(
         _C.check_training(is_tensor_parallel=True, survives=step.survive, has_voters=has_voters)
         voters = group.size() // _C.count_subgroups(options._core(), group.size())
         _C.check_training(is_tensor_parallel=True, rule=core_rule(rule), voters=voters)
-        split = _tensor_parallel.TensorParallel(ddp)
+        split = TensorParallel(ddp)
     if step.robust_buffers:
         _buffers.check_buffers(ddp)
     robust_buffers = bool(step.robust_buffers) or _buffers.are_robust_by_default(ddp, options, step)
     if step.survive:
         check_survival(ddp, core_rule(rule), robust_buffers)
+
     if split is None:
         communicator = Communicator(group, device=device, **vars(options))
     else:
-        options = replace(options._for_group(group), parts=split.layout.ranks.size(1))
-        communicator = MeshCommunicator(split.layout.ranks, device, options)
+        communicator = _over_mesh(split, device, options._for_group(group))
     # The size of a node is known only now.
     arguments["ranks_per_voter"] = communicator.ranks_per_voter
-    rule = (chosen := setting.choose(arguments, group.size(), device)).rule
-    core_rule(rule).check_ranks(communicator.size, communicator._options._core())
+    chosen = setting.choose(arguments, group.size(), device)._replace(step=step)
+    core_rule(chosen.rule).check_ranks(communicator.size, communicator._options._core())
     if step.survive:
         jobs.survive(communicator, group)
     of_buffers = per_rank_communicator(communicator, group) if robust_buffers else None
+    return _Connected(chosen, communicator, of_buffers, split)
+
+
+def _over_mesh(
+    split: TensorParallel, device: torch.device, options: CommunicatorOptions
+) -> Communicator:
+    ranks = split.layout.ranks
+    return MeshCommunicator(ranks, device, replace(options, parts=ranks.size(1)))
+
+
+def _attach(
+    model: Description, connected: _Connected, arguments: dict[str, Any], schedule: Schedule
+) -> Robust:
+    """Changes the model: it gets the hooks, and its monitor starts."""
+    ddp, (chosen, communicator, of_buffers, split) = model.ddp, connected
     release(ddp)
     _buffers.detach(ddp)
-    robust = Robust(
-        ddp,
-        rule,
-        communicator,
-        compress=compressed_dtype(step.compress),
-        weights=step.weights,
-        participating=step.participating,
-        weight_cap=step.weight_cap,
-        momentum=step.momentum,
-        enforce=step.enforce,
-        against=step.against,
-        history=step.history,
-        history_seed=step.history_seed,
-        discard_non_finite=step.discard_non_finite,
-        ceiling=step.ceiling,
-        _checks_result=step._checks_result,
-        _is_recipe=step._is_recipe,
-    )
+    robust = Robust(model, chosen.rule, communicator, chosen.step, split)
     setting.announce(chosen, robust.watch.voters)
     robust._configure(arguments)
     if split is not None:
-        robust._split = split
         split.attach(ddp)
-    holders = modules_of(model)
-    robust._describe(ddp, holders, probes)
-    if (root := robust._root()) is not None and root is not ddp.module:  # as under replicate()
-        running_statistics.guard(root, step.enforce)
-    robust._coverage = coverage.Coverage([ddp.module, *holders])
+    robust._probes = _probes_of(model, robust, schedule)
+    if model.root is not ddp.module:
+        running_statistics.guard(model.root, chosen.step.enforce)
     if of_buffers is not None:
         robust._replicas.communicator = of_buffers
-        _buffers.attach(ddp, of_buffers, robust._hook, resets=bool(step.robust_buffers))
-        _buffers.warn_of_unreached(ddp, holders)
+        _buffers.attach(ddp, of_buffers, robust._hook, resets=bool(chosen.step.robust_buffers))
+        _buffers.warn_of_unreached(ddp, model.holders)
     return robust
+
+
+def _probes_of(model: Description, robust: Robust, schedule: Schedule) -> Probes:
+    communicator = robust.communicator
+    if schedule.every and communicator._options.parts == 1 and model.is_tensor_parallel:
+        # With enforce=False the rule sees only DDP's group, but a pass needs the whole mesh.
+        communicator = _over_mesh(TensorParallel(model.ddp), model.device, communicator._options)
+        robust.communicator._dependents.add(communicator)
+    parts, hook, job = communicator._options.parts, robust._hook, robust._job
+    return Probes(communicator, model.weak, hook, job, schedule, computing=parts, holding=parts)

@@ -3,8 +3,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from typing import Any
 
 import torch
 from torch.distributed.device_mesh import DeviceMesh
@@ -15,8 +16,6 @@ from byzccl._collectives import capture
 from byzccl._messages import say
 from byzccl._monitor import coverage
 from byzccl._monitor.model import WeakModel
-from byzccl._monitor.probe import prober
-from byzccl._monitor.probe.survey import Layout
 from byzccl._monitor.replicas.replica_guard import ReplicaGuard
 from byzccl._rules.rule import RuleLike
 from byzccl._torch import fsdp
@@ -24,6 +23,7 @@ from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.fsdp_groups import ParameterGroup, groups_of, outermost
 from byzccl._torch.isolation import is_isolated
 from byzccl._training import checkpoints, running_statistics, setting, unknown_rule
+from byzccl._training.probes import NEEDS, Probes, Schedule, schedule_of
 from byzccl._training.refusals import unsupported
 from byzccl.errors import Error, InvalidArgument
 from byzccl.fsdp._expert_checks import GroupReplicas
@@ -100,8 +100,8 @@ class _Steps:
             device = self._robust.communicators[0].device
             if torch.is_grad_enabled() and capture.is_capturing(device):
                 self._before_capture()
-            if self._robust._prober is not None:
-                self._robust._prober.before_forward(self._robust.watch, module, args, kwargs)
+            if self._robust._probes is not None:
+                self._robust._probes.before_forward(self._robust.watch, module, args, kwargs)
 
     def _before_capture(self) -> None:
         self._selections.follow_replays(self._robust.communicators, self._robust._watch)
@@ -110,8 +110,8 @@ class _Steps:
         for each in self._replicas:
             each.forget()
         self._coverage.check()
-        if self._robust._prober is not None:
-            self._robust._prober.expect_forward()
+        if self._robust._probes is not None:
+            self._robust._probes.expect_forward()
         self._robust._begin_step()
         for isolation in self._isolations:
             isolation.begin_step()
@@ -140,18 +140,16 @@ def _ids_of(mesh: Mesh, model: WeakModel) -> Callable[[], set[int]]:
 def _check_probes(groups: Sequence[ParameterGroup], has_experts: bool) -> None:
     """Raises InvalidArgument if the ranks that hold the model differ between parameters."""
     if has_experts or len({tuple(group.shard_ranks) for group in groups}) > 1:
-        raise InvalidArgument(f"probe_every {prober.NEEDS}")
+        raise InvalidArgument(f"probe_every {NEEDS}")
 
 
-def _prober_of(
-    model: WeakModel, robust: Robust, mesh: Mesh, settings: prober.Settings
-) -> prober.Prober:
+def _probes_of(model: WeakModel, robust: Robust, mesh: Mesh, schedule: Schedule) -> Probes:
     """Describes the ranks of a model under FSDP2 or HSDP to the probe."""
     communicator = robust.communicators[0]
     computing = 1 if mesh.split is None else mesh.split.layout.peers.size()
     holding = communicator._options.parts if mesh.replicas else communicator.size
-    layout, steps = Layout(computing, holding), robust._selections.watched
-    return prober.Prober(communicator, layout, model, steps, robust._job, settings)
+    steps, job = robust._selections.watched, robust._job
+    return Probes(communicator, model, steps, job, schedule, computing=computing, holding=holding)
 
 
 @shows(FsdpKeywords, unsupported=True)
@@ -200,7 +198,25 @@ def robustify(
     """
     unknown_rule.check_rule(rule, lambda: groups_of(model)[0].shard_group)
     arguments = setting.arguments_of(rule, FsdpKeywords, keywords)
-    probes = prober.settings_of(arguments)
+    schedule = schedule_of(arguments)
+
+    groups = _groups_of(model, mesh)
+    dense, *experts = meshes_of(groups, mesh)
+    has_experts = len(dense.groups) < len(groups)
+    if schedule.every:
+        _check_probes(groups, has_experts)
+    if has_experts:
+        check_vote(setting.choose(arguments).step)
+
+    robust = dense.connect(arguments)
+    if has_experts:
+        _join(experts, dense, robust)
+
+    _attach(model, [dense, *experts], robust, arguments, schedule)
+    return robust
+
+
+def _groups_of(model: torch.nn.Module, mesh: DeviceMesh | None) -> list[ParameterGroup]:
     if mesh is not None and not isinstance(mesh, DeviceMesh):
         raise InvalidArgument(f"mesh must be a DeviceMesh or None, got {type_name(mesh)}")
     groups = groups_of(model)
@@ -212,16 +228,20 @@ def robustify(
                 f'the gradients of "{group.name}" are reduced by something else already: a custom '
                 "reduce-scatter or an all-reduce hook"
             )
-    dense, *experts = meshes_of(groups, mesh)
-    has_experts = len(dense.groups) < len(groups)
-    if probes.every:
-        _check_probes(groups, has_experts)
-    if has_experts:
-        check_vote(setting.choose(arguments).step)
-    robust = dense.connect(arguments)
-    if has_experts:
-        _join(experts, dense, robust)
-    for group in (group for each in (dense, *experts) for group in each.groups):
+    return groups
+
+
+def _attach(
+    model: torch.nn.Module,
+    meshes: Sequence[Mesh],
+    robust: Robust,
+    arguments: Mapping[str, Any],
+    schedule: Schedule,
+) -> None:
+    """Adds the hooks to the model, and the monitor's sources that depend on its meshes."""
+    dense, *experts = meshes
+    groups, has_experts = [group for each in meshes for group in each.groups], robust._has_experts
+    for group in groups:
         for module, name in group.places():
             coverage.guard_by_name(module, name)
     reduced = [dense, *(each for each in experts if len(each.ranks) > 1)]
@@ -230,7 +250,7 @@ def robustify(
         weak = WeakModel(model, fsdp.shards, has_shards=has_shards or has_experts)
         robust._job.describe(weak)
         if not has_experts:
-            robust._prober = _prober_of(weak, robust, dense, probes)
+            robust._probes = _probes_of(weak, robust, dense, schedule)
             if dense.replicas is not None:
                 robust._job.monitor.add(ReplicaGuard(weak, robust.communicators[0]))
         for index, each in enumerate(reduced):
@@ -241,7 +261,5 @@ def robustify(
         robust._guard_without_monitor(WeakModel(model, fsdp.shards))
     _Steps(model, reduced, robust)
     running_statistics.guard(model, robust.enforce)
-    is_first = robust.communicators[0].rank == 0
-    if robust.against == "attackers" and has_shards and is_first:
+    if robust.against == "attackers" and has_shards and robust.communicators[0].rank == 0:
         say("shards-trusted")
-    return robust

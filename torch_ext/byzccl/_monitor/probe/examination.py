@@ -15,6 +15,7 @@ import torch
 from byzccl._base.interrupts import is_interrupt
 from byzccl._base.user_input import error_line
 from byzccl._base.verdict import Diagnosis
+from byzccl._monitor.last_pass import Pass
 from byzccl._monitor.probe.comparison import Comparison, Deviation
 from byzccl._monitor.probe.loan import lending
 from byzccl._monitor.probe.local_state import Constants, closure_checksum
@@ -23,7 +24,7 @@ from byzccl._monitor.probe.peers import Impossible, Peers
 from byzccl._monitor.probe.summary import SUMS, Summary
 from byzccl._monitor.probe.survey import Layout, Survey
 from byzccl._monitor.probe.tensor_tree import TensorTree
-from byzccl._monitor.probe.trial import Model, Pass, Trial, Work
+from byzccl._monitor.probe.trial import Model, Trial, Work
 from byzccl.errors import InvalidArgument
 
 _logger = logging.getLogger("byzccl")

@@ -3,18 +3,16 @@
 
 from __future__ import annotations
 
-import weakref
 import zlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any
 
 import torch
 
 from byzccl import _C
-from byzccl._base.arguments import count_of, type_name
 from byzccl._base.input_limits import MIB
 from byzccl._base.interrupts import is_interrupt
 from byzccl._base.ranks import Ranks
@@ -24,7 +22,8 @@ from byzccl._collectives import capture, jobs
 from byzccl._collectives.communicator import Communicator
 from byzccl._messages import say
 from byzccl._monitor.findings import CheckEnded, Missed, Notice, Passed
-from byzccl._monitor.job import Job
+from byzccl._monitor.job import Job, Reductions
+from byzccl._monitor.last_pass import Call, LastPass, Pass, autocast_of, call_of
 from byzccl._monitor.model import WeakModel
 from byzccl._monitor.monitor import DEVICES
 from byzccl._monitor.probe.evidence import Evidence
@@ -33,24 +32,15 @@ from byzccl._monitor.probe.local_state import Constants
 from byzccl._monitor.probe.peers import Impossible, Peers
 from byzccl._monitor.probe.survey import Layout
 from byzccl._monitor.probe.suspects import Suspects, without_replay
-from byzccl._monitor.probe.trial import Model, Pass, Work, autocast_of
-from byzccl._monitor.probe.weak_inputs import WeakInputs
+from byzccl._monitor.probe.trial import Model, Work
 from byzccl._monitor.watch.rank_watch import Watch
 from byzccl._monitor.watch.suspicion import RankRecord
 from byzccl._torch import ddp as torch_ddp
 from byzccl._torch import fsdp, isolation
-from byzccl._torch.autograd import is_in_backward
 from byzccl._torch.compiler import is_in_compiled_call, outside_compiler
-from byzccl._torch.isolation import is_isolated
 from byzccl._torch.tensors import is_transformed
 from byzccl.errors import InvalidArgument
-from byzccl.options import LEAST_MAJORITY
 
-NEEDS = (
-    "needs a model under DDP, or under FSDP2 with all parameters sharded over the same ranks: "
-    "elsewhere, an extra pass would disturb the framework's own reductions. verify_every and "
-    "byzccl.verify() check the devices without one"
-)
 _BATCH_IS_GONE = (
     "the program has freed the last step's batch. Call probe(loss, batch), or call probe() again "
     "after the next step"
@@ -66,46 +56,6 @@ _TOLERANCE_LIFE = 10
 """The noise of nondeterministic kernels is measured again after this many probes."""
 
 
-class Settings(NamedTuple):
-    """The same on all ranks."""
-
-    every: int = 0
-    has_recipe: bool = False
-    """Whether `against` warns of too few ranks."""
-
-
-def settings_of(arguments: Mapping[str, Any]) -> Settings:
-    """Returns the settings among the `arguments` of robustify. Raises InvalidArgument."""
-    every = arguments["probe_every"]
-    if isinstance(every, bool):
-        raise InvalidArgument(f"probe_every must be a number of steps, got {every}")
-    every = count_of(every, "probe_every")
-    _C.check_training(probes=every > 0, survives=bool(arguments.get("survive")))
-    return Settings(every, arguments["enforce"] and arguments["threat"] == "faults")
-
-
-class Steps(Protocol):
-    """Counts a model's gradient reductions. The counts are equal on all ranks between steps."""
-
-    @property
-    def begun(self) -> int:
-        """Those of this process. It never waits for a device."""
-
-    def counts(self) -> _C.StepCounts:
-        """They include those of a loaded checkpoint."""
-
-
-class _Call(NamedTuple):
-    """A forward pass of the training. It must not keep the model alive."""
-
-    step: int
-    module: weakref.ref[torch.nn.Module]
-    forward: object
-    """What a framework has put in the place of the module's forward() for this call, or None."""
-    inputs: Pass | WeakInputs
-    autocast: torch.dtype | None
-
-
 class Prober:
     """All ranks see the same findings, so they keep the same state and act alike."""
 
@@ -114,11 +64,14 @@ class Prober:
         communicator: Communicator,
         layout: Layout,
         model: WeakModel,
-        steps: Steps,
+        steps: Reductions,
         job: Job,
-        settings: Settings,
+        last: LastPass,
     ) -> None:
-        self._communicator, self._model, self.settings = communicator, model, settings
+        """Raises InvalidArgument for an unsuited torch."""
+        isolation.check()
+        fsdp.check(model().root)
+        self._model, self._last, self._every = model, last, 0
         self._steps, self._job, self._monitor = steps, job, job.monitor
         ranks = communicator.global_ranks
         names = jobs.ranks_in_job(ranks)
@@ -129,72 +82,55 @@ class Prober:
         self._evidence = Evidence(communicator.size // layout.computing)
         self._suspects = Suspects()
         self._tolerances: dict[int, torch.Tensor] = {}
-        self._call: _Call | None = None
         self._has_compiled_caller = False
-        self._is_wanted = False
-        """Until the program asks for probes, it keeps no batch alive."""
         self._probes = self._batches = self._misses = 0
         self._period = 0, 0
         """The resumptions and the period of `every` job steps that last had a probe."""
         self._next_try = 0
-        self._forwarded = -1
-        """The last step in which the training has run a forward pass."""
         self._releases: Counter[int] = Counter()
         self._has_passed = False
         self._interrupts: list[Exception] = []
         """Signal handlers have raised these in a pass. They wait for the end of the probe."""
         self._why_stopped = ""
         """Why probing has stopped."""
-        if settings.every and communicator.size // layout.computing < LEAST_MAJORITY:
-            self.settings = settings._replace(every=0)
-            if communicator.rank == 0 and not settings.has_recipe:
-                say("probes-need-replicas")
-        if self.settings.every:  # A job that cannot connect must fail now, and not hours later.
-            self.prepare()
-            self.site.peers.connect()
+
+    def schedule(self, every: int) -> None:
+        """Connects at once, so that a job that cannot do so fails now, and not hours later."""
+        self._every = every
+        self.site.peers.connect()
 
     def model(self) -> Model:
         return Model(*self._model())
-
-    def prepare(self) -> None:
-        """Called once the program asks for probes. Raises InvalidArgument for an unsuited torch."""
-        isolation.check()
-        fsdp.check(self.model().root)
-        self._is_wanted = True
 
     def before_forward(
         self, watch: Watch, module: torch.nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> None:
         """Keeps the inputs of a step's first forward pass, and runs a probe if one is due."""
-        if not torch.is_grad_enabled() or is_in_backward() or is_isolated() or self._why_stopped:
+        if self._why_stopped:
             return
-        device, every, step = self.site.device, self.settings.every, self._steps.begun
+        device, every, step = self.site.device, self._every, self._steps.begun
         if capture.is_capturing(device):
             if every:
                 raise capture.needs_host("probe_every")
             return
-        is_first = self._call is None or self._call.step != step
+        last = self._last
+        is_first = last.call is None or last.call.step != step
         may_probe = every and step >= self._next_try
-        if not (is_first or may_probe):
-            self._forwarded = step
-            return
-        keep = _detached_pass if self._is_wanted else WeakInputs
-        forward = vars(module).get("forward")
-        call = _Call(step, weakref.ref(module), forward, keep(args, kwargs), autocast_of(device))
-        if is_first:
-            self._call, self._has_compiled_caller = call, self._is_wanted and is_in_compiled_call()
-        if may_probe:
-            self._probe_if_due(watch, call, step)
-        self._forwarded = step
+        if is_first or may_probe:
+            call = call_of(step, module, _detached_pass(args, kwargs), device)
+            if is_first:
+                last.call, self._has_compiled_caller = call, is_in_compiled_call()
+            if may_probe:
+                self._probe_if_due(watch, call, step)
+        last.step = step
 
     def expect_forward(self) -> None:
-        """Called in each backward pass of a model whose forward passes may bypass its hooks."""
-        is_due = 0 < self.settings.every <= self._steps.begun
-        if is_due and self._call is None and not self._why_stopped:
+        is_due = 0 < self._every <= self._steps.begun
+        if is_due and self._last.call is None and not self._why_stopped:
             self._unschedule("the training does not call the model's forward()")
 
-    def _probe_if_due(self, watch: Watch, call: _Call, step: int) -> None:
-        period = self._monitor.record.resumptions, self._job.next_step() // self.settings.every
+    def _probe_if_due(self, watch: Watch, call: Call, step: int) -> None:
+        period = self._monitor.record.resumptions, self._job.next_step() // self._every
         suspects = self._suspects.due(watch) if self._is_watched_alike(watch) else []
         if period == self._period and not suspects:
             return
@@ -210,7 +146,7 @@ class Prober:
             self._monitor.act()
 
     def _unschedule(self, reason: str) -> None:
-        self.settings = self.settings._replace(every=0)
+        self._every = 0
         self._monitor.core.tell(
             Notice("probes-unscheduled", self._job.next_step(), {"reason": reason})
         )
@@ -222,7 +158,7 @@ class Prober:
         self._misses = 0 if has_met or self._why_stopped else self._misses + 1
         if self._misses == _MAX_MISSES:
             self._misses -= 2
-            self._next_try += max(self.settings.every, _MAX_MISSES)
+            self._next_try += max(self._every, _MAX_MISSES)
             reason = "the ranks did not begin a step at about the same time, which a probe needs"
             self._monitor.take(DEVICES, [Missed(self._job.next_step(), reason, "late")])
         if not has_met:
@@ -234,26 +170,15 @@ class Prober:
             first, self._interrupts[:] = self._interrupts[0], []
             raise first
 
-    @outside_compiler
     def probe(
         self, watch: Watch, loss: Callable[[Any], object] | None, batch: object
     ) -> tuple[Verdict, ...]:
-        """Implements Robust.probe."""
-        if loss is not None and not callable(loss):
-            raise InvalidArgument(f"loss must be callable, got {type_name(loss)}")
-        if loss is None and batch is not None:
-            raise InvalidArgument("a batch needs a function: call probe(loss, batch)")
-        if is_in_backward() or capture.is_capturing(self.site.device):
-            raise InvalidArgument("probe() cannot run in a backward pass or a CUDA graph's capture")
-        _C.check_training(probes=True, survives=self._communicator.survives)
-        _C.check_training(probes=True, has_subgroups=self._communicator._subgroups > 1)
         if self._why_stopped:
             raise InvalidArgument(f"no more probes run, because {self._why_stopped}")
-        self.prepare()
         if loss is not None:
             work = Work(loss, [Pass((batch,), {})], autocast_of(self.site.device))
-        elif self._call is not None:
-            work = self._work_of(self._call)
+        elif self._last.call is not None:
+            work = self._work_of(self._last.call)
         else:
             raise InvalidArgument(
                 "probe() repeats a forward pass of the training, and has not seen one: call it "
@@ -261,13 +186,13 @@ class Prober:
             )
         return self._run(watch, work, [])
 
-    def _work_of(self, call: _Call) -> Work:
+    def _work_of(self, call: Call) -> Work:
         function, inputs = partial(_forward, call, self.model()), call.inputs
         if isinstance(inputs, Pass):
             return Work(function, [inputs], call.autocast)
         if (alive := inputs.get()) is None:  # Other ranks may have theirs, so this cannot raise.
             return Work(function, [], call.autocast, _BATCH_IS_GONE)
-        self._call = call._replace(inputs=(kept := _detached_pass(*alive)))
+        self._last.call = call._replace(inputs=(kept := _detached_pass(*alive)))
         return Work(function, [kept], call.autocast)
 
     def _run(self, watch: Watch, work: Work, suspects: Sequence[RankRecord]) -> tuple[Verdict, ...]:
@@ -337,7 +262,7 @@ class Prober:
             model = self.model()._replace(has_compiled_caller=self._has_compiled_caller)
             if model.ddp is not None:  # It learns a static graph from the hooks' first calls.
                 step = self._steps.begun
-                awaits = self._forwarded == step or (model.ddp.static_graph and step == 0)
+                awaits = self._last.step == step or (model.ddp.static_graph and step == 0)
                 model = model._replace(awaits_backward=awaits)
             is_sound = self._inspect(number)
             examination = Examination(
@@ -399,7 +324,7 @@ class Prober:
         if not self._why_stopped:
             step, values = self._job.next_step(), {"reason": reason}
             self._monitor.core.tell(Notice("probes-ended", step, values, is_local=is_local))
-        self._why_stopped, self._call = reason, None
+        self._why_stopped, self._last.call = reason, None
 
     def publish(
         self, step: int, findings: Mapping[int, Diagnosis], subjects: Collection[int]
@@ -414,7 +339,7 @@ class Prober:
         return verdicts
 
 
-def _forward(call: _Call, model: Model, /, *args: Any, **kwargs: Any) -> object:
+def _forward(call: Call, model: Model, /, *args: Any, **kwargs: Any) -> object:
     module = call.module()
     assert module is not None
     if call.forward is not None:  # The saved state undoes this.

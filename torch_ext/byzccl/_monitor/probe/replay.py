@@ -17,13 +17,14 @@ from byzccl._base.arguments import count_of, type_name
 from byzccl._base.user_input import user_path
 from byzccl._base.verdict import Diagnosis, Verdict
 from byzccl._collectives import capture
+from byzccl._monitor.last_pass import Pass, autocast_of
 from byzccl._monitor.probe import random_state
 from byzccl._monitor.probe.peers import Impossible
 from byzccl._monitor.probe.prober import MAX_BYTES, Prober
 from byzccl._monitor.probe.summary import Summary
 from byzccl._monitor.probe.suspects import Suspects, without_replay
 from byzccl._monitor.probe.tensor_tree import TensorTree
-from byzccl._monitor.probe.trial import Model, Pass, Work, autocast_of
+from byzccl._monitor.probe.trial import Model, Work
 from byzccl._monitor.watch.suspicion import RankRecord
 from byzccl._torch import ddp as torch_ddp
 from byzccl._torch.autograd import version_of
@@ -98,7 +99,6 @@ class Replay:
         self._max_bytes = count_of(max_bytes, "max_bytes")
         self._loss, self._on_verdict = loss, on_verdict
         self._exclude_file = None if exclude_file is None else user_path(exclude_file).absolute()
-        self._prober.prepare()
         self._model: Model = self._prober.model()
         self._peers, self._device = self._prober.site.peers, self._prober.site.device
         self._suspects = Suspects()
@@ -234,7 +234,7 @@ def _prober_of(robust: Any) -> Prober:
         torch_ddp.sharding_of(p) or hasattr(p, "device_mesh") for p in torch_ddp.parameters(model)
     )
     _C.check_training(replays=True, couples_ranks=couples_ranks)
-    prober: Prober = robust._prober
+    prober: Prober = robust._probes.prober()
     return prober
 
 

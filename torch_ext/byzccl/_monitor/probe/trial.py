@@ -17,6 +17,7 @@ from torch.nn.modules import module as modules
 from torch.nn.parallel import DistributedDataParallel
 
 from byzccl._base.arguments import to_local
+from byzccl._monitor.last_pass import Pass
 from byzccl._monitor.probe import random_state
 from byzccl._monitor.probe.peers import Impossible
 from byzccl._monitor.probe.saved_state import SavedState
@@ -42,15 +43,6 @@ class Model(NamedTuple):
     """Whether DDP would take a call of its hooks for a part of the training's backward pass."""
 
 
-class Pass(NamedTuple):
-    """The inputs of one forward pass."""
-
-    args: Sequence[Any]
-    kwargs: Mapping[str, Any]
-    random_state: Sequence[Any] = ()
-    """The states of the global generators; without them, they are seeded."""
-
-
 class Work(NamedTuple):
     """What a probe runs. The passes of one rank replace those of the others."""
 
@@ -59,10 +51,6 @@ class Work(NamedTuple):
     autocast: torch.dtype | None
     why_unsent: str = ""
     """Why this rank's passes cannot be repeated."""
-
-
-def autocast_of(device: torch.device) -> torch.dtype | None:
-    return torch.get_autocast_dtype(device.type) if torch.is_autocast_enabled(device.type) else None
 
 
 class Trial:
