@@ -174,7 +174,7 @@ class _Job:
         """Plays the period that begins with the step `first`."""
         *others, (merger, merging) = self._played.values()
         before, cost = self._server.usage(), defaultdict[str, float](float)
-        checked, calls = merger.checks(), sum(merging.verified().collectives.values())
+        checked, calls = merger.reporter.checks, sum(merging.verified().collectives.values())
         self._verify(first, has_damage)
         for step in range(first, first + EVERY):
             for _, checks in self._played.values() if step > first else ():
@@ -193,9 +193,9 @@ class _Job:
                 merging.core.end_step(True)  # The merge is assumed to take less than a step.
             cost["merger_seconds"] += time.process_time() - process
             cost["merger_megabytes"] += (self._server.usage().sent - sent) / 1e6
-            cost["steps"] += merger.checks() == checked
+            cost["steps"] += merger.reporter.checks == checked
         seconds, received, sent = (a - b for a, b in zip(self._server.usage(), before, strict=True))
-        verified, metrics = merging.verified(), merger.metrics()
+        verified, metrics = merging.verified(), merger.reporter.metrics()
         outcome = metrics["byzccl/last_clean_step"], metrics["byzccl/damaged_replicas"]
         is_wrong = outcome != (first - EVERY * has_damage, has_damage)
         return {

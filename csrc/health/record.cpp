@@ -295,8 +295,8 @@ std::vector<Verdict> Record::faulty() const {
   return all;
 }
 
-Saved Record::saved() const {
-  Saved state{clean(), earlier_, wrong_since_};
+Saved Record::saved(Counters counters) const {
+  Saved state{clean(), earlier_, wrong_since_, std::move(counters)};
   for (const Verdict& each : faulty()) state.faulty[{each.host, each.gpu}] = each.step;
   return state;
 }

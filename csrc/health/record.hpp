@@ -83,7 +83,8 @@ class Record {
   /// Returns those on ranks, and then that on a wrong collective.
   std::vector<Verdict> verdicts() const;
   std::vector<Verdict> faulty() const;
-  Saved saved() const;
+  /// @param counters  those of the sources
+  Saved saved(Counters counters) const;
 
   void note(const std::string& source, const Evidence& evidence);
   /// Ends a check. A step is clean if no source fails, and all `required` ones have passed.

@@ -76,7 +76,7 @@ ProspectOfDamage prospect_of(const Monitor& monitor, const Damage& damage,
   if (!damage.can_last(monitor)) return {"untrained", kForEver};
   // Damaged state shows in its parameter, and so gets a repair, by the next check.
   const std::int64_t until_repair =
-      monitor.settings().verify_every + monitor.longest_delay() + kStepsUntilRepair;
+      monitor.settings().verify_every + monitor.checks().longest_delay() + kStepsUntilRepair;
   if (damage.place == Damage::Place::kBuffer && std::ssize(ranks) < size)
     return {"buffer", repairs && have_replicas_failed(monitor) ? until_repair : 1};
   std::set<int> rows;
@@ -105,7 +105,7 @@ void Damage::report_last(Monitor& monitor, std::int64_t step) const {
   const Ranks& ranks = monitor.ranks();
   if (!is_ruin(ranks.speaks())) return;
   const bool lasts = can_last(monitor);
-  monitor.take_last_damage(
+  monitor.verdicts().take_last_damage(
       kFiniteValues, notice(step, ranks.name({ranks.own}), lasts ? "lasting" : "untrained"), lasts);
 }
 

@@ -13,7 +13,6 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/health/claim.hpp"
 #include "csrc/health/monitor.hpp"
 #include "csrc/store/gather.hpp"
 
@@ -52,9 +51,9 @@ std::string hash_of_start(const Monitor& monitor, const RepeatedFailures::Start&
 
 /// Returns the log's entry on the last attempt if that had this start, or else null.
 Json attempt_from(const Monitor& monitor, const RepeatedFailures::Start& start) {
-  if (monitor.last_attempt().empty() || start.weights.empty()) return {};
+  if (monitor.verdicts().last_attempt().empty() || start.weights.empty()) return {};
   const Json hash = hash_of_start(monitor, start);
-  const Json& last = monitor.last_attempt();
+  const Json& last = monitor.verdicts().last_attempt();
   if (field(last, "start") != hash || releases_so_far(monitor) > 0) return {};
   // Logs of 0.7.0 lack the options.
   if (last.contains("options") && last.at("options") != Json(start.options)) return {};
@@ -66,26 +65,28 @@ std::string answer_of_lowest(const Monitor& monitor, const std::string& own) {
   const Deadline began = Clock::now();
   std::optional<std::string> text;
   // Each turn calls the host, which may want to handle a signal.
-  while (!text && monitor.store() != nullptr && !monitor.ranks().speaks()) {
+  while (!text && monitor.reporter().store() != nullptr && !monitor.ranks().speaks()) {
     const Clock::duration waited = Clock::now() - began;
     if (waited >= kPatienceAtStart) break;
-    monitor.block([&, store = monitor.store(), size = monitor.ranks().size()] {
-      try {
-        text = store->get("start");
-      } catch (const Error&) {
-        text = own;
-      }
-      if (!text) pause_for(poll_pause(size, waited));
-    });
+    monitor.reporter().block(
+        [&, store = monitor.reporter().store(), size = monitor.ranks().size()] {
+          try {
+            text = store->get("start");
+          } catch (const Error&) {
+            text = own;
+          }
+          if (!text) pause_for(poll_pause(size, waited));
+        });
   }
-  return text ? *text : first_in_store(monitor, "start", own);
+  return text ? *text : monitor.reporter().first_in_store("start", own);
 }
 
 }  // namespace
 
 Json KnownFaults::report(const Monitor& monitor) {
   if (!monitor.ranks().speaks()) return ListedFaults({}, {}, releases_so_far(monitor));
-  return ListedFaults(monitor.known_faults(), monitor.listed_hosts(), releases_so_far(monitor));
+  return ListedFaults(monitor.verdicts().known_faults(), monitor.verdicts().listed_hosts(),
+                      releases_so_far(monitor));
 }
 
 Json KnownFaults::merge(const Monitor& monitor, const ReportsByRank& reports,
@@ -143,7 +144,7 @@ Findings RepeatedFailures::before_action(const Monitor& monitor) {
 /// A stop for a distrusted host has a known cause, and says nothing about this start.
 Findings RepeatedFailures::before_stop(const Monitor& monitor, std::int64_t step,
                                        const Start& start) const {
-  if (is_refused_ || !monitor.log().is_open()) return {};
+  if (is_refused_ || !monitor.reporter().log().is_open()) return {};
   if (monitor.record().damage().count(kKnownFaults) > 0) return {};
   const bool recurs = field(attempt_from(monitor, start), "failed_at") == Json(step);
   Findings found;

@@ -5,7 +5,6 @@
 #include <cstddef>
 #include <utility>
 
-#include "csrc/health/claim.hpp"
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {
@@ -18,7 +17,7 @@ constexpr std::int64_t kStepsOfGuardIncident = 16;
 
 bool is_first_to_claim(const Monitor& monitor, const std::string& key) {
   const std::string own = std::to_string(monitor.ranks().own);
-  return first_in_store(monitor, key, own) == own;
+  return monitor.reporter().first_in_store(key, own) == own;
 }
 
 std::string some_parameters(std::vector<std::string> names) {
@@ -56,7 +55,7 @@ Findings GuardNotices::notices(const Monitor& monitor, std::int64_t non_finite, 
                   .values = {{"who", ranks.name({ranks.own})},
                              {"count", count},
                              {"case", enforces_ ? "enforced" : "observed"}},
-                  .fields = {{"metrics", monitor.metrics()}},
+                  .fields = {{"metrics", monitor.reporter().metrics()}},
                   .is_local = true};
     if (is_due(Repeat::kTenfold, count)) {
       notice.key = concat(count, "/", step / kStepsOfGuardIncident);

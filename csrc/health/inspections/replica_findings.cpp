@@ -64,8 +64,9 @@ ReplicaFindings::Repair ReplicaFindings::note_repair(const Monitor& monitor, con
   Repairs& repairs = repairs_[rank];
   const bool has_failed = std::exchange(repairs.lacks_outcome, true) && check.is_final;
   // An earlier check may have read the replica before its repair.
-  const bool is_new = repairs.count == 0 ||
-                      check.step - repairs.announced > monitor.longest_delay() + kStepsUntilRepair;
+  const bool is_new =
+      repairs.count == 0 ||
+      check.step - repairs.announced > monitor.checks().longest_delay() + kStepsUntilRepair;
   if (is_new) {
     ++repairs.count;
     repairs.announced = check.step;
@@ -136,7 +137,7 @@ Findings ReplicaFindings::accept(const Monitor& monitor, const Check& check) {
       const std::int64_t since = damaged_since_[rank] =
           before.contains(rank) ? before.at(rank) : step;
       // The program may call check_replicas() until the first check after the warning.
-      const bool is_ignored = step < since || step - since > monitor.longest_delay();
+      const bool is_ignored = step < since || step - since > monitor.checks().longest_delay();
       is_ruin = (is_ignored && !heals) || check.is_final;
     }
     if (repair == Repair::kInVain) {

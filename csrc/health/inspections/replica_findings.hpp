@@ -37,7 +37,7 @@ class ReplicaFindings {
     bool is_partial = false;  ///< whether some rank holds tensors that are compared with no replica
     bool can_repair = false;
     bool is_final = false;  ///< whether a damaged replica has no further chance of a repair
-    /// As Monitor::has_seen_bypass() on any rank. Replicas may then differ by design.
+    /// As Reporter::has_seen_bypass() on any rank. Replicas may then differ by design.
     bool has_bypass = false;
   };
 

@@ -26,7 +26,7 @@ std::optional<std::int64_t> report_wrong_sum(Monitor& monitor, const Saves::Sums
                       .values = {{"who", monitor.ranks().name({monitor.ranks().own})},
                                  {"case", may_stop ? "refused" : "saved"}}};
   if (may_stop) monitor.stop_save(notice, "collective");
-  if (!monitor.record().wrong_since()) monitor.tell_own_damage(notice);
+  if (!monitor.record().wrong_since()) monitor.reporter().tell_own_damage(notice);
   return kept->first;
 }
 

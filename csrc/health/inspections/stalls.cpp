@@ -6,7 +6,6 @@
 #include <byzccl/error.hpp>
 #include <utility>
 
-#include "csrc/health/claim.hpp"
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {
@@ -37,7 +36,7 @@ std::optional<Damage> grave_damage(const Stalls::Loop& loop) {
 std::optional<std::pair<int, Damage>> first_damage(const Monitor& monitor, const std::string& key,
                                                    const std::optional<Damage>& own) {
   const Json answer = own ? Json::array({monitor.ranks().own, *own}) : Json();
-  const Json first = parse_json(first_in_store(monitor, key, json_text(answer)));
+  const Json first = parse_json(monitor.reporter().first_in_store(key, json_text(answer)));
   if (first.is_null()) return std::nullopt;
   return std::pair(first.at(0).get<int>(), first.at(1).get<Damage>());
 }

@@ -48,7 +48,7 @@ std::string worst_outcome(const Monitor& monitor, const std::vector<int>& ranks)
   };
   std::optional<Verdict> worst;
   for (const int rank : ranks) {
-    std::optional<Verdict> verdict = monitor.verdict(rank);
+    std::optional<Verdict> verdict = monitor.verdicts().verdict(rank);
     if (verdict && (!worst || weight(*verdict) > weight(*worst))) worst = std::move(verdict);
   }
   return worst ? worst->outcome : "";
@@ -138,7 +138,7 @@ void Outliers::after_step(Monitor& monitor, const Step& step, const Details& det
   // A finding of the order test would outlast the fault.
   for (const int index : suspicion_.firm_suspects()) order_test_->forget(index);
   publish_own(monitor, observed, details);
-  if (monitor.log().is_open() && rows_.front() == 0) write_step(monitor, observed);
+  if (monitor.reporter().log().is_open() && rows_.front() == 0) write_step(monitor, observed);
   alterations_.observe(observed);
   filter_notices_.observe(observed);
   ceiling_notice_.observe(observed);
@@ -209,7 +209,7 @@ void Outliers::publish_own(const Monitor& monitor, const ObservedStep& step,
 
 void Outliers::write_step(Monitor& monitor, const ObservedStep& step) {
   Json fields = step_fields(step.number, step.sights, step.reports);
-  Metrics now = monitor.metrics();
+  Metrics now = monitor.reporter().metrics();
   if (now != logged_metrics_ || step.number % kMetricsPeriod == 0) fields["metrics"] = now;
   logged_metrics_ = std::move(now);
   if (const std::set<int> lost = job_.voters.lost(); !lost.empty()) fields["lost"] = lost;
@@ -297,7 +297,7 @@ void Outliers::exceed(Monitor& monitor, const Reasons& bad) {
                    {"case", options_.throws_on_excess ? "raise" : "warn"}};
   notice.fields = {{"ranks", rows_of(indices)}, {"evidence", evidence}};
   if (options_.throws_on_excess) {
-    excess_.emplace(monitor.worded(notice).text(), rows_of(indices));
+    excess_.emplace(monitor.reporter().worded(notice).text(), rows_of(indices));
     notice.level = Level::kSilent;
   } else {
     warned_.merge(indices);
@@ -451,7 +451,7 @@ int Outliers::tolerated_now() const { return tolerated(Rule::parse(rule_), size(
 
 bool Outliers::is_faulty(const Monitor& monitor, int index) const {
   return std::ranges::any_of(job_.voters.ranks_of(rows_[index]),
-                             [&](int rank) { return monitor.is_faulty(rank); });
+                             [&](int rank) { return monitor.verdicts().is_faulty(rank); });
 }
 
 std::string Outliers::names(const Monitor& monitor, const std::set<int>& indices) {

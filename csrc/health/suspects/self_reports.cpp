@@ -32,7 +32,7 @@ void SelfReports::give(const Monitor& monitor, const std::string& topic, const S
   const std::string key = topic + "/" + std::to_string(rank_);
   if (!known_.try_emplace(key, own).second) return;
   const std::string text = json_text(Json::array({own.parameter, own.bucket, own.parameters}));
-  monitor.block([&] {
+  monitor.reporter().block([&] {
     try {
       store_->put(key, text);
     } catch (const Error&) {  // If the store is gone, the others do without the report.
@@ -47,7 +47,7 @@ SelfReport SelfReports::of(const Monitor& monitor, const std::string& topic, int
   bool may_arrive = true;
   while (may_arrive && !known_.contains(key)) {
     std::optional<std::string> text;
-    monitor.block([&] {
+    monitor.reporter().block([&] {
       try {
         text = store_->get(key);
         may_arrive = std::chrono::steady_clock::now() < deadline;

@@ -34,8 +34,10 @@ Findings WrongSums::after_step(const Monitor& monitor, const Step& step) {
   if (worst != nullptr) {
     findings.emplace_back(wrong_result(monitor, step.number, *worst));
   } else if (has_discarded) {
-    findings.emplace_back(
-        Notice{"non-finite-discarded", step.number, counters(), {{"metrics", monitor.metrics()}}});
+    findings.emplace_back(Notice{"non-finite-discarded",
+                                 step.number,
+                                 counters(),
+                                 {{"metrics", monitor.reporter().metrics()}}});
   }
   discarded_steps_.add(has_discarded, kDiscardWindow);
   --until_reminder_;
@@ -69,7 +71,7 @@ WrongResult WrongSums::wrong_result(const Monitor& monitor, std::int64_t step,
   const Json fields = {{"finding", std::string(to_text(check.finding))},
                        {"elements", report.d},
                        {"recurs", recurs},
-                       {"metrics", monitor.metrics()}};
+                       {"metrics", monitor.reporter().metrics()}};
   return {.step = step,
           .operator_name = "byzccl.all_reduce",
           .reason = "the reduction of the gradients was wrong: " + evidence,

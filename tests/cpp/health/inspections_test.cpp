@@ -31,7 +31,7 @@ std::deque<Job> connected_jobs(int size, const Settings& settings = {}) {
   std::deque<Job> jobs;
   for (int rank = 0; rank < size; ++rank) {
     Job& job = jobs.emplace_back(size, settings, rank);
-    job.monitor.connect(store, std::make_shared<MemoryStore>(), /*reads=*/false);
+    job.monitor.reporter().connect(store, std::make_shared<MemoryStore>(), /*reads=*/false);
   }
   return jobs;
 }
@@ -166,7 +166,7 @@ TEST_CASE("a device that an earlier run has confirmed is distrusted until its re
   const Json merged = KnownFaults::merge(job.monitor, {{0, &report}});
   const auto found = std::get<Distrusted>(KnownFaults::judge(job.monitor, 0, merged).back());
   CHECK(found.identified == std::vector{1});
-  job.monitor.release(1);
+  job.monitor.verdicts().release(1);
   CHECK(ends_with<NotCovered>(KnownFaults::judge(job.monitor, 0, merged)));
   const Json later = KnownFaults::report(job.monitor);
   const Json cleared = KnownFaults::merge(job.monitor, {{0, &later}});

@@ -19,12 +19,14 @@ using testing::Job;
 using testing::MemoryStore;
 using Codes = std::vector<std::string>;
 
-void pass(Monitor& monitor, std::int64_t step) { monitor.conclude(step, Passed{step}, {}); }
+void pass(Monitor& monitor, std::int64_t step) {
+  monitor.checks().conclude(step, Passed{step}, {});
+}
 
 void diagnose(Monitor& monitor, std::int64_t step, int rank, const char* outcome) {
   const Diagnoses found{{rank, {outcome, "aten::mm was wrong"}}};
-  monitor.publish(step, found, {}, monitor.ranks());
-  monitor.conclude(step, evidence_of(step, found), {});
+  monitor.verdicts().publish(step, found, {}, monitor.ranks());
+  monitor.checks().conclude(step, evidence_of(step, found), {});
 }
 
 Damaged ruin(std::int64_t step) { return {step, {"updates-lost", step, {{"count", 50}}}}; }
@@ -45,7 +47,7 @@ TEST_CASE("the checks that a confirmed device has passed since its first error p
   CHECK(job.host.excluded == std::set{2});
   CHECK(File(folder / "hosts", File::Mode::kRead).read_from(0) == "node-2\n");
   CHECK_THROWS_AS(job.monitor.act(), FaultyDeviceError);
-  job.monitor.release(2);
+  job.monitor.verdicts().release(2);
   CHECK_NOTHROW(job.monitor.act());
 }
 
@@ -83,7 +85,7 @@ TEST_CASE("a restarted job learns of a faulty device from the state, and from th
   } else {
     second.monitor.open_log(folder / "run.jsonl");
   }
-  CHECK(second.monitor.known_faults() == std::set{Machine{"node-2"}});
+  CHECK(second.monitor.verdicts().known_faults() == std::set{Machine{"node-2"}});
   CHECK(second.host.codes() == Codes{"faulty-device-present"});
 }
 
@@ -102,10 +104,10 @@ TEST_CASE("any thread may warn while the steps go on, and the log rotates") {
   Job writer;
   Job other(4, {}, 1);
   for (Job* const job : {&writer, &other}) {
-    job->monitor.connect(store, store, job == &writer);
+    job->monitor.reporter().connect(store, store, job == &writer);
     job->monitor.open_log(folder / "run.jsonl");
-    job->monitor.start_log();
-    job->monitor.begin_findings(0);
+    job->monitor.reporter().start_log();
+    job->monitor.reporter().begin_findings(0);
   }
   {
     std::vector<std::jthread> threads;
@@ -114,15 +116,16 @@ TEST_CASE("any thread may warn while the steps go on, and the log rotates") {
       threads.emplace_back([&, thread] {
         Monitor& monitor = (thread == 0 ? other : writer).monitor;
         for (int i = 0; i < kWarnings; ++i) {
-          monitor.say(with_advice({"late-rank", "a rank is late", {thread * kWarnings + i}}));
-          monitor.log().deliver_mail();
+          monitor.reporter().say(
+              with_advice({"late-rank", "a rank is late", {thread * kWarnings + i}}));
+          monitor.reporter().log().deliver_mail();
         }
       });
     }
     for (int step = 0; step < 50; ++step) {
-      writer.monitor.begin_findings(step);
+      writer.monitor.reporter().begin_findings(step);
       pass(writer.monitor, step);
-      writer.monitor.end_findings(step);
+      writer.monitor.reporter().end_findings(step);
       if (step == 25) std::filesystem::rename(folder / "run.jsonl", folder / "run.jsonl.1");
     }
   }

@@ -91,14 +91,14 @@ class Model {
   /// @param device_errs  whether a faulty device shows itself in a check of this step
   void train(bool device_errs) {
     if (std::exchange(is_first_step_, false) || step_ % kPeriod == 0) check(device_errs);
-    monitor_.begin_findings(step_);
-    monitor_.write("step", {{"step", step_++}});
+    monitor_.reporter().begin_findings(step_);
+    monitor_.reporter().write("step", {{"step", step_++}});
   }
 
   /// Implements check_model().
   void inspect_now() {
     const bool is_sound = inspect(/*is_extra=*/true);
-    monitor_.note_judged(step_, is_sound);
+    monitor_.checks().note_judged(step_, is_sound);
   }
 
   std::shared_ptr<Weights> save() {
@@ -122,12 +122,12 @@ class Model {
   /// The program loads its optimizer, but not the monitor's state.
   void load_without_state(const Weights& weights) {
     take_values(weights);
-    monitor_.write("optimizer_loaded", {});
+    monitor_.reporter().write("optimizer_loaded", {});
   }
 
   void close() {
-    if (see(Fault::Kind::kRuin)) monitor_.take_last_damage(kFiniteValues, ruin(), true);
-    monitor_.note_judged(step_, false);
+    if (see(Fault::Kind::kRuin)) monitor_.verdicts().take_last_damage(kFiniteValues, ruin(), true);
+    monitor_.checks().note_judged(step_, false);
     monitor_.close(std::nullopt, false, false);
   }
 
@@ -159,12 +159,12 @@ class Model {
   /// Returns whether the model is sound after any repair.
   bool inspect(bool is_extra) {
     const bool is_ruined = see(Fault::Kind::kRuin);
-    monitor_.take_inspection(kFiniteValues, step_,
-                             {is_ruined ? Finding(Damaged{step_, ruin()}) : Finding(Passed{step_})},
-                             is_extra);
+    monitor_.checks().take_inspection(
+        kFiniteValues, step_,
+        {is_ruined ? Finding(Damaged{step_, ruin()}) : Finding(Passed{step_})}, is_extra);
     const Notice split{
         "replicas-split", step_, {{"parameter", "weight"}, {"groups", "0 | 1"}}, {{"rank", 0}}};
-    monitor_.take_inspection(
+    monitor_.checks().take_inspection(
         kReplicas, step_,
         {flips_.empty() ? Finding(Passed{step_}) : Finding(Failed{step_, split, {0}})}, is_extra);
     for (const auto& flip : std::exchange(flips_, {})) {
@@ -177,7 +177,7 @@ class Model {
 
   void check(bool device_errs) {
     constexpr int kConfirmingErrors = 3;
-    monitor_.note_check(Moment{step_, unix_time()}, 1);
+    monitor_.checks().note_check(Moment{step_, unix_time()}, 1);
     bool is_sound = flips_.empty();
     is_sound &= inspect(/*is_extra=*/false);
     Evidence devices = Passed{step_};
@@ -185,13 +185,13 @@ class Model {
     if (device_ && !device_->is_seen && (errors_ == 0 || device_errs)) {
       device_->is_seen = ++errors_ == kConfirmingErrors;
       const Diagnoses found{{2, {device_->is_seen ? "device" : "transient", "aten::mm is wrong"}}};
-      monitor_.publish(step_, found, {}, monitor_.ranks());
+      monitor_.verdicts().publish(step_, found, {}, monitor_.ranks());
       devices = evidence_of(step_, found);
       is_sound = false;
       note_finding();
       for (const auto& each : saves_) each->is_blameless &= !device_->is_seen;
     }
-    monitor_.conclude(step_, devices, {kFiniteValues, kReplicas});
+    monitor_.checks().conclude(step_, devices, {kFiniteValues, kReplicas});
     if (!is_sound || has_wrong_sum_ || (device_ && device_->is_seen && !is_excluded())) {
       note_finding();
       return;
@@ -384,7 +384,7 @@ class Simulation {
           std::make_unique<Model>(logs_[index], job.first_host, can_exclude));
       if (save != nullptr) load(model, *save->models[index]);
     }
-    for (const auto& each : job.models) each->monitor().start_log();
+    for (const auto& each : job.models) each->monitor().reporter().start_log();
     // Another job goes on meanwhile. If it wrote nothing more, it would count as ended.
     for (const Job& running : jobs_) {
       for (const auto& each : running.models) {

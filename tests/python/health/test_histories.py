@@ -32,7 +32,7 @@ def save(path):
 
 
 def check(job, step):
-    job.note_check(Moment(step, time.time()))
+    job.checks.note_check(Moment(step, time.time()))
     job.passed(step)
 
 
@@ -78,7 +78,7 @@ def delete_the_verdict(log):
 )
 def test_a_gap_counts_as_a_failed_check_and_is_named(tmp_path, job, caplog, cli, damage, gap):
     if damage is delete_the_verdict:
-        job.core.publish(20, {1: DEVICE})
+        job.verdicts.publish(20, {1: DEVICE})
     job.close()
     damage(log := tmp_path / "run.jsonl")
     caplog.clear()

@@ -66,8 +66,8 @@ class WaitingHandler(logging.Handler):
             pool.submit(self.use_monitor).result()
 
     def use_monitor(self):
-        self.monitor.core.record_warning(warning("from the handler"))
-        self.monitor.core.write("released", step=0, rank=0)
+        self.monitor.reporter.record_warning(warning("from the handler"))
+        self.monitor.reporter.write("released", step=0, rank=0)
         self.monitor.core.saved()
 
 
@@ -85,16 +85,16 @@ def contend(log):
 
     def disturb(monitor):
         for count in itertools.takewhile(lambda _: not has_ended.wait(0.001), itertools.count()):
-            monitor.core.record_warning(warning(f"number {count}"))
-            monitor.core.log.deliver_mail()
-            monitor.core.metrics()
+            monitor.reporter.record_warning(warning(f"number {count}"))
+            monitor.reporter.log.deliver_mail()
+            monitor.reporter.metrics()
 
     with ThreadPoolExecutor(2 * SIZE) as pool:
         threads = [pool.submit(disturb, monitor) for monitor in 2 * monitors]
         try:
             for step, monitor in itertools.product(range(STEPS), monitors):
                 monitor.act()
-                monitor.core.tell(Notice("mixed-weights", step))
+                monitor.reporter.tell(Notice("mixed-weights", step))
                 monitor.after_step(Step(step))
         finally:
             has_ended.set()

@@ -54,7 +54,7 @@ def test_the_last_clean_step_precedes_the_first_error_of_a_faulty_device():
     error = pickle.loads(pickle.dumps(raised.value))
     assert error.last_clean_step == error.verdicts[0].last_clean_step == 100
     assert health.state_dict()["last_clean_step"] == 100
-    health.release(2)
+    health.verdicts.release(2)
     health.act()
     health.passed(400)
     assert health.state_dict() == record().state_dict() | {"last_clean_step": 400}
@@ -88,8 +88,8 @@ def test_the_log_remembers_a_device_until_it_is_released(is_rotated, tmp_path, c
         health = record(log=log)
         assert ("still in this job" in caplog.text) == (restart < 2)
         if restart:
-            health.release(2)
-            health.write("released", step=0, rank=2)
+            health.verdicts.release(2)
+            health.reporter.write("released", step=0, rank=2)
         health.passed(10)
         assert health.state_dict()["faulty_devices"] == ()
     health.close()
@@ -111,7 +111,7 @@ def test_a_clean_step_needs_equal_replicas():
 @pytest.mark.parametrize(("period", "reach"), [(1, None), (10, 3600), (100, 0)])
 def test_the_advice_says_how_far_back_a_rare_fault_may_reach(period, reach, tmp_path, caplog, cli):
     health = record(log=(log := tmp_path / "run.jsonl"), verify_every=100)
-    health.note_check(Moment(10_000, 1.0, 5000))
+    health.checks.note_check(Moment(10_000, 1.0, 5000))
     health.passed(10_000)
     for k in range(2 * period + 1):
         health.take("", [CheckArrived(10_100 + k, has_error=k % period == 0)])
@@ -155,7 +155,10 @@ def test_a_source_warns_stops_the_job_ends_the_clean_steps_and_keeps_its_count(t
         health.act()
     (warning,) = caplog.records
     assert warning.code == json.loads(log.read_text().splitlines()[2])["code"] == "wrong-collective"
-    assert warning.message.startswith("[wrong-collective] step 1: ") and health.release_collective()
+    assert (
+        warning.message.startswith("[wrong-collective] step 1: ")
+        and health.verdicts.release_collective()
+    )
     health.act()
     health.after_step(Step(3))
     with pytest.raises(byzccl.CollectiveError, match="step 3"):  # This one has reached the model.
@@ -164,7 +167,7 @@ def test_a_source_warns_stops_the_job_ends_the_clean_steps_and_keeps_its_count(t
     resumed.add(Sums())
     resumed.load_state_dict(health.state_dict(), 0)
     resumed.passed(10)
-    assert (resumed.last_clean_step, resumed.metrics()["byzccl/wrong"]) == (3, 3)
+    assert (resumed.last_clean_step, resumed.reporter.metrics()["byzccl/wrong"]) == (3, 3)
 
 
 def test_bad_options_and_states_are_refused():

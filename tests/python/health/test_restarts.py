@@ -38,7 +38,7 @@ class Job:
         health.load_state_dict(state or {}, first)
         for step in range(first, end):
             if step % 10 == 0 or step == first:
-                health.note_check(Moment(step, self.now))
+                health.checks.note_check(Moment(step, self.now))
                 self._check(health, step, faults)
             self._note_time()
             self.now += 60
@@ -46,7 +46,7 @@ class Job:
                 (path := self.folder / f"{step + 1}.pt").touch()
                 os.utime(path, (self.now - 1, self.now - 1))
         if not is_killed:
-            health.note_judged(end, has_passed=False)
+            health.checks.note_judged(end, has_passed=False)
         health.close()
         self._note_time()
         entries = zip(map(json.loads, self.log.read_text().splitlines()), self.times, strict=True)
@@ -173,7 +173,7 @@ def test_a_check_that_proves_nothing_costs_no_checkpoint(job):
 
 def test_replicas_that_split_are_not_shown_as_well(job, cli):
     health = Scripted([Machine("a", "")] * 2, job.log)
-    health.note_check(Moment(0, START))
+    health.checks.note_check(Moment(0, START))
     health.passed(0)
     split = Notice("replicas-split", 10, {"parameter": "weight", "groups": "0 | 1"})
     health.take("replicas", [Failed(10, split)])

@@ -14,7 +14,7 @@ class Scripted(Monitor):
         super().__init__(Ranks(machines, range(len(machines)), own))
         self.configure(settings_of(options))
         self.open_log(log)
-        self.core.start_log()
+        self.reporter.start_log()
 
     def __getattr__(self, name):
         return getattr(self.__dict__["core"], name)
@@ -27,7 +27,7 @@ class Scripted(Monitor):
         self.take("", [CheckEnded(step, Passed(step))])
 
     def failed(self, step, diagnoses):
-        verdicts = self.core.publish(step, diagnoses)
+        verdicts = self.verdicts.publish(step, diagnoses)
         self.take("", [CheckEnded(step, _C.evidence_of(step, diagnoses))])
         return verdicts
 
@@ -43,5 +43,5 @@ def listed_hosts(path):
 
 def list_hosts(path, *hosts):
     job = Scripted([Machine("unlisted")])
-    job.core.list_hosts([Verdict(0, 0, host, "", "device", "why") for host in hosts], path)
+    job.verdicts.list_hosts([Verdict(0, 0, host, "", "device", "why") for host in hosts], path)
     job.close()

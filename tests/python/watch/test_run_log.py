@@ -45,7 +45,7 @@ class LogFile:
         if event == "start":
             self.source.log_header = lambda: fields
         else:
-            self.job.core.write(event, **fields)
+            self.job.reporter.write(event, **fields)
 
     def close(self):
         """The run gets no end entry, as if it were still going."""
@@ -56,7 +56,7 @@ def write(path, steps: int, bad: int, rule: str = "krum(f=2)") -> None:
     """Logs a run in which one rank is an outlier from step 3 on, and non-finite once."""
     log = LogFile(path)
     log.write("start", **start_fields(rule, True, Limits(), VOTERS))
-    log.job.core.start_log()
+    log.job.reporter.start_log()
     suspicion = Suspicion(N, Limits())
     for step in range(steps):
         stack = torch.randn(N, 50, generator=torch.Generator().manual_seed(step))

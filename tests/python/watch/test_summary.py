@@ -66,10 +66,10 @@ def as_finding(job, code, values):
     event, notice = MESSAGES[code].event, Notice(code, 1, values, {"rank": 2})
     if event == "verdict":
         if code == "faulty-shard-owner":
-            job.note_shards()
+            job.verdicts.note_shards()
         outcomes = "transient", "software", "data", "inconclusive", "healthy"
         outcome = {_C.code_of_verdict(each): each for each in outcomes}.get(code, "device")
-        job.publish(1, {2: Diagnosis(outcome, "why")})
+        job.verdicts.publish(1, {2: Diagnosis(outcome, "why")})
     else:
         job.take("", [WrongCollective(1, "", "why", notice) if event == "collective" else notice])
 
@@ -85,7 +85,11 @@ def test_each_warning_reaches_the_log_and_each_alarm_the_summary(way, tmp_path, 
             assert f'"code":"{code}"' in log.read_text()
             is_alarm, metrics = bool(message.alarm), scraped(log)
             assert top(cli, log)["answer"][0]["bad"] == is_alarm, code
-            assert metrics["byzccl_needs_attention",] == job.metrics()["byzccl/alarms"] == is_alarm
+            assert (
+                metrics["byzccl_needs_attention",]
+                == job.reporter.metrics()["byzccl/alarms"]
+                == is_alarm
+            )
             assert metrics.get(("byzccl_alarm", code, message.alarm), 0) == is_alarm
 
 
@@ -98,7 +102,7 @@ def test_a_warning_of_the_library_has_its_job_ranks_and_few_entries(job, log):
 
 def test_warnings_about_different_ranks_stay_apart(job, log):
     say("repair-failed", job_ranks=[1], error="why")
-    job.tell(Notice("repair-failed", 1, {"error": "why"}, job_ranks=[2]))
+    job.reporter.tell(Notice("repair-failed", 1, {"error": "why"}, job_ranks=[2]))
     assert [x["job_ranks"] for x in warnings_in(log) if x["code"] == "repair-failed"] == [[1], [2]]
 
 
@@ -118,7 +122,7 @@ def test_a_run_that_is_replaced_does_not_look_killed(job, log):
 def test_a_closed_monitor_adds_nothing_to_a_newer_run(job, log):
     job.close()
     Scripted(MACHINES, log).close()
-    job.tell(Notice("watch-closed", 1))
+    job.reporter.tell(Notice("watch-closed", 1))
     view = RunFiles(log).view()
     assert "watch-closed" in log.read_text() and (view.run, view.alarms, view.others) == (2, {}, [])
 
@@ -162,7 +166,7 @@ def connected(log, machines=MACHINES):
 @pytest.mark.usefixtures("same_minute")
 def test_only_the_first_of_many_failing_ranks_writes_and_its_error_counts_once(log, cli):
     writer, *others = connected(log, MACHINES * 50)
-    writer.core.start_log()
+    writer.reporter.start_log()
     for job in reversed(others):
         job.close(MemoryError("nothing is left"))
     assert [each["reported_by"] for each in warnings_in(log)] == [199]
@@ -182,10 +186,10 @@ def test_a_failing_rank_adds_nothing_to_the_previous_run(log):
 @pytest.mark.usefixtures("same_minute")
 def test_a_closed_run_takes_an_entry_after_the_error_of_another_rank(log):
     writer, other, *_ = connected(log)
-    writer.core.start_log()
+    writer.reporter.start_log()
     writer.close()
     other.close(MemoryError("nothing is left"))
-    writer.core.tell(Notice("watch-closed", 1))
+    writer.reporter.tell(Notice("watch-closed", 1))
     codes = [json.loads(line).get("code") for line in log.read_text().splitlines()]
     assert codes[-2:] == ["step-failed", "watch-closed"]
 
@@ -211,7 +215,7 @@ def test_the_states_of_a_job(job, log, cli):
     make_older(log, 27 * 60)
     assert state() == ("silent", 1) and cli("report", log)[0] == 0
     assert state("--silent-after", 3600) == ("running", 0)
-    job.core.heartbeat = 0
+    job.reporter.heartbeat = 0
     job.after_step(Step(1))
     assert state() == ("running", 0)
     job.close(MemoryError("no more"))
@@ -226,7 +230,7 @@ def test_the_states_of_a_job(job, log, cli):
 
 def test_an_alarm_ends_with_its_cause(job, log, cli):
     job.missed(1, "the store was slow")
-    job.publish(1, {2: Diagnosis("transient", "why")})
+    job.verdicts.publish(1, {2: Diagnosis("transient", "why")})
     assert len(top(cli, log)["alarms"]) == 2
     job.take("other groups", [Withdrawn(2, 2)])
     job.passed(2)
@@ -237,7 +241,7 @@ def test_text_from_the_log_stays_text(log, cli):
     text = '<script>"\\\n\x1b[2J\udc80'
     job = Scripted([Machine(text, "")], log)
     job.record_warning(Logged("step-failed", 1, text, text, [0]))
-    job.write("alive", step=1, metrics={text: 1, "byzccl/checks": text})
+    job.reporter.write("alive", step=1, metrics={text: 1, "byzccl/checks": text})
     job.close()
     assert "\x1b" not in cli("report", log)[1] + cli("top", log, "--once")[1]
     assert log.with_suffix(".html").read_text().count("<script>") == 1  # The page has its own.

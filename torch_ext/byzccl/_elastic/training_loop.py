@@ -193,7 +193,7 @@ class Loop:
             robust._continue_at(self.progress.step, saved)
             if absent := sorted({*range(self.rendezvous.size)} - {*self.rendezvous.ranks}):
                 step, values = self.progress.step, {"who": listed(absent)}
-                robust._job.monitor.core.tell(
+                robust._job.monitor.reporter.tell(
                     Notice("group-incomplete", step, values, job_ranks=absent)
                 )
             while self.progress.step < steps:
@@ -222,7 +222,7 @@ class Loop:
         finally:
             if robust is not None:
                 self._health = Saved.read(robust._job.monitor.core.saved())
-                log = robust._job.monitor.core.log
+                log = robust._job.monitor.reporter.log
                 self._ended_log = log if log.has_ended else None
             if ddp is not None:  # the program may still refer to it
                 remove_autograd_hooks(ddp)

@@ -160,7 +160,7 @@ class Job:
 
     def note_capture(self) -> None:
         if self.monitor.settings.stops and not self.is_replayed:
-            self.monitor.core.tell(Notice("replays-not-stopped", None))
+            self.monitor.reporter.tell(Notice("replays-not-stopped", None))
         self.exclusions.are_fixed = True
         self.optimizers.resume(None)
 

@@ -217,7 +217,7 @@ class _Host:
         return list(self.sources.values())
 
     def deliver_mail(self) -> None:
-        deliver = self.monitor.core.log.deliver_mail
+        deliver = self.monitor.reporter.log.deliver_mail
         with suppress(RuntimeError):  # Python starts no thread while it exits.
             if threading.main_thread().is_alive():
                 threading.Thread(target=deliver, name="byzccl-mailbox", daemon=False).start()
@@ -279,7 +279,9 @@ class Monitor:
         """The sources of these ranks share it."""
         self._host = _Host(self, ranks, gradients)
         self.core = _C.Monitor(self._host)
-        self.record, self._log = self.core.record, self.core.log
+        self.record, self.reporter = self.core.record, self.core.reporter
+        self.verdicts, self.checks = self.core.verdicts, self.core.checks
+        self._log = self.reporter.log
         self._loads = OptimizerLoads(self._log_optimizer_load)
         self._process = os.getpid()
         self._handled: Hashable = None
@@ -288,7 +290,7 @@ class Monitor:
         self.settings = self._with_own_log(settings)
         self.core.preset(self.settings)
         while unrecorded:
-            self.core.record_warning(unrecorded.popleft())
+            self.reporter.record_warning(unrecorded.popleft())
 
     # Setting up
 
@@ -299,7 +301,7 @@ class Monitor:
     def describe(self, model: WeakModel) -> None:
         self.model = model
         if model.has_shards:
-            self.core.note_shards()
+            self.verdicts.note_shards()
 
     def root(self) -> torch.nn.Module | None:
         return None if self.model is None else self.model.root()
@@ -330,7 +332,7 @@ class Monitor:
         mail = _C.TimedStore(PrefixStore("mailbox", store), _MAIL_TIMEOUT_MS, may_connect=False)
         own = PrefixStore("monitor", store)
         self.store = _C.TimedStore(own, _STORE_TIMEOUT_MS, may_connect=False)
-        self.core.connect(self.store, mail, reads)
+        self.reporter.connect(self.store, mail, reads)
 
     def open_log(self, path: str | os.PathLike[str] | None) -> None:
         """Begins a run in that file. After an OSError, each step tries to open it again."""
@@ -350,11 +352,11 @@ class Monitor:
             self.take(source.name, source.before_step(self))
 
     def after_step(self, step: Step) -> None:
-        self.core.begin_findings(step.number)
+        self.reporter.begin_findings(step.number)
         for source in self._host.all_sources():
             with source.containing_errors():
                 self.take(source.name, source.after_step(self, step))
-        self.core.end_findings(step.number)
+        self.reporter.end_findings(step.number)
         if self._log.is_open:
             self._loads.follow(self.optimizers.all())
 
@@ -380,7 +382,7 @@ class Monitor:
         """A function gets only confirmed devices, as it may drain a host or leave out a rank."""
         function = self.settings.on_faulty_device
         while (confirmed := self.core.before_action()) and function is not None:
-            self.core.note_handled(confirmed[0])
+            self.verdicts.note_handled(confirmed[0])
             function(confirmed[0])
 
     def is_failure(self, error: BaseException | None) -> bool:
@@ -407,13 +409,13 @@ class Monitor:
                 case StepBegins(step):
                     self.repair(step)
                 case Diagnosed(step, diagnoses):
-                    self.core.publish(step, diagnoses)
+                    self.verdicts.publish(step, diagnoses)
                 case Inspected(step, moment, merged, is_extra, delay):
-                    self.core.note_check(moment, delay)
+                    self.checks.note_check(moment, delay)
                     if merged is not None:
                         self.judge(step, merged, is_extra)
                 case CheckEnded(step, devices):
-                    self.core.conclude(step, devices, [each.name for each in self.inspections()])
+                    self.checks.conclude(step, devices, [each.name for each in self.inspections()])
                 case _:
                     known = self._host.sources.get(source)
                     self.core.take(source, finding, known is not None and known.is_of_subgroup)
@@ -421,7 +423,7 @@ class Monitor:
     def record_warning(self, warning: Logged) -> None:
         """Takes what this rank has logged or raised outside of the sources, from any thread."""
         if os.getpid() == self._process:
-            self.core.record_warning(warning)
+            self.reporter.record_warning(warning)
 
     # Checks, which verification and probes carry out
 
@@ -469,12 +471,12 @@ class Monitor:
             merged = "only some ranks know the model"
         if isinstance(merged, str):
             names = [each.name for each in inspections]
-            self.core.miss_inspections(names, Missed(step, merged, "inspection"))
+            self.checks.miss_inspections(names, Missed(step, merged, "inspection"))
             return False
         have_passed = True
         for each in inspections:
             findings = list(each.judge(self, step, merged[each.name]))
-            have_passed &= self.core.take_inspection(each.name, step, findings, is_extra)
+            have_passed &= self.checks.take_inspection(each.name, step, findings, is_extra)
         return have_passed
 
     def repairs(self) -> bool:
@@ -502,7 +504,7 @@ class Monitor:
 
     def _log_optimizer_load(self) -> None:
         if os.getpid() == self._process:
-            self.core.write("optimizer_loaded")
+            self.reporter.write("optimizer_loaded")
 
     def note_load(self) -> None:
         for each in self.inspections(all=True):

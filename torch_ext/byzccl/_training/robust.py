@@ -273,7 +273,7 @@ class Robust(ABC):
         if self._watch is None:
             return {}
         self._watch._take_in()
-        return self._job.monitor.core.metrics()
+        return self._job.monitor.reporter.metrics()
 
     @property
     def verifies_next_step(self) -> bool:

@@ -218,7 +218,7 @@ class Robust(_robust.Robust):
         for drift in drifts:
             in_job = self._replicas.communicator.global_ranks[drift.rank]
             rank = self.communicator.global_ranks.index(in_job)
-            self._job.monitor.core.note_repair(self._job.next_step(), rank, drift.first)
+            self._job.monitor.checks.note_repair(self._job.next_step(), rank, drift.first)
 
     def _continue_at(self, step: int, saved: Saved | None) -> None:
         """Gives the first backward pass and the first update this number."""

@@ -162,7 +162,7 @@ class ExpertReports(Inspection):
 def _finding(monitor: Monitor, seen: _Seen, wrong: Mapping[str, Any]) -> WrongCollective:
     step, recurs = wrong["step"], seen.wrong_collectives > 1
     code = "sum-discarded" if wrong["discarded"] else "wrong-sum-kept"
-    fields = {**wrong["fields"], "recurs": recurs, "metrics": monitor.core.metrics()}
+    fields = {**wrong["fields"], "recurs": recurs, "metrics": monitor.reporter.metrics()}
     notice = Notice(code, step, {**wrong, "wrong_sums": seen.wrong_sums}, fields, key=recurs)
     reason = f"the reduction of the gradients was wrong: {wrong['reason']}"
     return WrongCollective(

@@ -33,7 +33,7 @@ def log_of(robust: Robust | None, *keywords: Mapping[str, Any] | None) -> Path |
     """Returns the run log: that of `robust`, or else of the `keywords` or the environment."""
     if robust is not None and robust._watch is not None:
         monitor = robust._job.monitor
-        path = monitor.core.log.path
+        path = monitor.reporter.log.path
         # A second model writes beside the environment's log, whose readers take in both.
         if path is not None and not (
             monitor.settings.is_log_preset and path == monitor.settings.log

@@ -121,6 +121,7 @@ void bind_connections(py::module_& m);
 void bind_direct_call(py::module_& m);
 
 /// These add the classes of csrc/health/, and those of the extension that use them.
+void bind_health_functions(py::module_& m);
 void bind_health_monitor(py::module_& m);
 void bind_health_suspects(py::module_& m);
 void bind_health_inspections(py::module_& m);

@@ -6,7 +6,10 @@
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
+#include <byzccl/warning.hpp>
 #include <deque>
+#include <string>
+#include <type_traits>
 #include <vector>
 
 #include "csrc/health/findings.hpp"
@@ -18,9 +21,32 @@ namespace byzccl::torch {
 
 namespace py = pybind11;
 
+/// A value may be nested less deeply than this.
+inline constexpr int kMostDepth = 64;
+
+py::object class_of(const char* module, const char* name);
+/// Returns str() of a value. A path may have bytes that are no UTF-8, which it escapes.
+std::string text_of(py::handle value);
 /// As json.dumps() would, but it keeps NaN, takes a dataclass for an object, and str() of the rest.
 health::Json json_of(py::handle value);
 py::object python_of(const health::Json& json);
+/// With `has_tuples`, arrays become tuples.
+py::object python_with(const health::Json& json, bool has_tuples);
+
+template <class T>
+T as(py::handle value) {
+  if constexpr (std::is_same_v<T, std::vector<int>>) {  // The ranks may be the keys of a dict.
+    return json_of(py::list(py::cast<py::object>(value))).get<T>();
+  } else {
+    return json_of(value).get<T>();
+  }
+}
+
+/// A message shows each value as str() does, except that it may round a float.
+health::Json values_of(py::handle values);
+/// These two convert a byzccl._messages.Logged.
+Warning warning_of(py::handle logged);
+py::object python_warning(const Warning& warning);
 /// Passes a message to Python's logger.
 void announce(const Warning& warning);
 /// Calls a class of Python with the members of `fields` as keywords. Arrays become tuples.
@@ -29,6 +55,10 @@ py::object construct(const char* module, const char* name, const health::Json& f
 /// These convert the classes of byzccl._monitor.findings.
 health::Finding finding_of(py::handle finding);
 py::object python_of(const health::Finding& finding);
+health::Notice notice_of(py::handle notice);
+health::Finding as_finding(const health::Evidence& evidence);
+health::Diagnoses diagnoses_of(const py::object& by_rank);
+health::OnFault on_fault_of(py::handle name);
 /// Converts a byzccl._base.ranks.Ranks. Its functions take the GIL.
 health::Ranks ranks_of(py::handle ranks);
 

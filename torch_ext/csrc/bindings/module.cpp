@@ -365,6 +365,7 @@ void bind_module(py::module_& m) {
   bind_direct_call(m);
   bind_verifier(m);
   bind_node(m);
+  bind_health_functions(m);
   bind_health_monitor(m);
   bind_health_suspects(m);
   bind_health_inspections(m);

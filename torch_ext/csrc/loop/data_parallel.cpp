@@ -317,7 +317,8 @@ void RobustDataParallel::backward(const at::Tensor& loss) {
       precision_->note_reduction();
       is_captured_ |= captures;
       if (const auto obstacle = buffers_->take_obstacle())
-        monitor_->core().tell({"buffers-not-shared", std::nullopt, {{"obstacle", *obstacle}}});
+        monitor_->core().reporter().tell(
+            {"buffers-not-shared", std::nullopt, {{"obstacle", *obstacle}}});
       monitor_->after_backward(captures);
     });
     job_->warnings()->rethrow();
@@ -340,7 +341,7 @@ void RobustDataParallel::warn_of_unscaled_pass() {
   const std::int64_t passes = passes_->local_passes();
   if (precision_->scales() && std::exchange(scaled_passes_, passes) != passes &&
       passes_->has_local_gradients())
-    monitor_->core().tell({"pass-not-scaled"});
+    monitor_->core().reporter().tell({"pass-not-scaled"});
 }
 
 bool RobustDataParallel::step(::torch::optim::Optimizer& optimizer) {
@@ -399,7 +400,8 @@ void RobustDataParallel::check_local_update() {
 void RobustDataParallel::warn_of_bypass() {
   if (communicator_->size() == 1 || reducer_->replicated().empty()) return;
   if (std::exchange(has_warned_of_bypass_, true)) return;
-  monitor_->core().say("reduction-bypassed", {{"optimizer", "the loop"}, {"case", "c++"}});
+  monitor_->core().reporter().say("reduction-bypassed",
+                                  {{"optimizer", "the loop"}, {"case", "c++"}});
 }
 
 void RobustDataParallel::reduce(const at::Tensor& loss) {
@@ -458,7 +460,7 @@ void RobustDataParallel::load(::torch::serialize::InputArchive& archive) {
   load_state(saved, state());
   buffers_->assume_agreed(tensors_.buffers);
   monitor_->load(saved.steps, health);
-  for (const health::Notice& notice : saved.notices) monitor_->core().tell(notice);
+  for (const health::Notice& notice : saved.notices) monitor_->core().reporter().tell(notice);
 }
 
 bool RobustDataParallel::check_model(std::chrono::milliseconds timeout) {
@@ -473,7 +475,7 @@ std::vector<health::RankRecord> RobustDataParallel::suspects() { return monitor_
 std::vector<health::RankRecord> RobustDataParallel::ranks() { return monitor_->ranks(); }
 
 std::map<std::string, double> RobustDataParallel::metrics() const {
-  const health::Metrics all = monitor_->core().metrics();
+  const health::Metrics all = monitor_->core().reporter().metrics();
   return {all.begin(), all.end()};
 }
 

@@ -300,10 +300,10 @@ void LoopChecks::take_results(std::int64_t step, const VerifierResults& results)
   for (const WrongCollective& sum : results.improbable_sums)
     take(replicas::improbable_sum(sum.step, sum.reason));
   verdicts_.insert(verdicts_.end(), results.verdicts.begin(), results.verdicts.end());
-  monitor_.publish(checked, replicas::diagnoses_of(results), {}, monitor_.ranks());
+  monitor_.verdicts().publish(checked, replicas::diagnoses_of(results), {}, monitor_.ranks());
   for (const auto& [attached, merged] : attachments) {
-    monitor_.note_check(field(merged, "moment").get<std::optional<health::Moment>>(),
-                        step - attached);
+    monitor_.checks().note_check(field(merged, "moment").get<std::optional<health::Moment>>(),
+                                 step - attached);
     if (const Json& reports = field(merged, "reports"); !reports.is_null())
       judge(attached, reports, field(merged, "extra") == true);
   }
@@ -314,7 +314,7 @@ void LoopChecks::take_results(std::int64_t step, const VerifierResults& results)
                       collectives_.after_check(checked, verifier_->collectives(), is_default_));
   }
   for (const auto& devices : replicas::evidence_on_devices(results, checked, has_seen_passes_))
-    monitor_.conclude(checked, devices, required());
+    monitor_.checks().conclude(checked, devices, required());
   if (!results.problem.empty()) {
     take(results.has_ended ? health::Finding(replicas::ended_checks(step, results.problem))
                            : replicas::missed_check(step, results.problem));
@@ -349,7 +349,8 @@ void LoopChecks::judge_unseen(std::int64_t step, const Json& unseen) {
 
 void LoopChecks::judge(std::int64_t step, const Json& merged, bool is_extra) {
   if (merged.is_string())
-    return monitor_.miss_inspections(names(), {step, merged.get<std::string>(), "inspection"});
+    return monitor_.checks().miss_inspections(names(),
+                                              {step, merged.get<std::string>(), "inspection"});
   for (const std::string& name : names()) {
     const Json& own = merged.at(name);
     health::Findings findings;
@@ -364,7 +365,7 @@ void LoopChecks::judge(std::int64_t step, const Json& merged, bool is_extra) {
       unconfirmed_.reset();
       findings = replicas_.judge(monitor_, step, own);
     }
-    monitor_.take_inspection(name, step, findings, is_extra);
+    monitor_.checks().take_inspection(name, step, findings, is_extra);
   }
 }
 
@@ -403,7 +404,7 @@ void LoopChecks::confirm(const Json& merged) {
   unconfirmed_.reset();  // `merged` may be a part of it.
   monitor_.take_all(health::kReplicas, findings);
   if (const auto devices = monitor_.record().last_evidence(health::kDevices))
-    monitor_.conclude(step, *devices, required());
+    monitor_.checks().conclude(step, *devices, required());
 }
 
 /// The ranks send the details only if the hashes of their replicas differ.
@@ -444,7 +445,8 @@ void LoopChecks::repair() {
       replicas::repair(communicator_, repair_store_, *wanted, tensors, model_.buffers());
   model_.note_repair();
   if (error && wanted->wanted.contains(communicator_.rank()))
-    monitor_.say("repair-failed", {{"error", *error}}, {monitor_.ranks().own_job_rank()});
+    monitor_.reporter().say("repair-failed", {{"error", *error}},
+                            {monitor_.ranks().own_job_rank()});
 }
 
 std::optional<health::Damage> LoopChecks::search(bool is_last) {
@@ -452,7 +454,7 @@ std::optional<health::Damage> LoopChecks::search(bool is_last) {
   try {
     return values_.search(monitor_, model_.saved());
   } catch (const std::exception& error) {  // Otherwise the next check reports a lasting error.
-    if (is_last) monitor_.say("model-not-searched", {{"error", message_of(error)}});
+    if (is_last) monitor_.reporter().say("model-not-searched", {{"error", message_of(error)}});
     return std::nullopt;
   }
 }
@@ -481,7 +483,8 @@ bool LoopChecks::check_model(std::int64_t step, std::chrono::milliseconds timeou
                         monitor_.record().causes(OnFault::kThrowIfDamaged).empty() &&
                         !model_.has_any(&OptimizerHandles::awaits_write_back);
   const bool has_seen_all = !model_.obstacle() && !model_.has_any(&OptimizerHandles::has_copies);
-  if (is_judged && has_passed.has_value()) monitor_.note_judged(step, is_sound && has_seen_all);
+  if (is_judged && has_passed.has_value())
+    monitor_.checks().note_judged(step, is_sound && has_seen_all);
   return is_sound;
 }
 
@@ -518,11 +521,11 @@ std::optional<bool> LoopChecks::inspect_now(std::int64_t step, std::chrono::mill
   const Json& values = merged.at(health::kFiniteValues);
   if (is_final)
     monitor_.take_all(health::kFiniteValues, replicas::FiniteValues::ruin(monitor_, step, values));
-  bool has_passed = monitor_.take_inspection(
+  bool has_passed = monitor_.checks().take_inspection(
       health::kFiniteValues, step, values_.judge(monitor_, step, values, repairs()), true);
   if (communicator_.size() > 1) {
     const auto findings = replicas_.judge(monitor_, step, merged.at(health::kReplicas), is_final);
-    has_passed &= monitor_.take_inspection(health::kReplicas, step, findings, true);
+    has_passed &= monitor_.checks().take_inspection(health::kReplicas, step, findings, true);
   }
   return has_passed;
 }
@@ -580,7 +583,7 @@ bool LoopChecks::close(std::int64_t step, bool may_meet) {
   if (!is_ruined() && !(has_met && search_together(step))) {
     if (const auto damage = search(/*is_last=*/true)) damage->report_last(monitor_, step);
   }
-  if (is_judged) monitor_.note_judged(step, /*has_passed=*/false);
+  if (is_judged) monitor_.checks().note_judged(step, /*has_passed=*/false);
   return has_met;
 }
 

@@ -106,7 +106,7 @@ LoopMonitor::LoopMonitor(const Replica& replica, const DataParallelOptions& opti
   replica.hook.measure(options.measure_every, measuring);
 
   const std::shared_ptr<TimedStore> store = job.timed_store("monitor", kMonitorStoreTimeout);
-  monitor_.connect(store, job.timed_store("mailbox", kMailTimeout), /*reads=*/false);
+  monitor_.reporter().connect(store, job.timed_store("mailbox", kMailTimeout), /*reads=*/false);
   const health::Settings& settings = job.settings();
   monitor_.preset(settings);
   try {
@@ -114,17 +114,18 @@ LoopMonitor::LoopMonitor(const Replica& replica, const DataParallelOptions& opti
   } catch (const std::filesystem::filesystem_error& error) {
     throw Error("the run log cannot be opened: " + health::error_text(error));
   }
-  monitor_.start_log();
+  monitor_.reporter().start_log();
   monitor_.configure(settings);
   if (job.shared_log())
-    monitor_.tell({"log-shared", {}, {{"shared", *job.shared_log()}, {"own", *job.log()}}});
+    monitor_.reporter().tell(
+        {"log-shared", {}, {{"shared", *job.shared_log()}, {"own", *job.log()}}});
   const auto increment = [&](const std::string& key) { return store->increment(key); };
   for (const Warning& each :
        health::compare_variables(*store, increment, ranks.own_job_rank(), ranks.size())) {
-    monitor_.say(each);
+    monitor_.reporter().say(each);
   }
   checks_.begin_step(0);
-  job.warnings()->record_in(&monitor_);  // last, because only the destructor undoes it
+  job.warnings()->record_in(&monitor_.reporter());  // last: only the destructor undoes it
 }
 
 LoopMonitor::~LoopMonitor() { replica_.job.warnings()->record_in(nullptr); }
@@ -175,7 +176,8 @@ void LoopMonitor::log(const Warning& warning, health::Level level) {
 void LoopMonitor::deliver_mail() {
   const std::lock_guard lock(mail_mutex_);
   if (mail_.valid() && mail_.wait_for(std::chrono::seconds(0)) != std::future_status::ready) return;
-  mail_ = std::async(std::launch::async, [log = monitor_.shared_log()] { log->deliver_mail(); });
+  mail_ = std::async(std::launch::async,
+                     [log = monitor_.reporter().shared_log()] { log->deliver_mail(); });
 }
 
 bool LoopMonitor::can_exclude() const {
@@ -250,7 +252,7 @@ void LoopMonitor::before_backward(bool captures) {
   if (monitor_.settings().on_fault == OnFault::kThrowIfDamaged) {
     // The weights may be loaded after the constructor, and the first update shows the optimizers.
     constexpr std::int64_t kMostPassesOfUpdate = 64;
-    if (passes_ == 0 && monitor_.log().is_open())
+    if (passes_ == 0 && monitor_.reporter().log().is_open())
       start_.weights = hash_of_weights(replica_.parameters);
     const bool has_updated = updates_.is_guarded() || passes_ >= kMostPassesOfUpdate;
     if (has_updated && !std::exchange(has_asked_, true))
@@ -262,7 +264,7 @@ void LoopMonitor::before_backward(bool captures) {
 
 void LoopMonitor::handle_faulty_devices() {
   for (const health::Verdict& verdict : monitor_.before_action()) {
-    monitor_.note_handled(verdict);
+    monitor_.verdicts().note_handled(verdict);
     if (on_faulty_device_) on_faulty_device_(verdict);
   }
 }
@@ -279,7 +281,7 @@ void LoopMonitor::note_capture() {
                "a CUDA graph cannot capture a step with the policy kIgnore, because its replays "
                "would not follow that");
   const bool is_monitored = replica_.job.log() || monitor_.settings().on_fault != OnFault::kWarn;
-  if (is_monitored) monitor_.tell({"replays-unseen"});
+  if (is_monitored) monitor_.reporter().tell({"replays-unseen"});
 }
 
 void LoopMonitor::after_backward(bool captures) {
@@ -300,7 +302,7 @@ void LoopMonitor::after_backward(bool captures) {
       const auto before = std::exchange(suspects_, outliers_.unconfirmed(monitor_));
       if (!std::ranges::includes(before, suspects_)) checks_.follow_suspect();
     }
-    monitor_.end_findings(step);
+    monitor_.reporter().end_findings(step);
   }
   checks_.begin_step(step + 1);
   while (const std::optional<health::RankRecord> suspect = outliers_.take_new_suspect()) {
@@ -324,7 +326,7 @@ void LoopMonitor::take_steps(bool all) {
 
 void LoopMonitor::take_step(std::int64_t number, const StepReport& reduction) {
   const health::Step step{number, {&reduction.report}};
-  monitor_.begin_findings(number);
+  monitor_.reporter().begin_findings(number);
   outliers_.after_step(monitor_, step, [&](std::size_t) {
     health::ReductionDetails details{std::nullopt, reduction.deviating_parameter,
                                      reduction.bucket_names};
@@ -366,7 +368,7 @@ void LoopMonitor::note_wrong_sum(std::int64_t step, const Report& report) {
 void LoopMonitor::note_failure(const std::exception& error) noexcept {
   if (is_closed_ || dynamic_cast<const FaultyDeviceError*>(&error) != nullptr) return;
   try {
-    monitor_.record_failure(failure_of(error, monitor_.ranks()));
+    monitor_.reporter().record_failure(failure_of(error, monitor_.ranks()));
   } catch (...) {  // The program gets the first error.
   }
 }
@@ -463,11 +465,11 @@ void LoopMonitor::note_optimizer(::torch::optim::Optimizer& optimizer) {
   const std::string more =
       names.size() > kMostNames ? concat(" and ", names.size() - kMostNames, " more") : "";
   names.resize(std::min(names.size(), kMostNames));
-  monitor_.tell({"parameters-outside-model",
-                 std::nullopt,
-                 {{"optimizer", type_name(optimizer)},
-                  {"names", health::join(names, ", ") + more},
-                  {"case", "c++"}}});
+  monitor_.reporter().tell({"parameters-outside-model",
+                            std::nullopt,
+                            {{"optimizer", type_name(optimizer)},
+                             {"names", health::join(names, ", ") + more},
+                             {"case", "c++"}}});
 }
 
 void LoopMonitor::poll() {
@@ -475,7 +477,7 @@ void LoopMonitor::poll() {
   const LoopChecks::Pause pause(checks_);
   take_steps(/*all=*/true);
   updates_.take_notices();
-  monitor_.end_findings(steps() - 1);
+  monitor_.reporter().end_findings(steps() - 1);
   while (const std::optional<health::RankRecord> suspect = outliers_.take_new_suspect()) {
     if (on_suspect_) on_suspect_(*suspect);
   }
@@ -484,7 +486,7 @@ void LoopMonitor::poll() {
 
 std::vector<health::RankRecord> LoopMonitor::suspects() {
   if (outliers_.suspicion().is_blind())
-    monitor_.tell(
+    monitor_.reporter().tell(
         {.code = "no-distances", .values = {{"rule", outliers_.rule()}}, .is_local = true});
   return outliers_.suspects(monitor_);
 }
@@ -492,8 +494,8 @@ std::vector<health::RankRecord> LoopMonitor::suspects() {
 std::vector<health::RankRecord> LoopMonitor::ranks() { return outliers_.records(monitor_); }
 
 void LoopMonitor::release(int rank) {
-  if (rank == health::kNoRank && monitor_.release_collective())
-    return monitor_.write("continued", {{"step", steps()}});
+  if (rank == health::kNoRank && monitor_.verdicts().release_collective())
+    return monitor_.reporter().write("continued", {{"step", steps()}});
   const int width = monitor_.ranks().per_row;
   const int voters = monitor_.ranks().size() / width;
   BYZCCL_CHECK(rank >= 0 && rank < voters, "there is no ", width > 1 ? "voter " : "rank ", rank,
@@ -501,10 +503,10 @@ void LoopMonitor::release(int rank) {
   replica_.hook.include_faulty(rank);
   outliers_.release(rank);
   for (int member = rank * width; member < (rank + 1) * width; ++member) {
-    monitor_.release(member);
+    monitor_.verdicts().release(member);
     checks_.release(member, steps());
   }
-  monitor_.write("released", {{"step", steps()}, {"rank", rank}});
+  monitor_.reporter().write("released", {{"step", steps()}, {"rank", rank}});
 }
 
 bool LoopMonitor::check_model(std::chrono::milliseconds timeout) {

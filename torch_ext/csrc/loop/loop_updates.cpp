@@ -110,7 +110,7 @@ void LoopUpdates::guard(const std::vector<at::Tensor>& parameters, std::int64_t 
   was_applied_ = true;
   const std::int64_t unreadable = guard_.apply(gradients, call);
   if (unreadable > 0 && !std::exchange(has_warned_of_unreadable_, true))
-    monitor_.say("update-not-guarded", {{"count", unreadable}});
+    monitor_.reporter().say("update-not-guarded", {{"count", unreadable}});
   take_notices();
 }
 
@@ -146,7 +146,7 @@ void LoopUpdates::warn_if_unguarded() {
   std::erase_if(values, [](const at::Tensor& each) { return !replicas::is_usual_float(each); });
   needs_guard_ = std::ranges::none_of(torch::largest_magnitudes(values),
                                       [](double size) { return std::isnan(size); });
-  if (!needs_guard_) monitor_.tell({"non-finite-unguarded", step});
+  if (!needs_guard_) monitor_.reporter().tell({"non-finite-unguarded", step});
 }
 
 void LoopUpdates::resume(std::int64_t step, std::optional<std::int64_t> updates) {

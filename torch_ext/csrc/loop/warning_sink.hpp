@@ -11,7 +11,7 @@
 #include <utility>
 #include <vector>
 
-#include "csrc/health/monitor.hpp"
+#include "csrc/health/reporter.hpp"
 #include "csrc/path/path.hpp"
 
 namespace byzccl::torch {
@@ -43,20 +43,20 @@ class WarningSink {
     constexpr std::size_t kMostKept = 16;
     const Warning warning = health::with_advice(given);
     const std::lock_guard lock(mutex_);
-    if (monitor_ != nullptr) {
-      monitor_->record_warning(warning);
+    if (reporter_ != nullptr) {
+      reporter_->record_warning(warning);
     } else if (unrecorded_.size() < kMostKept) {
       unrecorded_.push_back(warning);
     }
     deliver(warning);
   }
 
-  /// The monitor gets the warnings so far, and all later ones until the next call. It may be null.
-  void record_in(health::Monitor* monitor) {
+  /// The reporter gets the warnings so far, and all later ones until the next call. It may be null.
+  void record_in(health::Reporter* reporter) {
     const std::lock_guard lock(mutex_);
-    monitor_ = monitor;
+    reporter_ = reporter;
     for (const Warning& warning : std::exchange(unrecorded_, {})) {
-      if (monitor != nullptr) monitor->record_warning(warning);
+      if (reporter != nullptr) reporter->record_warning(warning);
     }
   }
 
@@ -68,7 +68,7 @@ class WarningSink {
 
   const CommunicatorOptions options_;
   std::recursive_mutex mutex_;  // A warning that cannot be logged causes another.
-  health::Monitor* monitor_ = nullptr;
+  health::Reporter* reporter_ = nullptr;
   std::vector<Warning> unrecorded_;
   std::exception_ptr thrown_;
 };

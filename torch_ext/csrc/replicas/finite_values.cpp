@@ -121,7 +121,7 @@ class FiniteValues::Reading {
   };
 
   void wait_for(const std::function<void()>& work) const {
-    monitor_.block([&] {
+    monitor_.reporter().block([&] {
       const at::NoGradGuard no_grad;
       work();
     });

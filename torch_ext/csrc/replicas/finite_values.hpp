@@ -53,7 +53,7 @@ SavedModel saved_model(const HeldParameters& parameters,
 
 /// A shard has no replica, and replicas that are all NaN are equal, so only this finds them.
 ///
-/// Reading waits for the devices, inside Monitor::block(), and throws what torch throws.
+/// Reading waits for the devices, inside Reporter::block(), and throws what torch throws.
 class FiniteValues {
  public:
   static constexpr const char* kName = health::kFiniteValues;

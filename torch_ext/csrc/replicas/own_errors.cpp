@@ -10,11 +10,11 @@ namespace byzccl::torch::replicas {
 void tell_own_errors(health::Monitor& monitor, const Verifier& verifier) {
   VerifiedOperators own;
   std::optional<std::int64_t> unshared;
-  monitor.block([&] {
+  monitor.reporter().block([&] {
     own = verifier.operators();
     unshared = verifier.unshared_error();
   });
-  if (own.failed.empty() || monitor.is_faulty(monitor.ranks().own)) return;
+  if (own.failed.empty() || monitor.verdicts().is_faulty(monitor.ranks().own)) return;
   std::int64_t count = 0;
   for (const auto& [name, errors] : own.failed) count += errors;
   health::Notice notice{.code = "unshared-errors",
@@ -28,9 +28,9 @@ void tell_own_errors(health::Monitor& monitor, const Verifier& verifier) {
   if (unshared) {
     // The warning comes once, but each such error needs an entry.
     notice.fields = {{"errors", count}};
-    monitor.tell_own_damage(std::move(notice));
+    monitor.reporter().tell_own_damage(std::move(notice));
   } else {
-    monitor.tell(notice);
+    monitor.reporter().tell(notice);
   }
 }
 

@@ -172,7 +172,7 @@ ReplicaInspection::Report ReplicaInspection::report(const health::Monitor& monit
                  {"bits", verify::hash_of_text(bits.bytes)},
                  {"rows", verify::hash_of_text(details)},
                  {"partial", is_partial},
-                 {"bypass", monitor.has_seen_bypass()}};
+                 {"bypass", monitor.reporter().has_seen_bypass()}};
   return {std::move(hashes), std::move(details)};
 }
 
@@ -195,7 +195,7 @@ Json ReplicaInspection::merge(const health::Monitor& monitor, const health::Repo
     if (have_equal_bits(replicas)) continue;
     std::set<int> faulty;
     for (const auto& [rank, report] : replicas) {
-      if (monitor.is_faulty(rank)) faulty.insert(rank);
+      if (monitor.verdicts().is_faulty(rank)) faulty.insert(rank);
     }
     const auto distinct = distinct_replicas(replicas, faulty, fetch);
     is_complete &= distinct.has_value();

@@ -25,7 +25,7 @@ health::Missed missed_check(std::int64_t step, const std::string& problem);
 health::Notice ended_checks(std::int64_t step, const std::string& problem);
 health::Diagnoses diagnoses_of(const VerifierResults& results);
 
-/// Returns what the results say about the devices. Pass each to Monitor::conclude(), in this order.
+/// Returns what the results say about the devices. Pass each to Checks::conclude(), in this order.
 /// @param checked          VerifierResults::step, or else the current step
 /// @param has_seen_passes  whether the check has seen what it must, such as a backward pass
 std::vector<health::Evidence> evidence_on_devices(const VerifierResults& results,

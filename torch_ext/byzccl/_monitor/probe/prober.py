@@ -147,7 +147,7 @@ class Prober:
 
     def _unschedule(self, reason: str) -> None:
         self._every = 0
-        self._monitor.core.tell(
+        self._monitor.reporter.tell(
             Notice("probes-unscheduled", self._job.next_step(), {"reason": reason})
         )
 
@@ -212,7 +212,7 @@ class Prober:
             self.explain(findings, watch, record, finding)
         self.publish(step, findings, subjects)
         self.raise_interrupt()
-        verdict_of = partial(self._monitor.core.verdict_of, step, among=self._ranks)
+        verdict_of = partial(self._monitor.verdicts.verdict_of, step, among=self._ranks)
         return tuple(verdict_of(rank, findings[rank]) for rank in sorted(findings))
 
     def next_step(self) -> int:
@@ -280,7 +280,7 @@ class Prober:
     def _inspect(self, step: int) -> bool:
         """Runs the monitor's inspections. Returns whether they have passed on all ranks."""
         monitor, peers = self._monitor, self.site.peers
-        monitor.core.note_check(peers.gather_json(monitor.moment(step))[0])
+        monitor.checks.note_check(peers.gather_json(monitor.moment(step))[0])
         gathered = dict(zip(self.site.names, peers.gather_json(monitor.report(step)), strict=True))
         reports = {rank: gathered[each] for rank, each in enumerate(monitor.ranks.job_ranks)}
         has_passed = monitor.judge(step, monitor.merge(reports))
@@ -323,14 +323,14 @@ class Prober:
     def _stop(self, reason: str, is_local: bool) -> None:
         if not self._why_stopped:
             step, values = self._job.next_step(), {"reason": reason}
-            self._monitor.core.tell(Notice("probes-ended", step, values, is_local=is_local))
+            self._monitor.reporter.tell(Notice("probes-ended", step, values, is_local=is_local))
         self._why_stopped, self._last.call = reason, None
 
     def publish(
         self, step: int, findings: Mapping[int, Diagnosis], subjects: Collection[int]
     ) -> list[Verdict]:
         """Records and returns the verdicts on `subjects`, and those on others that are news."""
-        verdicts = self._monitor.core.publish(step, findings, subjects, self._ranks)
+        verdicts = self._monitor.verdicts.publish(step, findings, subjects, self._ranks)
         devices = Passed(step) if self._has_passed else _C.evidence_of(step, findings)
         self._monitor.take(DEVICES, [CheckEnded(step, devices)])
         if not verdicts and self._ranks.speaks():

@@ -182,7 +182,7 @@ class Replay:
         elif record is not None:
             prober.explain(findings, watch, record, without_replay(record, watch.limits.k))
         verdicts = prober.publish(step, findings, ranks)
-        self._robust._job.monitor.core.list_hosts(verdicts, self._exclude_file)
+        self._robust._job.monitor.verdicts.list_hosts(verdicts, self._exclude_file)
         for verdict in verdicts:
             if self._on_verdict:
                 self._on_verdict(verdict)

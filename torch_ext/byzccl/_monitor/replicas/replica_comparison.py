@@ -89,7 +89,7 @@ class Holders:
 
     def distinct(self, ranks: Sequence[int]) -> tuple[dict[int, Report], set[int]]:
         """Like read(), with one Report for the ranks that vote alike. Returns the faulty too."""
-        faulty = set(filter(self._monitor.core.is_faulty, ranks))
+        faulty = set(filter(self._monitor.verdicts.is_faulty, ranks))
         votes = {k: (self._reports[k]["labels"][self._label][1], k in faulty) for k in ranks}
         copies = {first: others for first, *others in sorted(groups_of(votes))}
         return {k: x._replace(copies=copies[k]) for k, x in self.read(copies).items()}, faulty
@@ -220,7 +220,7 @@ class ReplicaComparison(Inspection):
             "nonce": os.urandom(8).hex() if monitor.ranks.speaks() else "",
             "labels": hashes,
             "partial": bool(every) and is_partial,
-            "bypass": monitor.core.has_seen_bypass,
+            "bypass": monitor.reporter.has_seen_bypass,
             "in pass": step == self.step_in_pass,
             DETAILS: details,
         }

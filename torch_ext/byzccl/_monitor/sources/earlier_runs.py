@@ -113,7 +113,7 @@ class RepeatedFailures(Inspection):
         if not self.is_ready or is_capturing():
             return []
         self._has_asked = True
-        if monitor.core.log.is_open:
+        if monitor.reporter.log.is_open:
             if self._weights is None and (root := monitor.root()) is not None:
                 self._weights = _checksum(list(root.parameters()))
             self._options = _options(monitor)

@@ -104,7 +104,7 @@ class ModelCheck(Source):
                 has_passed = self._inspect(monitor, step, seconds, is_final=True)
         is_sound = has_passed and not monitor.record.stops("raise_if_damaged")
         if is_judged:
-            monitor.core.note_judged(step, is_sound)
+            monitor.checks.note_judged(step, is_sound)
         return is_sound
 
     def _await_results(self, monitor: Monitor, purpose: str, step: int, seconds: float) -> bool:
@@ -141,7 +141,9 @@ class ModelCheck(Source):
                 monitor.take(values.name, values.ruin(monitor, step, merged[values.name]))
             for each in inspections:
                 findings = list(each.judge(monitor, step, merged[each.name]))
-                has_passed &= monitor.core.take_inspection(each.name, step, findings, is_extra=True)
+                has_passed &= monitor.checks.take_inspection(
+                    each.name, step, findings, is_extra=True
+                )
         return has_passed
 
     def before_close(self, monitor: Monitor) -> Iterator[Finding]:
@@ -177,7 +179,7 @@ class ModelCheck(Source):
             if not has_read_all and values.name not in monitor.record.damage:
                 self._inspect_alone(monitor, step)
         if is_judged and not self._has_loaded:
-            monitor.core.note_judged(step, has_passed=False)
+            monitor.checks.note_judged(step, has_passed=False)
         if has_met or (len(monitor.ranks.machines) == 1 and not self.has_ended()):
             monitor.handle_faulty_devices()
 

@@ -128,10 +128,10 @@ class OtherGroups(Source, Listener):
         if (
             not self._has_claimed
             and self._ranks[0] == 0
-            and monitor.core.log.path
-            and monitor.core.log.is_open
+            and monitor.reporter.log.path
+            and monitor.reporter.log.is_open
         ):
-            self.own_log(monitor.core.log.path)
+            self.own_log(monitor.reporter.log.path)
         return ()
 
     def own_log(self, path: Path) -> Path:
@@ -187,7 +187,8 @@ class OtherGroups(Source, Listener):
         searches = self._has_checked and self._checks.bit_count() == 1
         if searches or (self._progress and (self._has_checked or step.number % _PERIOD == 0)):
             self._due = f"{self._run}/{monitor.record.resumptions}/{step.number}"
-        self._has_checked, self._checks = monitor.core.checks != self._checks, monitor.core.checks
+        checks = monitor.reporter.checks
+        self._has_checked, self._checks = checks != self._checks, checks
         if monitor.ranks.speaks() and self._checks:
             with suppress(Error):
                 self._post(monitor)

@@ -157,7 +157,7 @@ class Verifier:
         self._core, self._is_manual = checks.core, manual
         self._log = self._monitor.settings.log
         if _job_rank() == 0:
-            self._monitor.core.recall_faults(self._log)
+            self._monitor.verdicts.recall_faults(self._log)
         if self._log and _job_rank() == 0:
             create_file(self._log)
         self._first_log_size = _size_of(self._log)
@@ -229,8 +229,8 @@ class Verifier:
         """
         if count_of(rank, "rank") >= (size := len(self._monitor.ranks.machines)):
             raise InvalidArgument(f"rank {rank} is not among the {size} ranks that are known")
-        self._monitor.core.release(rank)
-        self._monitor.core.write("released", step=self._step, rank=rank)
+        self._monitor.verdicts.release(rank)
+        self._monitor.reporter.write("released", step=self._step, rank=rank)
         self._core.release(rank)
 
     def verified(self) -> Verified:
@@ -239,7 +239,7 @@ class Verifier:
 
     def metrics(self) -> dict[str, float]:
         """Returns finite numbers for a dashboard; docs/reference/operations.md lists them."""
-        return self._monitor.core.metrics()
+        return self._monitor.reporter.metrics()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the number of steps, the last clean step and the confirmed devices."""
@@ -348,7 +348,7 @@ class Verifier:
         if self._rank in (0, int(first)):
             notice = Notice("non-finite-steps", self._step, {"count": count}, is_local=True)
             self._open_log_early()
-            self._monitor.core.tell(notice)
+            self._monitor.reporter.tell(notice)
 
     def _after_skip(self, count: int, are_too_many: bool) -> None:
         """No step may end any more, so this cannot wait for a check."""
@@ -364,7 +364,7 @@ class Verifier:
 
     def _open_log_early(self) -> None:
         """The run otherwise begins when the ranks know each other, which takes two steps."""
-        if self._rank == 0 and not self._monitor.core.log.is_open:
+        if self._rank == 0 and not self._monitor.reporter.log.is_open:
             with suppress(OSError):
                 self._monitor.open_log(self._log)
 
@@ -435,7 +435,7 @@ class Verifier:
 
     def _follow_attempt(self) -> None:
         attempt, self._attempt = self._attempt, None
-        if attempt is None or self._monitor.core.checks > self._earlier_checks:
+        if attempt is None or self._monitor.reporter.checks > self._earlier_checks:
             return
         self._attempt_looks += 1
         with suppress(Error):  # The next check reports a store that has failed.
@@ -482,7 +482,7 @@ class Verifier:
         if self._are_ranks_due:
             self._regroup(step)
         if self._resumed_at is not None:
-            self._monitor.core.write("resumed", step=self._resumed_at)
+            self._monitor.reporter.write("resumed", step=self._resumed_at)
             self._resumed_at = None
         self._monitor.after_step(Step(step))
 
@@ -505,7 +505,7 @@ class Verifier:
     def _begin_run(self) -> None:
         with suppress(OSError):  # The monitor warns, and tries again.
             self._monitor.open_log(None if self._rank and self._store is None else self._log)
-        self._monitor.core.start_log()
+        self._monitor.reporter.start_log()
 
     def _repeat_machines(self) -> None:
         """Makes up for a store that was too slow. Only a new run can give the log the hosts."""
@@ -521,7 +521,7 @@ class Verifier:
         rank, size = dist.get_rank(), dist.get_world_size()
         attempt = Attempt(_C.next_store(group, store_of(group), "byzccl/verify"), rank, size)
         self._attempt = attempt if size > 1 else None
-        self._attempt_looks, self._earlier_checks = 0, self._monitor.core.checks
+        self._attempt_looks, self._earlier_checks = 0, self._monitor.reporter.checks
         self._group = weakref.ref(group)
         self._rank, self._size = rank, size
         if starts_again := self._steps.connect(timed(attempt.store()), rank, size):

@@ -120,12 +120,12 @@ class Watch:
             self._outliers.set_options(limits, policy, on_exceed)
             if (limits, policy) != (old_limits, old_policy) and self._suspicion.next_step > 0:
                 step = self._job.next_step()
-                self._monitor.core.write("watch", step=step, policy=policy, **limits._asdict())
+                self._monitor.reporter.write("watch", step=step, policy=policy, **limits._asdict())
 
     def _use_log(self, log: str | os.PathLike[str] | None) -> None:
         """Only another file begins a new run."""
         with self._lock:
-            if log is not None and user_path(log).absolute() != self._monitor.core.log.path:
+            if log is not None and user_path(log).absolute() != self._monitor.reporter.log.path:
                 self._monitor.open_log(log)
 
     def _reopen(self) -> None:
@@ -134,7 +134,7 @@ class Watch:
         Watch.__init__(
             self, self._job.owner(), self.source, self._job.voters, limits=self.limits,
             policy=self.policy, on_exceed=self._outliers.on_exceed, on_suspect=self._on_suspect,
-            log=self._monitor.core.log.path,
+            log=self._monitor.reporter.log.path,
         )  # fmt: skip
         self._has_given_threshold = has_given_threshold
 
@@ -168,7 +168,7 @@ class Watch:
         self._take_due()
         is_training = torch.is_grad_enabled() or is_in_backward()  # One rank may evaluate alone.
         if is_training and self._job.starts_log_early:
-            self._monitor.core.start_log()
+            self._monitor.reporter.start_log()
         if is_training and not self.voters.may_join():
             self._monitor.act()
         try:
@@ -218,8 +218,8 @@ class Watch:
         Call it on every rank, between the same two steps. The rank -1, which the verdicts
         "collective" and "damage" have, clears those; later steps are still not clean.
         """
-        if rank == NO_RANK and self._monitor.core.release_collective():
-            self._monitor.core.write("continued", step=self._job.next_step())
+        if rank == NO_RANK and self._monitor.verdicts.release_collective():
+            self._monitor.reporter.write("continued", step=self._job.next_step())
             return
         n, kind = len(self.voters.machines), self.voters.kind
         if rank not in range(n):
@@ -229,8 +229,8 @@ class Watch:
             self._job.exclusions.include(rank)
             self._outliers.core.release(rank)
             for member in self.voters.ranks_of(rank):
-                self._monitor.core.release(member)
-            self._monitor.core.write("released", step=self._job.next_step(), rank=rank)
+                self._monitor.verdicts.release(member)
+            self._monitor.reporter.write("released", step=self._job.next_step(), rank=rank)
 
     def close(self) -> None:
         """Processes the last steps, inspects the model, and stops watching.
@@ -278,7 +278,7 @@ class Watch:
 
     def _close_in_child(self) -> None:
         settings = self._monitor.settings
-        if self._monitor.core.log.path or settings.verify_every or settings.stops:
+        if self._monitor.reporter.log.path or settings.verify_every or settings.stops:
             self._close_at_end(is_collected=False)
 
     def _follow_replays(self) -> None:
