@@ -21,4 +21,11 @@ inline std::string environment_variable(const char* name) {
   return std::string(text.substr(first, text.find_last_not_of(kWhiteSpace) + 1 - first));
 }
 
+/// Expands a leading ~, which the shell does not do within quotes or in a file of variables.
+inline std::string expand_home(std::string path) {
+  const std::string home = environment_variable("HOME");
+  if (path.starts_with("~/") && !home.empty()) path.replace(0, 1, home);
+  return path;
+}
+
 }  // namespace byzccl

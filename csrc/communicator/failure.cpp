@@ -5,10 +5,10 @@
 #include <utility>
 #include <vector>
 
+#include "csrc/base/printable.hpp"
 #include "csrc/collective/agreement/echoes.hpp"
 #include "csrc/communicator/plan_watch.hpp"
 #include "csrc/faults/peer_errors.hpp"
-#include "csrc/faults/store_text.hpp"
 
 namespace byzccl {
 
@@ -66,7 +66,7 @@ void CommunicatorFailure::give_up(std::string_view reason) noexcept {
     const std::lock_guard lock(mutex_);
     if (gave_up_) return;
     gave_up_ = true;
-    reason_ = collective::printable(reason);
+    reason_ = printable(reason);
   }
   collective::announce(*transport_, std::string(reason));
   in_flights_.mark_aborted();

@@ -8,12 +8,13 @@
 #include <string_view>
 #include <utility>
 
+#include "csrc/base/printable.hpp"
+#include "csrc/base/rank_lists.hpp"
 #include "csrc/faults/accusations.hpp"
 #include "csrc/faults/circles.hpp"
 #include "csrc/faults/missed_ranks.hpp"
 #include "csrc/faults/ranks.hpp"
 #include "csrc/faults/store_text.hpp"
-#include "csrc/base/rank_lists.hpp"
 
 namespace byzccl::collective {
 namespace {

@@ -4,15 +4,14 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <array>
 #include <byzccl/error.hpp>
 #include <cctype>
 #include <map>
-#include <optional>
 
+#include "csrc/base/host_list.hpp"
+#include "csrc/base/printable.hpp"
 #include "csrc/health/file.hpp"
 #include "csrc/health/messages.hpp"
-#include "csrc/base/host_list.hpp"
 
 namespace byzccl::health {
 namespace {
@@ -20,92 +19,23 @@ namespace {
 constexpr std::size_t kMostShownLetters = 78;
 constexpr std::size_t kMostWarnings = 8;  ///< of one kind
 
-enum class Encoding : std::uint8_t { kUtf8, kUtf16Little, kUtf16Big };
-
-/// Both conversions take each unit of UTF-16 for a character, which keeps names apart.
-std::string utf8_of(std::string_view wide, Encoding encoding) {
-  const std::size_t high = encoding == Encoding::kUtf16Big ? 0 : 1;
-  std::string text;
-  const auto add = [&](unsigned byte) { text += static_cast<char>(byte); };
-  for (std::size_t i = 0; i + 1 < wide.size(); i += 2) {
-    const unsigned unit = 256U * static_cast<unsigned char>(wide[i + high]) +
-                          static_cast<unsigned char>(wide[i + 1 - high]);
-    if (unit >= 0x800) add(0xE0 | unit >> 12);
-    if (unit >= 0x80) add(unit >= 0x800 ? 0x80 | (unit >> 6 & 0x3F) : 0xC0 | unit >> 6);
-    add(unit >= 0x80 ? 0x80 | (unit & 0x3F) : unit);
-  }
-  return text;
-}
-
-std::string encoded(const std::string& text, Encoding encoding) {
-  if (encoding == Encoding::kUtf8) return text;
-  std::string wide;
-  for (std::size_t i = 0; i < text.size();) {
-    unsigned unit = static_cast<unsigned char>(text[i++]);
-    if (unit >= 0xC0) unit &= unit >= 0xE0 ? 0x0F : 0x1F;
-    for (; i < text.size() && (text[i] & 0xC0) == 0x80; ++i) unit = unit << 6 | (text[i] & 0x3F);
-    const char bytes[] = {static_cast<char>(unit), static_cast<char>(unit >> 8)};
-    wide += bytes[encoding == Encoding::kUtf16Big ? 1 : 0];
-    wide += bytes[encoding == Encoding::kUtf16Big ? 0 : 1];
-  }
-  return wide;
-}
-
-/// A shell's >> and releases before 0.8.0 append ASCII lines to a file of any encoding. Returns
-/// where those begin in a file of UTF-16.
-std::optional<std::size_t> find_appended(std::string_view content) {
-  if (!content.ends_with('\n')) return std::nullopt;
-  const auto is_visible = [&](std::size_t i) { return content[i] >= '!' && content[i] <= '~'; };
-  for (std::size_t i = content.rfind('\0') + 1; i + 2 < content.size(); ++i) {
-    if (is_visible(i) && is_visible(i + 1)) return i;
-  }
-  return std::nullopt;
-}
-
-/// Returns the text in UTF-8, and the encoding in which to append to it.
-std::pair<std::string, Encoding> decoded(std::string_view content) {
-  Encoding encoding = Encoding::kUtf8;
-  if (content.starts_with("\xFF\xFE") || (content.size() > 1 && content[1] == '\0')) {
-    encoding = Encoding::kUtf16Little;
-  } else if (content.starts_with("\xFE\xFF") || content.starts_with('\0')) {
-    encoding = Encoding::kUtf16Big;
-  }
-  if (encoding == Encoding::kUtf8) return {std::string(content), encoding};
-  const std::optional<std::size_t> appended = find_appended(content);
-  if (!appended) return {utf8_of(content, encoding), encoding};
-  return {concat(utf8_of(content.substr(0, *appended), encoding), "\n", content.substr(*appended)),
-          Encoding::kUtf8};
-}
-
-/// Replaces comments by nothing, and the separators beyond ASCII by spaces.
-std::string simplified(std::string_view text) {
-  constexpr std::string_view kSeparators[] = {"\u2018", "\u2019", "\u201c", "\u201d", "\ufeff",
-                                              "\u00a0", "\u0085", "\u2002", "\u2003", "\u2009",
-                                              "\u2028", "\u2029", "\u202f", "\u3000"};
-  std::string plain;
-  while (!text.empty()) {
-    const auto* const separator =
-        std::ranges::find_if(kSeparators, [&](auto each) { return text.starts_with(each); });
-    if (text.front() == '#') {
-      text.remove_prefix(std::min(text.find_first_of("\r\n"), text.size()));
-    } else if (separator != std::end(kSeparators)) {
-      plain += ' ';
-      text.remove_prefix(separator->size());
-    } else {
-      plain += text.front() == '\r' ? '\n' : text.front();
-      text.remove_prefix(1);
+/// Calls `visit` with the entries of each line. Returns HostList::unreadable.
+std::string for_each_line(std::string_view content, const auto& visit) {
+  std::string unreadable;
+  for (std::size_t begin = 0; begin < content.size();) {
+    const std::size_t end = std::min(content.find_first_of("\r\n", begin), content.size());
+    const std::string_view line = content.substr(begin, end - begin);
+    const std::string_view hosts = line.substr(0, line.find('#'));
+    if (is_utf8_text(hosts)) {
+      const std::string text = printable(hosts);
+      visit(host_list_entries(text));
+    } else if (unreadable.empty()) {
+      const auto number = 1 + std::ranges::count(content.substr(0, begin), '\n');
+      unreadable = concat("line ", number, " is not UTF-8 text");
     }
+    begin = end + 1;
   }
-  return plain;
-}
-
-/// Calls `visit` with the entries of each line of `text`.
-void for_each_line(std::string_view text, const auto& visit) {
-  for (std::size_t start = 0; start < text.size();) {
-    const std::string_view line = text.substr(start, text.find('\n', start) - start);
-    start += line.size() + 1;
-    visit(host_list_entries(line));
-  }
+  return unreadable;
 }
 
 /// Returns the entry in quotes, printable and of a limited length.
@@ -115,37 +45,31 @@ std::string shown(const std::string& entry) {
 }
 
 bool is_host_name(std::string_view text) {
-  // In UTF-8, the bytes from C3 to DF begin the letters of alphabets, and E3 to ED those of Asia.
-  for (std::size_t i = 0; i < text.size(); ++i) {
-    const auto byte = static_cast<unsigned char>(text[i]);
-    if (byte >= 0xC3 && byte <= 0xED && byte != 0xE2) {
-      for (int rest = byte >= 0xE0 ? 2 : 1; rest > 0; --rest) {
-        ++i;
-        if (i == text.size() || (text[i] & 0xC0) != 0x80) return false;
-      }
-      continue;
-    }
-    const bool is_word = byte < 0x80 && (std::isalnum(byte) != 0 || byte == '_');
-    const bool is_mark = i > 0 && std::string_view(".:@+-").find(text[i]) != std::string_view::npos;
-    if (!is_word && !is_mark) return false;
-  }
-  return !text.empty() && !text.ends_with(':');
+  // In UTF-8, these bytes begin punctuation and symbols, such as typographic quotes and dashes.
+  constexpr std::string_view kSymbols = "\xC2\xE2\xEF\xF0";
+  constexpr std::string_view kMarks = ".:@+-";
+  const auto is_letter = [&](char each) {
+    if (static_cast<unsigned char>(each) >= 0x80)
+      return kSymbols.find(each) == std::string_view::npos;
+    return std::isalnum(each) != 0 || each == '_';
+  };
+  const auto is_allowed = [&](char each) {
+    return is_letter(each) || kMarks.find(each) != std::string_view::npos;
+  };
+  return !text.empty() && is_letter(text.front()) && !text.ends_with(':') &&
+         std::ranges::all_of(text, is_allowed);
 }
 
-/// Returns the names that a job heeds. @throws InvalidArgument
-std::set<std::string> names_in(std::string_view content) {
-  HostList list = hosts_in(content);
+/// Returns the names that a job heeds.
+std::set<std::string> names_in(HostList list) {
   list.hosts.merge(list.doubtful);
   return std::move(list.hosts);
 }
 
-/// Whether a line with this name is read as that host alone, whichever encoding a file has.
+/// Whether a line with this name is read as that host alone.
 bool reads_back(const std::string& host) {
   if (host.size() > kMostHostLetters || host.find('[') != std::string::npos) return false;
-  return std::ranges::all_of(
-      std::array{Encoding::kUtf8, Encoding::kUtf16Little}, [&](Encoding encoding) {
-        return names_in(encoded("\ufeff" + host + "\n", encoding)) == std::set{host};
-      });
+  return names_in(hosts_in(host)) == std::set{host};
 }
 
 std::string lower_case(std::string text) {
@@ -178,14 +102,13 @@ std::string content_of(const File& file) { return file.read_from(0, kMostExclude
 HostList hosts_in(std::string_view content) {
   BYZCCL_CHECK(content.size() <= kMostExcludeFileBytes, "it has more than ", kMostExcludeFileBytes,
                " bytes");
-  const std::string text = simplified(decoded(content).first);
   std::size_t count = 0;
-  for_each_line(text, [&](const std::vector<std::string_view>& entries) {
+  for_each_line(content, [&](const std::vector<std::string_view>& entries) {
     for (const std::string_view entry : entries) count += HostPattern(entry).count();
   });
   BYZCCL_CHECK(count <= kMostHosts, "it has more than ", kMostHosts, " hosts");
   HostList list;
-  for_each_line(text, [&](const std::vector<std::string_view>& entries) {
+  list.unreadable = for_each_line(content, [&](const std::vector<std::string_view>& entries) {
     bool is_prose = false;  // as in "node-3: ECC errors"
     for (const std::string_view entry : entries) {
       const HostPattern pattern(entry);
@@ -211,10 +134,11 @@ std::set<std::string> ExcludeFile::hosts(std::vector<Warning>& warnings) const {
       warn("exclude-file-unusable", "problem", "written");
     if (!fs::is_regular_file(path_)) return {};
     HostList list = hosts_in(content_of(File(path_, File::Mode::kRead)));
+    if (!list.unreadable.empty())
+      warn("exclude-file-unusable", "problem", "read whole: " + list.unreadable);
     list.invalid.resize(std::min(list.invalid.size(), kMostWarnings));
     for (const std::string& entry : list.invalid) warn("host-list-invalid", "entry", shown(entry));
-    list.hosts.merge(list.doubtful);
-    return std::move(list.hosts);
+    return names_in(std::move(list));
   } catch (const fs::filesystem_error& error) {
     warn("exclude-file-unusable", "problem", "read: " + error_text(error));
   } catch (const InvalidArgument& error) {
@@ -267,7 +191,7 @@ void ExcludeFile::flush(std::vector<Warning>& warnings) {
   } catch (const std::filesystem::filesystem_error& error) {
     warn(error_text(error));
   } catch (const InvalidArgument& error) {
-    warn(concat("with them, ", error.what()));
+    warn(error.what());
   }
 }
 
@@ -275,16 +199,20 @@ void ExcludeFile::append() const {
   std::filesystem::create_directories(std::filesystem::absolute(path_).parent_path());
   File file(path_, File::Mode::kReadAndAppend);
   const std::string content = content_of(file);
-  const std::set<std::string> listed = names_in(content);
-  const auto [text, encoding] = decoded(content);
+  const HostList list = hosts_in(content);
+  const std::set<std::string> listed = names_in(list);
   std::string lines;
   for (const std::string& host : pending_) {
     if (!listed.contains(host)) lines += host + "\n";
   }
   if (lines.empty()) return;
-  if (!text.empty() && !text.ends_with('\n') && !text.ends_with('\r')) lines.insert(0, "\n");
-  lines = encoded(lines, encoding);
-  hosts_in(content + lines);  // Beyond its limits, the file would lose all its hosts.
+  BYZCCL_CHECK(list.unreadable.empty(), list.unreadable);
+  if (!content.empty() && !content.ends_with('\n')) lines.insert(0, "\n");
+  try {
+    hosts_in(content + lines);  // Beyond its limits, the file would lose all its hosts.
+  } catch (const InvalidArgument& error) {
+    throw InvalidArgument(concat("with them, ", error.what()));
+  }
   if (file.write_some(lines) == lines.size()) return;
   file.truncate(std::ssize(content));  // A part of "node-17" may be the name of a healthy node.
   throw std::filesystem::filesystem_error("", std::make_error_code(std::errc::no_space_on_device));

@@ -21,9 +21,11 @@ struct HostList {
   std::vector<std::string> invalid;
   /// The names in those entries. A job heeds them too, as BYZCCL_NODE_NAME can be any name.
   std::set<std::string> doubtful;
+  /// Names the first line that is not UTF-8 text, if there is one. Such lines are left out.
+  std::string unreadable;
 };
 
-/// Parses the bytes of an exclude file, in UTF-8 or UTF-16.
+/// Parses the bytes of an exclude file. Its comments may be in any encoding that extends ASCII.
 /// @throws InvalidArgument if it has too many bytes or hosts
 HostList hosts_in(std::string_view content);
 
@@ -40,7 +42,7 @@ class ExcludeFile {
   void add(const std::string& host) { pending_.insert(host); }
   const std::set<std::string>& pending() const { return pending_; }
   /// Appends the hosts of add() that the file lacks. After a failure, the next call tries again.
-  /// It drops a name that would be read back as another.
+  /// It drops a name that would be read back as another, and leaves an unreadable file as it is.
   void flush(std::vector<Warning>& warnings);
 
  private:

@@ -4,9 +4,12 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <cerrno>
 #include <cmath>
 #include <fstream>
+#include <system_error>
 
+#include "csrc/base/printable.hpp"
 #include "csrc/health/advice.hpp"
 #include "csrc/health/history/parts.hpp"
 
@@ -22,8 +25,29 @@ constexpr std::chrono::seconds kRotationPause{1};
 
 std::string line_of(const Json& entry) { return json_text(entry) + "\n"; }
 
+bool is_readable(const fs::path& path) {
+  return fs::is_regular_file(path) && ::access(path.c_str(), R_OK) == 0;
+}
+
+/// It explains EILSEQ, which the system calls an invalid multibyte character.
+struct EncodingErrors final : std::error_category {
+  const char* name() const noexcept override { return "encoding"; }
+  std::string message(int /*code*/) const override { return "The log is not UTF-8 text"; }
+};
+
+/// No program could read a log in UTF-16, or a compressed one, after entries were appended to it.
+/// The first two characters tell, and the zero bytes that a crash may leave are no obstacle.
+void check_encoding(const fs::path& path) {
+  if (!is_readable(path)) return;
+  const std::string head = File(path, File::Mode::kRead).read_from(0, 8);
+  const std::size_t first = first_character(head).second;
+  if (first == head.size() || (first > 0 && first_character(head.substr(first)).second > 0)) return;
+  static const EncodingErrors kErrors;
+  throw fs::filesystem_error("cannot append", path, std::error_code(EILSEQ, kErrors));
+}
+
 bool ends_within_line(const fs::path& path) {
-  if (!fs::is_regular_file(path) || ::access(path.c_str(), R_OK) != 0) return false;
+  if (!is_readable(path)) return false;
   const File file(path, File::Mode::kRead);
   return file.size() > 0 && file.read_from(file.size() - 1, 1) != "\n";
 }
@@ -44,6 +68,7 @@ void append_entry(const fs::path& path, const Json& entry) {
 
 LogFile::LogFile(const fs::path& path) : path_(fs::absolute(path)) {
   fs::create_directories(path_.parent_path());
+  check_encoding(path_);
   file_.emplace(path_, File::Mode::kAppend);
   is_regular_ = fs::is_regular_file(path_);
   move_to(path_);

@@ -1014,7 +1014,7 @@ std::vector<Message> file_messages() {
       {.code = "exclude-file-unusable",
        .seen = "the exclude file {path} cannot be {problem}",
        .action = {kContinues},
-       .advice = {"Correct the path or its permissions, or shorten the file"}},
+       .advice = {"Correct the path or its permissions, shorten the file, or save it as UTF-8"}},
       {.code = "host-list-invalid",
        .seen = "the exclude file {path} has the entry {entry}, which is no valid list of hosts",
        .action = {"The entry is ignored"},

@@ -3,23 +3,14 @@
 
 #include <algorithm>
 #include <array>
-#include <bit>
 #include <byzccl/error.hpp>
 #include <charconv>
 #include <map>
 
+#include "csrc/base/printable.hpp"
+
 namespace byzccl::health {
 namespace {
-
-/// Unicode's controls, format characters, separators other than the space, and private letters.
-constexpr auto kUnprintable = std::to_array<std::pair<char32_t, char32_t>>(
-    {{0x0, 0x1F},        {0x7F, 0xA0},       {0xAD, 0xAD},       {0x600, 0x605},
-     {0x61C, 0x61C},     {0x6DD, 0x6DD},     {0x70F, 0x70F},     {0x890, 0x891},
-     {0x8E2, 0x8E2},     {0x1680, 0x1680},   {0x180E, 0x180E},   {0x2000, 0x200F},
-     {0x2028, 0x202F},   {0x205F, 0x206F},   {0x3000, 0x3000},   {0xE000, 0xF8FF},
-     {0xFEFF, 0xFEFF},   {0xFFF0, 0xFFFB},   {0xFFFE, 0xFFFF},   {0x110BD, 0x110BD},
-     {0x110CD, 0x110CD}, {0x13430, 0x1343F}, {0x1BCA0, 0x1BCA3}, {0x1D173, 0x1D17A},
-     {0xE0000, 0xE00FF}, {0xF0000, 0x10FFFF}});
 
 /// `format` is empty, or such as ".2g" or ".1f".
 std::string value_text(const Json& value, std::string_view format) {
@@ -89,30 +80,6 @@ const Message& message_of(std::string_view code) {
   const Message* const message = find_message(code);
   BYZCCL_CHECK(message != nullptr, "no message has the code ", code);
   return *message;
-}
-
-std::string printable(std::string_view text, std::size_t most_letters) {
-  const auto continues = [](char byte) { return (byte & 0xC0) == 0x80; };
-  std::string shown;
-  for (std::size_t count = 0; count < most_letters && !text.empty(); ++count) {
-    const auto first = static_cast<unsigned char>(text.front());
-    const int ones = std::countl_one(first);
-    std::string_view bytes = text.substr(0, std::max(1, ones));
-    char32_t letter = first & (0x7FU >> ones);
-    for (const char byte : bytes.substr(1)) letter = letter << 6 | (byte & 0x3F);
-    // A path need not be UTF-8. Such a byte must not hide those after it.
-    if (std::ssize(bytes) != ones || ones == 1 ||
-        !std::ranges::all_of(bytes.substr(1), continues)) {
-      bytes = bytes.substr(0, 1);
-      letter = first;
-    }
-    const bool is_hidden = std::ranges::any_of(kUnprintable, [letter](const auto& range) {
-      return range.first <= letter && letter <= range.second;
-    });
-    shown += is_hidden ? "?" : bytes;
-    text.remove_prefix(bytes.size());
-  }
-  return shown;
 }
 
 std::string in_language(std::string_view text, Language language) {

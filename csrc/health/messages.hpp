@@ -63,10 +63,6 @@ const Message* find_message(std::string_view code);
 /// @throws InvalidArgument for an unknown code
 const Message& message_of(std::string_view code);
 
-/// Returns the first `most_letters` of a text, with "?" for those that could forge or hide the text
-/// of a log, such as line breaks and escape sequences.
-std::string printable(std::string_view text, std::size_t most_letters = std::string_view::npos);
-
 /// Returns a text of the table with only that language's alternatives.
 std::string in_language(std::string_view text, Language language);
 

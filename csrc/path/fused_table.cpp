@@ -7,6 +7,8 @@
 #include <charconv>
 #include <tuple>
 
+#include "csrc/base/printable.hpp"
+
 namespace byzccl {
 namespace {
 
@@ -21,11 +23,10 @@ bool is_before(const Line& a, const Line& b) {
 }
 
 std::vector<std::string_view> words_of(std::string_view line) {
-  constexpr std::string_view kSpace = " \t\r";
   std::vector<std::string_view> words;
   line = line.substr(0, line.find('#'));
-  for (std::size_t begin = 0; (begin = line.find_first_not_of(kSpace, begin)) < line.size();) {
-    const std::size_t end = std::min(line.find_first_of(kSpace, begin), line.size());
+  for (std::size_t begin = 0; (begin = line.find_first_not_of(' ', begin)) < line.size();) {
+    const std::size_t end = std::min(line.find(' ', begin), line.size());
     words.push_back(line.substr(begin, end - begin));
     begin = end;
   }
@@ -74,14 +75,17 @@ FusedTable FusedTable::parse(std::string_view text, std::string_view name) {
   BYZCCL_CHECK(text.size() <= kMaxTableBytes, name, " has at most ", kMaxTableBytes, " bytes, got ",
                text.size());
   FusedTable table;
-  for (int number = 1; !text.empty(); ++number) {
-    const std::size_t end = std::min(text.find('\n'), text.size());
-    const std::vector<std::string_view> words = words_of(text.substr(0, end));
-    text.remove_prefix(std::min(end + 1, text.size()));
+  for (std::size_t begin = 0; begin < text.size();) {
+    const std::string_view before = text.substr(0, begin);
+    const std::size_t end = std::min(text.find_first_of("\r\n", begin), text.size());
+    const std::string line = printable(text.substr(begin, end - begin));
+    const std::vector<std::string_view> words = words_of(line);
+    begin = end + 1;
     if (words.empty()) continue;
     try {
       table.add(parse_line(words));
     } catch (const InvalidArgument& error) {
+      const auto number = 1 + std::ranges::count(before, '\n');
       throw InvalidArgument(concat(name, ", line ", number, ": ", error.what()));
     }
   }

@@ -7,18 +7,18 @@
 #include <cstddef>
 #include <cstdint>
 #include <exception>
+#include <fstream>
 #include <functional>
 #include <memory>
 #include <mutex>
 #include <string>
+#include <string_view>
 #include <utility>
 
-#include <cstdlib>
-#include <fstream>
-#include <string_view>
 #include "csrc/base/environment.hpp"
-#include "csrc/path/fused_table.hpp"
+#include "csrc/base/printable.hpp"
 #include "csrc/base/rank_lists.hpp"
+#include "csrc/path/fused_table.hpp"
 
 namespace byzccl {
 namespace {
@@ -59,16 +59,12 @@ std::function<void(const Warning&)> guarded_warn(const CommunicatorOptions& opti
 /// It is 0, 1, or the path of a FusedTable file.
 std::string fused_variable() { return environment_variable("BYZCCL_FUSED"); }
 
-/// The file's text without a byte order mark, and with "\n" for every line end.
 std::string table_in(const std::string& path) {
   constexpr std::size_t kMaxRead = std::size_t{1} << 20;  // FusedTable enforces the exact limit.
-  constexpr std::string_view kByteOrderMark = "\xEF\xBB\xBF";
-  const char* const home = std::getenv("HOME");
-  std::ifstream file(home != nullptr && path.starts_with("~/") ? home + path.substr(1) : path);
+  std::ifstream file(expand_home(path));
   std::string bytes(kMaxRead, '\0');
   file.read(bytes.data(), static_cast<std::streamsize>(bytes.size()));  // A directory sets bad().
   bytes.resize(static_cast<std::size_t>(file.gcount()));
-  if (bytes.starts_with(kByteOrderMark)) bytes.erase(0, kByteOrderMark.size());
   const auto require = [&](bool holds, std::string_view otherwise) {
     BYZCCL_CHECK(holds,
                  "the environment variable BYZCCL_FUSED must be 0, 1 or the file of a table, ",
@@ -76,13 +72,9 @@ std::string table_in(const std::string& path) {
   };
   require(file.is_open() && !file.bad(), "cannot be read");
   require(file.eof(), "is too large for one");
-  require(bytes.find_first_not_of(" \t\r\n") != std::string::npos, "is empty");
+  require(printable(bytes).find_first_not_of(' ') != std::string::npos, "is empty");
   require(bytes.find('\0') == std::string::npos, "is not UTF-8 text");
-  std::string text;
-  for (std::size_t i = 0; i < bytes.size(); ++i) {
-    if (bytes.compare(i, 2, "\r\n") != 0) text += bytes[i] == '\r' ? '\n' : bytes[i];
-  }
-  return text;
+  return bytes;
 }
 
 struct FusedEnvironment {
@@ -95,9 +87,8 @@ FusedEnvironment read_fused_environment() {
   const std::string setting = fused_variable();
   if (setting.empty() || setting == "1") return {};
   if (setting == "0") return {.automatic = Fused::kNever, .table = ""};
-  FusedEnvironment found{Fused::kAuto, table_in(setting)};
-  FusedTable::parse(found.table, setting);
-  return found;
+  // The ranks compare this text, which must not depend on how their files were saved.
+  return {Fused::kAuto, FusedTable::parse(table_in(setting), setting).text()};
 }
 
 /// On the host, only a table or Fused::kRequire makes a call try to fuse.

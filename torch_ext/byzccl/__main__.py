@@ -78,9 +78,9 @@ def print_excluded_hosts(file: Path, as_json: bool) -> int:
     """Prints the valid hosts even if other entries are not, so that a script still avoids those."""
     try:
         with file.open("rb") as opened:
-            hosts, invalid = _C.hosts_in(opened.read(_C.most_exclude_file_bytes + 1))
+            hosts, invalid, unreadable = _C.hosts_in(opened.read(_C.most_exclude_file_bytes + 1))
     except FileNotFoundError:  # A job creates the file with its first faulty device.
-        hosts, invalid = _C.hosts_in(b"")
+        hosts, invalid, unreadable = _C.hosts_in(b"")
     except OSError as error:
         print(f"excluded-hosts: {error_line(error)}", file=sys.stderr)
         return 2
@@ -92,7 +92,9 @@ def print_excluded_hosts(file: Path, as_json: bool) -> int:
     if invalid:
         entry = shortened(repr(invalid[0]))
         print(f"excluded-hosts: {file} has {entry}, which is no list of hosts", file=sys.stderr)
-    return 2 if invalid else 0
+    if unreadable:
+        print(f"excluded-hosts: {file} cannot be read whole: {unreadable}", file=sys.stderr)
+    return 2 if invalid or unreadable else 0
 
 
 def main(prog: str = "python -m byzccl") -> int:

@@ -5,6 +5,8 @@
 #include <cmath>
 #include <limits>
 
+#include "csrc/base/printable.hpp"
+
 namespace byzccl::health {
 namespace {
 
@@ -12,10 +14,10 @@ using namespace std::string_view_literals;
 
 /// It cannot occur inside a JSON string, where quotes are escaped.
 constexpr std::string_view kEntryStart = R"({"event")";
-/// An editor or a JSON tool may have put these and a byte order mark around the entries.
-constexpr std::string_view kPadding = " \t\r\n[,]\xef\xbb\xbf\xff\xfe";
+constexpr std::string_view kSpace = " \t\r";
 
-/// Takes the parser's events for one entry. It gives up on one that is no step, or too complex.
+/// Takes the parser's events for one entry, because a Json of each step would make a report several
+/// times slower. It gives up on an entry that is no step, or too complex.
 class StepParser final : public Json::json_sax_t {
  public:
   explicit StepParser(bool has_ranks) : has_ranks_(has_ranks) {}
@@ -164,12 +166,15 @@ std::string without_surrogates(std::string_view text) {
   return plain;
 }
 
-Unreadable unreadable(std::string_view text) {
+/// Adds text that is no JSON object, unless it is blank.
+void add_unreadable(std::string_view text, std::vector<LinePart>& parts) {
+  using Kind = Unreadable::Kind;
   const std::string_view written = text.substr(0, text.find('\0'));
-  if (written.starts_with(kEntryStart) || kEntryStart.starts_with(written))
-    return {Unreadable::Kind::kCutEntry, text};
+  if (printable(text).find_first_not_of(' ') == std::string::npos) return;
   const bool may_be_json = text.find_first_of("\"{}\0"sv) != std::string_view::npos;
-  return {may_be_json ? Unreadable::Kind::kUnknown : Unreadable::Kind::kOtherText, text};
+  Kind kind = may_be_json ? Kind::kUnknown : Kind::kOtherText;
+  if (written.starts_with(kEntryStart) || kEntryStart.starts_with(written)) kind = Kind::kCutEntry;
+  parts.emplace_back(Unreadable{kind, text});
 }
 
 /// `piece` has at most one entry, and begins with it.
@@ -180,14 +185,11 @@ void add_parts(std::string_view piece, bool has_ranks, std::vector<LinePart>& pa
     part = parse_object(object, has_ranks);
     if (!part) part = parse_object(without_surrogates(object), has_ranks);
   }
-  if (!part) return void(parts.emplace_back(unreadable(piece)));
+  if (!part) return add_unreadable(piece, parts);
   if (auto* const other = std::get_if<Unreadable>(&*part)) other->text = object;
   parts.push_back(std::move(*part));
-  const std::string_view rest = piece.substr(object.size());
-  if (const std::size_t start = rest.find_first_not_of(kPadding); start != std::string_view::npos) {
-    const std::size_t end = rest.find_last_not_of(kPadding) + 1;
-    parts.emplace_back(unreadable(rest.substr(start, end - start)));
-  }
+  const std::size_t rest = piece.find_first_not_of(kSpace, object.size());
+  if (rest != std::string_view::npos) add_unreadable(piece.substr(rest), parts);
 }
 
 }  // namespace
@@ -195,7 +197,7 @@ void add_parts(std::string_view piece, bool has_ranks, std::vector<LinePart>& pa
 std::vector<LinePart> parse_line(std::string_view line, bool has_ranks) {
   constexpr std::size_t kMostParts = 1 << 17;  // Real entries would exceed the limit of a line.
   std::vector<LinePart> parts;
-  for (std::size_t start = line.find_first_not_of(kPadding); start != std::string_view::npos;) {
+  for (std::size_t start = line.find_first_not_of(kSpace); start != std::string_view::npos;) {
     if (parts.size() >= kMostParts) {
       parts.emplace_back(Unreadable{Unreadable::Kind::kUnknown, line.substr(start)});
       break;

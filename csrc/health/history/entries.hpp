@@ -46,9 +46,8 @@ struct Unreadable {
 
 using LinePart = std::variant<LoggedStep, Json, Unreadable>;
 
-/// A line usually has one part. But a writer may append to a line that a crash has cut off, and a
-/// tool may have joined the entries into an array. A step with invalid values is returned as a
-/// Json.
+/// A line usually has one part. But a writer may append to a line that a crash has cut off. A
+/// step with invalid values is returned as a Json.
 /// @param has_ranks  whether to read the lists of a step, which takes most of the time
 std::vector<LinePart> parse_line(std::string_view line, bool has_ranks);
 

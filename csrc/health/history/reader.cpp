@@ -42,10 +42,6 @@ class LogReader::Text {
     if (error == Z_ERRNO) fail();
     is_broken_gzip_ = error != Z_OK;
     unused_.resize(before + std::max(count, 0));
-    // PowerShell saves text as UTF-16. A log has only ASCII, so every other byte is zero.
-    if (count > 0 && !std::exchange(has_begun_, true))
-      is_utf16_ = unused_.starts_with("\xff\xfe") || unused_.starts_with("\xfe\xff");
-    if (is_utf16_) std::erase(unused_, '\0');
     return count > 0;
   }
 
@@ -68,8 +64,6 @@ class LogReader::Text {
   std::unique_ptr<gzFile_s, int (*)(gzFile)> file_;
   struct stat opened_ = {};
   std::string unused_;
-  bool has_begun_ = false;
-  bool is_utf16_ = false;
   bool is_broken_gzip_ = false;
 };
 
@@ -114,7 +108,7 @@ void LogReader::read(const Listener* listener) {
   }
   if (is_strict_ && has_other_text_ && !history_.has_runs()) {
     throw InvalidArgument(path_.string() +
-                          " is no run log, which has one JSON object in each line");
+                          " is no run log, which has one JSON object in each line of UTF-8 text");
   }
 }
 

@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <thread>
 
+#include "csrc/base/printable.hpp"
 #include "csrc/health/monitor.hpp"
 
 namespace byzccl::health {

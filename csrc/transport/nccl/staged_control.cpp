@@ -14,10 +14,10 @@
 #include <exception>
 #include <span>
 #include <string_view>
+#include "csrc/base/printable.hpp"
 #include "csrc/device/cuda/host_words.hpp"
 #include "csrc/faults/faults.hpp"
 #include "csrc/faults/peer_errors.hpp"
-#include "csrc/faults/store_text.hpp"
 #include "csrc/scheduler/scheduler.hpp"
 #include "csrc/transport/endpoint.hpp"
 #include "csrc/transport/nccl/all_to_all.hpp"
@@ -89,8 +89,8 @@ std::unique_ptr<Store> set_up_store(Transport& control, milliseconds timeout) {
   for (int rank = 0; rank < control.size(); ++rank) {
     const char* const text = failures[rank].data();
     if (*text == 0) continue;
-    return std::make_unique<NoStore>(concat(
-        "on rank ", rank, ", ", collective::printable({text, strnlen(text, failure.size())})));
+    return std::make_unique<NoStore>(
+        concat("on rank ", rank, ", ", printable({text, strnlen(text, failure.size())})));
   }
   if (!store) return std::make_unique<NoStore>("rank 0 has sent no address");
   return store;

@@ -149,7 +149,8 @@ TEST_CASE("Another file than a run log, and a pattern that is not relative, are 
   CHECK_THROWS_AS(job.choice({.pattern = "/step-*"}), InvalidArgument);
   job.write(GENERATE("loss 0.3\n", R"({"lr": 0.1})", "PK\3\4"));
   const std::string message = test::message_of<InvalidArgument>([&] { job.choice(); });
-  CHECK(message.ends_with("run.jsonl is no run log, which has one JSON object in each line"));
+  CHECK(message.ends_with(
+      "run.jsonl is no run log, which has one JSON object in each line of UTF-8 text"));
 }
 
 }  // namespace

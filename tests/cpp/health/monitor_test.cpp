@@ -158,7 +158,7 @@ TEST_CASE("a new run drops what an earlier one has left in the mailbox") {
   CHECK(got == Codes{"new"});
 }
 
-TEST_CASE("any bytes are an exclude file, to which a host can be added") {
+TEST_CASE("an exclude file of any bytes gets a host, or else stays as it is with a warning") {
   constexpr std::string_view kBytes("n0-9[],;# \n\r\0\xFF\xFE\xC3\xE2\x80", 18);
   const Folder folder;
   std::mt19937 random(0);
@@ -170,10 +170,12 @@ TEST_CASE("any bytes are an exclude file, to which a host can be added") {
     ExcludeFile file(folder / "hosts");
     file.add("node-17");
     file.flush(warnings);
-    CHECK(file.pending().empty());
-    // A file that looks like UTF-16, but has no whole units, is beyond repair.
-    if (content.find('\0') == std::string::npos && content.find('\xFE') == std::string::npos)
+    if (file.pending().empty()) {
       CHECK(file.hosts(warnings).contains("node-17"));
+    } else {
+      CHECK(warnings.at(0).seen.ends_with("is not UTF-8 text"));
+      CHECK(File(folder / "hosts", File::Mode::kRead).read_from(0) == content);
+    }
   }
 }
 

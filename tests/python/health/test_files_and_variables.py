@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: MIT
 """Exclude files as people save them, and environment variables as launchers pass them on."""
 
-import codecs
 import json
 import os
 from contextlib import closing
@@ -21,13 +20,9 @@ SAVED = {
     "UTF-8": TEXT.encode(),
     "byte order mark": TEXT.encode("utf-8-sig"),
     "CR": TEXT.replace("\n", "\r").encode(),
-    "Notepad's UTF-16": TEXT.replace("\n", "\r\n").encode("utf-16"),
-    "big-endian UTF-16": codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
-    "UTF-16 without a mark or a last line end": TEXT.rstrip().encode("utf-16-le"),
-    "UTF-16 after >>": "node-01\r\n".encode("utf-16") + b"node-02\nnode-03\n",
-    "UTF-16 after release 0.7.0": "node-01\n".encode("utf-16") + b"\nnode-02\nnode-03\n",
+    "Notepad": TEXT.replace("\n", "\r\n").partition("\n")[2].rstrip().encode("utf-8-sig"),
     "Latin-1": "node-[01-03]  # défaut\n".encode("latin-1"),
-    "quotes": "\"node-01\", 'node-02' \u201cnode-03\u201d".encode(),
+    "quotes": b"\"node-01\", 'node-02' node-03",
     "semicolons": b"  node-01;node-02; node-03;\n",
 }
 
@@ -42,11 +37,26 @@ def test_an_exclude_file_is_read_and_extended_as_it_was_saved(tmp_path, caplog, 
     assert path.read_bytes().startswith(content) and not caplog.records
 
 
-def test_a_host_is_added_in_the_encoding_of_the_file(tmp_path):
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "latin-1"])
+def test_a_file_that_is_not_utf8_is_named_and_not_extended(tmp_path, caplog, cli, encoding):
     path = tmp_path / "bad_hosts"
-    path.write_text("node-01", "utf-16")
+    # Releases before 0.8.0 appended such a line to a file of any encoding.
+    path.write_bytes(content := "nöde-01\n".encode(encoding) + b"\nnode-02\n")
+    assert listed_hosts(path) == {"node-02"}
     list_hosts(path, "node-17")
-    assert path.read_text("utf-16") == "node-01\nnode-17\n"
+    assert path.read_bytes() == content
+    assert {each.code for each in caplog.records} == {"exclude-file-unusable", "host-not-listed"}
+    assert all("line 1 is not UTF-8 text" in each for each in caplog.messages)
+    code, hosts, said = cli("excluded-hosts", path)
+    assert (code, hosts) == (2, "node-02\n") and "line 1 is not UTF-8 text" in said
+
+
+def test_a_name_beyond_ascii_is_a_host_but_typographic_quotes_are_named(tmp_path, caplog):
+    list_hosts(path := tmp_path / "bad_hosts", "节点-1", "nöde-2")
+    assert listed_hosts(path) == {"节点-1", "nöde-2"} and not caplog.records
+    path.write_text("\u201cnode-3\u201d\nnode-4\xa0node-5\n", "utf-8")
+    assert not listed_hosts(path)
+    assert [each.code for each in caplog.records] == ["host-list-invalid"] * 2
 
 
 @pytest.mark.parametrize(
@@ -89,7 +99,7 @@ def test_a_name_that_would_be_read_as_another_is_not_written(tmp_path, caplog, n
 def test_the_command_prints_the_hosts_for_slurm(tmp_path, cli):
     path = tmp_path / "bad_hosts"
     assert cli("excluded-hosts", path) == (0, "\n", "")
-    path.write_text("  node-[01-02], node-07 node-09  # and not node-10\n", "utf-16")
+    path.write_text("  node-[01-02], node-07 node-09  # and not node-10\n", "utf-8-sig")
     assert cli("excluded-hosts", path) == (0, "node-01,node-02,node-07,node-09\n", "")
     path.write_text("node-01 node-{2..3}\n")
     code, hosts, said = cli("excluded-hosts", path, "--json")

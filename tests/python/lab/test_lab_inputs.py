@@ -63,11 +63,10 @@ def test_the_later_value_wins_however_the_keys_are_spelled():
         fields.tables({"local-steps": 3, "local_steps": 4}, {})
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\r", "\r\n"])
-def test_a_toml_file_reads_as_editors_save_it(tmp_path, encoding, end):
+def test_a_toml_file_reads_as_editors_save_it(tmp_path, end):
     path = tmp_path / "sweep.toml"
-    path.write_bytes(f"# café{end}steps = 3{end}lr = 0.5{end}".encode(encoding))
+    path.write_bytes(f"# café{end}steps = 3{end}lr = 0.5{end}".encode("utf-8-sig"))
     assert fields.read_toml(path) == {"steps": 3, "lr": 0.5}
 
 
@@ -75,10 +74,11 @@ def test_a_toml_file_reads_as_editors_save_it(tmp_path, encoding, end):
     ("content", "message"),
     [
         ("steps = 3\n# café".encode("cp1252"), "line 2: this is not UTF-8"),
+        ("steps = 3".encode("utf-16"), "line 1: this is not UTF-8"),
         ("steps\xa0= 3".encode(), r"'steps\\xa0= 3'"),
         (b"#" * (5 << 20), "limit of 4 MiB"),
     ],
-    ids=["cp1252", "no-break space", "too large"],
+    ids=["cp1252", "UTF-16", "no-break space", "too large"],
 )
 def test_a_toml_file_is_refused_with_the_cause(tmp_path, content, message):
     path = tmp_path / "sweep.toml"
@@ -98,12 +98,12 @@ def test_a_toml_file_is_refused_with_the_cause(tmp_path, content, message):
         ("% a ring\n", "{}\t{}\n"),
     ],
 )
-@pytest.mark.parametrize("pack", [bytes, gzip.compress])
-def test_an_edge_list_reads_as_programs_write_it(tmp_path, monkeypatch, head, line, pack):
+@pytest.mark.parametrize(("name", "pack"), [("edges", bytes), ("edges.gz", gzip.compress)])
+def test_an_edge_list_reads_as_programs_write_it(tmp_path, monkeypatch, head, line, name, pack):
     text = head + "".join(line.format(k, (k + 1) % 6) for k in range(6))
-    (tmp_path / "edges").write_bytes(pack(text.encode()))
+    (tmp_path / name).write_bytes(pack(text.encode()))
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert graph.parse("file:~/edges", 6).neighbours == graph.parse("ring", 6).neighbours
+    assert graph.parse(f"file:~/{name}", 6).neighbours == graph.parse("ring", 6).neighbours
 
 
 @pytest.mark.parametrize(

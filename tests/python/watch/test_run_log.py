@@ -246,9 +246,7 @@ SAVED = {
     "no final newline": lambda text: text.rstrip().encode(),
     "byte order mark": lambda text: text.encode("utf-8-sig"),
     "CR": lambda text: text.replace("\n", "\r").encode(),
-    "UTF-16": lambda text: text.encode("utf-16"),
     "gzip": lambda text: gzip.compress(text.encode()),
-    "array": lambda text: f"[{','.join(text.splitlines())}]".encode(),
 }
 
 
@@ -260,6 +258,18 @@ def test_a_log_that_was_saved_in_another_form_reads_the_same(tmp_path, cli, monk
     path.write_bytes(SAVED[form](path.read_text()))
     monkeypatch.setenv("HOME", str(tmp_path))
     assert cli("top", "~/run.jsonl", "--json") == clean
+
+
+def test_a_log_that_is_not_utf8_is_refused_and_not_extended(tmp_path, cli):
+    write(path := tmp_path / "run.jsonl", 3, bad=4)
+    text = path.read_text()
+    for content in gzip.compress(text.encode()), text.encode("utf-16"):
+        path.write_bytes(content)
+        with pytest.raises(OSError, match="The log is not UTF-8 text"):
+            Scripted(MACHINES, path)
+        assert path.read_bytes() == content
+    code, _, said = cli("report", path)
+    assert code == 2 and "UTF-8" in said
 
 
 def test_a_log_may_come_through_a_pipe(tmp_path, cli):

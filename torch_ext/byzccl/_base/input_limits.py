@@ -6,10 +6,10 @@ MIB = 1 << 20
 MAX_TEXT_BYTES = 64 * MIB
 """The limit for a text file that is read whole. The edges of the largest complete graph fit."""
 MAX_TOML_BYTES = 4 * MIB
+MAX_TOML_DOTS = 5000
+"""The limit for the Euclidean norm of the numbers of dots in the lines of a TOML file."""
 MAX_PICTURE_BYTES = 1024 * MIB
 """The limit for one decompressed file of images. As float32 they take four times as much."""
-MAX_NESTING = 32
-"""This limits lists, tables and dotted keys in TOML. A sweep needs 2."""
 MAX_CHARACTERS = 4096
 """The limit for the text of one field, which may be a path."""
 

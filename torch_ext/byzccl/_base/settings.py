@@ -76,9 +76,7 @@ def settings_of(arguments: Mapping[str, Any], only_observes: bool = False) -> Se
     every = None if every is None else steps_of(every, "verify_every")
     every, is_omitted, on_fault = _C.resolve_settings(every, on_fault, enforces)
     if only_observes and is_omitted and not every:
-        raise InvalidArgument(
-            "BYZCCL_VERIFY_EVERY must be a number of steps of at least 1, got '0'"
-        )
+        raise InvalidArgument("BYZCCL_VERIFY_EVERY is 0, so no step would be verified")
     if folder is not None and not every:
         raise InvalidArgument("save_operands needs verify_every")
     threat, integrity = arguments.get("threat"), arguments.get("integrity")

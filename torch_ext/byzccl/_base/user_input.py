@@ -3,8 +3,8 @@
 
 from __future__ import annotations
 
-import codecs
 import gzip
+import io
 import os
 import zlib
 from collections.abc import Iterator
@@ -15,8 +15,6 @@ from typing import BinaryIO, cast
 from byzccl._base.input_limits import MAX_TEXT_BYTES, MIB
 
 _MAX_MESSAGE = 1000
-_GZIP = b"\x1f\x8b"
-_UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 def user_path(text: str | os.PathLike[str]) -> Path:
@@ -45,28 +43,31 @@ def error_line(error: BaseException) -> str:
 
 @contextmanager
 def open_bytes(path: Path) -> Iterator[BinaryIO]:
-    """Opens a file or a pipe for reading, and decompresses it on the fly if it is gzip.
+    """Opens a file or a pipe for reading, and decompresses it if its name ends in .gz.
 
     Raises OSError, and ValueError for a damaged gzip file.
     """
-    with path.open("rb") as file:
-        if path.suffix != ".gz" and not file.peek(2).startswith(_GZIP):
-            yield file
-            return
-        try:
-            with gzip.GzipFile(fileobj=file) as unpacked:
-                yield cast(BinaryIO, unpacked)
-        except (EOFError, gzip.BadGzipFile, zlib.error) as error:
-            raise ValueError(f"{path} is not a whole gzip file: {error}") from None
+    try:
+        with gzip.open(path) if path.suffix == ".gz" else path.open("rb") as file:
+            yield cast(BinaryIO, file)
+    except (EOFError, gzip.BadGzipFile, zlib.error) as error:
+        raise ValueError(f"{path} is not a whole gzip file: {error}") from None
 
 
 def read_text(path: Path, most: int = MAX_TEXT_BYTES) -> str:
     """Reads a whole text file, without a byte order mark and with "\\n" for every line end.
 
-    Raises OSError, and ValueError if it has more than `most` bytes or is neither UTF-8 nor UTF-16.
+    Raises OSError, and ValueError if it has more than `most` bytes or is not UTF-8.
     """
     with open_bytes(path) as file:
-        return _text(file, path, most)
+        content = read_at_most(file, most + 1)
+    if len(content) > most:
+        raise ValueError(f"{path} is larger than the limit of {most // MIB} MiB")
+    try:
+        return io.TextIOWrapper(io.BytesIO(content), "utf-8-sig").read()
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"{path}, line {line}: this is not UTF-8; save it as UTF-8") from None
 
 
 def read_at_most(file: BinaryIO, count: int) -> bytearray:
@@ -75,15 +76,3 @@ def read_at_most(file: BinaryIO, count: int) -> bytearray:
     while piece := file.read(min(MIB, count - len(content))):
         content += piece
     return content
-
-
-def _text(file: BinaryIO, path: Path, most: int) -> str:
-    content = read_at_most(file, most + 1)
-    if len(content) > most:
-        raise ValueError(f"{path} is larger than the limit of {most // MIB} MiB")
-    try:
-        text = content.decode("utf-16" if content.startswith(_UTF16) else "utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"{path}, line {line}: this is not UTF-8; save it as UTF-8") from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")

@@ -6,6 +6,7 @@ from __future__ import annotations
 import argparse
 import math
 import re
+import reprlib
 from collections.abc import Mapping
 from dataclasses import fields
 from functools import cache
@@ -15,9 +16,9 @@ from typing import Any, get_args, get_type_hints
 
 from byzccl._base.input_limits import (
     MAX_CHARACTERS,
-    MAX_NESTING,
     MAX_RUNS,
     MAX_TOML_BYTES,
+    MAX_TOML_DOTS,
     check_at_most,
 )
 from byzccl._base.user_input import read_text
@@ -71,8 +72,6 @@ HELP = {
     "data; under honest, attackers draw from the whole training set",
 }
 
-_STRING_OR_COMMENT = re.compile(r""""(?:[^"\\\n]|\\.)*"?|'[^'\n]*'?|#.*""")
-
 Given = Mapping[str, Any]
 """Unparsed fields: text or TOML values. In a sweep, a field may be a list of them."""
 
@@ -111,7 +110,7 @@ def value_of(name: str, value: Any) -> Any:
     except (ValueError, KeyError, TypeError, OverflowError):
         pass
     wanted = {bool: "true or false", int: "an integer", float: "a finite number", str: "text"}[kind]
-    raise ValueError(f"{name} must be {wanted}, got {value!r}")
+    raise ValueError(f"{name} must be {wanted}, got {reprlib.repr(value)}")
 
 
 def add_flags(parser: argparse.ArgumentParser, many: bool) -> None:
@@ -152,23 +151,15 @@ def read_toml(path: Path) -> dict[str, Any]:
                 "reading TOML needs Python 3.11 or the package tomli: pip install tomli"
             ) from None
     text = read_text(path, MAX_TOML_BYTES)
-    if _nests_too_deeply(text):
-        raise ValueError(f"{path}: lists, tables or dotted keys nest more than {MAX_NESTING} deep")
+    # tomllib's memory grows with the square of the dots in a key, which has one line.
+    if math.hypot(*(line.count(".") for line in text.split("\n"))) > MAX_TOML_DOTS:
+        raise ValueError(f"{path}: its lines have too many dots; break up the longest")
     try:
         return tomllib.loads(text)
-    except (ValueError, RecursionError) as error:
+    except RecursionError:
+        raise ValueError(f"{path}: its lists or tables are nested too deeply") from None
+    except ValueError as error:
         raise ValueError(f"{path}: {error}{_quoted_line(text, str(error))}") from None
-
-
-def _nests_too_deeply(text: str) -> bool:
-    """Checked before parsing, since tomllib's memory grows with the square of a key's dots."""
-    depth = dots = 0
-    for found in re.finditer(r"[][{}.,=\n]", _STRING_OR_COMMENT.sub("", text)):
-        depth += (found[0] in "[{") - (found[0] in "]}")
-        dots = dots + 1 if found[0] == "." else 0
-        if max(depth, dots) > MAX_NESTING:
-            return True
-    return False
 
 
 def _quoted_line(text: str, message: str) -> str:

@@ -171,7 +171,8 @@ void bind_settings(py::module_& m) {
       "hosts_in",
       [](const py::bytes& content) {
         const HostList list = hosts_in(std::string_view(content));
-        return py::make_tuple(py::set(python_of(Json(list.hosts))), Json(list.invalid));
+        return py::make_tuple(py::set(python_of(Json(list.hosts))), Json(list.invalid),
+                              list.unreadable);
       },
       py::arg("content"));
   m.def(

@@ -26,11 +26,9 @@ c10::intrusive_ptr<c10d::Store> store_for_replica(
 }
 
 /// Expands a leading ~, and is not affected by a later change of the working directory.
-std::optional<std::filesystem::path> absolute_path(std::string text) {
+std::optional<std::filesystem::path> absolute_path(const std::string& text) {
   if (text.empty()) return std::nullopt;
-  const std::string home = environment_variable("HOME");
-  if (text.starts_with("~/") && !home.empty()) text.replace(0, 1, home);
-  return std::filesystem::absolute(text);
+  return std::filesystem::absolute(expand_home(text));
 }
 
 health::Machine this_machine(at::Device device) {
