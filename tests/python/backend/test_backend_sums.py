@@ -199,39 +199,37 @@ def test_a_bucket_of_one_element_gets_the_rule(rank):
 
 
 @pytest.mark.parametrize("declared", [None, False, True])
-def test_the_default_group_refuses_an_unknown_sum_until_it_is_declared(declared, tmp_path):
-    def own_call(rank):
+@on_ranks(N, init=False)
+def test_the_default_group_refuses_an_unknown_sum_until_it_is_declared(rank, declared, tmp_path):
+    def own_call():
         dist.all_reduce(mine := PARTS[rank].clone())
         return mine
 
-    def body(rank):
-        options = byzccl.Options("median(f=1)", assume_gradients=declared)
-        store = f"file://{tmp_path}/store"
-        dist.init_process_group("byzccl", store, world_size=N, rank=rank, pg_options=options)
-        said, world = listen(), dist.group.WORLD
-        mesh = DeviceMesh.from_group(world, "cpu")
-        for call in (
-            lambda: own_call(rank),
-            lambda: functional.all_reduce(PARTS[rank], "sum", world),
-            DTensor.from_local(PARTS[rank], mesh, [Partial()]).full_tensor,
-        ):
-            if declared is None:
-                with pytest.raises(byzccl.InvalidArgument, match=r"\.py:\d+: .*assume_gradients="):
-                    call()
-            else:
-                assert torch.equal(call(), ROBUST if declared else EXACT)
+    options = byzccl.Options("median(f=1)", assume_gradients=declared)
+    store = f"file://{tmp_path}/store"
+    dist.init_process_group("byzccl", store, world_size=N, rank=rank, pg_options=options)
+    said, world = listen(), dist.group.WORLD
+    mesh = DeviceMesh.from_group(world, "cpu")
+    for call in (
+        own_call,
+        lambda: functional.all_reduce(PARTS[rank], "sum", world),
+        DTensor.from_local(PARTS[rank], mesh, [Partial()]).full_tensor,
+    ):
+        if declared is None:
+            with pytest.raises(byzccl.InvalidArgument, match=r"\.py:\d+: .*assume_gradients="):
+                call()
+        else:
+            assert torch.equal(call(), ROBUST if declared else EXACT)
 
-        dist.all_reduce(loss := PARTS[rank, 0].clone())
-        dist.all_reduce(counts := PARTS[rank].long())
-        assert loss == EXACT[0] and torch.equal(counts, EXACT.long())
-        for net in DistributedDataParallel(model()), fully_shard(model(), mesh=mesh):
-            net(batch(rank) * (torch.nan if rank == 0 else 1)).sum().backward()
-            assert nn.utils.clip_grad_norm_(net.parameters(), 1e9).isfinite()
-        average_parameters(iter([weight := nn.Parameter(PARTS[rank].clone())]), world)
-        torch.testing.assert_close(weight.data, PARTS[1])
-        assert said == []
-
-    run(N, body, init=False)
+    dist.all_reduce(loss := PARTS[rank, 0].clone())
+    dist.all_reduce(counts := PARTS[rank].long())
+    assert loss == EXACT[0] and torch.equal(counts, EXACT.long())
+    for net in DistributedDataParallel(model()), fully_shard(model(), mesh=mesh):
+        net(batch(rank) * (torch.nan if rank == 0 else 1)).sum().backward()
+        assert nn.utils.clip_grad_norm_(net.parameters(), 1e9).isfinite()
+    average_parameters(iter([weight := nn.Parameter(PARTS[rank].clone())]), world)
+    torch.testing.assert_close(weight.data, PARTS[1])
+    assert said == []
 
 
 @pytest.mark.parametrize("collectives", [None, 3, [["reduce"]]])

@@ -152,22 +152,19 @@ def test_groups(rank):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-def test_reduce_and_reduce_scatter(algorithm):
-    n, d = 3, 12
-
-    def body(rank):
-        communicator = byzccl.Communicator(None, algorithm)
-        expected = byzccl.aggregate(torch.stack([vector(r, d) for r in range(n)]), "median")
-        x = vector(rank, d)
-        communicator.reduce(x, "median", dst=1).wait()
-        assert torch.equal(x, expected if rank == 1 else vector(rank, d))
-        out = torch.empty(d // n)
-        communicator.reduce_scatter(out, vector(rank, d), "median").wait()
-        assert torch.equal(out, expected.chunk(n)[rank])
-        with pytest.raises(byzccl.InvalidArgument, match="n times"):
-            communicator.reduce_scatter(out, vector(rank, d + 1), "median")
-
-    run(n, body)
+@on_ranks(3)
+def test_reduce_and_reduce_scatter(rank, algorithm):
+    n, d = dist.get_world_size(), 12
+    communicator = byzccl.Communicator(None, algorithm)
+    expected = byzccl.aggregate(torch.stack([vector(r, d) for r in range(n)]), "median")
+    x = vector(rank, d)
+    communicator.reduce(x, "median", dst=1).wait()
+    assert torch.equal(x, expected if rank == 1 else vector(rank, d))
+    out = torch.empty(d // n)
+    communicator.reduce_scatter(out, vector(rank, d), "median").wait()
+    assert torch.equal(out, expected.chunk(n)[rank])
+    with pytest.raises(byzccl.InvalidArgument, match="n times"):
+        communicator.reduce_scatter(out, vector(rank, d + 1), "median")
 
 
 @pytest.mark.quick
@@ -215,16 +212,13 @@ def test_a_group_that_is_made_again(rank, tmp_path):
 
 
 @pytest.mark.nightly
-def test_control_message_of_several_pieces_arrives_whole():
+@on_ranks(2, limit=600)
+def test_control_message_of_several_pieces_arrives_whole(rank):
     """A witness gets 16 bytes for each bucket, in a receive that was posted in advance."""
     buckets = 66_000
-
-    def body(rank):
-        x = torch.arange(buckets, dtype=torch.float32) + 2 * rank
-        exchange = byzccl.Communicator(integrity="audited", audit_rate=0.0).begin("mean")
-        for bucket in x.split(1):
-            exchange.add(bucket)
-        exchange.finish().wait()
-        assert torch.equal(x, torch.arange(buckets) + 1.0)
-
-    run(2, body, limit=600)
+    x = torch.arange(buckets, dtype=torch.float32) + 2 * rank
+    exchange = byzccl.Communicator(integrity="audited", audit_rate=0.0).begin("mean")
+    for bucket in x.split(1):
+        exchange.add(bucket)
+    exchange.finish().wait()
+    assert torch.equal(x, torch.arange(buckets) + 1.0)

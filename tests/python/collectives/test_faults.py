@@ -121,27 +121,22 @@ def test_dropping_an_exchange_that_is_under_way(rank):
 
 
 @pytest.mark.parametrize("algorithm", ["sharded", "ring"])
-def test_rank_that_dies_in_the_middle_of_a_message_is_not_waited_for(algorithm):
+@on_ranks(2, lost={1})
+def test_rank_that_dies_in_the_middle_of_a_message_is_not_waited_for(rank, algorithm):
     """Rank 0 is stopped while rank 1 fills their connection and dies. Gloo reports no error for a
     message that it has begun to transfer."""
+    pids = [os.getpid()] * 2
+    dist.all_gather_object(pids, os.getpid())
 
-    def body(rank):
-        pids = [os.getpid()] * 2
-        dist.all_gather_object(pids, os.getpid())
+    def before_message(sent):
+        if sent == 2:  # The header and the echo have been sent.
+            time.sleep(0.3)
+            os.kill(pids[0], signal.SIGSTOP)
+            script = f"sleep 0.5; kill -KILL {pids[1]}; sleep 0.2; kill -CONT {pids[0]}"
+            subprocess.Popen(["sh", "-c", script])
 
-        def before_message(sent):
-            if sent == 2:  # The header and the echo have been sent.
-                time.sleep(0.3)
-                os.kill(pids[0], signal.SIGSTOP)
-                script = f"sleep 0.5; kill -KILL {pids[1]}; sleep 0.2; kill -CONT {pids[0]}"
-                subprocess.Popen(["sh", "-c", script])
-
-        with byzccl.attack.inject(before_message=before_message if rank == 1 else None):
-            communicator = byzccl.Communicator(
-                None, algorithm, timedelta(hours=1), chunk_bytes=10**6
-            )
-        with pytest.raises(byzccl.TransportError) as caught:
-            communicator.all_reduce(torch.ones(20_000_000), "mean").wait()
-        assert list(caught.value.suspects) == [1]
-
-    run(2, body, lost={1})
+    with byzccl.attack.inject(before_message=before_message if rank == 1 else None):
+        communicator = byzccl.Communicator(None, algorithm, timedelta(hours=1), chunk_bytes=10**6)
+    with pytest.raises(byzccl.TransportError) as caught:
+        communicator.all_reduce(torch.ones(20_000_000), "mean").wait()
+    assert list(caught.value.suspects) == [1]

@@ -14,7 +14,7 @@ import torch.distributed as dist
 import byzccl
 from liar import ACCOUNTS, ECHOES, HEADER_BYTES, HEADERS, PAYLOAD, PIECE, Liar, pack
 from lied_to import BAD, TIMEOUT, N, check_named, outcomes
-from ranks import run
+from ranks import on_ranks
 
 SIZES = [0, 1, 511, 513, 584, PIECE]
 
@@ -105,23 +105,20 @@ def call_another_rule(liar):
     return pack(mine)
 
 
-def test_header_is_received_before_the_call_that_needs_it():
+@on_ranks(N, fresh=True)
+def test_header_is_received_before_the_call_that_needs_it(rank):
     """Otherwise Gloo would need a whole round trip for it. The other ranks make no second call."""
-
-    def body(rank):
-        if rank == BAD:
-            liar = Liar(TIMEOUT)
-            header = call_another_rule(liar)
-            for peer in liar.peers:
-                liar.send(peer, header, HEADERS)
-                liar.await_last_send()
-        else:
-            communicator = byzccl.Communicator(timeout=TIMEOUT)
-            with pytest.raises(byzccl.MismatchError):
-                communicator.all_reduce(torch.zeros(8), "median").wait()
-        dist.barrier()
-
-    run(N, body, fresh=True)
+    if rank == BAD:
+        liar = Liar(TIMEOUT)
+        header = call_another_rule(liar)
+        for peer in liar.peers:
+            liar.send(peer, header, HEADERS)
+            liar.await_last_send()
+    else:
+        communicator = byzccl.Communicator(timeout=TIMEOUT)
+        with pytest.raises(byzccl.MismatchError):
+            communicator.all_reduce(torch.zeros(8), "median").wait()
+    dist.barrier()
 
 
 def test_header_that_is_cut_short_is_not_completed_by_an_earlier_one():

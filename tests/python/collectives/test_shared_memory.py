@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 import byzccl
 from benchmarks.cases.wire_bytes import received
-from ranks import run
+from ranks import on_ranks, run
 
 pytestmark = pytest.mark.fresh_ranks  # The tests inspect sockets and mappings.
 
@@ -125,53 +125,47 @@ def test_a_rank_in_another_network_namespace_counts_as_another_host():
     assert carried == [0, 6, 6, 0]
 
 
+@on_ranks(N)
 def test_nobody_else_can_alter_a_segment_and_it_ends_with_its_communicator():
-    def body(rank):
-        communicator = byzccl.Communicator(algorithm="sketched")
-        for _ in range(2):
-            communicator.all_reduce(torch.ones(1 << 20), RULE).wait()
-        (path,) = segments()
-        with open(path, "r+b", buffering=0) as file:
-            for alter in (
-                lambda: file.write(b"x"),
-                file.truncate,
-                lambda: mmap.mmap(file.fileno(), 1),
-            ):
-                with pytest.raises(PermissionError):
-                    alter()
-        assert Path("/proc/self/maps").read_text().count("/memfd:byzccl-") == N
-        if (child := os.fork()) == 0:
-            os._exit(Path("/proc/self/maps").read_text().count("/memfd:byzccl-"))
-        assert os.waitpid(child, 0)[1] == 0
-        communicator.close()
-        assert not segments()
-        assert "/memfd:byzccl-" not in Path("/proc/self/maps").read_text()
-
-    run(N, body)
+    communicator = byzccl.Communicator(algorithm="sketched")
+    for _ in range(2):
+        communicator.all_reduce(torch.ones(1 << 20), RULE).wait()
+    (path,) = segments()
+    with open(path, "r+b", buffering=0) as file:
+        for alter in (
+            lambda: file.write(b"x"),
+            file.truncate,
+            lambda: mmap.mmap(file.fileno(), 1),
+        ):
+            with pytest.raises(PermissionError):
+                alter()
+    assert Path("/proc/self/maps").read_text().count("/memfd:byzccl-") == N
+    if (child := os.fork()) == 0:
+        os._exit(Path("/proc/self/maps").read_text().count("/memfd:byzccl-"))
+    assert os.waitpid(child, 0)[1] == 0
+    communicator.close()
+    assert not segments()
+    assert "/memfd:byzccl-" not in Path("/proc/self/maps").read_text()
 
 
-def test_a_rank_that_dies_with_messages_in_its_segment_is_blamed():
-    def body(rank):
-        communicator, x = byzccl.Communicator(algorithm="sketched"), torch.ones(4 << 20)
-        for _ in range(2):
-            communicator.all_reduce(x, RULE).wait()
-        sent = communicator.bytes_sent
-        communicator.all_reduce(x, RULE)
-        while rank == 2:
-            if communicator.bytes_sent > sent + (2 << 20):
-                os.kill(os.getpid(), signal.SIGKILL)
-        later = communicator.all_reduce(torch.ones(1), RULE)  # The first call may still complete.
-        with pytest.raises(byzccl.TransportError) as error:
-            later.wait()
-        assert list(error.value.suspects) == [2]
-
-    run(N, body, lost=[2])
+@on_ranks(N, lost=[2])
+def test_a_rank_that_dies_with_messages_in_its_segment_is_blamed(rank):
+    communicator, x = byzccl.Communicator(algorithm="sketched"), torch.ones(4 << 20)
+    for _ in range(2):
+        communicator.all_reduce(x, RULE).wait()
+    sent = communicator.bytes_sent
+    communicator.all_reduce(x, RULE)
+    while rank == 2:
+        if communicator.bytes_sent > sent + (2 << 20):
+            os.kill(os.getpid(), signal.SIGKILL)
+    later = communicator.all_reduce(torch.ones(1), RULE)  # The first call may still complete.
+    with pytest.raises(byzccl.TransportError) as error:
+        later.wait()
+    assert list(error.value.suspects) == [2]
 
 
+@on_ranks(2)
 def test_another_value_of_the_variable_is_refused():
-    def body(rank):
-        refused = pytest.raises(ValueError, match='BYZCCL_SHM must be 0 or 1, got "off"')
-        with mock.patch.dict(os.environ, BYZCCL_SHM="off"), refused:
-            byzccl.Communicator(algorithm="sketched")
-
-    run(2, body)
+    refused = pytest.raises(ValueError, match='BYZCCL_SHM must be 0 or 1, got "off"')
+    with mock.patch.dict(os.environ, BYZCCL_SHM="off"), refused:
+        byzccl.Communicator(algorithm="sketched")

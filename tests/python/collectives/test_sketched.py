@@ -13,7 +13,7 @@ import byzccl
 import replicas
 import shards
 from byzccl.attack import inject
-from ranks import run
+from ranks import on_ranks, run
 
 N, D = 5, 5005
 DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
@@ -71,60 +71,51 @@ def test_results_are_those_of_the_rule_with_the_same_bits_on_all_ranks(integrity
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-def test_checks_find_no_fault_in_buckets_that_overlap(parts):
+@on_ranks(6)
+def test_checks_find_no_fault_in_buckets_that_overlap(rank, parts):
     """Unlike the transport of the C++ tests, Gloo completes a buffer only when it is awaited."""
-
-    def body(rank):
-        communicator = byzccl.Communicator(algorithm="sketched", integrity="checked", parts=parts)
-        for rule, enforce in (("clipped_mean(f=1)", True), ("cge(f=1)", False)):
-            buckets = [torch.full((D,), 8.0 + rank // parts * 0.5 + i) for i in range(3)]
-            exchange = communicator.begin(rule, enforce=enforce)
-            for bucket in buckets:
-                exchange.add(bucket)
-            assert not exchange.finish().report().healed
-            for i, bucket in enumerate(buckets):
-                assert_close(bucket, torch.full((D,), 8.0 + (6 // parts - 1) * 0.25 + i))
-
-    run(6, body)
+    communicator = byzccl.Communicator(algorithm="sketched", integrity="checked", parts=parts)
+    for rule, enforce in (("clipped_mean(f=1)", True), ("cge(f=1)", False)):
+        buckets = [torch.full((D,), 8.0 + rank // parts * 0.5 + i) for i in range(3)]
+        exchange = communicator.begin(rule, enforce=enforce)
+        for bucket in buckets:
+            exchange.add(bucket)
+        assert not exchange.finish().report().healed
+        for i, bucket in enumerate(buckets):
+            assert_close(bucket, torch.full((D,), 8.0 + (6 // parts - 1) * 0.25 + i))
 
 
-def test_a_seed_repeats_the_sketches_and_without_one_they_differ():
+@on_ranks(3)
+def test_a_seed_repeats_the_sketches_and_without_one_they_differ(rank):
     x = rows()[:3]
 
-    def body(rank):
-        def distances(seed):
-            communicator = byzccl.Communicator(algorithm="sketched", sketch_seed=seed)
-            return communicator.all_reduce(x[rank].clone(), "krum(f=0)").report().distances
+    def distances(seed):
+        communicator = byzccl.Communicator(algorithm="sketched", sketch_seed=seed)
+        return communicator.all_reduce(x[rank].clone(), "krum(f=0)").report().distances
 
-        first = distances(7)
-        torch.testing.assert_close(
-            first, byzccl.explain(x, "krum(f=0)").distances, rtol=0.2, atol=0
-        )
-        assert torch.equal(first, distances(7)) and not torch.equal(first, distances(8))
-        assert not torch.equal(distances(None), distances(None))
-
-    run(3, body)
+    first = distances(7)
+    torch.testing.assert_close(first, byzccl.explain(x, "krum(f=0)").distances, rtol=0.2, atol=0)
+    assert torch.equal(first, distances(7)) and not torch.equal(first, distances(8))
+    assert not torch.equal(distances(None), distances(None))
 
 
+@on_ranks(3)
 def test_what_sketches_cannot_do_is_refused_on_all_ranks_and_at_set_up():
-    def body(rank):
-        ddp, net = DistributedDataParallel(model()), shards.sharded()
-        for rule in ("median", "trimmed_mean(f=1)", "bulyan(f=0)", "aksel(f=1)"):
-            with pytest.raises(byzccl.InvalidArgument, match="ranks_per_voter"):
-                sketched(torch.ones(4), rule)
-            for wrapped in (ddp, net):
-                with pytest.raises(byzccl.InvalidArgument, match="sketched"):
-                    byzccl.robustify(wrapped, rule, algorithm="sketched")
-        with pytest.raises(byzccl.InvalidArgument, match="audited"):
-            byzccl.robustify(ddp, algorithm="sketched", integrity="audited")
+    ddp, net = DistributedDataParallel(model()), shards.sharded()
+    for rule in ("median", "trimmed_mean(f=1)", "bulyan(f=0)", "aksel(f=1)"):
+        with pytest.raises(byzccl.InvalidArgument, match="ranks_per_voter"):
+            sketched(torch.ones(4), rule)
         for wrapped in (ddp, net):
-            robust = byzccl.robustify(wrapped, algorithm="sketched")
             with pytest.raises(byzccl.InvalidArgument, match="sketched"):
-                robust.rule = "median"
-            assert robust.rule.startswith("clipped_mean")
-        assert_close(sketched(torch.ones(4), "mean")[0], torch.ones(4))
-
-    run(3, body)
+                byzccl.robustify(wrapped, rule, algorithm="sketched")
+    with pytest.raises(byzccl.InvalidArgument, match="audited"):
+        byzccl.robustify(ddp, algorithm="sketched", integrity="audited")
+    for wrapped in (ddp, net):
+        robust = byzccl.robustify(wrapped, algorithm="sketched")
+        with pytest.raises(byzccl.InvalidArgument, match="sketched"):
+            robust.rule = "median"
+        assert robust.rule.startswith("clipped_mean")
+    assert_close(sketched(torch.ones(4), "mean")[0], torch.ones(4))
 
 
 @pytest.mark.quick
@@ -156,54 +147,48 @@ def test_ddp_trains_as_under_sharded_and_names_the_suspect():
     assert_same_bits(run(N, body, limit=60))
 
 
-def test_a_parameter_that_one_rank_uses_gets_its_gradient_from_the_first_step_on():
-    def body(rank):
-        plain, guarded = (replicas.model(find_unused_parameters=True) for _ in range(2))
-        robust = byzccl.robustify(guarded, "clipped_mean(f=1)", algorithm="sketched")
+@on_ranks(3)
+def test_a_parameter_that_one_rank_uses_gets_its_gradient_from_the_first_step_on(rank):
+    plain, guarded = (replicas.model(find_unused_parameters=True) for _ in range(2))
+    robust = byzccl.robustify(guarded, "clipped_mean(f=1)", algorithm="sketched")
 
-        def backward(ddp, rank, step):
-            # Without labels the batches hardly differ, and the extra layer makes a true outlier.
-            labels = replicas.batch(rank, 10 + step)[:, :3]
-            (ddp(replicas.batch(rank, step), skip=rank != 1) - labels).square().mean().backward()
+    def backward(ddp, rank, step):
+        # Without labels the batches hardly differ, and the extra layer makes a true outlier.
+        labels = replicas.batch(rank, 10 + step)[:, :3]
+        (ddp(replicas.batch(rank, step), skip=rank != 1) - labels).square().mean().backward()
 
-        torch.testing.assert_close(
-            *(replicas.train(m, rank, 3, backward) for m in (plain, guarded)), atol=1e-6, rtol=1e-5
-        )
-        assert guarded.module.unused.weight.grad.any() and len(robust.report().buckets) > 1
-
-    run(3, body)
+    torch.testing.assert_close(
+        *(replicas.train(m, rank, 3, backward) for m in (plain, guarded)), atol=1e-6, rtol=1e-5
+    )
+    assert guarded.module.unused.weight.grad.any() and len(robust.report().buckets) > 1
 
 
-def test_fsdp_leaves_out_a_rank_that_is_not_finite():
-    def body(rank):
-        results = []
-        for algorithm in ("sharded", "sketched"):
-            net = shards.sharded()
-            with inject(tamper=lambda gradient: gradient.mul_(torch.nan if rank == 1 else 1)):
-                robust = byzccl.robustify(net, "mda(f=1)", algorithm=algorithm)
-            shards.once(net, rank, 0)
-            assert (robust.report().algorithm, robust.report().broken) == (algorithm, (1,))
-            results.append(shards.gradients(net))
-        torch.testing.assert_close(*results)
-
-    run(4, body)
+@on_ranks(4)
+def test_fsdp_leaves_out_a_rank_that_is_not_finite(rank):
+    results = []
+    for algorithm in ("sharded", "sketched"):
+        net = shards.sharded()
+        with inject(tamper=lambda gradient: gradient.mul_(torch.nan if rank == 1 else 1)):
+            robust = byzccl.robustify(net, "mda(f=1)", algorithm=algorithm)
+        shards.once(net, rank, 0)
+        assert (robust.report().algorithm, robust.report().broken) == (algorithm, (1,))
+        results.append(shards.gradients(net))
+    torch.testing.assert_close(*results)
 
 
-def test_buffers_and_replica_checks_take_exact_medians():
-    def body(rank):
-        ddp = replicas.model()
-        robust = byzccl.robustify(ddp, algorithm="sketched", robust_buffers=True)
-        norm = ddp.module.norm
-        norm.momentum = 0  # The forward pass keeps the agreed statistics.
-        norm.running_mean.fill_([1.0, 2.0, 1e9][rank])
-        ddp(replicas.batch(rank, 0)).sum().backward()
-        assert norm.running_mean.eq(2).all()
-        right = ddp.module.last.bias.detach().clone()
-        ddp.module.last.bias.data.add_(rank == 1)
-        assert [drift.rank for drift in robust.check_replicas()] == [1]
-        assert torch.equal(ddp.module.last.bias, right)
-
-    run(3, body)
+@on_ranks(3)
+def test_buffers_and_replica_checks_take_exact_medians(rank):
+    ddp = replicas.model()
+    robust = byzccl.robustify(ddp, algorithm="sketched", robust_buffers=True)
+    norm = ddp.module.norm
+    norm.momentum = 0  # The forward pass keeps the agreed statistics.
+    norm.running_mean.fill_([1.0, 2.0, 1e9][rank])
+    ddp(replicas.batch(rank, 0)).sum().backward()
+    assert norm.running_mean.eq(2).all()
+    right = ddp.module.last.bias.detach().clone()
+    ddp.module.last.bias.data.add_(rank == 1)
+    assert [drift.rank for drift in robust.check_replicas()] == [1]
+    assert torch.equal(ddp.module.last.bias, right)
 
 
 @pytest.mark.parametrize("rule", ["guarded_mean(f=1, threshold=1000)", "mda(f=1)"])

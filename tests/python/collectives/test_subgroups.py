@@ -16,7 +16,7 @@ from byzccl._training import setting
 from byzccl.attack import DefectiveKernels
 from byzccl.integrations.local_sgd import RobustModelAverager
 from byzccl.options import DdpKeywords, FsdpKeywords
-from ranks import run
+from ranks import on_ranks, run
 from shards import unreduced
 from subgrouped import OUTLIER, check_death, check_outlier, check_sums
 
@@ -90,69 +90,63 @@ def test_all_subgroups_blame_a_dead_rank(small):
     run(11, lambda _: check_death("cpu"), lost={10}, limit=LIMIT)
 
 
-def test_bfloat16_checkpoints_and_later_options(small, tmp_path):
-    def body(rank):
-        with trainer("nan", compress="bf16", **FAULTS) as job:
-            robust, mean = job.robust, unreduced(7, net).mean(0)
+@on_ranks(7, limit=LIMIT)
+def test_bfloat16_checkpoints_and_later_options(rank, small, tmp_path):
+    with trainer("nan", compress="bf16", **FAULTS) as job:
+        robust, mean = job.robust, unreduced(7, net).mean(0)
+        assert (job.gradient() - mean).norm() < 0.02 * mean.norm()
+        job.backward(factor=1e5 if rank == OUTLIER else 1)
+        own = robust.state_dict()
+        dcp.save({"byzccl": own}, checkpoint_id=tmp_path)
+        loaded = {"byzccl": byzccl.robustify(wrapped("ddp"), **FAULTS).state_dict()}
+        dcp.load(loaded, checkpoint_id=tmp_path)
+        dist.broadcast_object_list(of_first := [own])
+        for state in loaded["byzccl"], of_first[0], own:
+            robust.load_state_dict(state)
             assert (job.gradient() - mean).norm() < 0.02 * mean.norm()
-            job.backward(factor=1e5 if rank == OUTLIER else 1)
-            own = robust.state_dict()
-            dcp.save({"byzccl": own}, checkpoint_id=tmp_path)
-            loaded = {"byzccl": byzccl.robustify(wrapped("ddp"), **FAULTS).state_dict()}
-            dcp.load(loaded, checkpoint_id=tmp_path)
-            dist.broadcast_object_list(of_first := [own])
-            for state in loaded["byzccl"], of_first[0], own:
-                robust.load_state_dict(state)
-                assert (job.gradient() - mean).norm() < 0.02 * mean.norm()
-                assert robust.state_dict()["steps"] == 3
-            assert robust.altered[OUTLIER] == rank % 2 and job.sums() == (0, 0)
-            raising = partial(byzccl.watch, robust, on_exceed="raise")
-            for refused in robust.probe, robust.check_replicas, raising:
-                with pytest.raises(byzccl.InvalidArgument, match="need subgroups"):
-                    refused()
-            byzccl.watch(robust, on_exceed="warn", measure_every=1)
-            job.backward()
-            assert [each.rank for each in robust.watch.ranks()] == [*range(rank % 2, 7, 2)]
-
-    run(7, body, limit=LIMIT)
+            assert robust.state_dict()["steps"] == 3
+        assert robust.altered[OUTLIER] == rank % 2 and job.sums() == (0, 0)
+        raising = partial(byzccl.watch, robust, on_exceed="raise")
+        for refused in robust.probe, robust.check_replicas, raising:
+            with pytest.raises(byzccl.InvalidArgument, match="need subgroups"):
+                refused()
+        byzccl.watch(robust, on_exceed="warn", measure_every=1)
+        job.backward()
+        assert [each.rank for each in robust.watch.ranks()] == [*range(rank % 2, 7, 2)]
 
 
-def test_local_sgd_finds_one_center_for_all_subgroups(small):
-    def body(rank):
-        model = torch.nn.Linear(8, 8, bias=False)
-        model.weight.data, model.weight.grad = 5 + torch.eye(8).roll(rank, 0), torch.zeros(8, 8)
-        dist.all_reduce(total := model.weight.data.clone())
-        averager = RobustModelAverager(model, period=1, rule="clipped_mean(f=1)", **FAULTS)
-        averager.average_parameters(model.parameters())
-        torch.testing.assert_close(model.weight.data, total / 7)
-
-    run(7, body, limit=LIMIT)
+@on_ranks(7, limit=LIMIT)
+def test_local_sgd_finds_one_center_for_all_subgroups(rank, small):
+    model = torch.nn.Linear(8, 8, bias=False)
+    model.weight.data, model.weight.grad = 5 + torch.eye(8).roll(rank, 0), torch.zeros(8, 8)
+    dist.all_reduce(total := model.weight.data.clone())
+    averager = RobustModelAverager(model, period=1, rule="clipped_mean(f=1)", **FAULTS)
+    averager.average_parameters(model.parameters())
+    torch.testing.assert_close(model.weight.data, total / 7)
 
 
-def test_verification_spans_all_ranks_and_each_subgroup_excludes_a_device(small):
-    def body(rank):
-        with (
-            DefectiveKernels(0, seed=rank) as kernels,
-            trainer("nan", verify_every=1, **FAULTS) as job,
-        ):
-            alone = unreduced(7, net)
-            robust, optimizer = job.robust, torch.optim.SGD(job.model.parameters(), lr=0)
+@on_ranks(7, limit=LIMIT)
+def test_verification_spans_all_ranks_and_each_subgroup_excludes_a_device(rank, small):
+    with (
+        DefectiveKernels(0, seed=rank) as kernels,
+        trainer("nan", verify_every=1, **FAULTS) as job,
+    ):
+        alone = unreduced(7, net)
+        robust, optimizer = job.robust, torch.optim.SGD(job.model.parameters(), lr=0)
 
-            def train(steps):
-                for _ in range(steps):
-                    gradient = job.gradient()
-                    optimizer.step()
-                return gradient
+        def train(steps):
+            for _ in range(steps):
+                gradient = job.gradient()
+                optimizer.step()
+            return gradient
 
-            train(5)
-            assert robust.metrics()["byzccl/last_clean_step"] >= 0 and robust.verdicts() == ()
-            kernels.rate = 0.5 * (rank in (3, 6))
-            torch.testing.assert_close(train(14), alone[[0, 1, 2, 4, 5]].mean(0))
-            assert {x.job_rank for x in robust.verdicts() if x.outcome == "device"} == {3, 6}
-            assert [k for k, count in enumerate(robust.excluded) if count] == [3, 6]
-            kernels.rate = 0
-            train(3)
-            robust.watch.release(3)
-            torch.testing.assert_close(train(1), alone[:6].mean(0))
-
-    run(7, body, limit=LIMIT)
+        train(5)
+        assert robust.metrics()["byzccl/last_clean_step"] >= 0 and robust.verdicts() == ()
+        kernels.rate = 0.5 * (rank in (3, 6))
+        torch.testing.assert_close(train(14), alone[[0, 1, 2, 4, 5]].mean(0))
+        assert {x.job_rank for x in robust.verdicts() if x.outcome == "device"} == {3, 6}
+        assert [k for k, count in enumerate(robust.excluded) if count] == [3, 6]
+        kernels.rate = 0
+        train(3)
+        robust.watch.release(3)
+        torch.testing.assert_close(train(1), alone[:6].mean(0))

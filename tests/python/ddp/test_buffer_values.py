@@ -10,7 +10,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import byzccl
 from byzccl._C import exchanged_dtype, from_median, to_exchange
-from ranks import run
+from ranks import on_ranks, run
 
 pytestmark = pytest.mark.fresh_ranks  # A float8 tensor cannot be unpickled.
 
@@ -129,11 +129,9 @@ def operators_of_buffers(count, rank):
     return len(operators)
 
 
-def test_more_buffers_take_more_operators_only_once_a_pack_is_full():
-    def body(rank):
-        few = operators_of_buffers(4, rank)
-        assert operators_of_buffers(100, rank) == few < 100
-        with patch("byzccl.ddp._buffers._PACK_ELEMENTS", 13):
-            assert operators_of_buffers(4, rank) == few < operators_of_buffers(9, rank)
-
-    run(3, body)
+@on_ranks(3)
+def test_more_buffers_take_more_operators_only_once_a_pack_is_full(rank):
+    few = operators_of_buffers(4, rank)
+    assert operators_of_buffers(100, rank) == few < 100
+    with patch("byzccl.ddp._buffers._PACK_ELEMENTS", 13):
+        assert operators_of_buffers(4, rank) == few < operators_of_buffers(9, rank)

@@ -20,23 +20,20 @@ def flip(gradient: torch.Tensor) -> None:
 
 
 @pytest.mark.quick
-def test_selection_is_made_over_the_whole_gradient():
-    n = 5
-
-    def body(rank):
-        local = unreduced(n, seeded_net, once)
-        ddp = model()
-        robust = byzccl.ddp.robustify(ddp, "krum(f=1)")
-        assert robust.report() is None
-        train(ddp, rank, 1)
-        report = robust.report()
-        winner = report.weights.argmax().item()
-        assert report.weights.tolist() == [float(r == winner) for r in range(n)]
-        assert byzccl.explain(local, "krum(f=1)").weights.argmax() == winner
-        torch.testing.assert_close(gradients(ddp), local[winner].double(), rtol=0, atol=0)
-        assert report.d == local.size(1)
-
-    run(n, body)
+@on_ranks(5)
+def test_selection_is_made_over_the_whole_gradient(rank):
+    n = dist.get_world_size()
+    local = unreduced(n, seeded_net, once)
+    ddp = model()
+    robust = byzccl.ddp.robustify(ddp, "krum(f=1)")
+    assert robust.report() is None
+    train(ddp, rank, 1)
+    report = robust.report()
+    winner = report.weights.argmax().item()
+    assert report.weights.tolist() == [float(r == winner) for r in range(n)]
+    assert byzccl.explain(local, "krum(f=1)").weights.argmax() == winner
+    torch.testing.assert_close(gradients(ddp), local[winner].double(), rtol=0, atol=0)
+    assert report.d == local.size(1)
 
 
 @on_ranks(5)
@@ -233,26 +230,23 @@ def test_exchange_overlaps_with_backward(rank):
     assert received[0] < total
 
 
-def test_reports_that_are_read_late():
+@on_ranks(4)
+def test_reports_that_are_read_late(rank):
     """Reports are read lazily, as on a CUDA device, where reading one synchronizes."""
-    n, steps, slander = 4, 70, 2
-
-    def body(rank):
-        ddp = model()
-        with inject(tamper=flip if rank == slander else None):
-            robust = byzccl.ddp.robustify(ddp, "guarded_mean(f=1)", verify_every=0)
-        robust._hook.read_reports_late(True)
-        most = 0
-        for _ in range(steps):
-            train(ddp, rank, 1)
-            most = max(most, robust._hook.unread)
-        assert most == 1
-        assert robust.report().step == steps - 1 and robust._hook.unread == 0
-        assert robust.excluded == tuple(steps * (r == slander) for r in range(n))
+    n, steps, slander = dist.get_world_size(), 70, 2
+    ddp = model()
+    with inject(tamper=flip if rank == slander else None):
+        robust = byzccl.ddp.robustify(ddp, "guarded_mean(f=1)", verify_every=0)
+    robust._hook.read_reports_late(True)
+    most = 0
+    for _ in range(steps):
         train(ddp, rank, 1)
-        assert robust.state_dict()["steps"] == steps + 1
-
-    run(n, body)
+        most = max(most, robust._hook.unread)
+    assert most == 1
+    assert robust.report().step == steps - 1 and robust._hook.unread == 0
+    assert robust.excluded == tuple(steps * (r == slander) for r in range(n))
+    train(ddp, rank, 1)
+    assert robust.state_dict()["steps"] == steps + 1
 
 
 @on_ranks(2)

@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 import byzccl
 from byzccl.options import CommunicatorOptions
-from ranks import die, on_ranks, run
+from ranks import die, on_ranks
 from shards import mesh_of, sharded, train
 
 
@@ -41,16 +41,14 @@ def test_ranks_that_would_connect_differently_learn_which_option_differs(rank):
             communicator.all_reduce(torch.ones(9), "mean").wait()
 
 
-def test_a_dead_rank_is_named_also_by_the_ranks_that_have_no_connection_to_it():
-    def body(rank):
-        communicator = byzccl.Communicator(algorithm="sketched", parts=2, timeout=20)
-        store = dist.group.WORLD.get_group_store()
-        store.set(f"connected/{rank}", "!")
-        if rank == 3:
-            store.wait([f"connected/{k}" for k in range(6)])
-            die()
-        with pytest.raises(byzccl.TransportError) as caught:
-            communicator.all_reduce(torch.ones(9), "mean").wait()
-        assert caught.value.suspects == (3,)
-
-    run(6, body, lost=[3], limit=60)
+@on_ranks(6, lost=[3], limit=60)
+def test_a_dead_rank_is_named_also_by_the_ranks_that_have_no_connection_to_it(rank):
+    communicator = byzccl.Communicator(algorithm="sketched", parts=2, timeout=20)
+    store = dist.group.WORLD.get_group_store()
+    store.set(f"connected/{rank}", "!")
+    if rank == 3:
+        store.wait([f"connected/{k}" for k in range(6)])
+        die()
+    with pytest.raises(byzccl.TransportError) as caught:
+        communicator.all_reduce(torch.ones(9), "mean").wait()
+    assert caught.value.suspects == (3,)

@@ -6,8 +6,9 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import on_ranks, run, same_on_all
+from ranks import on_ranks
 
+N = 3
 RULE = "centered_clipping(tau=0.05)"
 
 
@@ -34,24 +35,20 @@ def test_operator_and_explain_take_the_previous_output():
 
 
 @pytest.mark.quick
-def test_all_reduce_takes_it_and_tells_ranks_that_differ():
-    n = 3
-
-    def body(rank):
-        generator = torch.Generator().manual_seed(1)
-        x = torch.randn(n, 2, 70, generator=generator)
-        previous = None
-        for _ in range(3):
-            mine = x[rank].clone()
-            byzccl.all_reduce(mine, RULE, previous=previous)
-            assert torch.equal(mine, byzccl.aggregate(x, RULE, previous=previous))
-            previous = mine
-        with pytest.raises(byzccl.MismatchError, match=r"previous output: .*; none from rank 1"):
-            byzccl.all_reduce(x[rank].clone(), RULE, previous=None if rank == 1 else previous)
-        with pytest.raises(byzccl.InvalidArgument, match="as many elements"):
-            byzccl.all_reduce(x[rank].clone(), RULE, previous=previous[:, :7])
-
-    run(n, body)
+@on_ranks(N)
+def test_all_reduce_takes_it_and_tells_ranks_that_differ(rank):
+    generator = torch.Generator().manual_seed(1)
+    x = torch.randn(N, 2, 70, generator=generator)
+    previous = None
+    for _ in range(3):
+        mine = x[rank].clone()
+        byzccl.all_reduce(mine, RULE, previous=previous)
+        assert torch.equal(mine, byzccl.aggregate(x, RULE, previous=previous))
+        previous = mine
+    with pytest.raises(byzccl.MismatchError, match=r"previous output: .*; none from rank 1"):
+        byzccl.all_reduce(x[rank].clone(), RULE, previous=None if rank == 1 else previous)
+    with pytest.raises(byzccl.InvalidArgument, match="as many elements"):
+        byzccl.all_reduce(x[rank].clone(), RULE, previous=previous[:, :7])
 
 
 class Net(torch.nn.Module):
@@ -81,41 +78,37 @@ def gradient_of(module: torch.nn.Module, rank: int, step: int) -> torch.Tensor:
 
 
 @pytest.mark.quick
-def test_ddp_keeps_it_by_parameter_whatever_the_buckets():
-    n = 3
+@on_ranks(N)
+def test_ddp_keeps_it_by_parameter_whatever_the_buckets(rank):
+    ddp = make_ddp()
+    robust = byzccl.ddp.robustify(ddp, RULE)
+    torch.manual_seed(3)
+    alone = Net()
+    v = None
+    halfway = {}
+    seen = []
+    for step in range(6):
+        rows = torch.stack([gradient_of(alone, other, step) for other in range(N)])
+        v = byzccl.aggregate(rows, RULE, previous=v)
+        seen.append(gradient_of(ddp, rank, step).clone())
+        torch.testing.assert_close(seen[-1], v, rtol=1e-4, atol=1e-6)
+        assert robust.report().previous_weight > 0
+        if step == 2:
+            halfway = robust.state_dict()
+    assert set(halfway["parameters"]) == {name for name, _ in alone.named_parameters()}
 
-    def body(rank):
-        ddp = make_ddp()
-        robust = byzccl.ddp.robustify(ddp, RULE)
-        torch.manual_seed(3)
-        alone = Net()
-        v = None
-        halfway = {}
-        seen = []
-        for step in range(6):
-            rows = torch.stack([gradient_of(alone, other, step) for other in range(n)])
-            v = byzccl.aggregate(rows, RULE, previous=v)
-            seen.append(gradient_of(ddp, rank, step).clone())
-            torch.testing.assert_close(seen[-1], v, rtol=1e-4, atol=1e-6)
-            assert robust.report().previous_weight > 0
-            if step == 2:
-                halfway = robust.state_dict()
-        assert set(halfway["parameters"]) == {name for name, _ in alone.named_parameters()}
-
-        resumed = make_ddp()
-        other = byzccl.ddp.robustify(resumed, RULE)
-        with pytest.raises(byzccl.InvalidArgument, match="the model has none"):
-            other.load_state_dict({**halfway, "parameters": {"z": {"previous": torch.zeros(2)}}})
-        assert other.state_dict()["steps"] == 0
-        other.load_state_dict(halfway)
-        torch.testing.assert_close(gradient_of(resumed, rank, 3), seen[3], rtol=1e-5, atol=1e-7)
-        return seen
-
-    same_on_all(n, body)
+    resumed = make_ddp()
+    other = byzccl.ddp.robustify(resumed, RULE)
+    with pytest.raises(byzccl.InvalidArgument, match="the model has none"):
+        other.load_state_dict({**halfway, "parameters": {"z": {"previous": torch.zeros(2)}}})
+    assert other.state_dict()["steps"] == 0
+    other.load_state_dict(halfway)
+    torch.testing.assert_close(gradient_of(resumed, rank, 3), seen[3], rtol=1e-5, atol=1e-7)
+    return seen
 
 
 @pytest.mark.quick
-@on_ranks(3)
+@on_ranks(N)
 def test_ddp_keeps_the_older_one_when_a_step_fails_closed(rank):
     bad = []
     ddp = make_ddp()
@@ -138,7 +131,7 @@ def test_ddp_keeps_the_older_one_when_a_step_fails_closed(rank):
 
 
 @pytest.mark.quick
-@on_ranks(3)
+@on_ranks(N)
 def test_ddp_keeps_it_alike_when_a_tamper_raises(rank):
     ddp = make_ddp()
     failing = []

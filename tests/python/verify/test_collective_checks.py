@@ -22,7 +22,7 @@ import collective_calls as calls
 from byzccl import _C
 from byzccl.attack import DefectiveCollectives
 from collective_calls import check
-from ranks import listen, run
+from ranks import listen, on_ranks, run
 from verified import BAD, state_of
 
 pytestmark = pytest.mark.fresh_ranks  # The tests replace torch's collectives.
@@ -31,16 +31,14 @@ LIMIT = 180
 
 
 @pytest.mark.quick
-def test_every_form_of_a_healthy_collective_is_verified():
-    def body(rank):
-        # Gloo's sequence numbers count these too, and then differ among the ranks.
-        if rank < 2:
-            (dist.recv if rank else dist.send)(torch.ones(1), 1 - rank)
-        for dtype in (torch.float32, torch.bfloat16, torch.int64):
-            calls.check_healthy_forms("cpu", dtype)
-        calls.check_crossed_orders("cpu")
-
-    run(3, body, limit=LIMIT)
+@on_ranks(3, limit=LIMIT)
+def test_every_form_of_a_healthy_collective_is_verified(rank):
+    # Gloo's sequence numbers count these too, and then differ among the ranks.
+    if rank < 2:
+        (dist.recv if rank else dist.send)(torch.ones(1), 1 - rank)
+    for dtype in (torch.float32, torch.bfloat16, torch.int64):
+        calls.check_healthy_forms("cpu", dtype)
+    calls.check_crossed_orders("cpu")
 
 
 def test_every_kind_of_fault_is_found():
@@ -55,64 +53,60 @@ def test_byzccls_own_sums_are_verified(n, kinds, options):
     run(n, lambda _: calls.check_own_sums("cpu", kinds, **options), limit=LIMIT)
 
 
-def test_what_cannot_be_verified_is_counted_and_is_no_error():
-    def body(rank):
-        def reduce(value, dtype=torch.float32, **options):
-            return lambda: dist.all_reduce(torch.full((9,), value, dtype=dtype), **options)
+@on_ranks(3, limit=LIMIT)
+def test_what_cannot_be_verified_is_counted_and_is_no_error(rank):
+    def reduce(value, dtype=torch.float32, **options):
+        return lambda: dist.all_reduce(torch.full((9,), value, dtype=dtype), **options)
 
-        def unseen_by_rank_0():
-            torch.autograd._enable_record_function(rank != 0)
-            reduce(1)()
-            torch.autograd._enable_record_function(True)
+    def unseen_by_rank_0():
+        torch.autograd._enable_record_function(rank != 0)
+        reduce(1)()
+        torch.autograd._enable_record_function(True)
 
-        x = torch.full((6,), float(rank))
-        robust = dist.new_group(
-            backend="byzccl", pg_options=byzccl.Options("median", assume_gradients=True)
-        )
-        for work, reason in [
-            (reduce(torch.nan if rank else 1), "not finite"),
-            (reduce(40_000, torch.float16), "overflowed"),
-            (reduce(100, torch.int8), "overflowed"),
-            (reduce(1e200, torch.float64), "overflowed"),
-            (reduce(rank, op=dist.ReduceOp.MAX), "no sum"),
-            (reduce(True, torch.bool), "no sum"),
-            (lambda: dist.all_reduce(x.repeat(9999) ** 2, group=robust), "has a rule"),
-            (lambda: byzccl.all_reduce(x**2, "median"), "no sum"),
-            (lambda: dist.all_reduce(x.to_sparse()), "not dense"),
-            (lambda: dist.all_gather([torch.empty(6)] * 3, x), "overlap"),
-            (lambda: dist.all_gather(list(torch.empty(6, 3).T), x), "not contiguous"),
-            (unseen_by_rank_0, "not all ranks"),
-        ]:
-            wrong, verified, unverified = check(work)
-            assert wrong is None, wrong.reason
-            assert not verified and [reason in each for each in unverified] == [True], unverified
-        assert check(lambda: dist.all_reduce(torch.ones(0))) == (None, {"all_reduce": 3}, {})
-        assert check(lambda: dist.broadcast(x, 1, robust)) == (None, {"broadcast": 3}, {})
-
-    run(3, body, limit=LIMIT)
+    x = torch.full((6,), float(rank))
+    robust = dist.new_group(
+        backend="byzccl", pg_options=byzccl.Options("median", assume_gradients=True)
+    )
+    for work, reason in [
+        (reduce(torch.nan if rank else 1), "not finite"),
+        (reduce(40_000, torch.float16), "overflowed"),
+        (reduce(100, torch.int8), "overflowed"),
+        (reduce(1e200, torch.float64), "overflowed"),
+        (reduce(rank, op=dist.ReduceOp.MAX), "no sum"),
+        (reduce(True, torch.bool), "no sum"),
+        (lambda: dist.all_reduce(x.repeat(9999) ** 2, group=robust), "has a rule"),
+        (lambda: byzccl.all_reduce(x**2, "median"), "no sum"),
+        (lambda: dist.all_reduce(x.to_sparse()), "not dense"),
+        (lambda: dist.all_gather([torch.empty(6)] * 3, x), "overlap"),
+        (lambda: dist.all_gather(list(torch.empty(6, 3).T), x), "not contiguous"),
+        (unseen_by_rank_0, "not all ranks"),
+    ]:
+        wrong, verified, unverified = check(work)
+        assert wrong is None, wrong.reason
+        assert not verified and [reason in each for each in unverified] == [True], unverified
+    assert check(lambda: dist.all_reduce(torch.ones(0))) == (None, {"all_reduce": 3}, {})
+    assert check(lambda: dist.broadcast(x, 1, robust)) == (None, {"broadcast": 3}, {})
 
 
+@on_ranks(2, limit=LIMIT)
 def test_a_result_that_the_program_has_changed_before_a_seen_wait_is_no_error():
-    def body(rank):
-        communicator = byzccl.Communicator(algorithm="sketched")
-        x, y = torch.randn(64), torch.randn(32)
+    communicator = byzccl.Communicator(algorithm="sketched")
+    x, y = torch.randn(64), torch.randn(32)
 
-        def awaiting_the_last():
-            first = communicator.all_reduce(x, "mean")
-            communicator.all_reduce(y, "mean").wait()
-            x.mul_(2)
-            first.report()
+    def awaiting_the_last():
+        first = communicator.all_reduce(x, "mean")
+        communicator.all_reduce(y, "mean").wait()
+        x.mul_(2)
+        first.report()
 
-        def waiting_in_a_thread():
-            with ThreadPoolExecutor() as thread:
-                thread.submit(dist.reduce_scatter_tensor(y, x, async_op=True).wait)
-            y.copy_(x[:32])
+    def waiting_in_a_thread():
+        with ThreadPoolExecutor() as thread:
+            thread.submit(dist.reduce_scatter_tensor(y, x, async_op=True).wait)
+        y.copy_(x[:32])
 
-        for work in (awaiting_the_last, waiting_in_a_thread):
-            wrong, verified, unverified = check(work)
-            assert wrong is None and (verified or unverified)
-
-    run(2, body, limit=LIMIT)
+    for work in (awaiting_the_last, waiting_in_a_thread):
+        wrong, verified, unverified = check(work)
+        assert wrong is None and (verified or unverified)
 
 
 def test_a_rank_that_has_missed_an_exchange_learns_of_the_error_later():
@@ -131,15 +125,13 @@ def test_a_rank_that_has_missed_an_exchange_learns_of_the_error_later():
     assert run(2, body, limit=LIMIT) == [[2], [2]]
 
 
-def test_a_fault_in_a_subgroup_is_reported_with_the_jobs_ranks():
-    def body(rank):
-        group, _ = dist.new_subgroups_by_enumeration([[0, 2, 3], [1]])
-        for bad, expected in (3, ("ranks 0, 2-3", [3])), (1, ("rank 1", [])):
-            with DefectiveCollectives(rank == bad, kind="scale"):
-                wrong, *_ = check(lambda: dist.all_reduce(torch.ones(100), group=group))
-            assert (wrong.group, wrong.job_ranks) == expected and wrong.elements == 100
-
-    run(4, body, limit=LIMIT)
+@on_ranks(4, limit=LIMIT)
+def test_a_fault_in_a_subgroup_is_reported_with_the_jobs_ranks(rank):
+    group, _ = dist.new_subgroups_by_enumeration([[0, 2, 3], [1]])
+    for bad, expected in (3, ("ranks 0, 2-3", [3])), (1, ("rank 1", [])):
+        with DefectiveCollectives(rank == bad, kind="scale"):
+            wrong, *_ = check(lambda: dist.all_reduce(torch.ones(100), group=group))
+        assert (wrong.group, wrong.job_ranks) == expected and wrong.elements == 100
 
 
 def parallel_model(layout):
@@ -207,6 +199,7 @@ def test_a_job_stops_at_a_wrong_collective_and_blames_no_host(form, faults, tmp_
     assert not hosts.exists()
 
 
+@on_ranks(3, limit=LIMIT)
 def test_compressed_hooks_overflows_and_uneven_inputs_keep_their_bits_without_an_alarm():
     def train(way):
         model = parallel_model("ddp")
@@ -226,16 +219,13 @@ def test_compressed_hooks_overflows_and_uneven_inputs_keep_their_bits_without_an
         assert scaler.get_scale() < 2.0**23
         return state_of(model)
 
-    def body(rank):
-        warnings = listen()
-        for way in ("float16", "power_sgd", "scaler", "join"):
-            plain = train(way)
-            with byzccl.verify(1, may_differ="*" if way == "join" else ()) as verifier:
-                assert train(way) == plain
-            assert verifier.verified().collectives["all_reduce"] >= 9, way
-            assert not verifier.verdicts() and not warnings, (way, warnings)
-
-    run(3, body, limit=LIMIT)
+    warnings = listen()
+    for way in ("float16", "power_sgd", "scaler", "join"):
+        plain = train(way)
+        with byzccl.verify(1, may_differ="*" if way == "join" else ()) as verifier:
+            assert train(way) == plain
+        assert verifier.verified().collectives["all_reduce"] >= 9, way
+        assert not verifier.verdicts() and not warnings, (way, warnings)
 
 
 def test_a_job_whose_collectives_are_never_verified_is_told_once():

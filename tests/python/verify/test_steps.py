@@ -16,7 +16,7 @@ from torch.optim import SGD, AdamW
 
 import byzccl
 from byzccl.attack import DefectiveKernels
-from ranks import await_events, free_port, listen, mark, run
+from ranks import await_events, free_port, listen, mark, on_ranks, run
 
 STEPS, FIRST_BAD = 60, 42
 
@@ -286,13 +286,11 @@ def test_a_job_ends_quietly_in_any_order(tmp_path, capfd):
     assert "TCPStore" not in errors and "Traceback" not in errors, errors
 
 
+@on_ranks(2)
 def test_an_optimizer_may_hold_parameters_that_are_still_lazy():
-    def body(_):
-        said, model = listen(), DistributedDataParallel(network())
-        optimizer = AdamW([*model.parameters(), *nn.LazyLinear(8).parameters()])
-        with byzccl.verify(3) as verifier:
-            train(model, optimizer, 9)
-            dist.barrier()
-        assert (said, verifier.state_dict()["last_clean_step"]) == ([], 6)
-
-    run(2, body)
+    said, model = listen(), DistributedDataParallel(network())
+    optimizer = AdamW([*model.parameters(), *nn.LazyLinear(8).parameters()])
+    with byzccl.verify(3) as verifier:
+        train(model, optimizer, 9)
+        dist.barrier()
+    assert (said, verifier.state_dict()["last_clean_step"]) == ([], 6)

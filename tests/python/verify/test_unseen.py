@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from byzccl.attack import DefectiveKernels
-from ranks import listen, run
+from ranks import listen, on_ranks, run
 from verified import BAD, mixed, take_steps
 
 
@@ -78,38 +78,34 @@ def test_the_warning_the_summary_and_the_advice_name_transformer_engine(tmp_path
 
 
 @pytest.mark.parametrize("uses_rule", [False, True])
-def test_the_property_announces_each_verified_step(uses_rule):
-    def body(rank):
-        model, announced = DistributedDataParallel(mixed()), []
-        optimizer = torch.optim.SGD(model.parameters())
-        if uses_rule:
-            owner = byzccl.robustify(model, against="faults", verify_every=3)
-        else:
-            owner = byzccl.verify(3)
-        torch.manual_seed(rank)
-        for step in range(8):
-            announced += [step] * owner.verifies_next_step
-            take_steps(model, optimizer, 1)
-        assert announced == [0, 3, 6] and owner.verified().steps == 3
+@on_ranks(3)
+def test_the_property_announces_each_verified_step(rank, uses_rule):
+    model, announced = DistributedDataParallel(mixed()), []
+    optimizer = torch.optim.SGD(model.parameters())
+    if uses_rule:
+        owner = byzccl.robustify(model, against="faults", verify_every=3)
+    else:
+        owner = byzccl.verify(3)
+    torch.manual_seed(rank)
+    for step in range(8):
+        announced += [step] * owner.verifies_next_step
         take_steps(model, optimizer, 1)
-        (owner.watch if uses_rule else owner).close()
-        assert not owner.verifies_next_step
+    assert announced == [0, 3, 6] and owner.verified().steps == 3
+    take_steps(model, optimizer, 1)
+    (owner.watch if uses_rule else owner).close()
+    assert not owner.verifies_next_step
 
-    run(3, body)
 
-
-def test_an_evaluation_before_the_update_does_not_hide_the_backward_pass():
-    def body(rank):
-        torch.manual_seed(rank)
-        said, model = listen(), DistributedDataParallel(torch.nn.Linear(8, 8))
-        optimizer = torch.optim.SGD(model.parameters())
-        robust = byzccl.robustify(model, against="faults", verify_every=3)
-        for _ in range(9):
-            optimizer.zero_grad()
-            model(x := torch.randn(8, 8)).square().mean().backward()
-            with torch.no_grad():
-                model(x)
-            optimizer.step()
-        assert (said, robust.metrics()["byzccl/last_clean_step"]) == ([], 6)
-
-    run(3, body)
+@on_ranks(3)
+def test_an_evaluation_before_the_update_does_not_hide_the_backward_pass(rank):
+    torch.manual_seed(rank)
+    said, model = listen(), DistributedDataParallel(torch.nn.Linear(8, 8))
+    optimizer = torch.optim.SGD(model.parameters())
+    robust = byzccl.robustify(model, against="faults", verify_every=3)
+    for _ in range(9):
+        optimizer.zero_grad()
+        model(x := torch.randn(8, 8)).square().mean().backward()
+        with torch.no_grad():
+            model(x)
+        optimizer.step()
+    assert (said, robust.metrics()["byzccl/last_clean_step"]) == ([], 6)
