@@ -9,9 +9,10 @@ import sys
 from functools import partial
 from pathlib import Path
 
-# Test the package in the source tree, unless .ci/test-torch has installed one.
+# All interpreters test the package in the source tree, unless .ci/test-torch has installed one.
 if os.environ.get("BYZCCL_TESTED") != "installed":
     sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "torch_ext"))
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [sys.path[0], os.getenv("PYTHONPATH")]))
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # for the package `benchmarks`
 
 # Ranks are forked, which torch does not allow once a backward pass has run beside a GPU. So only a
@@ -115,6 +116,12 @@ def cli(monkeypatch, capsys):
 def call(cli):
     """Like `cli`, for the commands of the lab."""
     return partial(cli, "lab")
+
+
+@pytest.fixture
+def log(tmp_path):
+    """The path of a run log, which does not exist yet."""
+    return tmp_path / "run.jsonl"
 
 
 @pytest.fixture

@@ -7,7 +7,6 @@ import sys
 import time
 import warnings
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 import torch
@@ -19,7 +18,6 @@ from ranks import await_events, mark, on_ranks, run
 
 N = 3
 ROWS = torch.tensor([[1.0], [2.0], [torch.nan]]).expand(N, 20)
-PLAIN = torch.full((20,), torch.nan)
 
 
 def summed(rank: int, group: dist.ProcessGroup | None = None) -> torch.Tensor:
@@ -310,10 +308,8 @@ print(ddp.module.bias.grad.sum().item())
 
 
 def test_a_program_may_end_without_destroying_its_group(tmp_path):
-    package = Path(byzccl.__file__).parents[1]
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, f"file://{tmp_path}/store"],
-        env=os.environ | {"PYTHONPATH": str(package)},
         capture_output=True,
         text=True,
         timeout=60,

@@ -5,14 +5,11 @@
 """
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-
-import byzccl
 
 NAMES = [
     "test_DistributedDataParallelCPU",
@@ -32,11 +29,8 @@ NAMES = [
 
 @pytest.mark.nightly
 def test_torchs_own_tests_pass():
-    package = Path(byzccl.__file__).parents[1]  # the package under test, which may be installed
-    paths = [str(package), os.environ.get("PYTHONPATH", "")]
     done = subprocess.run(
         [sys.executable, Path(__file__).parents[1] / "support" / "torch_backend.py", *NAMES],
-        env=os.environ | {"PYTHONPATH": os.pathsep.join(paths)},
         stdout=subprocess.PIPE,
         text=True,
         check=False,

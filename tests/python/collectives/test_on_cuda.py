@@ -193,11 +193,7 @@ for line in open("/proc/self/maps"):
 print("starting", flush=True)
 torch._C._cuda_getDeviceCount() if torch.version.cuda else None
 """
-    environment = {
-        **os.environ,
-        "PYTHONPATH": str(Path(byzccl.__file__).parents[1]),
-        "LD_LIBRARY_PATH": str(tmp_path),
-    }
+    environment = os.environ | {"LD_LIBRARY_PATH": str(tmp_path)}
     done = subprocess.run(
         [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True
     )

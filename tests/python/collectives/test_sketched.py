@@ -42,10 +42,6 @@ def sketched(x: torch.Tensor, rule: str, **options) -> tuple[torch.Tensor, byzcc
     return x, byzccl.all_reduce(x, rule, async_op=True, algorithm="sketched", **options).report()
 
 
-def flat_gradient(net: torch.nn.Module) -> torch.Tensor:
-    return torch.cat([parameter.grad.flatten() for parameter in net.parameters()])
-
-
 @pytest.mark.quick("none")
 @pytest.mark.parametrize("integrity", ["none", "checked"])
 def test_results_are_those_of_the_rule_with_the_same_bits_on_all_ranks(integrity):
@@ -129,7 +125,7 @@ def test_ddp_trains_as_under_sharded_and_names_the_suspect():
             loss_of(ddp, rank, step).backward()
         assert [suspect.rank for suspect in robust.suspects()] == [4]
         assert robust.excluded == (0, 0, 0, 0, 4)
-        return flat_gradient(ddp)
+        return shards.gradients(ddp)
 
     def body(rank):
         results = []
@@ -207,7 +203,7 @@ def test_training_survives_a_lost_rank_as_under_sharded(rule):
             report = robust.report()
             assert (robust.lost, report.algorithm, report.weights[4]) == ((1,), algorithm, 0)
             assert robust.check_replicas() == ()
-            return [flat_gradient(ddp)]
+            return [shards.gradients(ddp)]
 
         return [result for result in run(N, body, lost={1}, limit=60) if result is not None]
 

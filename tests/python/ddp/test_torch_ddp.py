@@ -15,8 +15,6 @@ from pathlib import Path
 
 import pytest
 
-import byzccl
-
 # Two of them copy and pickle the DDP.
 NAMES = [
     "test_DistributedDataParallelCPU",
@@ -33,12 +31,10 @@ NAMES = [
 @pytest.fixture(scope="module")
 def results(tmp_path_factory):
     program = Path(__file__).parents[1] / "support" / "torch_ddp.py"
-    package = Path(byzccl.__file__).parents[1]  # the package under test, which may be installed
     environment = os.environ | {
         "BACKEND": "gloo",
         "WORLD_SIZE": "3",
         "TEMP_DIR": str(tmp_path_factory.mktemp("torch_ddp")),
-        "PYTHONPATH": os.pathsep.join([str(package), os.environ.get("PYTHONPATH", "")]),
     }
     done = subprocess.run(
         [sys.executable, program, *NAMES],

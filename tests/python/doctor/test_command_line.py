@@ -10,7 +10,6 @@ import resource
 import subprocess
 import sys
 import tempfile
-from pathlib import Path
 
 import pytest
 import torch
@@ -46,11 +45,9 @@ finally:
 def test_commands_load_no_slow_module_and_a_closed_pipe_causes_no_traceback():
     read, write = os.pipe()
     os.close(read)
-    package = Path(byzccl.__file__).parents[1]
     with os.fdopen(write, "wb") as pipe:
         done = subprocess.run(
             [sys.executable, "-c", PROGRAM, "rules"],
-            env=os.environ | {"PYTHONPATH": str(package)},
             stdout=pipe,
             stderr=subprocess.PIPE,
             text=True,

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from byzccl._monitor.replicas.replica_parts import parts_of
 from byzccl._torch.gloo import is_connection_error
-from ranks import await_events, await_loss, die, hosted_store, mark, on_ranks, run
+from ranks import await_events, await_loss, die, mark, on_ranks, run
 
 TIMEOUT = timedelta(seconds=20)
 STEPS = 4  # steps to take in the last group
@@ -340,13 +340,8 @@ def test_a_rank_that_joins_again_releases_those_that_wait_for_it(rank, port):
     rendezvous.join(*replica)
 
 
-def test_a_process_comes_back_after_the_store_has_paused():
+def test_a_process_comes_back_after_the_store_has_paused(port):
     size, timeout = 5, 8
-
-    def host(port):
-        store = dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
-        store.set("pid", str(os.getpid()))
-        return store
 
     def body(process):
         if process == size:
@@ -372,8 +367,7 @@ def test_a_process_comes_back_after_the_store_has_paused():
             step = rendezvous.join(model, step=step)
         assert step > 6 and len(rendezvous.ranks) == size
 
-    with hosted_store(host) as port:
-        run(size + 1, body, lost={0}, init=False, limit=60)
+    run(size + 1, body, lost={0}, init=False, limit=60)
 
 
 @on_ranks(2, init=False)

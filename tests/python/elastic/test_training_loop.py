@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: MIT
 """Rendezvous.train: each step counts once, and only communication failures are retried."""
 
-import json
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +15,7 @@ import byzccl
 from byzccl._collectives import jobs
 from byzccl._elastic.training_loop import Loop, Progress, _GroupFailed
 from ranks import await_loss, die, on_ranks, run
+from views import top
 
 SIZE, STEPS, TIMEOUT = 4, 6, 20
 
@@ -82,7 +82,7 @@ def test_a_failure_neither_loses_a_step_nor_repeats_one(moment, port):
     assert run(SIZE, body, lost={0}, init=False, limit=60)[1:] == [model.weight.tolist()] * 3
 
 
-def test_the_log_shows_an_incomplete_group_and_a_failure_to_form_the_next(port, tmp_path, cli):
+def test_the_log_shows_an_incomplete_group_and_a_failure_to_form_the_next(port, log, cli):
     def refuse(*_):
         raise byzccl.TransportError("no group was formed")
 
@@ -100,9 +100,8 @@ def test_the_log_shows_an_incomplete_group_and_a_failure_to_form_the_next(port, 
             rendezvous.train(*replica(), take_step, STEPS, "median", log=log)
         dist.barrier()
 
-    log = tmp_path / "run.jsonl"
     run(SIZE, body, lost={2}, init=False, limit=90)
-    found = json.loads(cli("top", log, "--json")[1])
+    found = top(cli, log)
     alarms = {each["code"]: each["job_ranks"] for each in found["alarms"]}
     assert found["state"] == "failed" and alarms == {"group-incomplete": [2], "step-failed": []}
 

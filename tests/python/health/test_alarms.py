@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: MIT
 """Incidents in real jobs reach the summary of `top`, and the environment can turn the log on."""
 
-import json
 import multiprocessing
 import os
 import signal
@@ -21,21 +20,13 @@ from byzccl._messages import relay, say
 from byzccl.attack import DefectiveCollectives, DefectiveKernels, inject
 from ranks import die, listen, on_ranks, run
 from shards import batch
-
-
-@pytest.fixture
-def log(tmp_path):
-    return tmp_path / "run.jsonl"
+from views import entries_of, top
 
 
 def shown(cli, log):
     """Returns the job's state, and the text of the summary's alarms."""
-    found = json.loads(cli("top", log, "--json")[1])
+    found = top(cli, log)
     return found["state"], " ".join(str(each) for each in found["answer"] if each["bad"])
-
-
-def entries(log, event):
-    return [x for x in map(json.loads, log.read_text().splitlines()) if x["event"] == event]
 
 
 def train(log, incident, wrapper="ddp", steps=6, lost=(), deceit="none", **options):
@@ -178,7 +169,7 @@ def test_an_exception_is_logged_although_rank_0_is_killed_while_it_waits(kind, s
 
     run(3, body, lost={0})
     state, alarms = shown(cli, log)
-    assert state == "failed" and not entries(log, "end")
+    assert state == "failed" and not entries_of(log, "end")
     assert "MemoryError: nothing is left" in alarms and "reported by rank 2" in alarms
 
 
@@ -226,7 +217,7 @@ def test_a_new_watch_in_the_handler_of_an_exception_is_no_failure(log):
         robust.watch.close()
 
     run(3, body)
-    assert [each["outcome"] for each in entries(log, "end")] == ["finished"]
+    assert [each["outcome"] for each in entries_of(log, "end")] == ["finished"]
 
 
 def test_verify_logs_an_exception_before_the_ranks_know_each_other(log, cli):
@@ -254,8 +245,8 @@ def test_a_job_that_is_killed_in_its_first_step_has_begun_a_run(wrapper, log):
             die()
 
     run(3, body, lost={0})
-    assert len(entries(log, "start")) == 1 and not entries(log, "end")
-    assert ("late-rank", [1]) in [(x["code"], x["job_ranks"]) for x in entries(log, "warning")]
+    assert len(entries_of(log, "start")) == 1 and not entries_of(log, "end")
+    assert ("late-rank", [1]) in [(x["code"], x["job_ranks"]) for x in entries_of(log, "warning")]
 
 
 @pytest.mark.parametrize("way", ["verify", "close", "new watch"])
@@ -287,7 +278,7 @@ def test_a_last_update_that_is_not_finite_on_one_rank_reaches_the_log(log):
         robust.watch.close()
 
     run(3, body)
-    found = [x["job_ranks"] for x in entries(log, "warning") if x["code"] == "non-finite-update"]
+    found = [x["job_ranks"] for x in entries_of(log, "warning") if x["code"] == "non-finite-update"]
     assert found == [[2]]
 
 
@@ -308,7 +299,7 @@ def test_a_closed_watch_is_an_alarm_only_if_the_job_trains_on_without_one(sequel
     run(3, body)
     alarms = shown(cli, log)[1]
     assert "the watch is closed" in alarms if sequel == "training" else not alarms
-    assert all(each["passed"] for each in entries(log, "check"))
+    assert all(each["passed"] for each in entries_of(log, "check"))
 
 
 def test_rank_0_keeps_writing_after_it_has_joined(log, cli):

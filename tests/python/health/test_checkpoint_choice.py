@@ -63,8 +63,7 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-def test_damaged_lines_do_not_change_the_choice(tmp_path, damage):
-    log = tmp_path / "run.jsonl"
+def test_damaged_lines_do_not_change_the_choice(log, tmp_path, damage):
     log.write_bytes(b"".join(DAMAGE[damage](INCIDENT.read_bytes().splitlines(keepends=True))))
     assert around_the_fault(tmp_path, log) == ["clean", "may be damaged"]
 
@@ -83,8 +82,7 @@ def test_the_rotated_parts_are_read(tmp_path, has_oldest_part):
 
 
 @pytest.mark.parametrize("content", [None, "", '{"event":"sta'])
-def test_a_log_without_a_run_leaves_a_checkpoint_unchecked(tmp_path, caplog, content):
-    log = tmp_path / "run.jsonl"
+def test_a_log_without_a_run_leaves_a_checkpoint_unchecked(log, tmp_path, caplog, content):
     if content is not None:
         log.write_text(content)
     assert newest_clean_checkpoint(tmp_path / "missing", log) is None
@@ -120,8 +118,7 @@ def test_an_unfinished_file_is_no_checkpoint(tmp_path, pattern, expected):
         {"event": "start", "time": 1},
     ],
 )
-def test_a_malformed_entry_is_an_error(tmp_path, entry):
-    log = tmp_path / "run.jsonl"
+def test_a_malformed_entry_is_an_error(log, tmp_path, entry):
     log.write_text(INCIDENT.read_text() + json.dumps(entry) + "\n")
     with pytest.raises(byzccl.InvalidArgument, match="cannot be read: byzccl has not written"):
         newest_clean_checkpoint(tmp_path, log)

@@ -21,14 +21,11 @@ from byzccl import DamagedModelError
 from byzccl._monitor.verifier.checks import Checks
 from byzccl.attack import DefectiveKernels
 from ranks import listen, on_ranks
+from verified import clean_step
 
 pytestmark = pytest.mark.fresh_ranks
 
 POLICY = {"on_fault": "raise_if_damaged"}
-
-
-def clean(owner):
-    return owner.metrics()["byzccl/last_clean_step"]
 
 
 def steps_until(error, match, job, most):
@@ -52,7 +49,7 @@ def test_a_jump_stops_all_ranks_soon_after_the_gradients_have_died(rank, entry, 
         damage(job.net[0].weight, is_nan=False)
     job.scale = 0
     steps = steps_until(DamagedModelError, r"parameter-jumped.*rank 1 .* 0\.weight", job, 11)
-    assert clean(owner) <= 0
+    assert clean_step(owner) <= 0
     return steps
 
 
@@ -64,7 +61,7 @@ def test_a_replica_that_can_be_repaired_stops_nothing(rank):
     if rank == 1:  # The next check finds it in the state alone.
         damage(job.state()[job.net[0].weight]["exp_avg"], is_nan=True)
     job.train(28)
-    assert clean(robust) == 32 and "stop the job" not in str(said).lower()
+    assert clean_step(robust) == 32 and "stop the job" not in str(said).lower()
     assert ("[non-finite-model]" in str(said)) == (rank == 0)
     return job.checkpoint()
 
@@ -83,7 +80,7 @@ def test_checks_from_before_a_late_repair_stop_nothing(rank):
         if rank == 1:
             damage(job.net[0].weight, is_nan=True)
         job.train(40)
-    assert clean(robust) > 35
+    assert clean_step(robust) > 35
     return job.checkpoint()
 
 
@@ -99,7 +96,7 @@ def test_the_program_may_repair_a_replica_until_the_check_after_the_warning(rank
         return steps_until(DamagedModelError, "replica-mismatch", job, 8)
     assert robust.check_replicas(job.optimizer)
     job.train(8)
-    assert clean(robust) > 8
+    assert clean_step(robust) > 8
     return job.checkpoint()
 
 
@@ -113,7 +110,7 @@ def test_split_replicas_stop_the_job_until_it_loads_a_checkpoint(rank):
     for owner, state in saved:
         owner.load_state_dict(state)
     job.train(9)
-    assert clean(robust) == 8
+    assert clean_step(robust) == 8
 
 
 @pytest.mark.parametrize("is_after_reduction", [False, True])
@@ -134,7 +131,7 @@ def test_fifty_lost_updates_stop_the_job_and_no_later_step_is_clean(rank, is_aft
     robust.watch.release(-1)
     is_broken, job.scale = False, 1
     job.train(22)
-    assert clean(robust) == 50
+    assert clean_step(robust) == 50
 
 
 @on_ranks(1, limit=120)
@@ -146,7 +143,7 @@ def test_lost_updates_between_two_checks_are_not_forgotten_until_a_load():
     steps_until(DamagedModelError, "updates-lost", job, 20)
     robust.load_state_dict(state)
     job.train(73)
-    assert clean(robust) == 70
+    assert clean_step(robust) == 70
 
 
 @on_ranks(3, limit=120)
@@ -185,7 +182,7 @@ def test_steps_without_a_loss_are_healthy(kind):
     robust, _ = job.monitored("robustify", 40, **POLICY)
     for job.scale, steps in (1, 3), (0, 70), (1, 10):
         job.train(steps)
-    assert clean(robust) == 80 and robust.metrics()["byzccl/checks"] == 3
+    assert clean_step(robust) == 80 and robust.metrics()["byzccl/checks"] == 3
     assert robust.metrics()["byzccl/alarms"] == 0, said
 
 
@@ -219,11 +216,11 @@ def test_a_faulty_device_stops_only_a_sharded_job_and_stays_distrusted(rank, kin
     robust, _ = (job := kind()).monitored("robustify", 4, **options)
     with stops("distrusted-device"):
         job.train(11)
-    assert clean(robust) == (-1 if kind is Fsdp else 8)
+    assert clean_step(robust) == (-1 if kind is Fsdp else 8)
     assert kind is Fsdp or robust.report().weights[1] == 0
     robust.watch.release(1)
     job.train(8)
-    assert clean(robust) > (0 if kind is Fsdp else 8) and robust.report().weights[1] > 0
+    assert clean_step(robust) > (0 if kind is Fsdp else 8) and robust.report().weights[1] > 0
 
 
 def test_an_observer_distrusts_a_listed_host_until_it_is_released(tmp_path):
@@ -234,7 +231,7 @@ def test_an_observer_distrusts_a_listed_host_until_it_is_released(tmp_path):
             for _ in range(6):
                 net(torch.ones(4)).sum().backward()
                 optimizer.step()
-            assert clean(verifier) == expected
+            assert clean_step(verifier) == expected
             verifier.release(0)
         with pytest.raises(byzccl.InvalidArgument, match="rank 1"):
             verifier.release(1)

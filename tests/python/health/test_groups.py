@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: MIT
 """Verdicts and clean steps belong to the whole job, and idle ranks block nothing."""
 
-import json
 import logging
 
 import pytest
@@ -14,13 +13,13 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from ranks import listen, on_ranks
-from views import follow
+from views import entries_of, follow
 
 
 @on_ranks(RANKS, limit=240)
 def test_all_stages_stop_before_the_same_step_and_go_on_after_a_release(rank, tmp_path):
     def faults_in(name):
-        view = follow(map(json.loads, (tmp_path / name).read_text().splitlines()))
+        view = follow(entries_of(tmp_path / name))
         return [(each.run, each.rank, each.last_clean_step) for each in view.faults]
 
     job = Pipeline()

@@ -177,12 +177,11 @@ def test_no_later_check_vouches_for_the_steps_before_an_optimizer_was_loaded(tmp
     assert statuses(tmp_path) == {"2": "clean", "7": "unchecked", "12": "clean"}
 
 
-def test_the_deletable_checkpoints_spare_what_a_restart_may_need(tmp_path, job):
+def test_the_deletable_checkpoints_spare_what_a_restart_may_need(log, tmp_path, job):
     def deletable(keep):
         found = byzccl.deletable_checkpoints(tmp_path, log, pattern="*.pt", keep=keep)
         return [int(each.stem) for each in found]
 
-    log = tmp_path / "run.jsonl"
     save(tmp_path / "18.pt")
     assert (deletable(0), deletable(1), deletable(2)) == ([18, 15], [15], [])
     check(job, 20)

@@ -23,6 +23,7 @@ import byzccl
 import ranks
 from byzccl import newest_clean_checkpoint
 from pages import ROOT
+from views import entries_of, top
 
 STEPS, FIRST_BAD_STEP = 40, 13
 GUIDE = ROOT / "docs/guide/operations.md"
@@ -124,7 +125,7 @@ def test_a_job_names_rank_0_stops_and_recovers_without_it(flags, tmp_path, cli):
     policy = flags or "--on-fault=raise"  # By default, only a faulty shard owner stops the job.
     assert submit(tmp_path, ["worn", "a", "b", "c"], policy) == byzccl.FaultyDeviceError.exit_code
     assert arguments_of_sbatch(tmp_path) == ["--exclude=worn", "job.sh"]
-    (fault,) = json.loads(cli("top", run / "run.jsonl", "--json")[1])["faults"]
+    (fault,) = top(cli, run / "run.jsonl")["faults"]
     assert (fault["rank"], fault["last_clean_step"], fault["owns_shard"]) == (0, 10, bool(flags))
     assert loss_of(run / "checkpoint-10") == loss_of(healthy / "checkpoint-10")
     assert loss_of(run / "checkpoint-15") != loss_of(healthy / "checkpoint-15")
@@ -140,7 +141,7 @@ def test_a_job_names_rank_0_stops_and_recovers_without_it(flags, tmp_path, cli):
     assert before["lines"][1:] == ["It is no longer in the job.", "The job resumed at step 10."]
     # The faulty optimizer has also changed its replica, which a shard does not have. The check
     # before the next save has repaired that, so the fault explains all alarms of that run.
-    entries = map(json.loads, (run / "run.jsonl").read_text().splitlines())
+    entries = entries_of(run / "run.jsonl")
     repairs = [(x["step"], x["rank"]) for x in entries if x["event"] == "damaged" and x["heals"]]
     assert rest == [] and repairs[:1] == ([] if flags else [(15, 0)])
 
@@ -161,7 +162,7 @@ def test_an_unattended_job_survives_an_all_gather_and_restarts_after_a_flipped_b
     def trained(node):
         folder = tmp_path / node
         assert submit(folder, ["a", node, "b"], "--fsdp", WITH_TRANSIENT_FAULTS, restarts=True) == 0
-        log = [json.loads(line) for line in (folder / "run/run.jsonl").read_text().splitlines()]
+        log = entries_of(folder / "run/run.jsonl")
         assert next(x["step"] for x in log if x.get("code") == "non-finite-update") == 4
         state = state_of(last := folder / f"run/checkpoint-{STEPS}")
         assert loss_of(last) < loss_of(folder / "run/checkpoint-10") / 2

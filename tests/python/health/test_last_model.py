@@ -19,15 +19,12 @@ from byzccl import _C, DamagedModelError, newest_clean_checkpoint
 from byzccl._base.arguments import to_local
 from byzccl._monitor.verifier import meetings
 from ranks import listen, on_ranks
+from verified import clean_step
 
 pytestmark = pytest.mark.fresh_ranks
 
 POLICY = {"on_fault": "raise_if_damaged"}
 ENTRIES = "robustify", "verify"
-
-
-def clean(owner):
-    return owner.metrics()["byzccl/last_clean_step"]
 
 
 def spoil(job, value):
@@ -45,7 +42,7 @@ def test_check_model_changes_nothing_in_a_healthy_job(kind, entry):
         for _ in range(12):
             job.train()
             assert not is_checked or owner.check_model()
-            steps.append(clean(owner))
+            steps.append(clean_step(owner))
         close()
         outcomes.append((steps[-1], owner.metrics(), job.checkpoint()))
     assert outcomes[0] == outcomes[1] and said == []
@@ -83,7 +80,7 @@ def test_a_job_that_only_warns_goes_on_and_an_older_check_does_not_clear_it(rank
     assert owner.check_model() is False
     job.train(2)
     close()
-    assert str(said).count("[non-finite-model]") == (rank == 0) and clean(owner) <= 4
+    assert str(said).count("[non-finite-model]") == (rank == 0) and clean_step(owner) <= 4
 
 
 @pytest.mark.parametrize(("kind", "value"), [(Ddp, nan), (Ddp, 0.5), (Hsdp, 0.5)])
@@ -97,7 +94,7 @@ def test_check_model_repairs_a_replica(rank, kind, value):
     assert robust.check_model() and job.checkpoint() == sound
     job.train(4)
     close()
-    assert clean(robust) == 8
+    assert clean_step(robust) == 8
 
 
 @on_ranks(3, limit=120)
@@ -258,10 +255,9 @@ model = train()
     ],
 )
 def test_a_program_that_just_ends_shows_its_damage(
-    entry, place, value, on_fault, status, tmp_path, cli
+    entry, place, value, on_fault, status, log, tmp_path, cli
 ):
     (script := tmp_path / "train.py").write_text(PROGRAM)
-    log = tmp_path / "run.jsonl"
     launcher = ["-m", "byzccl", "run", "--on-fault", on_fault, "--run-log", log]
     command = [*(launcher if entry == "run" else []), script, entry, place, value, on_fault, log]
     ended = subprocess.run([sys.executable, *command], capture_output=True, text=True, timeout=240)

@@ -29,6 +29,7 @@ from byzccl._monitor.findings import (
 from byzccl._monitor.monitor import Source, Step
 from byzccl._monitor.replicas.replica_comparison import ReplicaComparison
 from ranks import listen, run
+from views import top
 
 DEVICE, TRANSIENT = (
     Diagnosis("device", "mm was wrong twice"),
@@ -119,7 +120,7 @@ def test_the_advice_says_how_far_back_a_rare_fault_may_reach(period, reach, tmp_
             health.failed(10_100 + k, {2: DEVICE if k else TRANSIENT})
     health.close()
     # 0.9^29 < 5 % < 0.9^28, so that is 28 checks of 50 optimizer steps.
-    for said in caplog.messages[-1], str(json.loads(cli("top", log, "--json")[1])["answer"]):
+    for said in caplog.messages[-1], str(top(cli, log)["answer"]):
         found = re.search(r"may reach back to optimizer step (\d+)", said)
         assert "optimizer step 5000 or earlier" in said and (found and int(found[1])) == reach
 
@@ -257,7 +258,7 @@ def test_a_rotated_log_keeps_its_verdict(rotation, tmp_path, cli):
     health.close()
     live = files.view()
     assert (live.run, live.step, len(live.history)) == (1, 20, 2)
-    shown = json.loads(cli("top", log, "--json")[1])
+    shown = top(cli, log)
     assert shown["ranks"][2]["state"] == "faulty since step 10" and len(shown["said"]) == 1
     titles = [each["title"] for each in shown["answer"]]
     assert titles[1:] == ["Checks are missing", *["The log has a gap"] * (rotation == "delete")]

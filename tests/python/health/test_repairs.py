@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: MIT
 """What a repair covers besides the parameters, and what follows if it does not hold."""
 
-import json
-
 import pytest
 import torch
 import torch.distributed as dist
@@ -17,7 +15,7 @@ import byzccl
 from byzccl._base.arguments import to_local
 from byzccl._cli.views.answer import answer
 from ranks import listen, on_ranks
-from views import follow
+from views import entries_of, follow
 
 
 class Job:
@@ -65,10 +63,6 @@ class Job:
 def are_equal(values, parts=1):
     dist.all_gather_object(every := [None] * dist.get_world_size(), values)
     return all(each == values for each in every[dist.get_rank() % parts :: parts])
-
-
-def entries_of(log):
-    return [json.loads(line) for line in log.read_text().splitlines()]
 
 
 def repairs_in(log):

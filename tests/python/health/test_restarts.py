@@ -17,6 +17,7 @@ from byzccl._base.verdict import Diagnosis
 from byzccl._monitor.advice import Moment
 from byzccl._monitor.findings import Failed, Notice
 from byzccl._monitor.verifier.checks import Checks
+from views import entries_of, top
 
 START = 1_800_000_000  # 2027-01-15 08:00:00 UTC
 
@@ -49,7 +50,7 @@ class Job:
             health.checks.note_judged(end, has_passed=False)
         health.close()
         self._note_time()
-        entries = zip(map(json.loads, self.log.read_text().splitlines()), self.times, strict=True)
+        entries = zip(entries_of(self.log), self.times, strict=True)
         lines = (json.dumps(entry | {"time": at}, separators=(",", ":")) for entry, at in entries)
         self.log.write_text("".join(f"{line}\n" for line in lines))
         return health
@@ -91,7 +92,7 @@ def test_a_wrong_collective_warns_twice_and_blames_no_host(job, caplog, cli):
     assert not called and not hosts.exists() and len(caplog.messages) == 2
     (verdict,) = health.record.verdicts()
     assert (verdict.outcome, verdict.host, verdict.differing_ranks) == ("collective", "", (1,))
-    shown = json.loads(cli("top", job.log, "--json")[1])
+    shown = top(cli, job.log)
     assert shown["faults"] == [] and not any(rank["state"] for rank in shown["ranks"])
     names = "wrong_collectives", "faulty_devices", "last_clean_step"
     assert [shown["metrics"][f"byzccl/{name}"] for name in names] == [3, 0, 10]
@@ -179,7 +180,7 @@ def test_replicas_that_split_are_not_shown_as_well(job, cli):
     health.take("replicas", [Failed(10, split)])
     health.passed(10)
     health.close()
-    (notice,) = json.loads(cli("top", job.log, "--json")[1])["answer"]
+    (notice,) = top(cli, job.log)["answer"]
     assert notice["bad"] and "saved before 2027-01-15 08:00:00" in notice["lines"][0]
 
 
@@ -206,7 +207,7 @@ def test_bad_arguments_are_refused(job):
 
 def test_the_facts_of_a_log_do_not_depend_on_its_wording(job, cli):
     job.run(0, 21, {20: "device"})
-    logged = map(json.loads, job.log.read_text().splitlines())
+    logged = entries_of(job.log)
     *entries, verdict, _ = (
         each for each in logged if each["event"] not in ("warning", "judged", "end")
     )
@@ -219,7 +220,7 @@ def test_the_facts_of_a_log_do_not_depend_on_its_wording(job, cli):
     assert fields.keys() <= verdict.keys()
     for entry in old, verdict | fields:
         job.log.write_text("".join(json.dumps(each) + "\n" for each in [*entries, entry]))
-        (fault,) = json.loads(cli("top", job.log, "--json")[1])["faults"]
+        (fault,) = top(cli, job.log)["faults"]
         assert fault["is_left_out"] and fault["owns_shard"] and "about 4" in fault["unit"]
 
 

@@ -3,7 +3,6 @@
 
 import copy
 import io
-import json
 import sys
 import time
 from unittest.mock import patch
@@ -22,6 +21,7 @@ import byzccl
 from byzccl._base.arguments import to_local
 from byzccl._monitor.sources.finite_values import FiniteValues
 from ranks import await_events, listen, mark, on_ranks
+from views import entries_of
 
 N = 3
 
@@ -87,8 +87,7 @@ SAVES = {
 @pytest.mark.quick("module")
 @pytest.mark.parametrize("save", SAVES)
 @on_ranks(N)
-def test_a_save_on_rank_0_alone_raises_once_and_waits_for_nobody(rank, save, tmp_path):
-    log = tmp_path / "run.jsonl"
+def test_a_save_on_rank_0_alone_raises_once_and_waits_for_nobody(rank, save, log):
     job = Job(log=log).train(4)
     if rank == 0:
         SAVES[save](job)
@@ -97,7 +96,7 @@ def test_a_save_on_rank_0_alone_raises_once_and_waits_for_nobody(rank, save, tmp
             SAVES[save](job)
         SAVES[save](job)
         assert job.net.state_dict()["2.weight"].isnan().any()
-        entries = [json.loads(line) for line in log.read_text().splitlines()]
+        entries = entries_of(log)
         found = [(x["step"], x["failed"]) for x in entries if x.get("code") == "non-finite-model"]
         assert found == [(4, True)]
         mark("saved")

@@ -5,7 +5,6 @@ The exceptions are a fault that byzccl has contained, and one that the advice li
 A healthy job ends with the weights of a twin in plain PyTorch, whatever its habits are.
 """
 
-import json
 import os
 import random
 import time
@@ -27,6 +26,7 @@ from byzccl import newest_clean_checkpoint
 from byzccl._base.arguments import to_local
 from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from ranks import listen, run
+from views import top
 
 pytestmark = pytest.mark.fresh_ranks  # A fault replaces torch's collectives.
 
@@ -118,7 +118,7 @@ def test_a_recommended_checkpoint_is_the_twins(kind, entry, fault, first, bad, t
 
     (advised,) = {int(each.metrics["byzccl/last_clean_optimizer_step"]) for each in outcomes}
     chosen = newest_clean_checkpoint(tmp_path, log)
-    answer = json.loads(cli("top", log, "--json")[1])["answer"]
+    answer = top(cli, log)["answer"]
     # A wrong sum in the step after a check is known before that check's results.
     assert not is_sound(STEPS) and advised >= max(0, first - EVERY - (fault == "link"))
     wrong, discarded = (
@@ -134,7 +134,7 @@ def test_a_recommended_checkpoint_is_the_twins(kind, entry, fault, first, bad, t
         assert any("[sum-discarded]" in str(each.warnings) for each in outcomes)
     elif outcomes[bad].metrics.get("byzccl/left_out") and advised > first:
         # The steps without the device's gradient count, although they are not the twin's.
-        (verdict, *_) = json.loads(cli("top", log, "--json")[1])["faults"]
+        (verdict, *_) = top(cli, log)["faults"]
         assert is_sound(verdict["last_clean_optimizer_step"]) and answer[0]["bad"]
         assert verdict["step"] < outcomes[0].metrics["byzccl/last_clean_step"]
         assert is_sound(int(chosen.stem) if chosen else 0) or int(chosen.stem) > advised - EVERY

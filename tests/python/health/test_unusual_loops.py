@@ -17,10 +17,7 @@ import byzccl
 from byzccl.attack import DefectiveCollectives, DefectiveKernels
 from byzccl.integrations.local_sgd import RobustModelAverager
 from ranks import listen, on_ranks
-
-
-def clean_step(owner):
-    return owner.metrics()["byzccl/last_clean_step"]
+from verified import clean_step
 
 
 def cached_loss(model, step, parts, first_pass=True):

@@ -2,7 +2,6 @@
 """The clean checkpoint of a real job, and the end of a job."""
 
 import itertools
-import json
 import os
 import select
 import time
@@ -16,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from byzccl import newest_clean_checkpoint
 from ranks import listen, on_ranks, run
+from views import entries_of
 
 each_form = pytest.mark.parametrize("form", ["robustify", "verify"])
 
@@ -106,7 +106,7 @@ def test_a_new_watch_continues_the_log_of_robustify(rank, tmp_path):
     train(ddp, 2)
     close()
     dist.barrier()
-    start, *entries = map(json.loads, log.read_text().splitlines())
+    start, *entries = entries_of(log)
     assert start["k"] == 2 and [each["event"] for each in entries].count("step") == 2
 
 

@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: MIT
 """A robustified model checks each of its reductions, discards a harmful one, and reports it."""
 
-import json
-
 import pytest
 import torch
 
@@ -11,7 +9,7 @@ from bad_link import BAD, FAULTS, N, check_that_only_the_damaged_step_is_lost, n
 from byzccl._cli.views.answer import answer
 from ranks import listen, on_ranks
 from shards import unreduced
-from views import follow
+from views import entries_of, follow
 
 ALL_KINDS = ("nan", "bit", "nan_in_result", "bit_in_result")
 WAYS = {
@@ -67,7 +65,7 @@ def test_later_steps_are_clean_only_if_the_sum_was_discarded(rank, kind, code, t
         resumed.robust.load_state_dict(state)
         assert resumed.sums() == sums == (1, kind == "bit")
     if rank == 0:
-        (notice,) = answer(follow(map(json.loads, log.read_text().splitlines())))
+        (notice,) = answer(follow(entries_of(log)))
         assert notice.bad and notice.title.startswith(title)
 
 

@@ -4,7 +4,6 @@
 import base64
 import io
 import json
-import os
 import re
 import subprocess
 import sys
@@ -22,7 +21,6 @@ from byzccl.lab.demo.options import TOUR
 from byzccl.lab.demo.runs import DemoSettings, fit
 from ranks import on_ranks
 
-PACKAGE = Path(byzccl.__file__).parent.parent
 RULES = ["mean", "krum", "median(f=1)"]
 ATTACKS = ["none", "stale(age=2)", "label_flip", "tamper(scale=5)"]
 WORKERS, BYZANTINE, STEPS = 5, 1, 4
@@ -59,7 +57,6 @@ def test_the_demo_in_a_new_interpreter_prints_json_alone(tmp_path):
     flags = [*FLAGS, "--rules", "mean", "krum", "--attack", "nan", "--out", tmp_path]
     done = subprocess.run(
         [sys.executable, "-m", "byzccl", "demo", *flags],
-        env=os.environ | {"PYTHONPATH": str(PACKAGE)},
         capture_output=True,
         text=True,
         timeout=300,

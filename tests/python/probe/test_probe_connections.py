@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 import byzccl
 from byzccl._collectives import store_meeting
 from byzccl._monitor.probe import peers
-from ranks import die, hosted_store, on_ranks, same_on_all
+from ranks import die, on_ranks, same_on_all
 
 
 @on_ranks(6, limit=150, tcp=True)
@@ -41,12 +41,7 @@ def test_messages_reach_all_ranks_over_the_pairs_of_the_communicator(rank, monke
 
 
 @pytest.mark.nightly
-def test_a_frozen_store_ends_the_probes_and_not_the_training():
-    def host(port):
-        store = dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
-        store.set("pid", str(os.getpid()))
-        return store
-
+def test_a_frozen_store_ends_the_probes_and_not_the_training(port):
     def body(rank):
         peers._STORE_LIMIT_MS = 200
         store = dist.TCPStore("127.0.0.1", port)
@@ -61,8 +56,7 @@ def test_a_frozen_store_ends_the_probes_and_not_the_training():
         dist.barrier()
         return said, robust.state_dict()["steps"]
 
-    with hosted_store(host) as port:
-        (warning,), steps = same_on_all(3, body, init=False, limit=150)
+    (warning,), steps = same_on_all(3, body, init=False, limit=150)
     assert "no more probes run, because the store has failed" in warning and steps == 5
 
 

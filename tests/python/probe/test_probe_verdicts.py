@@ -2,7 +2,6 @@
 """What a probe says about faulty devices and about healthy ones, and what follows from it."""
 
 import itertools
-import json
 import logging
 import math
 import pickle
@@ -19,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
 from ranks import on_ranks
+from views import entries_of
 
 
 def started(net=None, **options):
@@ -98,7 +98,7 @@ def test_a_confirmed_device_is_logged_ignored_and_excluded(enforce, tmp_path):
     assert hosts.exists() == enforce
     if enforce:
         assert counted == (0, 1, 3) and hosts.read_text() == f"{socket.gethostname()}\n"
-    entries = [json.loads(line) for line in log.read_text().splitlines()]
+    entries = entries_of(log)
     assert [e["said"] for e in entries if e["event"] == "verdict"] == [
         x.partition(": ")[2] for x in (first, second)
     ]

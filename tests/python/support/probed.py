@@ -21,8 +21,8 @@ _recent = collections.deque(maxlen=8)
 """Like the variables of a loop, it keeps the batch that a job's first probe() repeats."""
 
 
-def on_all(body, n=N):
-    return same_on_all(n, body, limit=150)
+def on_all(body, n=N, **options):
+    return same_on_all(n, body, limit=150, **options)
 
 
 def mlp(seed=0):

@@ -60,7 +60,9 @@ def free_port() -> int:
 
 
 def _host_store(port: int) -> dist.Store:
-    return dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+    store = dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+    store.set("pid", str(os.getpid()))  # With it, a test can pause the store.
+    return store
 
 
 @contextlib.contextmanager

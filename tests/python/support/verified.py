@@ -60,5 +60,9 @@ def verify_once(work, max_bytes=_C.MAX_VERIFIED_BYTES, save=""):
     return byzccl.Verified(**core.operators())
 
 
+def clean_step(owner):
+    return owner.metrics()["byzccl/last_clean_step"]
+
+
 def outcomes(owner):
     return {verdict.rank: verdict.outcome for verdict in owner.verdicts()}

@@ -8,8 +8,15 @@ from pathlib import Path
 from byzccl._cli.views.files import RunFiles
 
 
-def entries_of(log):
-    return [json.loads(line) for line in Path(log).read_text().splitlines()]
+def entries_of(log, event=None):
+    """Returns all entries, or those of one event."""
+    entries = map(json.loads, Path(log).read_text().splitlines())
+    return [entry for entry in entries if event in (None, entry["event"])]
+
+
+def top(cli, log, *flags):
+    """Returns what `byzccl top --json` prints."""
+    return json.loads(cli("top", log, "--json", *flags)[1])
 
 
 def follow(entries):

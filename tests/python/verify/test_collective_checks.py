@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: MIT
 """The verifier's check of collectives, over Gloo."""
 
-import json
 import logging
 from concurrent.futures import ThreadPoolExecutor
 
@@ -24,6 +23,7 @@ from byzccl.attack import DefectiveCollectives
 from collective_calls import check
 from ranks import listen, on_ranks, run
 from verified import BAD, state_of
+from views import entries_of
 
 pytestmark = pytest.mark.fresh_ranks  # The tests replace torch's collectives.
 
@@ -273,7 +273,7 @@ def test_a_sum_below_its_limit_for_rounding_is_listed_without_a_warning():
 
 
 @pytest.mark.slow
-def test_a_sum_beyond_only_the_statistical_limit_warns_and_stops_nothing(tmp_path):
+def test_a_sum_beyond_only_the_statistical_limit_warns_and_stops_nothing(log):
     def body(rank):
         torch.manual_seed(rank)
         said, weight = listen(), nn.Parameter(torch.ones(4))
@@ -287,8 +287,7 @@ def test_a_sum_beyond_only_the_statistical_limit_warns_and_stops_nothing(tmp_pat
         assert not verifier.verdicts() and verifier.metrics()["byzccl/last_clean_step"] == 3
         return said
 
-    log = tmp_path / "run.jsonl"
     (said,), *_ = run(12, body, limit=LIMIT)
     assert said.startswith("[wrong-collective] step 6") and "probably wrong" in said
-    entries = map(json.loads, log.read_text().splitlines())
+    entries = entries_of(log)
     assert [x["event"] for x in entries if x.get("code") == "wrong-collective"] == ["warning"]

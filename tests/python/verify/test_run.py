@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: MIT
 """`byzccl run` changes nothing about a script, and verifies the ranks that it starts."""
 
-import json
 import os
 import subprocess
 import sys
@@ -9,6 +8,7 @@ import sys
 import pytest
 
 import byzccl
+from views import entries_of, top
 
 
 @pytest.fixture
@@ -30,8 +30,7 @@ def python(tmp_path):
 
 
 def checks_in(folder):
-    entries = map(json.loads, (folder / "run.jsonl").read_text().splitlines())
-    return [(each["step"], each["passed"]) for each in entries if each["event"] == "check"]
+    return [(each["step"], each["passed"]) for each in entries_of(folder / "run.jsonl", "check")]
 
 
 SELF_PORTRAIT = """
@@ -199,7 +198,7 @@ child.join()
 )
 def test_a_job_that_ends_before_its_first_step_is_logged(last, state, code, python, tmp_path, cli):
     python(f"import torch; x = torch.ones(1, requires_grad=True); {last}", RUN)
-    found = json.loads(cli("top", tmp_path / "run.jsonl", "--json")[1])
+    found = top(cli, tmp_path / "run.jsonl")
     assert (found["state"], [each["code"] for each in found["alarms"]]) == (state, [code])
 
 

@@ -4,7 +4,6 @@
 tests/python/gpu/test_graphs_gpu.py replays graphs.
 """
 
-import json
 import queue
 import threading
 from unittest.mock import patch
@@ -16,6 +15,7 @@ import replicas
 import shards
 from byzccl._collectives import capture
 from ranks import on_ranks, run
+from views import entries_of
 
 RULE = "guarded_mean(f=1)"
 both = pytest.mark.parametrize("kind", [replicas, shards], ids=["DDP", "FSDP"])
@@ -36,9 +36,7 @@ def step(kind, model, factor=1.0):
 
 
 @both
-def test_a_thread_names_the_suspect_and_logs_each_step_once(kind, tmp_path):
-    log = tmp_path / "run.jsonl"
-
+def test_a_thread_names_the_suspect_and_logs_each_step_once(kind, log):
     def body(rank):
         model, robust = robustified(kind)
         named = queue.SimpleQueue()
@@ -62,14 +60,11 @@ def test_a_thread_names_the_suspect_and_logs_each_step_once(kind, tmp_path):
         assert not thread.is_alive()
 
     run(3, body)
-    lines = [json.loads(line) for line in log.read_text().splitlines()]
-    assert [line["step"] for line in lines if line["event"] == "step"] == [0, 1, 2, 3]
+    assert [line["step"] for line in entries_of(log, "step")] == [0, 1, 2, 3]
 
 
 @both
-def test_a_callback_neither_repeats_nor_loses_the_other_steps_of_a_batch(kind, tmp_path):
-    log = tmp_path / "run.jsonl"
-
+def test_a_callback_neither_repeats_nor_loses_the_other_steps_of_a_batch(kind, log):
     def body(rank):
         model, robust = robustified(kind)
         seen = []
@@ -89,8 +84,7 @@ def test_a_callback_neither_repeats_nor_loses_the_other_steps_of_a_batch(kind, t
         watch.close()
 
     run(3, body)
-    lines = [json.loads(line) for line in log.read_text().splitlines()]
-    assert [line["step"] for line in lines if line["event"] == "step"] == [0, 1, 2, 3]
+    assert [line["step"] for line in entries_of(log, "step")] == [0, 1, 2, 3]
 
 
 @both

@@ -17,11 +17,6 @@ from ranks import listen, on_ranks, run
 TEXT = torch.randint(32, 123, (4096, 2), generator=torch.Generator().manual_seed(0))
 
 
-def own_gradients(model):
-    grads = [p.grad for p in model.parameters()]
-    return torch.cat([(g.to_local() if hasattr(g, "to_local") else g).flatten() for g in grads])
-
-
 @on_ranks(4)
 def test_a_bad_rank_in_16_accumulated_passes_leaves_the_others_gradient_whole(rank):
     found = []
@@ -32,7 +27,7 @@ def test_a_bad_rank_in_16_accumulated_passes_leaves_the_others_gradient_whole(ra
             model.module.head.weight.register_hook(lambda gradient: gradient + 1000)
         for step in range(16):
             healthy.backward(model, "none", TEXT[:64], step)
-        found.append(own_gradients(model))
+        found.append(shards.gradients(model))
     clean, guarded = found
     assert (guarded - clean).norm() < 0.25 * clean.norm()
     assert guarded @ clean > 0.97 * clean @ clean
@@ -220,4 +215,4 @@ def test_too_few_participants_get_their_mean_against_faults(rank):
     robust = byzccl.robustify(model, against="faults", participating=rank == 2)
     shards.once(model, rank, 0)
     shards.once(alone, 2, 0)
-    assert torch.equal(own_gradients(model), own_gradients(alone)) and robust.unguarded == 1
+    assert torch.equal(shards.gradients(model), shards.gradients(alone)) and robust.unguarded == 1

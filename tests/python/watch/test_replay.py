@@ -6,7 +6,6 @@
 import collections
 import contextlib
 import functools
-import json
 import math
 import random
 import socket
@@ -14,13 +13,14 @@ import socket
 import numpy as np
 import pytest
 import torch
+from probed import on_all
 from torch import nn
 from torch.distributed._composable.replicate import replicate
 from torch.nn.parallel import DistributedDataParallel
 
 import byzccl
-from ranks import on_ranks, same_on_all
-from views import follow
+from ranks import on_ranks
+from views import entries_of, follow
 
 N, BAD = 4, 2
 
@@ -76,10 +76,6 @@ class Job:
         return [(verdict.step, verdict.rank, verdict.outcome) for verdict in self.verdicts]
 
 
-def on_all(body, n=N, **options):
-    return same_on_all(n, body, limit=90, **options)
-
-
 def once(change):
     changes = [change]
     return lambda gradient: changes.pop()(gradient) if changes else gradient
@@ -110,7 +106,7 @@ def test_a_faulty_device_is_confirmed_logged_and_excluded(tmp_path):
     assert verdicts == ["", "", "device", ""]
     assert reason.endswith("differs from the other ranks', first in 3.bias (by 1e+02)")
     assert hosts.read_text() == f"other\n{socket.gethostname()}\n"
-    entries = [json.loads(line) for line in log.read_text().splitlines()]
+    entries = entries_of(log)
     logged = [(e["step"], e["rank"], e["outcome"]) for e in entries if e["event"] == "verdict"]
     assert logged == outcomes
     assert sum('verdict "device"' in line for line in follow(entries).said) == 2

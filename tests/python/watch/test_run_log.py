@@ -24,7 +24,7 @@ from byzccl._monitor.watch.rank_watch import Watch
 from byzccl._monitor.watch.suspicion import Limits
 from byzccl._rules.report import Healed
 from ranks import run
-from views import entries_of
+from views import entries_of, top
 
 N = 7
 MACHINES = [Machine(f"node-{rank}", f"GPU-{rank:08d}-0000") for rank in range(N)]
@@ -84,28 +84,26 @@ class OneStep:
         return [self] if first == 0 else []
 
 
-def test_a_result_that_was_healed_is_in_the_log(tmp_path):
-    path = tmp_path / "run.jsonl"
+def test_a_result_that_was_healed_is_in_the_log(log):
     source = OneStep()
-    watch = Watch(source, source, VOTERS, log=path)
+    watch = Watch(source, source, VOTERS, log=log)
     watch.look()
     watch.close()
-    (healed,) = [entry for entry in entries_of(path) if entry["event"] == "healed"]
+    (healed,) = entries_of(log, "healed")
     assert (healed["step"], healed["owner"], healed["ranks"]) == (0, 2, [1, 3])
 
 
-def test_top_shows_the_newest_run(tmp_path, cli, monkeypatch):
+def test_top_shows_the_newest_run(log, cli, monkeypatch):
     monkeypatch.setenv("COLUMNS", "120")
-    path = tmp_path / "run.jsonl"
-    write(path, 5, bad=1)
-    write(path, 12, bad=4)
-    code, out, _ = cli("top", path, "--once")
+    write(log, 5, bad=1)
+    write(log, 12, bad=4)
+    code, out, _ = cli("top", log, "--once")
     assert code == 0 and "krum(f=2), 7 ranks, step 11" in out
     first, row = [line for line in out.splitlines() if "suspect since step 5" in line]
     assert out.startswith(first) and first.startswith("Rank 4 (node-4 ")
     assert row.split()[:3] == ["4", "node-4", "GPU-00000004"]
     assert out.splitlines()[-1] == "step 5: rank 4 <is> bad"
-    code, out, _ = cli("top", path, "--json")
+    code, out, _ = cli("top", log, "--json")
     found = json.loads(out)
     assert found["step"] == 11 and found["ranks"][4]["not_finite"] == 1
     assert found["ranks"][4]["machine"] == {"host": "node-4", "gpu": "GPU-00000004-0000"}
@@ -126,34 +124,31 @@ def test_top_and_report_say_that_a_rule_is_not_enforced(tmp_path, cli):
     title = "clipped_mean(f=1) (not enforced), 7 voters"
     assert title in cli("top", path, "--once")[1]
     assert cli("report", path)[0] == 0 and title in (tmp_path / "run.html").read_text()
-    outlier = json.loads(cli("top", path, "--json")[1])["ranks"][4]
+    outlier = top(cli, path)["ranks"][4]
     assert (outlier["flagged"], outlier["excluded"]) == (1, 0)
 
 
-def test_a_log_without_the_newer_fields_opens(tmp_path, cli):
-    path = tmp_path / "run.jsonl"
-    write(path, 6, bad=4)
+def test_a_log_without_the_newer_fields_opens(log, cli):
+    write(log, 6, bad=4)
     newer = ("kind", "enforced", "flagged", "zeros", "run", "serial")
-    older = [{k: v for k, v in entry.items() if k not in newer} for entry in entries_of(path)]
-    path.write_text("".join(json.dumps(entry) + "\n" for entry in older))
-    assert "krum(f=2), 7 ranks, step 5" in cli("top", path, "--once")[1]
-    assert cli("report", path)[0] == 0
+    older = [{k: v for k, v in entry.items() if k not in newer} for entry in entries_of(log)]
+    log.write_text("".join(json.dumps(entry) + "\n" for entry in older))
+    assert "krum(f=2), 7 ranks, step 5" in cli("top", log, "--once")[1]
+    assert cli("report", log)[0] == 0
 
 
-def test_a_line_that_is_being_written_is_left_for_later(tmp_path):
-    path = tmp_path / "run.jsonl"
-    write(path, 2, bad=1)
-    whole = path.read_bytes()
-    path.write_bytes(b"cut off by a crash\n" + whole[:-9])
-    assert (files := RunFiles(path)).view().steps == 1
-    path.write_bytes(b"cut off by a crash\n" + whole)
+def test_a_line_that_is_being_written_is_left_for_later(log):
+    write(log, 2, bad=1)
+    whole = log.read_bytes()
+    log.write_bytes(b"cut off by a crash\n" + whole[:-9])
+    assert (files := RunFiles(log)).view().steps == 1
+    log.write_bytes(b"cut off by a crash\n" + whole)
     assert (files.view().steps, files.view().step, files.damage.count) == (2, 1, 1)
 
 
-def test_top_and_report_count_damaged_lines(tmp_path, cli):
-    path = tmp_path / "run.jsonl"
-    write(path, 5, bad=4, rule="median")  # Its report has no picture, which is slow to draw.
-    lines = path.read_bytes().splitlines()
+def test_top_and_report_count_damaged_lines(log, tmp_path, cli):
+    write(log, 5, bad=4, rule="median")  # Its report has no picture, which is slow to draw.
+    lines = log.read_bytes().splitlines()
     lines[-1] = lines[-1][:-9]  # This line is still being written.
     for place, line, count, said in (
         (0, lines[0] + b"\r", 0, "damaged"),
@@ -162,12 +157,12 @@ def test_top_and_report_count_damaged_lines(tmp_path, cli):
         (3, lines[3] + lines[3][5:], 3, "3 damaged lines were skipped; the first is line 3."),
     ):
         lines[place] = line
-        path.write_bytes(b"\n".join(lines))
-        texts = [cli("top", path, "--once")[1], cli("report", path)[1]]
+        log.write_bytes(b"\n".join(lines))
+        texts = [cli("top", log, "--once")[1], cli("report", log)[1]]
         for text in (*texts, (tmp_path / "run.html").read_text()):
-            assert (said in text.replace(str(path.parent), "")) == (count > 0)
+            assert (said in text.replace(str(log.parent), "")) == (count > 0)
         for command in ("top", "report"):
-            found = json.loads(cli(command, path, "--json")[1])
+            found = json.loads(cli(command, log, "--json")[1])
             assert found["skipped_lines"] == count
             assert found["first_skipped_line"] == [None, 5, 3, 3][count]
 
@@ -188,10 +183,9 @@ def test_damage_is_counted_once_while_a_log_grows(tmp_path):
     assert files.damage.first == 5
 
 
-def test_report_makes_a_page_that_needs_no_other_file(tmp_path, cli):
-    path = tmp_path / "run.jsonl"
-    write(path, 900, bad=4)  # more steps than the heat map has columns
-    code, out, _ = cli("report", path, "--json")
+def test_report_makes_a_page_that_needs_no_other_file(log, tmp_path, cli):
+    write(log, 900, bad=4)  # more steps than the heat map has columns
+    code, out, _ = cli("report", log, "--json")
     assert code == 0 and json.loads(out)["suspects"] == ["step 5: rank 4 <is> bad"]
     text = (tmp_path / "run.html").read_text()
     assert "rank 4 &lt;is&gt; bad" in text and "GPU-00000004-0000" in text
@@ -199,10 +193,9 @@ def test_report_makes_a_page_that_needs_no_other_file(tmp_path, cli):
     assert not re.search(r'(src|href)="(?!data:|#)', text)
 
 
-def test_a_run_without_distances_has_no_heat_map(tmp_path, cli):
-    path = tmp_path / "run.jsonl"
-    write(path, 12, bad=4, rule="median")
-    code, _, _ = cli("report", path, "--out", tmp_path / "page.html")
+def test_a_run_without_distances_has_no_heat_map(log, tmp_path, cli):
+    write(log, 12, bad=4, rule="median")
+    code, _, _ = cli("report", log, "--out", tmp_path / "page.html")
     text = (tmp_path / "page.html").read_text()
     assert code == 0 and "<img" not in text and "no outlier is named" in text
 
@@ -237,7 +230,7 @@ def test_a_run_that_follows_a_cut_line_is_read_whole(tmp_path, cli, glued):
         path.write_bytes(path.read_bytes() + second.read_bytes())
     else:
         assert json.loads(path.read_text().splitlines()[-4])["event"] == "start"
-    found = json.loads(cli("top", path, "--json")[1])
+    found = top(cli, path)
     assert (found["rule"], found["step"]) == ("median", 2)
     assert json.loads(cli("report", path, "--json")[1])["steps"] == 3
 
@@ -251,11 +244,10 @@ SAVED = {
 
 
 @pytest.mark.parametrize("form", SAVED)
-def test_a_log_that_was_saved_in_another_form_reads_the_same(tmp_path, cli, monkeypatch, form):
-    path = tmp_path / "run.jsonl"
-    write(path, 7, bad=4)
-    clean = cli("top", path, "--json")
-    path.write_bytes(SAVED[form](path.read_text()))
+def test_a_log_that_was_saved_in_another_form_reads_the_same(log, tmp_path, cli, monkeypatch, form):
+    write(log, 7, bad=4)
+    clean = cli("top", log, "--json")
+    log.write_bytes(SAVED[form](log.read_text()))
     monkeypatch.setenv("HOME", str(tmp_path))
     assert cli("top", "~/run.jsonl", "--json") == clean
 
@@ -272,11 +264,10 @@ def test_a_log_that_is_not_utf8_is_refused_and_not_extended(tmp_path, cli):
     assert code == 2 and "UTF-8" in said
 
 
-def test_a_log_may_come_through_a_pipe(tmp_path, cli):
-    path = tmp_path / "run.jsonl"
-    write(path, 3, bad=4)
+def test_a_log_may_come_through_a_pipe(log, cli):
+    write(log, 3, bad=4)
     reader, writer = os.pipe()
-    os.write(writer, path.read_bytes()[:-9])
+    os.write(writer, log.read_bytes()[:-9])
     os.close(writer)
     _, out, _ = cli("top", f"/dev/fd/{reader}", "--json")
     os.close(reader)
@@ -297,21 +288,19 @@ def test_a_log_may_come_through_a_pipe(tmp_path, cli):
         (lambda text: "x" * (17 << 20), "a line exceeds 16 MiB"),
     ],
 )
-def test_a_damaged_log_is_refused_with_the_cause(tmp_path, cli, change, message):
-    path = tmp_path / "run.jsonl"
-    write(path, 3, bad=4)
-    path.write_text(change(path.read_text()))
-    code, _, said = cli("report", path)
+def test_a_damaged_log_is_refused_with_the_cause(log, cli, change, message):
+    write(log, 3, bad=4)
+    log.write_text(change(log.read_text()))
+    code, _, said = cli("report", log)
     assert code == 2 and message in said
 
 
-def test_top_refuses_a_file_of_other_lines(tmp_path, cli):
-    path = tmp_path / "run.jsonl"
-    path.write_text(json.dumps({"event": "start"}, indent=2))
-    code, _, said = cli("top", path, "--once")
+def test_top_refuses_a_file_of_other_lines(log, cli):
+    log.write_text(json.dumps({"event": "start"}, indent=2))
+    code, _, said = cli("top", log, "--once")
     assert code == 2 and "one JSON object in each line" in said
-    path.write_text('{"event":"st')
-    assert cli("top", path, "--json")[:2] == (0, "null\n")
+    log.write_text('{"event":"st')
+    assert cli("top", log, "--json")[:2] == (0, "null\n")
 
 
 def test_report_does_not_replace_its_log(tmp_path, cli):
@@ -330,12 +319,11 @@ def with_host(path, host: str) -> None:
     path.write_text(path.read_text().replace('"node-0"', json.dumps(host)))
 
 
-def test_a_host_name_stays_text(tmp_path, cli, monkeypatch):
+def test_a_host_name_stays_text(log, tmp_path, cli, monkeypatch):
     monkeypatch.setenv("COLUMNS", "140")
-    path = tmp_path / "run.jsonl"
-    with_host(path, "\x1b[2J[/b]$_$\udc80")
-    assert r"\x1b[2J[/b]$_$\udc80" in cli("top", path, "--once")[1]
-    assert cli("report", path)[0] == 0 and "[/b]$_$" in (tmp_path / "run.html").read_text()
+    with_host(log, "\x1b[2J[/b]$_$\udc80")
+    assert r"\x1b[2J[/b]$_$\udc80" in cli("top", log, "--once")[1]
+    assert cli("report", log)[0] == 0 and "[/b]$_$" in (tmp_path / "run.html").read_text()
 
 
 @pytest.mark.parametrize("shared", [True, False], ids=["one file", "a file on each host"])

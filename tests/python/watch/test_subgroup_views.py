@@ -9,6 +9,7 @@ import pytest
 from byzccl._cli.views.files import RunFiles
 from byzccl._cli.views.metrics import gauges
 from byzccl._cli.views.top import screen
+from views import top
 
 
 @pytest.fixture
@@ -34,7 +35,7 @@ def test_a_frame_has_only_the_worst_ranks_that_the_terminal_can_show(log):
 
 
 def test_top_has_no_numbers_for_other_subgroups(log, cli):
-    rows = json.loads(cli("top", log, "--json")[1])["ranks"]
+    rows = top(cli, log)["ranks"]
     assert [each["flagged"] for each in rows] == [0, None, 2, None, 0, None]
     assert {rows[3][name] for name in ("farthest", "not_finite", "excluded", "waited")} == {None}
     lines = cli("top", log, "--once")[1].splitlines()

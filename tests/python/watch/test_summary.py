@@ -24,13 +24,9 @@ from byzccl._cli.views.metrics import gauges
 from byzccl._messages import MESSAGES, Logged, relay, say, warn_in_python
 from byzccl._monitor.findings import Notice, Withdrawn, WrongCollective
 from byzccl._monitor.monitor import Monitor, Step
+from views import entries_of, top
 
 MACHINES = [Machine(f"node-{rank}", "") for rank in range(4)]
-
-
-@pytest.fixture
-def log(tmp_path):
-    return tmp_path / "run.jsonl"
 
 
 @pytest.fixture
@@ -42,12 +38,8 @@ def job(log):
     monitor.close()
 
 
-def top(cli, log, *flags):
-    return json.loads(cli("top", log, "--json", *flags)[1])
-
-
 def warnings_in(log):
-    return [x for x in map(json.loads, log.read_text().splitlines()) if x["event"] == "warning"]
+    return entries_of(log, "warning")
 
 
 def scraped(log):

@@ -2,7 +2,6 @@
 """More suspects than the rule tolerates cause a warning or an error. Healthy runs continue."""
 
 import gc
-import json
 import math
 import os
 import re
@@ -22,7 +21,7 @@ from byzccl._collectives.voters import Voters
 from byzccl._monitor.watch.rank_watch import Watch
 from byzccl.attack import inject
 from ranks import on_ranks, run
-from views import follow
+from views import entries_of, follow
 
 N = 4
 RULE = "guarded_mean(f=1)"
@@ -183,7 +182,7 @@ def test_the_log_has_the_evidence_once_and_a_release_lets_training_go_on(tmp_pat
     steps.watching.release(1)
     steps.train(1)
     steps.watching.close()
-    entries = [json.loads(line) for line in (tmp_path / "run.jsonl").read_text().splitlines()]
+    entries = entries_of(tmp_path / "run.jsonl")
     (entry,) = [entry for entry in entries if entry["event"] == "exceeded"]
     assert (entry["step"], entry["ranks"], len(entry["evidence"])) == (19, [1, 3], 2)
     assert all(why in str(raised.value) for why in entry["evidence"])

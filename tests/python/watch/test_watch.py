@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: MIT
 """The watch identifies the faulty rank in DDP training across real processes."""
 
-import json
 import math
 import re
 import socket
@@ -14,6 +13,7 @@ import byzccl
 from byzccl.attack import inject
 from ranks import listen, on_ranks, run
 from replicas import batch, gradients, model, once, train
+from views import entries_of
 
 N, BAD = 4, 2
 RULE = "guarded_mean(f=1)"
@@ -199,16 +199,14 @@ def test_a_rank_that_has_joined_for_long_does_not_point_away_from_the_others(ran
     assert robust.suspects() == ()
 
 
-def test_a_suspect_voter_names_the_rank_inside_it(tmp_path):
-    path = tmp_path / "run.jsonl"
-
+def test_a_suspect_voter_names_the_rank_inside_it(log):
     def body(rank):
         heard, found = listen(), []
         for factor in (1e4, math.nan, 0.0):
             ddp = model()
             with inject(tamper=torch.Tensor.zero_ if (rank, factor) == (3, 0) else None):
                 robust = byzccl.robustify(ddp, RULE, ranks_per_voter=2)
-            byzccl.watch(robust, log=path)
+            byzccl.watch(robust, log=log)
             scale(ddp, "last.bias", lambda factor=factor: factor if rank == 3 else 1)
             train(ddp, rank, 3)
             (suspect,) = robust.suspects()
@@ -224,14 +222,12 @@ def test_a_suspect_voter_names_the_rank_inside_it(tmp_path):
     lines = [line for _, said in results for line in said if "robust.altered" not in line]
     assert len(lines) == 3
     assert all(re.match(r"\S+ step \d: rank 3 \(\S+\) of voter 1 ", line) for line in lines)
-    start, step, *_ = map(json.loads, path.read_text().splitlines())
+    start, step, *_ = entries_of(log)
     assert start["kind"] == "voter" and len(start["ranks"]) == len(step["waited"]) == 3
 
 
 @pytest.mark.quick
-def test_a_rule_that_is_not_enforced_says_what_it_would_have_done(tmp_path):
-    path = tmp_path / "run.jsonl"
-
+def test_a_rule_that_is_not_enforced_says_what_it_would_have_done(log):
     def body(rank):
         heard = listen()
         for rule in (RULE, "clipped_mean(f=1)"):
@@ -240,7 +236,7 @@ def test_a_rule_that_is_not_enforced_says_what_it_would_have_done(tmp_path):
                 robust = byzccl.robustify(ddp, rule, enforce=False)
             with pytest.raises(byzccl.InvalidArgument, match="needs enforce=True"):
                 byzccl.watch(robust, policy="ignore")
-            byzccl.watch(robust, log=path)
+            byzccl.watch(robust, log=log)
             for step in range(3):
                 ddp.zero_grad()
                 once(ddp, rank, step)
@@ -253,19 +249,17 @@ def test_a_rule_that_is_not_enforced_says_what_it_would_have_done(tmp_path):
     guarded, clipped = run(N, body)[0]
     assert f"; {RULE} would have excluded its gradient, but is not enforced" in guarded
     assert "(f=1) would have clipped its gradient, but is not enforced" in clipped
-    entries = [json.loads(line) for line in path.read_text().splitlines()]
+    entries = entries_of(log)
     assert [entry["enforced"] for entry in entries if entry["event"] == "start"] == [False] * 2
     last = [entry for entry in entries if entry["event"] == "step"][-1]
     assert (last["flagged"], last["excluded"]) == ([BAD], [])
 
 
-def test_settings_a_file_and_a_callback(tmp_path):
-    path = tmp_path / "run.jsonl"
-
+def test_settings_a_file_and_a_callback(log):
     def body(rank):
         told = []
         ddp, robust = robustified(rank)
-        byzccl.watch(robust, log=path, threshold=4, k=1, m=5, on_suspect=told.append)
+        byzccl.watch(robust, log=log, threshold=4, k=1, m=5, on_suspect=told.append)
         train(ddp, rank, 3)
         robust.watch.close()
         train(ddp, rank, 1)  # no report is read
@@ -274,7 +268,7 @@ def test_settings_a_file_and_a_callback(tmp_path):
 
     results = run(N, body)
     assert all(told == results[0] and told[0].rank == BAD for told in results)
-    start, *entries = map(json.loads, path.read_text().splitlines())
+    start, *entries = entries_of(log)
     assert start["event"] == "start" and start["rule"] == RULE and len(start["ranks"]) == N
     assert (start["threshold"], start["k"], start["m"]) == (4, 1, 5)
     steps = [entry for entry in entries if entry["event"] == "step"]
@@ -285,13 +279,11 @@ def test_settings_a_file_and_a_callback(tmp_path):
     assert suspect["rank"] == BAD and suspect["host"] == socket.gethostname()
 
 
-def test_ranks_that_read_the_same_data_are_reported_once(tmp_path):
-    path = tmp_path / "run.jsonl"
-
+def test_ranks_that_read_the_same_data_are_reported_once(log):
     def body(rank):
         heard = listen()
         ddp, robust = robustified(rank, factor=1.0)
-        byzccl.watch(robust, log=path, policy="raise")
+        byzccl.watch(robust, log=log, policy="raise")
         train(ddp, 1 if rank == 3 else rank, 6)
         assert robust.suspects() == ()
         return heard
@@ -304,8 +296,7 @@ def test_ranks_that_read_the_same_data_are_reported_once(tmp_path):
         r".* whether they read the same data\.",
         said[0],
     )
-    entries = [json.loads(line) for line in path.read_text().splitlines()]
-    (equal,) = [entry for entry in entries if entry["event"] == "equal"]
+    (equal,) = entries_of(log, "equal")
     assert equal["step"] == 2 and equal["ranks"] == [1, 3]
 
 
@@ -464,16 +455,14 @@ def test_wrong_types_leave_the_old_watch_in_place(rank):
         assert isinstance(caught.value, TypeError) and robust.watch is old
 
 
-def test_a_call_changes_only_what_it_is_given(tmp_path):
-    path = tmp_path / "run.jsonl"
-
+def test_a_call_changes_only_what_it_is_given(log):
     def body(rank):
         ddp, robust = robustified(rank)
         told, first = [], robust.watch
-        byzccl.watch(robust, log=path, k=2, on_suspect=told.append)
+        byzccl.watch(robust, log=log, k=2, on_suspect=told.append)
         train(ddp, rank, 1)
         byzccl.watch(robust, policy="ignore")
-        assert byzccl.watch(robust, threshold=16, log=path) is first
+        assert byzccl.watch(robust, threshold=16, log=log) is first
         assert (first.limits, first.policy) == ((16, 2, 20), "ignore")
         train(ddp, rank, 3)
         assert [(each.rank, each.suspect_since) for each in told] == [(BAD, 1)]
@@ -486,7 +475,7 @@ def test_a_call_changes_only_what_it_is_given(tmp_path):
         assert byzccl.watch(robust, m=7).limits == (1e12, 2, 7)
 
     run(N, body)
-    entries = list(map(json.loads, path.read_text().splitlines()))
+    entries = entries_of(log)
     assert [each["event"] for each in entries].count("start") == 1
     assert [each["step"] for each in entries if each["event"] == "step"] == list(range(7))
     policies = [each["policy"] for each in entries if each["event"] == "watch"]
