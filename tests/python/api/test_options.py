@@ -122,6 +122,7 @@ def test_the_integrations_have_the_default_rule():
         ({"algorithm": 3}, "algorithm must be text, got int"),
         ({"algorithm": "rign"}, "rign"),
         ({"integrity": True}, "integrity must be text, got bool"),
+        ({"integrity": "verified"}, '^integrity must be none, checked or audited, got "verified"$'),
         ({"audit_rate": 0.5}, 'audit_rate needs integrity="audited"'),
         ({"integrity": "audited", "audit_rate": "all"}, "audit_rate must be a number"),
         ({"integrity": "audited", "audit_rate": 1.5}, "audit_rate must be from 0 to 1, got 1.5"),

@@ -199,10 +199,3 @@ def test_ddp_and_all_reduce_take_the_option(rank):
         gradients[-1].append(x)
     plain, *others = gradients
     assert all(all(map(torch.equal, plain, other)) for other in others)
-
-
-@on_ranks(2)
-def test_other_values_are_refused():
-    says = '^integrity must be none, checked or audited, got "verified"$'
-    with pytest.raises(byzccl.InvalidArgument, match=says):
-        byzccl.Communicator(integrity="verified")

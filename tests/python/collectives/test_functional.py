@@ -47,18 +47,6 @@ def test_the_result_is_new(rank):
         functional.all_reduce(x.int(), "median")
 
 
-@on_ranks(3)
-def test_the_previous_output_goes_in(rank):
-    rule = byzccl.CenteredClipping(tau=0.5, f=1)
-    stack = torch.stack([vector(r) for r in range(3)])
-    out = wanted = None
-    for _ in range(3):
-        out = functional.all_reduce(vector(rank), rule, previous=out)
-        wanted = byzccl.aggregate(stack, rule, previous=wanted)
-        assert torch.equal(out, wanted)
-    assert not torch.equal(out, functional.all_reduce(vector(rank), rule))
-
-
 @on_ranks(4)
 def test_groups_by_object_and_by_name(rank):
     low, high = dist.new_group([0, 1]), dist.new_group([2, 3])

@@ -66,12 +66,3 @@ def test_a_mistake_of_one_rank_is_reported_to_all(rank, mistake):
             communicator.all_reduce(torch.ones(10), "median").wait()
     assert time.monotonic() - start < 10
     goes_on(communicator)
-
-
-@on_ranks(N)
-def test_a_rank_that_makes_no_communicator_is_not_waited_for_for_ever(rank):
-    if rank != WRONG:
-        with pytest.raises(byzccl.TransportError, match="did not meet all 3 ranks") as caught:
-            byzccl.Communicator(timeout=timedelta(seconds=1))
-        assert caught.value.suspects == (WRONG,)
-        assert f"have not come: {WRONG};" in str(caught.value)

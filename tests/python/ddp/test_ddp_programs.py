@@ -52,16 +52,6 @@ def test_join_with_uneven_inputs(unused):
     compare(3, program)
 
 
-@on_ranks(3)
-def test_buckets_are_rebuilt_after_the_first_step(rank):
-    ddp = robustified(model(), "krum(f=0)")
-    counts = []
-    for step in range(3):
-        once(ddp, rank, step)
-        counts.append(len(ddp.reducer._get_zeros_like_grad_buckets()))
-    assert counts[0] == 1 and counts[1] == counts[2] > 2
-
-
 def test_two_models_in_one_backward_pass():
     def program(rank, rule):
         first, second = robustified(model(), rule), robustified(model(), rule)

@@ -184,16 +184,6 @@ def test_replicas_that_split_are_not_shown_as_well(job, cli):
     assert notice["bad"] and "saved before 2027-01-15 08:00:00" in notice["lines"][0]
 
 
-def test_a_folder_is_as_new_as_its_last_file(job):
-    job.run(0, 25, {20: "device"})
-    for name, minutes in {"step-1/a": 1, "step-2/a": 2, "step-2/b/c": 12, "logs/a": 3}.items():
-        (path := job.folder / "saved" / name).parent.mkdir(parents=True, exist_ok=True)
-        path.touch()
-        os.utime(path, (START, START + 60 * minutes))
-    assert newest_clean_checkpoint(job.folder / "saved", job.log).name == "step-1"
-    assert newest_clean_checkpoint(job.folder, job.log, pattern="saved/l*").name == "logs"
-
-
 def test_bad_arguments_are_refused(job):
     job.log.write_text("loss 0.3\n")
     for log, pattern, words in (

@@ -2,7 +2,6 @@
 """The local operators: torch.ops.byzccl and their Python wrappers."""
 
 import json
-import math
 import re
 from pathlib import Path
 
@@ -129,33 +128,6 @@ def test_mistakes_are_invalid_arguments(rule, arguments, message):
         }
         with pytest.raises(byzccl.InvalidArgument, match=message):
             byzccl.aggregate(torch.zeros(5, 3, device=device), rule, **moved)
-
-
-@pytest.mark.parametrize(
-    ("stack", "message"),
-    [
-        (torch.zeros(5, 3, dtype=torch.int32), "dtype must be"),
-        (torch.tensor(1.0), "without dimensions"),
-        (torch.zeros(0, 3), "n = 0"),
-        (torch.zeros(4097, 3), "n = 4097"),
-        (torch.eye(5).to_sparse(), "must be dense, got torch.sparse_coo"),
-        (torch.nested.as_nested_tensor([torch.ones(2)], layout=torch.jagged), "dense, got nested"),
-        (torch.quantize_per_tensor(torch.ones(5, 3), 0.1, 0, torch.quint8), "quantized"),
-    ],
-)
-def test_stacks_that_are_none(stack, message):
-    for call in (byzccl.aggregate, byzccl.explain):
-        with pytest.raises(byzccl.InvalidArgument, match=message) as caught:
-            call(stack, "mean")
-        assert len(str(caught.value)) < 1000
-
-
-def test_values_are_data():
-    x = torch.zeros(7, 3)
-    x[6] = math.nan
-    assert torch.equal(byzccl.aggregate(x, "krum(f=1)"), torch.zeros(3))
-    x[4:] = math.inf
-    assert byzccl.aggregate(x, "krum(f=2)").isnan().all()
 
 
 def test_meta():

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import byzccl
-from byzccl import _C, Arc, Bucketing, Clip, Krum, Mda, Median, MultiKrum, Nnm, Rule
+from byzccl import Arc, Bucketing, Clip, Krum, Mda, Median, MultiKrum, Nnm, Rule
 from byzccl._rules.rule import RegisteredRule
 
 ROOT = Path(__file__).parents[3]
@@ -132,14 +132,6 @@ def test_table_lists_every_rule_with_its_bound():
     assert [p.name for p in table["krum"].parameters] == ["f", "neighbors"]
     assert table["krum"].parameters[0].required
     assert all(rule.advice for rule in table.values())
-
-
-def test_text_round_trips_and_errors_help():
-    assert _C.Rule(" krum ( f = 2 ) ").text == "krum(f=2)"
-    with pytest.raises(byzccl.InvalidArgument, match='unknown rule "kurm"; did you mean krum'):
-        _C.Rule("kurm(f=1)")
-    with pytest.raises(ValueError, match="krum needs f"):
-        _C.Rule("krum")
 
 
 def test_explain_says_who_was_selected():

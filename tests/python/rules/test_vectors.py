@@ -99,15 +99,6 @@ def test_state_dicts_are_one_vector_each(rule):
     model(0).load_state_dict(out, strict=False)
 
 
-def test_one_selection_over_all_entries():
-    """Rank 4 is the outlier in "a", rank 0 a smaller one in "b". Per key, both would be cut."""
-    rows = [{"a": torch.tensor([float(i)]), "b": torch.tensor([10.0 * (i == 0)])} for i in range(4)]
-    rows.append({"a": torch.tensor([1000.0]), "b": torch.tensor([0.0])})
-    assert byzccl.explain(rows, "mda(f=1)").excluded == (4,)
-    out = byzccl.aggregate(rows, "mda(f=1)")
-    assert out["a"].item() == 1.5 and out["b"].item() == 2.5
-
-
 def test_one_dict_of_stacks():
     models = [model(seed) for seed in range(5)]
     parameters, _ = torch.func.stack_module_state(models)
@@ -338,6 +329,13 @@ MISTAKES = [
     (3.0, r"stack must be .*, got float"),
     ("text", r"stack must be .*, got str"),
     (Wide(), r"stack must be .*, got .*Wide"),
+    (torch.zeros(5, 3, dtype=torch.int32), "dtype must be"),
+    (torch.tensor(1.0), "without dimensions"),
+    (torch.zeros(0, 3), "n = 0"),
+    (torch.zeros(4097, 3), "n = 4097"),
+    (torch.eye(5).to_sparse(), "must be dense, got torch.sparse_coo"),
+    (torch.nested.as_nested_tensor([torch.ones(2)], layout=torch.jagged), "dense, got nested"),
+    (torch.quantize_per_tensor(torch.ones(5, 3), 0.1, 0, torch.quint8), "quantized"),
     (iter([ONES]), r"stack must be .*, got list_iterator"),
     ([[1.0] * 50_000] * 3, r"stack\[0\]\[0\] must be a tensor or an array, got float"),
     ([[ONES], [ONES, ONES]], r"stack\[1\]\[1\] is an entry that the first list lacks"),

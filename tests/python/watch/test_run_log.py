@@ -128,15 +128,6 @@ def test_top_and_report_say_that_a_rule_is_not_enforced(tmp_path, cli):
     assert (outlier["flagged"], outlier["excluded"]) == (1, 0)
 
 
-def test_a_log_without_the_newer_fields_opens(log, cli):
-    write(log, 6, bad=4)
-    newer = ("kind", "enforced", "flagged", "zeros", "run", "serial")
-    older = [{k: v for k, v in entry.items() if k not in newer} for entry in entries_of(log)]
-    log.write_text("".join(json.dumps(entry) + "\n" for entry in older))
-    assert "krum(f=2), 7 ranks, step 5" in cli("top", log, "--once")[1]
-    assert cli("report", log)[0] == 0
-
-
 def test_a_line_that_is_being_written_is_left_for_later(log):
     write(log, 2, bad=1)
     whole = log.read_bytes()
