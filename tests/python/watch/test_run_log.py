@@ -205,8 +205,8 @@ def test_what_cannot_be_read_is_reported_in_a_line(tmp_path, cli):
 
 def test_a_full_disk_does_not_end_the_training(caplog):
     log = Scripted(MACHINES, "/dev/full")
-    log.write("step")
-    log.write("step")
+    log.reporter.write("step")
+    log.reporter.write("step")
     log.close()
     assert len(caplog.records) == 1 and "/dev/full cannot be written" in caplog.text
 
@@ -273,7 +273,7 @@ def test_a_log_may_come_through_a_pipe(log, cli):
             lambda text: text + text.partition("\n")[0].replace('"run":"', '"run":"b'),
             "the newest run in",
         ),
-        (lambda text: "[" * 100_000 + "\n", "has no step"),
+        (lambda text: "[" * 100_000 + "\n", "is no run log"),
         (lambda text: '{"event":' + "[" * 100_000 + "]" * 100_000 + "}\n", "has no step"),
         (lambda text: json.dumps(dict.fromkeys(["event", *range(300_000)], "a")), "has no step"),
         (lambda text: "x" * (17 << 20), "a line exceeds 16 MiB"),
