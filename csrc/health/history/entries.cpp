@@ -16,8 +16,9 @@ using namespace std::string_view_literals;
 constexpr std::string_view kEntryStart = R"({"event")";
 constexpr std::string_view kSpace = " \t\r";
 
-/// Takes the parser's events for one entry, because a Json of each step would make a report several
-/// times slower. It gives up on an entry that is no step, or too complex.
+/// Takes the parser's events for one entry. Unlike Json::parse(), it can stop before a step's
+/// lists, which a job that reads its log at the start does not need. It gives up on an entry that
+/// is no step, or too complex.
 class StepParser final : public Json::json_sax_t {
  public:
   explicit StepParser(bool has_ranks) : has_ranks_(has_ranks) {}

@@ -220,7 +220,7 @@ TEST_CASE("a replica that needs a third repair without having trained soundly is
     REQUIRE_FALSE(check(20, true));
     CHECK(job.host.codes(Level::kInfo) ==
           Codes{"replica-mismatch", "replica-mismatch", "repair-held", "repair-undone"});
-    CHECK(job.monitor.record().damage().at(kReplicas).verdict.reason.ends_with(" w??[2J"));
+    CHECK(job.monitor.record().damage().at(kReplicas).verdict.reason.ends_with(" w ?[2J"));
   }
   SECTION("a later check has passed") {
     REQUIRE(check(11, false));

@@ -185,7 +185,7 @@ TEST_CASE("a malformed self-report is empty, and a valid one cannot forge a line
     CHECK(SelfReport::parse(text) == SelfReport());
   }
   CHECK(SelfReport::parse(R"(["\u00e4\n\u202e b", null, 2])") ==
-        SelfReport{"\xC3\xA4?? b", std::nullopt, 2});
+        SelfReport{"\xC3\xA4 ? b", std::nullopt, 2});
   const std::string long_name = "[\"" + std::string(400, 'a') + "\", 0, 1]";
   CHECK(SelfReport::parse(long_name).parameter.size() == 300);
 }

@@ -55,7 +55,7 @@ class Job:
             self.values[rank][index].data.neg_()
 
     def damaged(self):
-        return self.records[0].metrics()["byzccl/damaged_replicas"]
+        return self.records[0].reporter.metrics()["byzccl/damaged_replicas"]
 
 
 @pytest.mark.slow
