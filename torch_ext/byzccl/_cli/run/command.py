@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: MIT
-"""`byzccl run`, which replaces its process by that of the script.
+"""`byzccl run`, which replaces its process by that of the script. This module needs no torch.
 
 The new process and its children load _torch/startup/sitecustomize.py through PYTHONPATH.
 """
@@ -20,7 +20,6 @@ from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
 
-from byzccl._base.settings import settings_of
 from byzccl._base.user_input import create_file, error_line, user_path
 from byzccl._base.variables import ON_FAULT, variable
 from byzccl._cli.parser import Parser
@@ -124,11 +123,19 @@ def _command_of(script: str, is_module: bool) -> list[str]:
 
 
 def _environment_of(args: argparse.Namespace) -> dict[str, str]:
-    """Checks the options now, because a script may take long to reach its optimizer."""
+    """Checks the options now, because a script may take long to reach its optimizer.
+
+    It cannot ask the core about the variables, because loading that would load torch.
+    """
     if args.every is not None and not 0 < args.every < 2**63:
         raise ValueError(f"every must be positive and below 2^63, got {args.every}")
-    given = {"verify_every": args.every, "on_fault": args.on_fault}
-    on_fault = settings_of(given, only_observes=True).on_fault
+    every = variable("BYZCCL_VERIFY_EVERY") if args.every is None else ""
+    if every and not (every.isdecimal() and len(every) < 19 and int(every) > 0):
+        raise ValueError(
+            f"BYZCCL_VERIFY_EVERY must be a number of steps of at least 1, got {every!r}"
+        )
+    if (on_fault := args.on_fault or variable("BYZCCL_ON_FAULT") or "warn") not in ON_FAULT:
+        raise ValueError(f"BYZCCL_ON_FAULT must be one of {', '.join(ON_FAULT)}, got {on_fault!r}")
     settings = {
         "verify_every": args.every, "exclude_file": args.exclude_file, "on_fault": on_fault,
         "save_operands": args.save_operands, "may_differ": args.may_differ,
